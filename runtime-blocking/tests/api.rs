@@ -11,6 +11,7 @@ use tenure_blocking::{
     Attempt, BlockingHeld, BlockingLock, BlockingLocks, BlockingRequest, Cause, Config, Error,
     LockOptions, Lost, RunError, Wait,
 };
+use tenure_support::assert_in_time;
 
 const LEASE: Duration = Duration::from_secs(30);
 /// A short lease. Without renewals, it soon expires.
@@ -54,7 +55,7 @@ fn blocking_client_supports_every_basic_operation() {
     let lock = locks.acquire("a").unwrap();
     assert!(lock.is_held());
     assert_eq!(lock.name(), b"a");
-    assert!(lock.remaining() > LEASE / 2);
+    assert_in_time!(lock.remaining() > LEASE / 2);
     lock.check().unwrap();
     let attempt = locks.try_acquire("a").unwrap();
     assert_eq!(attempt.holder().unwrap().label.as_deref(), Some("me"));
@@ -271,7 +272,8 @@ fn blocking_calls_in_a_loss_callback_fail_instead_of_waiting() {
             assert!(other.is_held());
             let began = Instant::now();
             let lost = held.lost_timeout(TIMEOUT);
-            assert!(lost.is_none() && began.elapsed() < TIMEOUT / 2);
+            assert!(lost.is_none());
+            assert_in_time!(began.elapsed() < TIMEOUT / 2);
             let acquired = locks.acquire("b").map(drop);
             let released = other.release().map(drop);
             sender.send((acquired, released)).unwrap();

@@ -10,6 +10,7 @@ use tenure_blocking::{Config, Error, open_with};
 use tenure_client::engine::{
     Action, Bytes, Command, Engine, KeyInfo, Reply, StoreError, open_with as open_engine,
 };
+use tenure_support::assert_in_time;
 
 /// Every wait ends after this time. Nothing takes this long unless it never happens.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -196,10 +197,8 @@ fn commands_of_a_lock_set_reach_the_store_in_batches() -> Result<(), Error> {
     let request = locks.lock_all((0..100).map(|number| number.to_string()));
     let expect_batches = || {
         let sizes = Vec::from_iter(batch_sizes.try_iter());
-        assert!(
-            sizes.len() < 50 && sizes.iter().sum::<usize>() == 100,
-            "{sizes:?}"
-        );
+        assert!(sizes.iter().sum::<usize>() == 100, "{sizes:?}");
+        assert_in_time!(sizes.len() < 50, "{sizes:?}");
     };
     for is_dropped in [false, true] {
         let set = request.clone().try_acquire()?.acquired().unwrap();

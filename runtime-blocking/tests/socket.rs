@@ -11,6 +11,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use peer::{Peer, TIMEOUT};
+use tenure_support::assert_in_time;
 
 const DEFAULT_REPLY_TIMEOUT: Duration = Duration::from_millis(100);
 
@@ -72,7 +73,7 @@ fn rule_s17_thread_that_needs_no_reply_returns_its_read_permit() {
     pairs.sort();
     // Otherwise only the driver would read the replies, which it does every 10 ms. On a busy machine, some requests take that long anyway.
     let median = pairs[pairs.len() / 2];
-    assert!(median < Duration::from_millis(5), "{median:?}");
+    assert_in_time!(median < Duration::from_millis(5), "{median:?}");
     assert!(held.is_held());
 }
 

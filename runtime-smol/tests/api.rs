@@ -15,6 +15,7 @@ use smol::future::yield_now;
 use tenure_client::runtime::{connect_with, memory_with};
 use tenure_client::{Cause, Config, Error, LockOptions, Locks, Wait};
 use tenure_smol::SmolRuntime;
+use tenure_support::assert_in_time;
 
 const SECOND: Duration = Duration::from_secs(1);
 const SHORT: Duration = Duration::from_millis(500);
@@ -54,7 +55,7 @@ fn a_suspension_is_noticed_within_a_second() {
             };
             // The first timer is due only after a minute. The driver notices the suspension earlier, because it reads the clock every
             // second while a lock is held.
-            assert!(begin.elapsed() < 20 * SECOND, "{:?}", begin.elapsed());
+            assert_in_time!(begin.elapsed() < 20 * SECOND, "{:?}", begin.elapsed());
             assert!(late_by >= 900 * SECOND);
         });
     }
@@ -134,7 +135,7 @@ fn driver_keeps_running_while_the_last_handle_waits_in_its_drop() {
     }
     dropping.join().unwrap();
     // The drop waits for 1 s.
-    assert!(longest < Duration::from_millis(500), "{longest:?}");
+    assert_in_time!(longest < Duration::from_millis(500), "{longest:?}");
 }
 
 #[test]

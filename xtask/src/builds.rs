@@ -6,22 +6,18 @@ pub(crate) const QUICK: &str = "-p tenure -p tenure-core -p tenure-client -p ten
     -p tenure-compatibility --features tenure/smol,tenure/blocking,tenure/sqlite,tenure/macros,tenure/serde,tenure/calendar,tenure/tls,tenure/tracing,tenure/opentelemetry,tenure/metrics,\
     tenure-tokio/tls,tenure-smol/tls,tenure-blocking/tls,tenure-sim/cells";
 
-/// The stores that need a database server, and the scenarios, the command and the example service on them.
-/// Only this set builds the drivers for SQL Server, Oracle, etcd and Kubernetes.
-///
-/// Each login to Oracle hashes its password thousands of times. Without optimization, that takes longer than some tests allow.
-pub(crate) const STORES: &str = "-p tenure-postgres -p tenure-mysql -p tenure-sqlserver -p tenure-oracle -p tenure-etcd -p tenure-kubernetes \
-    -p tenure-conformance -p tenure-cli -p tenure-service --all-features --config profile.dev.package.sha2.opt-level=3";
+/// What `cargo xtask verify` builds, and CI for all its tests.
+pub(crate) const FULL: &str = "--workspace --exclude tenure-bench --all-features";
 
 /// Everything. It is only checked, not built.
 pub(crate) const ALL: &str = "--workspace --all-features";
 
-/// Returns the set that contains this package.
-pub(crate) fn containing(package: &str) -> &'static str {
-    match QUICK.split(' ').any(|word| word == package) {
-        true => QUICK,
-        false => STORES,
-    }
+/// Returns the filter with which nextest selects the packages of [`QUICK`] from any build.
+pub(crate) fn quick_packages() -> String {
+    let names = QUICK
+        .split("-p ")
+        .filter_map(|rest| rest.split_whitespace().next());
+    format!("package(/^({})$/)", Vec::from_iter(names).join("|"))
 }
 
 #[cfg(test)]

@@ -18,6 +18,7 @@ mod recipes;
 mod steps;
 mod test;
 mod thumb;
+mod verify;
 mod workspace;
 
 use std::env;
@@ -26,13 +27,15 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use crate::outcomes::{OutcomeTable, Tests};
-use tenure_support::ServerVersion;
+use tenure_support::{ServerVersion, retry};
 
 const HELP: &str = "\
 Usage: cargo xtask COMMAND
 
 For everybody:
-  test [--on SERVERS]   run the tests that need no database server, by default on redis-8.6
+  test [--all-features] [--on SERVERS]
+                        run the tests that need no database server, by default on redis-8.6;
+                        with --all-features, in the build that `verify` uses too
   verify [PART]... [--on SERVERS]
                         run the slow tests and the other checks, or these parts of them
                           lint           format, clippy, documentation, and the Python code of the stand-ins
@@ -42,18 +45,20 @@ For everybody:
                           compatibility  the API, the command, the data and the programs of the releases
                           packages       a program and the command, installed from the packages and from git
                           recipes        the crontabs, systemd units and manifests in docs/recipes.md
-                          stores         the tests that need a database, etcd, Kubernetes, or a stand-in for SQL Server or Oracle
+                          stores         the scenarios and races on every store, and all tests that need a database, etcd or Kubernetes
                           servers        the tests of `test` on another version of Redis and Valkey
-                          runtimes       the runtimes that `test` leaves out; the commit selects their server, and one runtime
-                                         for the databases
-                          cluster        the scenarios, migrations and failovers on real clusters and behind real sentinels
-                          databases      every runtime on every database; only if it is named
+                          runtimes       the runtimes that `test` leaves out; the commit selects their server
+                          cluster        migrations and failovers on real clusters and behind real sentinels
+                          databases      the scenarios of `stores` with the other runtimes; only if it is named
                           searches       every interleaving of a few leases
-                          histories      new random histories in the simulated world, and the inputs that fuzzing found
+                          histories      new random histories in the simulated world
+                          fuzz           the inputs that fuzzing found
+                          doctests       the documentation tests of all crates
                           mutants        break safety rules and see that the tests fail; the commit selects an eighth
                           budgets        instructions, allocations and system calls of a lock
                           browser        the example `11_shop` in Chromium, which is installed if it is missing
-                          ci             `lint`, `compatibility`, `stores`, and a quarter of the others, which the commit selects
+                          ci             `lint`, `stores`, `cluster`, `searches`, `histories`, `compatibility`, and a fifth of the
+                                         others, which the commit selects
   servers [--on SERVERS]
                         find or fetch the servers
   servers sql           find or fetch MariaDB, MySQL, etcd and Kubernetes, and find or install PostgreSQL, PgBouncer,
@@ -92,6 +97,14 @@ fn main() -> ExitCode {
 fn run(arguments: &[String]) -> Result<(), String> {
     let root = workspace();
     let mut rest: Vec<&str> = arguments.iter().map(String::as_str).collect();
+    // Cargo and nextest start each test program through this command.
+    if let ["retry", report, program, arguments @ ..] = &rest[..] {
+        return match retry::run(program, arguments, report.as_ref()) {
+            Ok(true) => Ok(()),
+            Ok(false) => Err("a test has failed".into()),
+            Err(error) => Err(format!("{program}: {error}")),
+        };
+    }
     let selected = match rest.iter().position(|word| *word == "--on") {
         Some(at) if at + 1 < rest.len() => {
             let ids = rest.drain(at..at + 2).nth(1).unwrap_or_default();
@@ -105,8 +118,9 @@ fn run(arguments: &[String]) -> Result<(), String> {
             print!("{HELP}");
             Ok(())
         }
-        ["test"] => test::test(&root, selected.as_deref()),
-        ["verify", parts @ ..] => test::verify(&root, parts, selected.as_deref()),
+        ["test"] => test::test(&root, builds::QUICK, selected.as_deref()),
+        ["test", "--all-features"] => test::test(&root, builds::FULL, selected.as_deref()),
+        ["verify", parts @ ..] => verify::verify(&root, parts, selected.as_deref()),
         ["servers"] => fetch::servers(selected.as_deref().unwrap_or(&ServerVersion::ALL)),
         ["servers", "sql"] => fetch::databases(),
         ["outcomes"] => outcomes(&root, false),

@@ -13,9 +13,13 @@ use crate::workspace;
 /// The maximum width of a progress line on a terminal.
 const WIDTH: usize = 79;
 
+/// The file that names the tests that the current step has repeated.
+const REPEATED: &str = "repeated";
+
 /// The steps of one run. The output of each goes to a file, and is printed if the step fails.
 pub(crate) struct Steps {
     root: PathBuf,
+    program: PathBuf,
     logs: PathBuf,
     began: Instant,
     failed: Vec<String>,
@@ -28,6 +32,7 @@ impl Steps {
         fs::create_dir_all(&logs).map_err(|error| format!("{}: {error}", logs.display()))?;
         Ok(Self {
             root: root.to_owned(),
+            program: env::current_exe().map_err(|error| error.to_string())?,
             logs,
             began: Instant::now(),
             failed: Vec::new(),
@@ -47,7 +52,9 @@ impl Steps {
         print!("  {name:<44}");
         io::stdout().flush().ok();
         let log = self.logs.join(format!("{}.log", name.replace(' ', "-")));
+        let _ = fs::remove_file(self.logs.join(REPEATED));
         let result = self.execute(name, variables, line, &log);
+        let repeated = fs::read_to_string(self.logs.join(REPEATED)).unwrap_or_default();
         let seconds = began.elapsed().as_secs_f64();
         let output = fs::read(&log).unwrap_or_default();
         let output = String::from_utf8_lossy(&output);
@@ -55,10 +62,7 @@ impl Steps {
             Ok(status) if status.success() => {
                 println!("{seconds:>7.1} s");
                 // A test that passes only after a retry is a defect, too.
-                output
-                    .lines()
-                    .filter(|line| line.trim_start().starts_with("FLAKY"))
-                    .for_each(|line| println!("    {}", line.trim()));
+                repeated.lines().for_each(|line| println!("    {line}"));
                 return true;
             }
             Ok(status) => status.to_string(),
@@ -68,7 +72,7 @@ impl Steps {
             .iter()
             .map(|(name, value)| format!("{name}='{value}' "));
         let command_line: String = variables.chain([line.to_owned()]).collect();
-        println!("{seconds:>7.1} s  FAILED\n");
+        println!("{seconds:>7.1} s  FAILED\n{repeated}");
         output
             .lines()
             .filter(|line| !line.trim_start().starts_with("PASS ["))
@@ -76,6 +80,12 @@ impl Steps {
         println!("\n{name}: {why}\nrepeat it with: {}\n", command_line.trim());
         self.failed.push(name.to_owned());
         false
+    }
+
+    /// Returns the option that makes Cargo or nextest start tests through `tenure_support::retry`.
+    pub(crate) fn with_retries(&self) -> String {
+        let (program, report) = (&self.program, self.logs.join(REPEATED));
+        format!(r#"--config 'target."cfg(unix)".runner=[{program:?},"retry",{report:?}]'"#)
     }
 
     fn execute(

@@ -1,6 +1,7 @@
 //! Tests of nested runs under a lock that has several holders.
 
 use rustix::process::Signal;
+use tenure_support::assert_in_time;
 
 use crate::harness::{MarkerFiles, Run, Store, TIMEOUT, Tenure, eventually, on_every_store};
 
@@ -12,7 +13,7 @@ fn hold(store: &dyn Store, option: &str) -> (Run, String) {
         markers.path_string("held")
     );
     let run = Tenure::run(store, &["a", option, "sh", "-c", &script]).start();
-    assert!(eventually(TIMEOUT, || markers.read("held").ends_with('\n')));
+    assert_in_time!(eventually(TIMEOUT, || markers.read("held").ends_with('\n')));
     (run, markers.read("held").trim().to_owned())
 }
 
@@ -31,7 +32,7 @@ on_every_store! {
         let markers = MarkerFiles::new();
         let inner = Tenure::run(store, &["a", "--limit=2", "-v", "-w", "forever", "true"]);
         let inner = inner.env("TENURE_HELD", held).start_with_stderr(&markers.path("stderr"));
-        assert!(eventually(TIMEOUT, || markers.read("stderr").contains("is held by")), "{}", markers.read("stderr"));
+        assert_in_time!(eventually(TIMEOUT, || markers.read("stderr").contains("is held by")), "{}", markers.read("stderr"));
         other.signal(Signal::TERM);
         assert_eq!(inner.wait_for_all().code(), Some(0));
     }

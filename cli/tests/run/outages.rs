@@ -5,6 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use rustix::process::Signal;
+use tenure_support::assert_in_time;
 use tenure_support::{Proxy, Side};
 
 use crate::harness::{
@@ -28,7 +29,7 @@ fn waiting_run_prints_why_it_waits_and_prints_again_when_that_changes() {
         let line =
             |line: &str| line.starts_with("tenure: waiting for `a`: ") && line.contains(reason);
         let is_reported = eventually(TIMEOUT, || markers.read("stderr").lines().any(line));
-        assert!(is_reported, "no {reason}: {}", markers.read("stderr"));
+        assert_in_time!(is_reported, "no {reason}: {}", markers.read("stderr"));
     };
     assert_reported("connect timeout");
     drop(silent_server);
@@ -71,7 +72,7 @@ fn wait_without_limit_continues_after_too_many_unanswered_attempts() {
     });
     for file in ["lead", "run"] {
         let is_reported = eventually(TIMEOUT, || markers.read(file).contains("too many attempts"));
-        assert!(is_reported, "{}", markers.read(file));
+        assert_in_time!(is_reported, "{}", markers.read(file));
     }
     client.ok(&["CLIENT", "UNPAUSE"]).unwrap();
     for run in runs {
@@ -96,10 +97,10 @@ fn each_of_many_locks_gets_a_full_attempt_on_a_distant_server() {
     for wait in ["0", "2s"] {
         let before = proxy.counts().round_trips;
         assert_eq!((run(wait), key_count()), (Some(0), 0), "{wait}");
-        assert!(proxy.counts().round_trips - before < 200, "{wait}");
+        assert_in_time!(proxy.counts().round_trips - before < 200, "{wait}");
     }
     let _holder = Tenure::run(&store, &["250", "sleep", "100"]).start();
-    assert!(eventually(TIMEOUT, || key_count() == 1));
+    assert_in_time!(eventually(TIMEOUT, || key_count() == 1));
     assert_eq!((run("1s"), key_count()), (Some(75), 1));
 }
 
@@ -124,7 +125,7 @@ fn all_releases_are_sent_before_the_first_reply_arrives() {
     run.wait_for_all();
     let text = markers.read("stderr");
     for name in ["a", "b", "c"] {
-        assert!(
+        assert_in_time!(
             eventually(TIMEOUT, || store.remaining_lease(name).is_none()),
             "{name}"
         );

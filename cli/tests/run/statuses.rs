@@ -4,6 +4,8 @@ use std::path::Path;
 use std::process::Output;
 use std::time::{Duration, Instant};
 
+use tenure_support::assert_in_time;
+
 use crate::harness::{
     MarkerFiles, Redis, Run, Store, TIMEOUT, Tenure, ending_signal, eventually, on_every_store,
 };
@@ -11,7 +13,7 @@ use crate::harness::{
 /// Starts a run that holds the lock until the test drops the returned `Run`.
 pub(crate) fn start_holder(store: &dyn Store, name: &str) -> Run {
     let run = Tenure::run(store, &[name, "sleep", "100"]).start();
-    assert!(eventually(TIMEOUT, || store
+    assert_in_time!(eventually(TIMEOUT, || store
         .remaining_lease(name)
         .is_some()));
     run
@@ -65,14 +67,14 @@ on_every_store! {
 
     fn refused_run_prints_the_label_of_the_holder(store) {
         let run = Tenure::run(store, &["a", "--label", "nightly", "sleep", "100"]).start();
-        assert!(eventually(TIMEOUT, || store.remaining_lease("a").is_some()));
+        assert_in_time!(eventually(TIMEOUT, || store.remaining_lease("a").is_some()));
         let text = stderr(&Tenure::run(store, &["a", "true"]).output());
         assert!(text.contains(&format!(":{} ", run.session())), "{text}");
         assert!(text.contains("held by nightly@"), "{text}");
         // A long label is shortened.
         let arguments = ["b", "--label", &"long".repeat(99), "sleep", "100"];
         let run = Tenure::run(store, &arguments).start();
-        assert!(eventually(TIMEOUT, || store.remaining_lease("b").is_some()));
+        assert_in_time!(eventually(TIMEOUT, || store.remaining_lease("b").is_some()));
         let text = stderr(&Tenure::run(store, &["b", "true"]).output());
         assert!(text.contains("held by longlong"), "{text}");
         assert!(text.contains(&format!(":{} ", run.session())), "{text}");
@@ -328,7 +330,7 @@ fn default_store_is_a_file_in_the_state_directory() {
     assert_eq!((mode(&file), mode(file.parent().unwrap())), (0o600, 0o700));
     // All runs use the same default store.
     let holder = run(&["run", "a", "-w", "forever", "sleep", "100"]).start();
-    assert!(eventually(TIMEOUT, || {
+    assert_in_time!(eventually(TIMEOUT, || {
         run(&["run", "a", "true"]).code() == Some(75)
     }));
     assert_eq!(run(&["run", "b", "true"]).code(), Some(0));
@@ -413,7 +415,7 @@ fn unreachable_store_and_denied_access_have_different_exit_statuses() {
     let started_at = Instant::now();
     let output = Tenure::with_url(&url, &["a", "-w", "200ms", "-E", "0", "true"]).output();
     assert_eq!(output.status.code(), Some(69), "{}", stderr(&output));
-    assert!(started_at.elapsed() < Duration::from_secs(20));
+    assert_in_time!(started_at.elapsed() < Duration::from_secs(20));
 
     let store = Redis::with_arguments(&["--requirepass", "right"]);
     let markers = MarkerFiles::new();

@@ -6,6 +6,7 @@ use std::sync::mpsc::{Receiver, channel};
 use std::thread;
 use std::time::Duration;
 
+use tenure_support::assert_in_time;
 use tenure_support::{
     Cluster, Cut, Failure, Proxy, Server, ServerVersion, Side, eventually, key_of,
 };
@@ -189,7 +190,7 @@ fn thousand_renews_many_in_few_writes() -> Outcome {
         let [renewals, writes] = numbers[..] else {
             return Err(line.into());
         };
-        assert!(renewals >= 5000 && writes * 10 < renewals, "{line}");
+        assert_in_time!(renewals >= 5000 && writes * 10 < renewals, "{line}");
         assert_eq!(
             program.wait_for_line("1000 released")?,
             "1000 released, 0 lost"

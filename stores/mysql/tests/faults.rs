@@ -4,6 +4,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use tenure_blocking::{Attempt, BlockingLocks, Config, Error, open_with};
+use tenure_support::assert_in_time;
 use tenure_support::servers::mysql::{Server, on_both};
 
 const LONG: Duration = Duration::from_secs(60);
@@ -411,6 +412,6 @@ fn attempts_do_not_wait_for_one_locked_row_after_another() {
         for name in &names {
             locks.try_acquire(name).unwrap_err();
         }
-        assert!(started_at.elapsed() < Duration::from_secs(16));
+        assert_in_time!(started_at.elapsed() < Duration::from_secs(16));
     });
 }

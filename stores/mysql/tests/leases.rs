@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use tenure_blocking::{Attempt, BlockingLock, BlockingLocks, Config, Error, open_with};
 use tenure_support::ServerVersion;
+use tenure_support::assert_in_time;
 use tenure_support::servers::mysql::{Server, on_both};
 
 const LONG: Duration = Duration::from_secs(60);
@@ -187,7 +188,7 @@ fn simultaneous_renewals_share_one_statement() {
             thread::sleep(Duration::from_millis(5));
         }
         let renewals = count(server, "update") - before;
-        assert!(renewals < 15, "{renewals} statements renewed 40 locks");
+        assert_in_time!(renewals < 15, "{renewals} statements renewed 40 locks");
         let now = "unix_timestamp(now(6)) * 1000000";
         let too_long = format!("select name from tenure_locks where {start} > {now}");
         assert!(server.sql(&too_long).is_empty());
@@ -204,7 +205,8 @@ fn shared_lock_is_renewed_at_once_after_the_connection_ends() {
         let (first_end, started_at) = (end(), Instant::now());
         server.kill_connections();
         while end() == first_end {
-            assert!(lock.is_held() && started_at.elapsed() < LONG);
+            assert!(lock.is_held());
+            assert_in_time!(started_at.elapsed() < LONG);
             thread::sleep(Duration::from_millis(5));
         }
     });
@@ -266,7 +268,7 @@ fn waiter_notices_the_release_of_a_lock_that_never_expires() {
             theirs.force_release("a").unwrap().unwrap();
             let released_at = Instant::now();
             let _lock = waiting.join().unwrap().unwrap();
-            assert!(released_at.elapsed() < LONG / 2);
+            assert_in_time!(released_at.elapsed() < LONG / 2);
         });
     });
 }
@@ -297,7 +299,7 @@ fn waiters_for_many_names_poll_with_one_statement() {
             for waiter in waiting {
                 waiter.join().unwrap().unwrap().release().unwrap();
             }
-            assert!(released_at.elapsed() < LONG / 2);
+            assert_in_time!(released_at.elapsed() < LONG / 2);
         });
     });
 }

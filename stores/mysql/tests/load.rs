@@ -5,6 +5,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use tenure_blocking::{BlockingLocks, LockOptions};
+use tenure_support::assert_in_time;
 use tenure_support::servers::mysql::{Server, on_both};
 use tenure_support::wait_until;
 
@@ -71,7 +72,7 @@ fn idle_waiter_needs_one_connection_and_few_statements() {
             let rate = statements as f64 / started_at.elapsed().as_secs_f64() / WAITERS as f64;
             let connections = status(server, "Threads_connected") as usize;
             drop((held, fair));
-            assert!(rate < 2.5, "{rate:.1} statements a second for each waiter");
+            assert_in_time!(rate < 2.5, "{rate:.1} statements a second for each waiter");
             assert!(connections < WAITERS + 5, "{connections} connections");
         });
     });

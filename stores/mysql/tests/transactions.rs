@@ -7,6 +7,7 @@ use mysql_async::prelude::Queryable as _;
 use mysql_async::{Conn, IsolationLevel, Transaction, TxOpts};
 use tenure_client::once::{Keep, Origin, Period};
 use tenure_mysql::transaction;
+use tenure_support::assert_in_time;
 use tenure_support::servers::mysql::{Server, on_both};
 use tenure_support::wait_until;
 use tokio::runtime::Runtime;
@@ -37,7 +38,7 @@ fn lock_is_released_when_its_transaction_ends() {
                 let mut second = theirs.start_transaction(TxOpts::default()).await.unwrap();
                 let begun = Instant::now();
                 assert!(!transaction::try_lock(&mut second, "a").await.unwrap());
-                assert!(begun.elapsed() < Duration::from_secs(20));
+                assert_in_time!(begun.elapsed() < Duration::from_secs(20));
                 assert!(transaction::try_lock(&mut second, "b").await.unwrap());
                 first
                     .query_drop("update total set value = value + 1")

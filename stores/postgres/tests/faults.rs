@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use tenure_blocking::{BlockingLocks, Cause, Config, Error, open_with};
 use tenure_client::engine::Engine as _;
+use tenure_support::assert_in_time;
 use tenure_support::servers::postgres::{Database, Server, connect};
 use tenure_support::wait::LONG;
 use tenure_support::wait_until;
@@ -341,7 +342,7 @@ fn rule_s9_client_that_loses_the_race_for_a_free_lock_subscribes_to_releases() {
     winner.run("commit");
     let committed_at = Instant::now();
     wait_until_subscribed(&server, &locks);
-    assert!(committed_at.elapsed() < LONG / 2);
+    assert_in_time!(committed_at.elapsed() < LONG / 2);
     locks.force_release("a").unwrap();
     assert!(waiting.join().unwrap().unwrap());
 }
@@ -358,7 +359,7 @@ fn rule_s9_waiter_is_notified_of_a_release_during_the_minimum_hold_time() {
     held.release().unwrap();
     let released_at = Instant::now();
     assert!(waiting.join().unwrap().unwrap());
-    assert!(released_at.elapsed() < LONG / 2);
+    assert_in_time!(released_at.elapsed() < LONG / 2);
 }
 
 #[test]
@@ -378,7 +379,7 @@ fn waiter_subscribes_to_releases_again_after_a_reconnect() {
     held.release().unwrap();
     let released_at = Instant::now();
     assert!(waiting.join().unwrap().unwrap());
-    assert!(released_at.elapsed() < LONG / 4);
+    assert_in_time!(released_at.elapsed() < LONG / 4);
 }
 
 #[test]

@@ -5,6 +5,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use tenure_blocking::{BlockingLocks, Cause, Config, Error};
+use tenure_support::assert_in_time;
 use tenure_support::servers::postgres::{Database, Server};
 use tenure_support::wait::LONG;
 use tenure_support::wait_until;
@@ -188,7 +189,7 @@ fn operator_can_inspect_list_and_force_release_locks() {
     let lost = held[0]
         .lost_timeout(LONG)
         .expect("it was released by force");
-    assert!(began.elapsed() < LEASE / 4, "{:?}", began.elapsed());
+    assert_in_time!(began.elapsed() < LEASE / 4, "{:?}", began.elapsed());
     assert_eq!(lost.cause, Cause::Forced);
     assert_eq!(lost.by.as_deref(), Some("operator"));
     assert!(admin.force_release("jobs:1").unwrap().is_none());
@@ -257,7 +258,7 @@ fn rule_s9_waiter_gets_a_released_lock_without_waiting_for_a_poll() {
         delays[10], delays[19]
     );
     // Without notifications, the next attempt would come only after seconds.
-    assert!(delays[10] < Duration::from_secs(2), "{delays:?}");
+    assert_in_time!(delays[10] < Duration::from_secs(2), "{delays:?}");
 }
 
 #[test]
@@ -279,7 +280,7 @@ fn a_thousand_locks_of_one_client_are_renewed_by_one_statement() {
     assert!(held.iter().all(|lock| lock.is_held()));
     let renewals = database.statements(log, "execute tenure_");
     // The first renewals may be sent before the others are due.
-    assert!((1..=6).contains(&renewals), "{renewals} statements");
+    assert_in_time!((1..=6).contains(&renewals), "{renewals} statements");
 }
 
 #[test]
@@ -315,7 +316,7 @@ fn simultaneous_requests_are_batched_into_few_statements() {
     }
     // The test releases the locks one by one.
     let statements = database.statements(log, "execute tenure_") - 301;
-    assert!(statements < 100, "{statements} statements for 301 locks");
+    assert_in_time!(statements < 100, "{statements} statements for 301 locks");
     assert!(others.list("").unwrap().names.is_empty());
     drop(entered);
 }

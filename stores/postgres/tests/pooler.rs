@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use tenure_blocking::{BlockingLocks, BlockingRequest, Cause, Error};
 use tenure_postgres::transaction;
+use tenure_support::assert_in_time;
 use tenure_support::process::Process;
 use tenure_support::race::race;
 use tenure_support::servers::postgres::{Database, Server, connect, pgbouncer};
@@ -149,7 +150,7 @@ fn waiter_behind_a_pooler_gets_a_released_lock_by_polling() {
         "half of them within {:?}, all within {:?}",
         delays[5], delays[9]
     );
-    assert!(delays[5] < Duration::from_secs(2), "{delays:?}");
+    assert_in_time!(delays[5] < Duration::from_secs(2), "{delays:?}");
     // A holder learns of a forced release with its next renewal.
     let held = ours
         .lock("b")

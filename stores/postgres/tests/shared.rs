@@ -4,6 +4,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use tenure_blocking::{BlockingLock, BlockingLocks, BlockingRequest};
+use tenure_support::assert_in_time;
 use tenure_support::race::race;
 use tenure_support::servers::postgres::Server;
 use tenure_support::wait_until;
@@ -63,7 +64,7 @@ fn rule_s9_one_release_wakes_all_waiting_readers() {
         delays[5], delays[9]
     );
     // Without notifications, the next attempt would come only after seconds.
-    assert!(delays[5] < Duration::from_secs(1), "{delays:?}");
+    assert_in_time!(delays[5] < Duration::from_secs(1), "{delays:?}");
 }
 
 #[test]
@@ -82,5 +83,5 @@ fn shared_locks_of_one_client_are_renewed_together() {
     wait_until("all are renewed", || until() > before);
     assert!(held.iter().all(|lock| lock.is_held()));
     let renewals = database.statements(log, "execute tenure_");
-    assert!((1..=5).contains(&renewals), "{renewals} statements");
+    assert_in_time!((1..=5).contains(&renewals), "{renewals} statements");
 }

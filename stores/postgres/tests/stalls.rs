@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use tenure_blocking::LockOptions;
+use tenure_support::assert_in_time;
 use tenure_support::servers::postgres::{Server, connect};
 use tenure_support::wait::LONG;
 use tenure_support::wait_until;
@@ -122,7 +123,7 @@ fn attempts_do_not_wait_for_one_locked_row_after_another() {
     for name in &names {
         locks.try_acquire(name).unwrap_err();
     }
-    assert!(started_at.elapsed() < Duration::from_secs(10));
+    assert_in_time!(started_at.elapsed() < Duration::from_secs(10));
 }
 
 #[test]

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use rusqlite::{Connection, named_params};
 use tempfile::TempDir;
 use tenure_blocking::{Attempt, BlockingLocks, Config, open_with};
+use tenure_support::assert_in_time;
 
 const TABLE: &str = "__distributed_locks";
 const LEASE: Duration = Duration::from_secs(30);
@@ -209,7 +210,7 @@ fn lock_of_a_dead_dotnet_program_is_free_when_its_row_expires() {
     let began = Instant::now();
     let lock = tenure.acquire("a").unwrap();
     assert!(dotnet.now() >= expires_at);
-    assert!(began.elapsed() < LEASE);
+    assert_in_time!(began.elapsed() < LEASE);
     drop(lock);
 }
 
@@ -255,7 +256,7 @@ fn fair_locks_and_operator_commands_work_with_a_dotnet_table() {
         .unwrap()
         == 0
     {
-        assert!(Instant::now() < until);
+        assert_in_time!(Instant::now() < until);
     }
     lock.release().unwrap();
     assert!(waiting.join().unwrap().confirmed);

@@ -91,18 +91,13 @@ pub fn all() -> Vec<Combination> {
 }
 
 impl Combination {
-    /// Returns the prefix of the test names. Those that start with `databases::` run in one process, and so do those with `deployments::`.
+    /// Returns the prefix of the test names. It begins with the [group](Combination::group).
     #[must_use]
     pub fn name(&self) -> String {
         let (runtime, store) = (self.runtime(), self.store());
-        let group = match self {
-            Combination::Database(..)
-            | Combination::Sessions(..)
-            | Combination::Etcd(_)
-            | Combination::Kubernetes(_) => "databases::",
-            Combination::Deployed(..) => "deployments::",
-            _ => "",
-        };
+        let group = self
+            .group()
+            .map_or(String::new(), |group| format!("{group}::"));
         format!("{group}{runtime}::{store}")
             .replace(", ", "-")
             .replace(' ', "-")
@@ -140,17 +135,29 @@ impl Combination {
         }
     }
 
-    /// Returns whether only `cargo xtask verify` runs this combination. Databases are not installed everywhere.
+    /// Returns the part of `cargo xtask verify` that runs this, or `None` for `cargo xtask test`.
     #[must_use]
-    pub fn is_verify_only(&self) -> bool {
-        matches!(
-            self,
-            Combination::Database(..)
-                | Combination::Sessions(..)
-                | Combination::Deployed(..)
-                | Combination::Etcd(_)
-                | Combination::Kubernetes(_)
-        ) || !DEFAULT_RUNTIMES.contains(&self.runtime())
+    pub fn group(&self) -> Option<&'static str> {
+        // CI runs `stores` for every commit. There, each store has one runtime, and all of them occur.
+        let runtime_in_stores = match *self {
+            Combination::Simulated(_) => return None,
+            Combination::Server(..) | Combination::Memory(_) | Combination::File(_) => {
+                return (!DEFAULT_RUNTIMES.contains(&self.runtime())).then_some("runtimes");
+            }
+            Combination::Deployed(_, how, kind) => {
+                DEPLOYMENTS.iter().position(|it| *it == (how, kind))
+            }
+            Combination::Sessions(_, server) => {
+                SessionServer::ALL.iter().position(|it| *it == server)
+            }
+            Combination::Database(_, kind) => Database::ALL.iter().position(|it| *it == kind),
+            Combination::Etcd(_) => Some(3),
+            Combination::Kubernetes(_) => Some(4),
+        };
+        match runtime_in_stores.is_some_and(|at| runtimes::REAL[at].name == self.runtime()) {
+            true => Some("stores"),
+            false => Some("databases"),
+        }
     }
 
     /// Returns `false` if the kind of server is not selected for this test run, or if its store is not built.
@@ -293,6 +300,22 @@ impl Combination {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn every_store_and_every_runtime_is_in_test_or_in_stores() {
+        let mut checked = all();
+        checked.retain(|it| matches!(it.group(), None | Some("stores")));
+        for wanted in all() {
+            assert!(
+                checked.iter().any(|it| it.store() == wanted.store()),
+                "{wanted:?}"
+            );
+            assert!(
+                checked.iter().any(|it| it.runtime() == wanted.runtime()),
+                "{wanted:?}"
+            );
+        }
+    }
 
     /// With a misspelt name, `cargo xtask test` would silently skip the runtime.
     #[test]

@@ -17,9 +17,10 @@ written once, and runs on every runtime and on every store that has the features
 
 | command | runs the scenarios |
 |---|---|
-| `cargo xtask test` | with tokio and with threads, on all stores except the databases, clusters and sentinels |
-| `cargo xtask verify` | with the other runtimes in memory, on SQLite and on one version of Redis or Valkey, and with one runtime on the databases, clusters and sentinels |
-| `cargo xtask verify databases` | with every runtime on the databases |
+| `cargo xtask test` | in the simulation, and with tokio and threads in memory, on SQLite and on one Redis |
+| `cargo xtask verify stores` | on each database, cluster and set of sentinels, on etcd and on Kubernetes, each with one fixed runtime |
+| `cargo xtask verify runtimes` | with the other runtimes in memory, on SQLite and on one version of Redis or Valkey |
+| `cargo xtask verify databases` | on the stores of `stores`, with their other runtimes |
 
 ## Runtimes
 

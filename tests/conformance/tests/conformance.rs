@@ -1,6 +1,6 @@
 //! Defines one test for each scenario, runtime and store.
 //!
-//! `cargo xtask test` covers the default runtimes. The other tests are marked as ignored, and `cargo xtask verify runtimes databases cluster`
+//! `cargo xtask test` covers the default runtimes. The other tests are marked as ignored, and `cargo xtask verify stores runtimes databases`
 //! runs them.
 
 use std::env;
@@ -10,6 +10,7 @@ use std::process::ExitCode;
 use libtest_mimic::{Arguments, Failed, Trial};
 use tenure_conformance::matrix::Combination;
 use tenure_conformance::{Scenario, matrix, scenarios};
+use tenure_support::retry::verdict;
 
 fn main() -> ExitCode {
     let (arguments, mut trials) = (Arguments::from_args(), Vec::new());
@@ -23,33 +24,11 @@ fn main() -> ExitCode {
         for scenario in scenarios::all() {
             if combination.supports(&scenario) {
                 let name = format!("{}::{}", combination.name(), scenario.name);
-                let (is_verify_only, test_name) = (combination.is_verify_only(), name.clone());
-                let run = move || run_with_retries(&combination, &scenario, &test_name);
+                let is_verify_only = combination.group().is_some();
+                let run = move || verdict(combination.run(&scenario));
                 trials.push(Trial::test(name, run).with_ignored_flag(is_verify_only));
             }
         }
     }
     libtest_mimic::run(&arguments, trials).exit_code()
-}
-
-/// Retries a failed scenario, because a busy machine can stall it for a whole lease. Under nextest, the runner does the retries.
-fn run_with_retries(
-    combination: &Combination,
-    scenario: &Scenario,
-    name: &str,
-) -> Result<(), Failed> {
-    let is_repeated = env::var_os("NEXTEST").is_some();
-    let mut tries = if is_repeated { 1 } else { 3 };
-    loop {
-        tries -= 1;
-        let why = match catch_unwind(AssertUnwindSafe(|| combination.run(scenario))) {
-            Ok(Ok(())) => return Ok(()),
-            Ok(Err(why)) => why.to_string(),
-            Err(_) => "it panicked, as shown above".to_owned(),
-        };
-        if tries == 0 {
-            return Err(why.into());
-        }
-        println!("FLAKY {name}: {why}");
-    }
 }

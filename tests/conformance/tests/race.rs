@@ -19,6 +19,7 @@ use tenure_blocking::{BlockingLocks, Config, Error, open_with};
 use tenure_conformance::backends::{Database, InDatabase};
 use tenure_conformance::{Failure, Outcome, open};
 use tenure_core::rng::Rng;
+use tenure_support::retry::verdict;
 use tenure_support::servers::{etcd, kubernetes};
 use tenure_support::witness::Witness;
 use tenure_support::{Server, ServerVersion};
@@ -79,7 +80,7 @@ fn trial(store: &str, race: impl FnOnce() -> Outcome + Send + 'static) -> Trial 
 }
 
 fn named_trial(name: String, race: impl FnOnce() -> Outcome + Send + 'static) -> Trial {
-    Trial::test(name, || race().map_err(|why| Failed::from(why.to_string())))
+    Trial::test(name, || verdict(race()))
 }
 
 fn connect(url: &str) -> Result<BlockingLocks, Failure> {

@@ -5,7 +5,7 @@
 use std::future::Future;
 use std::ops::DerefMut;
 use std::pin::{Pin, pin};
-use std::process::{Command, ExitCode};
+use std::process::{Command, ExitCode, Termination as _};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -34,13 +34,7 @@ fn main() -> ExitCode {
     if let [_, word, runtime] = &words[..]
         && word == RUN_ON
     {
-        return match run_on(runtime) {
-            Ok(()) => ExitCode::SUCCESS,
-            Err(why) => {
-                eprintln!("{why}");
-                ExitCode::FAILURE
-            }
-        };
+        return run_on(runtime).report();
     }
     let trials = runtimes::REAL.map(|runtime| {
         let name = runtime.name.replace(", ", "-").replace(' ', "-");

@@ -18,6 +18,7 @@ pub mod process;
 pub mod proxy;
 #[cfg(feature = "databases")]
 pub mod race;
+pub mod retry;
 pub mod servers;
 pub mod wait;
 #[cfg(feature = "redis")]

@@ -7,6 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use tenure_blocking::{BlockingLock, BlockingLocks, Cause, Config, Error};
+use tenure_support::assert_in_time;
 use tenure_support::{
     Cut, Failure, Handshake, Model, Observed, Proxy, ReceivedCommand, Recorder, ScriptedReply,
     ScriptedServer, Server, ServerVersion, Side, eventually, key_of,
@@ -167,7 +168,7 @@ fn waiting_thread_does_not_delay_other_threads() -> Outcome {
         locks.acquire("a")?.release()?;
     }
     // If each call waited for the driver to resume reading, this would take much longer.
-    assert!(began.elapsed() < LONG / 4, "{:?}", began.elapsed());
+    assert_in_time!(began.elapsed() < LONG / 4, "{:?}", began.elapsed());
     server.client()?.del(&key_of("taken"))?;
     waiting.join().unwrap()?;
     Ok(())
@@ -285,7 +286,7 @@ fn thread_that_waits_for_a_loss_learns_of_a_deleted_key() -> Outcome {
     server.client()?.del(&key_of("a"))?;
     let lost = lock.lost_timeout(LONG).ok_or("no loss was reported")?;
     assert_eq!(lost.cause, Cause::Gone);
-    assert!(eventually(LONG, || !calls.lock().unwrap().is_empty()));
+    assert_in_time!(eventually(LONG, || !calls.lock().unwrap().is_empty()));
     assert_eq!(*calls.lock().unwrap(), [lost]);
     assert!(matches!(lock.release(), Err(Error::Lost(_))));
     Ok(())
@@ -308,7 +309,7 @@ fn dropped_lock_is_free_immediately() -> Outcome {
         let _: () = drop(lock);
         Ok(())
     })?;
-    assert!(dropped < released * 10, "{dropped:?}, {released:?}");
+    assert_in_time!(dropped < released * 10, "{dropped:?}, {released:?}");
     locks.close();
     assert!(server.client()?.keys()?.is_empty());
     Ok(())

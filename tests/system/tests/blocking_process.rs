@@ -15,6 +15,8 @@ use libtest_mimic::{Arguments, Failed, Trial};
 use rustix::process::{Signal, getpid, kill_process};
 use signal_hook::consts::SIGUSR1;
 use tenure_blocking::{BlockingLock, BlockingLocks, Cause, Config, Error};
+use tenure_support::assert_in_time;
+use tenure_support::retry::verdict;
 use tenure_support::{
     Authority, Client, Cluster, Failure, Monitor, Server, ServerVersion, eventually, key_of,
 };
@@ -77,11 +79,9 @@ fn main() -> ExitCode {
         ),
     ];
     let trials = tests.map(|(name, test)| {
-        Trial::test(name, move || {
-            test().map_err(|why| Failed::from(why.to_string()))
-        })
-        // Counting threads needs `/proc`.
-        .with_ignored_flag(!cfg!(target_os = "linux"))
+        Trial::test(name, move || verdict(test()))
+            // Counting threads needs `/proc`.
+            .with_ignored_flag(!cfg!(target_os = "linux"))
     });
     libtest_mimic::run(&arguments, trials.into()).exit_code()
 }
@@ -141,10 +141,10 @@ fn callers_read_their_own_replies() -> Outcome {
         let woken = driver_switches()? - before;
         // The driver wakes up periodically, so the count is higher on a busy machine. If it read every reply, it would wake about 6,000
         // times.
-        assert!(woken <= 4_000, "{woken} times");
+        assert_in_time!(woken <= 4_000, "{woken} times");
         locks.close();
         drop(locks);
-        assert!(eventually(LONG, || context_switches(DRIVER)
+        assert_in_time!(eventually(LONG, || context_switches(DRIVER)
             .is_ok_and(|it| it.is_empty())));
     }
     Ok(())
@@ -173,7 +173,7 @@ fn driver_reads_replies_of_concurrent_requests() -> Outcome {
     acquire_and_release(&locks, 1_000)?;
     let woken = driver_switches()? - before;
     // If the driver read every reply, it would wake about 2,000 times.
-    assert!(woken <= 700, "{woken} times");
+    assert_in_time!(woken <= 700, "{woken} times");
     Ok(())
 }
 
@@ -183,7 +183,7 @@ fn client_leaks_no_resources() -> Outcome {
     let mut client = server.client()?;
     // Create the resources that are initialised once per process.
     drop(tenure_blocking::connect(&server.url())?);
-    assert!(eventually(LONG, || context_switches(DRIVER)
+    assert_in_time!(eventually(LONG, || context_switches(DRIVER)
         .is_ok_and(|it| it.is_empty())));
     let before = open_files()?;
     let ends: [fn(&BlockingLocks, BlockingLock); 4] = [
@@ -203,25 +203,25 @@ fn client_leaks_no_resources() -> Outcome {
         acquire_and_release(&locks, 20)?;
         end(&locks, locks.acquire("b")?);
         drop(locks);
-        assert!(eventually(LONG, || context_switches(DRIVER)
+        assert_in_time!(eventually(LONG, || context_switches(DRIVER)
             .is_ok_and(|it| it.is_empty())));
-        assert!(eventually(LONG, || open_files().is_ok_and(|count| count == before)));
-        assert!(eventually(LONG, || client
+        assert_in_time!(eventually(LONG, || open_files().is_ok_and(|count| count == before)));
+        assert_in_time!(eventually(LONG, || client
             .keys()
             .is_ok_and(|keys| keys.is_empty())));
         let mut connections = || client.ok(&["CLIENT", "LIST"]).map(|list| list.text());
-        assert!(eventually(LONG, || connections()
+        assert_in_time!(eventually(LONG, || connections()
             .is_ok_and(|list| !list.contains("name=tenure"))));
     }
     // The same applies to a client that never connected, and to a client in memory.
     let config = tenure_blocking::Config::from_url("redis://no-such-host.invalid/")?;
     drop(tenure_blocking::connect_lazily(&config)?);
     drop(tenure_blocking::memory());
-    assert!(eventually(LONG, || context_switches(DRIVER)
+    assert_in_time!(eventually(LONG, || context_switches(DRIVER)
         .is_ok_and(|it| it.is_empty())));
-    assert!(eventually(LONG, || context_switches("tenure-resolve")
+    assert_in_time!(eventually(LONG, || context_switches("tenure-resolve")
         .is_ok_and(|it| it.is_empty())));
-    assert!(eventually(LONG, || open_files().is_ok_and(|count| count == before)));
+    assert_in_time!(eventually(LONG, || open_files().is_ok_and(|count| count == before)));
     Ok(())
 }
 

@@ -14,6 +14,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use tenure_client::Held;
+use tenure_support::assert_in_time;
 use tenure_support::servers::redis::tenure::LONG;
 use tenure_support::{
     Client, CommandLog, Cut, ExecutedCommand, Failure, Observed, Proxy, Server, ServerVersion,
@@ -116,7 +117,7 @@ impl TestContext {
     fn assert_nothing_left(&mut self) -> Outcome {
         let client = &mut self.client;
         let empty = || client.keys().is_ok_and(|keys| keys.is_empty());
-        assert!(eventually(SOON, empty), "{:?}", self.client.keys());
+        assert_in_time!(eventually(SOON, empty), "{:?}", self.client.keys());
         let seen = self.command_log.all()?;
         let renewals: Vec<_> = seen.iter().filter(|seen| is_renewal(seen)).collect();
         assert!(renewals.is_empty(), "{:?}", command_lines(renewals));
@@ -346,7 +347,7 @@ fn cut(kind: ServerVersion, instants: usize) -> Outcome {
                 let mut context = Context::from_waker(Waker::noop());
                 assert!(acquiring.as_mut().poll(&mut context).is_pending());
                 let (client, key) = (&mut test.client, key_of(&name));
-                assert!(eventually(LONG, || client.exists(&key).unwrap_or(false)));
+                assert_in_time!(eventually(LONG, || client.exists(&key).unwrap_or(false)));
                 executed += 1;
                 if number % 2 == 0 {
                     proxy.cut(Cut::Reset);

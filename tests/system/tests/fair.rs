@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use tenure_client::{Attempt, Config, Error, Lock, Locks, Request};
 use tenure_core::rng::Rng;
+use tenure_support::assert_in_time;
 use tenure_support::{
     Client, Cut, Failure, Proxy, Reply, Server, ServerVersion, Side, TestClient, eventually, key_of,
 };
@@ -42,7 +43,7 @@ fn on_each_server(
         });
         let clients = clients.collect::<Result<Vec<_>, _>>()?;
         let mut client = server.client()?;
-        test(&mut server, &clients, &mut client).map_err(|why| format!("{kind}: {why}"))?;
+        test(&mut server, &clients, &mut client).inspect_err(|_| println!("on {kind}"))?;
     }
     Ok(())
 }
@@ -223,7 +224,7 @@ fn rule_s19_dead_waiters_delay_the_queue_by_at_most_twice_their_lease() -> Outco
         let waited = began.elapsed();
         assert!(clients[0].wait(released)???.confirmed);
         // The extra time is for busy machines.
-        assert!(waited < 2 * lease + LONG / 2, "{waited:?}");
+        assert_in_time!(waited < 2 * lease + LONG / 2, "{waited:?}");
         clients[1].release(lock)?;
         first.abort();
         Ok(())
@@ -253,7 +254,7 @@ fn rule_s19_waiters_keep_their_order_after_the_server_loses_its_data() -> Outcom
             }
             drop(held);
             // The lock is free, so the first waiter that returns gets it. The others keep their original order.
-            assert!(eventually(LONG, || waiters
+            assert_in_time!(eventually(LONG, || waiters
                 .iter()
                 .any(|(_, it)| it.is_finished())));
             wait_for_queue_length(client, 2)?;

@@ -4,6 +4,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tenure_client::fence::{FencedWrite, WriteResult};
 use tenure_client::{Error, Failure as ClientFailure, FenceFault, Lock, Reason, Wait};
+use tenure_support::out_of_time;
 use tenure_support::{
     Client, Cut, Failure, Proxy, Reply, Server, ServerVersion, Side, TestClient, eventually, key_of,
 };
@@ -20,7 +21,7 @@ fn on_each_server(test: impl Fn(&mut Server, &TestClient, &mut Client) -> Outcom
         let mut server = Server::start(kind, &[])?;
         let tenure = TestClient::connect(&server.url(), "me")?;
         let mut client = server.client()?;
-        test(&mut server, &tenure, &mut client).map_err(|why| format!("{kind}: {why}"))?;
+        test(&mut server, &tenure, &mut client).inspect_err(|_| println!("on {kind}"))?;
     }
     Ok(())
 }
@@ -221,7 +222,7 @@ fn rule_s14_unanswered_attempt_gets_a_new_fence_that_renewals_keep() -> Outcome 
         let request = tenure.locks().lock("a").lease(MINUTE).fenced();
         let waiting = tenure.spawn(request.wait(SOON).acquire());
         if !eventually(SOON, || client.exists(&key_of("a")).unwrap_or(false)) {
-            return Err("nothing was acquired".into());
+            return Err(out_of_time("nothing was acquired"));
         }
         let left: u64 = String::from_utf8(client.get(COUNTER)?.ok_or("none")?)?.parse()?;
         proxy.cut(Cut::Reset);

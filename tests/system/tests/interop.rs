@@ -147,7 +147,7 @@ fn run_cases(test: Test, kind: ServerVersion) -> Outcome {
         let mut client = server.client()?;
         let key = format!("{}{NAME}", case.prefix);
         test(case, &server, &tenure, &mut client, &key)
-            .map_err(|error| format!("{kind} {case:?}: {error}"))?;
+            .inspect_err(|_| println!("on {kind} {case:?}"))?;
         assert_eq!(client.keys()?, [""; 0], "{kind} {case:?}");
     }
     Ok(())

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tenure_client::fence::{FencedWrite, WriteResult};
 use tenure_client::{Request, Wait};
+use tenure_support::out_of_time;
 use tenure_support::{
     Client, Failure, Reply, Server, ServerVersion, TestClient, eventually, key_of,
 };
@@ -19,7 +20,7 @@ fn on_each_server(test: impl Fn(&Server, &TestClient, &mut Client) -> Outcome) -
         let server = Server::start(kind, &[])?;
         let tenure = TestClient::connect(&server.url(), "me")?;
         let mut client = server.client()?;
-        test(&server, &tenure, &mut client).map_err(|why| format!("{kind}: {why}"))?;
+        test(&server, &tenure, &mut client).inspect_err(|_| println!("on {kind}"))?;
     }
     Ok(())
 }
@@ -55,7 +56,7 @@ fn rule_s6_release_and_drop_keep_the_lock_taken_until_the_minimum_hold_time_ends
                     .is_ok_and(|token| token.is_some_and(|token| token.starts_with(b"tn1:c:")))
             };
             if !eventually(SOON, is_replaced) {
-                return Err("no placeholder was written".into());
+                return Err(out_of_time("no placeholder was written"));
             }
             assert!(has_min_hold_placeholder(client)?);
             let attempt = other.wait(other.locks().try_acquire("a"))??;

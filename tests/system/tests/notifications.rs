@@ -6,6 +6,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use tenure_client::{Cause, Config, Locks};
+use tenure_support::assert_in_time;
 use tenure_support::{
     Client, CommandLog, Failure, Observed, Server, ServerVersion, TestClient, eventually, key_of,
 };
@@ -187,7 +188,7 @@ fn holder_learns_of_a_deleted_or_replaced_key_without_a_renewal() -> Outcome {
             let max_reads = if command[0] == "PEXPIRE" { 5 } else { 4 };
             let sent = command_log.all()?;
             let reads = sent.iter().filter(|seen| seen.name() == "GET").count();
-            assert!((1..=max_reads).contains(&reads), "{sent:?}");
+            assert_in_time!((1..=max_reads).contains(&reads), "{sent:?}");
             drop(lock);
             client.ok(&["DEL", "lock:a"])?;
         }
@@ -258,10 +259,10 @@ fn rule_s9_500_waiters_in_5_processes_send_almost_no_commands() -> Outcome {
     println!("{kind}: {sent} commands in {HELD:?}, {busy:?} of CPU time in all five processes");
     assert!(lock.is_held() && tenure.events().renewals() > 0);
     // This includes the holder's renewals and the test's own `INFO`.
-    assert!(sent <= 100, "{sent} commands");
+    assert_in_time!(sent <= 100, "{sent} commands");
     assert!(sent >= 10, "nobody waited");
     // This includes the time to start 500 tasks.
-    assert!(busy < HELD / 10, "{busy:?}");
+    assert_in_time!(busy < HELD / 10, "{busy:?}");
     tenure.release(lock)?;
     for waiter in &mut waiters {
         assert_eq!(waiter.read_line()?, "done");

@@ -5,6 +5,8 @@ use std::time::Duration;
 use tenure_client::{
     Cause, ConnectionFault, Error, Failure as ClientFailure, Reason, UnsuitableServer, Warning,
 };
+use tenure_support::assert_in_time;
+use tenure_support::out_of_time;
 use tenure_support::{
     Client, Cut, Failure, Observed, Proxy, Server, ServerVersion, Side, TestClient, eventually,
     key_of,
@@ -19,7 +21,7 @@ fn on_each_server(test: impl Fn(&Server, &mut Client) -> Outcome) -> Outcome {
     for kind in ServerVersion::selected() {
         let server = Server::start(kind, &[])?;
         let mut client = server.client()?;
-        test(&server, &mut client).map_err(|why| format!("{kind}: {why}"))?;
+        test(&server, &mut client).inspect_err(|_| println!("on {kind}"))?;
     }
     Ok(())
 }
@@ -37,7 +39,7 @@ fn inspect_describes_locks_and_foreign_keys() -> Outcome {
         let found = inspect("a")??.ok_or("no holder")?;
         assert_eq!(found.label.as_deref(), Some("the%20holder%201"));
         let ago = found.since.ok_or("no time")?.elapsed()?;
-        assert!(ago < SOON, "{ago:?}");
+        assert_in_time!(ago < SOON, "{ago:?}");
         let left = found.remaining.ok_or("no expiry")?;
         assert!(left > MINUTE - SOON && left <= MINUTE, "{left:?}");
         assert_eq!(found.warnings, []);
@@ -128,7 +130,7 @@ fn rule_s8_force_release_wakes_a_waiter_and_notifies_the_holder() -> Outcome {
         let lock = a.hold("n", MINUTE * 5)?;
         let waiting = b.spawn(b.locks().lock("n").lease(MINUTE * 5).acquire());
         if !eventually(SOON, || client.calls("set").is_ok_and(|calls| calls >= 2)) {
-            return Err("the waiter made no attempt".into());
+            return Err(out_of_time("the waiter made no attempt"));
         }
         let force = || operator.wait(operator.locks().force_release("n"));
         let removed = force()??.ok_or("nothing was removed")?;
@@ -208,7 +210,7 @@ fn rule_s5_unanswered_force_release_reports_an_unknown_outcome() -> Outcome {
         proxy.hold(Side::ToClient);
         let forcing = tenure.spawn(tenure.locks().force_release("n"));
         if !eventually(SOON, || !client.exists(&key_of("n")).unwrap_or(true)) {
-            return Err("nothing was forced".into());
+            return Err(out_of_time("nothing was forced"));
         }
         proxy.cut(Cut::Reset);
         proxy.release(Side::ToClient);
@@ -352,7 +354,7 @@ fn store_info_describes_the_server() -> Outcome {
             .ok_or("no clock")?
             .elapsed()
             .unwrap_or_else(|error| error.duration());
-        assert!(clock_difference < SOON, "{clock_difference:?}");
+        assert_in_time!(clock_difference < SOON, "{clock_difference:?}");
         for name in [
             "redis_version",
             "uptime_in_seconds",

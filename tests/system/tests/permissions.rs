@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use tenure_client::{Error, Wait};
+use tenure_support::out_of_time;
 use tenure_support::{
     Cut, Failure, Observed, Proxy, Server, ServerVersion, Side, TestClient, eventually, key_of,
 };
@@ -83,7 +84,7 @@ fn use_all_lock_commands(
             .acquire(),
     );
     if !eventually(SOON, || client.exists(&key).unwrap_or(false)) {
-        return Err("nothing was acquired".into());
+        return Err(out_of_time("nothing was acquired"));
     }
     proxy.cut(Cut::Reset);
     proxy.release(Side::ToClient);
@@ -370,7 +371,7 @@ const FEATURES: [Feature; 9] = [
             let mut client = server.client()?;
             let has_attempted = || client.calls("set").is_ok_and(|calls| calls >= 2);
             if !eventually(SOON, has_attempted) {
-                return Err("the waiter made no attempt".into());
+                return Err(out_of_time("the waiter made no attempt"));
             }
             other.release(lock)?;
             let lock = tenure.wait(waiting)???;

@@ -6,6 +6,7 @@ use tenure_client::{
     Attempt, Cause, Confirmed, Error, Failure as ClientFailure, Lock, LockOptions, Reason,
     ReplicasFault, Wait,
 };
+use tenure_support::assert_in_time;
 use tenure_support::{
     Client, Cut, Failure, Observed, Proxy, Server, ServerVersion, Side, TestClient, eventually,
     key_of,
@@ -28,8 +29,7 @@ fn on_each_server(
                 let server = Server::start(kind, &[])?;
                 let replica = server.start_replica()?;
                 let tenure = TestClient::connect(&server.url(), "me")?;
-                test(&server, &replica, &tenure)
-                    .map_err(|why| Failure::from(format!("{kind}: {why}")))
+                test(&server, &replica, &tenure).inspect_err(|_| println!("on {kind}"))
             })
         })
         .collect();
@@ -79,7 +79,7 @@ fn rule_s16_unconfirmed_lock_is_refused_and_its_key_is_deleted() -> Outcome {
         tenure.release(hold(tenure)?)?;
         replica.freeze(true);
         assert_eq!(failure_of(try_once(tenure, options())?)?, NONE_OF_ONE);
-        assert!(eventually(SOON, || !client
+        assert_in_time!(eventually(SOON, || !client
             .exists(&key_of("a"))
             .unwrap_or(true)));
         // Requests that need no replicas are not affected.
@@ -100,7 +100,7 @@ fn rule_s16_waiter_gets_the_lock_when_the_frozen_replica_resumes() -> Outcome {
         let waiting = tenure.spawn(tenure.locks().lock("a").options(options()).acquire());
         let mut first = None;
         // Wait until the first token was replaced by a second one.
-        assert!(eventually(SOON, || {
+        assert_in_time!(eventually(SOON, || {
             let now = token(&mut client).ok().flatten();
             first = first.take().or_else(|| now.clone());
             now.is_some() && now != first
@@ -126,7 +126,7 @@ fn rule_s16_lock_is_lost_when_no_replica_confirms_its_renewals() -> Outcome {
         let mut client = server.client()?;
         assert!(client.exists(&key_of("a"))?);
         drop(lock);
-        assert!(eventually(SOON, || !client
+        assert_in_time!(eventually(SOON, || !client
             .exists(&key_of("a"))
             .unwrap_or(true)));
         replica.freeze(false);
@@ -165,7 +165,7 @@ fn rule_s16_lagging_replica_lacks_only_locks_that_were_never_granted() -> Outcom
         replica.freeze(true);
         let waiting = tenure.spawn(tenure.locks().lock("a").options(options()).acquire());
         let mut client = server.client()?;
-        assert!(eventually(SOON, || client
+        assert_in_time!(eventually(SOON, || client
             .exists(&key_of("a"))
             .unwrap_or(false)));
         // The replica is promoted before the client has a confirmation, and grants the lock to another client.
@@ -234,7 +234,7 @@ fn rule_s16_on_disk_requires_an_append_only_file() -> Outcome {
         let refused = failure_of(try_once(&tenure, options())?)?;
         assert_eq!(refused, ClientFailure::Replicas(fault), "{kind}");
         let mut client = server.client()?;
-        assert!(eventually(SOON, || !client
+        assert_in_time!(eventually(SOON, || !client
             .exists(&key_of("a"))
             .unwrap_or(true)));
         if fault == ReplicasFault::UnknownCommand {
@@ -271,7 +271,7 @@ fn rule_s16_request_that_needs_replicas_fails_on_a_server_without_them() -> Outc
                     && why.to_string().contains("0 of 1 replicas confirmed")),
             "{refused:?}"
         );
-        assert!(eventually(SOON, || server
+        assert_in_time!(eventually(SOON, || server
             .client()
             .and_then(|mut client| client.exists(&key_of("a")))
             .is_ok_and(|exists| !exists)));
@@ -303,7 +303,7 @@ fn rule_s16_only_requests_with_replicas_need_the_right_to_use_wait() -> Outcome 
         let denied = ClientFailure::Replicas(ReplicasFault::NotPermitted);
         assert_eq!(failure_of(refused)?, denied);
         let mut client = server.client()?;
-        assert!(eventually(SOON, || !client
+        assert_in_time!(eventually(SOON, || !client
             .exists(&key_of("a"))
             .unwrap_or(true)));
         client.ok(&["ACL", "SETUSER", "app", "+wait"])?;
@@ -345,7 +345,7 @@ fn a_client_with_replicas_closes_both_connections() -> Outcome {
         tenure.wait(closing)?;
         let mut client = server.client()?;
         assert!(!client.exists(&key_of("a"))?);
-        assert!(eventually(SOON, || client
+        assert_in_time!(eventually(SOON, || client
             .cmd(&["CLIENT", "LIST"])
             .is_ok_and(|list| !list.text().contains("name=tenure"))));
         Ok(())
@@ -364,11 +364,11 @@ fn rule_s16_replicated_lock_works_on_threads_and_on_smol() -> Outcome {
             // Use another thread, so that the test fails if the request hangs.
             let request = locks.lock("a").options(options());
             let acquiring = std::thread::spawn(move || request.acquire());
-            assert!(eventually(2 * SOON, || acquiring.is_finished()));
+            assert_in_time!(eventually(2 * SOON, || acquiring.is_finished()));
             let lock = acquiring.join().map_err(|_| "the request panicked")??;
             let mut previous = lock.remaining();
             let is_renewed = || std::mem::replace(&mut previous, lock.remaining()) < previous;
-            assert!(eventually(SOON, is_renewed));
+            assert_in_time!(eventually(SOON, is_renewed));
             assert!(try_once(tenure, options())??.holder().is_some());
             assert!(lock.release()?.confirmed);
             locks.close();

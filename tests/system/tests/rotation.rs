@@ -23,7 +23,7 @@ fn on_each_server(test: impl Fn(&mut Server, &mut Client) -> Outcome) -> Outcome
     for kind in ServerVersion::selected() {
         let mut server = Server::start(kind, &[])?;
         let mut client = server.client()?;
-        test(&mut server, &mut client).map_err(|why| format!("{kind}: {why}"))?;
+        test(&mut server, &mut client).inspect_err(|_| println!("on {kind}"))?;
     }
     Ok(())
 }

@@ -18,6 +18,7 @@ use tenure_core::record::Record;
 use tenure_core::redis::{Output, RedisClient, RedisConfig};
 use tenure_core::resp::Value;
 use tenure_core::time::Tick;
+use tenure_support::out_of_time;
 use tenure_support::servers::redis::fake::OtherProtocol;
 use tenure_support::{
     Authority, Client, Cut, Failure, Handshake, Hello, Model, Proxy, ReceivedCommand,
@@ -316,7 +317,7 @@ fn run_all_outcomes(
     proxy.hold(Side::ToClient);
     let waiting = me.runtime.spawn(me.locks.acquire(NAME));
     if !eventually(SOON, || client.exists(KEY).unwrap_or(false)) {
-        return Err("nothing was acquired".into());
+        return Err(out_of_time("nothing was acquired"));
     }
     secrets.read(&mut client)?;
     proxy.cut(Cut::Reset);

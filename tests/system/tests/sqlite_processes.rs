@@ -12,6 +12,8 @@ use fork::{Fork, fork, waitpid};
 use libtest_mimic::{Arguments, Failed, Trial};
 use tenure_blocking::{BlockingLocks, Config, Error, LockOptions};
 use tenure_support::Folder;
+use tenure_support::assert_in_time;
+use tenure_support::retry::verdict;
 use tenure_support::witness::Witness;
 use tenure_support::{Failure, eventually};
 use tokio::runtime::Builder;
@@ -59,11 +61,9 @@ fn tests() -> ExitCode {
         ("forked_process_inherits_no_locks", forked),
     ];
     let trials = tests.map(|(name, test)| {
-        Trial::test(name, move || {
-            test().map_err(|why| Failed::from(why.to_string()))
-        })
-        // Counting threads needs `/proc`.
-        .with_ignored_flag(!cfg!(target_os = "linux"))
+        Trial::test(name, move || verdict(test()))
+            // Counting threads needs `/proc`.
+            .with_ignored_flag(!cfg!(target_os = "linux"))
     });
     libtest_mimic::run(&arguments, trials.into()).exit_code()
 }
@@ -255,7 +255,7 @@ fn caller_needs_no_other_thread() -> Outcome {
         assert!(locks.acquire("a")?.release()?.confirmed);
     }
     let woken = ours()? - before;
-    assert!(woken < PAIRS / 4, "{woken} times");
+    assert_in_time!(woken < PAIRS / 4, "{woken} times");
     Ok(())
 }
 

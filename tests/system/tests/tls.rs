@@ -9,6 +9,7 @@ use std::time::Duration;
 use smol::io::{AsyncRead, AsyncWrite};
 use tenure_client::{Cause, Config, Error, Lost, Tls};
 use tenure_support::Folder;
+use tenure_support::assert_in_time;
 use tenure_support::{
     Authority, CertifiedKey, Cut, Failure, Observed, Proxy, Server, ServerVersion, Side,
     TestClient, eventually, key_of,
@@ -299,7 +300,7 @@ fn renewed_certificates_are_used_without_a_new_client() -> Outcome {
         let fresh = tls.authority.server(NAMES)?;
         fresh.write(server.folder(), "server")?;
         server.rerun(&[])?;
-        assert!(eventually(SOON, || matches!(
+        assert_in_time!(eventually(SOON, || matches!(
             tenure.wait(tenure.locks().ready()),
             Ok(Ok(()))
         )));
@@ -514,7 +515,7 @@ fn threads_hold_locks_over_tls() -> Outcome {
         })?;
         let lock = locks.lock(NAME).lease(LEASE).acquire()?;
         client.del(&key_of(NAME))?;
-        assert!(eventually(SOON, || !lock.is_held()));
+        assert_in_time!(eventually(SOON, || !lock.is_held()));
         assert!(matches!(
             lock.check(),
             Err(Error::Lost(Lost {

@@ -162,9 +162,7 @@ impl BuildFolders<'_> {
         // With the same packages, dependencies have the same features as in the other commands, so that their builds can be reused.
         match test.target.as_str() {
             "lib" => cargo.args(["-p", &test.package, "--all-features", "--lib"]),
-            target => cargo
-                .args(builds::containing(&test.package).split(' '))
-                .args(["--test", target]),
+            target => cargo.args(builds::FULL.split(' ')).args(["--test", target]),
         };
         let output = cargo
             .current_dir(&self.tree)

@@ -5,6 +5,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use tenure_blocking::{Config, open_with};
+use tenure_support::assert_in_time;
 use tenure_support::servers::etcd::{Cluster, Server};
 use tenure_support::{Cut, Proxy, Side};
 
@@ -112,7 +113,7 @@ fn etcd_member_that_has_failed_is_tried_again_while_another_one_is_silent() {
     let members = format!("{},{}", silent.local_addr().unwrap(), proxy.addr());
     let url = format!("etcd://{members}?connect_timeout=5m&reply_timeout=5m");
     let client = thread::spawn(move || connect(&url));
-    assert!(proxy.wait_for(LONG, |counts| counts.to_server.received > 0));
+    assert_in_time!(proxy.wait_for(LONG, |counts| counts.to_server.received > 0));
     proxy.black_hole(false);
     proxy.cut(Cut::Reset);
     wait_until("the client is connected", || client.is_finished());

@@ -3,6 +3,7 @@ use std::net::TcpListener;
 use std::thread;
 
 use tenure_client::Config;
+use tenure_support::assert_in_time;
 use tenure_support::servers::oracle::Oracle;
 
 use super::*;
@@ -100,7 +101,7 @@ fn on_a_silent_server_every_call_returns_by_its_deadline() {
             error::no_reply().text
         );
         session.close();
-        assert!(started_at.elapsed() < MAX_SILENCE / 2);
+        assert_in_time!(started_at.elapsed() < MAX_SILENCE / 2);
     }
     server.freeze(false);
     server.wait_for_count("sessions", |count| count == 0);

@@ -5,6 +5,7 @@ use std::thread;
 
 use futures_util::FutureExt as _;
 use tenure_client::{Config, StoreFault};
+use tenure_support::assert_in_time;
 use tenure_support::servers::sqlserver::SqlServer;
 use tokio::sync::oneshot;
 
@@ -52,7 +53,7 @@ impl Obstacle {
     fn await_waiter(&mut self) {
         let until = Instant::now() + LONG;
         while !self.has_waiter() {
-            assert!(Instant::now() < until, "nobody waits");
+            assert_in_time!(Instant::now() < until, "nobody waits");
         }
     }
 }
@@ -164,7 +165,7 @@ fn every_call_returns_by_its_deadline_on_a_silent_server() {
         (canceller.wait_for_lock(&names[0], LONG, SHORT, ready(()))).err(),
     ];
     session.close();
-    assert!(started_at.elapsed() < Duration::from_secs(10));
+    assert_in_time!(started_at.elapsed() < Duration::from_secs(10));
     for error in errors.map(Option::unwrap) {
         assert!(error.text.contains("no reply within"), "{error:?}");
         assert_eq!(error.fault, StoreFault::Io);

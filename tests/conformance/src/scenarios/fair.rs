@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tenure_client::{ConfigError, Error, LockOptions, Reason};
+use tenure_support::assert_in_time;
 
 use super::scenarios;
 use crate::backend::ServerEvent;
@@ -167,7 +168,7 @@ async fn rule_s19_fair_full_queue_refuses_another_waiter(test: TestContext) -> O
             let refused = c.acquire(&name, one()).await;
             assert!(matches!(refused, Err(Error::QueueFull)));
         }
-        assert!(test.now() - began < LONG);
+        assert_in_time!(test.now() - began < LONG);
         // A try reports the holder instead. Requests with a higher limit or without a limit can still join.
         assert!(matches!(
             c.try_acquire(&name, one()).await?,

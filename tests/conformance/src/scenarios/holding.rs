@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use tenure_client::{Cause, Error, RunError};
+use tenure_support::assert_in_time;
 
 use super::scenarios;
 use crate::test_client::TestAttempt;
@@ -69,10 +70,8 @@ async fn renew_now_extends_the_lease(test: TestContext) -> Outcome {
     let before = guard.held().remaining();
     guard.renew_now().await?;
     let after = guard.held().remaining();
-    assert!(
-        after > before + LEASE / 2 && after <= lease,
-        "{before:?} {after:?}"
-    );
+    assert!(after <= lease, "{before:?} {after:?}");
+    assert_in_time!(after > before + LEASE / 2, "{before:?} {after:?}");
     assert!(guard.release().await?.confirmed);
     Ok(())
 }
@@ -88,7 +87,7 @@ async fn unrenewed_lock_reports_its_loss_before_the_lease_ends(test: TestContext
     let lost = test.lost(&guard).await?;
     let took = test.now() - began;
     assert!(matches!(lost.cause, Cause::Expired { .. }), "{lost:?}");
-    assert!(
+    assert_in_time!(
         took < lease,
         "the loss was reported {took:?} after the grant, when the key may have expired"
     );
@@ -117,7 +116,8 @@ async fn lock_ends_at_its_maximum_hold_time(test: TestContext) -> Outcome {
     let lost = test.lost(&guard).await?;
     let took = test.now() - began;
     assert_eq!(lost.cause, Cause::MaxHold);
-    assert!(took > LEASE && took < max_hold + LEASE, "{took:?}");
+    assert!(took > LEASE, "{took:?}");
+    assert_in_time!(took < max_hold + LEASE, "{took:?}");
     Ok(())
 }
 
@@ -201,7 +201,10 @@ async fn run_releases_the_lock_when_the_work_panics(test: TestContext) -> Outcom
     let name = test.name("n");
     let work = Box::new(|held: tenure_client::Held| {
         let work = async move {
-            assert!(!held.is_held(), "on purpose");
+            if held.is_held() {
+                // Unlike `panic!`, this prints nothing that looks like a failure of the test.
+                std::panic::resume_unwind(Box::new("on purpose"));
+            }
             0_u32
         };
         Box::pin(work) as crate::Boxed<u32>

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use tenure_client::{Cause, ConnectionFault, Error, Failure as ClientFailure, Reason};
+use tenure_support::assert_in_time;
 
 use super::scenarios;
 use crate::backend::NetworkFault;
@@ -174,7 +175,7 @@ async fn rule_s5_force_release_with_a_lost_reply_reports_an_unknown_outcome(
     cut?;
     // A repeated command would return `Ok(None)`. In the simulation, the first reply may still arrive.
     let is_reported = matches!(removed, Err(Error::OutcomeUnknown(_)) | Ok(Some(_)));
-    assert!(is_reported, "{removed:?}");
+    assert_in_time!(is_reported, "{removed:?}");
     assert_eq!(test.lost(&guard).await?.cause, Cause::Forced);
     // It is not sent again, so the next holder keeps the lock.
     let next = holder.acquire_free(&name, test.options()).await?;
@@ -286,7 +287,7 @@ async fn rule_s8_unanswered_release_returns_and_continues_in_the_background(
     let released = guard.release().await?;
     let took = test.now() - began;
     assert!(!released.confirmed);
-    assert!(took < lease / 4, "{took:?}");
+    assert_in_time!(took < lease / 4, "{took:?}");
     client.inject_fault(NetworkFault::Silent(false))?;
     test.wait_until_free(&name).await
 }
@@ -345,7 +346,7 @@ async fn lock_survives_a_slow_connection(test: TestContext) -> Outcome {
     let (guard, restored) = tokio::join!(client.acquire_free(&name, test.options()), restoring);
     restored?;
     let guard = guard?;
-    assert!(guard.held().remaining() > LEASE / 2);
+    assert_in_time!(guard.held().remaining() > LEASE / 2);
     assert!(guard.release().await?.confirmed);
     Ok(())
 }

@@ -1,6 +1,7 @@
 //! The commands for operators: `inspect`, `list`, `force_release` and `release_by_token`.
 
 use tenure_client::{Cause, Error, Warning};
+use tenure_support::assert_in_time;
 
 use super::scenarios;
 use crate::backend::NetworkFault;
@@ -168,7 +169,7 @@ async fn rule_s8_force_release_wakes_a_waiter_and_tells_the_holder_who_did_it(
         assert!(!guard.held().is_held());
         // Long before a renewal is due.
         let took = test.now() - began;
-        assert!(took < lease / 10, "{took:?}");
+        assert_in_time!(took < lease / 10, "{took:?}");
         Ok::<_, crate::Failure>(())
     };
     let (next, forced) = tokio::join!(waiting, forcing);

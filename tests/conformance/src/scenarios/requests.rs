@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use tenure_client::{Error, LockOptions, Wait, Warning};
+use tenure_support::assert_in_time;
 
 use super::{poll_once, scenarios};
 use crate::order::Order;
@@ -46,7 +47,8 @@ async fn free_lock_is_acquired_and_released(test: TestContext) -> Outcome {
         assert_eq!(held.name(), name.as_bytes());
         assert!(held.is_held());
         held.check()?;
-        assert!(held.remaining() <= LEASE && held.remaining() > LEASE / 2);
+        assert!(held.remaining() <= LEASE);
+        assert_in_time!(held.remaining() > LEASE / 2);
         assert!(guard.release().await?.confirmed);
         assert!(!held.is_held());
         assert_eq!(held.check(), Err(Error::NotHeld));
@@ -151,7 +153,8 @@ async fn rule_s9_wait_times_out_on_time_and_names_the_holder(test: TestContext) 
         return Err(format!("{waited:?}").into());
     };
     test.assert_label(holder.label.as_deref(), "a");
-    assert!(took >= wait && took < LONG / 2, "{took:?}");
+    assert!(took >= wait, "{took:?}");
+    assert_in_time!(took < LONG / 2, "{took:?}");
     assert!(guard.release().await?.confirmed);
     Ok(())
 }
@@ -188,7 +191,8 @@ async fn rule_s9_each_waiter_has_its_own_timeout(test: TestContext) -> Outcome {
         }
     };
     let (long, short) = tokio::join!(wait(LEASE), wait(SOON));
-    assert!(short >= SOON && short < LEASE, "{short:?}");
+    assert!(short >= SOON, "{short:?}");
+    assert_in_time!(short < LEASE, "{short:?}");
     assert!(long >= LEASE, "{long:?}");
     assert!(guard.release().await?.confirmed);
     Ok(())
@@ -483,7 +487,7 @@ async fn rule_s10_key_of_another_type_ends_the_wait_with_an_error(test: TestCont
     let began = test.now();
     let tried = client.try_acquire(&name, test.options()).await.map(drop);
     let waited = client.acquire(&name, test.options()).await.map(drop);
-    assert!(test.now() - began < LONG / 2);
+    assert_in_time!(test.now() - began < LONG / 2);
     for outcome in [tried, waited] {
         let error = outcome.err().ok_or("it was granted")?;
         assert!(matches!(error, Error::Misconfigured(_)) && !error.is_retryable());

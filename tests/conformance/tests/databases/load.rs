@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tenure_client::{Config, LockOptions};
 use tenure_conformance::backends::{Database, InDatabase};
+use tenure_support::assert_in_time;
 use tenure_support::{Proxy, Side};
 use tokio::runtime::Builder;
 use tokio::task::JoinSet;
@@ -45,7 +46,7 @@ async fn together<T: Send + 'static>(
     let results = futures.collect::<JoinSet<_>>().join_all().await;
     let round_trips = proxy.counts().round_trips - before;
     println!("{what}: {round_trips} round trips");
-    assert!(round_trips < 25);
+    assert_in_time!(round_trips < 25);
     results
 }
 

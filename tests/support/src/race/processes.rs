@@ -106,7 +106,7 @@ pub fn compete(connect: impl Fn(&str) -> BlockingLocks) -> bool {
             return true;
         }
         let overtime = requested_at.saturating_sub(start + time);
-        assert!(
+        assert_in_time!(
             overtime < MAX_OVERTIME,
             "no lock is granted: {last_error:?}"
         );

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use tenure_client::Error;
 use tenure_support::Folder;
+use tenure_support::assert_in_time;
 use tenure_support::servers::redis::Setup;
 use tenure_support::{
     Authority, Failure, Sentinels, Server, ServerVersion, TestClient, eventually, wait_until,
@@ -61,7 +62,7 @@ fn both_connections_leave_an_old_primary_that_still_accepts_writes() -> Outcome 
     let new = all.fail_over()?;
     let start = Instant::now();
     let has_left = || connections().is_ok_and(|count| count == 0);
-    assert!(eventually(Duration::from_secs(2), has_left));
+    assert_in_time!(eventually(Duration::from_secs(2), has_left));
     println!("left {:.1?} after the first sentinel knew", start.elapsed());
     assert!(old.info("replication")?.contains("role:master"));
     for (lock, name) in locks.into_iter().zip(["plain", "replicated"]) {

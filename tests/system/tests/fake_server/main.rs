@@ -649,7 +649,7 @@ fn on_each_server(
 ) -> Result<(), Failure> {
     for kind in ServerVersion::selected() {
         let server = Server::start(kind, &[])?;
-        let commands = test(&server, model_of(kind)).map_err(|error| format!("{kind}: {error}"))?;
+        let commands = test(&server, model_of(kind)).inspect_err(|_| println!("on {kind}"))?;
         println!("{kind}: {commands} commands had the same replies");
     }
     Ok(())

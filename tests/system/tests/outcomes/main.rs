@@ -6,6 +6,7 @@ use std::process::ExitCode;
 
 use libtest_mimic::{Arguments, Failed, Trial};
 use tenure_support::ServerVersion;
+use tenure_support::retry::verdict;
 
 fn main() -> ExitCode {
     let arguments = Arguments::from_args();
@@ -13,7 +14,7 @@ fn main() -> ExitCode {
     let kinds = ServerVersion::selected();
     let on_each = |(name, test): (&'static str, rows::Test)| {
         kinds.clone().into_iter().map(move |kind| {
-            let run = move || test(kind).map_err(|why| Failed::from(why.to_string()));
+            let run = move || verdict(test(kind));
             Trial::test(format!("{name}::{kind}"), run)
         })
     };

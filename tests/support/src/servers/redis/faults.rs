@@ -4,6 +4,8 @@
 
 use std::time::Duration;
 
+use crate::out_of_time;
+
 use super::client::Closer;
 use crate::free_address;
 use crate::{Client, Failure, Server, ServerVersion, eventually};
@@ -81,7 +83,7 @@ impl Busy {
         let is_busy = || matches!(client.cmd(&["GET", "x"]), Ok(reply) if reply.is_error("BUSY"));
         match eventually(Duration::from_secs(10), is_busy) {
             true => Ok(busy),
-            false => Err("the server does not reply BUSY".into()),
+            false => Err(out_of_time("the server does not reply BUSY")),
         }
     }
 }
@@ -148,6 +150,6 @@ pub fn moved_away(kind: ServerVersion) -> Result<Server, Failure> {
     let moved = || matches!(client.cmd(&["GET", "x"]), Ok(reply) if reply.is_error("MOVED"));
     match eventually(Duration::from_secs(10), moved) {
         true => Ok(server),
-        false => Err("the server does not reply MOVED".into()),
+        false => Err(out_of_time("the server does not reply MOVED")),
     }
 }

@@ -14,7 +14,7 @@ use tenure_tokio::TokioRuntime;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinHandle;
 
-use crate::{Client, ExecutedCommand, Failure, Monitor, Server};
+use crate::{Client, ExecutedCommand, Failure, Monitor, Server, out_of_time};
 
 /// The timeout for anything that a test expects to happen.
 pub const LONG: Duration = Duration::from_secs(20);
@@ -105,7 +105,7 @@ impl TestClient {
     ) -> Result<F::Output, Failure> {
         let waited = async { tokio::time::timeout(within, future).await };
         let output = self.runtime.block_on(waited);
-        output.map_err(|_| format!("not ready within {within:?}").into())
+        output.map_err(|_| out_of_time(format!("not ready within {within:?}")))
     }
 
     /// Spawns a future on the runtime. Pass the handle to [`Self::wait`] to get its output.
@@ -238,10 +238,9 @@ impl Recorder {
         let mut events = self.lock();
         while events.iter().filter(|it| condition(it)).count() < count {
             let Some(left) = until.checked_duration_since(Instant::now()) else {
-                return Err(format!(
+                return Err(out_of_time(format!(
                     "expected events are missing after {within:?}; got {events:?}"
-                )
-                .into());
+                )));
             };
             let waited = self.changed.wait_timeout(events, left);
             events = waited.unwrap_or_else(PoisonError::into_inner).0;

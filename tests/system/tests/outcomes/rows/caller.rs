@@ -13,6 +13,7 @@ use tenure_client::{Acquire, Cause, Error, Lock, Locks};
 use tokio::runtime::{Builder, Runtime};
 
 use super::Test;
+use tenure_support::assert_in_time;
 use tenure_support::servers::redis::tenure::{CommandLog, LONG, Observed, TestClient, key_of};
 use tenure_support::{Client, Failure, Proxy, Server, ServerVersion, Side, eventually};
 
@@ -120,7 +121,7 @@ fn after_the_runtime_ended(kind: ServerVersion) -> Result<(), Failure> {
             drop(locks);
             drop(lock);
         }
-        assert!(began.elapsed() < SOON);
+        assert_in_time!(began.elapsed() < SOON);
         wait_until_deleted(&mut client, &key)?;
     }
     for round in 0..ROUNDS {
@@ -197,7 +198,7 @@ fn process_is_stopped(kind: ServerVersion) -> Result<(), Failure> {
         program.wait_for_line("held")?;
         program.wait_for_line("renewed")?;
         program.signal(Signal::STOP)?;
-        assert!(eventually(LONG, || matches!(
+        assert_in_time!(eventually(LONG, || matches!(
             client.exists(&key),
             Ok(false)
         )));
@@ -244,14 +245,14 @@ fn runtime_is_blocked(kind: ServerVersion) -> Result<(), Failure> {
     let held = lock.held();
     let (wake, asleep) = std::sync::mpsc::channel::<()>();
     let sleeping = tenure.spawn(async move { asleep.recv() });
-    assert!(
+    assert_in_time!(
         eventually(LONG, || !held.is_held()),
         "the lock still counts as held"
     );
     assert_eq!(held.remaining(), Duration::ZERO);
     let ends_hold = |event: &Observed| event.ends_hold();
     assert_eq!(tenure.events().count(ends_hold), 0);
-    assert!(eventually(LONG, || matches!(
+    assert_in_time!(eventually(LONG, || matches!(
         client.exists(&key),
         Ok(false)
     )));

@@ -7,6 +7,7 @@ use tenure_client::{
 };
 
 use super::Test;
+use tenure_support::assert_in_time;
 use tenure_support::servers::redis::tenure::{LONG, Observed, TestClient, key_of};
 use tenure_support::{Failure, Proxy, Server, ServerVersion, Side, eventually};
 
@@ -244,8 +245,8 @@ fn hello_not_known(kind: ServerVersion) -> Result<(), Failure> {
     proxy.hold(Side::ToClient);
     let sent = proxy.counts().to_server.frames;
     let waiting = tenure.spawn(tenure.locks().lock(NAME).lease(MINUTE).acquire());
-    assert!(proxy.wait_for(LONG, |counts| counts.to_server.frames > sent));
-    assert!(eventually(LONG, || client.exists(&key).unwrap_or(false)));
+    assert_in_time!(proxy.wait_for(LONG, |counts| counts.to_server.frames > sent));
+    assert_in_time!(eventually(LONG, || client.exists(&key).unwrap_or(false)));
     proxy.cut(tenure_support::Cut::Reset);
     proxy.release(Side::ToClient);
     let lock = tenure.wait(waiting)???;

@@ -5,6 +5,7 @@ use std::net::TcpStream;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use tenure_support::assert_in_time;
 use tenure_support::free_address;
 use tenure_support::servers::redis::fake::OtherProtocol;
 use tenure_support::servers::redis::faults::{Busy, ServerFault, load_slowly, moved_away};
@@ -21,7 +22,7 @@ const MINUTE: Option<Duration> = Some(Duration::from_secs(60));
 /// Runs a test on each selected kind of server, and adds the kind to any error.
 fn on_each_server(test: impl Fn(ServerVersion) -> Outcome) -> Outcome {
     for kind in ServerVersion::selected() {
-        test(kind).map_err(|error| format!("{kind}: {error}"))?;
+        test(kind).inspect_err(|_| println!("on {kind}"))?;
     }
     Ok(())
 }
@@ -177,12 +178,12 @@ fn killed_test_leaves_no_server_and_no_files() -> Outcome {
     assert!(Client::connect(&address).is_ok());
     test.kill()?;
     test.wait()?;
-    assert!(
+    assert_in_time!(
         eventually(SOON, || Client::connect(&address).is_err()),
         "the server is still running"
     );
     let folder = std::path::Path::new(folder);
-    assert!(
+    assert_in_time!(
         eventually(SOON, || !folder.exists()),
         "the folder still exists"
     );
@@ -198,7 +199,7 @@ fn monitor_sees_commands_including_those_of_scripts() -> Outcome {
         client.set("mine", "a \"b\"\n", None)?;
         client.set("other", "v", None)?;
         client.ok(&["EVAL", "return redis.call('GET', KEYS[1])", "1", "mine"])?;
-        assert!(monitor.wait_for(1, SOON, |seen| seen.from == "lua"));
+        assert_in_time!(monitor.wait_for(1, SOON, |seen| seen.from == "lua"));
         let seen = monitor.commands_with_key("mine");
         let names: Vec<String> = seen.iter().map(|seen| seen.name()).collect();
         assert_eq!(names, ["SET", "EVAL", "GET"]);
@@ -254,7 +255,7 @@ fn a_busy_server_is_busy_until_the_script_is_killed() -> Outcome {
         let busy = Busy::start(&server)?;
         assert!(client.cmd(&["SET", "n", "v"])?.is_error("BUSY"));
         drop(busy);
-        assert!(eventually(SOON, || client.exists("k").unwrap_or(false)));
+        assert_in_time!(eventually(SOON, || client.exists("k").unwrap_or(false)));
         Ok(())
     })
 }
@@ -268,7 +269,7 @@ fn loading_server_returns_errors_until_its_keys_are_loaded() -> Outcome {
         load_slowly(&mut server, Duration::from_secs(2))?;
         let mut client = Client::connect(server.addr())?;
         assert!(client.cmd(&["SET", "n", "v"])?.is_error("LOADING"));
-        assert!(eventually(SOON, || client.exists("k").unwrap_or(false)));
+        assert_in_time!(eventually(SOON, || client.exists("k").unwrap_or(false)));
         assert!(began.elapsed() > Duration::from_millis(300));
         Ok(())
     })
@@ -368,7 +369,7 @@ fn proxy_forwards_and_counts_all_traffic() -> Outcome {
     assert!(counts.to_client.received > 300_000);
     assert_eq!(proxy.open(), 1);
     drop(client);
-    assert!(eventually(SOON, || proxy.open() == 0));
+    assert_in_time!(eventually(SOON, || proxy.open() == 0));
     Ok(())
 }
 
@@ -384,7 +385,7 @@ fn proxy_delays_each_direction() -> Outcome {
         proxy.delay(side, Duration::ZERO);
     }
     // Retry, because a single round trip can be slow on a busy machine.
-    assert!(eventually(SOON, || {
+    assert_in_time!(eventually(SOON, || {
         let began = Instant::now();
         client.ok(&["PING"]).is_ok() && began.elapsed() < Duration::from_millis(60)
     }));
@@ -396,7 +397,7 @@ fn proxy_holds_replies_back_until_released() -> Outcome {
     let (server, proxy, mut client) = proxied()?;
     proxy.hold(Side::ToClient);
     client.send(&["SET", "k", "v"])?;
-    assert!(proxy.wait_for(SOON, |counts| counts.to_client.frames == 1));
+    assert_in_time!(proxy.wait_for(SOON, |counts| counts.to_client.frames == 1));
     assert!(server.client()?.exists("k")?);
     assert_eq!(proxy.counts().to_client.forwarded, 0);
     proxy.release(Side::ToClient);

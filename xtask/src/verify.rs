@@ -1,0 +1,399 @@
+//! `cargo xtask verify`, which runs the slow tests and the other checks.
+
+use std::env;
+use std::path::Path;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use tenure_support::ServerVersion;
+
+use crate::builds::{ALL, FULL, QUICK, quick_packages};
+use crate::steps::Steps;
+use crate::test::{Tests, fetch, ids, succeeds};
+
+/// The server on which `cargo xtask test` runs on Debian.
+const NEWEST: ServerVersion = ServerVersion::Redis86;
+
+/// The number of parts into which the mutants are split. `cargo xtask verify` runs one part.
+const MUTANT_PARTS: usize = 8;
+
+/// The number of turns. It has no divisor in common with the number of variants of any part, so
+/// that each turn gets all its variants.
+const TURNS: usize = 5;
+
+/// When a part runs without being named.
+#[derive(Clone, Copy)]
+enum When {
+    /// For every commit. This holds for all parts that are there to check exclusion.
+    Always,
+    /// In CI, only if the commit selects this turn.
+    Turn(usize),
+    /// Outside CI, whose `cargo xtask test` includes it.
+    OutsideCi,
+    Never,
+}
+
+type Part = fn(&mut Steps, Option<&[ServerVersion]>);
+
+/// The parts, in order.
+const PARTS: [(&str, When, Part); 19] = [
+    ("lint", When::Always, lint),
+    ("stores", When::Always, stores),
+    ("cluster", When::Always, cluster),
+    ("searches", When::Always, searches),
+    ("histories", When::Always, histories),
+    ("compatibility", When::Always, compatibility),
+    ("features", When::Turn(0), features),
+    ("platforms", When::Turn(1), platforms),
+    ("packages", When::Turn(1), packages),
+    ("macro", When::Turn(2), attribute),
+    ("fuzz", When::Turn(2), fuzz),
+    ("budgets", When::Turn(2), budgets),
+    ("mutants", When::Turn(3), run_mutants),
+    ("recipes", When::Turn(3), recipes),
+    ("servers", When::Turn(4), servers),
+    ("runtimes", When::Turn(4), runtimes),
+    ("browser", When::Turn(4), browser),
+    ("doctests", When::OutsideCi, doctests),
+    ("databases", When::Never, all_on_databases),
+];
+
+/// Runs what `cargo xtask test` leaves out, or the parts of it with these names.
+pub(crate) fn verify(
+    root: &Path,
+    parts: &[&str],
+    selected: Option<&[ServerVersion]>,
+) -> Result<(), String> {
+    let is_known = |part: &str| part == "ci" || PARTS.iter().any(|(name, ..)| *name == part);
+    if let Some(unknown) = parts.iter().find(|part| !is_known(part)) {
+        return Err(format!("verify {unknown}: there is no such part"));
+    }
+    let mut steps = Steps::new(root)?;
+    let (is_all, is_ci) = (parts.is_empty(), parts.contains(&"ci"));
+    for (name, when, run) in PARTS {
+        let is_due = match when {
+            When::Always => is_all || is_ci,
+            When::Turn(turn) => is_all || is_ci && turn == steps.choice(TURNS),
+            When::OutsideCi => is_all,
+            When::Never => false,
+        };
+        if is_due || parts.contains(&name) {
+            println!("{name}");
+            run(&mut steps, selected);
+        }
+    }
+    steps.finish()
+}
+
+fn lint(steps: &mut Steps, _: Option<&[ServerVersion]>) {
+    steps.run("format", &[], "cargo fmt --all --check");
+    steps.run(
+        "clippy",
+        &[],
+        &format!("cargo clippy {ALL} --all-targets -- -D warnings"),
+    );
+    // `--all-targets` leaves out the tests with `test = false`.
+    let line = format!("cargo clippy {ALL} --test '*' -- -D warnings");
+    steps.run("clippy on the slow tests", &[], &line);
+    let warnings = [("RUSTDOCFLAGS", "-Dwarnings")];
+    steps.run(
+        "documentation",
+        &warnings,
+        &format!("cargo doc {ALL} --no-deps"),
+    );
+    steps.run("rules of the core", &[], "cargo xtask core-rules");
+    steps.run("Python of the stand-ins", &[], "cargo xtask python");
+}
+
+/// Checks builds with fewer features, which `--all-features` never compiles.
+fn features(steps: &mut Steps, _: Option<&[ServerVersion]>) {
+    for (name, line) in [
+        (
+            "smol alone",
+            "clippy -p tenure --no-default-features --features smol",
+        ),
+        // These two reuse the build of aws-lc from `lint`.
+        (
+            "SQL Server alone",
+            "clippy -p tenure --no-default-features --features sqlserver",
+        ),
+        (
+            "Oracle alone",
+            "clippy -p tenure --no-default-features --features oracle",
+        ),
+        (
+            "any executor",
+            "clippy -p tenure-smol --no-default-features",
+        ),
+        ("threads without TLS", "clippy -p tenure-blocking"),
+        (
+            "HTTP without axum",
+            "clippy -p tenure-http --no-default-features",
+        ),
+        ("logs alone", "clippy -p tenure-client --features tracing"),
+        (
+            "metrics alone",
+            "clippy -p tenure-client --features metrics",
+        ),
+        (
+            "core without an allocator",
+            "clippy -p tenure-core --no-default-features",
+        ),
+    ] {
+        steps.run(name, &[], &format!("cargo {line} -- -D warnings"));
+    }
+    steps.run(
+        "client without TLS",
+        &[],
+        "cargo test -p tenure-client --lib",
+    );
+    // All features bring a second provider for rustls, and leave out no store.
+    if fetch(steps, NEWEST.id()) {
+        let tests = Tests {
+            build: QUICK,
+            ..on(NEWEST.id())
+        };
+        tests.apart(
+            steps,
+            "TLS and command with default stores",
+            "--test tls --test verbs",
+            "all()",
+        );
+    }
+    steps.run(
+        "core without a standard library",
+        &[],
+        "cargo xtask freestanding",
+    );
+    steps.run("oldest Rust", &[], "cargo xtask oldest-rust");
+}
+
+fn platforms(steps: &mut Steps, _: Option<&[ServerVersion]>) {
+    steps.run("macOS and Windows", &[], "cargo xtask platforms");
+}
+
+/// Tests the compiler messages of `#[locked]`.
+fn attribute(steps: &mut Steps, _: Option<&[ServerVersion]>) {
+    steps.run(
+        "messages of the macro",
+        &[],
+        &format!("cargo test {FULL} --test errors"),
+    );
+}
+
+fn doctests(steps: &mut Steps, _: Option<&[ServerVersion]>) {
+    steps.run(
+        "documentation tests of all crates",
+        &[],
+        &format!("cargo test {FULL} --doc"),
+    );
+}
+
+/// Compares this checkout with the released commits.
+fn compatibility(steps: &mut Steps, _: Option<&[ServerVersion]>) {
+    if fetch(steps, NEWEST.id()) && databases(steps) && build(steps) {
+        let line = &format!("cargo test {FULL} --test released");
+        steps.run("released API, command, data and programs", &[], line);
+    }
+}
+
+fn packages(steps: &mut Steps, _: Option<&[ServerVersion]>) {
+    let line = &format!("cargo test {FULL} --test packages");
+    steps.run("installation from packages and git", &[], line);
+}
+
+fn recipes(steps: &mut Steps, _: Option<&[ServerVersion]>) {
+    steps.run("files in the recipes", &[], "cargo xtask recipes");
+}
+
+/// Runs the tests that need a database server, and the scenarios and races on every store.
+fn stores(steps: &mut Steps, selected: Option<&[ServerVersion]>) {
+    let selected = ids(selected.unwrap_or(&ServerVersion::ALL));
+    // Both run, so that one run names everything that is missing.
+    if !(fetch(steps, &selected) & databases(steps) && build(steps)) {
+        return;
+    }
+    let tests = on(&selected);
+    // The unit tests of the scenarios' crate check the pages, now with every store.
+    let filter = format!(
+        "not ({} or binary(/^(errors|etcd|mysql|postgres)$/)) or binary_id(tenure-conformance)",
+        quick_packages()
+    );
+    tests.apart(steps, "crates of the stores", "--tests", &filter);
+    tests.together(
+        steps,
+        "stores on shared servers",
+        "--test etcd --test mysql --test postgres -- --test-threads 8",
+    );
+    tests.together(steps, "Kubernetes", "--test kubernetes -- --test-threads 4");
+    tests.apart(
+        steps,
+        "tests for all stores",
+        "--test databases --test full_disk --test urls",
+        "all()",
+    );
+    tests.apart(
+        steps,
+        "random commands and races",
+        "--test commands --test race",
+        "all()",
+    );
+    tests.apart(
+        steps,
+        "command on databases",
+        "--test verbs -- --ignored",
+        "all()",
+    );
+    scenarios(steps, "scenarios on every store", &selected, "stores::");
+}
+
+/// Runs the tests that need a server, on one of the servers that `cargo xtask test` leaves out.
+fn servers(steps: &mut Steps, selected: Option<&[ServerVersion]>) {
+    let mut rest = Vec::from(ServerVersion::ALL);
+    rest.retain(|kind| *kind != NEWEST);
+    let selected = ids(selected.unwrap_or(&[rest[steps.choice(rest.len())]]));
+    if fetch(steps, &selected) {
+        let filter = "package(/^tenure-(system|support|event-loops|cli|conformance)$/) and kind(test) \
+            and not binary(/^(bad_input|sqlite_processes|bad_servers)$/) and not test(/^simulated::|::(memory|SQLite|file)::/)";
+        on(&selected).apart(steps, "tests on other servers", "--tests", filter);
+    }
+}
+
+/// Tests the runtimes that `cargo xtask test` leaves out, on its stores.
+fn runtimes(steps: &mut Steps, selected: Option<&[ServerVersion]>) {
+    // A runtime does not know the version of its server, so one of them is enough.
+    let versions = [NEWEST, ServerVersion::Valkey91, ServerVersion::Redis70];
+    let selected = ids(selected.unwrap_or(&[versions[steps.choice(versions.len())]]));
+    if fetch(steps, &selected) {
+        on(&selected).apart(
+            steps,
+            "other runtimes",
+            "--test conformance -- --ignored runtimes::",
+            "all()",
+        );
+    }
+}
+
+/// Tests the runtimes that `stores` leaves out.
+fn all_on_databases(steps: &mut Steps, _: Option<&[ServerVersion]>) {
+    let all = ids(&ServerVersion::ALL);
+    if fetch(steps, &all) && databases(steps) {
+        for runtime in [
+            "tokio-threads",
+            "tokio-one-thread",
+            "smol",
+            "async-std",
+            "threads",
+        ] {
+            scenarios(
+                steps,
+                &format!("databases on {runtime}"),
+                &all,
+                &format!("databases::{runtime}::"),
+            );
+        }
+    }
+}
+
+fn scenarios(steps: &mut Steps, name: &str, servers: &str, prefix: &str) {
+    let arguments = format!("--test conformance -- --ignored --test-threads 16 {prefix}");
+    on(servers).together(steps, name, &arguments);
+}
+
+/// Lets processes compete on real clusters and behind real sentinels, while these change.
+fn cluster(steps: &mut Steps, _: Option<&[ServerVersion]>) {
+    let all = ids(&ServerVersion::ALL);
+    if fetch(steps, &all) {
+        on(&all).apart(steps, "migrations and failovers", "--test cluster", "all()");
+    }
+}
+
+/// Searches every interleaving of a few leases, up to a limited length.
+fn searches(steps: &mut Steps, _: Option<&[ServerVersion]>) {
+    let build = "-p tenure-core --config profile.dev.package.tenure-core.opt-level=1";
+    let tests = Tests { build, servers: "" };
+    tests.apart(
+        steps,
+        "exhaustive searches",
+        "--test 'exhaustive*'",
+        "all()",
+    );
+}
+
+/// Runs new random histories. The log has the seeds. `--seed` repeats a history that failed.
+fn histories(steps: &mut Steps, _: Option<&[ServerVersion]>) {
+    if steps.run(
+        "release build of the simulator",
+        &[],
+        "cargo build --release -p tenure-sim",
+    ) {
+        let since = SystemTime::now().duration_since(UNIX_EPOCH);
+        // Each second has its own range of a million seeds. No run can use them all, so the histories are always new.
+        let from = since.map_or(0, |since| since.as_secs()) * 1_000_000;
+        let to = from + 1_000_000;
+        for (level, minutes) in [("client", 0.25), ("core", 0.125)] {
+            let arguments = format!("--level {level} --seeds {from}..{to} --minutes {minutes}");
+            let line = format!("{} {arguments}", program("torture"));
+            steps.run(&format!("new histories of the {level}"), &[], &line);
+        }
+    }
+}
+
+fn fuzz(steps: &mut Steps, _: Option<&[ServerVersion]>) {
+    steps.run("fuzz corpus", &[], "cargo xtask fuzz-replay");
+}
+
+fn run_mutants(steps: &mut Steps, _: Option<&[ServerVersion]>) {
+    if !(fetch(steps, &ids(&ServerVersion::ALL)) && databases(steps)) {
+        return;
+    }
+    let part = format!("{}/{MUTANT_PARTS}", steps.choice(MUTANT_PARTS) + 1);
+    steps.run(
+        &format!("mutants {}", part.replace('/', " of ")),
+        &[],
+        &format!("cargo xtask mutants --part {part}"),
+    );
+}
+
+fn budgets(steps: &mut Steps, _: Option<&[ServerVersion]>) {
+    let line = "cargo build --release -p tenure-bench --no-default-features";
+    if fetch(steps, NEWEST.id()) && steps.run("release build of the benchmarks", &[], line) {
+        steps.run(
+            "budgets",
+            &[],
+            &format!("{} --check", program("tenure-bench")),
+        );
+    }
+}
+
+/// Tests the page of the example `11_shop` in a browser.
+fn browser(steps: &mut Steps, _: Option<&[ServerVersion]>) {
+    let install = "sh -c 'apt-get update && apt-get install -y --no-install-recommends chromium'";
+    let has_browser =
+        succeeds("chromium", "--version") || steps.run("install Chromium", &[], install);
+    if has_browser && build(steps) {
+        on("").together(steps, "shop in a browser", "--test browser");
+    }
+}
+
+fn on(servers: &str) -> Tests<'_> {
+    Tests {
+        build: FULL,
+        servers,
+    }
+}
+
+/// Builds the tests, the examples and the command.
+fn build(steps: &mut Steps) -> bool {
+    steps.run("build", &[], &format!("cargo test {FULL} --no-run"))
+}
+
+/// Finds, installs or downloads the databases and PgBouncer. Returns whether all of them are available.
+fn databases(steps: &mut Steps) -> bool {
+    steps.run("databases", &[], "cargo xtask servers sql")
+}
+
+/// Returns the path of a program in the release build.
+fn program(name: &str) -> String {
+    let target = env::var("CARGO_TARGET_DIR").unwrap_or_else(|_| "target".to_owned());
+    format!("{target}/release/{name}")
+}
