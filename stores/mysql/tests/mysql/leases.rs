@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use tenure_blocking::{Attempt, BlockingLock, BlockingLocks, Config, Error, open_with};
 use tenure_support::ServerVersion;
 use tenure_support::assert_in_time;
-use tenure_support::servers::mysql::{Server, on_both};
+use tenure_support::servers::mysql::{Server, on_both, on_shared};
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -32,7 +32,7 @@ fn count(server: &Server, statement: &str) -> u64 {
 
 #[test]
 fn second_client_waits_until_the_first_releases_the_lock() {
-    on_both(|server| {
+    on_shared(|server| {
         let (ours, theirs) = (server.connect(), server.connect());
         for fair in [false, true] {
             let request_on = |locks: &BlockingLocks| match fair {
@@ -76,7 +76,7 @@ async fn store_works_on_a_tokio_runtime() {
 
 #[test]
 fn min_hold_keeps_a_released_lock_taken() {
-    on_both(|server| {
+    on_shared(|server| {
         let (ours, theirs) = (server.connect(), server.connect());
         let held = ours.lock("a").min_hold(LONG).acquire().unwrap();
         assert!(held.release().unwrap().confirmed);
@@ -94,7 +94,7 @@ fn min_hold_keeps_a_released_lock_taken() {
 
 #[test]
 fn fair_lock_is_granted_in_order_and_a_full_queue_refuses_waiters() {
-    on_both(|server| {
+    on_shared(|server| {
         let request_on = |locks: &BlockingLocks| locks.lock("a").fair().max_waiters(2);
         let held = request_on(&server.connect()).acquire().unwrap();
         let (barrier, order) = (Barrier::new(3), std::sync::Mutex::new(Vec::new()));
@@ -132,7 +132,7 @@ fn wait_for_waiters(server: &Server, count: usize) {
 
 #[test]
 fn locks_can_be_listed_and_force_released() {
-    on_both(|server| {
+    on_shared(|server| {
         let (ours, theirs) = (server.connect(), server.connect());
         let names = ["job:1", "job:2", "other"];
         let mut held: Vec<BlockingLock> = names.map(|name| ours.acquire(name).unwrap()).into();
@@ -198,7 +198,7 @@ fn simultaneous_renewals_share_one_statement() {
 /// The client does not check shared locks for changes, but it still has to notice that its connection has ended.
 #[test]
 fn shared_lock_is_renewed_at_once_after_the_connection_ends() {
-    on_both(|server| {
+    on_shared(|server| {
         let locks = server.connect();
         let lock = locks.lock("a").shared().lease(LONG * 60).acquire().unwrap();
         let end = || server.sql("select until_us from tenure_holders");
@@ -239,7 +239,7 @@ fn acquire_after_an_idle_time_sends_no_extra_statement() {
 
 #[test]
 fn abandoned_lock_is_free_when_its_lease_ends() {
-    on_both(|server| {
+    on_shared(|server| {
         let (ours, theirs) = (server.connect(), server.connect());
         let lease = Duration::from_secs(2);
         for fair in [false, true] {
@@ -256,7 +256,7 @@ fn abandoned_lock_is_free_when_its_lease_ends() {
 
 #[test]
 fn waiter_notices_the_release_of_a_lock_that_never_expires() {
-    on_both(|server| {
+    on_shared(|server| {
         let (ours, theirs) = (connect_without_retries(server), server.connect());
         server.sql(
             "insert into tenure_locks (name, token, until_us) values ('lock:a', 'x', ~0 >> 1)",

@@ -49,7 +49,8 @@ impl Pooler {
 
 #[test]
 fn clients_with_and_without_a_pooler_exclude_each_other() {
-    let database = Server::shared().database();
+    let server = Server::start(&[]);
+    let database = server.database();
     let pooler = Pooler::start(&database);
     let mut clients: Vec<BlockingLocks> = (0..6).map(|_| pooler.connect()).collect();
     assert_eq!(

@@ -302,7 +302,7 @@ fn simultaneous_requests_are_batched_into_few_statements() {
     let stuck = tokio::spawn(locks.acquire("stuck"));
     runtime.block_on(tokio::task::yield_now());
     wait_until("it waits", || {
-        program.number("select count(*) from pg_locks where not granted") > 0
+        program.number("select count(*) from pg_locks where not granted and pg_backend_pid() = any(pg_blocking_pids(pid))") > 0
     });
     let tasks = (0..300).map(|name| tokio::spawn(locks.acquire(format!("{name}"))));
     let tasks: Vec<_> = tasks.collect();

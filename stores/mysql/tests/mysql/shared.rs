@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tenure_blocking::{BlockingLocks, BlockingRequest};
 use tenure_support::race::race;
-use tenure_support::servers::mysql::{Server, on_both};
+use tenure_support::servers::mysql::{Server, on_both, on_shared};
 
 /// The timeout for anything that a test expects to happen.
 const LONG: Duration = Duration::from_secs(60);
@@ -24,7 +24,7 @@ fn wait_for_waiters(server: &Server, count: usize) {
 
 #[test]
 fn rule_s20_number_of_permits_never_exceeds_the_limit() {
-    on_both(|server| {
+    on_shared(|server| {
         let clients = [(); 8].map(|()| server.connect());
         let three = |request: BlockingRequest| request.lease(LEASE).limit(3);
         let granted = race(&clients, 1, (3, three), Duration::from_secs(3));
@@ -35,7 +35,7 @@ fn rule_s20_number_of_permits_never_exceeds_the_limit() {
 /// An unfair writer does not join the queue while the lock is held exclusively.
 #[test]
 fn waiting_writer_joins_the_queue_when_readers_get_the_lock() {
-    on_both(|server| {
+    on_shared(|server| {
         let clients = [(); 3].map(|()| server.connect());
         let [first, reads, writes] = &clients;
         // Its release hands the lock over to the reader.

@@ -23,7 +23,7 @@ const EARLIER_JOIN: &str = "insert into tenure_queue (name, token, came_us, aliv
 
 #[test]
 fn earlier_version_and_readers_exclude_each_other_whichever_has_created_the_tables() {
-    tenure_support::servers::mysql::on_both(|server| {
+    tenure_support::servers::mysql::on_shared(|server| {
         for tables in [EARLIER_TABLES, tenure_mysql::CREATE_TABLES] {
             server.sql("drop table if exists tenure_locks, tenure_queue, tenure_holders");
             server.sql(tables);

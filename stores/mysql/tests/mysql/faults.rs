@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use tenure_blocking::{Attempt, BlockingLocks, Config, Error, open_with};
 use tenure_support::assert_in_time;
-use tenure_support::servers::mysql::{Server, on_both};
+use tenure_support::servers::mysql::{Server, on_both, on_shared};
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -61,7 +61,7 @@ fn unanswered_attempt_on_a_frozen_server_leaves_no_lock_behind() {
 
 #[test]
 fn client_reconnects_after_its_connection_is_killed() {
-    on_both(|server| {
+    on_shared(|server| {
         let locks = server.connect();
         let held = locks.acquire("a").unwrap();
         server.kill_connections();
@@ -74,7 +74,7 @@ fn client_reconnects_after_its_connection_is_killed() {
 /// The client notices the closed connection only when it sends the next command.
 #[test]
 fn requests_succeed_after_an_idle_connection_ends() {
-    on_both(|server| {
+    on_shared(|server| {
         let config = Config::from_url(&server.url()).unwrap().polling_only();
         let locks = open_with(&config, tenure_mysql::open).unwrap();
         let idle = || {
@@ -157,7 +157,7 @@ fn user_needs_only_row_privileges_on_existing_tables() {
 
 #[test]
 fn request_waits_for_a_row_locked_by_another_transaction() {
-    on_both(|server| {
+    on_shared(|server| {
         let locks = server.connect();
         locks.acquire("a").unwrap().release().unwrap();
         let mut session = server.session();
@@ -202,7 +202,7 @@ fn list_ignores_the_row_limit_of_the_server() {
 
 #[test]
 fn tables_without_row_locks_are_refused() {
-    on_both(|server| {
+    on_shared(|server| {
         server.sql(tenure_mysql::CREATE_TABLES);
         server.sql("alter table tenure_transactions engine = myisam");
         let error = server.connect_by(&server.url()).ready().unwrap_err();
@@ -299,7 +299,7 @@ fn client_outlasts_the_restore_of_its_database() {
 
 #[test]
 fn client_that_only_reads_creates_no_tables() {
-    on_both(|server| {
+    on_shared(|server| {
         let config = Config::from_url(&server.url()).unwrap().no_table_creation();
         let locks = open_with(&config, tenure_mysql::open).unwrap();
         assert!(locks.inspect("a").unwrap().is_none());
@@ -315,7 +315,7 @@ fn client_that_only_reads_creates_no_tables() {
 
 #[test]
 fn empty_table_for_transaction_locks_is_filled() {
-    on_both(|server| {
+    on_shared(|server| {
         assert_can_lock(&server.connect());
         server.sql("delete from tenure_transactions");
         assert_can_lock(&server.connect());
@@ -337,7 +337,7 @@ fn locked_account_is_denied() {
 
 #[test]
 fn releases_of_many_locked_rows_do_not_cost_an_unrelated_lock() {
-    on_both(|server| {
+    on_shared(|server| {
         let locks = server.connect();
         let lease = Duration::from_secs(10);
         let acquire = |name: u32| locks.lock(name.to_string()).lease(LONG).acquire().unwrap();
@@ -399,7 +399,7 @@ fn attempt_is_repeated_if_its_connection_ends_before_the_commit() {
 /// Here the client gives up before the server does. This also happens to attempts that share a batch with the renewal of a short lease.
 #[test]
 fn attempts_do_not_wait_for_one_locked_row_after_another() {
-    on_both(|server| {
+    on_shared(|server| {
         let locks = server.connect_by(&format!("{}&reply_timeout=900ms", server.url()));
         let names: Vec<String> = (0..24).map(|number| number.to_string()).collect();
         for name in &names {

@@ -8,7 +8,7 @@ use mysql_async::{Conn, IsolationLevel, Transaction, TxOpts};
 use tenure_client::once::{Keep, Origin, Period};
 use tenure_mysql::transaction;
 use tenure_support::assert_in_time;
-use tenure_support::servers::mysql::{Server, on_both};
+use tenure_support::servers::mysql::{Server, on_both, on_shared};
 use tenure_support::wait_until;
 use tokio::runtime::Runtime;
 
@@ -26,7 +26,7 @@ fn prepare(server: &Server) {
 
 #[test]
 fn lock_is_released_when_its_transaction_ends() {
-    on_both(|server| {
+    on_shared(|server| {
         prepare(server);
         server.sql("create table total (value int)");
         server.sql("insert into total values (0)");
@@ -67,7 +67,7 @@ fn lock_is_released_when_its_transaction_ends() {
 #[test]
 fn concurrent_transactions_do_not_deadlock() {
     const NAMES: usize = 3;
-    on_both(|server| {
+    on_shared(|server| {
         prepare(server);
         let is_held: [AtomicBool; NAMES] = Default::default();
         let granted = AtomicU32::new(0);
@@ -127,7 +127,7 @@ fn concurrent_transactions_do_not_deadlock() {
 fn sqlx_transactions_use_the_same_locks() {
     use sqlx::{Connection as _, MySqlConnection};
 
-    on_both(|server| {
+    on_shared(|server| {
         prepare(server);
         Runtime::new().unwrap().block_on(async {
             let mut ours = MySqlConnection::connect(&server.url()).await.unwrap();
@@ -155,7 +155,7 @@ fn sqlx_transactions_use_the_same_locks() {
 
 #[test]
 fn transaction_that_the_server_has_rolled_back_gets_no_lock() {
-    on_both(|server| {
+    on_shared(|server| {
         prepare(server);
         let runtime = Runtime::new().unwrap();
         let mut conn = runtime.block_on(connect(server));

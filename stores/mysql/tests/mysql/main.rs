@@ -1,0 +1,11 @@
+//! Tests on MariaDB and MySQL. They are one program, so that they can share a server.
+
+mod earlier_version;
+mod faults;
+mod leases;
+mod sessions;
+mod settings;
+mod shared;
+#[cfg(feature = "tls")]
+mod tls;
+mod transactions;

@@ -1,0 +1,15 @@
+//! Tests on PostgreSQL. They are one program, so that they can share a server.
+
+mod batches;
+mod earlier_version;
+mod faults;
+mod hosts;
+mod leases;
+mod pooler;
+mod schemas;
+mod sessions;
+mod shared;
+mod stalls;
+#[cfg(feature = "tls")]
+mod tls;
+mod transactions;
