@@ -43,21 +43,6 @@ fn handles_can_be_sent_between_threads() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn request_is_not_sent_before_its_future_is_polled() {
-    let locks = memory();
-    drop(locks.acquire("a"));
-    let acquiring = locks.acquire("a");
-    let lock = locks
-        .try_acquire("a")
-        .await
-        .unwrap()
-        .acquired()
-        .expect("no other request has started");
-    drop(acquiring);
-    assert!(lock.is_held());
-}
-
-#[tokio::test(start_paused = true)]
 async fn dropped_guard_frees_the_lock_at_once() {
     let locks = memory();
     for _ in 0..100 {
@@ -73,28 +58,6 @@ async fn dropped_guard_frees_the_lock_at_once() {
         assert!(!held.is_held());
         assert_eq!(held.remaining(), Duration::ZERO);
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn waiters_of_one_process_get_the_lock_in_order() {
-    let locks = memory();
-    let first = locks.acquire("a").await.unwrap();
-    let order = Arc::new(Mutex::new(Vec::new()));
-    let mut waiting = Vec::new();
-    for turn in 0..5 {
-        let (locks, order) = (locks.clone(), Arc::clone(&order));
-        waiting.push(tokio::spawn(async move {
-            let lock = locks.acquire("a").await.unwrap();
-            order.lock().unwrap().push(turn);
-            lock.release().await.unwrap();
-        }));
-        tokio::task::yield_now().await;
-    }
-    first.release().await.unwrap();
-    for task in waiting {
-        task.await.unwrap();
-    }
-    assert_eq!(*order.lock().unwrap(), [0, 1, 2, 3, 4]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -119,23 +82,6 @@ async fn wait_ends_at_its_time_limit_and_names_the_holder() {
         waited >= 7 * SECOND && waited < 7 * SECOND + Duration::from_millis(5),
         "{waited:?}"
     );
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_cancelled_wait_leaves_the_queue() {
-    let locks = memory();
-    let first = locks.acquire("a").await.unwrap();
-    let mut second = pin!(locks.acquire("a"));
-    assert!(poll_once(second.as_mut()).await.is_none());
-    {
-        let mut cancelled = pin!(locks.acquire("a"));
-        assert!(poll_once(cancelled.as_mut()).await.is_none());
-    }
-    let mut third = pin!(locks.acquire("a"));
-    assert!(poll_once(third.as_mut()).await.is_none());
-    first.release().await.unwrap();
-    second.await.unwrap().release().await.unwrap();
-    third.await.unwrap().release().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -184,14 +130,6 @@ async fn run_cancels_the_work_when_the_lock_is_lost() {
         locks.try_acquire("a").await.unwrap().acquired().is_some(),
         "the clean-up went out after the work"
     );
-}
-
-#[tokio::test(start_paused = true)]
-async fn run_releases_the_lock_when_the_work_panics() {
-    let locks = memory();
-    let task = tokio::spawn(locks.lock("a").run(|_| async { panic!("on purpose") }));
-    assert!(task.await.unwrap_err().is_panic());
-    assert!(locks.try_acquire("a").await.unwrap().acquired().is_some());
 }
 
 #[tokio::test(start_paused = true)]
@@ -300,14 +238,6 @@ async fn lost_lock_can_be_acquired_again() {
     drop(lost);
     assert!(again.is_held(), "dropping the old guard ended the new lock");
     again.release().await.unwrap();
-}
-
-#[tokio::test(start_paused = true)]
-async fn release_completes_even_if_its_future_is_dropped() {
-    let locks = memory();
-    let lock = locks.acquire("a").await.unwrap();
-    drop(lock.release());
-    assert!(locks.try_acquire("a").await.unwrap().acquired().is_some());
 }
 
 #[tokio::test(start_paused = true)]

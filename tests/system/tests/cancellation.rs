@@ -414,36 +414,24 @@ fn command_lines<'a>(seen: impl IntoIterator<Item = &'a ExecutedCommand>) -> Vec
     seen.into_iter().map(|seen| words(seen).join(" ")).collect()
 }
 
-/// Defines tests from a function, a kind of server, and a number of drop times.
+/// Defines tests from a function, and its numbers of drop times on new servers and on Redis 7.0.
 macro_rules! tests {
-    ($( $name:ident: $test:ident, $kind:ident, $instants:expr; )*) => { $(
+    ($( $name:ident: $test:ident, $instants:expr, $on_oldest:expr; )*) => { $(
         #[test]
         fn $name() -> Outcome {
-            match ServerVersion::selected().contains(&ServerVersion::$kind) {
-                true => $test(ServerVersion::$kind, $instants),
-                false => Ok(()),
-            }
+            ServerVersion::selected().into_iter().try_for_each(|kind| match kind {
+                ServerVersion::Redis70 => $test(kind, $on_oldest),
+                _ => $test(kind, $instants),
+            })
         }
     )* };
 }
 
 tests! {
-    cancelled_acquire_leaves_no_key_on_redis_8_6: acquire, Redis86, 200;
-    cancelled_acquire_leaves_no_key_on_valkey_9_1: acquire, Valkey91, 200;
-    cancelled_acquire_leaves_no_key_on_redis_7_0: acquire, Redis70, 60;
-    cancelled_wait_for_local_holder_leaves_no_key_on_redis_8_6: behind_local_holder, Redis86, 60;
-    cancelled_wait_for_local_holder_leaves_no_key_on_valkey_9_1: behind_local_holder, Valkey91, 60;
-    cancelled_wait_for_local_holder_leaves_no_key_on_redis_7_0: behind_local_holder, Redis70, 20;
-    cancelled_wait_for_remote_holder_leaves_no_key_on_redis_8_6: behind_remote_holder, Redis86, 60;
-    cancelled_wait_for_remote_holder_leaves_no_key_on_valkey_9_1: behind_remote_holder, Valkey91, 60;
-    cancelled_wait_for_remote_holder_leaves_no_key_on_redis_7_0: behind_remote_holder, Redis70, 20;
-    cancelled_run_leaves_no_key_on_redis_8_6: run, Redis86, 60;
-    cancelled_run_leaves_no_key_on_valkey_9_1: run, Valkey91, 60;
-    cancelled_run_leaves_no_key_on_redis_7_0: run, Redis70, 20;
-    cancellation_with_broken_connection_leaves_no_key_on_redis_8_6: cut, Redis86, 60;
-    cancellation_with_broken_connection_leaves_no_key_on_valkey_9_1: cut, Valkey91, 60;
-    cancellation_with_broken_connection_leaves_no_key_on_redis_7_0: cut, Redis70, 21;
-    cancellation_with_frozen_server_leaves_no_key_on_redis_8_6: frozen, Redis86, 16;
-    cancellation_with_frozen_server_leaves_no_key_on_valkey_9_1: frozen, Valkey91, 16;
-    cancellation_with_frozen_server_leaves_no_key_on_redis_7_0: frozen, Redis70, 8;
+    cancelled_acquire_leaves_no_key: acquire, 200, 60;
+    cancelled_wait_for_local_holder_leaves_no_key: behind_local_holder, 60, 20;
+    cancelled_wait_for_remote_holder_leaves_no_key: behind_remote_holder, 60, 20;
+    cancelled_run_leaves_no_key: run, 60, 20;
+    cancellation_with_broken_connection_leaves_no_key: cut, 60, 21;
+    cancellation_with_frozen_server_leaves_no_key: frozen, 16, 8;
 }

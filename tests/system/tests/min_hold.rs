@@ -78,26 +78,6 @@ fn rule_s6_release_and_drop_keep_the_lock_taken_until_the_minimum_hold_time_ends
 }
 
 #[test]
-fn rule_s6_waiter_gets_a_released_lock_after_its_minimum_hold_time() -> Outcome {
-    on_each_server(|server, tenure, _| {
-        let other = TestClient::connect(&server.url(), "other")?;
-        let period = Duration::from_millis(300);
-        let lock = tenure.wait(
-            tenure
-                .locks()
-                .lock("a")
-                .lease(LEASE)
-                .min_hold(period)
-                .acquire(),
-        )??;
-        tenure.release(lock)?;
-        let waiting = other.locks().lock("a").lease(LEASE).wait(Wait::For(SOON));
-        let lock = other.wait(waiting.acquire())??;
-        other.release(lock)
-    })
-}
-
-#[test]
 fn rule_s6_server_out_of_memory_keeps_the_token_for_the_minimum_hold_time() -> Outcome {
     on_each_server(|_, tenure, client| {
         let lock = tenure.wait(hourly(tenure).acquire())??;

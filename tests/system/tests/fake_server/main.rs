@@ -781,21 +781,20 @@ fn simulated_keys_expire_like_real_ones() -> Result<(), Failure> {
 /// Checks that the comparison can fail.
 #[test]
 fn comparison_detects_the_wrong_server_model() -> Result<(), Failure> {
-    let Some(kind) = ServerVersion::selected()
-        .into_iter()
-        .find(|kind| *kind == ServerVersion::Valkey91)
-    else {
-        return Ok(());
-    };
-    let server = Server::start(kind, &[])?;
-    let mut pair = ServerPair::new(&server, ServerModel::Redis8)?;
-    let differs = pair.compare(&words(&["DELIFEQ", "a", "one"])).unwrap_err();
-    assert!(differs.to_string().contains("DELIFEQ"), "{differs}");
-    let mut pair = ServerPair::new(&server, ServerModel::Valkey8)?;
-    assert!(pair.compare(&words(&["DELIFEQ", "a", "one"])).is_err());
-    let mut pair = ServerPair::new(&server, ServerModel::Valkey9)?;
-    pair.compare(&words(&["SET", "a", "one", "PX", "60000"]))?;
-    pair.fake.advance(Duration::from_secs(5));
-    assert!(pair.compare(&words(&["PTTL", "a"])).is_err());
+    for kind in ServerVersion::selected() {
+        let server = Server::start(kind, &[])?;
+        // Only Valkey 9 has `DELIFEQ`.
+        let wrong = match model_of(kind) {
+            ServerModel::Valkey9 => ServerModel::Valkey8,
+            _ => ServerModel::Valkey9,
+        };
+        let mut pair = ServerPair::new(&server, wrong)?;
+        let differs = pair.compare(&words(&["DELIFEQ", "a", "one"])).unwrap_err();
+        assert!(differs.to_string().contains("DELIFEQ"), "{differs}");
+        let mut pair = ServerPair::new(&server, model_of(kind))?;
+        pair.compare(&words(&["SET", "a", "one", "PX", "60000"]))?;
+        pair.fake.advance(Duration::from_secs(5));
+        assert!(pair.compare(&words(&["PTTL", "a"])).is_err());
+    }
     Ok(())
 }

@@ -416,15 +416,14 @@ fn simulated_server_pushes_expired_keys_like_a_real_one() -> Result<(), Failure>
 /// Checks that the comparison can fail.
 #[test]
 fn comparison_detects_missing_and_misplaced_pushes() -> Result<(), Failure> {
-    let Some(kind) = ServerVersion::selected()
-        .into_iter()
-        .find(|kind| *kind == ServerVersion::Valkey91)
-    else {
-        return Ok(());
+    let kind = ServerVersion::selected()[0];
+    let (server, right) = (Server::start(kind, &[])?, crate::model_of(kind));
+    // Only Redis 8 sends the push for a flush before the reply.
+    let wrong = match right {
+        ServerModel::Redis8 => ServerModel::Valkey9,
+        _ => ServerModel::Redis8,
     };
-    let server = Server::start(kind, &[])?;
-    // Unlike Valkey 9, Redis 8 sends the push for a flush before the reply.
-    let mut pair = TrackingPair::new(&server, ServerModel::Redis8, false)?;
+    let mut pair = TrackingPair::new(&server, wrong, false)?;
     pair.compare_words(0, &["CLIENT", "TRACKING", "ON"])?;
     pair.compare_words(0, &["FLUSHALL"])?;
     pair.real[0].execute(&words(&["HELLO", "3"]))?;
@@ -433,7 +432,7 @@ fn comparison_detects_missing_and_misplaced_pushes() -> Result<(), Failure> {
     pair.compare_words(0, &["CLIENT", "TRACKING", "ON"])?;
     let differs = pair.compare_words(0, &["FLUSHALL"]).unwrap_err();
     assert!(differs.to_string().contains("FLUSHALL"), "{differs}");
-    let mut pair = TrackingPair::new(&server, ServerModel::Valkey9, false)?;
+    let mut pair = TrackingPair::new(&server, right, false)?;
     pair.compare_words(0, &["HELLO", "3"])?;
     pair.compare_words(0, &["CLIENT", "TRACKING", "ON"])?;
     pair.compare_words(0, &["GET", "a"])?;
