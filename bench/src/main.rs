@@ -8,9 +8,11 @@ mod clients;
 mod cluster;
 mod compare;
 mod counts;
+#[cfg(feature = "databases")]
 mod databases;
 mod features;
 mod measure;
+#[cfg(feature = "databases")]
 mod once;
 mod operations;
 mod startup;
@@ -18,6 +20,7 @@ mod startup;
 mod swap;
 mod table;
 mod valgrind;
+#[cfg(feature = "web")]
 mod web;
 mod workloads;
 
@@ -61,8 +64,11 @@ fn main() -> ExitCode {
         #[cfg(feature = "swap")]
         ["swap", ref names @ ..] => swap::compare(names),
         ["features"] => on_the_newest(features::compare),
+        #[cfg(feature = "databases")]
         ["once"] => once::compare(),
+        #[cfg(feature = "web")]
         ["web"] => web::compare(),
+        #[cfg(feature = "databases")]
         ["databases", ref choices @ ..] => databases::compare(choices),
         ["start-up"] => on_the_newest(startup::compare),
         // This program starts itself with these arguments, usually under valgrind.

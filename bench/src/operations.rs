@@ -2,7 +2,7 @@
 
 use crate::BenchResult;
 use crate::clients::{ClientKind, blocking};
-use crate::{features, web};
+use crate::features;
 
 /// Performs an operation the given number of times.
 pub(crate) type Repeat = Box<dyn FnMut(usize) -> BenchResult<()>>;
@@ -23,7 +23,8 @@ pub(crate) const RENEWAL: &str = "renewal";
 pub(crate) fn prepare(who: &str, operation: &str, address: &str) -> BenchResult<Repeat> {
     match who {
         features::GROUP => features::prepare(operation, address),
-        web::GROUP => web::prepare(operation, address),
+        #[cfg(feature = "web")]
+        crate::web::GROUP => crate::web::prepare(operation, address),
         _ => {
             let kind = ClientKind::ALL.into_iter().find(|kind| kind.name() == who);
             of_client(kind.ok_or("there is no such client")?, operation, address)

@@ -2,8 +2,11 @@
 
 pub(crate) mod blocking;
 pub(crate) mod by_hand;
+#[cfg(feature = "databases")]
 pub(crate) mod mysql;
+#[cfg(feature = "databases")]
 pub(crate) mod pool;
+#[cfg(feature = "databases")]
 pub(crate) mod postgres;
 mod raw;
 pub(crate) mod tenure;
@@ -86,6 +89,7 @@ pub(crate) trait WorkloadClient {
 }
 
 /// A client for a database, written by hand on its driver.
+#[cfg(feature = "databases")]
 pub(crate) trait DatabaseClient: WorkloadClient + Sized + 'static {
     type Pooled: pool::Pooled;
 
