@@ -4,13 +4,15 @@
 
 use std::env;
 use std::fs::{self, File};
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::LazyLock;
 
 use serde_json::Value;
 
 /// The released commits, the oldest first.
-pub const RELEASES: [&str; 2] = ["22098952", "67530cce"];
+pub const RELEASES: [&str; 3] = ["22098952", "67530cce", "29930ec2"];
 
 /// Returns the root of this repository.
 pub fn repository() -> PathBuf {
@@ -18,10 +20,38 @@ pub fn repository() -> PathBuf {
     folder.ancestors().nth(2).unwrap().to_owned()
 }
 
+/// Returns the target folder of this repository.
+pub fn target_folder() -> PathBuf {
+    repository().join(env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()))
+}
+
+/// Returns a file or folder that `make` creates from a release.
+///
+/// A release never changes. So the result is kept beside the servers, for each compiler.
+pub fn kept(commit: &str, name: &str, make: impl FnOnce(&Path)) -> PathBuf {
+    static COMPILER: LazyLock<String> = LazyLock::new(|| output(Command::new("rustc").arg("-V")));
+    let compiler = COMPILER.trim().replace(['(', ')'], "").replace(' ', "-");
+    let folder = tenure_support::installed::folder()
+        .unwrap()
+        .join("releases")
+        .join(compiler);
+    let path = folder.join(commit).join(name);
+    if !path.exists() {
+        fs::create_dir_all(folder.join(commit)).unwrap();
+        // The builds of all releases write the same files.
+        let lock = File::create(folder.join("lock")).unwrap();
+        lock.lock().unwrap();
+        if !path.exists() {
+            make(&path.with_extension("new"));
+            fs::rename(path.with_extension("new"), &path).unwrap();
+        }
+    }
+    path
+}
+
 /// Returns the folder for everything that these tests build. It is kept, so that the next run builds little.
 pub fn work_folder() -> PathBuf {
-    let target = env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into());
-    let folder = repository().join(target).join("compatibility");
+    let folder = target_folder().join("compatibility");
     fs::create_dir_all(&folder).unwrap();
     folder
 }
@@ -71,6 +101,29 @@ pub fn cargo() -> Command {
         .env("CARGO_TARGET_DIR", work_folder().join("target"))
         .env("CARGO_PROFILE_DEV_DEBUG", "0")
         .env("CARGO_INCREMENTAL", "0");
+    cargo
+}
+
+/// Like [`cargo`], and reuses the dependencies that this repository has already built.
+pub fn cargo_in(folder: &Path) -> Command {
+    let mut cargo = cargo();
+    cargo
+        .env("CARGO_BUILD_BUILD_DIR", target_folder())
+        .current_dir(folder);
+    cargo
+}
+
+/// Like [`cargo_in`], in the sources of a release.
+pub fn cargo_of(commit: &str) -> Command {
+    let folder = checkout(commit);
+    // The packages of all commits have the same names and versions, so Cargo would reuse the build of one for another. The path of a
+    // wrapper is part of a build's identity, and only for the packages of the workspace.
+    let wrapper = folder.join("env");
+    let _ = symlink("/usr/bin/env", &wrapper);
+    let mut cargo = cargo_in(&folder);
+    cargo.env("RUSTC_WORKSPACE_WRAPPER", wrapper);
+    // As in the profile of this repository.
+    cargo.arg("--config=profile.dev.package.sha2.opt-level=3");
     cargo
 }
 

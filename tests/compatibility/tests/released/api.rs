@@ -1,4 +1,4 @@
-//! Compares the public API of each published crate with that of the releases.
+//! Compares the public API of each published crate with that of the newest release.
 //!
 //! cargo-semver-checks finds removed items, and additions that break users. It does not compare types, so the signatures are compared too.
 
@@ -10,46 +10,38 @@ use std::process::Command;
 use public_api::PublicItem;
 use public_api::tokens::Token;
 use tenure_compatibility::{
-    RELEASES, cargo, checkout, new_package, output, published, repository, work_folder,
+    RELEASES, cargo, cargo_in, cargo_of, checkout, kept, output, published, repository, work_folder,
 };
 
 const SEMVER_CHECKS: &str = "0.51.0";
 
-/// The stable compiler writes JSON if these variables are set. Hidden items count, because macros and other crates use them.
-const RUSTDOC: [(&str, &str); 2] = [
-    ("RUSTC_BOOTSTRAP", "1"),
-    (
-        "RUSTDOCFLAGS",
-        "-Zunstable-options --output-format=json --document-hidden-items --cap-lints=allow",
-    ),
-];
+/// Makes the stable rustdoc write JSON. Hidden items count, because macros and other crates use them.
+///
+/// If Cargo itself saw `RUSTC_BOOTSTRAP`, it would build many dependencies again.
+const RUSTDOC: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/rustdoc-json");
 
+/// The newest release has passed this test, so it contains the API of the earlier ones.
 #[test]
 fn published_crates_have_their_released_api() {
-    // The first release conflicts with the second, which wins. The module `programs` tests what remains of the first.
-    for release in &RELEASES[1..] {
-        let mut packages = published(&checkout(release));
-        packages.retain(|package| package.is_library);
-        let describe = |root: &Path, name: &str| {
-            // Naming the released features also shows that each of them exists.
-            let dependencies = packages.iter().map(|package| {
-                let (name, features) = (&package.name, &package.features);
-                let path = root.join(&package.folder);
-                format!("{name} = {{ path = {path:?}, features = {features:?} }}\n")
-            });
-            let folder = work_folder().join("api").join(name);
-            new_package(&folder, &dependencies.collect::<String>(), "fn main() {}");
-            let names = packages.iter().map(|package| package.name.as_str());
-            document(&folder, &names.collect::<Vec<_>>())
-        };
-        let released = describe(&checkout(release), release);
-        let current = describe(&repository(), "current");
-        let pairs = released.iter().zip(&current);
-        let report: String = pairs
-            .map(|(released, current)| breaks(released, current))
-            .collect();
-        assert!(report.is_empty(), "since {release}:\n{report}");
+    let release = RELEASES[RELEASES.len() - 1];
+    let released = kept(release, "api", |folder| document(cargo_of(release), folder));
+    let current = work_folder().join("api");
+    document(cargo_in(&repository()), &current);
+    let packages = published(&repository());
+    let mut report = String::new();
+    for old in published(&checkout(release)) {
+        let name = &old.name;
+        let new = packages.iter().find(|it| it.name == *name).expect(name);
+        assert_eq!(new.folder, old.folder, "path dependencies name the folder");
+        for feature in old.features.iter().filter(|it| !new.features.contains(it)) {
+            report += &format!("removed: the feature {feature} of {name}\n");
+        }
+        if old.is_library {
+            let file = format!("{}.json", name.replace('-', "_"));
+            report += &breaks(&released.join(&file), &current.join(&file));
+        }
     }
+    assert!(report.is_empty(), "since {release}:\n{report}");
 }
 
 #[test]
@@ -65,8 +57,7 @@ fn breaking_changes_are_found_and_additions_are_not() {
         let folder = folder.path().join(name);
         fs::create_dir(&folder).unwrap();
         fs::write(folder.join("sample.rs"), source).unwrap();
-        let mut rustdoc = Command::new("rustdoc");
-        rustdoc.envs(RUSTDOC).args(RUSTDOC[1].1.split(' '));
+        let mut rustdoc = Command::new(RUSTDOC);
         output(
             rustdoc
                 .args(["--edition=2024", "sample.rs"])
@@ -97,20 +88,23 @@ fn breaking_changes_are_found_and_additions_are_not() {
     assert_eq!(after("added", &additions), "");
 }
 
-/// Lets rustdoc describe these dependencies of the package in `folder`, and returns the JSON file of each.
-fn document(folder: &Path, packages: &[&str]) -> Vec<PathBuf> {
-    let mut cargo = cargo();
-    cargo.args(["doc", "--no-deps", "--lib"]).envs(RUSTDOC);
-    cargo.args(packages.iter().map(|name| format!("--package={name}")));
-    output(cargo.current_dir(folder));
-    // Both versions of a crate write the same file. Moving it away also makes cargo write it again.
-    let take = |name: &&str| {
-        let file = format!("{}.json", name.replace('-', "_"));
-        let written = work_folder().join("target/doc").join(&file);
-        fs::rename(written, folder.join(&file)).unwrap();
-        folder.join(file)
-    };
-    packages.iter().map(take).collect()
+/// Lets rustdoc describe the libraries of a workspace, with one JSON file for each in `folder`.
+fn document(mut cargo: Command, folder: &Path) {
+    // `cargo xtask verify lint` has checked the dependencies with these features.
+    cargo.args("doc --locked --workspace --all-features --no-deps --lib".split(' '));
+    let target = tempfile::tempdir_in(work_folder()).unwrap();
+    output(
+        cargo
+            .env("RUSTDOC", RUSTDOC)
+            .env("CARGO_TARGET_DIR", target.path()),
+    );
+    let _ = fs::remove_dir_all(folder);
+    output(
+        Command::new("cp")
+            .arg("-R")
+            .arg(target.path().join("doc"))
+            .arg(folder),
+    );
 }
 
 /// Describes the changes that can break a program. The text is empty if there are none.
@@ -148,7 +142,8 @@ fn signatures(description: &Path) -> BTreeSet<String> {
     let api = public_api::Builder::from_rustdoc_json(description);
     // A blanket implementation follows from the others.
     let api = api.omit_blanket_impls(true).build().unwrap();
-    api.items().map(signature).collect()
+    let is_promised = |item: &&PublicItem| !item.to_string().contains("tenure_client::internal");
+    api.items().filter(is_promised).map(signature).collect()
 }
 
 /// Returns the declaration of an item, without what can change freely: the modules in which types are defined, and an added `const`.

@@ -6,8 +6,10 @@ use std::process::Command;
 use serde_json::Value;
 use tenure_compatibility::{RELEASES, output};
 use tenure_support::free_address;
-use tenure_support::servers::{mysql, postgres};
-use tenure_support::{Authority, Server, ServerVersion};
+use tenure_support::servers::oracle::Oracle;
+use tenure_support::servers::sqlserver::SqlServer;
+use tenure_support::servers::{etcd, mysql, postgres};
+use tenure_support::{Authority, Cluster, Sentinels, Server, ServerVersion};
 
 use crate::shell::{self, CURRENT};
 
@@ -76,6 +78,19 @@ const SCRIPTS: [&[Script]; RELEASES.len()] = [
         ("tenure list --store \"$POSTGRES?sslmode=disable&application_name=a&connect_timeout=5&target_session_attrs=read-write\"", 0),
         ("tenure list --store \"$POSTGRES_TLS?sslmode=verify-full&sslrootcert=$CA&sslcert=$CERT&sslkey=$KEY\"", 0),
     ],
+    &[
+        ("tenure run a --time-limit 100ms --events-fd 3 -- sleep 60 3>&1", 124),
+        ("tenure run a -c 'exit 7'", 7),
+        ("tenure wait a", 0),
+        ("tenure run a --limit 2 -- tenure status a --json", 0),
+        ("for job in true false; do tenure run a --once 1h --events-fd 3 -- $job 3>&1; done; tenure release a --force --json", 0),
+        ("tenure run a --once-per 1d --time-zone Europe/Berlin -- env; tenure status a --json", 0),
+        ("once='tenure run a --once 1h --at-most-once --lease 2s --wait 1m'; $once -c 'kill -9 $PPID' || $once true", 65),
+        ("tenure list --store \"redis://$REDIS?plain_keys=true&polling_only=true&tls=off\"", 0),
+        ("for query in schema=public 'mode=session&numeric_ids=true'; do tenure run 7 --store \"$POSTGRES?$query\" -- true; done", 0),
+        ("for url in $CLUSTER $SENTINELS $ETCD; do tenure run a --store $url --pass-store -- tenure status a --json; done", 0),
+        ("for url in $SQLSERVER $ORACLE; do tenure run a --store $url -- true; done", 0),
+    ],
 ];
 
 /// The JSON fields whose values are fixed words, which scripts compare.
@@ -117,6 +132,16 @@ fn scripts_get_the_released_statuses_variables_and_fields_from_the_released_urls
         &format!("port={port}"),
     ]);
     let mariadb = mysql::Server::start(ServerVersion::MariaDb);
+    let cluster = Cluster::setup(ServerVersion::Redis86)
+        .shape(1, 0)
+        .start()
+        .unwrap();
+    let sentinels = Sentinels::start(ServerVersion::Redis86).unwrap();
+    let (etcd, sqlserver, oracle) = (
+        etcd::Server::start(&[]),
+        SqlServer::start(),
+        Oracle::start(),
+    );
     let variables = [
         ("REDIS", redis.addr().to_string()),
         ("SOCKET", redis.socket_path().display().to_string()),
@@ -130,6 +155,11 @@ fn scripts_get_the_released_statuses_variables_and_fields_from_the_released_urls
             format!("postgres://tenure@127.0.0.1:{port}/postgres"),
         ),
         ("MYSQL", mariadb.url()),
+        ("CLUSTER", cluster.url()),
+        ("SENTINELS", sentinels.url()),
+        ("ETCD", etcd.url()),
+        ("SQLSERVER", sqlserver.url()),
+        ("ORACLE", oracle.url()),
     ];
 
     let mut complaints = Vec::new();

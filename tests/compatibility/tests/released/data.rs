@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 use tenure_compatibility::RELEASES;
-use tenure_support::servers::{mysql, postgres};
+use tenure_support::servers::{etcd, kubernetes, mysql, postgres};
 use tenure_support::{Server, ServerVersion};
 
 use crate::shell::{self, CURRENT};
@@ -22,6 +22,14 @@ const WRITE_FORMAT_2: &str = r#"
     for label in first second; do
         exits 137 old run shared --limit 3 --lease 1h --label $label -- sh -c 'kill -9 $PPID'
     done
+"#;
+
+/// Format 3 adds the results of `once`: of a success, of a period, and of an interrupted run.
+const WRITE_FORMAT_3: &str = r#"
+    old run done --once 1h --label old -- true
+    old run period --once-per 52w --label old -- true
+    exits 137 old run begun --once 1h --at-most-once -- sh -c 'echo $TENURE_TOKEN >begun; kill -9 $PPID'
+    old release begun --token-stdin <begun >&2
 "#;
 
 /// The first two lines of the output show the locks as each command sees them.
@@ -45,11 +53,34 @@ const READ_FORMAT_2: &str = r#"
     exits 75 new run shared --limit 3 --pass-store -- env -u TENURE_HELD old run shared --limit 3 -- true
 "#;
 
+const READ_FORMAT_3: &str = r#"
+    for name in done period begun; do
+        for command in old new; do $command status $name --json | grep -o '"last_run":{[^}]*}' >$command.run; done
+        cmp old.run new.run
+    done
+    new run done --once 1h -- false
+    new run period --once-per 52w -- false
+    exits 65 new run begun --once 1h --at-most-once -- true
+    new run later --once 1h -- true
+    old run later --once 1h -- false
+"#;
+
 /// What each of the [`RELEASES`] writes and how it is read, and the names of its locks.
 const FORMATS: [(&[&str], &[&str]); RELEASES.len()] = [
     (&[WRITE_FORMAT_1, READ_FORMAT_1], &["cooling", "held"]),
     (
         &[WRITE_FORMAT_1, WRITE_FORMAT_2, READ_FORMAT_1, READ_FORMAT_2],
+        &["cooling", "held", "shared"],
+    ),
+    (
+        &[
+            WRITE_FORMAT_1,
+            WRITE_FORMAT_2,
+            WRITE_FORMAT_3,
+            READ_FORMAT_1,
+            READ_FORMAT_2,
+            READ_FORMAT_3,
+        ],
         &["cooling", "held", "shared"],
     ),
 ];
@@ -76,6 +107,19 @@ fn released_postgres_tables_open_whole() {
 #[test]
 fn released_mysql_tables_open_whole() {
     (1..RELEASES.len()).for_each(|release| mysql::on_both(|server| check(release, server.url())));
+}
+
+#[test]
+fn released_etcd_records_open_whole() {
+    (2..RELEASES.len()).for_each(|release| check(release, etcd::Server::start(&[]).url()));
+}
+
+#[test]
+fn released_kubernetes_leases_open_whole() {
+    let server = kubernetes::Server::start(&[]);
+    for release in 2..RELEASES.len() {
+        check(release, server.namespace(kubernetes::ALL_RIGHTS).url());
+    }
 }
 
 fn check(release: usize, url: String) {

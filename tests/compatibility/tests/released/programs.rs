@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::Duration;
 
-use tenure_compatibility::{RELEASES, cargo, checkout, output, repository, work_folder};
+use tenure_compatibility::{RELEASES, cargo_in, checkout, output, repository, work_folder};
 use tenure_support::{Server, ServerVersion, key_of};
 
 /// How long a program may stay silent.
@@ -17,6 +17,7 @@ const OLD_NAMES: &str = "tests/compatibility/programs/old_names.rs";
 
 /// The crates that the programs use, other than those of Tenure.
 const OTHER_CRATES: &str = r#"
+anyhow = "1"
 bytes = "1"
 embedded-io = { version = "0.7", features = ["std"] }
 futures-util = { version = "0.3", default-features = false, features = ["alloc"] }
@@ -88,9 +89,33 @@ fn programs_of_the_first_release_run() {
 
 #[test]
 fn programs_of_the_second_release_run_without_deprecation_warnings() {
-    let old = checkout(RELEASES[1]);
+    run_programs("second", &checkout(RELEASES[1]));
+}
+
+#[test]
+fn programs_of_the_third_release_run_without_deprecation_warnings() {
+    let old = checkout(RELEASES[2]);
+    let mut package = run_programs("third", &old);
+    package.add(
+        "bin",
+        "cluster",
+        &old.join("examples/event-loops/src/bin/cluster.rs"),
+    );
+    // These use `once`, `drain` and time limits as a program does.
+    for (name, path) in [
+        ("once", "tests/attribute/once.rs"),
+        ("work", "runtime-tokio/tests/work.rs"),
+    ] {
+        package.add("test", name, &old.join(path));
+        let report = package.cargo(&["test", "--test", &package.target(name)]);
+        assert!(!report.contains(" 0 passed"), "{name}: {report}");
+    }
+}
+
+/// Runs the programs that every release since the second has.
+fn run_programs(name: &'static str, old: &Path) -> Package {
     let loops = old.join("examples/event-loops/src");
-    let mut package = Package::on_this_commit("second", "deny", &loops);
+    let mut package = Package::on_this_commit(name, "deny", &loops);
     package.add("bin", "embedded", &loops.join("bin/embedded/main.rs"));
     for name in ["own_connection", "own_frames", "poll", "thousand"] {
         package.add("bin", name, &loops.join(format!("bin/{name}.rs")));
@@ -119,6 +144,7 @@ fn programs_of_the_second_release_run_without_deprecation_warnings() {
     package.cargo(&["build", "--bins", "--examples"]);
     package.run_kits();
     package.run_event_loops();
+    package
 }
 
 /// Otherwise `old_names.rs` could expect a name or a behaviour that was never released.
@@ -221,7 +247,7 @@ impl Package {
 
     fn cargo(&self, arguments: &[&str]) -> String {
         fs::write(self.folder.join("Cargo.toml"), &self.manifest).unwrap();
-        output(cargo().args(arguments).current_dir(&self.folder))
+        output(cargo_in(&self.folder).args(arguments))
     }
 
     fn program(&self, name: &str) -> Command {

@@ -1,4 +1,4 @@
-//! Checks that the released commands keep working on a store that contains results of `once`.
+//! Checks that the commands of the releases before `once` keep working on a store that contains results.
 
 use std::thread;
 use std::time::Duration;
@@ -29,7 +29,7 @@ const SCRIPT: &str = r#"
 
 #[test]
 fn released_commands_work_beside_results_in_sqlite() {
-    for commit in RELEASES {
+    for commit in &RELEASES[..2] {
         let folder = tempfile::tempdir().unwrap();
         check(
             commit,
@@ -40,7 +40,7 @@ fn released_commands_work_beside_results_in_sqlite() {
 
 #[test]
 fn released_commands_work_beside_results_on_redis() {
-    for commit in RELEASES {
+    for commit in &RELEASES[..2] {
         check(
             commit,
             &Server::start(ServerVersion::Redis86, &[]).unwrap().url(),
@@ -50,7 +50,7 @@ fn released_commands_work_beside_results_on_redis() {
 
 #[test]
 fn released_commands_work_beside_results_in_databases() {
-    for commit in &RELEASES[1..] {
+    for commit in &RELEASES[1..2] {
         check(commit, &postgres::Server::start(&[]).database().url());
         mysql::on_both(|server| check(commit, &server.url()));
     }

@@ -1,4 +1,4 @@
-//! Builds the command of each release and of this checkout, and runs shell scripts that call them.
+//! Builds the command of each release, and runs shell scripts that call them and the current one.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::symlink;
@@ -7,39 +7,31 @@ use std::process::{Command, Output, Stdio};
 use std::sync::Mutex;
 use std::{env, fs};
 
-use tenure_compatibility::{cargo, output, repository, work_folder};
+use tenure_compatibility::{RELEASES, cargo_of, kept, output, target_folder, work_folder};
 
 /// Stands for this checkout where a released commit can be named.
 pub(crate) const CURRENT: &str = "current";
 
 /// Returns the command `tenure` of a released commit, or that of this checkout.
 pub(crate) fn program(commit: &'static str) -> PathBuf {
-    static PROGRAMS: Mutex<BTreeMap<&str, PathBuf>> = Mutex::new(BTreeMap::new());
-    let mut programs = PROGRAMS.lock().unwrap();
-    let program = programs.entry(commit).or_insert_with(|| install(commit));
-    program.clone()
-}
-
-fn install(commit: &str) -> PathBuf {
-    let root = work_folder().join("commands").join(commit);
-    let mut cargo = cargo();
-    cargo.args(["install", "--debug", "--locked", "--root"]);
-    cargo.arg(&root);
-    // The packages of all commits have the same names and versions, so Cargo would reuse the build of one for another. The path of a
-    // wrapper is part of a build's identity, and only for the packages of the workspace.
-    let wrapper = root.join("env");
-    if !wrapper.exists() {
-        fs::create_dir_all(&root).unwrap();
-        symlink("/usr/bin/env", &wrapper).unwrap();
+    if commit == CURRENT {
+        // `cargo xtask verify` has built it with the tests.
+        return target_folder().join("debug/tenure");
     }
-    cargo.env("RUSTC_WORKSPACE_WRAPPER", wrapper);
-    let url = format!("file://{}", repository().display());
-    match commit {
-        CURRENT => cargo.arg("--path").arg(repository().join("cli")),
-        _ => cargo.args(["--git", &url, "--rev", commit, "tenure-cli"]),
-    };
-    output(&mut cargo);
-    root.join("bin/tenure")
+    kept(commit, "tenure", |path| {
+        let selection = match RELEASES[..2].contains(&commit) {
+            true => "-p tenure-cli",
+            // With an example, the drivers of all stores get the same features as in the tests.
+            false => "--workspace --exclude tenure-bench --all-features --example 01_first_lock",
+        };
+        let mut cargo = cargo_of(commit);
+        output(
+            cargo
+                .args(["build", "--locked", "--bin=tenure"])
+                .args(selection.split(' ')),
+        );
+        fs::copy(work_folder().join("target/debug/tenure"), path).unwrap();
+    })
 }
 
 /// Runs a script in an empty folder, which is also its home and has its settings. `programs` gives the names by which the script calls the
