@@ -130,12 +130,10 @@ impl ExitError {
     }
 
     pub(crate) fn no_thread(error: io::Error) -> ExitError {
-        let text = format!("{NO_THREAD}: {error}; raise the limit (ulimit -u)");
+        let text = format!("cannot start a thread: {error}; raise the limit (ulimit -u)");
         ExitError::new(OS_ERROR, "no-process", text)
     }
 }
-
-const NO_THREAD: &str = "cannot start a thread";
 
 /// Returns whether an error says that the system has refused a thread or a socket. The library has no separate error for this.
 pub(crate) fn is_refusal_of_the_system(error: &Error) -> bool {
@@ -143,7 +141,7 @@ pub(crate) fn is_refusal_of_the_system(error: &Error) -> bool {
         return false;
     };
     match reason {
-        Reason::Input(text) => text.starts_with(NO_THREAD) || text.starts_with(SYSTEM_GIVES_NO),
+        Reason::Input(text) => text.starts_with(SYSTEM_GIVES_NO),
         Reason::Failure {
             failure: Failure::Connection(ConnectionFault::Store(_)),
             text: Some(text),

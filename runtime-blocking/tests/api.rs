@@ -69,9 +69,9 @@ fn blocking_client_supports_every_basic_operation() {
 
     let options = LockOptions::new().lease(SHORT).no_renew();
     let request = locks.lock("b").options(options).wait(Wait::Forever);
-    request.clone().acquire().unwrap().abandon();
     let began = Instant::now();
-    assert!(request.acquire().unwrap().is_held());
+    request.clone().acquire().unwrap().abandon();
+    assert!(request.lease(LEASE).acquire().unwrap().is_held());
     assert!(began.elapsed() >= SHORT / 2);
     assert!(matches!(locks.acquire(""), Err(Error::Misconfigured(_))));
     locks.close();

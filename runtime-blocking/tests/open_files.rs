@@ -9,7 +9,6 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use peer::{Peer, TIMEOUT};
-use tenure_support::assert_in_time;
 
 fn count_open_files() -> usize {
     fs::read_dir("/proc/self/fd").unwrap().count()
@@ -30,7 +29,7 @@ fn rule_s6_closed_client_keeps_no_files_open() {
     }
     let deadline = Instant::now() + TIMEOUT;
     while count_open_files() != before {
-        assert_in_time!(
+        assert!(
             Instant::now() < deadline,
             "{} files, {before} before",
             count_open_files()

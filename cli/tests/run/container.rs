@@ -3,7 +3,6 @@
 use std::process::{Command, Output};
 
 use rustix::process::{Pid, Signal, kill_process};
-use tenure_support::assert_in_time;
 
 use crate::harness::{MarkerFiles, Run, Store, TIMEOUT, eventually, on_every_store};
 
@@ -81,6 +80,6 @@ on_every_store! {
         let tenure = children.trim().parse().ok().and_then(Pid::from_raw).unwrap();
         kill_process(tenure, Signal::TERM).unwrap();
         assert_eq!(run.wait_for_all().code(), Some(143));
-        assert_in_time!(eventually(TIMEOUT, || store.remaining_lease("a").is_none()));
+        assert!(eventually(TIMEOUT, || store.remaining_lease("a").is_none()));
     }
 }

@@ -1,7 +1,6 @@
 //! Tests of the events that `--events` and `--events-fd` write.
 
 use serde_json::Value;
-use tenure_support::assert_in_time;
 
 use crate::harness::{MarkerFiles, Redis, Run, Store, TIMEOUT, Tenure, eventually, on_every_store};
 use crate::statuses::start_holder;
@@ -109,7 +108,7 @@ on_every_store! {
 
 fn wait_for_start(markers: &MarkerFiles, run: &Run) {
     let has_started = eventually(TIMEOUT, || markers.read("events").contains("\"started\""));
-    assert_in_time!(has_started, "{:?}", run.processes());
+    assert!(has_started, "{:?}", run.processes());
 }
 
 #[test]

@@ -4,7 +4,6 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process_group};
-use tenure_support::assert_in_time;
 
 use crate::harness::{
     CLEANUP_TIMEOUT, MarkerFiles, Run, Store, TIMEOUT, Tenure, assert_unlocked_script, eventually,
@@ -41,7 +40,7 @@ on_every_store! {
         let killed_at = Instant::now();
         run.signal(Signal::KILL);
         run.wait();
-        assert_in_time!(eventually(CLEANUP_TIMEOUT, || run.processes().is_empty()), "{:?}", run.processes());
+        assert!(eventually(CLEANUP_TIMEOUT, || run.processes().is_empty()), "{:?}", run.processes());
         // The lock stays taken until its lease expires. When the next run starts, all processes of this run must have ended.
         let remaining = store.remaining_lease("a").expect("the lock must stay taken");
         assert!(remaining <= Duration::from_secs(4));
@@ -73,10 +72,10 @@ on_every_store! {
         let mut run = Tenure::run(store, &arguments).start();
         // `tenure` writes the event `started` after it has sent the process ID of the command to the guard process.
         markers.wait_for("events");
-        assert_in_time!(eventually(TIMEOUT, || markers.read("events").contains("started")));
+        assert!(eventually(TIMEOUT, || markers.read("events").contains("started")));
         run.signal(Signal::KILL);
         run.wait();
-        assert_in_time!(eventually(CLEANUP_TIMEOUT, || run.processes().is_empty()), "{:?}", run.processes());
+        assert!(eventually(CLEANUP_TIMEOUT, || run.processes().is_empty()), "{:?}", run.processes());
     }
 
     fn stopped_command_ends_when_tenure_is_killed(store) {
@@ -86,7 +85,7 @@ on_every_store! {
         kill_process_group(group, Signal::TSTP).unwrap();
         run.signal(Signal::KILL);
         run.wait();
-        assert_in_time!(eventually(CLEANUP_TIMEOUT, || run.processes().is_empty()), "{:?}", run.processes());
+        assert!(eventually(CLEANUP_TIMEOUT, || run.processes().is_empty()), "{:?}", run.processes());
     }
 
     fn guard_process_ignores_signals_sent_to_its_group(store) {
@@ -98,7 +97,7 @@ on_every_store! {
         }
         run.signal(Signal::KILL);
         run.wait();
-        assert_in_time!(eventually(CLEANUP_TIMEOUT, || run.processes().is_empty()), "{:?}", run.processes());
+        assert!(eventually(CLEANUP_TIMEOUT, || run.processes().is_empty()), "{:?}", run.processes());
     }
 
     fn guard_process_keeps_no_inherited_files_open(store) {
@@ -184,7 +183,7 @@ on_every_store! {
         markers.wait_for("runs");
         let guard_process = Pid::from_raw(guard_pid(&run)).unwrap();
         rustix::process::kill_process(guard_process, Signal::KILL).unwrap();
-        assert_in_time!(eventually(TIMEOUT, || !run.processes().is_empty()));
+        assert!(eventually(TIMEOUT, || !run.processes().is_empty()));
         markers.write("go", "");
         assert_eq!(run.wait_for_all().code(), Some(3));
     }

@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 use rusqlite::Connection;
 use rustix::process::{Pid, Signal, kill_process};
 use tenure_support::Folder;
-use tenure_support::assert_in_time;
 pub(crate) use tenure_support::eventually;
 use tenure_support::{Server, ServerVersion, key_of};
 
@@ -410,7 +409,7 @@ impl MarkerFiles {
     }
 
     pub(crate) fn wait_for(&self, name: &str) {
-        assert_in_time!(eventually(TIMEOUT, || self.has(name)), "no {name}");
+        assert!(eventually(TIMEOUT, || self.has(name)), "no {name}");
     }
 }
 

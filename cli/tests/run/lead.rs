@@ -1,7 +1,6 @@
 //! Tests of `tenure lead`, and of commands that hold several locks.
 
 use rustix::process::Signal;
-use tenure_support::assert_in_time;
 
 use crate::harness::{
     MarkerFiles, Redis, TIMEOUT, Tenure, ending_signal, eventually, on_every_store,
@@ -30,7 +29,7 @@ on_every_store! {
         let script = fence_script(&markers);
         let leader = Tenure::lead(store, &["a", "--", "sh", "-c", &script]).start();
         for count in 1..=3 {
-            assert_in_time!(eventually(TIMEOUT, || written_fences(&markers).len() == count), "term {count}");
+            assert!(eventually(TIMEOUT, || written_fences(&markers).len() == count), "term {count}");
             if count < 3 {
                 store.delete("a");
             }
@@ -58,7 +57,7 @@ on_every_store! {
         markers.wait_for("terms");
         store.freeze();
         // The cleanup begins when the command and the guard process have ended.
-        assert_in_time!(eventually(TIMEOUT, || leader.processes().len() == 1));
+        assert!(eventually(TIMEOUT, || leader.processes().len() == 1));
         leader.signal(Signal::TERM);
         store.thaw();
         let status = leader.wait_for_all();
@@ -71,14 +70,14 @@ on_every_store! {
         let script = format!("{}; test -e {}", fence_script(&markers).replace("100", "0"), markers.path_string("works"));
         let arguments = ["a", "--", "sh", "-c", &fence_script(&markers)];
         let first_run = Tenure::run(store, &["a", "sleep", "100"]).start();
-        assert_in_time!(eventually(TIMEOUT, || store.remaining_lease("a").is_some()));
+        assert!(eventually(TIMEOUT, || store.remaining_lease("a").is_some()));
         let leader = Tenure::lead(store, &["a", "sh", "-c", &script]).start();
         first_run.signal(Signal::TERM);
         first_run.wait_for_all();
         // The command of this leader fails, and `tenure lead` exits with its status.
         assert_eq!(leader.wait_for_all().code(), Some(1));
         let next_leader = Tenure::lead(store, &arguments).start();
-        assert_in_time!(eventually(TIMEOUT, || written_fences(&markers).len() == 2));
+        assert!(eventually(TIMEOUT, || written_fences(&markers).len() == 2));
         drop(next_leader);
     }
 
@@ -103,7 +102,7 @@ on_every_store! {
 
     fn minimum_hold_time_does_not_apply_if_the_wait_fails(store) {
         let _holder = Tenure::run(store, &["b", "sleep", "100"]).start();
-        assert_in_time!(eventually(TIMEOUT, || store.remaining_lease("b").is_some()));
+        assert!(eventually(TIMEOUT, || store.remaining_lease("b").is_some()));
         let run = |wait| Tenure::run(store, &["a", "--also", "b", "--at-least", "1h", "-v", "-w", wait, "true"]);
         for wait in ["0", "1s"] {
             assert_eq!(run(wait).code(), Some(75));
@@ -111,7 +110,7 @@ on_every_store! {
         }
         let markers = MarkerFiles::new();
         let waiter = run("forever").start_with_stderr(&markers.path("stderr"));
-        assert_in_time!(eventually(TIMEOUT, || markers.read("stderr").contains("waiting for `b`")));
+        assert!(eventually(TIMEOUT, || markers.read("stderr").contains("waiting for `b`")));
         waiter.signal(Signal::TERM);
         waiter.wait_for_all();
         assert_eq!(store.remaining_lease("a"), None);

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use rustix::process::Signal;
-use tenure_support::assert_in_time;
 
 use crate::harness::{
     MarkerFiles, Run, Store, TIMEOUT, Tenure, assert_unlocked_script, eventually, file_lock_script,
@@ -104,9 +103,9 @@ on_every_store! {
         let _run = start_script(store, &markers, &options, &script_that_ignores_term(&markers));
         for (name, count) in [("a", 1), ("b", 2)] {
             store.delete(name);
-            assert_in_time!(eventually(TIMEOUT, || markers.read("events").matches(r#""lost""#).count() == count), "{name}");
+            assert!(eventually(TIMEOUT, || markers.read("events").matches(r#""lost""#).count() == count), "{name}");
         }
-        assert_in_time!(eventually(TIMEOUT, || markers.read("events").contains(r#""lock":"b""#)));
+        assert!(eventually(TIMEOUT, || markers.read("events").contains(r#""lock":"b""#)));
     }
 
     fn command_can_shut_down_cleanly_within_the_stop_window(store) {
@@ -118,7 +117,7 @@ on_every_store! {
         );
         let run = start_script(store, &markers, &["--lease", "4s"], &script);
         store.freeze();
-        assert_in_time!(eventually(TIMEOUT, || markers.has("handled")));
+        assert!(eventually(TIMEOUT, || markers.has("handled")));
         store.thaw();
         assert_eq!(run.wait_for_all().code(), Some(76));
     }
@@ -135,7 +134,7 @@ on_every_store! {
         store.delete("a");
         markers.write("go", "");
         // The command ends while `tenure` is stopped, so only `tenure` and the guard process are left.
-        assert_in_time!(eventually(TIMEOUT, || run.processes().len() == 2), "{:?}", run.processes());
+        assert!(eventually(TIMEOUT, || run.processes().len() == 2), "{:?}", run.processes());
         run.signal(Signal::CONT);
         assert_eq!(run.wait_for_all().code(), Some(76));
     }

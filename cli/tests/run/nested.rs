@@ -1,7 +1,6 @@
 //! Tests of nested runs under a lock that has several holders.
 
 use rustix::process::Signal;
-use tenure_support::assert_in_time;
 
 use crate::harness::{MarkerFiles, Run, Store, TIMEOUT, Tenure, eventually, on_every_store};
 
@@ -13,7 +12,7 @@ fn hold(store: &dyn Store, option: &str) -> (Run, String) {
         markers.path_string("held")
     );
     let run = Tenure::run(store, &["a", option, "sh", "-c", &script]).start();
-    assert_in_time!(eventually(TIMEOUT, || markers.read("held").ends_with('\n')));
+    assert!(eventually(TIMEOUT, || markers.read("held").ends_with('\n')));
     (run, markers.read("held").trim().to_owned())
 }
 
@@ -32,7 +31,7 @@ on_every_store! {
         let markers = MarkerFiles::new();
         let inner = Tenure::run(store, &["a", "--limit=2", "-v", "-w", "forever", "true"]);
         let inner = inner.env("TENURE_HELD", held).start_with_stderr(&markers.path("stderr"));
-        assert_in_time!(eventually(TIMEOUT, || markers.read("stderr").contains("is held by")), "{}", markers.read("stderr"));
+        assert!(eventually(TIMEOUT, || markers.read("stderr").contains("is held by")), "{}", markers.read("stderr"));
         other.signal(Signal::TERM);
         assert_eq!(inner.wait_for_all().code(), Some(0));
     }

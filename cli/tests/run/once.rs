@@ -4,7 +4,6 @@ use std::process::Output;
 
 use rustix::process::Signal;
 use serde_json::Value;
-use tenure_support::assert_in_time;
 use tenure_support::key_of;
 
 use crate::harness::{MarkerFiles, Redis, Store, TIMEOUT, Tenure, eventually, on_every_store};
@@ -108,7 +107,7 @@ fn run_that_is_refused_reads_the_record_again() {
     let first = start_holder(&store, "0");
     let _reader = start_holder(&store, "a");
     let _other = tenure(&store, "run a --wait forever --fair", Some("true")).start();
-    assert_in_time!(eventually(TIMEOUT, || json(&store, "status a")
+    assert!(eventually(TIMEOUT, || json(&store, "status a")
         .get("waiters")
         .is_some()));
     // The run finds no record, and waits for `0`. Then the full queue of `a` refuses it.
@@ -118,7 +117,7 @@ fn run_that_is_refused_reads_the_record_again() {
         Some("false"),
     );
     let run = run.start_with_stderr(&markers.path("stderr"));
-    assert_in_time!(eventually(TIMEOUT, || markers
+    assert!(eventually(TIMEOUT, || markers
         .read("stderr")
         .contains("waiting for `0`")));
     set_record(&store, "tr1:d:1000:2000:0:other\n");

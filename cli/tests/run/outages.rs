@@ -29,7 +29,7 @@ fn waiting_run_prints_why_it_waits_and_prints_again_when_that_changes() {
         let line =
             |line: &str| line.starts_with("tenure: waiting for `a`: ") && line.contains(reason);
         let is_reported = eventually(TIMEOUT, || markers.read("stderr").lines().any(line));
-        assert_in_time!(is_reported, "no {reason}: {}", markers.read("stderr"));
+        assert!(is_reported, "no {reason}: {}", markers.read("stderr"));
     };
     assert_reported("connect timeout");
     drop(silent_server);
@@ -72,7 +72,7 @@ fn wait_without_limit_continues_after_too_many_unanswered_attempts() {
     });
     for file in ["lead", "run"] {
         let is_reported = eventually(TIMEOUT, || markers.read(file).contains("too many attempts"));
-        assert_in_time!(is_reported, "{}", markers.read(file));
+        assert!(is_reported, "{}", markers.read(file));
     }
     client.ok(&["CLIENT", "UNPAUSE"]).unwrap();
     for run in runs {
@@ -100,7 +100,7 @@ fn each_of_many_locks_gets_a_full_attempt_on_a_distant_server() {
         assert_in_time!(proxy.counts().round_trips - before < 200, "{wait}");
     }
     let _holder = Tenure::run(&store, &["250", "sleep", "100"]).start();
-    assert_in_time!(eventually(TIMEOUT, || key_count() == 1));
+    assert!(eventually(TIMEOUT, || key_count() == 1));
     assert_eq!((run("1s"), key_count()), (Some(75), 1));
 }
 
@@ -125,7 +125,7 @@ fn all_releases_are_sent_before_the_first_reply_arrives() {
     run.wait_for_all();
     let text = markers.read("stderr");
     for name in ["a", "b", "c"] {
-        assert_in_time!(
+        assert!(
             eventually(TIMEOUT, || store.remaining_lease(name).is_none()),
             "{name}"
         );

@@ -4,7 +4,6 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
-use tenure_support::assert_in_time;
 
 use crate::harness::{
     CLEANUP_TIMEOUT, MarkerFiles, Run, Store, TIMEOUT, Tenure, assert_unlocked_script,
@@ -165,7 +164,7 @@ on_every_store! {
         store.freeze();
         markers.write("go", "");
         // When only one process is left, the command and the guard process have ended, and `tenure` waits for the reply to the release.
-        assert_in_time!(eventually(TIMEOUT, || run.processes().len() == 1), "{:?}", run.processes());
+        assert!(eventually(TIMEOUT, || run.processes().len() == 1), "{:?}", run.processes());
         run.signal(Signal::TERM);
         assert_eq!(ending_signal(run.wait_for_all()), Some(15));
         store.thaw();
@@ -242,7 +241,7 @@ on_every_store! {
         let run = start_busy_run(store, &markers, &["--lease", "500ms"]);
         // A stopped `tenure` cannot renew the lease, so the lease expires.
         run.signal(Signal::STOP);
-        assert_in_time!(eventually(TIMEOUT, || store.remaining_lease("a").is_none()));
+        assert!(eventually(TIMEOUT, || store.remaining_lease("a").is_none()));
         run.signal(Signal::CONT);
         assert_eq!(run.wait_for_all().code(), Some(76));
         assert_free(store, &markers);

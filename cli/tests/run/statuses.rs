@@ -13,7 +13,7 @@ use crate::harness::{
 /// Starts a run that holds the lock until the test drops the returned `Run`.
 pub(crate) fn start_holder(store: &dyn Store, name: &str) -> Run {
     let run = Tenure::run(store, &[name, "sleep", "100"]).start();
-    assert_in_time!(eventually(TIMEOUT, || store
+    assert!(eventually(TIMEOUT, || store
         .remaining_lease(name)
         .is_some()));
     run
@@ -67,14 +67,14 @@ on_every_store! {
 
     fn refused_run_prints_the_label_of_the_holder(store) {
         let run = Tenure::run(store, &["a", "--label", "nightly", "sleep", "100"]).start();
-        assert_in_time!(eventually(TIMEOUT, || store.remaining_lease("a").is_some()));
+        assert!(eventually(TIMEOUT, || store.remaining_lease("a").is_some()));
         let text = stderr(&Tenure::run(store, &["a", "true"]).output());
         assert!(text.contains(&format!(":{} ", run.session())), "{text}");
         assert!(text.contains("held by nightly@"), "{text}");
         // A long label is shortened.
         let arguments = ["b", "--label", &"long".repeat(99), "sleep", "100"];
         let run = Tenure::run(store, &arguments).start();
-        assert_in_time!(eventually(TIMEOUT, || store.remaining_lease("b").is_some()));
+        assert!(eventually(TIMEOUT, || store.remaining_lease("b").is_some()));
         let text = stderr(&Tenure::run(store, &["b", "true"]).output());
         assert!(text.contains("held by longlong"), "{text}");
         assert!(text.contains(&format!(":{} ", run.session())), "{text}");
@@ -330,7 +330,7 @@ fn default_store_is_a_file_in_the_state_directory() {
     assert_eq!((mode(&file), mode(file.parent().unwrap())), (0o600, 0o700));
     // All runs use the same default store.
     let holder = run(&["run", "a", "-w", "forever", "sleep", "100"]).start();
-    assert_in_time!(eventually(TIMEOUT, || {
+    assert!(eventually(TIMEOUT, || {
         run(&["run", "a", "true"]).code() == Some(75)
     }));
     assert_eq!(run(&["run", "b", "true"]).code(), Some(0));

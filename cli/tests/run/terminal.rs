@@ -9,7 +9,6 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
-use tenure_support::assert_in_time;
 
 use crate::harness::{
     CLEANUP_TIMEOUT, MarkerFiles, Store, TIMEOUT, ending_signal, eventually, on_every_store,
@@ -91,7 +90,7 @@ impl TerminalProgram {
     fn wait_for(&self, text: &str) {
         let was_shown = eventually(TIMEOUT, || self.shown().contains(text));
         let processes = processes(self.child.id());
-        assert_in_time!(
+        assert!(
             was_shown,
             "no {text:?} in {:?}; {processes:?}",
             self.shown()
@@ -106,7 +105,7 @@ impl TerminalProgram {
                 break status;
             }
             let processes = processes(self.child.id());
-            assert_in_time!(
+            assert!(
                 Instant::now() < deadline,
                 "{:?}; {processes:?}",
                 self.shown()
@@ -207,14 +206,14 @@ on_every_store! {
         for round in 1..=2 {
             terminal.press("\u{1a}");
             let has_stopped = || terminal.shown().matches("Stopped").count() >= round;
-            assert_in_time!(eventually(TIMEOUT, has_stopped), "{}", terminal.shown());
+            assert!(eventually(TIMEOUT, has_stopped), "{}", terminal.shown());
             // While the command is stopped, the shell has the terminal. `fg` returns the terminal to the command.
             terminal.press(&format!("echo shell-{round}-$((40 + 2))\n"));
             terminal.wait_for(&format!("shell-{round}-42"));
             assert!(store.remaining_lease("a").is_some());
             terminal.press("fg\n");
             let has_resumed = || terminal.shown().matches("back").count() >= round;
-            assert_in_time!(eventually(TIMEOUT, has_resumed), "{}", terminal.shown());
+            assert!(eventually(TIMEOUT, has_resumed), "{}", terminal.shown());
         }
         terminal.press("hello\n");
         terminal.wait_for("got hello");
@@ -249,7 +248,7 @@ on_every_store! {
         terminal.wait_for("ready");
         terminal.press("\u{1a}");
         terminal.wait_for("Stopped");
-        assert_in_time!(eventually(TIMEOUT, || store.remaining_lease("a").is_none()));
+        assert!(eventually(TIMEOUT, || store.remaining_lease("a").is_none()));
         terminal.press("fg\n");
         // Wait for the end of the command, because the next input is meant for the shell, and a running command would read it.
         terminal.wait_for("was lost");
@@ -265,7 +264,7 @@ on_every_store! {
             "{TENURE} run a -- sh -c 'read x; echo got $x' &\n"
         ));
         // The shell reports the stopped job at its next prompt.
-        assert_in_time!(eventually(TIMEOUT, || {
+        assert!(eventually(TIMEOUT, || {
             terminal.press("\n");
             thread::sleep(Duration::from_millis(20));
             terminal.shown().contains("Stopped")
@@ -301,7 +300,7 @@ on_every_store! {
         let mut terminal = TerminalProgram::shell(store);
         let script = "read x </dev/tty; echo go''t $x";
         terminal.press(&format!("{TENURE} run a -- sh -c '{script}' </dev/null | cat\n"));
-        assert_in_time!(eventually(TIMEOUT, || store.remaining_lease("a").is_some()));
+        assert!(eventually(TIMEOUT, || store.remaining_lease("a").is_some()));
         terminal.press("hello\n");
         terminal.wait_for("got hello");
         terminal.press("exit 0\n");
@@ -314,7 +313,7 @@ on_every_store! {
         let wait = format!("until [ -e {} ]; do sleep 0.01; done; echo the end", markers.path_string("go"));
         let pager = format!("read x </dev/tty; touch {}; cat; echo go''t $x", markers.path_string("go"));
         terminal.press(&format!("{TENURE} run a -- sh -c '{wait}' | sh -c '{pager}'\n"));
-        assert_in_time!(eventually(TIMEOUT, || store.remaining_lease("a").is_some()));
+        assert!(eventually(TIMEOUT, || store.remaining_lease("a").is_some()));
         terminal.press("hello\n");
         terminal.wait_for("got hello");
         terminal.press("exit 0\n");

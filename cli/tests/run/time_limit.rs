@@ -4,7 +4,6 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 use serde_json::Value;
-use tenure_support::assert_in_time;
 
 use crate::harness::{MarkerFiles, Redis, Store as _, TIMEOUT, Tenure, eventually, on_every_store};
 use crate::statuses::start_holder;
@@ -51,7 +50,7 @@ fn time_limit_counts_from_the_grant_of_the_last_lock() {
     let run = Tenure::run(&store, &arguments).start();
     // The run has held `a` for longer than its time limit.
     let is_old = |left| left < Duration::from_millis(58_800);
-    assert_in_time!(eventually(TIMEOUT, || store
+    assert!(eventually(TIMEOUT, || store
         .remaining_lease("a")
         .is_some_and(is_old)));
     holder.signal(Signal::TERM);

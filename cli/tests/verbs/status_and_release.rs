@@ -8,7 +8,6 @@ use crate::harness::{
     output_with_input, server, tenure, tenure_on,
 };
 use tenure_support::Folder;
-use tenure_support::assert_in_time;
 use tenure_support::{eventually, key_of};
 
 #[test]
@@ -242,7 +241,7 @@ fn release_command_with_the_token_frees_the_lock() {
             out.starts_with("`a`: released the lock of one, held since 20"),
             "{out}"
         );
-        assert_in_time!(eventually(MINUTE, || !lock.is_held()));
+        assert!(eventually(MINUTE, || !lock.is_held()));
         // The lock is free, so the token no longer belongs to any lock.
         let (status, out, _) = release(token.as_str());
         assert_eq!((status, &*out), (75, "`a` is free\n"));
@@ -278,7 +277,7 @@ fn force_release_without_a_terminal_needs_no_confirmation() {
             err.contains("Holder:  one\n") && !err.contains("yes"),
             "{err}"
         );
-        assert_in_time!(eventually(MINUTE, || !lock.is_held()));
+        assert!(eventually(MINUTE, || !lock.is_held()));
         let (status, out, err) =
             output_of(&mut tenure_on(&server.url(), &["release", "a", "--force"]));
         assert_eq!((status, &*out, &*err), (0, "`a` is free\n", ""));
@@ -320,7 +319,7 @@ fn force_release_on_a_terminal_requires_the_answer_yes() {
         let shown = String::from_utf8_lossy(&shown);
         assert!(shown.contains("Holder:  one"), "{shown}");
     }
-    assert_in_time!(eventually(MINUTE, || !lock.is_held()));
+    assert!(eventually(MINUTE, || !lock.is_held()));
 }
 
 #[test]
@@ -398,7 +397,7 @@ fn status_list_and_release_work_with_a_sqlite_file() {
     let (status, out, _) = output_of(&mut tenure_on(&url, &["release", "a", "--force"]));
     assert!(out.starts_with("`a`: released the lock of one"), "{out}");
     assert_eq!(status, 0);
-    assert_in_time!(eventually(MINUTE, || !lock.is_held()));
+    assert!(eventually(MINUTE, || !lock.is_held()));
 }
 
 /// Checks that a missing socket counts as an unavailable store, whatever its name says.

@@ -8,7 +8,6 @@ use tenure::Config;
 use tenure::blocking::{BlockingLocks, connect_config};
 use tenure_conformance::backends::{Database, InDatabase};
 use tenure_support::Folder;
-use tenure_support::assert_in_time;
 use tenure_support::{eventually, key_of};
 
 use crate::harness::{MINUTE, acquire, json_output, on_each_server, output_of, server, tenure_on};
@@ -52,7 +51,7 @@ fn check_permits_and_waiters(url: &str) {
         for (count, label) in [(1, "z"), (2, "a")] {
             let request = connect(url, label).lock("pool").limit(2).wait(MINUTE);
             scope.spawn(move || request.acquire().unwrap().release().unwrap());
-            assert_in_time!(eventually(MINUTE, || waiters(url, "pool").len() == count));
+            assert!(eventually(MINUTE, || waiters(url, "pool").len() == count));
         }
         // `wait` takes no place in the queue.
         assert_eq!(
@@ -127,7 +126,7 @@ fn status_omits_a_waiter_that_has_lost_its_place() {
     let mut waiter = tenure_on(&url, &["run", "a", "--fair", "-w", "1m", "true"])
         .spawn()
         .unwrap();
-    assert_in_time!(eventually(MINUTE, || waiters(&url, "a").len() == 1));
+    assert!(eventually(MINUTE, || waiters(&url, "a").len() == 1));
     waiter.kill().unwrap();
     waiter.wait().unwrap();
     let expire = "redis.call('ZADD', KEYS[1], 1, redis.call('ZRANGE', KEYS[1], 0, 0)[1])";

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 use std::{env, io, thread};
 
 use tenure_blocking::{BlockingLock, BlockingRequest, Config, open_with};
+use tenure_support::eventually;
 use tenure_support::process::Process;
 use tenure_support::servers::etcd::Cluster;
 use tenure_support::witness::Witness;
-use tenure_support::{assert_in_time, eventually};
 
 const TEST: &str = "rule_s14_locks_stay_exclusive_and_held_while_the_etcd_leader_fails";
 const PROCESSES: usize = 10;
@@ -34,7 +34,7 @@ fn rule_s14_locks_stay_exclusive_and_held_while_the_etcd_leader_fails() {
     let grants = || witness.log().holds().len();
     let wait_for_notes = |kind, count| {
         let have_come = eventually(LONG, || witness.log().notes(kind).len() >= count);
-        assert_in_time!(have_come, "too few are {kind}");
+        assert!(have_come, "too few are {kind}");
     };
     wait_for_notes("ready", PROCESSES);
 
@@ -50,7 +50,7 @@ fn rule_s14_locks_stay_exclusive_and_held_while_the_etcd_leader_fails() {
         }
         cluster.leader_without(leader);
         let goal = grants() + PROCESSES;
-        assert_in_time!(eventually(LONG, || grants() >= goal));
+        assert!(eventually(LONG, || grants() >= goal));
         pauses.push(began.elapsed());
         match fault % 3 {
             0 => member.restart(),
@@ -62,7 +62,7 @@ fn rule_s14_locks_stay_exclusive_and_held_while_the_etcd_leader_fails() {
             let read = member.ctl_command().args(["get", "any"]).output();
             read.unwrap().status.success()
         };
-        assert_in_time!(eventually(LONG, has_rejoined));
+        assert!(eventually(LONG, has_rejoined));
         // A lock survives each single fault, but not an endless series in which every renewal meets the next one.
         racers.iter().for_each(|racer| racer.tell(""));
         wait_for_notes("recovered", (fault + 1) * PROCESSES);

@@ -256,7 +256,7 @@ fn fair_locks_and_operator_commands_work_with_a_dotnet_table() {
         .unwrap()
         == 0
     {
-        assert_in_time!(Instant::now() < until);
+        assert!(Instant::now() < until);
     }
     lock.release().unwrap();
     assert!(waiting.join().unwrap().confirmed);

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use rusqlite::{Connection, OptionalExtension, params};
 use tempfile::TempDir;
 use tenure_blocking::{BlockingLocks, BlockingRequest, Config, open_with};
-use tenure_support::assert_in_time;
 
 /// The tables that the earlier version creates.
 const CREATE: &str = "pragma journal_mode = wal; pragma application_id = 0x746e7231; pragma user_version = 1;
@@ -128,7 +127,7 @@ fn expired_reader_is_removed_after_an_earlier_version_held_the_lock() {
     short.no_renew().acquire().unwrap().abandon();
     let until = Instant::now() + LONG;
     while !earlier.acquire() {
-        assert_in_time!(Instant::now() < until, "the lease does not end");
+        assert!(Instant::now() < until, "the lease does not end");
     }
     earlier.release();
     let reader = readers(&ours).acquire().unwrap();

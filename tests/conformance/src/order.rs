@@ -4,11 +4,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tenure_client::{Error, LockOptions, Released};
+use tenure_client::{Error, LockOptions, Locks, Released};
 
 use crate::TestContext;
 use crate::test_client::TestClient;
-use crate::test_context::SOON;
+use crate::test_context::{LONG, SOON};
 
 /// Starts numbered requests one after the other, and records their grants.
 #[derive(Default)]
@@ -17,9 +17,19 @@ pub(crate) struct Order {
     started: AtomicUsize,
     /// The number and the fence of each granted request.
     grants: Mutex<Vec<(usize, Option<u64>)>>,
+    /// If the store shows the queue: a client that reads it, and the name of the lock.
+    queue: Option<(Locks, String)>,
 }
 
 impl Order {
+    /// For fair requests. Each starts when the one before it is in the queue.
+    pub(crate) fn in_queue(locks: Locks, name: String) -> Order {
+        Order {
+            queue: Some((locks, name)),
+            ..Order::default()
+        }
+    }
+
     /// Waits until request `number - 1` has started. Then acquires the lock, records the grant, and releases it.
     pub(crate) async fn acquire_in_turn(
         &self,
@@ -41,7 +51,10 @@ impl Order {
         while self.started.load(Ordering::SeqCst) < count {
             test.sleep(Duration::from_millis(1)).await;
         }
-        test.sleep(SOON / 3).await;
+        match &self.queue {
+            Some((locks, name)) => wait_for_queue(test, locks, name, count).await,
+            None => test.sleep(SOON).await,
+        }
     }
 
     /// Returns the numbers of the requests, in the order of their grants.
@@ -56,5 +69,14 @@ impl Order {
 
     fn grants(&self) -> MutexGuard<'_, Vec<(usize, Option<u64>)>> {
         self.grants.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Waits until the queue of a held lock has this many waiters.
+pub(crate) async fn wait_for_queue(test: &TestContext, locks: &Locks, name: &str, count: usize) {
+    let end = test.now() + LONG;
+    while !matches!(locks.inspect(name).await, Ok(Some(found)) if found.waiters.len() >= count) {
+        assert!(test.now() < end, "the queue never has {count} waiters");
+        test.sleep(Duration::from_millis(10)).await;
     }
 }

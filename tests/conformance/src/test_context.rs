@@ -101,7 +101,7 @@ impl TestContext {
         let end = self.now() + LONG;
         while !condition() {
             if self.now() > end {
-                return Err(tenure_support::out_of_time(what));
+                return Err(format!("timed out after {LONG:?} while waiting for: {what}").into());
             }
             self.sleep(Duration::from_millis(3)).await;
         }

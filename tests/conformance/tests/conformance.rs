@@ -3,13 +3,10 @@
 //! `cargo xtask test` covers the default runtimes. The other tests are marked as ignored, and `cargo xtask verify stores runtimes databases`
 //! runs them.
 
-use std::env;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::ExitCode;
 
-use libtest_mimic::{Arguments, Failed, Trial};
-use tenure_conformance::matrix::Combination;
-use tenure_conformance::{Scenario, matrix, scenarios};
+use libtest_mimic::{Arguments, Trial};
+use tenure_conformance::{matrix, scenarios};
 use tenure_support::retry::verdict;
 
 fn main() -> ExitCode {

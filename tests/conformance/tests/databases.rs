@@ -16,7 +16,6 @@ use std::time::Duration;
 
 use tenure_blocking::{Attempt, BlockingLocks, Cause, Config, Error, Event, Observer, open_with};
 use tenure_conformance::backends::{Database, InDatabase};
-use tenure_support::assert_in_time;
 use tenure_support::{Cut, Proxy, Side, eventually};
 use tokio::runtime::Builder;
 
@@ -266,13 +265,13 @@ fn rule_s5_mysql_attempt_is_cleaned_up_if_only_its_second_copy_fails() {
     proxy.hold(Side::ToClient);
     thread::scope(|scope| {
         let attempt = scope.spawn(|| locks.lock("a").lease(10 * LONG).try_acquire());
-        assert_in_time!(eventually(LONG, is_taken));
+        assert!(eventually(LONG, is_taken));
         database.run("revoke insert on `test%`.* from app").unwrap();
         proxy.cut(Cut::Reset);
         proxy.release(Side::ToClient);
         attempt.join().unwrap().unwrap_err();
     });
-    assert_in_time!(eventually(LONG, || !is_taken()), "the lock stays taken");
+    assert!(eventually(LONG, || !is_taken()), "the lock stays taken");
 }
 
 #[test]

@@ -12,7 +12,7 @@ use std::time::Duration;
 pub use rustix::process::Signal;
 use rustix::process::{Pid, kill_process};
 
-use crate::{Failure, Folder, eventually, locked, out_of_time, wait_until};
+use crate::{Failure, Folder, eventually, locked, wait_until};
 
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -175,7 +175,7 @@ impl Process {
     #[track_caller]
     pub fn wait(&self, within: Duration) -> ExitStatus {
         let has_ended = eventually(within, || self.ended().is_some());
-        crate::assert_in_time!(has_ended, "a process does not end\n{}", self.log());
+        assert!(has_ended, "a process does not end\n{}", self.log());
         self.ended().unwrap()
     }
 
@@ -218,6 +218,7 @@ impl Process {
         let mut launch = locked(&self.launch);
         launch.command.args(arguments);
         *locked(&self.running) = launch.spawn().unwrap();
+        drop(launch);
         self.wait_until_ready().unwrap();
     }
 
@@ -230,7 +231,7 @@ impl Process {
         match self.ended() {
             _ if is_ready => Ok(()),
             Some(status) => Err(format!("no start: {status}\n{}", self.log()).into()),
-            None => Err(out_of_time(format!("no start\n{}", self.log()))),
+            None => Err(format!("no start in time\n{}", self.log()).into()),
         }
     }
 }

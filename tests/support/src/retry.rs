@@ -14,6 +14,9 @@ use std::time::Duration;
 use crate::process::{Signal, signal};
 use crate::wait::OUT_OF_TIME;
 
+/// If this stands anywhere in the output of a failed program, nothing is repeated.
+pub(crate) const VIOLATION: &str = "VIOLATION: ";
+
 const TRIES: usize = 3;
 
 /// A program that takes longer is stuck.
@@ -103,7 +106,7 @@ fn late_tests(output: &str) -> Option<Vec<(&str, &str)>> {
     let (details, summary) = output.rsplit_once("\nfailures:\n")?;
     let tests = Vec::from_iter(summary.lines().map_while(|line| line.strip_prefix("    ")));
     let is_complete = summary.contains(&format!("; {} failed;", tests.len()));
-    if !is_complete || !failures(output).all(is_late) {
+    if !is_complete || output.contains(VIOLATION) || !failures(output).all(is_late) {
         return None;
     }
     let with_reason = |test| {

@@ -25,7 +25,7 @@ macro_rules! assert_in_time {
     };
 }
 
-/// Returns the failure of a test that has waited in vain. The test may be repeated.
+/// Returns the failure of a test that has missed a short deadline. The test may be repeated.
 pub fn out_of_time(what: impl Display) -> Failure {
     format!("{OUT_OF_TIME}{what}").into()
 }
@@ -64,8 +64,10 @@ pub fn eventually<L: Look>(within: Duration, mut condition: impl FnMut() -> L) -
 }
 
 /// Polls until the condition is met, and panics after [`LONG`].
+///
+/// That failure is final. A request that is wrongly granted, for example, never begins to wait.
 #[track_caller]
 pub fn wait_until<L: Look>(what: &str, condition: impl FnMut() -> L) {
     let last = eventually(LONG, condition);
-    assert_in_time!(last.is_met(), "{what}: {last:?}");
+    assert!(last.is_met(), "waited in vain for: {what} ({last:?})");
 }

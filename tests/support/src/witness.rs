@@ -16,10 +16,11 @@ use std::time::Duration;
 use std::{env, thread};
 
 use rustix::time::{ClockId, clock_gettime};
-use tenure_client::Held;
+use tenure_client::{Cause, Error, Held};
 
 pub use self::log::{Hold, Log};
 use crate::process::{Launch, Process};
+use crate::retry::VIOLATION;
 use crate::{Folder, locked};
 
 /// Passes the path of the file and the parameters to a racing process, one on each line.
@@ -111,12 +112,20 @@ impl Witness {
         lock.is_held().then(|| self.record(hold, time)).is_some()
     }
 
-    /// Does the work, and records the hold around it. Returns `false` if the lock is lost.
-    pub fn watch(&self, lock: &Held, limit: u32, work: impl FnOnce()) -> bool {
-        self.begin(lock, limit).is_some_and(|hold| {
+    /// Does the work, and records the hold around it.
+    ///
+    /// # Panics
+    /// If the store has taken the lock away before the end of its lease.
+    pub fn watch(&self, lock: &Held, limit: u32, work: impl FnOnce()) {
+        let valid_until = now() + lock.remaining();
+        if let Some(hold) = self.begin(lock, limit) {
             work();
-            self.confirm(&hold, lock)
-        })
+            self.confirm(&hold, lock);
+        }
+        if let Err(Error::Lost(lost)) = lock.check() {
+            let has_expired = matches!(lost.cause, Cause::Expired { .. }) || now() >= valid_until;
+            assert!(has_expired, "the lock was taken from its holder: {lost:?}");
+        }
     }
 
     /// Records that a hold lasts until this time.
@@ -155,9 +164,8 @@ impl Drop for Witness {
         if self.folder.is_some()
             && let Err(violation) = self.log().check()
         {
-            assert!(thread::panicking(), "{violation}");
-            // In this form, it counts as a further failure of the test.
-            eprintln!("Error: {violation}");
+            assert!(thread::panicking(), "{VIOLATION}{violation}");
+            eprintln!("{VIOLATION}{violation}");
         }
     }
 }

@@ -64,7 +64,7 @@ impl Contenders {
         }
     }
 
-    /// Waits until every lock has been acquired again.
+    /// Waits until every lock has been held again.
     pub fn wait_for_progress(&self) {
         match &self.contest {
             Contest::EveryKind => self.wait_for_holds(&NAMES),
@@ -72,12 +72,15 @@ impl Contenders {
         }
     }
 
-    /// Waits until each of these locks has been acquired again.
+    /// Waits until each of these locks has been held again.
     pub fn wait_for_holds(&self, names: &[&str]) {
         let start = now();
         wait_until("further holds", || {
             let log = self.witness.log();
-            let is_new = |name: &str| log.holds().any(|it| it.from > start && it.name == name);
+            let is_new = |name: &str| {
+                log.holds()
+                    .any(|it| start < it.from && it.from < it.until && it.name == name)
+            };
             match names.iter().find(|name| !is_new(name)) {
                 Some(name) => Err(format!("nobody got {name}: {:?}", log.notes("error")).into()),
                 None => Ok(true),

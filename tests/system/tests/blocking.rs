@@ -286,7 +286,7 @@ fn thread_that_waits_for_a_loss_learns_of_a_deleted_key() -> Outcome {
     server.client()?.del(&key_of("a"))?;
     let lost = lock.lost_timeout(LONG).ok_or("no loss was reported")?;
     assert_eq!(lost.cause, Cause::Gone);
-    assert_in_time!(eventually(LONG, || !calls.lock().unwrap().is_empty()));
+    assert!(eventually(LONG, || !calls.lock().unwrap().is_empty()));
     assert_eq!(*calls.lock().unwrap(), [lost]);
     assert!(matches!(lock.release(), Err(Error::Lost(_))));
     Ok(())

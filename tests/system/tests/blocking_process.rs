@@ -11,7 +11,7 @@ use std::thread;
 use std::time::Duration;
 
 use fork::{Fork, fork, waitpid};
-use libtest_mimic::{Arguments, Failed, Trial};
+use libtest_mimic::{Arguments, Trial};
 use rustix::process::{Signal, getpid, kill_process};
 use signal_hook::consts::SIGUSR1;
 use tenure_blocking::{BlockingLock, BlockingLocks, Cause, Config, Error};
@@ -144,7 +144,7 @@ fn callers_read_their_own_replies() -> Outcome {
         assert_in_time!(woken <= 4_000, "{woken} times");
         locks.close();
         drop(locks);
-        assert_in_time!(eventually(LONG, || context_switches(DRIVER)
+        assert!(eventually(LONG, || context_switches(DRIVER)
             .is_ok_and(|it| it.is_empty())));
     }
     Ok(())
@@ -183,7 +183,7 @@ fn client_leaks_no_resources() -> Outcome {
     let mut client = server.client()?;
     // Create the resources that are initialised once per process.
     drop(tenure_blocking::connect(&server.url())?);
-    assert_in_time!(eventually(LONG, || context_switches(DRIVER)
+    assert!(eventually(LONG, || context_switches(DRIVER)
         .is_ok_and(|it| it.is_empty())));
     let before = open_files()?;
     let ends: [fn(&BlockingLocks, BlockingLock); 4] = [
@@ -203,25 +203,25 @@ fn client_leaks_no_resources() -> Outcome {
         acquire_and_release(&locks, 20)?;
         end(&locks, locks.acquire("b")?);
         drop(locks);
-        assert_in_time!(eventually(LONG, || context_switches(DRIVER)
+        assert!(eventually(LONG, || context_switches(DRIVER)
             .is_ok_and(|it| it.is_empty())));
-        assert_in_time!(eventually(LONG, || open_files().is_ok_and(|count| count == before)));
-        assert_in_time!(eventually(LONG, || client
+        assert!(eventually(LONG, || open_files().is_ok_and(|count| count == before)));
+        assert!(eventually(LONG, || client
             .keys()
             .is_ok_and(|keys| keys.is_empty())));
         let mut connections = || client.ok(&["CLIENT", "LIST"]).map(|list| list.text());
-        assert_in_time!(eventually(LONG, || connections()
+        assert!(eventually(LONG, || connections()
             .is_ok_and(|list| !list.contains("name=tenure"))));
     }
     // The same applies to a client that never connected, and to a client in memory.
     let config = tenure_blocking::Config::from_url("redis://no-such-host.invalid/")?;
     drop(tenure_blocking::connect_lazily(&config)?);
     drop(tenure_blocking::memory());
-    assert_in_time!(eventually(LONG, || context_switches(DRIVER)
+    assert!(eventually(LONG, || context_switches(DRIVER)
         .is_ok_and(|it| it.is_empty())));
-    assert_in_time!(eventually(LONG, || context_switches("tenure-resolve")
+    assert!(eventually(LONG, || context_switches("tenure-resolve")
         .is_ok_and(|it| it.is_empty())));
-    assert_in_time!(eventually(LONG, || open_files().is_ok_and(|count| count == before)));
+    assert!(eventually(LONG, || open_files().is_ok_and(|count| count == before)));
     Ok(())
 }
 

@@ -347,7 +347,7 @@ fn cut(kind: ServerVersion, instants: usize) -> Outcome {
                 let mut context = Context::from_waker(Waker::noop());
                 assert!(acquiring.as_mut().poll(&mut context).is_pending());
                 let (client, key) = (&mut test.client, key_of(&name));
-                assert_in_time!(eventually(LONG, || client.exists(&key).unwrap_or(false)));
+                assert!(eventually(LONG, || client.exists(&key).unwrap_or(false)));
                 executed += 1;
                 if number % 2 == 0 {
                     proxy.cut(Cut::Reset);

@@ -254,7 +254,7 @@ fn rule_s19_waiters_keep_their_order_after_the_server_loses_its_data() -> Outcom
             }
             drop(held);
             // The lock is free, so the first waiter that returns gets it. The others keep their original order.
-            assert_in_time!(eventually(LONG, || waiters
+            assert!(eventually(LONG, || waiters
                 .iter()
                 .any(|(_, it)| it.is_finished())));
             wait_for_queue_length(client, 2)?;
@@ -366,10 +366,10 @@ fn rule_s19_hundreds_of_turns_are_in_order() -> Outcome {
         for handle in threads {
             handle.join().map_err(|_| "a client thread panicked")??;
         }
-        assert!(done, "{kind}: {} turns", count());
+        assert_in_time!(done, "{kind}: {} turns", count());
         let turns = turns.lock().map_err(|_| "poisoned")?.clone();
         let undisturbed: Vec<_> = turns.iter().filter(|turn| !turn.disturbed).collect();
-        assert!(
+        assert_in_time!(
             undisturbed.len() >= TURNS / 10,
             "{kind}: only {} turns were undisturbed",
             undisturbed.len()

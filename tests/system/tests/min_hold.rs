@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use tenure_client::Request;
 use tenure_client::fence::{FencedWrite, WriteResult};
-use tenure_client::{Request, Wait};
 use tenure_support::out_of_time;
 use tenure_support::{
     Client, Failure, Reply, Server, ServerVersion, TestClient, eventually, key_of,

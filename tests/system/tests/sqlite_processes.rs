@@ -9,7 +9,7 @@ use std::process::{Child, Command, ExitCode, Stdio};
 use std::time::{Duration, Instant};
 
 use fork::{Fork, fork, waitpid};
-use libtest_mimic::{Arguments, Failed, Trial};
+use libtest_mimic::{Arguments, Trial};
 use tenure_blocking::{BlockingLocks, Config, Error, LockOptions};
 use tenure_support::Folder;
 use tenure_support::assert_in_time;

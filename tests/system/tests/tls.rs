@@ -515,7 +515,7 @@ fn threads_hold_locks_over_tls() -> Outcome {
         })?;
         let lock = locks.lock(NAME).lease(LEASE).acquire()?;
         client.del(&key_of(NAME))?;
-        assert_in_time!(eventually(SOON, || !lock.is_held()));
+        assert!(eventually(SOON, || !lock.is_held()));
         assert!(matches!(
             lock.check(),
             Err(Error::Lost(Lost {

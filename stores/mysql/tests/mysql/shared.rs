@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tenure_blocking::{BlockingLocks, BlockingRequest};
 use tenure_support::race::race;
-use tenure_support::servers::mysql::{Server, on_both, on_shared};
+use tenure_support::servers::mysql::{Server, on_shared};
 
 /// The timeout for anything that a test expects to happen.
 const LONG: Duration = Duration::from_secs(60);

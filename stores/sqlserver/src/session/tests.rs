@@ -53,7 +53,7 @@ impl Obstacle {
     fn await_waiter(&mut self) {
         let until = Instant::now() + LONG;
         while !self.has_waiter() {
-            assert_in_time!(Instant::now() < until, "nobody waits");
+            assert!(Instant::now() < until, "nobody waits");
         }
     }
 }

@@ -2,7 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use tenure_support::assert_in_time;
 use tenure_support::servers::sqlserver::SqlServer;
 
 use crate::{LONG, connect, eventually, is_taken};
@@ -17,7 +16,7 @@ fn lock_survives_a_server_that_ends_idle_sessions() {
     let (holder, idle) = (connect(&server.url()), connect(&server.url()));
     let lock = holder.lock("idle").lease(LONG_LEASE).acquire().unwrap();
     idle.ready().unwrap();
-    assert_in_time!(eventually(crate::LONG, || server.connections() == 1));
+    assert!(eventually(crate::LONG, || server.connections() == 1));
     assert!(is_taken(&idle, "idle") && lock.is_held());
 }
 
@@ -62,7 +61,7 @@ fn dropping_the_client_ends_its_session() {
     let lock = locks.lock("dropped").lease(LONG_LEASE).acquire().unwrap();
     lock.abandon();
     drop(locks);
-    assert_in_time!(eventually(crate::LONG, || server.connections() == 0));
+    assert!(eventually(crate::LONG, || server.connections() == 0));
     let other = connect(&server.url());
     let _lock = other.lock("dropped").wait(LONG).acquire().unwrap();
 }
@@ -76,7 +75,7 @@ fn lock_that_is_gone_is_lost_and_does_not_disturb_the_others() {
     let [a, b, c, gone] = ["a", "b", "c", "d"].map(acquire);
     // No renewal is due, so the keep-alive has to notice this.
     server.forget("d");
-    assert_in_time!(eventually(crate::LONG, || !gone.is_held()));
+    assert!(eventually(crate::LONG, || !gone.is_held()));
     server.forget("b");
     a.release().unwrap();
     // The keep-alive may have noticed this loss too.

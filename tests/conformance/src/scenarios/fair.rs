@@ -8,7 +8,7 @@ use tenure_support::assert_in_time;
 
 use super::scenarios;
 use crate::backend::ServerEvent;
-use crate::order::Order;
+use crate::order::{Order, wait_for_queue};
 use crate::test_client::{TestAttempt, TestClient};
 use crate::test_context::{LONG, SOON};
 use crate::{Outcome, TestContext};
@@ -48,7 +48,7 @@ async fn wait_briefly(
 
 async fn rule_s19_fair_waiters_are_served_in_order_of_arrival(test: TestContext) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
-    let (name, order) = (test.name("n"), Order::default());
+    let (name, order) = (test.name("n"), Order::in_queue(a.locks(), test.name("n")));
     let guard = a.acquire_free(&name, fair(&test)).await?;
     let one = |number, client| order.acquire_in_turn(&test, number, (client, fair(&test)), &name);
     let releasing = async {
@@ -76,7 +76,7 @@ async fn rule_s19_fair_try_acquire_does_not_overtake_waiters(test: TestContext) 
     let guard = a.acquire_free(&name, fair(&test)).await?;
     let waiting = b.acquire(&name, fair(&test));
     let trying = async {
-        test.sleep(SOON).await;
+        wait_for_queue(&test, &a.locks(), &name, 1).await;
         let tried = c.try_acquire(&name, fair(&test)).await?;
         assert!(
             matches!(tried, TestAttempt::Held(_)),
@@ -109,7 +109,7 @@ async fn rule_s19_fair_waiter_that_gives_up_does_not_delay_the_others(
         test.client("c").await?,
     );
     let (a, b, c) = &clients;
-    let (name, order) = (test.name("n"), Order::default());
+    let (name, order) = (test.name("n"), Order::in_queue(a.locks(), test.name("n")));
     // The waiter lease is so long that the test times out if a waiter does not leave the queue.
     let options = fair(&test).waiter_lease(Duration::from_secs(600));
     let guard = a.acquire_free(&name, options.clone()).await?;
@@ -161,7 +161,9 @@ async fn rule_s19_fair_full_queue_refuses_another_waiter(test: TestContext) -> O
     assert!(matches!(refused, Err(Error::QueueFull)));
     let waiting = b.acquire(&name, one());
     let others = async {
+        // The request that has timed out may still be leaving the queue.
         test.sleep(SOON).await;
+        wait_for_queue(&test, &a.locks(), &name, 1).await;
         // A full queue refuses a request at once, even if the request may wait.
         let began = test.now();
         for _ in 0..3 {
@@ -200,7 +202,7 @@ async fn rule_s19_fair_full_queue_refuses_another_waiter(test: TestContext) -> O
 
 async fn rule_s19_fair_each_holder_gets_a_higher_fence(test: TestContext) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
-    let (name, order) = (test.name("n"), Order::default());
+    let (name, order) = (test.name("n"), Order::in_queue(a.locks(), test.name("n")));
     let guard = a.acquire_free(&name, fair(&test).fenced()).await?;
     let first = guard.held().fence();
     let one = |number, client| {
@@ -212,11 +214,11 @@ async fn rule_s19_fair_each_holder_gets_a_higher_fence(test: TestContext) -> Out
         guard.release().await
     };
     let (second, third, released) = tokio::join!(one(1, &b), one(2, &a), releasing);
+    let fences = [vec![None, first], order.fences()].concat();
+    assert!(fences.is_sorted_by(|last, next| last < next), "{fences:?}");
     for released in [second, third, released] {
         assert!(released?.confirmed);
     }
-    let fences = order.fences();
-    assert!(first.is_some() && first < fences[0] && fences[0] < fences[1]);
     Ok(())
 }
 

@@ -84,6 +84,10 @@ async fn unrenewed_lock_reports_its_loss_before_the_lease_ends(test: TestContext
     let lease = LEASE * 2;
     let options = test.options().lease(lease).no_renew();
     let guard = a.acquire_free(&name, options).await?;
+    // A stall can delay the report, but cannot extend the time for which the lock is valid.
+    assert!(guard.held().remaining() < lease);
+    test.lost_within(&guard, lease).await;
+    assert!(!guard.held().is_held(), "it is held after its lease");
     let lost = test.lost(&guard).await?;
     let took = test.now() - began;
     assert!(matches!(lost.cause, Cause::Expired { .. }), "{lost:?}");
@@ -91,7 +95,6 @@ async fn unrenewed_lock_reports_its_loss_before_the_lease_ends(test: TestContext
         took < lease,
         "the loss was reported {took:?} after the grant, when the key may have expired"
     );
-    assert!(!guard.held().is_held());
     assert_eq!(guard.held().check(), Err(Error::Lost(lost)));
     drop(guard);
     assert!(

@@ -175,7 +175,7 @@ async fn rule_s5_force_release_with_a_lost_reply_reports_an_unknown_outcome(
     cut?;
     // A repeated command would return `Ok(None)`. In the simulation, the first reply may still arrive.
     let is_reported = matches!(removed, Err(Error::OutcomeUnknown(_)) | Ok(Some(_)));
-    assert_in_time!(is_reported, "{removed:?}");
+    assert!(is_reported, "{removed:?}");
     assert_eq!(test.lost(&guard).await?.cause, Cause::Forced);
     // It is not sent again, so the next holder keeps the lock.
     let next = holder.acquire_free(&name, test.options()).await?;

@@ -47,8 +47,8 @@ async fn once_rule_1_concurrent_callers_share_one_run(test: TestContext) -> Outc
         })
     };
     let (one, two, three, four) = tokio::join!(call(&a, 1), call(&b, 2), call(&a, 3), call(&b, 4));
+    assert!(runs.into_inner() <= 1, "the work was repeated");
     let results = [one?, two?, three?, four?];
-    assert_eq!(runs.into_inner(), 1);
     assert!(results.iter().all(|once| once.value == results[0].value));
     let ran = results.iter().filter(|once| once.origin == Origin::Ran);
     assert_eq!(ran.count(), 1);

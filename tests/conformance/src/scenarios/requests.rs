@@ -67,7 +67,10 @@ async fn try_acquire_of_a_taken_lock_returns_its_holder(test: TestContext) -> Ou
     };
     test.assert_label(holder.label.as_deref(), "a");
     match holder.remaining {
-        Some(left) => assert!(left > LEASE / 2 && left <= LEASE, "{left:?}"),
+        Some(left) => {
+            assert!(left <= LEASE, "{left:?}");
+            assert_in_time!(left > LEASE / 2, "{left:?}");
+        }
         None => assert!(test.can(Need::Session), "no expiry"),
     }
     assert_eq!(test.token(&name), token);

@@ -79,7 +79,10 @@ async fn rule_s20_shared_a_writer_waits_for_the_last_reader(test: TestContext) -
 
 async fn rule_s20_shared_new_readers_wait_behind_a_waiting_writer(test: TestContext) -> Outcome {
     let ((a, b), name) = (two_clients(&test).await?, test.name("n"));
-    let (c, order) = (test.client("c").await?, Order::default());
+    let (c, order) = (
+        test.client("c").await?,
+        Order::in_queue(a.locks(), name.clone()),
+    );
     let first = a.acquire_free(&name, shared(&test)).await?;
     let writer = test.options().lease(LONG);
     let releasing = async {

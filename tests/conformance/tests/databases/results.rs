@@ -2,7 +2,6 @@
 
 use tenure_client::engine::{Engine, ResultChange};
 use tenure_client::once::{MAX_RESULT_SIZE, Origin};
-use tenure_support::assert_in_time;
 
 use super::*;
 
@@ -124,7 +123,7 @@ fn result_is_not_stored_while_the_lock_changes_hands(kind: Database, database: &
     };
     let stored = thread::scope(|scope| {
         let storing = scope.spawn(|| engine.change_results(&[store("old")], LONG));
-        assert_in_time!(eventually(LONG, || storing.is_finished()
+        assert!(eventually(LONG, || storing.is_finished()
             || !database.run(others).unwrap().is_empty()));
         database.run("commit").unwrap();
         storing.join().unwrap()

@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use mysql_async::prelude::Queryable as _;
 use tenure_client::once::Origin;
-use tenure_support::assert_in_time;
 use tenure_support::process::{Signal, signal};
 use tenure_support::witness::random;
 use tenure_support::{Cluster, eventually};
@@ -172,7 +171,7 @@ impl Child {
         let once = locks.lock("one").lease(LONG).wait(LONG).once(KEEP, |_| {
             let run = self.begin("one");
             let have_called = || self.witness.log().notes("called").len() == PROCESSES * CALLERS;
-            assert_in_time!(eventually(LONG, have_called), "callers are missing");
+            assert!(eventually(LONG, have_called), "callers are missing");
             Ok::<_, Failure>(run)
         })?;
         self.witness.result("one", once.value);
@@ -260,7 +259,7 @@ impl Child {
 
     /// Returns a few random names for which nobody has got a result. `None` if all have one. Callers often choose the same name.
     fn open_names(&self) -> Option<Vec<String>> {
-        assert_in_time!(Instant::now() < self.until, "results are missing");
+        assert!(Instant::now() < self.until, "results are missing");
         let log = self.witness.log();
         let is_open = |name: &&String| log.results(name).next().is_none();
         let open = Vec::from_iter(self.names.iter().filter(is_open));

@@ -106,7 +106,7 @@ pub fn compete(connect: impl Fn(&str) -> BlockingLocks) -> bool {
             return true;
         }
         let overtime = requested_at.saturating_sub(start + time);
-        assert_in_time!(
+        assert!(
             overtime < MAX_OVERTIME,
             "no lock is granted: {last_error:?}"
         );
@@ -133,6 +133,7 @@ pub fn compete(connect: impl Fn(&str) -> BlockingLocks) -> bool {
             }
             Err(error) => panic!("{error:?}"),
         };
+        assert!(is_session || lock.fence().is_some());
         let Some(hold) = witness.begin(&lock.held(), 1) else {
             continue;
         };

@@ -8,7 +8,7 @@ use std::path::Path;
 use super::stand_in;
 use crate::process::Process;
 use crate::wait::LONG;
-use crate::{assert_in_time, eventually, free_address};
+use crate::{eventually, free_address};
 
 /// Holds a URL of the form `oracle://user:password@host:port/service`. The user needs the right to execute `DBMS_LOCK`.
 const VARIABLE: &str = "TENURE_TEST_ORACLE";
@@ -98,7 +98,7 @@ impl Oracle {
     /// Waits until a [`count`](Oracle::count) meets a condition.
     pub fn wait_for_count(&self, what: &str, condition: impl Fn(usize) -> bool) {
         let is_met = eventually(2 * LONG, || condition(self.count(what)));
-        assert_in_time!(is_met, "{} {what}", self.count(what));
+        assert!(is_met, "{} {what}", self.count(what));
     }
 }
 

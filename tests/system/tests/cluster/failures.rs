@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use tenure_client::{Error, Failure as ClientFailure, LockOptions, Reason};
+use tenure_support::assert_in_time;
 use tenure_support::{Cluster, Failure, Sentinels, Server, ServerVersion, TestClient, wait_until};
 use tenure_system::Contest;
 
@@ -118,7 +119,7 @@ fn survive(title: &str, mut servers: Servers, fault: Fault, elsewhere: &[String]
     // https://github.com/redis/lettuce/issues/1976
     for name in elsewhere {
         client.release(acquire(&client, name, defaults())?)?;
-        assert!(!is_promoted()?, "{name} has waited for the failover");
+        assert_in_time!(!is_promoted()?, "{name} has waited for the failover");
     }
     stalled.abort();
     if fault == Fault::CutOff {

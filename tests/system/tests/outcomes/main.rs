@@ -4,7 +4,7 @@ mod rows;
 
 use std::process::ExitCode;
 
-use libtest_mimic::{Arguments, Failed, Trial};
+use libtest_mimic::{Arguments, Trial};
 use tenure_support::ServerVersion;
 use tenure_support::retry::verdict;
 

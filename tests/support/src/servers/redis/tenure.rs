@@ -238,9 +238,10 @@ impl Recorder {
         let mut events = self.lock();
         while events.iter().filter(|it| condition(it)).count() < count {
             let Some(left) = until.checked_duration_since(Instant::now()) else {
-                return Err(out_of_time(format!(
+                return Err(format!(
                     "expected events are missing after {within:?}; got {events:?}"
-                )));
+                )
+                .into());
             };
             let waited = self.changed.wait_timeout(events, left);
             events = waited.unwrap_or_else(PoisonError::into_inner).0;

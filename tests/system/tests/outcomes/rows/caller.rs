@@ -198,7 +198,7 @@ fn process_is_stopped(kind: ServerVersion) -> Result<(), Failure> {
         program.wait_for_line("held")?;
         program.wait_for_line("renewed")?;
         program.signal(Signal::STOP)?;
-        assert_in_time!(eventually(LONG, || matches!(
+        assert!(eventually(LONG, || matches!(
             client.exists(&key),
             Ok(false)
         )));
@@ -245,14 +245,14 @@ fn runtime_is_blocked(kind: ServerVersion) -> Result<(), Failure> {
     let held = lock.held();
     let (wake, asleep) = std::sync::mpsc::channel::<()>();
     let sleeping = tenure.spawn(async move { asleep.recv() });
-    assert_in_time!(
+    assert!(
         eventually(LONG, || !held.is_held()),
         "the lock still counts as held"
     );
     assert_eq!(held.remaining(), Duration::ZERO);
     let ends_hold = |event: &Observed| event.ends_hold();
     assert_eq!(tenure.events().count(ends_hold), 0);
-    assert_in_time!(eventually(LONG, || matches!(
+    assert!(eventually(LONG, || matches!(
         client.exists(&key),
         Ok(false)
     )));

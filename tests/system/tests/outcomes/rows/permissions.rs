@@ -246,7 +246,7 @@ fn hello_not_known(kind: ServerVersion) -> Result<(), Failure> {
     let sent = proxy.counts().to_server.frames;
     let waiting = tenure.spawn(tenure.locks().lock(NAME).lease(MINUTE).acquire());
     assert_in_time!(proxy.wait_for(LONG, |counts| counts.to_server.frames > sent));
-    assert_in_time!(eventually(LONG, || client.exists(&key).unwrap_or(false)));
+    assert!(eventually(LONG, || client.exists(&key).unwrap_or(false)));
     proxy.cut(tenure_support::Cut::Reset);
     proxy.release(Side::ToClient);
     let lock = tenure.wait(waiting)???;
