@@ -4,7 +4,6 @@ use std::any::Any;
 use std::fs;
 
 use std::path::PathBuf;
-use std::process::{Child, Stdio};
 
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 use tenure_support::free_address;

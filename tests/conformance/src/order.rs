@@ -22,7 +22,7 @@ pub(crate) struct Order {
 }
 
 impl Order {
-    /// For fair requests. Each starts when the one before it is in the queue.
+    /// For fair requests. The second starts only when the first is in the queue.
     pub(crate) fn in_queue(locks: Locks, name: String) -> Order {
         Order {
             queue: Some((locks, name)),
@@ -51,9 +51,12 @@ impl Order {
         while self.started.load(Ordering::SeqCst) < count {
             test.sleep(Duration::from_millis(1)).await;
         }
-        match &self.queue {
-            Some((locks, name)) => wait_for_queue(test, locks, name, count).await,
-            None => test.sleep(SOON).await,
+        // Later requests can wait in their own process, where the store does not show them.
+        if let (1, Some((locks, name))) = (count, &self.queue) {
+            wait_for_queue(test, locks, name).await;
+        }
+        if count > 0 {
+            test.sleep(SOON).await;
         }
     }
 
@@ -72,11 +75,11 @@ impl Order {
     }
 }
 
-/// Waits until the queue of a held lock has this many waiters.
-pub(crate) async fn wait_for_queue(test: &TestContext, locks: &Locks, name: &str, count: usize) {
+/// Waits until the queue of a held lock has a waiter.
+pub(crate) async fn wait_for_queue(test: &TestContext, locks: &Locks, name: &str) {
     let end = test.now() + LONG;
-    while !matches!(locks.inspect(name).await, Ok(Some(found)) if found.waiters.len() >= count) {
-        assert!(test.now() < end, "the queue never has {count} waiters");
+    while !matches!(locks.inspect(name).await, Ok(Some(found)) if !found.waiters.is_empty()) {
+        assert!(test.now() < end, "nobody joins the queue");
         test.sleep(Duration::from_millis(10)).await;
     }
 }

@@ -5,15 +5,11 @@
 #[path = "race/once.rs"]
 mod once;
 
-use std::env;
-use std::fs::{File, OpenOptions};
-use std::io::{self, Read as _, Seek as _, Write as _};
-use std::path::Path;
-use std::process::{Command, ExitCode, Termination as _};
+use std::process::{ExitCode, Termination as _};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use libtest_mimic::{Arguments, Failed, Trial};
+use libtest_mimic::{Arguments, Trial};
 use tempfile::TempDir;
 use tenure_blocking::{BlockingLocks, Config, Error, open_with};
 use tenure_conformance::backends::{Database, InDatabase};

@@ -1,10 +1,8 @@
 //! Builds the command of each release, and runs shell scripts that call them and the current one.
 
-use std::collections::BTreeMap;
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
-use std::sync::Mutex;
 use std::{env, fs};
 
 use tenure_compatibility::{RELEASES, cargo_of, kept, output, target_folder, work_folder};

@@ -76,7 +76,7 @@ async fn rule_s19_fair_try_acquire_does_not_overtake_waiters(test: TestContext) 
     let guard = a.acquire_free(&name, fair(&test)).await?;
     let waiting = b.acquire(&name, fair(&test));
     let trying = async {
-        wait_for_queue(&test, &a.locks(), &name, 1).await;
+        wait_for_queue(&test, &a.locks(), &name).await;
         let tried = c.try_acquire(&name, fair(&test)).await?;
         assert!(
             matches!(tried, TestAttempt::Held(_)),
@@ -163,7 +163,7 @@ async fn rule_s19_fair_full_queue_refuses_another_waiter(test: TestContext) -> O
     let others = async {
         // The request that has timed out may still be leaving the queue.
         test.sleep(SOON).await;
-        wait_for_queue(&test, &a.locks(), &name, 1).await;
+        wait_for_queue(&test, &a.locks(), &name).await;
         // A full queue refuses a request at once, even if the request may wait.
         let began = test.now();
         for _ in 0..3 {
