@@ -57,8 +57,12 @@ impl Contenders {
             Contest::Replicated(name, replicas) => format!("{name} {replicas}"),
         };
         let start = |url: &String| witness.spawn_program(program, &["contend", url, &words], &[]);
+        let processes = urls.iter().map(start).collect();
+        wait_until("all processes are connected", || {
+            witness.log().notes("connected").len() == urls.len()
+        });
         Self {
-            processes: urls.iter().map(start).collect(),
+            processes,
             contest,
             witness,
         }
@@ -109,6 +113,7 @@ impl Contenders {
 pub async fn contend(url: &str, contest: &str) -> Result<(), Failure> {
     let witness = Arc::new(Witness::of_parent().ok_or("no witness")?.0);
     let locks = tenure_tokio::connect(url).await?;
+    witness.note("connected", "");
     let seconds = Duration::from_secs;
     let often = || LockOptions::new().renew_every(Duration::from_millis(60));
     let patient = || often().lease(seconds(60)).wait(Wait::Forever);
