@@ -651,19 +651,45 @@ fn rule_s23_old_primary_is_left_for_a_higher_epoch_although_it_accepts_writes() 
 }
 
 #[test]
-fn rule_s23_working_primary_is_never_left_for_a_lower_epoch() {
+fn rule_s23_lower_epoch_needs_a_steady_majority() {
     behind_sentinels(|it| async move {
         it.sentinels.iter().for_each(|one| one.learn(1, &it.new));
         let (client, locks) = connect(&it.world, SENTINELS).await;
         let lock = locks.acquire("n").await.unwrap();
-        it.sentinels.iter().for_each(|one| one.announce(0, &it.old));
-        for _ in 0..10 {
-            it.world.sleep(secs(3)).await;
+        for (epoch, primary) in [(0, &it.old), (1, &it.new)].repeat(5) {
+            it.sentinels
+                .iter()
+                .for_each(|one| one.announce(epoch, primary));
+            it.world.sleep(ms(2_500)).await;
             client.cut(&it.new);
         }
+        it.sentinels[1..].iter().for_each(|one| one.server().stop());
+        it.sentinels[0].announce(0, &it.old);
+        it.world.sleep(secs(30)).await;
         assert!(lock.is_held());
         assert_eq!(it.old.executed_count(), 0);
     });
+}
+
+#[test]
+fn rule_s23_client_follows_sentinels_whose_epochs_start_again() {
+    for is_later_failover in [false, true] {
+        behind_sentinels(|it| async move {
+            it.sentinels.iter().for_each(|one| one.learn(5, &it.old));
+            let (_, locks) = connect(&it.world, SENTINELS).await;
+            let lock = locks.acquire("n").await.unwrap();
+            it.sentinels[2].server().stop();
+            let named = if is_later_failover { &it.old } else { &it.new };
+            it.sentinels.iter().for_each(|one| one.learn(0, named));
+            it.world.sleep(ms(6_100)).await;
+            if is_later_failover {
+                assert!(lock.is_held());
+                it.sentinels[0].announce(1, &it.new);
+                it.world.sleep(AT_ONCE).await;
+            }
+            assert!(!lock.is_held(), "the new primary does not have this lock");
+        });
+    }
 }
 
 /// <https://github.com/redis/rueidis/pull/1016>

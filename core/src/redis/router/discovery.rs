@@ -256,13 +256,7 @@ impl Router {
         let Source::Sentinels(sentinels) = &mut self.discovery.source else {
             return;
         };
-        let primary = self
-            .discovery
-            .primaries
-            .0
-            .first()
-            .and_then(|id| self.members.get(*id));
-        let address = sentinels.choose(now, primary, &self.members);
+        let address = sentinels.choose(now, &self.members);
         self.discovery.has_doubts &= sentinels.chosen.is_none();
         if let Some(address) = address {
             // The old primary may still accept writes, so its unsent commands must not arrive.

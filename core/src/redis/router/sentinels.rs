@@ -12,8 +12,10 @@ use crate::time::Tick;
 
 /// After the first answer, the client waits this long for those of the other sentinels. The first one may name an old primary.
 const TIME_FOR_OTHERS: Duration = Duration::from_millis(200);
-/// After this many failed connections in a row, a primary counts as dead.
-const FAILURES_OF_DEAD_PRIMARY: u32 = 5;
+/// The client follows a lower epoch after a majority has named its primary for this long.
+///
+/// Sentinels exchange their views every 2 s, so one that is only out of date catches up sooner.
+const STEADY_TIME: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Debug)]
 pub(super) struct Sentinels {
@@ -27,6 +29,8 @@ pub(super) struct Sentinels {
     pub(super) chosen: Option<View>,
     /// While there is no primary: when the client stops waiting for further answers.
     pub(super) decides_at: Option<Tick>,
+    /// The primary that a majority names with a lower epoch than the chosen one, and since when.
+    candidate: Option<(NodeAddress, Tick)>,
 }
 
 impl Sentinels {
@@ -42,6 +46,7 @@ impl Sentinels {
             ids: Vec::new(),
             chosen: None,
             decides_at: None,
+            candidate: None,
         }
     }
 
@@ -57,13 +62,9 @@ impl Sentinels {
         self.ids.clone()
     }
 
-    /// Looks at the answers. Returns the address of the primary if it has changed. `primary` is the node in use.
-    pub(super) fn choose(
-        &mut self,
-        now: Tick,
-        primary: Option<&Member>,
-        members: &Members,
-    ) -> Option<NodeAddress> {
+    /// Looks at the answers. Returns the address of the primary if it has changed.
+    pub(super) fn choose(&mut self, now: Tick, members: &Members) -> Option<NodeAddress> {
+        let candidate = self.candidate.take();
         let sentinels = self.ids.iter().filter_map(|id| members.get(*id));
         let views = sentinels.clone().filter_map(|member| member.view.as_ref());
         let count = |address| views.clone().filter(|view| view.primary == address).count();
@@ -82,17 +83,20 @@ impl Sentinels {
             }
             Some(chosen) if newest.epoch > chosen.epoch => true,
             Some(chosen) => {
-                // The epochs start again if all sentinels get a new configuration.
-                let failures = primary.map_or(0, |member| member.node.failed_connection_count);
-                let is_dead = failures >= FAILURES_OF_DEAD_PRIMARY
-                    && primary.is_some_and(|member| member.outage.is_some());
                 let has_majority = 2 * count(newest.primary.clone()) > self.ids.len();
-                let is_unanimous = count(newest.primary.clone()) == self.ids.len();
-                has_majority && newest.epoch == chosen.epoch || is_unanimous && is_dead
+                // The epochs start again if the sentinels get a new configuration.
+                if has_majority && newest.epoch < chosen.epoch {
+                    let same = candidate.filter(|(primary, _)| *primary == newest.primary);
+                    let since = same.map_or(now, |(_, since)| since);
+                    self.candidate = Some((newest.primary.clone(), since));
+                    now >= since + STEADY_TIME
+                } else {
+                    has_majority
+                }
             }
         };
         is_better.then_some(())?;
-        self.decides_at = None;
+        (self.decides_at, self.candidate) = (None, None);
         let old = self.chosen.replace(newest.clone());
         old.is_none_or(|old| old.primary != newest.primary)
             .then(|| newest.primary.clone())

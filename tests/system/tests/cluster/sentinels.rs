@@ -83,6 +83,24 @@ fn sentinel_of(primary: &Server, lines: &str) -> Setup {
     setup.file("sentinel.conf", &settings)
 }
 
+#[test]
+fn holder_leaves_its_primary_after_the_epochs_start_again() -> Outcome {
+    let start = || Server::start(ServerVersion::Redis86, &[]);
+    let (old, new) = (start()?, start()?);
+    let sentinel = sentinel_of(&old, "sentinel config-epoch locks 5\n").start()?;
+    let client = TestClient::connect(&format!("redis+sentinel://{}/locks", sentinel.addr()), "me")?;
+    let lock = acquire(&client, "job", renewed_often())?;
+    let (mut admin, port) = (sentinel.client()?, new.port().to_string());
+    admin.ok(&["SENTINEL", "REMOVE", "locks"])?;
+    admin.ok(&["SENTINEL", "MONITOR", "locks", "127.0.0.1", &port, "1"])?;
+    wait_until("the loss of a lock that the new primary lacks", || {
+        !lock.is_held()
+    });
+    let _lock = acquire(&client, "next", renewed_often())?;
+    assert!(has_lock(&new, "next")?);
+    Ok(())
+}
+
 fn has_seen_wrong_login(server: &Server, password: Option<&str>) -> Result<bool, Failure> {
     let mut client = server.client()?;
     if let Some(password) = password {
