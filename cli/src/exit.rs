@@ -211,7 +211,9 @@ fn is_wrong_setting(reason: &Reason) -> bool {
                 Failure::Connection(
                     TlsRefused
                         | Store(StoreFault::WrongSettings)
-                        | ConnectionFault::UnsuitableServer(UnsuitableServer::NoCluster)
+                        | ConnectionFault::UnsuitableServer(
+                            UnsuitableServer::NoCluster | UnsuitableServer::DifferentClusters
+                        )
                 )
             )
         }

@@ -183,6 +183,8 @@ pub enum UnsuitableServer {
     UptimeUnknown,
     /// The client expects a node of a cluster, but the server is none.
     NoCluster,
+    /// The seeds belong to different clusters.
+    DifferentClusters,
 }
 
 impl ConnectionFault {
@@ -325,6 +327,7 @@ impl fmt::Display for ConnectionFault {
                 "the server is a Sentinel; write redis+sentinel://HOST:PORT/NAME, with the name of the primary"
             }
             ConnectionFault::UnsuitableServer(UnsuitableServer::NoCluster) => "the server is no node of a cluster; for a single server, write redis:// with one host",
+            ConnectionFault::UnsuitableServer(UnsuitableServer::DifferentClusters) => "the hosts in the URL belong to different clusters; remove the wrong one",
             ConnectionFault::UnsuitableServer(UnsuitableServer::UptimeUnknown) => "wait_after_restart needs the uptime of the server; allow the command INFO",
             ConnectionFault::UnsuitableServer(UnsuitableServer::EvictionUnknown) => {
                 "this user has no permission to check whether the server deletes locks when its memory is full; allow the command INFO"

@@ -5,6 +5,7 @@
 
 mod cluster;
 mod discovery;
+mod first_maps;
 mod inbox;
 mod members;
 mod replies;

@@ -2,6 +2,8 @@
 
 #[path = "routing/memory.rs"]
 mod memory;
+#[path = "routing/seeds.rs"]
+mod seeds;
 
 use std::collections::BTreeMap;
 use std::future::Future;

@@ -9,6 +9,7 @@ use core::time::Duration;
 
 use super::Router;
 use super::cluster::Cluster;
+use super::first_maps::FirstMaps;
 use super::members::{Inquiry, Member};
 use super::replies::ClusterMap;
 use super::sentinels::Sentinels;
@@ -49,6 +50,7 @@ pub(super) struct Discovery {
     has_doubts: bool,
     /// While no owner is known: the nodes that were asked, each with its failure once it has failed.
     first_sources: BTreeMap<NodeId, Option<Outage>>,
+    first_maps: FirstMaps,
     /// When the last map has arrived.
     pub(super) answered_at: Option<Tick>,
     /// The nodes that have slots, and a number that changes with them.
@@ -74,6 +76,7 @@ impl Discovery {
             next_check_at: Some(Tick::ZERO),
             has_doubts: true,
             first_sources: BTreeMap::new(),
+            first_maps: FirstMaps::default(),
             answered_at: None,
             primaries: (Vec::new(), 0),
         }
@@ -84,7 +87,7 @@ impl Discovery {
             || self.last_round_at.is_some() && !tables.leases.is_finished();
         let decides_at = match &self.source {
             Source::Sentinels(sentinels) => sentinels.decides_at,
-            Source::Cluster(_) | Source::OneNode(_) => None,
+            Source::Cluster(_) | Source::OneNode(_) => self.first_maps.decides_at,
         };
         self.next_check_at
             .into_iter()
@@ -108,6 +111,7 @@ impl Router {
             return;
         }
         self.follow_sentinels(now, tables);
+        self.compare_first_maps(now, tables);
         if self.discovery.next_check_at.is_none_or(|at| now < at) {
             return;
         }
@@ -234,6 +238,32 @@ impl Router {
         if !cluster.accepts(&map, sender, &self.members) {
             return self.handle_source_failure(now, tables, sender, unassigned_slot());
         }
+        if cluster.nodes.is_empty() {
+            self.discovery.first_sources.insert(sender, None);
+            self.discovery.first_maps.add(now, sender, map);
+            return self.compare_first_maps(now, tables);
+        }
+        self.apply_map(now, tables, sender, map);
+    }
+
+    fn compare_first_maps(&mut self, now: Tick, tables: &mut Tables) {
+        let sources = self.discovery.first_sources.iter();
+        let awaited = sources.filter_map(|(id, failure)| failure.is_none().then_some(*id));
+        match self
+            .discovery
+            .first_maps
+            .decide(now, awaited, &self.members)
+        {
+            Some(Ok((sender, map))) => self.apply_map(now, tables, sender, map),
+            Some(Err(outage)) => self.fail_all(now, tables, &outage),
+            None => {}
+        }
+    }
+
+    fn apply_map(&mut self, now: Tick, tables: &mut Tables, sender: NodeId, map: ClusterMap) {
+        let Source::Cluster(cluster) = &mut self.discovery.source else {
+            return;
+        };
         if let Some(member) = self.members.get(sender).filter(|_| self.slots.is_empty()) {
             self.events.report(ConnectionEvent::Up(member.info));
         }
@@ -292,6 +322,7 @@ impl Router {
         id: NodeId,
         outage: Outage,
     ) {
+        self.discovery.first_maps.forget(id);
         let sources = &mut self.discovery.first_sources;
         let Some(failure) = sources.get_mut(&id) else {
             return;
@@ -315,12 +346,17 @@ impl Router {
                 };
                 outage.text = [cause, &outage.text].concat().trim_ascii_end().to_vec();
             }
-            self.events.report(outage.event());
-            tables
-                .queries
-                .handle_connection_failed(outage.failure(), &outage.text);
-            outage.tell(now, &mut tables.leases, |_| true);
+            self.fail_all(now, tables, &outage);
         }
+        self.compare_first_maps(now, tables);
+    }
+
+    fn fail_all(&mut self, now: Tick, tables: &mut Tables, outage: &Outage) {
+        self.events.report(outage.event());
+        tables
+            .queries
+            .handle_connection_failed(outage.failure(), &outage.text);
+        outage.tell(now, &mut tables.leases, |_| true);
     }
 
     /// Finishes a change of the map.

@@ -1,12 +1,14 @@
 //! Locks on several nodes, and nodes that come and go.
 
 use std::future::pending;
+use std::time::{Duration, Instant};
 
 use tenure_client::{Cause, Config, Error};
 use tenure_support::Folder;
 use tenure_support::servers::redis::tenure::LONG;
 use tenure_support::{
-    Authority, Cluster, Failure, Observed, Proxy, ServerVersion, TestClient, wait_until,
+    Authority, Cluster, Failure, Observed, Proxy, ServerVersion, TestClient, assert_in_time,
+    wait_until,
 };
 
 use crate::{MINUTE, Outcome, acquire, has_lock, renewed_often};
@@ -144,5 +146,24 @@ fn certificate_of_a_node_names_the_host_of_the_url_or_its_own_address() -> Outco
     for name in &names[..2] {
         client.release(client.hold(name, MINUTE)?)?;
     }
+    Ok(())
+}
+
+#[test]
+fn seeds_of_different_clusters_are_refused() -> Outcome {
+    let start = || Cluster::setup(ServerVersion::Redis86).shape(1, 0).start();
+    let clusters = [start()?, start()?];
+    let seeds = clusters.each_ref().map(|it| it.node(0).addr().to_string());
+    let began = Instant::now();
+    let client = TestClient::start(&format!("redis+cluster://{}", seeds.join(",")), |it| it)?;
+    let ready = client.wait(client.locks().ready())?;
+    // The client does not wait longer for the second seed.
+    assert_in_time!(ready.is_err() || began.elapsed() < Duration::from_millis(200));
+    let error = ready.unwrap_err();
+    assert!(matches!(error, Error::Misconfigured(_)), "{error:?}");
+    assert!(
+        seeds.iter().all(|seed| error.to_string().contains(seed)),
+        "{error}"
+    );
     Ok(())
 }
