@@ -3,8 +3,7 @@
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use tenure_client::{Config, Lock, Locks};
-use tenure_tokio::open_with;
+use tenure_client::{Lock, Locks};
 use tokio::runtime::Runtime;
 use tokio::time::sleep;
 
@@ -32,13 +31,14 @@ impl Tenure {
     }
 
     /// Connects to a database.
+    #[cfg(feature = "databases")]
     pub(crate) fn open(url: &str) -> BenchResult<Tenure> {
         let runtime = runtime()?;
-        let config = Config::from_url(url)?;
+        let config = tenure_client::Config::from_url(url)?;
         let entered = runtime.enter();
         let locks = match url.starts_with("postgres") {
-            true => open_with(&config, tenure_postgres::open)?,
-            false => open_with(&config, tenure_mysql::open)?,
+            true => tenure_tokio::open_with(&config, tenure_postgres::open)?,
+            false => tenure_tokio::open_with(&config, tenure_mysql::open)?,
         };
         drop(entered);
         runtime.block_on(locks.ready())?;
