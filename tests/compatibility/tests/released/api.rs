@@ -2,13 +2,14 @@
 //!
 //! cargo-semver-checks finds removed items, and additions that break users. It does not compare types, so the signatures are compared too.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use public_api::PublicItem;
 use public_api::tokens::Token;
+use serde_json::Value;
 use tenure_compatibility::{
     RELEASES, cargo, cargo_in, cargo_of, checkout, kept, output, published, repository, work_folder,
 };
@@ -49,6 +50,9 @@ fn breaking_changes_are_found_and_additions_are_not() {
     let released = "
         mod inner { pub struct Lock; }
         pub use inner::Lock;
+        pub mod time { pub struct Tick; }
+        pub use time::Tick as OldTick;
+        pub fn wait(_until: time::Tick) {}
         pub enum Closed { One }
         #[non_exhaustive] pub enum Open { One }
         impl Lock { pub fn fence(&self) -> u64 { 0 } pub fn renew(&self, _other: &Lock) {} }";
@@ -82,6 +86,10 @@ fn breaking_changes_are_found_and_additions_are_not() {
     assert!(report.contains("Lock::fence(&self) -> u64"), "{report}");
     let additions = [
         ("inner", "moved"),
+        (
+            "pub struct Tick;",
+            "mod deep { pub struct Tick; } pub use deep::Tick;",
+        ),
         ("Open { One", "Open { One, Two"),
         ("pub fn renew", "pub fn release(self) {} pub const fn renew"),
     ];
@@ -143,11 +151,30 @@ fn signatures(description: &Path) -> BTreeSet<String> {
     // A blanket implementation follows from the others.
     let api = api.omit_blanket_impls(true).build().unwrap();
     let is_promised = |item: &&PublicItem| !item.to_string().contains("tenure_client::internal");
-    api.items().filter(is_promised).map(signature).collect()
+    let (items, names) = (api.items().filter(is_promised), real_names(description));
+    items.map(|item| signature(item, &names)).collect()
+}
+
+/// Returns the real name for each other name under which an item is exported.
+///
+/// Which of them a signature shows depends on the module in which the item is defined.
+fn real_names(description: &Path) -> BTreeMap<String, String> {
+    let json: Value = serde_json::from_slice(&fs::read(description).unwrap()).unwrap();
+    let names = |item: &Value| {
+        let export = &item["inner"]["use"];
+        let other = export["name"].as_str()?;
+        let real = json["index"][export["id"].to_string()]["name"].as_str()?;
+        (other != real).then(|| (other.to_owned(), real.to_owned()))
+    };
+    let items = json["index"].as_object().unwrap().values();
+    // The order is fixed, because two modules can use one name for different items.
+    BTreeSet::from_iter(items.filter_map(names))
+        .into_iter()
+        .collect()
 }
 
 /// Returns the declaration of an item, without what can change freely: the modules in which types are defined, and an added `const`.
-fn signature(item: &PublicItem) -> String {
+fn signature(item: &PublicItem, real_names: &BTreeMap<String, String>) -> String {
     let tokens: Vec<&Token> = item.tokens().collect();
     let is_separator = |at: usize| tokens.get(at).is_some_and(|token| token.text() == "::");
     let is_module = |at: usize| matches!(tokens[at], Token::Identifier(_)) && is_separator(at + 1);
@@ -161,7 +188,9 @@ fn signature(item: &PublicItem) -> String {
     let is_dropped =
         |at: usize| (is_member || at >= end) && (is_module(at) || at > 0 && is_module(at - 1));
     let kept = (0..tokens.len()).filter(|at| !is_dropped(*at));
-    kept.map(|at| tokens[at].text())
-        .collect::<String>()
-        .replace("const fn", "fn")
+    let text = |at: usize| match (tokens[at], real_names.get(tokens[at].text())) {
+        (Token::Type(_), Some(real)) if at > end => real.as_str(),
+        (token, _) => token.text(),
+    };
+    kept.map(text).collect::<String>().replace("const fn", "fn")
 }
