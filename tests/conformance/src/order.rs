@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use tenure_client::{Error, LockOptions, Locks, Released};
 
-use crate::TestContext;
 use crate::test_client::TestClient;
 use crate::test_context::{LONG, SOON};
+use crate::{Need, TestContext};
 
 /// Starts numbered requests one after the other, and records their grants.
 #[derive(Default)]
@@ -77,6 +77,10 @@ impl Order {
 
 /// Waits until the queue of a held lock has a waiter.
 pub(crate) async fn wait_for_queue(test: &TestContext, locks: &Locks, name: &str) {
+    if !test.can(Need::Outsider) {
+        // All clients of the store in memory are one process.
+        return test.sleep(SOON).await;
+    }
     let end = test.now() + LONG;
     while !matches!(locks.inspect(name).await, Ok(Some(found)) if !found.waiters.is_empty()) {
         assert!(test.now() < end, "nobody joins the queue");
