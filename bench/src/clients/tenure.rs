@@ -1,6 +1,5 @@
 //! A client that uses Tenure with tokio.
 
-use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use tenure_client::{Lock, Locks};
@@ -50,7 +49,8 @@ impl Tenure {
     }
 
     /// Acquires and releases the locks with these indexes, all at the same time.
-    pub(crate) fn pair_on_each(&mut self, indexes: Range<usize>) -> BenchResult<()> {
+    #[cfg(feature = "databases")]
+    pub(crate) fn pair_on_each(&mut self, indexes: std::ops::Range<usize>) -> BenchResult<()> {
         run_all(&self.runtime, indexes.len(), |at| {
             let acquired = self.locks.lock(held_name(indexes.start + at)).acquire();
             async { Ok(acquired.await?.release().await?) }
@@ -59,6 +59,7 @@ impl Tenure {
     }
 
     /// Releases all held locks at the same time.
+    #[cfg(feature = "databases")]
     pub(crate) fn release_all(&mut self) -> BenchResult<()> {
         run_all(&self.runtime, self.held.len(), |_| {
             let lock = self.held.pop();
