@@ -49,7 +49,7 @@ pub struct Config {
     label: Option<String>,
     /// The settings for a Redis or Valkey server. Other stores use some of these settings too, such as the timeouts. The field
     /// `redis.names` is filled in only when a client is created, from `prefix` and `label`.
-    redis: RedisConfig,
+    pub(crate) redis: RedisConfig,
     /// Only its user and password count.
     sentinel_login: ConnectionConfig,
     pub(crate) defaults: LockOptions,

@@ -54,12 +54,14 @@ mod client;
 pub(crate) mod engine_trait;
 mod one_session;
 mod pending;
+mod policy;
 mod queue;
 #[cfg(feature = "system")]
 mod server_clock;
 mod session;
 mod session_locks;
 mod session_wait;
+pub(crate) mod virtual_time;
 
 pub use tenure_core::store::{
     Action, AfterRelease, Command, KeyHolder, KeyState, QueueOptions, Reply, TokenFactory, Waiter,

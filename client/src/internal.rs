@@ -2,6 +2,7 @@
 //!
 //! This module is outside the compatibility promise: any release can change or remove its items.
 
+pub use crate::engine::virtual_time::open_in_virtual_time;
 use crate::url::DatabaseUrl;
 pub use crate::url::tls_mode::TlsMode;
 

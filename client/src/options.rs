@@ -148,6 +148,7 @@ impl LockOptions {
     ///
     /// The time available for a renewal is [`give_up_after`](LockOptions::give_up_after) minus [`renew_every`](LockOptions::renew_every).
     /// `limit` can be at most a third of that time. The default is a fifth of that time, but no more than 5 s.
+    /// On other stores than Redis and Valkey, it is up to half of the time that the lock has left.
     ///
     /// The client never waits longer than [`Config::reply_timeout`](crate::Config::reply_timeout) (5 s by default), even if `limit` is
     /// higher.

@@ -69,6 +69,9 @@ pub(crate) struct Shared<M, R> {
     store_name: &'static str,
     /// Executes blocking calls if the store is a file or a database. `None` for Redis and for the in-memory store.
     job_runner: Option<Arc<dyn JobRunner>>,
+    /// A request with a shorter wait leaves its jobs to the worker, so that it can end in time.
+    min_wait_for_own_jobs: Duration,
+    reply_timeout: Duration,
     state: Mutex<ClientState<M, R>>,
 }
 
@@ -85,6 +88,12 @@ pub(crate) fn create_shared_state<M: Machine, R: Runtime>(
     Ok(Arc::new(Shared {
         owner_process: OwnerProcess::current(),
         job_runner: machine.job_runner(),
+        // Only a driver with a thread of its own can end a wait during a call.
+        min_wait_for_own_jobs: match runtime.driver_is_detached() {
+            true => machine.longest_overrun(),
+            false => Duration::ZERO,
+        },
+        reply_timeout: config.redis.reply_timeout,
         observers: config.observers.clone(),
         store_name: config.store_kind(),
         state: Mutex::new(ClientState::new(machine, Arc::clone(&runtime), is_observed)),
@@ -105,14 +114,20 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
     /// Runs `change` on the locked state, and passes it the current time. Then executes the queued calls to a file or database.
     #[inline(always)]
     fn change_and_run_jobs<T>(&self, change: impl FnOnce(&mut ClientState<M, R>, Tick) -> T) -> T {
-        let (result, driver_ended) = self.with_state(|state| {
+        let (result, driver_ended) = self.change(change);
+        self.run_jobs(driver_ended);
+        result
+    }
+
+    /// Runs `change` on the locked state. Returns its result, and whether the driver has ended.
+    #[inline(always)]
+    fn change<T>(&self, change: impl FnOnce(&mut ClientState<M, R>, Tick) -> T) -> (T, bool) {
+        self.with_state(|state| {
             // Read the clock before `change` creates a command. The client measures the lease from this time. With a later start time, the
             // client could still rely on a lock that has already expired on the server.
             let now = self.runtime.now_for_sending();
             (change(state, now), state.driver_ended)
-        });
-        self.run_jobs(driver_ended);
-        result
+        })
     }
 
     /// Runs `change` on the locked state. Then unlocks the state, drops the locks that have ended, and calls wakers and observers.

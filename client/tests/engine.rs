@@ -9,7 +9,6 @@ use tenure_client::engine::{
     Reply, StoreError, open_with,
 };
 use tenure_client::{Capabilities, Config, Error, LockOptions, Locks, StoreFault};
-use tenure_core::names::Token;
 use tenure_tokio::TokioRuntime;
 
 /// A duration that is longer than any test takes.
@@ -524,72 +523,49 @@ async fn rule_s10_attempt_at_the_end_of_a_wait_has_time_for_a_reply() -> Result<
         let request = locks.lock("a").wait(Duration::from_millis(20));
         drop(request.acquire().await);
     }
-    assert_eq!(store.state().execute_limits[0], Duration::from_millis(100));
+    assert_eq!(store.state().execute_limits[0], Duration::from_secs(5));
     Ok(())
 }
 
-#[tokio::test(start_paused = true)]
-async fn rule_s10_attempt_that_is_cut_off_by_the_end_of_the_wait_reports_a_timeout()
--> Result<(), Error> {
-    // These errors all mean "no reply". The first comes from stores with leases, and the others from stores with session locks.
-    for (fault, maybe_executed) in [
-        (StoreFault::Io, true),
-        (StoreFault::Io, false),
-        (StoreFault::Busy, true),
-    ] {
-        match wait_whose_last_attempt_fails(fault, maybe_executed).await? {
-            Error::TimedOut { holder } => assert_eq!(holder.label.as_deref(), Some("other")),
-            error => panic!("{fault:?}: {error:?}"),
-        }
-    }
-    let error = wait_whose_last_attempt_fails(StoreFault::Denied, true).await?;
-    assert!(matches!(error, Error::Denied(_)), "{error:?}");
+#[tokio::test]
+async fn rule_s7_calls_are_as_short_as_the_held_locks_need() -> Result<(), Error> {
+    let (store, seconds) = (TestStore::default(), Duration::from_secs);
+    let config = Config::in_memory().reply_timeout(seconds(300));
+    let locks = store.connect_with(config).await?;
+    let next_limit = async || {
+        locks
+            .lock("free")
+            .lease(HOUR)
+            .acquire()
+            .await?
+            .release()
+            .await?;
+        Ok::<_, Error>(store.state().execute_limits.pop().unwrap().as_secs())
+    };
+    let _fixed = locks
+        .lock("a")
+        .lease(seconds(90))
+        .no_renew()
+        .acquire()
+        .await?;
+    assert_eq!(next_limit().await?, 300);
+    let renewed = locks
+        .lock("b")
+        .lease(seconds(151))
+        .reply_timeout(seconds(2));
+    let renewed = renewed.acquire().await?;
+    assert_eq!(next_limit().await?, 40);
+    renewed.renew_now().await?;
+    assert_eq!(store.state().execute_limits.pop(), Some(seconds(2)));
     Ok(())
 }
 
-/// Waits for a taken lock, and returns the error. The last attempt fails just before the driver notices that the wait has ended.
-async fn wait_whose_last_attempt_fails(
-    fault: StoreFault,
-    maybe_executed: bool,
-) -> Result<Error, Error> {
+#[tokio::test]
+async fn single_attempt_outlasts_a_connection_that_had_already_ended() -> Result<(), Error> {
     let store = TestStore::default();
-    let token = Token::new("other", 0, &[7; 16], 1);
-    store
-        .state()
-        .token_by_key
-        .insert("lock:a".into(), token.as_bytes().into());
-    let config = Config::in_memory().max_poll_interval(HOUR);
-    let (locks, driver) = open_with(TokioRuntime::new(), &config, store.clone())?;
-    tokio::spawn(driver);
-    let waiting = tokio::spawn(locks.lock("a").lease(HOUR).wait(HOUR).acquire());
-    store.wait_until(|state| !state.log.is_empty()).await;
-
-    // The first attempt was refused. A notification starts a second one, which blocks.
-    let change_notifier = store.state().change_notifier.clone().unwrap();
-    store.set_blocked(true);
-    store.state().changed.push("lock:a".into());
-    change_notifier.notify();
-    store
-        .wait_until(|state| state.execute_limits.len() == 2)
-        .await;
-
-    // Keep the driver from running until the attempt has failed. The call of `changes` comes after the attempt.
-    store.take_log();
-    store.fail_next(fault, maybe_executed);
-    change_notifier.notify();
-    store.set_blocked(false);
-    let start = Instant::now();
-    while !store.state().log.iter().any(|call| call == "changes") {
-        assert!(start.elapsed() < MAX_WAIT, "the attempt has not ended");
-        std::thread::yield_now();
-    }
-    tokio::time::advance(2 * HOUR).await;
-    let error = waiting.await.unwrap().unwrap_err();
-
-    // The attempt may have written its token, so the client must try to remove it once it has reopened the store.
-    tokio::time::advance(Duration::from_secs(2)).await;
-    store
-        .wait_until(|state| state.log.iter().any(|call| call == "clear lock:a"))
-        .await;
-    Ok(error)
+    let locks = store.connect().await?;
+    store.fail_next(StoreFault::Io, false);
+    assert!(locks.try_acquire("a").await?.acquired().is_some());
+    assert_eq!(store.state().open_count, 2);
+    Ok(())
 }

@@ -8,8 +8,8 @@ use std::time::Duration;
 use crate::api::locks::{Locks, Timeout};
 use crate::shared_state::handle::Handle;
 
-/// How long a drain waits for the releases, at least and at most. Without a store, a longer wait would only delay the exit.
-const RELEASE_TIME: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(5)];
+/// How long a drain waits for the releases if the holders have used up its limit.
+const MIN_RELEASE_TIME: Duration = Duration::from_secs(1);
 
 /// The result of [`Locks::drain`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,7 +31,7 @@ impl Locks {
     /// - All other locks are renewed as usual.
     ///
     /// When the last guard has ended, or at the limit, the client [closes](Locks::close). It waits for the releases until the limit, but
-    /// for at least 1 s and at most 5 s.
+    /// for at least 1 s, or until their leases have expired.
     ///
     /// The drain begins as soon as you call this method. If you drop the future, the client keeps refusing requests, but does not close.
     ///
@@ -75,9 +75,7 @@ impl Locks {
             });
             let finished = finished.await;
             let time_left = deadline.saturating_since(locks.now());
-            let released = locks
-                .close_within(time_left.clamp(RELEASE_TIME[0], RELEASE_TIME[1]))
-                .await;
+            let released = locks.close_within(time_left.max(MIN_RELEASE_TIME)).await;
             Drained { finished, released }
         }
     }

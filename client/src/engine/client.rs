@@ -8,17 +8,18 @@ use std::time::Duration;
 
 use tenure_core::connection::ServerInfo;
 use tenure_core::error::{ConfigError, ConnectionFault, Failure, StoreFault};
-use tenure_core::lease::{Lease, OpKind};
+use tenure_core::lease::OpKind;
 use tenure_core::leases::{LeaseId, LeaseRequest, LeaseTable, Op};
 use tenure_core::queries::{Queries, Query, QueryId, QueryReply, QueryStep, ResultChange};
 use tenure_core::redis::{ConnectionEvent, RedisConfig};
 use tenure_core::store::Reply;
-use tenure_core::time::{Deadline, DeadlineReason, Tick};
+use tenure_core::time::Tick;
 
 use super::awaited_keys::AwaitedKeys;
 use super::engine_trait::{Engine, PollingSettings, StoreError};
 use super::pending::Job;
-use super::queue::{FinishedJob, JobQueue, JobResult, SHORT_JOB_TIMEOUT};
+use super::policy::{Policy, StoreKind};
+use super::queue::{FinishedJob, JobQueue, JobResult};
 use crate::api::locks::Locks;
 use crate::capabilities::Capabilities;
 use crate::clock_comparison::ClockComparison;
@@ -30,12 +31,6 @@ use crate::shared_state::create_shared_state;
 use crate::shared_state::driver::Driver;
 use crate::shared_state::machine::{JobRunner, Machine, MachineEvent, ReceiveResult};
 
-/// As a request nears its deadline, the client shortens the timeout of its calls to the store, but never below this value. With a shorter
-/// timeout, a healthy store might not reply in time.
-const MIN_JOB_TIMEOUT: Duration = Duration::from_millis(100);
-/// The delay before the first attempt to open the store again. The delay doubles after each failure, up to the maximum reconnect delay.
-const FIRST_REOPEN_DELAY: Duration = Duration::from_millis(20);
-
 /// Creates a client whose locks are stored by `engine`. The caller must run the returned driver.
 ///
 /// # Errors
@@ -44,6 +39,16 @@ pub fn open_with<R: Runtime, E: Engine>(
     runtime: R,
     config: &Config,
     engine: E,
+) -> Result<(Locks, Driver), Error> {
+    open_with_runner(runtime, config, engine, |jobs| jobs)
+}
+
+/// Like [`open_with`]. `runner` says who executes the jobs of the queue.
+pub(super) fn open_with_runner<R: Runtime, E: Engine>(
+    runtime: R,
+    config: &Config,
+    engine: E,
+    runner: impl FnOnce(Arc<JobQueue<E>>) -> Arc<dyn JobRunner>,
 ) -> Result<(Locks, Driver), Error> {
     #[cfg(feature = "tls")]
     if config.tls.is_some() && config.database().is_some() {
@@ -55,15 +60,19 @@ pub fn open_with<R: Runtime, E: Engine>(
     let runtime = Arc::new(runtime);
     let clock = Arc::clone(&runtime);
     let now = Box::new(move || clock.now());
-    let has_session_locks = engine.has_session_locks();
+    let kind = match engine.has_session_locks() {
+        true => StoreKind::Session,
+        false if engine.is_file() => StoreKind::File,
+        false => StoreKind::Server,
+    };
     // The interface of an engine has no way to wait for replicas.
     let capabilities = Capabilities {
         replicas: false,
         ..engine.capabilities()
     };
     let jobs = JobQueue::new(engine, settings.names.clone(), now);
-    let create_client =
-        |seed| EngineClient::new(settings, seed, jobs, capabilities, has_session_locks);
+    let runner = runner(Arc::clone(&jobs));
+    let create_client = |seed| EngineClient::new(settings, seed, jobs, runner, capabilities, kind);
     let shared = create_shared_state(runtime, config, create_client)?;
     open(config, capabilities, shared, None)
 }
@@ -73,10 +82,9 @@ pub(super) struct EngineClient<E: Engine> {
     leases: LeaseTable,
     queries: Queries,
     jobs: Arc<JobQueue<E>>,
+    runner: Arc<dyn JobRunner>,
+    policy: Policy,
     settings: RedisConfig,
-    connection: EngineState,
-    /// How many times in a row the store could not be opened or used.
-    consecutive_failures: u32,
     /// Results and events that have not been reported yet.
     unreported_events: VecDeque<MachineEvent>,
     /// The latest result of [`Engine::polling_settings`].
@@ -86,8 +94,6 @@ pub(super) struct EngineClient<E: Engine> {
     waiters_in_backoff: HashSet<LeaseId>,
     /// When the client last checked for changes by other clients. `None` while a [`Job::CheckForChanges`] is queued or running.
     last_checked_at: Option<Tick>,
-    /// The shortest `give_up_after` setting among the granted locks. Once the client holds no locks, the next grant resets this value.
-    shortest_give_up_after: Duration,
     clock_comparison: ClockComparison,
     capabilities: Capabilities,
     /// Whether the locks belong to a database session.
@@ -96,21 +102,14 @@ pub(super) struct EngineClient<E: Engine> {
     awaited_keys: AwaitedKeys,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum EngineState {
-    /// The store is not open. The client tries to open it at the given time.
-    Closed(Tick),
-    Opening,
-    Open,
-}
-
 impl<E: Engine> EngineClient<E> {
     fn new(
         settings: RedisConfig,
         seed: u64,
         jobs: Arc<JobQueue<E>>,
+        runner: Arc<dyn JobRunner>,
         capabilities: Capabilities,
-        has_session_locks: bool,
+        kind: StoreKind,
     ) -> EngineClient<E> {
         let timeout = settings.connect_timeout + settings.reply_timeout;
         EngineClient {
@@ -119,17 +118,16 @@ impl<E: Engine> EngineClient<E> {
                 .with_max_poll_interval(settings.max_poll_interval),
             queries: Queries::new(settings.names.clone(), timeout),
             jobs,
+            runner,
+            policy: Policy::new(kind, &settings),
             settings,
-            connection: EngineState::Closed(Tick::ZERO),
-            consecutive_failures: 0,
             unreported_events: VecDeque::new(),
             polling_settings: PollingSettings::default(),
             waiters_in_backoff: HashSet::new(),
             last_checked_at: Some(Tick::ZERO),
-            shortest_give_up_after: Duration::MAX,
             clock_comparison: ClockComparison::default(),
             capabilities,
-            has_session_locks,
+            has_session_locks: kind == StoreKind::Session,
             awaited_keys: AwaitedKeys::default(),
         }
     }
@@ -141,23 +139,12 @@ impl<E: Engine> EngineClient<E> {
             self.awaited_keys
                 .report_ended(is_poll_due, &self.leases, &self.jobs);
         }
-        match self.connection {
-            EngineState::Closed(at) if now >= at && !self.leases.is_finished() => {
-                self.connection = EngineState::Opening;
-                // Opening the store may block a caller's thread, so time out at the earliest deadline of any caller.
-                let due = self.leases.earliest_caller_deadline().at(now);
-                let time_left = due.map_or(Duration::MAX, |due| due.saturating_since(now));
-                // Opening the store can hang. Keep the timeout short, so that the client can try again before its locks are lost.
-                let time_left = time_left.min(self.leases.max_connect_time(now));
-                let timeout = time_left.max(MIN_JOB_TIMEOUT);
-                self.jobs
-                    .push(Job::Open, timeout.min(self.settings.connect_timeout));
-            }
-            EngineState::Open => {}
-            EngineState::Closed(_) | EngineState::Opening => {
-                return self.remove_cancelled_jobs(now);
-            }
+        if let Some(timeout) = self.policy.poll_open(now, &self.leases) {
+            self.jobs.push(Job::Open, timeout);
+        } else if !self.policy.is_open() {
+            return self.remove_cancelled_jobs(now);
         }
+        let timeout = self.policy.call_timeout(now, &self.leases);
         loop {
             self.remove_cancelled_jobs(now);
             let Some(op) = self.leases.poll_op(now) else {
@@ -165,45 +152,28 @@ impl<E: Engine> EngineClient<E> {
             };
             if let Some(command) = self.leases.command(&op) {
                 let job = Job::Execute(op, Box::new(command.to_owned()));
-                self.jobs.push(job, self.op_timeout(&op, now));
+                self.jobs
+                    .push(job, self.policy.op_timeout(now, &op, &self.leases));
             }
         }
         // If the connection to the store has failed, hold back the queries until the client has reconnected.
-        while self.connection == EngineState::Open || self.consecutive_failures == 0 {
+        while self.policy.is_open() || self.policy.is_healthy() {
             let Some(id) = self.queries.next_ready_query() else {
                 break;
             };
             if let Some(step) = self.queries.step(id).cloned() {
-                self.jobs.push(Job::Query(id, step), self.job_timeout());
+                self.jobs.push(Job::Query(id, step), timeout);
             } else if let Some(step) = self.queries.result_step(id).cloned() {
-                self.jobs.push(Job::Result(id, step), self.job_timeout());
+                self.jobs.push(Job::Result(id, step), timeout);
             }
         }
         let waits_until = self.leases.has_waiters_in_backoff();
         let waits_until = waits_until.then(|| self.leases.timer().at(now).unwrap_or(Tick::MAX));
-        self.jobs.set_waits_until(waits_until);
+        self.jobs.set_times(waits_until, timeout);
         if self.change_poll_due_at().is_some_and(|due| due <= now) {
             self.last_checked_at = None;
-            self.jobs.push(Job::CheckForChanges, self.job_timeout());
+            self.jobs.push(Job::CheckForChanges, timeout);
         }
-    }
-
-    /// Returns the timeout for an operation.
-    fn op_timeout(&self, op: &Op, now: Tick) -> Duration {
-        // The operation may block the thread that requested the lock. So limit the timeout to the request's remaining wait time.
-        let wait_end = self.leases.lease(op.id).and_then(wait_end);
-        let time_left = wait_end.map_or(Duration::MAX, |end| end.saturating_since(now));
-        let max_timeout = self.leases.reply_timeout(op).min(self.job_timeout());
-        time_left.max(MIN_JOB_TIMEOUT).min(max_timeout)
-    }
-
-    /// Returns the longest time that any call to the store may take. These calls run one at a time, so one that hangs delays all renewals.
-    fn job_timeout(&self) -> Duration {
-        let timeout = match self.leases.holds_any_lock() {
-            true => (self.shortest_give_up_after / 3).max(SHORT_JOB_TIMEOUT),
-            false => Duration::MAX,
-        };
-        timeout.min(self.settings.reply_timeout)
     }
 
     /// Removes cancelled operations from the queue of calls to the store. Calls that have already started are not affected.
@@ -222,7 +192,7 @@ impl<E: Engine> EngineClient<E> {
         // `Engine::changes` even if notifications are disabled.
         let polling = &self.polling_settings;
         let is_enabled = self.settings.notifications || polling.poll_while_idle;
-        let can_check = is_enabled && self.connection == EngineState::Open;
+        let can_check = is_enabled && self.policy.is_open();
         let last_checked_at = self.last_checked_at.filter(|_| can_check)?;
         let checks_without_waiters = self.leases.holds_any_lock() || polling.poll_while_idle;
         let interval = match (self.leases.has_waiters_in_backoff(), checks_without_waiters) {
@@ -247,13 +217,13 @@ impl<E: Engine> EngineClient<E> {
         }
         match job.result {
             JobResult::Opened(Ok(())) => {
-                self.connection = EngineState::Open;
+                self.policy.handle_opened();
                 let up = ConnectionEvent::Up(ServerInfo::default());
                 self.report(MachineEvent::Connection(up));
                 self.leases.handle_connection_up(now);
                 self.queries.handle_connection_up();
             }
-            JobResult::Opened(Err(error)) => self.reopen(now, error, EngineState::Opening),
+            JobResult::Opened(Err(error)) => self.reopen(now, error),
             JobResult::ChangesChecked(changed) => {
                 self.last_checked_at = Some(now);
                 match changed {
@@ -267,7 +237,7 @@ impl<E: Engine> EngineClient<E> {
                     }
                     Ok(None) => {}
                     Err(error) if error.fault == StoreFault::Busy => {}
-                    Err(error) => self.reopen(now, error, EngineState::Open),
+                    Err(error) => self.handle_broken_connection(now, error),
                 }
             }
             JobResult::Executed(replies) => {
@@ -288,7 +258,7 @@ impl<E: Engine> EngineClient<E> {
                 }
             }
             JobResult::ResultsFinished(ids, Ok(answers)) => {
-                self.consecutive_failures = 0;
+                self.policy.handle_reply();
                 for (id, answer) in ids.into_iter().zip(answers) {
                     self.queries.handle_result_reply(id, answer);
                 }
@@ -310,7 +280,7 @@ impl<E: Engine> EngineClient<E> {
     }
 
     fn handle_query_reply(&mut self, now: Tick, id: QueryId, step: QueryStep, reply: QueryReply) {
-        self.consecutive_failures = 0;
+        self.policy.handle_reply();
         if let (QueryStep::ForceRelease(release), QueryReply::ForceRelease(Some(_))) =
             (step, &reply)
         {
@@ -337,22 +307,18 @@ impl<E: Engine> EngineClient<E> {
     }
 
     fn handle_reply(&mut self, now: Tick, op: &Op, sent_at: Tick, mut reply: Reply) {
-        self.consecutive_failures = 0;
+        self.policy.handle_reply();
         if let (Reply::Granted { .. }, Some(lease)) = (&reply, self.leases.lease(op.id)) {
-            let give_up_after = lease.timing().give_up_after();
-            if !self.leases.holds_any_lock() || give_up_after < self.shortest_give_up_after {
-                self.shortest_give_up_after = give_up_after;
-            }
+            self.policy.handle_grant(now, lease.timing(), &self.leases);
         }
         if let Reply::Refused(key_state) | Reply::QueueFull(key_state) = &mut reply {
             key_state.will_notify = self.settings.notifications;
-            let is_waiter = op.waits && matches!(op.kind, OpKind::Acquire { .. });
+            let is_waiter = op.waits && is_attempt(op);
             if is_waiter && !self.polling_settings.reports_all_changed_keys {
                 self.waiters_in_backoff.insert(op.id);
             }
         }
-        let is_session_attempt =
-            self.has_session_locks && matches!(op.kind, OpKind::Acquire { .. });
+        let is_session_attempt = self.has_session_locks && is_attempt(op);
         match reply {
             _ if !is_session_attempt => {}
             Reply::Granted { .. } => self.awaited_keys.handle_grant(self.leases.key(op.id)),
@@ -366,21 +332,13 @@ impl<E: Engine> EngineClient<E> {
     }
 
     fn handle_error(&mut self, now: Tick, op: &Op, sent_at: Tick, error: &StoreError) {
-        // `op_timeout` cuts off an attempt when the wait ends. If that is the only failure since the lock was last seen taken, leave the
-        // request to `handle_timeout`. The result is then the same, whether the attempt or the wait times out first.
-        let got_no_reply = error.fault == StoreFault::Io
-            || (error.fault == StoreFault::Busy && error.maybe_executed);
-        let was_taken_until_wait_end = self.leases.lease(op.id).is_some_and(|lease| {
-            lease.last_failure().is_none() && wait_end(lease).is_some_and(|end| now >= end)
-        });
-        if got_no_reply && was_taken_until_wait_end {
-            return;
-        }
         let failure = Failure::Connection(ConnectionFault::Store(error.fault));
         let (text, maybe_executed) = (Some(error.text.as_str().into()), error.maybe_executed);
-        // If the connection broke during a release, report `Reply::Unanswered`, so that the release is retried as soon as the client has
-        // reconnected. Reporting `Reply::Failed` would delay the retry.
-        let needs_reconnect = op.kind == OpKind::Release && error.fault == StoreFault::Io;
+        // `Reply::Unanswered` repeats a command as soon as the client has reconnected. This is right for every release. It is also right if
+        // the command was the first to notice a connection that had ended while the client was idle.
+        let needs_reconnect = error.fault == StoreFault::Io
+            && (op.kind == OpKind::Release
+                || !op.waits && is_attempt(op) && self.policy.is_healthy());
         let reply = match maybe_executed || needs_reconnect {
             true => Reply::Unanswered {
                 failure,
@@ -402,24 +360,23 @@ impl<E: Engine> EngineClient<E> {
             // release once the lock has expired.
             StoreFault::Busy | StoreFault::Full => self.leases.handle_connection_down(now),
             StoreFault::Unsupported => {}
-            _ => self.reopen(now, error, EngineState::Open),
+            _ => self.handle_broken_connection(now, error),
         }
     }
 
-    /// Marks the store as closed after an error, and schedules the next attempt to open it. `state_at_error` is the state of the connection
-    /// when the error occurred. If the connection is now in a different state, the error is out of date, and this method does nothing.
-    fn reopen(&mut self, now: Tick, error: StoreError, state_at_error: EngineState) {
-        if self.connection != state_at_error {
-            return;
+    /// Handles an error after which the connection is unusable, unless it is already closed.
+    fn handle_broken_connection(&mut self, now: Tick, error: StoreError) {
+        if self.policy.is_open() {
+            self.reopen(now, error);
         }
-        let was_open = self.connection == EngineState::Open;
+    }
+
+    /// Marks the store as closed after an error, and schedules the next attempt to open it.
+    fn reopen(&mut self, now: Tick, error: StoreError) {
+        let was_open = self.policy.is_open();
         let (fault, text) = (ConnectionFault::Store(error.fault), error.text.as_bytes());
         let failure = Failure::Connection(fault);
-        let delay = FIRST_REOPEN_DELAY * (1 << self.consecutive_failures.min(10));
-        // Limit the delay, so that held locks are renewed soon after the store is available again.
-        let delay = delay.min(FIRST_REOPEN_DELAY.max(self.leases.shortest_reply_timeout() / 4));
-        self.consecutive_failures += 1;
-        self.connection = EngineState::Closed(now + delay.min(self.settings.max_reconnect_delay));
+        self.policy.handle_failure(now, &self.leases);
         for job in self.jobs.withdraw_requests() {
             match job {
                 Job::Execute(op, _) => {
@@ -451,12 +408,8 @@ impl<E: Engine> EngineClient<E> {
     }
 }
 
-/// Returns the end of the wait, if this is the next deadline of `lease`.
-fn wait_end(lease: &Lease) -> Option<Tick> {
-    match lease.deadline() {
-        Deadline::At(end, DeadlineReason::WaitTimeout) => Some(end),
-        _ => None,
-    }
+fn is_attempt(op: &Op) -> bool {
+    matches!(op.kind, OpKind::Acquire { .. })
 }
 
 /// Removes the pending step of a query from the queue `jobs`. Returns `false` if that step has already started to run.
@@ -499,7 +452,7 @@ impl<E: Engine> Machine for EngineClient<E> {
     }
 
     fn is_connected(&self) -> bool {
-        self.connection == EngineState::Open
+        self.policy.is_open()
     }
 
     fn close(&mut self, now: Tick) {
@@ -514,10 +467,7 @@ impl<E: Engine> Machine for EngineClient<E> {
     }
 
     fn deadline(&self, now: Tick) -> Tick {
-        let reopen_at = match self.connection {
-            EngineState::Closed(at) if !self.leases.is_finished() => Some(at),
-            _ => None,
-        };
+        let reopen_at = self.policy.opens_at(&self.leases);
         let leases = self.leases.timer().at(now);
         let queries = self.queries.timer().at(now);
         let times = [reopen_at, self.change_poll_due_at(), leases, queries];
@@ -554,7 +504,11 @@ impl<E: Engine> Machine for EngineClient<E> {
     }
 
     fn job_runner(&self) -> Option<Arc<dyn JobRunner>> {
-        Some(Arc::clone(&self.jobs) as Arc<dyn JobRunner>)
+        Some(Arc::clone(&self.runner))
+    }
+
+    fn longest_overrun(&self) -> Duration {
+        self.policy.longest_overrun()
     }
 }
 

@@ -165,6 +165,12 @@ pub trait Engine: Send + 'static {
         false
     }
 
+    /// Returns whether a timeout only limits the wait for other users of a file, and breaks nothing.
+    #[doc(hidden)]
+    fn is_file(&self) -> bool {
+        false
+    }
+
     /// Returns what the store supports. The client calls this once, before it opens the store. Default: [`Capabilities::LEASES`] without
     /// `once`, or none of the capabilities if the store [has session locks](Engine::has_session_locks).
     ///

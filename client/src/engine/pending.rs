@@ -95,7 +95,7 @@ impl PendingJobs {
     }
 
     /// Removes the jobs for the next call to the store: up to `max_size` commands or reads, or one other job. Returns them with the longest
-    /// of their timeouts, so that a request at the end of its wait cannot make the others fail.
+    /// of their timeouts, so that one with a short timeout cannot make the others fail.
     pub(super) fn next_batch(&mut self, max_size: usize) -> Option<(Vec<Job>, Duration)> {
         let others_go_first = mem::take(&mut self.is_turn_of_others) && !self.others.is_empty();
         let batch: Vec<_> = if self.renewals.is_empty() || others_go_first {

@@ -23,11 +23,6 @@ use crate::process::OwnerProcess;
 use crate::shared_state::machine::JobRunner;
 use crate::shared_state::watchers;
 
-/// While the client holds a lock with a short lease, it reduces the timeout of each call to the store, but never below this value. A higher
-/// value would let a hanging call delay renewals for longer. With a lower value, a call could time out while it is only waiting for a row
-/// lock. The client would then assume that the connection is broken.
-pub(super) const SHORT_JOB_TIMEOUT: Duration = Duration::from_millis(2_500);
-
 /// The clock of the runtime.
 pub(super) type ClockFn = Box<dyn Fn() -> Tick + Send + Sync>;
 
@@ -68,6 +63,8 @@ struct QueueState {
     jobs: PendingJobs,
     /// While a request waits for a lock: when the client's next command is due.
     waits_until: Option<Tick>,
+    /// The timeout for a check that a notification causes.
+    call_timeout: Duration,
     /// The calls of [`Engine::set_awaited`] that precede the next job, each with the end of the wait.
     awaited: Vec<(Bytes, Option<Tick>)>,
     finished: VecDeque<FinishedJob>,
@@ -83,7 +80,7 @@ impl QueueState {
     fn queue_check(&mut self) -> bool {
         let is_new = !mem::replace(&mut self.was_notified, true);
         if is_new {
-            self.jobs.push(Job::CheckForChanges, SHORT_JOB_TIMEOUT);
+            self.jobs.push(Job::CheckForChanges, self.call_timeout);
         }
         is_new
     }
@@ -121,9 +118,10 @@ impl<E: Engine> JobQueue<E> {
         lock(&self.state).jobs.withdraw_requests()
     }
 
-    /// Sets when the client's next command is due. `None` if no request waits for a lock.
-    pub(super) fn set_waits_until(&self, until: Option<Tick>) {
-        lock(&self.state).waits_until = until;
+    /// Sets the times for the checks for changes. See the fields of [`QueueState`].
+    pub(super) fn set_times(&self, waits_until: Option<Tick>, call_timeout: Duration) {
+        let mut state = lock(&self.state);
+        (state.waits_until, state.call_timeout) = (waits_until, call_timeout);
     }
 
     /// Tells the store until when a key is awaited, before the next job. If this `is_urgent`, queues a check for changes.
@@ -185,7 +183,11 @@ impl<E: Engine> JobQueue<E> {
 
     /// Executes the next queued call to the store, or several queued commands in one batch. If another thread is using the store and `wait`
     /// is `false`, returns `None` instead of blocking. Also returns `None` if no call is queued.
-    fn run_next_job(&self, wait: bool) -> Option<()> {
+    pub(super) fn run_next_job<T>(
+        &self,
+        wait: bool,
+        finish: impl FnOnce(FinishedJob) -> T,
+    ) -> Option<T> {
         let mut engine = match self.engine.try_lock() {
             Ok(engine) => engine,
             Err(TryLockError::WouldBlock) if !wait => return None,
@@ -219,8 +221,14 @@ impl<E: Engine> JobQueue<E> {
             clock_readings,
             polling_settings: engine.polling_settings(),
         };
-        lock(&self.state).finished.push_back(job);
-        Some(())
+        // The engine is still locked, so the results keep their order.
+        Some(finish(job))
+    }
+
+    pub(super) fn finish_and_wake_driver(&self, job: FinishedJob) {
+        let mut state = lock(&self.state);
+        state.finished.push_back(job);
+        wake_driver(state);
     }
 
     fn check_for_changes(
@@ -274,7 +282,8 @@ impl<E: Engine> JobRunner for JobQueue<E> {
     }
 
     fn run_one_job(&self, wait: bool) -> bool {
-        self.run_next_job(wait).is_some()
+        let finish = |job| lock(&self.state).finished.push_back(job);
+        self.run_next_job(wait, finish).is_some()
     }
 }
 

@@ -4,11 +4,12 @@ use std::sync::{Arc, TryLockError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use tenure_core::config::Wait;
 use tenure_core::queries::{Answer, QueryId};
 use tenure_core::time::Tick;
 
-use super::Shared;
 use super::client_state::PendingQuery;
+use super::{Shared, without_blocking};
 use crate::error::Error;
 use crate::observer::LockDetails;
 use crate::options::LockOptions;
@@ -37,7 +38,7 @@ impl<M: Machine, R: Runtime> Store for Shared<M, R> {
             report_request_start(&self.observers, details, lock_state);
         }
         let requested_at_ms = self.runtime.unix_ms();
-        self.change_and_run_jobs(|state, now| {
+        let (result, driver_ended) = self.change(|state, now| {
             if let Err(error) = state.acquire(options, lock_state, requested_at_ms, now) {
                 state.report(
                     lock_state,
@@ -48,7 +49,14 @@ impl<M: Machine, R: Runtime> Store for Shared<M, R> {
             }
             state.send_or_batch(now);
             Ok(lock_state.is_pending() && state.try_read_own_reply(cx))
-        })
+        });
+        match options.wait {
+            Wait::For(limit) if limit < self.min_wait_for_own_jobs => {
+                without_blocking(|| self.run_jobs(driver_ended));
+            }
+            _ => self.run_jobs(driver_ended),
+        }
+        result
     }
 
     fn renew(&self, lock_state: &LockState, cx: &mut Context<'_>) -> bool {

@@ -23,10 +23,6 @@ const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of rounds (read, handle timeouts, write) before the driver yields to other tasks.
 const MAX_ROUNDS_BEFORE_YIELD: usize = 32;
 
-/// How long the client waits at shutdown for the server to confirm the next release.
-const MAX_REPLY_WAIT: Duration = Duration::from_secs(1);
-/// At shutdown, how long the client waits in total for the server to confirm all releases.
-const MAX_SHUTDOWN_WAIT: Duration = Duration::from_secs(5);
 /// The shortest and the longest pause while the client polls for replies at shutdown. The pause doubles after each check.
 const REPLY_POLL_DELAY_RANGE: [Duration; 2] = [Duration::from_micros(50), Duration::from_millis(5)];
 
@@ -39,8 +35,9 @@ const REPLY_POLL_DELAY_RANGE: [Duration; 2] = [Duration::from_micros(50), Durati
 /// If the driver is dropped earlier, for example because its runtime shuts down, the client is closed. Requests then fail, and held locks
 /// are reported as lost.
 ///
-/// Dropping the driver blocks the thread until the server has confirmed the pending releases. The thread waits at most 1 s for each reply,
-/// and at most 5 s in total. These limits apply to each connection, and a client that uses [replicas](crate::LockOptions::replicas) has two
+/// Dropping the driver blocks the thread until the server has confirmed the pending releases. The thread waits at most for the
+/// [reply timeout](crate::Config::reply_timeout), and a fifth of it for each reply.
+/// These limits apply to each connection, and a client that uses [replicas](crate::LockOptions::replicas) has two
 /// connections.
 #[must_use = "nothing is read and nothing is renewed unless the driver is run: spawn it"]
 pub struct Driver {
@@ -239,7 +236,7 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
         let Some(job_runner) = &self.job_runner else {
             return;
         };
-        let overall_deadline = Instant::now() + MAX_SHUTDOWN_WAIT;
+        let overall_deadline = Instant::now() + self.reply_timeout;
         let has_releases = || !self.lock().machine.leases().is_empty();
         while has_releases() && Instant::now() < overall_deadline && job_runner.run_one_job(true) {
             self.receive();
@@ -252,7 +249,7 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
     /// This method checks the socket repeatedly, and sleeps between the checks. A blocking read could hang, because a driver that is still
     /// running could take the reply first.
     pub(super) fn wait_for_releases(&self) {
-        let overall_deadline = Instant::now() + MAX_SHUTDOWN_WAIT;
+        let overall_deadline = Instant::now() + self.reply_timeout;
         let (mut awaited, mut give_up_at) = (None, overall_deadline);
         let [mut pause, longest_pause] = REPLY_POLL_DELAY_RANGE;
         loop {
@@ -264,7 +261,7 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
             let now = Instant::now();
             if missing_replies != awaited {
                 awaited = missing_replies;
-                give_up_at = overall_deadline.min(now + MAX_REPLY_WAIT);
+                give_up_at = overall_deadline.min(now + self.reply_timeout / 5);
             }
             if now >= give_up_at {
                 return;

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use tenure_core::error::ConfigError;
 use tenure_core::leases::{self, LeaseId, LeaseRequest, LeaseTable};
@@ -75,6 +76,10 @@ pub(crate) trait Machine: Send + 'static {
     /// Returns the runner that makes blocking calls to a file or a database. Returns `None` for Redis and for the in-memory store.
     fn job_runner(&self) -> Option<Arc<dyn JobRunner>> {
         None
+    }
+    /// Returns the longest time that a blocking call can last beyond the wait of a request.
+    fn longest_overrun(&self) -> Duration {
+        Duration::ZERO
     }
 }
 

@@ -363,6 +363,10 @@ impl Engine for Sqlite {
         })
     }
 
+    fn is_file(&self) -> bool {
+        true
+    }
+
     fn capabilities(&self) -> Capabilities {
         Capabilities::LEASES
     }
