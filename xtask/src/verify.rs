@@ -35,9 +35,10 @@ enum When {
 type Part = fn(&mut Steps, Option<&[ServerVersion]>);
 
 /// The parts, in order.
-const PARTS: [(&str, When, Part); 19] = [
+const PARTS: [(&str, When, Part); 20] = [
     ("lint", When::Always, lint),
     ("stores", When::Always, stores),
+    ("rough", When::Always, rough),
     ("cluster", When::Always, cluster),
     ("searches", When::Always, searches),
     ("histories", When::Always, histories),
@@ -297,6 +298,14 @@ fn all_on_databases(steps: &mut Steps, _: Option<&[ServerVersion]>) {
 fn scenarios(steps: &mut Steps, name: &str, servers: &str, prefix: &str) {
     let arguments = format!("--test conformance -- --ignored --test-threads 16 {prefix}");
     on(servers).together(steps, name, &arguments);
+}
+
+/// Combines delays, loads and faults on every store. Each test pauses its own process.
+fn rough(steps: &mut Steps, _: Option<&[ServerVersion]>) {
+    if fetch(steps, NEWEST.id()) & databases(steps) && build(steps) {
+        let targets = "--test conformance -- --ignored rough::";
+        on(NEWEST.id()).apart(steps, "rough conditions", targets, "all()");
+    }
 }
 
 /// Lets processes compete on real clusters and behind real sentinels, while these change.

@@ -27,33 +27,52 @@ pub trait Backend: Send + Sync + 'static {
     ///
     /// # Errors
     /// If the store does not support this, or the operation fails.
-    fn read_key(&self, key: &str) -> Result<Option<Key>, Failure>;
+    fn read_key(&self, _key: &str) -> Result<Option<Key>, Failure> {
+        unsupported()
+    }
 
     /// Deletes a key, as another program would. Returns whether it existed.
     ///
     /// # Errors
     /// If the store does not support this, or the operation fails.
-    fn delete(&self, key: &str) -> Result<bool, Failure>;
+    fn delete(&self, _key: &str) -> Result<bool, Failure> {
+        unsupported()
+    }
 
     /// Writes a key, as another program would.
     ///
     /// # Errors
     /// If the store does not support this, or the operation fails.
-    fn put(&self, key: &str, value: &str, ttl: Option<Duration>) -> Result<(), Failure>;
+    fn put(&self, _key: &str, _value: &str, _ttl: Option<Duration>) -> Result<(), Failure> {
+        unsupported()
+    }
 
     /// Replaces a key with a list, as another program would.
     ///
     /// # Errors
     /// If the store does not support this, or the operation fails.
-    fn make_list(&self, key: &str) -> Result<(), Failure>;
+    fn make_list(&self, _key: &str) -> Result<(), Failure> {
+        unsupported()
+    }
+
+    /// Keeps the row of a key locked until the result is dropped, if the store has rows.
+    fn lock_row(&self, _key: &str) -> Box<dyn Send> {
+        Box::new(())
+    }
 
     /// Applies an event to the server, without blocking the runtime.
-    fn server(&self, event: ServerEvent) -> Boxed<Result<(), Failure>>;
+    fn server(&self, _event: ServerEvent) -> Boxed<Result<(), Failure>> {
+        Box::pin(async { unsupported() })
+    }
 
     /// Returns the ways in which the server can refuse writes for a while.
     fn refusals(&self) -> &[Refusal] {
         &[]
     }
+}
+
+pub(crate) fn unsupported<T>() -> Result<T, Failure> {
+    Err("the store does not support this: the scenario must declare the need".into())
 }
 
 /// The event that starts or ends a refusal of writes, and a word from the server's error.
@@ -72,6 +91,11 @@ pub trait Link: Send + Sync + 'static {
     /// # Errors
     /// If the store has no connections.
     fn link(&self, event: NetworkFault) -> Result<(), Failure>;
+
+    /// Returns the process of the client, if it is simulated.
+    fn simulated_process(&self) -> Option<&tenure_sim::Client> {
+        None
+    }
 }
 
 /// An event on the server. `true` starts a fault, and `false` ends it.
@@ -115,4 +139,8 @@ pub enum NetworkFault {
     Slow(Duration),
     /// Everything arrives one byte at a time.
     InPieces(bool),
+    /// The open connections stay silent for good, but new ones work.
+    Abandoned,
+    /// From now on, each login takes this much longer.
+    SlowLogin(Duration),
 }

@@ -6,6 +6,7 @@ mod etcd;
 mod file;
 #[cfg(feature = "kubernetes")]
 mod kubernetes;
+mod model;
 mod sessions;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,7 +19,9 @@ use tenure_support::servers::redis::faults::{Busy, ServerFault};
 use tenure_support::{Client, Cut, Failure, Proxy, Server, ServerVersion, Side};
 
 use crate::Boxed;
-use crate::backend::{Backend, Connected, Key, Link, NetworkFault, Refusal, ServerEvent};
+use crate::backend::{
+    Backend, Connected, Key, Link, NetworkFault, Refusal, ServerEvent, unsupported,
+};
 use crate::runtime::TestRuntime;
 use crate::test_client::ClientApi;
 pub use database::{Database, InDatabase};
@@ -27,6 +30,7 @@ pub use etcd::InEtcd;
 pub use file::InFile;
 #[cfg(feature = "kubernetes")]
 pub use kubernetes::InKubernetes;
+pub(crate) use model::Model;
 pub use sessions::{InSessions, SessionServer};
 
 /// A real server.
@@ -173,6 +177,8 @@ impl Link for Proxy {
             }
             NetworkFault::HoldReplies(on) => hold(Side::ToClient, on),
             NetworkFault::Refused(on) => self.refuse(on),
+            NetworkFault::Abandoned => self.abandon_connections(),
+            NetworkFault::SlowLogin(delay) => self.delay_logins(delay),
             NetworkFault::Slow(delay) => {
                 self.delay(Side::ToServer, delay);
                 self.delay(Side::ToClient, delay);
@@ -207,26 +213,6 @@ impl Backend for Memory {
         };
         Ok((api, Box::new(NoLink)))
     }
-
-    fn read_key(&self, _: &str) -> Result<Option<Key>, Failure> {
-        unsupported()
-    }
-
-    fn delete(&self, _: &str) -> Result<bool, Failure> {
-        unsupported()
-    }
-
-    fn put(&self, _: &str, _: &str, _: Option<Duration>) -> Result<(), Failure> {
-        unsupported()
-    }
-
-    fn make_list(&self, _: &str) -> Result<(), Failure> {
-        unsupported()
-    }
-
-    fn server(&self, _: ServerEvent) -> Boxed<Result<(), Failure>> {
-        Box::pin(async { unsupported() })
-    }
 }
 
 impl<L: Link> Link for Arc<L> {
@@ -243,17 +229,13 @@ impl Link for NoLink {
     }
 }
 
-fn unsupported<T>() -> Result<T, Failure> {
-    Err("the store does not support this: the scenario must declare the need".into())
-}
-
 /// The simulated server, in its world.
 pub struct Simulated {
     pub(crate) world: World,
     pub(crate) server: ServerHandle,
 }
 
-struct SimLink(SimClient, ServerHandle);
+struct SimLink(SimClient, ServerHandle, World);
 
 impl Backend for Simulated {
     fn open(
@@ -265,7 +247,7 @@ impl Backend for Simulated {
         let client = self.world.client();
         let (locks, driver) = connect_with(client.runtime(), &settings(config))?;
         client.spawn(driver);
-        let link = SimLink(client, self.server.clone());
+        let link = SimLink(client, self.server.clone(), self.world.clone());
         Ok((Box::new(locks), Box::new(link)))
     }
 
@@ -314,11 +296,31 @@ impl Backend for Simulated {
     }
 }
 
+impl SimLink {
+    /// The simulated network has no faults of single connections, so the whole link has it briefly.
+    fn briefly(&self, fault: fn(bool) -> NetworkFault, span: Duration) -> Result<(), Failure> {
+        let link = SimLink(self.0.clone(), self.1.clone(), self.2.clone());
+        self.2.spawn(async move {
+            link.2.sleep(span).await;
+            link.link(fault(false)).unwrap();
+        });
+        self.link(fault(true))
+    }
+}
+
 impl Link for SimLink {
+    fn simulated_process(&self) -> Option<&SimClient> {
+        Some(&self.0)
+    }
+
     fn link(&self, event: NetworkFault) -> Result<(), Failure> {
-        let SimLink(client, server) = self;
+        let SimLink(client, server, _) = self;
         match event {
             NetworkFault::Cut => client.cut(server),
+            NetworkFault::Abandoned => {
+                self.briefly(NetworkFault::Silent, Duration::from_secs(9))?
+            }
+            NetworkFault::SlowLogin(delay) => self.briefly(NetworkFault::HoldReplies, delay)?,
             NetworkFault::Silent(on) => client.link(server, |link| link.silent = on),
             NetworkFault::HoldReplies(on) => client.link(server, |link| link.holds_replies = on),
             NetworkFault::Refused(on) => client.link(server, |link| link.refuses = on),

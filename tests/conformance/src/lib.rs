@@ -18,6 +18,7 @@ pub mod matrix;
 mod need;
 mod order;
 pub mod page;
+pub mod rough;
 pub mod runtime;
 pub mod runtimes;
 pub mod scenarios;

@@ -37,6 +37,8 @@ pub enum Combination {
     Kubernetes(RuntimeKind),
     /// In the simulation, on this server model or in memory.
     Simulated(Option<ServerModel>),
+    /// In the simulation, on a model of a database. It has only the rough conditions.
+    Model,
 }
 
 /// The newest Redis, the newest Valkey, and the oldest tested Redis.
@@ -115,8 +117,14 @@ impl Combination {
             | Combination::Kubernetes(kind)
             | Combination::Database(kind, _)
             | Combination::Sessions(kind, _) => kind.name,
-            Combination::Simulated(_) => "simulated",
+            Combination::Simulated(_) | Combination::Model => "simulated",
         }
+    }
+
+    /// Returns whether this runs in virtual time.
+    #[must_use]
+    pub const fn is_simulated(&self) -> bool {
+        matches!(self, Combination::Simulated(_) | Combination::Model)
     }
 
     /// The name of the store.
@@ -127,6 +135,7 @@ impl Combination {
             Combination::Deployed(_, how, kind) => format!("{kind} {}", how.name()),
             Combination::Memory(_) | Combination::Simulated(None) => "memory".to_owned(),
             Combination::File(_) => "SQLite".to_owned(),
+            Combination::Model => "model".to_owned(),
             Combination::Etcd(_) => "etcd".to_owned(),
             Combination::Kubernetes(_) => "Kubernetes".to_owned(),
             Combination::Database(_, database) => database.name().to_owned(),
@@ -140,7 +149,7 @@ impl Combination {
     pub fn group(&self) -> Option<&'static str> {
         // CI runs `stores` for every commit. There, each store has one runtime, and all of them occur.
         let runtime_in_stores = match *self {
-            Combination::Simulated(_) => return None,
+            Combination::Simulated(_) | Combination::Model => return None,
             Combination::Server(..) | Combination::Memory(_) | Combination::File(_) => {
                 return (!DEFAULT_RUNTIMES.contains(&self.runtime())).then_some("runtimes");
             }
@@ -173,7 +182,8 @@ impl Combination {
             Combination::Memory(_)
             | Combination::File(_)
             | Combination::Database(..)
-            | Combination::Simulated(_) => true,
+            | Combination::Simulated(_)
+            | Combination::Model => true,
         }
     }
 
@@ -182,11 +192,8 @@ impl Combination {
     pub fn can(&self, need: Need) -> bool {
         let store = self.kind_of_store();
         match need {
-            // Scenarios share these servers, and all clients get the same address from the sentinels.
+            // Scenarios share these servers.
             Need::Server | Need::Redis if matches!(self, Combination::Deployed(..)) => false,
-            Need::Link if matches!(self, Combination::Deployed(_, Deployment::Sentinels, _)) => {
-                false
-            }
             Need::Fences => store.capabilities().fences,
             Need::Queues => store.capabilities().queues,
             Need::Shared => store.capabilities().shared_locks,
@@ -220,6 +227,7 @@ impl Combination {
             | Combination::Simulated(Some(_)) => Store::Redis,
             Combination::Memory(_) | Combination::Simulated(None) => Store::Memory,
             Combination::File(_) => Store::File,
+            Combination::Model => Store::Leases(Database::PostgreSql),
             Combination::Etcd(_) => Store::Etcd,
             Combination::Kubernetes(_) => Store::Kubernetes,
             Combination::Database(_, database) => Store::Leases(database),
@@ -266,9 +274,9 @@ impl Combination {
             })
         };
         let (kind, backend): (_, Arc<dyn Backend>) = match *self {
-            Combination::Simulated(server_model) => {
+            Combination::Simulated(_) | Combination::Model => {
                 let seed = name.bytes().map(u64::from).sum();
-                return runtimes::simulate(seed, server_model, run);
+                return runtimes::simulate(seed, *self, run);
             }
             Combination::Memory(kind) => (kind, Arc::new(Memory::default())),
             Combination::File(kind) => (kind, Arc::new(InFile::new()?)),

@@ -6,7 +6,7 @@
 use std::process::ExitCode;
 
 use libtest_mimic::{Arguments, Trial};
-use tenure_conformance::{matrix, scenarios};
+use tenure_conformance::{matrix, rough, scenarios};
 use tenure_support::retry::verdict;
 
 fn main() -> ExitCode {
@@ -26,6 +26,15 @@ fn main() -> ExitCode {
                 trials.push(Trial::test(name, run).with_ignored_flag(is_verify_only));
             }
         }
+    }
+    for store in rough::stores().into_iter().filter(|it| it.is_selected()) {
+        let name = format!(
+            "rough::{}::{}",
+            store.store().replace(' ', "-"),
+            rough::SCENARIO.name
+        );
+        let run = move || verdict(store.run(&rough::SCENARIO));
+        trials.push(Trial::test(name, run).with_ignored_flag(!store.is_simulated()));
     }
     libtest_mimic::run(&arguments, trials).exit_code()
 }

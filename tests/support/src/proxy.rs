@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::io::{self, Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
@@ -149,6 +150,23 @@ impl Proxy {
         self.control(side, |control| control.trickle = on);
     }
 
+    /// Makes the open connections silent for good. Not even their end arrives. New ones work.
+    pub fn abandon_connections(&self) {
+        let state = self.shared.lock();
+        let ends = state
+            .links
+            .iter()
+            .flat_map(|link| [&link.client, &link.server]);
+        for end in ends.filter_map(Weak::upgrade) {
+            end.is_abandoned.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Holds back the replies on each new connection until it has this age.
+    pub fn delay_logins(&self, delay: Duration) {
+        self.shared.lock().login_delay = delay;
+    }
+
     /// Gives each new connection a filter.
     pub fn filter(&self, new: impl Fn() -> Filter + Send + 'static) {
         self.shared.lock().new_filter = Some(Box::new(new));
@@ -268,6 +286,7 @@ struct State {
     handles: Vec<JoinHandle<()>>,
     upstream: Option<SocketAddr>,
     new_filter: Option<Box<dyn Fn() -> Filter + Send>>,
+    login_delay: Duration,
     refuse: bool,
     shut_out: Vec<IpAddr>,
     stopped: bool,
@@ -293,6 +312,7 @@ struct Link {
 struct End {
     stream: TcpStream,
     dead: Mutex<bool>,
+    is_abandoned: AtomicBool,
 }
 
 /// The bytes in flight in one direction of one connection. Lock it only while the state is locked.
@@ -392,9 +412,15 @@ fn receive(shared: &Shared, side: Side, from: &End, queue: &Mutex<Queue>, filter
 /// Writes from the queue to a socket, and applies the faults.
 fn forward(shared: &Shared, side: Side, to: &End, queue: &Mutex<Queue>) {
     let mut state = shared.lock();
+    let logged_in_at = Instant::now() + state.login_delay;
     while !to.is_dead() {
         let control = &mut state.controls[side as usize];
-        let next = locked(queue).next(control);
+        let login_left = logged_in_at.saturating_duration_since(Instant::now());
+        let next = match side {
+            _ if to.is_abandoned.load(Ordering::Relaxed) => Next::Wait(None),
+            Side::ToClient if !login_left.is_zero() => Next::Wait(Some(login_left)),
+            _ => locked(queue).next(control),
+        };
         let (chunk, more) = match next {
             Next::Bytes(chunk, more) => (chunk, more),
             Next::End => {
@@ -484,6 +510,7 @@ impl End {
         Ok(Arc::new(Self {
             stream,
             dead: Mutex::new(false),
+            is_abandoned: AtomicBool::new(false),
         }))
     }
 

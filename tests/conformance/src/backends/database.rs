@@ -3,7 +3,7 @@
 pub(super) mod server;
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
 use std::time::Duration;
 
@@ -230,8 +230,18 @@ impl Backend for InDatabase {
         self.run(&put).map(drop)
     }
 
-    fn make_list(&self, _: &str) -> Result<(), Failure> {
-        unsupported()
+    fn lock_row(&self, key: &str) -> Box<dyn Send> {
+        let column = self.dialect().key;
+        let lock = format!("select 1 from tenure_locks where {column} = '{key}' for update");
+        let (state, (guard, dropped)) = (Arc::clone(&self.0), mpsc::channel::<()>());
+        thread::spawn(move || {
+            let mut session = state.server.session(&state.name);
+            session("begin");
+            session(&lock);
+            let _ = dropped.recv();
+            session("rollback");
+        });
+        Box::new(guard)
     }
 
     fn server(&self, event: ServerEvent) -> Boxed<Result<(), Failure>> {

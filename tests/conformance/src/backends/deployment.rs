@@ -1,16 +1,16 @@
 //! A real cluster, or real servers behind sentinels. The scenarios of a process share them, so none can inject a fault of a server.
 
+use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use tenure_client::{Config, Error};
-use tenure_support::{Client, Cluster, Failure, Proxy, Sentinels, ServerVersion};
+use tenure_support::{Client, Cluster, Failure, Proxy, Sentinels, Server, ServerVersion, Side};
 
-use super::{NoLink, locked, make_list, proxy_error, read_key, unsupported};
-use crate::Boxed;
-use crate::backend::{Backend, Connected, Key, Link, NetworkFault, ServerEvent};
+use super::{locked, make_list, proxy_error, read_key};
+use crate::backend::{Backend, Connected, Key, Link, NetworkFault};
 use crate::runtime::TestRuntime;
 
 /// A way to run Redis or Valkey other than as one server.
@@ -84,14 +84,20 @@ impl Backend for Deployed {
         runtime: &dyn TestRuntime,
         settings: &dyn Fn(Config) -> Config,
     ) -> Result<Connected, Error> {
-        let (url, link): (_, Box<dyn Link>) = match self {
-            Deployed::Cluster(cluster) => {
-                let proxies = proxies_on_new_host(cluster).map_err(|error| proxy_error(&error))?;
-                (proxies[0].url(), Box::new(proxies))
-            }
-            Deployed::Sentinels(sentinels) => (sentinels.url(), Box::new(NoLink)),
+        let host = new_host();
+        let (url, servers) = match self {
+            Deployed::Cluster(cluster) => (cluster.node(0).url(), Vec::from_iter(cluster.nodes())),
+            Deployed::Sentinels(all) => (
+                all.url(),
+                all.sentinels().iter().chain(all.servers()).collect(),
+            ),
         };
-        Ok((runtime.open(&settings(Config::from_url(&url)?))?, link))
+        let proxies = servers.into_iter().map(|server| proxy_on(host, server));
+        let proxies = proxies
+            .collect::<io::Result<Vec<_>>>()
+            .map_err(|error| proxy_error(&error))?;
+        let config = Config::from_url(&url.replace(HOST, &host.to_string()))?;
+        Ok((runtime.open(&settings(config))?, Box::new(proxies)))
     }
 
     fn read_key(&self, key: &str) -> Result<Option<Key>, Failure> {
@@ -109,19 +115,34 @@ impl Backend for Deployed {
     fn make_list(&self, key: &str) -> Result<(), Failure> {
         make_list(&mut self.owner(key)?, key)
     }
-
-    fn server(&self, _: ServerEvent) -> Boxed<Result<(), Failure>> {
-        Box::pin(async { unsupported() })
-    }
 }
 
-/// Starts a proxy for each node, with the port of the node, on a loopback address that no other client uses.
-fn proxies_on_new_host(cluster: &Cluster) -> std::io::Result<Vec<Proxy>> {
-    static HOSTS: AtomicU16 = AtomicU16::new(1);
-    let [high, low] = HOSTS.fetch_add(1, Ordering::Relaxed).to_be_bytes();
-    let on_host = |port| SocketAddr::from((Ipv4Addr::new(127, 1, high, low), port));
-    let start = |node: &tenure_support::Server| Proxy::start_on(on_host(node.port()), node.addr());
-    cluster.nodes().map(start).collect()
+/// The address of all servers.
+const HOST: &str = "127.0.0.1";
+
+/// Returns a loopback address that no other client uses, and that is as long as [`HOST`].
+fn new_host() -> Ipv4Addr {
+    static HOSTS: AtomicU16 = AtomicU16::new(0);
+    let number = 100 + HOSTS.fetch_add(1, Ordering::Relaxed) % 900;
+    let [a, b, c] = [100, 10, 1].map(|unit| (number / unit % 10) as u8);
+    Ipv4Addr::new(127, a, b, c)
+}
+
+/// Starts a proxy on `host`, with the port of the server. Its replies name that host.
+fn proxy_on(host: Ipv4Addr, server: &Server) -> io::Result<Proxy> {
+    let proxy = Proxy::start_on(SocketAddr::from((host, server.port())), server.addr())?;
+    proxy.filter(move || {
+        Arc::new(move |side, chunk: &mut [u8]| {
+            while side == Side::ToClient
+                && let Some(at) = chunk
+                    .windows(HOST.len())
+                    .position(|it| it == HOST.as_bytes())
+            {
+                chunk[at..][..HOST.len()].copy_from_slice(host.to_string().as_bytes());
+            }
+        })
+    });
+    Ok(proxy)
 }
 
 impl Link for Vec<Proxy> {

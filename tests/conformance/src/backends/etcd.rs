@@ -70,10 +70,6 @@ impl Backend for InEtcd {
         Ok(())
     }
 
-    fn make_list(&self, _: &str) -> Result<(), Failure> {
-        unsupported()
-    }
-
     fn server(&self, event: ServerEvent) -> Boxed<Result<(), Failure>> {
         let server = Arc::clone(&self.0);
         crate::runtimes::off_thread(move || {

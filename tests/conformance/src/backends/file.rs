@@ -8,9 +8,8 @@ use tempfile::TempDir;
 use tenure_client::{Config, Error};
 use tenure_support::Failure;
 
-use super::{NoLink, unsupported};
-use crate::Boxed;
-use crate::backend::{Backend, Connected, Key, ServerEvent};
+use super::NoLink;
+use crate::backend::{Backend, Connected, Key};
 use crate::runtime::TestRuntime;
 
 /// The Unix time in milliseconds, which is the unit used in the file.
@@ -81,13 +80,5 @@ impl Backend for InFile {
         let values = params![key.as_bytes(), value.as_bytes()];
         self.connect()?.execute(&put, values)?;
         Ok(())
-    }
-
-    fn make_list(&self, _: &str) -> Result<(), Failure> {
-        unsupported()
-    }
-
-    fn server(&self, _: ServerEvent) -> Boxed<Result<(), Failure>> {
-        Box::pin(async { unsupported() })
     }
 }

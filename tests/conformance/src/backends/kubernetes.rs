@@ -90,10 +90,6 @@ impl Backend for InKubernetes {
         Ok(())
     }
 
-    fn make_list(&self, _: &str) -> Result<(), Failure> {
-        unsupported()
-    }
-
     fn server(&self, event: ServerEvent) -> Boxed<Result<(), Failure>> {
         let namespace = Arc::clone(&self.namespace);
         crate::runtimes::off_thread(move || {

@@ -132,10 +132,6 @@ impl Backend for InSessions {
         })
     }
 
-    fn make_list(&self, _: &str) -> Result<(), Failure> {
-        unsupported()
-    }
-
     fn server(&self, event: ServerEvent) -> Boxed<Result<(), Failure>> {
         let (server, outsider) = (Arc::clone(&self.server), Arc::clone(&self.outsider));
         crate::runtimes::off_thread(move || {

@@ -5,31 +5,33 @@ use std::time::Duration;
 
 use tenure_client::runtime::{connect_with, memory_with};
 use tenure_client::{Config, Error};
-use tenure_sim::{Client, ServerModel, Sim, World};
+use tenure_sim::{Client, Sim, World};
 
 use crate::backend::Backend;
-use crate::backends::{Memory, Simulated};
+use crate::backends::{Memory, Model, Simulated};
+use crate::matrix::Combination;
 use crate::runtime::TestRuntime;
 use crate::test_client::ClientApi;
 use crate::{Boxed, Outcome};
 
-/// Runs a scenario in a new simulation, on this server model or in memory.
+/// Runs a scenario in a new simulation.
 ///
 /// # Errors
 /// If the scenario fails.
 pub fn simulate(
     seed: u64,
-    server_model: Option<ServerModel>,
+    store: Combination,
     run: impl FnOnce(Arc<dyn TestRuntime>, Arc<dyn Backend>) -> Boxed<Outcome>,
 ) -> Outcome {
     let mut sim = Sim::new(seed);
     let world = sim.world();
-    let backend: Arc<dyn Backend> = match server_model {
-        None => Arc::new(Memory::default()),
-        Some(server_model) => Arc::new(Simulated {
+    let backend: Arc<dyn Backend> = match store {
+        Combination::Model => Arc::new(Model::new(world.clone())),
+        Combination::Simulated(Some(server_model)) => Arc::new(Simulated {
             world: world.clone(),
             server: world.server("db", server_model),
         }),
+        _ => Arc::new(Memory::default()),
     };
     let host = world.client();
     let runtime = Arc::new(Simulation { world, host });
