@@ -4,11 +4,40 @@
 
 pub use crate::engine::virtual_time::open_in_virtual_time;
 use crate::url::DatabaseUrl;
+use std::time::Duration;
+
+use tenure_core::redis::NodeAddress;
+
+use crate::config::Config;
+use crate::runtime::traits::Endpoint;
 pub use crate::url::tls_mode::TlsMode;
+use crate::url::topology::Topology;
+use crate::url::{DatabaseUrl, StoreLocation};
 
 /// Returns how the URL asks to protect the connection.
 pub fn tls_mode(url: &DatabaseUrl) -> TlsMode {
     TlsMode::of(&url.settings)
+}
+
+/// Returns the setting `connect_timeout`.
+pub fn connect_timeout(config: &Config) -> Duration {
+    config.redis.connect_timeout
+}
+
+/// Returns the setting `reply_timeout`.
+pub fn reply_timeout(config: &Config) -> Duration {
+    config.redis.reply_timeout
+}
+
+/// Returns the addresses in the URL that can be nodes of a cluster.
+pub fn seeds(config: &Config) -> Vec<NodeAddress> {
+    match &config.location {
+        StoreLocation::Server(_, Topology::Cluster(seeds)) => seeds.clone(),
+        StoreLocation::Server(Endpoint::Tcp { host, port }, Topology::Server) => {
+            vec![NodeAddress::new(host, *port)]
+        }
+        _ => Vec::new(),
+    }
 }
 
 // Errors and facts cross released types that have room only for text. So the crate that writes

@@ -16,7 +16,7 @@ pub(super) enum RequestTag {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Question {
     Slots,
-    NodeTimeout,
+    Facts,
     Subscribe,
     /// The epoch of the primary, and then its address.
     Primary,

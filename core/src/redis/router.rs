@@ -5,6 +5,7 @@
 
 mod cluster;
 mod discovery;
+mod facts;
 mod first_maps;
 mod inbox;
 mod members;
@@ -293,11 +294,7 @@ impl Router {
             Message::View(_) => self.follow_sentinels(now, tables),
             Message::Refusal(outage) => self.handle_source_failure(now, tables, id, outage),
             Message::Doubt => self.handle_doubt(now, id),
-            Message::NodeTimeout(ms) => {
-                if let Source::Cluster(cluster) = &mut self.discovery.source {
-                    cluster.node_timeout_ms = ms;
-                }
-            }
+            Message::Facts(facts) => self.discovery.facts = facts,
             Message::Moved(slot, address)
                 if matches!(self.discovery.source, Source::Cluster(_)) =>
             {
@@ -600,10 +597,9 @@ impl Router {
                 }
             }
             Work::Query(query) => {
-                let is_cluster = matches!(self.discovery.source, Source::Cluster(_));
-                if is_cluster && tables.queries.step(query) == Some(&QueryStep::StoreInfo) {
-                    let command = ["CONFIG", "GET", "cluster-node-timeout"];
-                    discovery::submit(member, tables, Question::NodeTimeout, &[&command]);
+                if tables.queries.step(query) == Some(&QueryStep::StoreInfo) {
+                    let commands = facts::commands(&self.discovery.source);
+                    discovery::submit(member, tables, Question::Facts, commands);
                 }
                 member.inbox.asking.extend(is_asking.then_some((work, 0)));
                 member

@@ -25,8 +25,6 @@ pub(super) struct Cluster {
     ids: BTreeSet<Box<[u8]>>,
     /// Counts the rounds of questions, so that each round asks other nodes.
     round: usize,
-    /// The server's setting `cluster-node-timeout`, in milliseconds.
-    pub(super) node_timeout_ms: Option<u64>,
 }
 
 impl Cluster {

@@ -9,6 +9,7 @@ use core::time::Duration;
 
 use super::Router;
 use super::cluster::Cluster;
+use super::facts::Facts;
 use super::first_maps::FirstMaps;
 use super::members::{Inquiry, Member};
 use super::replies::ClusterMap;
@@ -43,6 +44,7 @@ pub(super) enum Source {
 #[derive(Clone, Debug)]
 pub(super) struct Discovery {
     pub(super) source: Source,
+    pub(super) facts: Facts,
     last_round_at: Option<Tick>,
     /// When to check whether another round is needed.
     next_check_at: Option<Tick>,
@@ -72,6 +74,7 @@ impl Discovery {
                     login,
                 } => Source::Sentinels(Sentinels::new(sentinels, name, login)),
             },
+            facts: Facts::new(),
             last_round_at: None,
             next_check_at: Some(Tick::ZERO),
             has_doubts: true,
@@ -426,10 +429,6 @@ impl Router {
         match &self.discovery.source {
             Source::Cluster(cluster) => {
                 add("topology", "cluster".into());
-                cluster
-                    .node_timeout_ms
-                    .into_iter()
-                    .for_each(|ms| add("cluster_node_timeout_ms", ms.to_string()));
                 let mut counts: BTreeMap<&NodeAddress, usize> =
                     cluster.nodes.iter().map(|address| (address, 0)).collect();
                 for member in self.slots.owners().filter_map(|id| self.members.get(id)) {
@@ -457,6 +456,7 @@ impl Router {
             }
             Source::OneNode(_) => {}
         }
+        own.extend_from_slice(&self.discovery.facts);
         // The addresses contain only printable characters.
         facts.facts.splice(
             ..0,

@@ -5,6 +5,7 @@ use alloc::vec::Vec;
 use core::mem;
 
 use super::Work;
+use super::facts::{self, Facts};
 use super::replies::{ClusterMap, Redirect, number_in, primary_address};
 use crate::commands::{CommandForm, Exchange, ScriptForm};
 use crate::connection::Response;
@@ -35,7 +36,7 @@ pub(super) struct View {
 pub(super) enum Message {
     Map(ClusterMap),
     View(View),
-    NodeTimeout(Option<u64>),
+    Facts(Facts),
     /// The node has not answered a question for a map or a view.
     Refusal(Outage),
     /// The places of keys may have changed.
@@ -60,6 +61,7 @@ pub(super) struct Inbox {
 struct CurrentRequest {
     /// The redirect that decides where the request goes next.
     redirect: Option<Redirect>,
+    facts: Facts,
     is_asking: bool,
     sent_at: Option<Tick>,
     is_complete: bool,
@@ -100,10 +102,18 @@ impl Inbox {
         let (value, sender) = (&reply.value, &self.address);
         let message = match question {
             Question::Subscribe => return,
-            Question::NodeTimeout => Some(Message::NodeTimeout(number_in(
-                value,
-                "cluster-node-timeout",
-            ))),
+            Question::Facts => {
+                facts::add_reply(
+                    &mut self.current.facts,
+                    value,
+                    reply.remaining_replies,
+                    sender,
+                );
+                if reply.remaining_replies > 0 {
+                    return;
+                }
+                Some(Message::Facts(mem::take(&mut self.current.facts)))
+            }
             Question::Slots => ClusterMap::parse(value, sender).map(Message::Map),
             Question::Primary if reply.remaining_replies > 0 => {
                 let down_after_ms = number_in(value, "down-after-milliseconds");
