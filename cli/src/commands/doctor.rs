@@ -8,15 +8,24 @@ mod facts;
 mod failover;
 mod kubernetes;
 mod probes;
+mod report;
+mod seeds;
 mod server;
 mod store_file;
+
+use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::thread;
+use std::time::Duration;
 
 use serde_json::{Value, json};
 use tenure::{Config, ConnectionFault, Error, Failure, Reason};
 
+use crate::duration::parse_duration;
 use crate::exit::{self, ExitError};
+use crate::output::format_duration;
 use crate::print::{ColorArgs, Style, print, print_json};
 use crate::store::{SelectedStore, StoreArgs};
+use report::Report;
 
 /// Check whether a store is fit for locks, and suggest fixes
 #[derive(Debug, clap::Args)]
@@ -24,11 +33,16 @@ use crate::store::{SelectedStore, StoreArgs};
 #[command(max_term_width = 80)]
 #[command(
     after_help = "Uses only locks whose names start with `tenure-doctor`. Exit status: 0 passed, \
-        also with warnings; 1 a check failed, 69 store unavailable, 64 usage error."
+        also with warnings; 1 a check failed, 69 store unavailable or time limit reached, \
+        64 usage error."
 )]
 pub(crate) struct DoctorArgs {
     #[command(flatten)]
     store: StoreArgs,
+
+    /// Stop after this time
+    #[arg(long, value_name = "TIME", default_value = "60s", value_parser = parse_duration)]
+    time_limit: Duration,
 
     /// Print one JSON array
     #[arg(long)]
@@ -61,14 +75,7 @@ enum CheckStatus {
 }
 
 pub(crate) fn doctor(args: &DoctorArgs) -> Result<u8, ExitError> {
-    let store = SelectedStore::find(&args.store)?;
-    let (mut checks, connection_status) = match server::check(&store) {
-        Ok(checks) => (checks, None),
-        Err(error) => (
-            vec![check_from_connection_error(store.config(), &error).caused_by(&error)],
-            Some(ExitError::from(error).status),
-        ),
-    };
+    let (checks, connection_status) = check_within_time_limit(args)?;
     // Without threads, the results say nothing about the store.
     if let Some(check) = checks.iter().find(|check| check.is_refused_by_system) {
         let advice = check
@@ -78,9 +85,6 @@ pub(crate) fn doctor(args: &DoctorArgs) -> Result<u8, ExitError> {
         let text = advice.unwrap_or(&check.detail);
         return Err(ExitError::new(exit::OS_ERROR, "no-process", text));
     }
-    // The connection is always the first check.
-    checks.insert(1, Check::ok("locks", store.config().describe()));
-    checks.extend(store_file::check(&store));
     if args.json {
         let checks_json: Vec<Value> = checks.iter().map(Check::json).collect();
         print_json(&checks_json.into())?;
@@ -98,8 +102,56 @@ pub(crate) fn doctor(args: &DoctorArgs) -> Result<u8, ExitError> {
     })
 }
 
+/// Runs the checks on another thread, so that nothing that hangs can keep this process from ending.
+/// Also returns an exit status if the store could not be examined.
+fn check_within_time_limit(args: &DoctorArgs) -> Result<(Vec<Check>, Option<u8>), ExitError> {
+    let (report, (sender, result)) = (Report::default(), channel());
+    let (shared, store) = (report.clone(), args.store.store.clone());
+    thread::Builder::new()
+        .name("tenure-doctor".to_owned())
+        .spawn(move || drop(sender.send(check_store(&StoreArgs { store }, &shared))))
+        .map_err(ExitError::no_thread)?;
+    let result = result.recv_timeout(args.time_limit);
+    let mut checks = report.take();
+    let status = match result {
+        Ok(status) => status?,
+        Err(RecvTimeoutError::Disconnected) => {
+            return Err(ExitError::new(exit::BUG, "bug", "a check has crashed"));
+        }
+        Err(RecvTimeoutError::Timeout) => {
+            let step = checks
+                .last()
+                .map_or("while opening the store".to_owned(), |last| {
+                    format!("in the check after `{}`", last.name)
+                });
+            let text = format!("stopped after {}, {step}", format_duration(args.time_limit));
+            let fix = "find out why the store is slow or silent, or raise --time-limit";
+            checks.push(Check::fail("time-limit", text, fix));
+            Some(exit::UNAVAILABLE)
+        }
+    };
+    Ok((checks, status))
+}
+
+/// Runs all checks. Returns an exit status if the client cannot connect.
+fn check_store(args: &StoreArgs, report: &Report) -> Result<Option<u8>, ExitError> {
+    let store = SelectedStore::find(args)?;
+    let error = server::check(&store, report).err();
+    if let Some(error) = &error {
+        let mut check = check_from_connection_error(store.config(), error).caused_by(error);
+        check.detail += &format!("; the URL selects {}", store.config().describe());
+        report.push(check);
+        cluster::explain_failure(store.config(), report);
+    }
+    report.extend(store_file::check(&store));
+    Ok(error.map(|error| ExitError::from(error).status))
+}
+
 /// The exit status if a check fails.
 const FAILED_CHECK_EXIT_STATUS: u8 = 1;
+
+const SOCKET_ADVICE: &str =
+    "check that the server is running, and check the path and the permissions of its socket";
 
 /// Parts of the errors of clusters and sentinels, each with its fix.
 const ADVICE_BY_TEXT: [(&str, &str); 5] = [
@@ -127,7 +179,13 @@ const ADVICE_BY_TEXT: [(&str, &str); 5] = [
 
 /// Converts a connection error into a failed check. The output shows this check as `reach`.
 fn check_from_connection_error(config: &Config, error: &Error) -> Check {
+    let socket = connection::socket_path(config);
+    let is_missing = socket.as_ref().is_some_and(|path| !path.exists());
     if let Some((message, advice)) = message_and_advice(error) {
+        let advice = match error {
+            Error::Unavailable(_) if is_missing => SOCKET_ADVICE,
+            _ => advice,
+        };
         return Check::fail("reach", message, advice);
     }
     let text = error.to_string();
@@ -140,6 +198,7 @@ fn check_from_connection_error(config: &Config, error: &Error) -> Check {
             "check the password of the servers before the @, and that of the sentinels in sentinel_password; percent-encode them"
         }
         Error::Denied(_) => "check the user and the password in the URL, and percent-encode them",
+        Error::Protocol(_) | Error::Unavailable(_) if socket.is_some() => SOCKET_ADVICE,
         Error::Protocol(_) => {
             "check the host and the port; if the server requires TLS, use rediss://"
         }

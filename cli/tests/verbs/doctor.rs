@@ -2,16 +2,17 @@
 
 use std::fs::{self, Permissions};
 use std::io::{Read as _, Write as _};
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::PermissionsExt as _;
 use std::thread;
 
 use serde_json::Value;
 use tenure_support::Folder;
-use tenure_support::{Authority, Server, ServerVersion};
+use tenure_support::{Authority, Proxy, Server, ServerVersion, Side, wait_until};
 
 use crate::harness::{MINUTE, json_output, on_each_server, output_of, server, tenure, tenure_on};
 use crate::snapshots;
+use crate::topologies::expect;
 
 /// Runs `doctor`, and returns its exit status and its output. Replaces ports, versions and measured values, which change with each run.
 fn doctor_report(url: &str, server: Option<&Server>) -> (i32, String) {
@@ -282,7 +283,7 @@ fn doctor_checks_the_tls_certificate() {
     assert_eq!(value[2]["detail"], "the certificate is trusted");
     // Without the option `ca`, the certificate is not trusted.
     let (status, value) = json_output(&mut tenure_on(&server.url(), &["doctor"]));
-    assert_eq!((status, value.as_array().unwrap().len()), (64, 2));
+    assert_eq!((status, value.as_array().unwrap().len()), (64, 1));
     assert_eq!(value[0]["status"], "fail");
 }
 
@@ -362,5 +363,96 @@ fn doctor_warns_if_everybody_can_read_the_password_in_the_store_file() {
         ),
     ] {
         assert_eq!(warns(url, 0o644, 0o755), has_password, "{url}");
+    }
+}
+
+#[test]
+fn doctor_ends_at_its_time_limit() {
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = silent.local_addr().unwrap();
+    for url in [
+        "redis://HOST/",
+        "postgres://app@HOST/a",
+        "mysql://app@HOST/a",
+    ] {
+        let url = url.replace("HOST", &address.to_string()) + "?connect_timeout=1m";
+        expect(
+            &url,
+            &["doctor", "--time-limit", "200ms"],
+            69,
+            &["fail time-limit", "while opening the store"],
+        );
+    }
+}
+
+#[test]
+fn doctor_prints_the_results_from_before_its_time_limit() {
+    let server = server();
+    server
+        .client()
+        .unwrap()
+        .ok(&["CLIENT", "PAUSE", "100000", "WRITE"])
+        .unwrap();
+    let (_, out, _) = output_of(&mut tenure_on(
+        &server.url(),
+        &["doctor", "--time-limit", "2s"],
+    ));
+    tenure_support::assert_in_time!(
+        out.contains("ok    reach") && out.contains("in the check after"),
+        "{out}"
+    );
+}
+
+/// Runs `doctor` through a proxy that sends all connections but the first to the server `other`.
+fn expect_two_holders(url: &str, proxy: &Proxy, other: SocketAddr) {
+    proxy.hold(Side::ToClient);
+    thread::scope(|scope| {
+        scope.spawn(|| {
+            wait_until("the first server answers", || {
+                proxy.counts().to_client.received > 0
+            });
+            proxy.redirect(other);
+            proxy.release(Side::ToClient);
+        });
+        expect(url, &["doctor"], 1, &["fail exclusion a second client got"]);
+    });
+}
+
+#[test]
+fn doctor_fails_if_a_second_client_gets_a_held_lock() {
+    let (first, second) = (server(), server());
+    let proxy = Proxy::start(first.addr()).unwrap();
+    expect_two_holders(&proxy.url(), &proxy, second.addr());
+}
+
+#[test]
+#[cfg(feature = "oracle")]
+#[ignore = "starts the stand-ins: `cargo xtask verify stores`"]
+fn doctor_fails_if_a_second_session_gets_a_held_lock() {
+    use tenure_support::servers::oracle::Oracle;
+    let (first, second) = (Oracle::start_stand_in(), Oracle::start_stand_in());
+    let proxy = Proxy::start(first.address()).unwrap();
+    expect_two_holders(&first.url_at(proxy.port()), &proxy, second.address());
+}
+
+#[test]
+fn doctor_gives_advice_on_a_missing_socket_and_approves_nothing() {
+    let folder = Folder::new().unwrap();
+    for start in [
+        "redis+unix://",
+        "postgres://app@/a?host=",
+        "mysql://app@localhost/a?socket=",
+    ] {
+        let url = format!("{start}{}/none", folder.path().display());
+        let (status, checks) = json_output(&mut tenure_on(&url, &["doctor"]));
+        assert_eq!(
+            (status, checks.as_array().unwrap().len()),
+            (69, 1),
+            "{checks}"
+        );
+        assert!(
+            checks[0]["fix"].as_str().unwrap().ends_with("its socket"),
+            "{checks}"
+        );
     }
 }

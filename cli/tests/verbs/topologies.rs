@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tenure::Config;
 use tenure::blocking::connect_config;
-use tenure_support::{Authority, Cluster, Sentinels, ServerVersion};
+use tenure_support::{Authority, Cluster, Proxy, Sentinels, ServerVersion, wait_until};
 
 use crate::harness::{acquire, output_of, tenure_on};
 use crate::watch_command::WatchCommand;
@@ -13,7 +13,7 @@ const KIND: ServerVersion = ServerVersion::Redis86;
 
 /// Runs `tenure` and checks its exit status. Each expected text must be in its output, where several spaces count as one.
 #[track_caller]
-fn expect(url: &str, arguments: &[&str], status: i32, texts: &[&str]) {
+pub(crate) fn expect(url: &str, arguments: &[&str], status: i32, texts: &[&str]) {
     let (found, out, err) = output_of(&mut tenure_on(url, arguments));
     let all = format!("{out}{err}");
     assert_eq!(found, status, "{all}");
@@ -67,6 +67,7 @@ fn commands_use_a_cluster_and_doctor_checks_each_node() {
     let texts = [
         "ok nodes all answer (primaries: 3, replicas: 3)",
         "ok slots",
+        "set cluster-require-full-coverage to no",
         &format!("maxmemory-policy allkeys-lru ({last})"),
         "forgets locks when it restarts (all nodes)",
         "set min-replicas-to-write to 1",
@@ -86,6 +87,7 @@ fn commands_use_a_cluster_and_doctor_checks_each_node() {
     cluster.kill(5);
     let texts = [
         "fail nodes no answer from a primary",
+        &format!("warn seeds {first} cannot be used"),
         &first,
         "warn nodes no answer from a replica",
         &last,
@@ -171,4 +173,100 @@ fn commands_use_sentinels_and_doctor_checks_each_of_them() {
     );
     sentinels.kill_sentinel(0);
     expect(&login, &["doctor"], 0, &[&silent, "ok acquire"]);
+}
+
+#[test]
+#[ignore = "starts a cluster: `cargo xtask verify stores`"]
+fn doctor_names_seeds_that_are_silent_or_of_another_cluster() {
+    let start = || Cluster::setup(KIND).shape(1, 0).start().unwrap();
+    let (ours, theirs) = (start(), start());
+    let (own, foreign) = (ours.node(0).addr(), theirs.node(0).addr());
+    let proxy = Proxy::start(own).unwrap();
+    let url = format!("redis+cluster://{own},{}", proxy.addr());
+    expect(&url, &["doctor"], 0, &["ok seeds all 2 answer"]);
+    proxy.black_hole(true);
+    let (status, out, _) = output_of(&mut tenure_on(&format!("{url},{foreign}"), &["doctor"]));
+    // The client itself refuses the URL only if both clusters answer at about the same time.
+    assert!(matches!(status, 1 | 64), "{out}");
+    for text in [
+        format!("{} cannot be used", proxy.addr()),
+        format!("{foreign} belongs to another cluster than {own}"),
+    ] {
+        assert!(out.contains(&text), "{out}");
+    }
+}
+
+#[test]
+#[ignore = "starts a cluster: `cargo xtask verify stores`"]
+fn doctor_names_an_announced_address_that_cannot_be_reached_and_stops() {
+    let cluster = Cluster::setup(KIND)
+        .shape(1, 0)
+        .with_proxies()
+        .start()
+        .unwrap();
+    cluster.proxy(0).refuse(true);
+    let url = format!(
+        "redis+cluster://{}?reply_timeout=3s&connect_timeout=3s",
+        cluster.node(0).addr()
+    );
+    let (status, out, _) = output_of(&mut tenure_on(&url, &["doctor"]));
+    let text = format!(
+        "from a primary: the cluster announces {}, which cannot be reached",
+        cluster.proxy(0).addr()
+    );
+    assert!(matches!(status, 1 | 69) && out.contains(&text), "{out}");
+    assert!(
+        !out.contains("round-trip") && !out.contains("time-limit"),
+        "{out}"
+    );
+}
+
+#[test]
+#[ignore = "starts a cluster: `cargo xtask verify stores`"]
+fn doctor_names_an_open_slot() {
+    let setup = Cluster::setup(KIND)
+        .shape(2, 0)
+        .arguments(&["--cluster-require-full-coverage", "no"]);
+    let cluster = setup.start().unwrap();
+    let (slot, owner) = (cluster.slot("a").unwrap(), cluster.owner("a").unwrap());
+    cluster.open_slot(slot, owner, 1 - owner).unwrap();
+    let text = format!("fail slots open for a migration: {slot};");
+    expect(&cluster.url(), &["doctor"], 1, &[&text, "ok coverage"]);
+
+    let mut client = cluster.node(owner).client().unwrap();
+    client
+        .ok(&["ACL", "SETUSER", "default", "-config"])
+        .unwrap();
+    let mut client = cluster.node(1 - owner).client().unwrap();
+    client
+        .ok(&["ACL", "SETUSER", "default", "-config"])
+        .unwrap();
+    expect(&cluster.url(), &["doctor"], 1, &["allow +config|get"]);
+}
+
+#[test]
+#[ignore = "starts a cluster: `cargo xtask verify stores`"]
+fn doctor_asks_for_no_permission_if_the_server_lacks_config() {
+    let setup =
+        Cluster::setup(KIND)
+            .shape(1, 0)
+            .arguments(&["--rename-command", "CONFIG", "HIDDEN"]);
+    let cluster = setup.start().unwrap();
+    expect(
+        &cluster.url(),
+        &["doctor"],
+        0,
+        &["check in the settings of the service"],
+    );
+}
+
+#[test]
+#[ignore = "starts sentinels: `cargo xtask verify stores`"]
+fn doctor_warns_if_a_failover_would_leave_too_few_replicas() {
+    let sentinels = Sentinels::setup(KIND).replicas(2).start().unwrap();
+    let mut primary = sentinels.servers()[0].client().unwrap();
+    primary.config_set("min-replicas-to-write", "2").unwrap();
+    wait_until("both replicas count", || primary.set("a", "", None).is_ok());
+    let texts = ["warn old-primary after a failover", "at least 3 replicas"];
+    expect(&sentinels.url(), &["doctor"], 0, &texts);
 }

@@ -37,13 +37,10 @@ struct ConnectionDetails {
 
 /// How long to wait for a connection event from the client.
 const CONNECTION_EVENT_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long to wait for the reply to a request.
-const DEFAULT_REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl CheckedStore {
     pub(super) fn connect(config: Config) -> Result<CheckedStore, Error> {
         let config = config.label("tenure-doctor");
-        let config = config.reply_timeout(DEFAULT_REPLY_TIMEOUT);
         let reports = Arc::<ConnectionObserver>::default();
         let started_at = Instant::now();
         let locks = connect_config(&config.clone().observe(reports.clone()))?;

@@ -1,11 +1,13 @@
 //! Asks every node of a cluster about itself, and sums up the answers.
 
+use std::collections::BTreeSet;
 use std::thread;
 
 use tenure::{Config, Error, StoreInfo};
 
 use super::checked_store::{CheckedStore, Examination};
-use super::{Check, CheckStatus, facts, failover};
+use super::report::Report;
+use super::{Check, CheckStatus, facts, failover, seeds};
 
 const SLOT_COUNT: u64 = 16_384;
 /// How many nodes are asked at the same time. Each needs threads and open files.
@@ -13,16 +15,50 @@ const NODES_AT_ONCE: usize = 32;
 /// How many addresses a line names.
 const SHOWN_ADDRESSES: usize = 3;
 
-/// A node of the cluster's map, and its answer.
-struct Node<'a> {
-    address: &'a str,
+/// A node of the cluster's map or of the URL, and its answer.
+pub(super) struct Node<'a> {
+    pub(super) address: &'a str,
     slot_count: u64,
-    answer: Result<Examination, Error>,
+    pub(super) answer: Result<Examination, Error>,
 }
 
-/// Checks the cluster that `info` describes.
+impl Node<'_> {
+    pub(super) fn fact(&self, name: &str) -> Option<&str> {
+        self.answer.as_ref().ok()?.info.fact(name)
+    }
+}
+
+/// Looks for the reason why the client does not work, if the URL leads to a cluster.
+pub(super) fn explain_failure(config: &Config, report: &Report) {
+    let addresses = seeds::addresses(config);
+    let seeds = ask_seeds(config, &addresses);
+    let Some(Ok(answer)) = seeds::most_agreed(&seeds).map(|seed| &seed.answer) else {
+        return;
+    };
+    let is_problem = |check: &Check| check.status != CheckStatus::Ok;
+    report.extend(seeds::check(&seeds).into_iter().filter(is_problem));
+    report.extend(
+        check_map(config, &answer.info)
+            .into_iter()
+            .filter(|check| matches!(check.name, "nodes" | "slots" | "coverage"))
+            .filter(is_problem),
+    );
+}
+
+/// Checks the seeds, and the cluster that `info` describes.
 pub(super) fn check(config: &Config, info: &StoreInfo) -> Vec<Check> {
-    let map = Vec::from_iter(facts::with_prefix(info, "node "));
+    let mut checks = seeds::check(&ask_seeds(config, &seeds::addresses(config)));
+    checks.extend(check_map(config, info));
+    checks
+}
+
+fn ask_seeds<'a>(config: &Config, addresses: &'a [String]) -> Vec<Node<'a>> {
+    ask_all(config, addresses.iter().map(|address| (&**address, "")))
+}
+
+/// Asks the nodes side by side. `map` has the address of each, and the fact about its slots.
+fn ask_all<'a>(config: &Config, map: impl Iterator<Item = (&'a str, &'a str)>) -> Vec<Node<'a>> {
+    let map = Vec::from_iter(map);
     let mut nodes = Vec::new();
     for group in map.chunks(NODES_AT_ONCE) {
         thread::scope(|scope| {
@@ -39,14 +75,23 @@ pub(super) fn check(config: &Config, info: &StoreInfo) -> Vec<Check> {
             }
         });
     }
+    nodes
+}
+
+fn check_map(config: &Config, info: &StoreInfo) -> Vec<Check> {
+    let nodes = ask_all(config, facts::with_prefix(info, "node "));
     let mut checks = check_answers(&nodes);
-    checks.push(check_slots(nodes.iter().map(|node| node.slot_count).sum()));
+    let covered = nodes.iter().map(|node| node.slot_count).sum();
+    let open = nodes.iter().filter_map(|node| node.fact("open_slots"));
+    checks.push(check_slots(covered, &Vec::from_iter(open)));
+    let has_shards = count_primaries(&nodes) > 1;
     let (mut of_nodes, mut of_primaries) = (Vec::new(), Vec::new());
     for node in &nodes {
         let Ok(answer) = &node.answer else { continue };
         let mut checks = facts::check_server(&answer.info, &answer.server, answer.times);
         // Replicas belong to a cluster.
         checks.retain(|check| check.name != "replication");
+        checks.extend(failover::check_coverage(&answer.info).filter(|_| has_shards));
         if node.slot_count > 0 {
             let checks = failover::check_primary(&answer.info).into_iter();
             of_primaries.extend(checks.map(|check| (node.address, check)));
@@ -77,16 +122,22 @@ fn count_primaries(nodes: &[Node<'_>]) -> usize {
 }
 
 fn check_answers(nodes: &[Node<'_>]) -> Vec<Check> {
-    let fix = "start it, and check that this machine can reach the address that the node announces";
+    let fix = "start it, or let it announce an address that this machine can reach (cluster-announce-ip, cluster-announce-port)";
     let problems = nodes.iter().filter_map(|node| {
-        let error = node.answer.as_ref().err()?;
-        let check = match node.slot_count {
-            0 => Check::warn("nodes", format!("no answer from a replica: {error}"), fix),
-            _ => Check::fail("nodes", format!("no answer from a primary: {error}"), fix),
+        let (address, error) = (node.address, node.answer.as_ref().err()?);
+        let why = match error {
+            Error::Unavailable(_) => {
+                format!("the cluster announces {address}, which cannot be reached: {error}")
+            }
+            _ => format!("{address}: {error}"),
         };
-        Some((node.address, check.caused_by(error)))
+        let check = match node.slot_count {
+            0 => Check::warn("nodes", format!("no answer from a replica: {why}"), fix),
+            _ => Check::fail("nodes", format!("no answer from a primary: {why}"), fix),
+        };
+        Some(check.caused_by(error))
     });
-    let mut checks = sum_up(problems.collect(), nodes.len(), "nodes");
+    let mut checks = Vec::from_iter(problems);
     if checks.is_empty() {
         let primaries = count_primaries(nodes);
         let replicas = nodes.len() - primaries;
@@ -96,9 +147,23 @@ fn check_answers(nodes: &[Node<'_>]) -> Vec<Check> {
     checks
 }
 
-fn check_slots(covered: u64) -> Check {
+/// `open_lists` has the open slots of each node that has told them.
+fn check_slots(covered: u64, open_lists: &[&str]) -> Check {
+    let open = BTreeSet::from_iter(open_lists.iter().flat_map(|list| list.split_whitespace()));
     match SLOT_COUNT.saturating_sub(covered) {
-        0 => Check::ok("slots", "each has a primary"),
+        0 if open_lists.is_empty() => Check::ok(
+            "slots",
+            "each has a primary; open slots are not checked, because CLUSTER NODES is refused",
+        ),
+        0 if open.is_empty() => Check::ok("slots", "each has a primary, and none is open"),
+        0 => Check::fail(
+            "slots",
+            format!(
+                "open for a migration: {}; fenced, fair and shared locks and `once` do not work there",
+                Vec::from_iter(open).join(", ")
+            ),
+            "wait for the migration to end; if it was interrupted, run redis-cli --cluster fix",
+        ),
         missing => Check::fail(
             "slots",
             format!("{missing} of {SLOT_COUNT} have no primary, so their locks do not work"),
@@ -178,7 +243,7 @@ mod tests {
 
     #[test]
     fn one_slot_without_a_primary_fails_the_check() {
-        assert_eq!(check_slots(16_384).status, CheckStatus::Ok);
-        assert_eq!(check_slots(16_383).status, CheckStatus::Fail);
+        assert_eq!(check_slots(16_384, &[]).status, CheckStatus::Ok);
+        assert_eq!(check_slots(16_383, &[]).status, CheckStatus::Fail);
     }
 }

@@ -1,6 +1,7 @@
 //! Checks how the connection is protected, and the other hosts of the URL.
 
 use std::net::IpAddr;
+use std::path::PathBuf;
 
 use tenure::runtime::Endpoint;
 use tenure::{Config, StoreInfo};
@@ -81,6 +82,22 @@ pub(super) fn check_hosts(info: &StoreInfo) -> impl Iterator<Item = Check> {
             ),
             () => Check::ok("host", text),
         }
+    })
+}
+
+/// Returns the path of the Unix socket, if that is the only address of the store.
+pub(super) fn socket_path(config: &Config) -> Option<PathBuf> {
+    if let Some(Endpoint::Unix { path }) = config.endpoint() {
+        return Some(path.clone());
+    }
+    let url = config.database()?;
+    let host = url
+        .setting("host")
+        .filter(|host| host.starts_with('/') && !host.contains(','))?;
+    let port = url.setting("port").filter(|port| !port.is_empty());
+    Some(match config.store_kind() {
+        "postgres" => format!("{host}/.s.PGSQL.{}", port.unwrap_or("5432")).into(),
+        _ => host.into(),
     })
 }
 

@@ -21,6 +21,13 @@ pub(super) fn check_cluster_timeout(info: &StoreInfo) -> Check {
     match number(info, "cluster_node_timeout_ms") {
         // A node pings another after half the timeout. The election follows within about a second.
         Some(ms) => check_time("cluster-node-timeout", ms, (ms / 2).saturating_add(1_000)),
+        None if info.fact("may_read_config").is_none() => Check::warn(
+            "failover",
+            "the server does not tell its settings with CONFIG GET, as is usual for a managed service",
+            format!(
+                "check in the settings of the service that cluster-node-timeout is at most {GOOD_TIMEOUT_MS}, and cluster-require-full-coverage is no"
+            ),
+        ),
         None => Check::warn(
             "failover",
             "this user may not read cluster-node-timeout, and may lack +asking, which is needed while a slot moves",
@@ -29,6 +36,18 @@ pub(super) fn check_cluster_timeout(info: &StoreInfo) -> Check {
             ),
         ),
     }
+}
+
+/// Checks that a node keeps working while the slots of another node have no primary.
+pub(super) fn check_coverage(info: &StoreInfo) -> Option<Check> {
+    Some(match info.fact("cluster_require_full_coverage")? {
+        "no" => Check::ok("coverage", "a failed primary affects only its own locks"),
+        _ => Check::warn(
+            "coverage",
+            "if one primary fails and no replica takes over, the locks on all primaries are lost",
+            "set cluster-require-full-coverage to no on all nodes",
+        ),
+    })
 }
 
 /// `further_ms` is how much longer than the timeout a failover takes.
@@ -63,6 +82,7 @@ pub(super) fn check_primary(info: &StoreInfo) -> Vec<Check> {
             "if two jobs at once would do harm, use --fenced: see docs/guide.md",
         ),
     };
+    let needed = number(info, "min_replicas_to_write").unwrap_or(1);
     // The server reports this number only if `min-replicas-to-write` is set.
     let old_primary = match (number(info, "min_slaves_good_slaves"), replicas) {
         (None, 0) => return vec![replication],
@@ -71,10 +91,18 @@ pub(super) fn check_primary(info: &StoreInfo) -> Vec<Check> {
             "a primary that is cut off goes on granting locks",
             "set min-replicas-to-write to 1 on all servers; a primary then needs two replicas, so that one is left after a failover",
         ),
-        (Some(0), _) => Check::fail(
+        (Some(good), _) if good < needed => Check::fail(
             "old-primary",
             "a primary refuses writes, because it has fewer replicas than min-replicas-to-write",
             "start its replicas",
+        ),
+        (Some(good), _) if good == needed => Check::warn(
+            "old-primary",
+            "after a failover, the new primary has fewer replicas than min-replicas-to-write, so it grants and renews no locks",
+            format!(
+                "give each primary at least {} replicas",
+                needed.saturating_add(1)
+            ),
         ),
         (Some(_), _) => Check::ok("old-primary", "stops granting locks when it is cut off"),
     };
@@ -169,5 +197,9 @@ mod tests {
         assert_eq!(status(&[replicas]), Warn);
         assert_eq!(status(&[replicas, (good, "2")]), Ok);
         assert_eq!(status(&[replicas, (good, "0")]), Fail);
+        assert_eq!(status(&[replicas, (good, "1")]), Warn);
+        let needs_two = ("min_replicas_to_write", "2");
+        assert_eq!(status(&[replicas, needs_two, (good, "2")]), Warn);
+        assert_eq!(status(&[replicas, needs_two, (good, "1")]), Fail);
     }
 }

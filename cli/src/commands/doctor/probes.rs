@@ -5,14 +5,15 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use tenure::blocking::{BlockingLock, BlockingLocks, BlockingRequest, connect_config};
+use tenure::blocking::{Attempt, BlockingLock, BlockingLocks, BlockingRequest, connect_config};
 use tenure::once::Origin;
 use tenure::{
-    Config, ConfigError, ConnectionFault, Error, Failure, LockOptions, Reason, ServerInfo,
+    Cause, Config, ConfigError, ConnectionFault, Error, Failure, LockOptions, Reason, ServerInfo,
     ServerKind, StoreFault,
 };
 
 use super::checked_store::ConnectionObserver;
+use super::report::Report;
 use super::{Check, facts, message_and_advice};
 use crate::exit::ExitError;
 
@@ -31,6 +32,8 @@ const LEASE: Duration = Duration::from_secs(5);
 const NOT_SUPPORTED: &str = "not supported by session locks";
 /// The number of measured round trips.
 const ROUND_TRIP_COUNT: usize = 50;
+/// On a slow store, the measurement ends after this time, to leave time for the other checks.
+const MAX_MEASURING_TIME: Duration = Duration::from_secs(5);
 /// With a lease of 1 s, a client reconnects if a renewal gets no reply within this time. `tenure doctor` warns if the 99th
 /// percentile of the measured round trips is longer than this.
 const SHORT_LEASE_REPLY_TIMEOUT: Duration = Duration::from_millis(93);
@@ -54,7 +57,9 @@ impl<'a> Probe<'a> {
     /// which would distort the measurement.
     pub(super) fn measure_round_trips(&self) -> Option<Check> {
         let mut durations = Vec::with_capacity(ROUND_TRIP_COUNT);
-        for _ in 0..ROUND_TRIP_COUNT {
+        while durations.len() < ROUND_TRIP_COUNT
+            && durations.iter().sum::<Duration>() < MAX_MEASURING_TIME
+        {
             let started_at = Instant::now();
             let result = self.locks.inspect(&self.name);
             durations.push(started_at.elapsed());
@@ -63,16 +68,10 @@ impl<'a> Probe<'a> {
             }
         }
         durations.sort_unstable();
-        let (p50, p99) = (
-            durations[ROUND_TRIP_COUNT / 2],
-            durations[ROUND_TRIP_COUNT * 99 / 100],
-        );
+        let count = durations.len();
+        let (p50, p99) = (durations[count / 2], durations[count * 99 / 100]);
         let format_ms = |duration: Duration| format!("{:.2} ms", duration.as_secs_f64() * 1_000.0);
-        let text = format!(
-            "p50 {}, p99 {} of {ROUND_TRIP_COUNT}",
-            format_ms(p50),
-            format_ms(p99)
-        );
+        let text = format!("p50 {}, p99 {} of {count}", format_ms(p50), format_ms(p99));
         Some(match p99 > SHORT_LEASE_REPLY_TIMEOUT {
             true => Check::warn(
                 "round-trip",
@@ -87,24 +86,66 @@ impl<'a> Probe<'a> {
     ///
     /// Normally, this method stops if it cannot acquire the test lock. After a permission error from Redis or Valkey it continues, because
     /// these servers may still allow other commands.
-    pub(super) fn check_operations(&self, config: &Config) -> Vec<Check> {
-        let mut checks = match self.request().acquire() {
-            Ok(lock) => self.check_renew_and_release(lock),
+    pub(super) fn check_operations(&self, config: &Config, checks: &Report) {
+        match self.request().acquire() {
+            Ok(lock) => {
+                checks.push(Check::ok("acquire", "allowed"));
+                checks.push(self.check_exclusion(config, &lock));
+                if checks.has_failed(&["exclusion"]) {
+                    return drop(lock.release());
+                }
+                checks.extend(self.check_renew_and_release(lock));
+            }
             Err(error) => {
                 let fix = advice_for(&error, self.required_acl_permissions());
-                let check = Check::fail("acquire", message(&error), fix).caused_by(&error);
+                checks.push(Check::fail("acquire", message(&error), fix).caused_by(&error));
                 // Skip the remaining checks, unless this is a permission error from Redis or Valkey. A database would refuse those checks
                 // too, because it requires the same permissions for all operations.
                 if !matches!(error, Error::Denied(_)) || message_and_advice(&error).is_some() {
-                    return vec![check];
+                    return;
                 }
-                vec![check]
             }
-        };
+        }
         checks.extend(self.check_optional_features());
         checks.push(self.check_once(config));
         checks.push(check_notifications(config, self));
-        checks
+    }
+
+    /// Checks that a second client, with its own connection, is refused the lock.
+    fn check_exclusion(&self, config: &Config, lock: &BlockingLock) -> Check {
+        let fix = |error: &Error| advice_for(error, self.required_acl_permissions());
+        let not_checked = |error: Error| {
+            let text = format!("not checked: {}", message(&error));
+            Check::warn("exclusion", text, fix(&error)).caused_by(&error)
+        };
+        let rival = match connect_config(config) {
+            Ok(rival) => rival,
+            Err(error) => return not_checked(error),
+        };
+        match rival.lock(&self.name).lease(LEASE).try_acquire() {
+            Ok(Attempt::Held(_)) => {
+                Check::ok("exclusion", "a second client cannot take a held lock")
+            }
+            Ok(Attempt::Acquired(second)) => {
+                let first = lock.check();
+                let _ = second.release();
+                match first {
+                    Err(Error::Lost(lost)) if matches!(lost.cause, Cause::Expired { .. }) => {
+                        not_checked(Error::Lost(lost))
+                    }
+                    _ => Check::fail(
+                        "exclusion",
+                        "a second client got a lock that the first had not released",
+                        "make sure that all connections reach the same server, and that no pooler shares their sessions",
+                    ),
+                }
+            }
+            Err(error) if error.is_retryable() => not_checked(error),
+            Err(error) => {
+                let text = format!("an error instead of a refusal: {}", message(&error));
+                Check::fail("exclusion", text, fix(&error)).caused_by(&error)
+            }
+        }
     }
 
     /// Checks that a lock can be renewed and released.
@@ -125,7 +166,7 @@ impl<'a> Probe<'a> {
             Err(error) => Check::fail("release", message(&error), advice_for(&error, permissions))
                 .caused_by(&error),
         };
-        vec![Check::ok("acquire", "allowed"), renew_check, release_check]
+        vec![renew_check, release_check]
     }
 
     /// Checks the optional features. The ACL permissions that are listed below must match `docs/operations.md`.

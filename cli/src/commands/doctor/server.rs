@@ -1,21 +1,22 @@
 //! Runs all checks in order.
 
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tenure::Error;
 
 use super::checked_store::{CheckedStore, Examination};
 use super::probes::Probe;
+use super::report::Report;
 use super::{Check, CheckStatus, cluster, connection, etcd, facts, failover, kubernetes};
 use crate::store::SelectedStore;
 
-/// How often a cluster or sentinels are asked, if a part of them has not answered.
-const ATTEMPTS: u32 = 4;
+/// For how long a cluster or sentinels are asked again, if a part of them has not answered.
+const PATIENCE: Duration = Duration::from_secs(2);
 const PAUSE_BETWEEN_ATTEMPTS: Duration = Duration::from_millis(250);
 
 /// Connects to the store, and runs all checks. Creates no tables that PostgreSQL would publish, because that can stop its subscribers.
-pub(super) fn check(store: &SelectedStore) -> Result<Vec<Check>, Error> {
+pub(super) fn check(store: &SelectedStore, report: &Report) -> Result<(), Error> {
     let config = store.config().clone();
     let has_tables = config
         .database()
@@ -24,52 +25,54 @@ pub(super) fn check(store: &SelectedStore) -> Result<Vec<Check>, Error> {
         let store = CheckedStore::connect(config.clone().no_table_creation())?;
         let info = store.locks.store_info().ok();
         let publication = info.as_ref().and_then(facts::check_publication);
-        match publication {
-            Some(check) if check.status == CheckStatus::Fail => {
-                return Ok(vec![store.check_connection(), check]);
+        if let Some(check) = publication {
+            match check.status {
+                CheckStatus::Fail => {
+                    report.extend([store.check_connection(), store.check_locks(), check])
+                }
+                // The table for results may still be missing.
+                _ => store.run_checks(report),
             }
-            // The table for results may still be missing.
-            Some(_) => return Ok(store.run_checks()),
-            None => {}
+            return Ok(());
         }
     }
-    Ok(CheckedStore::connect(config)?.run_checks())
+    CheckedStore::connect(config)?.run_checks(report);
+    Ok(())
 }
 
 impl CheckedStore {
     /// Asks again if that can help: a cluster then uses another node, and a slow sentinel has had time to answer.
     fn examine_patiently(&self) -> Result<Examination, Error> {
-        for _ in 1..ATTEMPTS {
+        let started_at = Instant::now();
+        loop {
             match self.examine() {
+                result if started_at.elapsed() > PATIENCE => return result,
                 Ok(found) if !failover::have_all_sentinels_answered(&found.info) => {}
                 Err(error) if error.is_retryable() && self.config.endpoint().is_some() => {}
                 result => return result,
             }
             thread::sleep(PAUSE_BETWEEN_ATTEMPTS);
         }
-        self.examine()
     }
 
     /// Runs all checks.
-    fn run_checks(&self) -> Vec<Check> {
-        let mut checks = vec![self.check_connection()];
+    fn run_checks(&self, checks: &Report) {
+        checks.extend([self.check_connection(), self.check_locks()]);
         let found = self.examine_patiently();
         let info = found.as_ref().ok().map(|found| &found.info);
         checks.extend(connection::check_encryption(&self.config, info));
         checks.extend(info.into_iter().flat_map(connection::check_hosts));
         match &found {
-            Err(error) => checks.push(
-                Check::fail("server", error.to_string(), "run tenure doctor again")
-                    .caused_by(error),
-            ),
+            Err(error) => {
+                let fix = "fix this problem, and run tenure doctor again";
+                checks.push(Check::fail("server", error.to_string(), fix).caused_by(error));
+                return cluster::explain_failure(&self.config, checks);
+            }
             Ok(found) => checks.extend(self.check_facts(found)),
         }
         // The test locks could be in the part of a cluster that does not work, and each would wait for its timeout.
-        let is_broken = |check: &Check| {
-            check.status == CheckStatus::Fail && matches!(check.name, "nodes" | "slots")
-        };
-        if checks.iter().any(is_broken) {
-            return checks;
+        if checks.has_failed(&["seeds", "nodes", "slots"]) {
+            return;
         }
         if matches!(self.config.store_kind(), "sqlserver" | "oracle") {
             let text = "a frozen process keeps its locks until it continues, or until its session is killed";
@@ -77,8 +80,7 @@ impl CheckedStore {
         }
         let probe = Probe::new(&self.locks, self.server());
         checks.extend(probe.measure_round_trips());
-        checks.extend(probe.check_operations(&self.config));
-        checks
+        probe.check_operations(&self.config, checks);
     }
 
     fn check_facts(
@@ -108,6 +110,10 @@ impl CheckedStore {
             ("kubernetes", _) => kubernetes::check(&self.config, info),
             _ => facts::check_database(info),
         }
+    }
+
+    fn check_locks(&self) -> Check {
+        Check::ok("locks", self.config.describe())
     }
 
     /// Describes the connection. This check always succeeds, because the process is already connected.
