@@ -9,6 +9,7 @@ mod group;
 pub(crate) mod guard_process;
 mod messages;
 mod once;
+mod patience;
 mod refusal;
 mod release;
 mod signals;
@@ -28,7 +29,8 @@ use std::time::{Duration, Instant};
 use signal_hook::consts::{SIGCHLD, SIGCONT, SIGTSTP};
 use tenure::blocking::{Attempt, BlockingLock};
 use tenure::once::Keep;
-use tenure::{Error, Holder, Inspection, LockOptions, Lost, Released};
+use tenure::{Capabilities, Error, Holder, Inspection, LockOptions, Lost, Released};
+use tenure_client::internal;
 
 use crate::exit::{self, ExitError, ProcessExit};
 use crate::store::SelectedStore;
@@ -37,6 +39,7 @@ use args::RunArgs;
 use events::EventLog;
 use messages::Messages;
 use once::OnceRun;
+use patience::Patience;
 use store_observer::StoreObserver;
 use supervise::Supervisor;
 use waiting::{UnusedLocks, WaitResult};
@@ -51,6 +54,8 @@ enum RunEvent {
     AttemptsFinished(UnusedLocks, Result<Option<Holder>, Error>),
     /// This process is waiting for a lock, and the store has reported who holds it.
     HolderFound(Inspection),
+    /// The lock was refused, and the store has been asked who holds it.
+    Inspected(Result<Option<Inspection>, Error>),
     /// Why the store cannot be reached, or why a renewal failed. `None` when the store works again.
     StoreProblem(Option<Error>),
     /// The lock is free, but the store does not grant it. The string is the reason.
@@ -94,14 +99,6 @@ struct RunResult {
 
 /// How long to wait until messages and events are written. Without a timeout, a program that reads them slowly could block `tenure`.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long `tenure` waits at exit for its locks to be released, or for a pending request to be cancelled. After this timeout, `tenure`
-/// exits anyway, and the locks stay taken until their leases expire.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The timeout for closing a client that has no locks and no pending requests.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The maximum total time that [`run_cleanup`] waits if it receives a signal to exit. The timeout is not zero,
-/// because `tenure` still needs time to release its locks.
-const RELEASE_TIMEOUT_AFTER_SIGNAL: Duration = Duration::from_millis(500);
 
 pub(crate) fn run(args: &RunArgs) -> ProcessExit {
     let messages = Messages::start(args);
@@ -185,19 +182,36 @@ fn acquire_and_run(
 ) -> Result<RunResult, ExitError> {
     let store_observer = Arc::new(StoreObserver(sender.clone()));
     let locks = store.connect_lazily(args.label.as_deref(), store_observer)?;
-    let once = keep.map(|keep| OnceRun::new(args, keep, &locks, (sender, inbox)));
+    let reply_timeout = internal::reply_timeout(store.config());
+    let options = lock_options(args, locks.capabilities(), reply_timeout);
+    let release_timeout = match locks.capabilities().survives_reconnect {
+        true => args.release_timeout,
+        // The end of this process releases a session lock too.
+        false => args.release_timeout.min(reply_timeout),
+    };
+    let patience = Patience::new(release_timeout, reply_timeout);
+    let once = keep.map(|keep| {
+        OnceRun::new(
+            args,
+            options.clone(),
+            keep,
+            patience,
+            &locks,
+            (sender, inbox),
+        )
+    });
     let mut once = once.transpose()?;
-    let acquire = || waiting::acquire_all(args, &locks, sender, inbox, messages);
+    let acquire = || waiting::acquire_all(args, options, &locks, sender, inbox, messages);
     let wait_result = match &mut once {
         Some(once) => once.claim(acquire)?,
         None => acquire()?,
     };
-    // A run with several locks may still have to release some of them after a failed wait.
-    let close_timeout = match args.also.is_empty() {
-        true => CLOSE_TIMEOUT,
-        false => RELEASE_TIMEOUT,
+    // With several locks or with `--once`, a run can have acquired a lock that it does not use.
+    let if_unused = match args.also.is_empty() && once.is_none() {
+        true => patience.shortened(),
+        false => patience,
     };
-    let (result, timeout) = match wait_result {
+    let (result, patience) = match wait_result {
         WaitResult::Granted(lock, extra_locks) => {
             for lock in extra_locks.iter().chain([&lock]) {
                 let (loss_sender, name) =
@@ -214,41 +228,45 @@ fn acquire_and_run(
                 lock,
                 extra_locks,
                 once,
+                patience,
             };
             match supervisor.run(store) {
                 // The supervisor has already closed the client.
                 Ok(result) => return Ok(result),
-                Err(failure) => (Err(failure), RELEASE_TIMEOUT),
+                Err(failure) => (Err(failure), patience),
             }
         }
         WaitResult::Refused(name, refusal) => {
-            let result = refusal.report(args, &name, &locks, messages, event_log);
-            (result, close_timeout)
+            let reply =
+                refusal::ask_store_for_holder(&name, &locks, reply_timeout, (sender, inbox));
+            let result = refusal.report(args, &name, reply, messages, event_log);
+            (result, if_unused)
         }
         WaitResult::HeldByParentProcess(name) => {
             let result = refusal::report_nested_run(args, &name, messages, event_log);
-            (Ok(result), close_timeout)
+            (Ok(result), if_unused)
         }
         WaitResult::AlreadyRan(run) => (
             once::report_skip(args, &run, messages, event_log),
-            close_timeout,
+            if_unused,
         ),
-        WaitResult::Failed(error) => (Err(error.into()), close_timeout),
-        WaitResult::Interrupted(signal) => (Ok(RunResult::from_signal(signal)), RELEASE_TIMEOUT),
+        WaitResult::Failed(error) => (Err(error.into()), if_unused),
+        WaitResult::Interrupted(signal) => {
+            (Ok(RunResult::from_signal(signal)), patience.shortened())
+        }
     };
-    let cleanup = run_cleanup(sender, inbox, timeout, move || locks.close());
+    let cleanup = run_cleanup(sender, inbox, patience, move || locks.close());
     match cleanup.interrupted_by() {
         Some(signal) => Ok(RunResult::from_signal(signal)),
         None => result,
     }
 }
 
-/// Runs the cleanup, such as closing the client, on a separate thread, and waits up to `timeout` for it. A signal shortens the timeout to
-/// [`RELEASE_TIMEOUT_AFTER_SIGNAL`].
+/// Runs the cleanup, such as closing the client, on a separate thread, and waits for it.
 fn run_cleanup(
     sender: &Sender<RunEvent>,
     inbox: &Receiver<RunEvent>,
-    timeout: Duration,
+    mut patience: Patience,
     work: impl FnOnce() + Send + 'static,
 ) -> CleanupResult {
     let started_at = Instant::now();
@@ -259,16 +277,15 @@ fn run_cleanup(
         let _ = sender.send(RunEvent::CleanupDone);
     });
     let mut result = CleanupResult::default();
-    let mut deadline = started_at + timeout;
     while spawned.is_ok() {
-        match inbox.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
+        match inbox.recv_timeout(patience.limit.saturating_sub(started_at.elapsed())) {
             Ok(RunEvent::Released(name, released)) => {
                 result.released.insert(name, released);
             }
             Ok(RunEvent::Signal(SIGCHLD | SIGCONT | SIGTSTP)) => {}
             Ok(RunEvent::Signal(signal)) => {
                 result.signal = result.signal.or(Some(signal));
-                deadline = deadline.min(started_at + RELEASE_TIMEOUT_AFTER_SIGNAL);
+                patience = patience.interrupted_after(started_at.elapsed());
             }
             Ok(RunEvent::CleanupDone) => {
                 result.is_finished = true;
@@ -283,7 +300,7 @@ fn run_cleanup(
     result
 }
 
-fn lock_options(args: &RunArgs) -> LockOptions {
+fn lock_options(args: &RunArgs, store: Capabilities, reply_timeout: Duration) -> LockOptions {
     let mut options = LockOptions::new().lease(args.lease);
     if args.fair {
         options = options.fair();
@@ -291,8 +308,11 @@ fn lock_options(args: &RunArgs) -> LockOptions {
     if let Some(count) = args.max_waiters {
         options = options.max_waiters(count);
     }
-    // `tenure lead` always requests a fencing token, so that each new leader gets a higher token than the previous leader.
-    if args.fenced || args.is_leader_mode {
+    if let Some(count) = args.replicas {
+        options = options.replicas(count, reply_timeout.min(args.lease / 10));
+    }
+    // Each new leader gets a higher fencing token than the previous one, if the store has them.
+    if args.fenced || args.is_leader_mode && store.fences {
         options = options.fenced();
     }
     if args.shared {

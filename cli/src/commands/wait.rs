@@ -6,6 +6,7 @@ use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
 use tenure::blocking::connect_config;
+use tenure_client::internal::{connect_timeout, reply_timeout};
 
 use crate::duration::{WaitLimit, parse_duration, parse_wait};
 use crate::exit::{self, ExitError};
@@ -38,9 +39,6 @@ pub(crate) struct WaitArgs {
     interval: Duration,
 }
 
-/// How long the store may take to answer a check, when the time to wait is over.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
-
 pub(crate) fn wait(args: &WaitArgs) -> Result<u8, ExitError> {
     let limit = match args.wait {
         WaitLimit::NoWait => Duration::ZERO,
@@ -54,6 +52,8 @@ pub(crate) fn wait(args: &WaitArgs) -> Result<u8, ExitError> {
         .clone();
     // Refuse a bad name even if the store cannot be reached.
     config.key(args.name.as_bytes())?;
+    // How long the last check may take, when the time to wait is over.
+    let check_timeout = connect_timeout(&config) + reply_timeout(&config);
     let (name, interval) = (args.name.clone(), args.interval);
     let (sender, results) = channel();
     // The last check is made when the time is over, however long the interval is.
@@ -69,7 +69,7 @@ pub(crate) fn wait(args: &WaitArgs) -> Result<u8, ExitError> {
 
     let name = escape_unprintable(args.name.as_bytes());
     let mut is_unreachable = false;
-    while let Ok(result) = results.recv_timeout(time_left().saturating_add(REPLY_TIMEOUT)) {
+    while let Ok(result) = results.recv_timeout(time_left().saturating_add(check_timeout)) {
         let refusal = |text| Err(ExitError::new(exit::REFUSED, "refused", text));
         match result {
             Ok(None) => return Ok(exit::SUCCESS),

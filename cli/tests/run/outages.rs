@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 use tenure_support::assert_in_time;
-use tenure_support::{Proxy, Side};
+use tenure_support::{Cut, Proxy, Side};
 
 use crate::harness::{
     MarkerFiles, Redis, Run, Store as _, TIMEOUT, Tenure, eventually, on_every_store,
@@ -154,4 +154,83 @@ fn loss_that_the_release_detects_names_the_lost_lock() {
         text.contains("`b` was lost before the command ended"),
         "{text}"
     );
+}
+
+/// Starts a run, cuts it off from the store, and lets its command succeed.
+fn end_during_outage(proxy: &Proxy, markers: &MarkerFiles, options: &[&str]) -> Run {
+    let [runs, go, events] = ["runs", "go", "events"].map(|name| markers.path_string(name));
+    let script = format!("touch {runs}; until [ -e {go} ]; do sleep 0.01; done");
+    let arguments = [
+        &["a", "--lease", "10m", "--events", &events],
+        options,
+        &["sh", "-c", &script],
+    ];
+    let run = Tenure::with_url(&proxy.url(), &arguments.concat())
+        .start_with_stderr(&markers.path("stderr"));
+    markers.wait_for("runs");
+    proxy.refuse(true);
+    proxy.cut(Cut::Reset);
+    markers.write("go", "");
+    run
+}
+
+#[test]
+fn job_that_ends_during_an_outage_still_releases_its_lock() {
+    let (store, markers) = (Redis::start(), MarkerFiles::new());
+    let proxy = Proxy::start(store.0.addr()).unwrap();
+    let run = end_during_outage(&proxy, &markers, &[]);
+    // The outage is longer than the reply timeout.
+    std::thread::sleep(Duration::from_millis(5500));
+    proxy.refuse(false);
+    assert_eq!(run.wait_for_all().code(), Some(0));
+    assert_eq!(store.remaining_lease("a"), None);
+    assert_eq!(markers.read("stderr"), "");
+    assert!(markers.read("events").contains(r#""confirmed":true"#));
+}
+
+#[test]
+fn release_timeout_ends_the_wait_for_a_release() {
+    let (store, markers) = (Redis::start(), MarkerFiles::new());
+    let proxy = Proxy::start(store.0.addr()).unwrap();
+    let run = end_during_outage(&proxy, &markers, &["--release-timeout", "500ms"]);
+    assert_eq!(run.wait_for_all().code(), Some(0));
+    assert!(markers.read("stderr").contains("`a` was not released"));
+}
+
+#[test]
+fn last_check_of_wait_may_take_as_long_as_the_url_allows() {
+    let store = Redis::start();
+    store
+        .0
+        .client()
+        .unwrap()
+        .ok(&["CLIENT", "PAUSE", "3500"])
+        .unwrap();
+    let url = format!("{}?connect_timeout=20s&reply_timeout=20s", store.url());
+    let wait = Tenure::without_store(&["wait", "a", "--wait", "0", "--store", &url]);
+    assert_eq!(wait.code(), Some(0));
+}
+
+#[test]
+fn command_runs_only_if_the_replicas_confirm_its_lock() {
+    let store = Redis::start();
+    let alone = Tenure::run(&store, &["a", "--replicas", "1", "--lease", "3s", "true"]);
+    assert_eq!(alone.code(), Some(69));
+    let _replica = store.0.start_replica().unwrap();
+    let leader = Tenure::lead(&store, &["b", "--replicas", "1", "true"]).start();
+    assert_eq!(leader.wait_for_all().code(), Some(0));
+    assert_eq!(store.remaining_lease("b"), None);
+}
+
+#[test]
+fn stale_holder_is_reported_although_replies_are_slow() {
+    let store = Redis::start();
+    let _holder = Tenure::run(&store, &["a", "sleep", "100"]).start();
+    assert!(eventually(TIMEOUT, || store.remaining_lease("a").is_some()));
+    let proxy = Proxy::start(store.0.addr()).unwrap();
+    proxy.delay(Side::ToClient, Duration::from_millis(1100));
+    let url = format!("{}?connect_timeout=20s&reply_timeout=20s", proxy.url());
+    let arguments = ["a", "--lease", "10m", "--stale-after", "1ms", "true"];
+    let text = String::from_utf8(Tenure::with_url(&url, &arguments).output().stderr).unwrap();
+    assert!(text.contains("longer than --stale-after"), "{text}");
 }

@@ -89,6 +89,24 @@ fn doctor_prints_which_database_privileges_to_grant() {
     assert!(out.contains("warn  clean-up"), "{out}");
 }
 
+fn lead_and_wait_for_several_session_locks(url: &str) {
+    let locks = connect_config(&Config::from_url(url).unwrap()).unwrap();
+    for start in [&["lead", "x"][..], &["run", "x", "--wait", "1m"]] {
+        let held = locks.acquire("y").unwrap();
+        let mut command = tenure_on(url, start);
+        command.args(["--also", "y", "sh", "-c", "test -z \"$TENURE_FENCE\""]);
+        let mut waiter = command.spawn().unwrap();
+        tenure_support::wait_until("it holds the first lock", || {
+            assert_eq!(waiter.try_wait().unwrap(), None, "{url}");
+            locks.inspect("x").unwrap().is_some()
+        });
+        held.release().unwrap();
+        assert!(waiter.wait().unwrap().success(), "{url}");
+    }
+    let mut fenced = tenure_on(url, &["lead", "x", "--fenced", "true"]);
+    assert_eq!(output_of(&mut fenced).0, 64, "{url}");
+}
+
 /// Runs `tenure run` with the options `inner`, while a run with the options `outer` holds the same lock. Returns the exit status.
 fn run_while_held(url: &str, outer: &[&str], inner: &[&str]) -> i32 {
     let mut command = tenure_on(url, &["run", "a", "--conflict-exit-code", "99"]);
@@ -122,6 +140,7 @@ fn run_and_doctor_work_on_every_database() {
             let (status, out, _) = output_of(&mut tenure_on(url, &["doctor"]));
             assert_eq!(status, 0, "{out}");
             for check in [
+                "exclusion",
                 "release",
                 "inspect",
                 "fences",
@@ -145,6 +164,7 @@ fn run_and_doctor_work_on_every_database() {
         assert_eq!([once(&table).1, once(&table).1], ["ran\n", ""], "{table}");
         let (status, _, err) = once(&session);
         assert!(status == 64 && err.contains("session locks"), "{err}");
+        lead_and_wait_for_several_session_locks(&session);
         let shared = &["--shared"];
         assert_eq!(run_while_held(&table, shared, shared), 0, "{table}");
         assert_eq!(run_while_held(&table, shared, &[]), 75, "{table}");
@@ -348,6 +368,7 @@ fn commands_work_on_sql_server_and_oracle() {
         for check in [
             "ok    database",
             "ok    freezes",
+            "ok    exclusion",
             "ok    release",
             "ok    wake-ups",
         ] {
@@ -363,6 +384,7 @@ fn commands_work_on_sql_server_and_oracle() {
         assert_eq!(run(&["wait", "job"]).0, 0);
         let (status, out, _) = run(&["run", "job", "--", "echo", "done"]);
         assert_eq!((status, &*out), (0, "done\n"));
+        lead_and_wait_for_several_session_locks(&url);
     }
 }
 

@@ -92,6 +92,10 @@ pub(crate) struct RunArgs {
     #[arg(long)]
     pub(crate) fenced: bool,
 
+    /// Let N replicas of Redis or Valkey confirm the lock and each renewal
+    #[arg(hide_short_help = true, long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=15))]
+    pub(crate) replicas: Option<u8>,
+
     /// After a success, skip runs for this long
     ///
     /// The time counts from the end of the command. For a job with a schedule, use --once-per.
@@ -133,6 +137,10 @@ pub(crate) struct RunArgs {
     /// Time from TERM to KILL
     #[arg(hide_short_help = true, long, value_name = "DURATION", default_value = "30s", value_parser = parse_duration)]
     pub(crate) grace: Duration,
+
+    /// How long to try to release the lock, unless its lease ends earlier
+    #[arg(hide_short_help = true, long, value_name = "DURATION", default_value = "30s", value_parser = parse_duration)]
+    pub(crate) release_timeout: Duration,
 
     /// Also end the background processes of the command
     #[arg(hide_short_help = true, long)]

@@ -8,16 +8,18 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::time::Instant;
 
 use signal_hook::consts::{SIGCHLD, SIGCONT, SIGTSTP};
+use tenure::LockOptions;
 use tenure::blocking::{BlockingLock, BlockingLocks};
 use tenure::once::{Keep, LastRun, Origin, Period, Plan};
 
 use super::args::RunArgs;
 use super::events::EventLog;
 use super::messages::Messages;
+use super::patience::Patience;
 use super::refusal::print_refusal;
 use super::release::release_all_without_min_hold;
 use super::waiting::WaitResult;
-use super::{RELEASE_TIMEOUT_AFTER_SIGNAL, RunEvent, RunResult, lock_options};
+use super::{RunEvent, RunResult};
 use crate::exit::{self, ExitError, ProcessExit};
 use crate::last_run;
 use crate::text::{escape_unprintable, unescaped_label};
@@ -25,6 +27,7 @@ use crate::text::{escape_unprintable, unescaped_label};
 /// A run whose success is remembered.
 pub(super) struct OnceRun<'a> {
     plan: Plan,
+    patience: Patience,
     main_thread: MainThread<'a>,
 }
 
@@ -59,13 +62,16 @@ pub(super) fn keep(args: &RunArgs) -> Result<Option<Keep>, ExitError> {
 impl<'a> OnceRun<'a> {
     pub(super) fn new(
         args: &RunArgs,
+        options: LockOptions,
         keep: Keep,
+        patience: Patience,
         locks: &BlockingLocks,
         (sender, inbox): (&'a Sender<RunEvent>, &'a Receiver<RunEvent>),
     ) -> Result<OnceRun<'a>, ExitError> {
         let request = locks.clone().into_async().lock(args.name.as_bytes());
         Ok(OnceRun {
-            plan: Plan::new(request.options(lock_options(args)), keep)?,
+            plan: Plan::new(request.options(options), keep)?,
+            patience,
             main_thread: MainThread(sender, inbox),
         })
     }
@@ -80,7 +86,10 @@ impl<'a> OnceRun<'a> {
         }
         Ok(match acquire()? {
             WaitResult::Granted(lock, extra_locks) => {
-                let result = match self.main_thread.wait_for(self.plan.begin(&lock)) {
+                let result = match self
+                    .main_thread
+                    .wait_for(self.patience, self.plan.begin(&lock))
+                {
                     Ok(Ok(None)) => return Ok(WaitResult::Granted(lock, extra_locks)),
                     Ok(Ok(Some(record))) => WaitResult::AlreadyRan(record.run),
                     Ok(Err(error)) => WaitResult::Failed(error),
@@ -97,7 +106,12 @@ impl<'a> OnceRun<'a> {
 
     /// Returns `None` if no success was found.
     fn find(&self) -> Option<WaitResult> {
-        match self.main_thread.wait_for(self.plan.find_quickly()) {
+        // Nothing is lost if a signal ends a read.
+        let patience = self.patience.shortened();
+        match self
+            .main_thread
+            .wait_for(patience, self.plan.find_quickly())
+        {
             Ok(Ok(record)) => record.map(|record| WaitResult::AlreadyRan(record.run)),
             Ok(Err(error)) => Some(WaitResult::Failed(error)),
             Err(signal) => Some(WaitResult::Interrupted(signal)),
@@ -106,7 +120,9 @@ impl<'a> OnceRun<'a> {
 
     /// Records that the command has succeeded.
     pub(super) fn succeed(&self, lock: &BlockingLock, messages: &Messages, event_log: &EventLog) {
-        let origin = self.main_thread.wait_for(self.plan.succeed(lock, &()));
+        let origin = self
+            .main_thread
+            .wait_for(self.patience, self.plan.succeed(lock, &()));
         let is_confirmed = origin == Ok(Origin::Ran);
         if !is_confirmed {
             let name = escape_unprintable(lock.name());
@@ -121,7 +137,9 @@ impl<'a> OnceRun<'a> {
 
     /// Allows another run, because the command has failed by itself or was never started.
     pub(super) fn fail(&self, lock: &BlockingLock) {
-        let _ = self.main_thread.wait_for(self.plan.fail(lock));
+        let _ = self
+            .main_thread
+            .wait_for(self.patience, self.plan.fail(lock));
     }
 }
 
@@ -163,7 +181,7 @@ pub(super) fn report_skip(
 impl MainThread<'_> {
     /// Runs a step, which the timeouts of the client limit. Returns the signal if one arrives and the step does not end soon after. All
     /// events go back into the channel.
-    fn wait_for<T>(&self, step: impl Future<Output = T>) -> Result<T, i32> {
+    fn wait_for<T>(&self, mut patience: Patience, step: impl Future<Output = T>) -> Result<T, i32> {
         let MainThread(sender, inbox) = self;
         let waker = Waker::from(Arc::new(ChannelWaker(Sender::clone(sender))));
         let mut step = pin!(step);
@@ -174,9 +192,7 @@ impl MainThread<'_> {
                 break Ok(output);
             }
             let event = match interruption {
-                Some((_, at)) => {
-                    inbox.recv_timeout(RELEASE_TIMEOUT_AFTER_SIGNAL.saturating_sub(at.elapsed()))
-                }
+                Some((_, at)) => inbox.recv_timeout(patience.limit.saturating_sub(at.elapsed())),
                 None => inbox.recv().map_err(RecvTimeoutError::from),
             };
             match (event, interruption) {
@@ -186,7 +202,8 @@ impl MainThread<'_> {
                     if let RunEvent::Signal(signal) = event
                         && !matches!(signal, SIGCHLD | SIGCONT | SIGTSTP)
                     {
-                        interruption.get_or_insert((signal, Instant::now()));
+                        let (_, at) = interruption.get_or_insert((signal, Instant::now()));
+                        patience = patience.interrupted_after(at.elapsed());
                     }
                     events.push(event);
                 }

@@ -3,24 +3,22 @@
 use std::ffi::OsStr;
 use std::fmt;
 use std::os::unix::ffi::OsStrExt as _;
-use std::sync::mpsc::channel;
+use std::sync::mpsc::{Receiver, Sender};
 use std::thread;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use tenure::blocking::BlockingLocks;
 use tenure::{Holder, Inspection};
 
-use super::RunResult;
 use super::args::RunArgs;
 use super::events::EventLog;
 use super::messages::Messages;
+use super::waiting::handle_signal;
+use super::{RunEvent, RunResult};
 use crate::exit::{ExitError, ProcessExit, UNAVAILABLE};
 use crate::inherited_locks;
 use crate::output::{Timestamp, format_duration};
 use crate::text::{escape_unprintable, readable_label, unescaped_label};
-
-/// How long to wait for the store's reply about the current holder.
-const INSPECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The known facts about the holder of a lock.
 pub(super) struct HolderInfo {
@@ -49,7 +47,7 @@ impl Refusal {
         &self,
         args: &RunArgs,
         name: &OsStr,
-        locks: &BlockingLocks,
+        reply: Option<Option<Inspection>>,
         messages: &Messages,
         event_log: &EventLog,
     ) -> Result<RunResult, ExitError> {
@@ -57,7 +55,6 @@ impl Refusal {
             Refusal::HeldByOther(holder) | Refusal::TimedOut(holder) => holder,
             Refusal::QueueFull => &Holder::UNKNOWN,
         };
-        let reply = ask_store_for_holder(name, locks);
         if let Some(Some(inspection)) = &reply
             && inherited_locks::would_deadlock_with_outer_run(
                 name.as_bytes(),
@@ -151,15 +148,30 @@ pub(super) fn report_nested_run(
 
 /// Asks the store who holds the lock. Returns `Some(Some(holder))` if the lock is held, and `Some(None)` if it is free.
 ///
-/// Returns `None` if the store reports an error or does not reply within [`INSPECT_TIMEOUT`]. The timeout is short, because `tenure` cannot
-/// react to signals while it waits here.
-fn ask_store_for_holder(name: &OsStr, locks: &BlockingLocks) -> Option<Option<Inspection>> {
-    let (sender, reply) = channel();
-    let (name, locks) = (name.to_owned(), locks.clone());
+/// Returns `None` if the store reports an error or does not reply within `timeout`, and if a signal
+/// ends the wait. The signal goes back into the channel.
+pub(super) fn ask_store_for_holder(
+    name: &OsStr,
+    locks: &BlockingLocks,
+    timeout: Duration,
+    (sender, inbox): (&Sender<RunEvent>, &Receiver<RunEvent>),
+) -> Option<Option<Inspection>> {
+    let (name, locks, replies) = (name.to_owned(), locks.clone(), sender.clone());
     let thread = thread::Builder::new().name("tenure-inspect".to_owned());
-    let inspect = move || drop(sender.send(locks.inspect(name.as_bytes())));
+    let inspect = move || drop(replies.send(RunEvent::Inspected(locks.inspect(name.as_bytes()))));
     thread.spawn(inspect).ok()?;
-    reply.recv_timeout(INSPECT_TIMEOUT).ok()?.ok()
+    let asked_at = Instant::now();
+    loop {
+        let time_left = timeout.saturating_sub(asked_at.elapsed());
+        match inbox.recv_timeout(time_left).ok()? {
+            RunEvent::Inspected(reply) => return reply.ok(),
+            RunEvent::Signal(signal) if handle_signal(signal).is_err() => {
+                let _ = sender.send(RunEvent::Signal(signal));
+                return None;
+            }
+            _ => {}
+        }
+    }
 }
 
 /// Prints why the command was not run. If `--conflict-exit-code` is 0, the message appears only with `--verbose`.

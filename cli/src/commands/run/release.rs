@@ -4,6 +4,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 use std::sync::mpsc::Sender;
 use std::thread;
+use std::time::Duration;
 
 use tenure::blocking::BlockingLock;
 use tenure::{Cause, Error, Lost};
@@ -43,6 +44,27 @@ pub(super) fn release_all_without_min_hold(lock: BlockingLock, extra_locks: Vec<
         .for_each(BlockingLock::release_unused);
 }
 
+/// Corrects the results of slow releases. When they began, each lock had at least `lease_left`.
+pub(super) fn account_for_late_replies(
+    cleanup: &mut CleanupResult,
+    lease_left: Duration,
+    waited: Duration,
+) {
+    // The client repeats a release, and closes before the lease ends only if it has got a reply.
+    let is_confirmed = cleanup.is_finished && waited < lease_left;
+    cleanup.released.retain(|_, result| match result {
+        Ok(released) => {
+            released.confirmed |= is_confirmed;
+            true
+        }
+        // A lease that has expired after the end of the command is no loss.
+        Err(Error::Lost(lost)) => {
+            lease_left.is_zero() || !matches!(lost.cause, Cause::Expired { .. })
+        }
+        Err(_) => true,
+    });
+}
+
 /// Prints a message for each release that failed, and writes one `released` event for all locks.
 pub(super) fn report_release_results(
     args: &RunArgs,
@@ -53,25 +75,23 @@ pub(super) fn report_release_results(
     let (mut all_confirmed, mut first_failure) = (true, None);
     for name in args.sorted_names() {
         let why = match cleanup.released.get(name) {
-            Some(Ok(released)) => {
-                all_confirmed &= released.confirmed;
-                continue;
-            }
+            Some(Ok(released)) if released.confirmed => continue,
             // The client releases such a lock too, but does not say whether the store has confirmed it.
             Some(Err(Error::Lost(lost))) if is_time_limit(lost) => {
                 all_confirmed = false;
                 continue;
             }
             Some(Err(error)) => error.to_string(),
-            None => "the store did not confirm the release".to_owned(),
+            Some(Ok(_)) | None => "the store did not confirm the release".to_owned(),
         };
         let (name, lease) = (
             escape_unprintable(name.as_bytes()),
             format_duration(args.lease),
         );
-        messages.print(&format!(
-            "`{name}` was not released and stays taken for up to {lease}: {why}"
-        ));
+        messages.print(&match cleanup.is_finished {
+            true => format!("`{name}` may have stayed taken until its lease ended: {why}"),
+            false => format!("`{name}` was not released and stays taken for up to {lease}: {why}"),
+        });
         first_failure.get_or_insert(why);
     }
     event_log.report("released", |object| match first_failure {

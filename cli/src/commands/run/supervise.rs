@@ -20,14 +20,13 @@ use super::group::SignalTarget;
 use super::guard_process::GuardProcess;
 use super::messages::Messages;
 use super::once::OnceRun;
+use super::patience::Patience;
 use super::release::{
-    is_time_limit, release_all, release_all_without_min_hold, report_release_results,
+    account_for_late_replies, is_time_limit, release_all, release_all_without_min_hold,
+    report_release_results,
 };
 use super::terminal::{Terminal, shell_can_resume_this_process};
-use super::{
-    CLOSE_TIMEOUT, RELEASE_TIMEOUT, RunEvent, RunResult, process_or_thread_error, run_cleanup,
-    signals,
-};
+use super::{RunEvent, RunResult, process_or_thread_error, run_cleanup, signals};
 use crate::exit::{self, ExitError, ProcessExit};
 use crate::output::format_duration;
 use crate::store::SelectedStore;
@@ -46,6 +45,7 @@ pub(super) struct Supervisor<'a> {
     pub(super) extra_locks: Vec<BlockingLock>,
     /// Set with `--once` or `--once-per`.
     pub(super) once: Option<OnceRun<'a>>,
+    pub(super) patience: Patience,
 }
 
 /// How a command ended.
@@ -261,20 +261,30 @@ impl Supervisor<'_> {
             ..
         } = self;
         let (locks, sender) = (self.locks.clone(), self.sender.clone());
-        let timeout = if lock_was_lost {
-            CLOSE_TIMEOUT
-        } else {
-            RELEASE_TIMEOUT
+        let leases = || {
+            extra_locks
+                .iter()
+                .chain([&lock])
+                .map(|lock| lock.remaining())
+        };
+        let (ended_at, shortest_lease) = (Instant::now(), leases().min().unwrap_or_default());
+        let has_lost_all = lock_was_lost && leases().all(|left| left.is_zero());
+        let patience = match shutdown_requested || has_lost_all {
+            true => self.patience.shortened(),
+            false => self.patience,
         };
         // The minimum hold time (`--at-least`) does not apply if the command never started.
         let skips_min_hold = !was_started && args.min_hold.is_some();
-        let cleanup = run_cleanup(self.sender, self.inbox, timeout, move || {
+        let mut cleanup = run_cleanup(self.sender, self.inbox, patience, move || {
             match skips_min_hold {
                 true => release_all_without_min_hold(lock, extra_locks),
                 false => release_all(lock, extra_locks, &sender),
             }
             locks.close();
         });
+        if self.locks.capabilities().survives_reconnect {
+            account_for_late_replies(&mut cleanup, shortest_lease, ended_at.elapsed());
+        }
         let mut found_loss_at_release = false;
         for (name, result) in &cleanup.released {
             if let Err(Error::Lost(lost)) = result

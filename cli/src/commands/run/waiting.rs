@@ -10,13 +10,13 @@ use signal_hook::consts::{SIGCHLD, SIGCONT, SIGTSTP};
 use signal_hook::low_level::emulate_default_handler;
 use tenure::blocking::{Attempt, BlockingLock, BlockingLocks, BlockingRequest, BlockingRequestAll};
 use tenure::once::LastRun;
-use tenure::{Error, Holder, Wait};
+use tenure::{Error, Holder, LockOptions, Wait};
 
 use super::args::RunArgs;
 use super::messages::Messages;
 use super::refusal::{HolderInfo, Refusal};
 use super::terminal::shell_can_resume_this_process;
-use super::{RunEvent, lock_options, process_or_thread_error};
+use super::{RunEvent, process_or_thread_error};
 use crate::duration::WaitLimit;
 use crate::exit::{ExitError, is_refusal_of_the_system};
 use crate::inherited_locks;
@@ -53,6 +53,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// once. Every `tenure run` waits in the same order, which prevents deadlocks.
 pub(super) fn acquire_all(
     args: &RunArgs,
+    mut options: LockOptions,
     locks: &BlockingLocks,
     sender: &Sender<RunEvent>,
     inbox: &Receiver<RunEvent>,
@@ -65,11 +66,11 @@ pub(super) fn acquire_all(
     };
     let time_left = || deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
     let names = Vec::from_iter(args.sorted_names());
-    let mut options = lock_options(args);
     if names.len() > 1 {
         // This makes a worker thread send the commands for a database, many at a time. Otherwise each release would wait for its reply.
         drop(locks.clone().into_async());
-        if args.wait_limit() != WaitLimit::NoWait {
+        // The queues only prevent starvation. The order of the names prevents deadlocks.
+        if args.wait_limit() != WaitLimit::NoWait && locks.capabilities().queues {
             options = options.fair();
         }
     }
@@ -171,7 +172,7 @@ fn wait_for_attempts(
 }
 
 /// Handles a signal that arrives during the wait. Fails if the signal ends the wait.
-fn handle_signal(signal: i32) -> Result<(), WaitResult> {
+pub(super) fn handle_signal(signal: i32) -> Result<(), WaitResult> {
     match signal {
         // Suspend this process only if a shell can resume it.
         SIGTSTP if shell_can_resume_this_process() => drop(emulate_default_handler(SIGTSTP)),
@@ -278,6 +279,7 @@ fn acquire_one(
                 | RunEvent::Released(..)
                 | RunEvent::CleanupDone
                 | RunEvent::Woken
+                | RunEvent::Inspected(_)
                 | RunEvent::AttemptsFinished(..),
             ) => {}
         }
