@@ -9,6 +9,7 @@ use tenure_core::connection::ConnectionConfig;
 use tenure_core::names::{Names, escape, shorten_label};
 use tenure_core::redis::{NodeAddress, RedisClient, RedisConfig, Routing};
 
+use crate::engine::session_timing::SessionTiming;
 use crate::error::Error;
 use crate::observer::Observer;
 use crate::options::LockOptions;
@@ -46,6 +47,8 @@ pub struct Config {
     plain_keys: bool,
     creates_tables: bool,
     wait_after_restart: Option<Duration>,
+    keep_place_for: Option<Duration>,
+    max_silence: Option<Duration>,
     label: Option<String>,
     /// The settings for a Redis or Valkey server. Other stores use some of these settings too, such as the timeouts. The field
     /// `redis.names` is filled in only when a client is created, from `prefix` and `label`.
@@ -58,6 +61,11 @@ pub struct Config {
 
 /// The default prefix of every key.
 const DEFAULT_PREFIX: &str = "lock:";
+/// SQL Server ends the session of an unreachable client after about 35 s. The holders must know of
+/// the loss before that.
+const DEFAULT_MAX_SILENCE: Duration = Duration::from_secs(15);
+/// The longest value of the settings for sessions. It keeps their deadlines from overflowing.
+const MAX_SESSION_TIME: Duration = Duration::from_secs(24 * 3_600);
 
 impl Config {
     /// Reads the settings from a URL.
@@ -104,6 +112,8 @@ impl Config {
     /// | `sentinel_username`, `sentinel_password` | `watcher` | the login of the sentinels. They never get that of the servers | Redis, Valkey |
     /// | `wait_after_restart` | `30s`, `10m` | [`wait_after_restart`](Config::wait_after_restart) | Redis, Valkey |
     /// | `mode` | `session` | locks belong to a database session, and their names have no prefix unless you set one | databases |
+    /// | `keep_place_for` | `30s`, `60m` | [`keep_place_for`](Config::keep_place_for) | databases |
+    /// | `max_silence` | `25s` | [`max_silence`](Config::max_silence) | SQL Server, Oracle |
     /// | `schema` | `jobs` | the schema of the tables | PostgreSQL |
     /// | `numeric_ids` | `true` | a session lock whose name is a number has that number as its id | PostgreSQL |
     /// | `kubeconfig`, `context` | `/etc/app/config`, `prod` | the file and the context that name the cluster and the login | Kubernetes |
@@ -176,6 +186,8 @@ impl Config {
             // default, so that a name refers to the same lock in Tenure and in those programs.
             config.prefix.clear();
             config.plain_keys = true;
+            config.keep_place_for = settings.duration("keep_place_for")?;
+            config.max_silence = settings.duration("max_silence")?;
         }
         if config.store_kind() == kinds::KUBERNETES {
             // The name of a Lease cannot contain a colon, and other programs find a Lease by its name.
@@ -228,6 +240,8 @@ impl Config {
             plain_keys: false,
             creates_tables: true,
             wait_after_restart: None,
+            keep_place_for: None,
+            max_silence: None,
             label: None,
             sentinel_login: redis.connection.clone(),
             redis,
@@ -371,6 +385,41 @@ impl Config {
     pub fn polling_only(mut self) -> Config {
         self.redis.notifications = false;
         self
+    }
+
+    /// Sets how long a request for a session lock keeps its place in the server's queue. It then
+    /// joins the end of the queue. Default: 15 s, and at most 500 ms on PostgreSQL.
+    ///
+    /// Raise this if programs that block keep the queue full for longer. A waiter notices a silent
+    /// connection only after this time and the reply timeout. On PostgreSQL, a longer wait holds
+    /// back `vacuum`, and can make the holder's `create index concurrently` fail with a deadlock.
+    ///
+    /// The time counts as at least 1 ms and at most a day. It has no effect on leases.
+    pub fn keep_place_for(mut self, time: Duration) -> Config {
+        self.keep_place_for = Some(time);
+        self
+    }
+
+    /// Sets how long SQL Server or Oracle may leave a statement unanswered. The client then gives
+    /// up the session and reports its locks as lost, whatever their lease is. Default: 15 s.
+    ///
+    /// Keep this below the time after which the server ends the session of an unreachable client.
+    /// Otherwise another client can get a lock before its holder knows of the loss.
+    ///
+    /// The time counts as at least 1 ms and at most a day. It has no effect on other stores.
+    pub fn max_silence(mut self, time: Duration) -> Config {
+        self.max_silence = Some(time);
+        self
+    }
+
+    pub(crate) fn session_timing(&self) -> SessionTiming {
+        let clamp = |time: Duration| time.clamp(MIN_TIMEOUT, MAX_SESSION_TIME);
+        SessionTiming {
+            connect_timeout: self.redis.connect_timeout,
+            max_silence: self.max_silence.map_or(DEFAULT_MAX_SILENCE, clamp),
+            reply_timeout: self.redis.reply_timeout,
+            keep_place_for: self.keep_place_for.map(clamp),
+        }
     }
 
     /// Sets how long a request waits for a notification before it tries again to acquire the lock. These retries are needed because

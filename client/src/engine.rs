@@ -60,7 +60,9 @@ mod queue;
 mod server_clock;
 mod session;
 mod session_locks;
+pub(crate) mod session_timing;
 mod session_wait;
+mod side_by_side;
 pub(crate) mod virtual_time;
 
 pub use tenure_core::store::{

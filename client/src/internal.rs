@@ -2,17 +2,22 @@
 //!
 //! This module is outside the compatibility promise: any release can change or remove its items.
 
-pub use crate::engine::virtual_time::open_in_virtual_time;
-use crate::url::DatabaseUrl;
 use std::time::Duration;
 
 use tenure_core::redis::NodeAddress;
 
 use crate::config::Config;
+pub use crate::engine::session_timing::SessionTiming;
+pub use crate::engine::virtual_time::open_in_virtual_time;
 use crate::runtime::traits::Endpoint;
 pub use crate::url::tls_mode::TlsMode;
 use crate::url::topology::Topology;
 use crate::url::{DatabaseUrl, StoreLocation};
+
+/// Returns the settings from which the timeouts of sessions follow.
+pub fn session_timing(config: &Config) -> SessionTiming {
+    config.session_timing()
+}
 
 /// Returns how the URL asks to protect the connection.
 pub fn tls_mode(url: &DatabaseUrl) -> TlsMode {

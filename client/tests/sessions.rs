@@ -5,11 +5,11 @@ use std::slice;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, mpsc};
 use std::time::Duration;
 
-use tenure_client::StoreFault;
 use tenure_client::engine::{
     Action, Bytes, ChangeNotifier, Command, Engine as _, Owner, Reply, Session, SessionLocks,
     StoreError, TokenFactory,
 };
+use tenure_client::{Config, StoreFault};
 use tenure_core::config::{LeaseConfig, Sharing, Wait};
 use tenure_core::error::{ConnectionFault, Failure};
 use tenure_core::lease::Cause;
@@ -37,6 +37,12 @@ struct ServerState {
     statements_executed: u32,
     /// The fault that affects the next statement.
     fault: Option<StatementFault>,
+    /// A statement with a shorter timeout fails. If its session has a lock, so does the test.
+    reply_time: Duration,
+    /// The session whose statements use up their timeout, and then fail.
+    silent: Option<u32>,
+    /// The limit and the reply timeout of each wait.
+    waits: Vec<(Duration, Duration)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,6 +65,9 @@ impl Server {
                 locked: BTreeMap::new(),
                 statements_executed: 0,
                 fault: None,
+                reply_time: Duration::ZERO,
+                silent: None,
+                waits: Vec::new(),
             })),
             Arc::default(),
         )
@@ -106,7 +115,11 @@ impl FakeSession {
     }
 
     /// Executes a statement, or simulates the fault that the test has set.
-    fn execute<T>(&self, statement: impl FnOnce(&mut ServerState) -> T) -> Result<T, StoreError> {
+    fn execute<T>(
+        &self,
+        timeout: Duration,
+        statement: impl FnOnce(&mut ServerState) -> T,
+    ) -> Result<T, StoreError> {
         let fault = self.server.state().fault.take();
         if fault == Some(StatementFault::SessionKilled) {
             self.server.kill(self.id);
@@ -120,6 +133,15 @@ impl FakeSession {
         match state.sessions.get_mut(&self.id) {
             Some(ends) => *ends = end,
             None => return error(StoreFault::Io),
+        }
+        if state.silent == Some(self.id) {
+            state.now = state.now + timeout;
+            return error(StoreFault::Io);
+        }
+        if timeout < state.reply_time {
+            let has_lock = state.locked.values().any(|(owner, _)| *owner == self.id);
+            assert!(!has_lock, "the holder gives up too early");
+            return error(StoreFault::Io);
         }
         match fault {
             None => Ok(statement(&mut state)),
@@ -159,7 +181,7 @@ impl Session for FakeSession {
         self.idle_timeout = limit;
     }
 
-    fn try_lock(&mut self, names: &[Bytes], _: Duration) -> Result<Vec<bool>, StoreError> {
+    fn try_lock(&mut self, names: &[Bytes], timeout: Duration) -> Result<Vec<bool>, StoreError> {
         let lock = |state: &mut ServerState, name: &Bytes| {
             let (owner, count) = state.locked.entry(name.clone()).or_insert((self.id, 0));
             let is_own = *owner == self.id;
@@ -167,7 +189,9 @@ impl Session for FakeSession {
             assert!(*count == 1 || !is_own, "a name is locked twice");
             is_own
         };
-        self.execute(|state| names.iter().map(|name| lock(state, name)).collect())
+        self.execute(timeout, |state| {
+            names.iter().map(|name| lock(state, name)).collect()
+        })
     }
 
     fn duplicate(&self) -> Option<FakeSession> {
@@ -178,21 +202,22 @@ impl Session for FakeSession {
     fn wait_for_lock(
         &mut self,
         name: &Bytes,
-        _: Duration,
+        limit: Duration,
         timeout: Duration,
         _: impl Future<Output = ()>,
     ) -> Result<bool, StoreError> {
+        self.server.state().waits.push((limit, timeout));
         let is_taken = |state: &mut ServerState| state.locked.contains_key(name);
         drop(self.server.1.wait_while(self.server.state(), is_taken));
         Ok(self.try_lock(slice::from_ref(name), timeout)?[0])
     }
 
-    fn unlock(&mut self, names: &[Bytes], _: Duration) -> Result<(), StoreError> {
+    fn unlock(&mut self, names: &[Bytes], timeout: Duration) -> Result<(), StoreError> {
         let is_own = |state: &ServerState, name| {
             let owner = state.locked.get(name);
             owner.is_some_and(|(owner, _)| *owner == self.id)
         };
-        self.execute(|state| {
+        self.execute(timeout, |state| {
             for name in names {
                 if is_own(state, name) {
                     state.locked.remove(name);
@@ -202,7 +227,7 @@ impl Session for FakeSession {
         })
     }
 
-    fn owners(&mut self, names: &[Bytes], _: Duration) -> Result<Vec<Owner>, StoreError> {
+    fn owners(&mut self, names: &[Bytes], timeout: Duration) -> Result<Vec<Owner>, StoreError> {
         let owner = |state: &ServerState, name| match state.locked.get(name) {
             None => Owner::Nobody,
             Some((owner, _)) if *owner == self.id => Owner::ThisSession,
@@ -211,7 +236,9 @@ impl Session for FakeSession {
                 kill_session_sql: format!("kill {owner}"),
             },
         };
-        self.execute(|state| names.iter().map(|name| owner(state, name)).collect())
+        self.execute(timeout, |state| {
+            names.iter().map(|name| owner(state, name)).collect()
+        })
     }
 
     fn facts(&mut self, _: Duration) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
@@ -229,17 +256,23 @@ struct Process {
     leases: LeaseTable,
     engine: SessionLocks<FakeSession>,
     request_count: u8,
+    /// The timeout of each call to the engine.
+    timeout: Duration,
 }
 
 impl Process {
     fn new(server: &Server) -> Process {
-        let mut engine = SessionLocks::new(FakeSession::new(server));
+        Process::with_engine(server, SessionLocks::new(FakeSession::new(server)))
+    }
+
+    fn with_engine(server: &Server, mut engine: SessionLocks<FakeSession>) -> Process {
         engine.open(LEASE).unwrap();
         Process {
             server: server.clone(),
             leases: LeaseTable::new(Names::new("", "me").unwrap(), 1),
             engine,
             request_count: 0,
+            timeout: LEASE,
         }
     }
 
@@ -280,7 +313,7 @@ impl Process {
             let Some(command) = self.leases.command(&op) else {
                 continue;
             };
-            let reply = self.engine.execute(&[command], LEASE).remove(0);
+            let reply = self.engine.execute(&[command], self.timeout).remove(0);
             let error = reply.as_ref().err().cloned();
             let reply = reply.unwrap_or_else(|error| {
                 let failure = Failure::Connection(ConnectionFault::Store(error.fault));
@@ -312,7 +345,7 @@ impl Process {
     /// Checks for changes, as the client does 40 times per second.
     fn check_changes(&mut self) {
         let now = self.now();
-        match self.engine.changes(Duration::MAX) {
+        match self.engine.changes(self.timeout) {
             Ok(changed) => {
                 for key in changed.unwrap_or_default() {
                     self.leases.handle_key_changed(now, &key);
@@ -363,12 +396,21 @@ fn requests_of_one_process_exclude_each_other() {
 
 /// Returns a process whose request stands in the server's queue, and a function that lets the server grant the lock to it.
 fn process_in_queue(server: &Server) -> (Process, LeaseId, impl FnOnce()) {
-    let (mut holder, mut process) = (Process::new(server), Process::new(server));
+    join_queue(Process::new(server), Process::new(server), Duration::ZERO)
+}
+
+/// Like `process_in_queue`, for a request that has already waited for `waited`.
+fn join_queue(
+    mut holder: Process,
+    mut process: Process,
+    waited: Duration,
+) -> (Process, LeaseId, impl FnOnce()) {
     let (notify, notified) = mpsc::channel();
     let notifier = ChangeNotifier::new(move || _ = notify.send(()));
     process.engine.set_change_notifier(notifier);
     let held = holder.acquire("a");
     let waiter = process.request("a", Wait::Forever);
+    holder.advance(waited);
     process.engine.set_awaited(b"a", Some(Duration::MAX));
     process.check_changes();
     let grant = move || {
@@ -377,6 +419,63 @@ fn process_in_queue(server: &Server) -> (Process, LeaseId, impl FnOnce()) {
         notified.recv().unwrap();
     };
     (process, waiter, grant)
+}
+
+#[test]
+fn limits_of_a_wait_follow_from_the_settings_however_long_it_has_lasted() {
+    let config = |more| Config::from_url(&format!("mysql://h/d?mode=session{more}")).unwrap();
+    for (config, seconds) in [
+        (config(""), [15, 5]),
+        (config("&keep_place_for=60m&reply_timeout=9s"), [3_600, 9]),
+        (config("").keep_place_for(Duration::MAX), [86_400, 5]),
+    ] {
+        let server = Server::new();
+        let engine = SessionLocks::with_config(FakeSession::new(&server), &config);
+        let process = Process::with_engine(&server, engine);
+        let (_process, _, grant) = join_queue(Process::new(&server), process, 100 * LEASE);
+        grant();
+        let [limit, timeout] = seconds.map(Duration::from_secs);
+        assert_eq!(server.state().waits, [(limit, timeout)]);
+    }
+}
+
+/// Returns a process that has one lock in session 2, and one in session 3.
+fn process_with_two_sessions(server: &Server) -> (Process, [LeaseId; 2]) {
+    let (mut process, first, grant) = process_in_queue(server);
+    let second = process.acquire("b");
+    grant();
+    process.check_changes();
+    process.timeout = LeaseConfig::new(LEASE).build().unwrap().reply_timeout();
+    (process, [first, second])
+}
+
+#[test]
+fn locks_survive_replies_that_take_longer_than_the_timeout_of_a_renewal() {
+    let server = Server::new();
+    let (mut process, [first, second]) = process_with_two_sessions(&server);
+    server.state().reply_time = LEASE / 10;
+    assert!(process.timeout < LEASE / 10);
+    process.advance(3 * LEASE);
+    assert!(process.holds(first) && process.holds(second));
+    process.leases.drop_guard(process.now(), first);
+    process.advance(3 * LEASE);
+    assert!(!server.is_locked(b"a") && process.holds(second));
+}
+
+#[test]
+fn silent_session_delays_the_others_by_an_eighth_of_their_lease() {
+    let server = Server::new();
+    let (mut process, _) = process_with_two_sessions(&server);
+    let held = ["c", "d"].map(|name| process.acquire(name));
+    server.state().silent = Some(3);
+    let (now, leases) = (process.now(), &mut process.leases);
+    leases.renew_now(now, held[0]);
+    leases.release(now, held[1]);
+    let ops: Vec<_> = std::iter::from_fn(|| leases.poll_op(now)).collect();
+    let commands: Vec<_> = ops.iter().map(|op| leases.command(op).unwrap()).collect();
+    let replies = process.engine.execute(&commands, process.timeout);
+    assert!(matches!(replies[..], [Err(_), Err(_)]));
+    assert_eq!(process.now(), now + LEASE / 8);
 }
 
 #[test]

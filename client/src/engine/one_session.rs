@@ -110,6 +110,14 @@ impl<S: Session> OneSession<S> {
         is_idle.then(|| self.session.now().saturating_since(self.used_at))
     }
 
+    pub(super) fn longest_lease(&self) -> Option<Duration> {
+        self.longest_lease.filter(|_| !self.locked.is_empty())
+    }
+
+    pub(super) fn shortest_lease(&self) -> Option<Duration> {
+        self.locked.values().map(|locked| locked.lease).min()
+    }
+
     /// Returns whether [`check`](OneSession::check) has work to do.
     pub(super) fn needs_check(&self) -> bool {
         !self.is_open() || !self.locked.is_empty() || self.has_unlocked
@@ -169,6 +177,7 @@ impl<S: Session> OneSession<S> {
         let mut replies = vec![None; commands.len()];
         // The position of the previous command for each name.
         let mut previous = HashMap::new();
+        let mut timed_out = None;
         while !pending.is_empty() {
             let (mut names, round) = (HashSet::new(), std::mem::take(&mut pending));
             let mut group = Vec::new();
@@ -191,17 +200,21 @@ impl<S: Session> OneSession<S> {
                     None => group.push(named),
                 }
             }
-            self.execute_group(group, &mut replies, timeout);
+            self.execute_group(group, &mut replies, timeout, &mut timed_out);
         }
         replies.into_iter().flatten().collect()
     }
 
     /// Executes commands with different names, and stores their replies. All commands of the same kind share one statement.
+    ///
+    /// `timed_out` is the error of a statement of this call that has had no reply. Further ones fail
+    /// with it, because each would delay the renewals in other sessions by another timeout.
     fn execute_group(
         &mut self,
         group: Vec<NamedCommand<'_, S>>,
         replies: &mut [Option<Result<Reply, StoreError>>],
         timeout: Duration,
+        timed_out: &mut Option<StoreError>,
     ) {
         let (mut releases, mut renewals, mut attempts) = (Vec::new(), Vec::new(), Vec::new());
         for named in group {
@@ -224,10 +237,20 @@ impl<S: Session> OneSession<S> {
         // Release locks first, so that waiting clients can acquire them earlier.
         let statements: [Statement<S>; 3] = [Self::release, Self::renew, Self::acquire];
         for (statement, commands) in zip(statements, [releases, renewals, attempts]) {
-            if !commands.is_empty() {
-                for (named, reply) in zip(&commands, statement(self, &commands, timeout)) {
-                    replies[named.position] = Some(reply);
+            let results = match timed_out {
+                _ if commands.is_empty() => continue,
+                Some(error) => vec![Err(error.clone()); commands.len()],
+                None => {
+                    let until = self.session.now() + timeout;
+                    let results = statement(self, &commands, timeout);
+                    let error = results.first().and_then(|result| result.as_ref().err());
+                    let is_late = |_: &_| self.is_open() && self.session.now() >= until;
+                    *timed_out = error.cloned().filter(is_late);
+                    results
                 }
+            };
+            for (named, reply) in zip(&commands, results) {
+                replies[named.position] = Some(reply);
             }
         }
     }

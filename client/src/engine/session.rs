@@ -60,6 +60,12 @@ pub trait Session: Send + 'static {
         None
     }
 
+    /// Returns the limit of one wait, unless [`keep_place_for`](crate::Config::keep_place_for) is
+    /// set. Only the reply at the end of a wait shows that its connection is alive. Default: 15 s.
+    fn default_wait_limit(&self) -> Duration {
+        Duration::from_secs(15)
+    }
+
     /// Waits in the server's queue for a name. Returns `true` if this call has locked it, and `false` if it certainly has not. The wait
     /// ends after `limit`, and the server may take `timeout` longer to reply. The idle timeout must be in effect when the lock is granted.
     ///

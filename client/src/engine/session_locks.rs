@@ -14,7 +14,10 @@ use tenure_core::time::Tick;
 use super::engine_trait::{Bytes, ChangeNotifier, Engine, KeyInfo, PollingSettings, StoreError};
 use super::one_session::{OneSession, Replies, reply_without_lock};
 use super::session::{Owner, Session};
+use super::session_timing::{SessionTiming, WaitEnd};
 use super::session_wait::SessionWait;
+use super::side_by_side::side_by_side;
+use crate::config::Config;
 
 /// The largest number of names in one statement.
 const MAX_NAMES_PER_STATEMENT: usize = 1_000;
@@ -22,13 +25,8 @@ const MAX_NAMES_PER_STATEMENT: usize = 1_000;
 const MAX_EXTRA_SESSIONS: usize = 4;
 /// An extra session is closed after this time without work.
 const MAX_IDLE_TIME: Duration = Duration::from_secs(10);
-/// The limit of the first wait for a key. A later wait can last as long as all before it. A limit lets the client notice a server that has
-/// gone silent. It grows because each new wait starts at the end of the queue.
-const FIRST_WAIT: Duration = Duration::from_secs(30);
 /// How long a command waits for the end of a cancelled wait: if the client holds no lock, and if a renewal could be delayed.
 const TIME_TO_CANCEL: [Duration; 2] = [Duration::from_millis(250), Duration::from_millis(10)];
-/// After a wait has failed, the client polls for this long.
-const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(2);
 /// After a wait has had to give up its connection, the client polls for this long.
 const PAUSE_AT_CONNECTION_LIMIT: Duration = Duration::from_secs(60);
 /// How long a server can take to notice that a waiting session was closed, and how often the client tries to connect in that time.
@@ -56,6 +54,7 @@ pub struct SessionLocks<S: Session> {
     /// Whether the next call of [`Engine::changes`] has more to do than to report granted waits.
     must_check: bool,
     change_notifier: ChangeNotifier,
+    timing: SessionTiming,
 }
 
 /// What is known about the requests for a key that is taken.
@@ -71,7 +70,14 @@ struct Awaited {
 impl<S: Session> SessionLocks<S> {
     /// Creates a lock store that holds its locks in the database session `session`. The client opens the session later.
     pub fn new(session: S) -> SessionLocks<S> {
+        SessionLocks::with_config(session, &Config::in_memory())
+    }
+
+    /// Like [`new`](SessionLocks::new), but takes the timeouts and
+    /// [`keep_place_for`](Config::keep_place_for) from `config` instead of using their defaults.
+    pub fn with_config(session: S, config: &Config) -> SessionLocks<S> {
         SessionLocks {
+            timing: config.session_timing(),
             template: session.duplicate(),
             sessions: vec![OneSession::new(session)],
             waits: Vec::new(),
@@ -161,23 +167,25 @@ impl<S: Session> SessionLocks<S> {
         for mut wait in mem::take(&mut self.waits) {
             let may_hold_locks = self.sessions.iter().any(|one| one.idle_time().is_none());
             let grace = TIME_TO_CANCEL[usize::from(may_hold_locks)].min(timeout / 2);
-            let pause = match wait.finish(grace * u32::from(blocks(&wait.key))) {
+            let end = match wait.finish(grace * u32::from(blocks(&wait.key))) {
                 Err(RecvTimeoutError::Timeout) => {
                     self.waits.push(wait);
                     continue;
                 }
                 Ok((session, Ok(is_granted))) => {
                     self.sessions.push(session);
-                    // Some servers count only whole seconds, so the client polls for the rest.
-                    let has_ended_early = wait.is_in_queue && !is_granted && !wait.is_cancelled();
-                    wait.time_left().min(PAUSE_AFTER_FAILURE) * u32::from(has_ended_early)
+                    match wait.is_in_queue && !is_granted && !wait.is_cancelled() {
+                        true => WaitEnd::Refused {
+                            early_by: wait.time_left(),
+                        },
+                        false => WaitEnd::AsRequested,
+                    }
                 }
                 // Closing a session is one way to cancel, and no fault.
-                Ok((_, Err(_))) if wait.is_cancelled() => Duration::ZERO,
-                // If the server has gone, the request finds out with its next attempt.
-                Ok((_, Err(_))) | Err(RecvTimeoutError::Disconnected) => PAUSE_AFTER_FAILURE,
+                Ok((_, Err(_))) if wait.is_cancelled() => WaitEnd::AsRequested,
+                Ok((_, Err(_))) | Err(RecvTimeoutError::Disconnected) => WaitEnd::Failed,
             };
-            self.polls_until = self.polls_until.max(self.now() + pause);
+            self.polls_until = self.polls_until.max(self.now() + end.pause());
             match wait.is_in_queue && self.awaited.contains_key(&wait.key) {
                 true => self.changed.push(wait.key),
                 false => self.must_check = true,
@@ -209,41 +217,63 @@ impl<S: Session> SessionLocks<S> {
                 None => self.new_session(),
             };
             let Some(session) = session else { return };
-            let limit = FIRST_WAIT.max(now.saturating_since(awaited.since));
-            let limit = limit.min(awaited.until.saturating_since(now));
+            let time_left = awaited.until.saturating_since(now);
+            let default = session.session.default_wait_limit();
+            let limit = self.timing.wait_limit(default, time_left);
             let (lock, notifier) = ((key.clone(), awaited.lease), self.change_notifier.clone());
-            self.waits
-                .push(SessionWait::start(session, lock, limit, notifier));
+            self.waits.push(SessionWait::start(
+                session,
+                lock,
+                limit,
+                self.timing,
+                notifier,
+            ));
         }
     }
 
+    /// Returns the timeout for the statements of each session, in a call with this timeout.
+    fn statement_timeouts(&self, timeout: Duration) -> Vec<Duration> {
+        let timeouts = self.sessions.iter().enumerate().map(move |(at, one)| {
+            let others = self.sessions[..at].iter().chain(&self.sessions[at + 1..]);
+            let other_lease = others.filter_map(OneSession::shortest_lease).min();
+            self.timing
+                .statement_timeout(timeout, one.longest_lease(), other_lease)
+        });
+        timeouts.collect()
+    }
+
     /// Calls `call` for each session that is concerned, with the items for its locks. Returns the results in the order of the items.
-    fn on_sessions<'a, T: ?Sized, R: Clone>(
+    fn on_sessions<'a, T: ?Sized + Sync, R: Clone + Send>(
         &mut self,
         items: &[&'a T],
         key: impl Fn(&T) -> &[u8],
         timeout: Duration,
-        call: impl Fn(&mut OneSession<S>, &[&'a T], Duration) -> Vec<Result<R, StoreError>>,
+        call: impl Fn(&mut OneSession<S>, &[&'a T], Duration) -> Vec<Result<R, StoreError>> + Sync,
     ) -> Vec<Result<R, StoreError>> {
         if let [only] = &mut self.sessions[..] {
+            let timeout = self
+                .timing
+                .statement_timeout(timeout, only.longest_lease(), None);
             return call(only, items, timeout);
         }
-        let (started_at, main) = (Instant::now(), self.main_session(timeout));
-        let (main, count) = match main {
-            Ok(main) => (main, self.sessions.len()),
+        let main = match self.main_session(timeout) {
+            Ok(main) => main,
             Err(error) => return vec![Err(error); items.len()],
         };
         let route = |item: &&T| self.session_of(key(item)).unwrap_or(main);
         let routes: Vec<usize> = items.iter().map(route).collect();
-        let results = self.sessions.iter_mut().enumerate().map(|(at, session)| {
+        let (timeouts, call) = (self.statement_timeouts(timeout), &call);
+        let sessions = zip(&mut self.sessions, timeouts).enumerate();
+        let calls = sessions.filter_map(|(at, (session, timeout))| {
             let own = zip(items, &routes).filter(|(_, route)| **route == at);
-            match &Vec::from_iter(own.map(|(item, _)| *item))[..] {
-                [] => Vec::new().into_iter(),
-                own => call(session, own, share(timeout, started_at, count - at)).into_iter(),
-            }
+            let own: Vec<&T> = own.map(|(item, _)| *item).collect();
+            (!own.is_empty()).then_some(move || (at, call(session, &own, timeout).into_iter()))
         });
-        let mut results: Vec<_> = results.collect();
-        routes.iter().flat_map(|at| results[*at].next()).collect()
+        let mut results: HashMap<_, _> = side_by_side(calls.collect()).into_iter().collect();
+        routes
+            .iter()
+            .filter_map(|at| results.get_mut(at)?.next())
+            .collect()
     }
 
     /// Answers a command for a key that is in the server's queue. As long as the wait runs, the lock is taken.
@@ -274,7 +304,6 @@ impl<S: Session> SessionLocks<S> {
 
     /// Checks each session, and polls the awaited keys that are not in the server's queue.
     fn check_sessions(&mut self, timeout: Duration) -> Result<(), StoreError> {
-        let started_at = Instant::now();
         // Polling would open a further session, while one for this key is already being opened.
         let is_polled = |key: &&Bytes| match self.sessions.is_empty() {
             true => !self.has_wait(key),
@@ -286,11 +315,17 @@ impl<S: Session> SessionLocks<S> {
             true => None,
             false => Some(self.main_session(timeout)?),
         };
-        for at in (0..self.sessions.len()).rev() {
+        let timeouts = self.statement_timeouts(timeout);
+        let is_awaited = |key: &[u8]| self.awaited.contains_key(key);
+        let sessions = zip(&mut self.sessions, timeouts).enumerate();
+        let checks = sessions.filter_map(|(at, (session, timeout))| {
             let polled = if main == Some(at) { &polled[..] } else { &[] };
-            let is_awaited = |key: &[u8]| self.awaited.contains_key(key);
-            let timeout = share(timeout, started_at, at + 1);
-            let is_needed = match self.sessions[at].check(polled, is_awaited, timeout) {
+            let has_work = session.needs_check() || !polled.is_empty();
+            has_work.then_some(move || (at, session.check(polled, is_awaited, timeout)))
+        });
+        let mut results: HashMap<_, _> = side_by_side(checks.collect()).into_iter().collect();
+        for at in (0..self.sessions.len()).rev() {
+            let is_needed = match results.remove(&at).unwrap_or(Ok(Vec::new())) {
                 Ok(keys) => {
                     keys.iter().for_each(|key| _ = self.awaited.remove(key));
                     self.changed.extend(keys);
@@ -307,13 +342,6 @@ impl<S: Session> SessionLocks<S> {
         }
         Ok(())
     }
-}
-
-/// Returns the time for the next of `count` sessions, in a call that has begun at `started_at`. One silent session must not delay the others
-/// beyond the timeout of the call.
-fn share(timeout: Duration, started_at: Instant, count: usize) -> Duration {
-    let share = timeout.saturating_sub(started_at.elapsed()) / count as u32;
-    share.max(timeout / 10)
 }
 
 impl<S: Session> Engine for SessionLocks<S> {

@@ -10,11 +10,8 @@ use futures_channel::oneshot;
 use super::engine_trait::{Bytes, ChangeNotifier, StoreError};
 use super::one_session::OneSession;
 use super::session::Session;
+use super::session_timing::SessionTiming;
 
-/// How long a session may take to open. The client polls in the meantime.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a session may take to reply after the limit of its wait.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// A wait that ends within this time is not cancelled. That saves a connection when a request times out.
 const ENDS_SOON: Duration = Duration::from_millis(50);
 
@@ -39,6 +36,7 @@ impl<S: Session> SessionWait<S> {
         mut session: OneSession<S>,
         (key, lease): (Bytes, Duration),
         limit: Duration,
+        timing: SessionTiming,
         notifier: ChangeNotifier,
     ) -> SessionWait<S> {
         let (cancel, cancelled) = oneshot::channel();
@@ -54,8 +52,10 @@ impl<S: Session> SessionWait<S> {
         let run = move || {
             let cancelled = Box::pin(async { _ = cancelled.await });
             let granted = match session.is_open() {
-                true => session.wait_for_lock((&key, lease), limit, REPLY_TIMEOUT, cancelled),
-                false => session.open(CONNECT_TIMEOUT).map(|()| false),
+                true => {
+                    session.wait_for_lock((&key, lease), limit, timing.reply_timeout, cancelled)
+                }
+                false => session.open(timing.connect_timeout).map(|()| false),
             };
             if finish.send((session, granted)).is_ok() {
                 notifier.notify();

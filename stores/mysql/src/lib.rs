@@ -131,7 +131,7 @@ pub fn open<B: Runtime>(runtime: B, config: &Config) -> Result<(Locks, Driver), 
         true => open_with(
             runtime,
             config,
-            SessionLocks::new(MySqlSession::new(address(config)?)),
+            SessionLocks::with_config(MySqlSession::new(address(config)?), config),
         ),
         false => open_with(runtime, config, engine(config)?),
     }

@@ -3,7 +3,7 @@
 use std::iter::zip;
 use std::sync::Arc;
 
-use tenure_client::internal::tls_mode;
+use tenure_client::internal::{SessionTiming, session_timing, tls_mode};
 use tenure_client::{Config, DatabaseUrl, Error, Reason};
 
 use crate::connection::AbandonedThreads;
@@ -12,6 +12,7 @@ use crate::connection::AbandonedThreads;
 pub(crate) struct Address {
     pub(crate) driver_config: oracledb::Config,
     pub(crate) has_tls: bool,
+    pub(crate) timing: SessionTiming,
     pub(crate) abandoned_threads: AbandonedThreads,
 }
 
@@ -45,6 +46,7 @@ pub(crate) fn of(config: &Config) -> Result<Vec<Arc<Address>>, Error> {
         Ok(Arc::new(Address {
             driver_config: driver_config.map_err(|_| invalid("check the host of the URL"))?,
             has_tls,
+            timing: session_timing(config),
             abandoned_threads: AbandonedThreads::default(),
         }))
     };

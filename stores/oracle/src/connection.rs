@@ -12,9 +12,6 @@ use crate::address::Address;
 use crate::error;
 use crate::handles::Handles;
 
-/// After this long without a reply, the session counts as ended. The server may end the session of a client that it cannot reach, so the
-/// client must not trust its locks for a whole lease.
-pub(crate) const MAX_SILENCE: Duration = Duration::from_secs(15);
 /// How long the server has to show that it would answer a logout.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// With more abandoned threads than this, each further one delays the next connection by one more second.

@@ -38,6 +38,7 @@
 //!
 //! When the connection ends, all its locks are lost, and [`lost`](tenure_client::Held::lost) is ready within 100 ms. Another client may
 //! already have acquired them by then. If the server does not reply for 15 s, the client reports its locks as lost, whatever their lease is.
+//! [`Config::max_silence`] sets this time.
 //!
 //! If a process freezes, its locks stay taken until it continues, or until an administrator ends its session. An administrator can limit
 //! this with `MAX_IDLE_TIME`.
@@ -93,5 +94,5 @@ use session::OracleSession;
 /// [`Error::Misconfigured`] if the settings name no Oracle database, user or password, or if a prefix, label, timeout or default is invalid.
 pub fn open<B: Runtime>(runtime: B, config: &Config) -> Result<(Locks, Driver), Error> {
     let session = OracleSession::new(address::of(config)?);
-    open_with(runtime, config, SessionLocks::new(session))
+    open_with(runtime, config, SessionLocks::with_config(session, config))
 }

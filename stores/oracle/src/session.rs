@@ -13,7 +13,7 @@ use tenure_client::system::Clock;
 use tenure_core::time::Tick;
 
 use crate::address::Address;
-use crate::connection::{Connection, MAX_SILENCE};
+use crate::connection::Connection;
 use crate::error;
 use crate::handles::{Handles, REFRESH_INTERVAL};
 use crate::name::CharacterSet;
@@ -21,8 +21,6 @@ use crate::statements::MAX_LOCKS;
 
 const GREETING: &str = "select sys_context('USERENV','DATABASE_ROLE'), sys_context('USERENV','LANGUAGE'), \
     sys_context('USERENV','CON_NAME') from dual";
-/// A login is slow and cannot be stopped. If its caller has less time than this, the login goes on, and the next caller uses it.
-const MIN_LOGIN_TIME: Duration = Duration::from_secs(5);
 /// A wait of 4.95 s counts as one of 5 s. If it were split in two, it would lose its place in the queue.
 const WAIT_TOLERANCE: Duration = Duration::from_millis(100);
 
@@ -71,7 +69,9 @@ impl OracleSession {
     }
 
     fn open_at(&mut self, at: usize, timeout: Duration) -> Result<(), StoreError> {
-        let (deadline, limit) = (Instant::now() + timeout, timeout.max(MIN_LOGIN_TIME));
+        let deadline = Instant::now() + timeout;
+        // A login cannot be stopped. If its caller has less time, the next caller uses it.
+        let limit = timeout.max(self.addresses[at].timing.connect_timeout);
         let mut connection = match self.logins.remove(&at) {
             Some(connection) => connection,
             None => Connection::start(&self.addresses[at], limit)?,
@@ -99,6 +99,16 @@ impl OracleSession {
         self.connection.as_mut().ok_or_else(error::closed)
     }
 
+    /// Runs `work`, which must not wait for a lock.
+    fn call<T: Send + 'static>(
+        &mut self,
+        deadline: Instant,
+        work: impl FnOnce(&oracledb::Connection, &mut Handles) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, StoreError> {
+        let connection = self.connection()?;
+        connection.call(deadline, connection.address.timing.max_silence, work)
+    }
+
     /// Calls `work` for each batch of names, and joins the results.
     fn in_batches<T: Send + 'static>(
         &mut self,
@@ -112,8 +122,7 @@ impl OracleSession {
                 let names: Vec<&str> = batch.iter().map(String::as_str).collect();
                 work(handles, connection, &names)
             };
-            let result = self.connection()?.call(deadline, MAX_SILENCE, call);
-            results.extend(result?);
+            results.extend(self.call(deadline, call)?);
         }
         Ok(results)
     }
@@ -198,12 +207,10 @@ impl Session for OracleSession {
     fn owners(&mut self, names: &[String], timeout: Duration) -> Result<Vec<Owner>, StoreError> {
         let deadline = Instant::now() + timeout;
         if names.is_empty() {
-            return self
-                .connection()?
-                .call(deadline, MAX_SILENCE, |connection, handles| {
-                    handles.keep_alive(connection, true, Instant::now())?;
-                    Ok(Vec::new())
-                });
+            return self.call(deadline, |connection, handles| {
+                handles.keep_alive(connection, true, Instant::now())?;
+                Ok(Vec::new())
+            });
         }
         self.in_batches(names, deadline, |handles, connection, names| {
             handles.keep_alive(connection, false, Instant::now())?;

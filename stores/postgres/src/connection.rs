@@ -179,7 +179,9 @@ impl PostgresConnection {
         Ok(replies)
     }
 
-    /// Executes a message that waits for a lock. Returns `false` if `lock_timeout` has ended it, or if it was cancelled because `cancelled`
+    /// Executes a message that waits for a lock, and returns whether it has selected a row.
+    ///
+    /// Also returns `false` if `lock_timeout` has ended it, or if it was cancelled because `cancelled`
     /// became ready. After an error, the connection must not be used again, because the cancellation could hit another statement.
     pub(crate) fn wait(
         &self,
@@ -189,8 +191,12 @@ impl PostgresConnection {
     ) -> Result<bool, PostgresError> {
         let (client, cancel) = (self.client()?, Arc::clone(&self.login.cancel));
         let wait = async move {
-            let (reply, end) = match select(pin!(client.batch_execute(&sql)), cancelled).await {
-                Either::Left((Ok(()), _)) => return Ok(true),
+            let (reply, end) = match select(pin!(client.simple_query(&sql)), cancelled).await {
+                Either::Left((Ok(reply), _)) => {
+                    return Ok(reply
+                        .iter()
+                        .any(|part| matches!(part, SimpleQueryMessage::Row(_))));
+                }
                 Either::Left((reply, _)) => (reply, SqlState::LOCK_NOT_AVAILABLE),
                 Either::Right(((), reply)) => {
                     let reply = time::timeout(CANCEL_TIMEOUT, join(cancel(), reply)).await;
@@ -201,7 +207,7 @@ impl PostgresConnection {
             match reply {
                 Err(error) if error.code() == Some(&end) => Ok(false),
                 Err(error) => Err(error::of(&error)),
-                Ok(()) => Err(error::closed()),
+                Ok(_) => Err(error::closed()),
             }
         };
         let done = self

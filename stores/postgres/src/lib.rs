@@ -127,7 +127,7 @@ pub fn open<B: Runtime>(runtime: B, config: &Config) -> Result<(Locks, Driver), 
         true => open_with(
             runtime,
             config,
-            SessionLocks::new(PostgresSession::new(address(config)?)),
+            SessionLocks::with_config(PostgresSession::new(address(config)?), config),
         ),
         false => open_with(runtime, config, engine(config)?),
     }

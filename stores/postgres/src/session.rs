@@ -21,7 +21,8 @@ use crate::login::Listener;
 const MIN_VERSION: i32 = 140_000;
 
 const GREETING: &str =
-    "select pg_backend_pid(), pg_is_in_recovery(), current_setting('server_version_num')::int";
+    "select pg_backend_pid(), pg_is_in_recovery(), current_setting('server_version_num')::int,
+    extract(epoch from current_setting('deadlock_timeout')::interval)::float8";
 
 /// Without this, the server plans a prepared statement again for each array.
 const PLAN_ONCE: &str = "set plan_cache_mode = force_generic_plan";
@@ -29,8 +30,8 @@ const PLAN_ONCE: &str = "set plan_cache_mode = force_generic_plan";
 /// Without this, a waiting server process does not notice that its client has gone. Servers on Windows refuse it.
 const CHECK_CLIENT: &str = "set client_connection_check_interval = 100";
 
-/// A waiting statement has a snapshot, which holds back `vacuum` and `create index concurrently`. So it does not last longer than this.
-const MAX_WAIT: Duration = Duration::from_secs(300);
+/// A waiting statement has a snapshot, which holds back `vacuum` and `create index concurrently`.
+const DEFAULT_WAIT_LIMIT: Duration = Duration::from_millis(500);
 
 const FACTS: &str = "select name, setting from pg_settings where name in ('server_version', 'max_connections', 'superuser_reserved_connections')
     union all select 'used_connections', sum(numbackends)::text from pg_stat_database";
@@ -103,6 +104,7 @@ pub(crate) struct PostgresSession {
     connection: Result<PostgresConnection, PostgresError>,
     statements: Vec<Statement>,
     idle_timeout: Option<Duration>,
+    deadlock_timeout: Duration,
     change_notifier: ChangeNotifier,
     clock: Clock,
 }
@@ -114,6 +116,7 @@ impl PostgresSession {
             connection: Err(error::closed()),
             statements: Vec::new(),
             idle_timeout: None,
+            deadlock_timeout: Duration::MAX,
             change_notifier: ChangeNotifier::new(|| ()),
             clock: Clock::new(),
         }
@@ -169,6 +172,8 @@ impl Session for PostgresSession {
                 "use PostgreSQL 14 or newer for session locks; or use leases, without mode=session";
             return Err(StoreError::new(StoreFault::Unusable, text));
         }
+        self.deadlock_timeout =
+            Duration::try_from_secs_f64(greeting.get(3)).unwrap_or(Duration::MAX);
         connection.start(PLAN_ONCE.to_owned());
         connection.start(CHECK_CLIENT.to_owned());
         self.statements = connection.prepare(left(), &PREPARED, TYPES)?;
@@ -205,6 +210,12 @@ impl Session for PostgresSession {
         Some(PostgresSession::new(self.address.clone()))
     }
 
+    /// A holder that builds an index waits for the snapshot of the waiter. That is a deadlock, so the
+    /// wait must end before the server looks for one.
+    fn default_wait_limit(&self) -> Duration {
+        DEFAULT_WAIT_LIMIT.min(self.deadlock_timeout / 2)
+    }
+
     fn wait_for_lock(
         &mut self,
         id: &i64,
@@ -212,9 +223,15 @@ impl Session for PostgresSession {
         timeout: Duration,
         cancelled: impl Future<Output = ()> + Send + Unpin + 'static,
     ) -> Result<bool, StoreError> {
-        let limit = limit.min(MAX_WAIT);
+        // The block catches the timeout, because the server would log each one as an error.
         let sql = format!(
-            "set idle_session_timeout = {}; set local statement_timeout = 0; set local lock_timeout = {}; select pg_advisory_lock('{id}'::bigint)",
+            "set idle_session_timeout = {}; set local statement_timeout = 0; set local lock_timeout = {};
+            do $$ begin
+                perform pg_advisory_lock('{id}'::bigint);
+                perform set_config('tenure.granted', 'yes', true);
+            exception when lock_not_available then null;
+            end $$;
+            select 1 where current_setting('tenure.granted', true) = 'yes'",
             self.idle_timeout_ms(),
             limit.as_millis().max(1),
         );

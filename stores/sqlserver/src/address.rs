@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use socket2::{SockRef, TcpKeepalive};
 use tenure_client::engine::StoreError;
-use tenure_client::internal::{TlsMode, tls_mode};
+use tenure_client::internal::{TlsMode, session_timing, tls_mode};
 use tenure_client::{Config, DatabaseUrl, Error, Reason, StoreFault, Tls};
 use tiberius::error::Error as DriverError;
 use tiberius::{AuthMethod, EncryptionLevel, SqlBrowser as _};
@@ -18,15 +18,15 @@ pub(crate) type Client = tiberius::Client<Compat<TcpStream>>;
 
 /// Azure redirects once. The limit ends a loop.
 const MAX_REDIRECTS: usize = 5;
-/// While a statement waits for a lock, only these probes show that the server is gone.
-const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
-    .with_time(Duration::from_secs(10))
-    .with_interval(Duration::from_secs(1));
+/// The idle time after which TCP checks the connection, and how many probes Linux then sends.
+const KEEPALIVE: Duration = Duration::from_secs(10);
+const KEEPALIVE_PROBES: u32 = 9;
 
 /// A database, and how to log in there.
 #[derive(Clone)]
 pub(crate) struct Address {
     url: DatabaseUrl,
+    pub(crate) max_silence: Duration,
 }
 
 /// The server of one attempt to log in.
@@ -56,7 +56,10 @@ impl Address {
             // The driver reads the files for each connection. Report a wrong one at once.
             Tls::config_for_database(url).map_err(|text| invalid(&text))?;
         }
-        Ok(Address { url: url.clone() })
+        Ok(Address {
+            url: url.clone(),
+            max_silence: session_timing(config).max_silence,
+        })
     }
 
     /// Connects and logs in. Also returns whether the connection is encrypted.
@@ -101,7 +104,12 @@ impl Address {
         place.multi_subnet_failover(self.url.setting("multi_subnet_failover") == Some("true"));
         let stream = TcpStream::connect_named(&place).await;
         let stream = stream.map_err(|error| error::of_connect(&error, &place.get_addr()))?;
-        let probes = SockRef::from(&stream).set_tcp_keepalive(&KEEPALIVE);
+        // The probes must not end the session before `max_silence` does.
+        let interval = (self.max_silence / KEEPALIVE_PROBES).max(Duration::from_secs(1));
+        let keepalive = TcpKeepalive::new()
+            .with_time(KEEPALIVE)
+            .with_interval(interval);
+        let probes = SockRef::from(&stream).set_tcp_keepalive(&keepalive);
         probes.map_err(|error| error::of(&error.into()))?;
         Ok(stream)
     }

@@ -17,16 +17,13 @@ use tokio::time;
 use crate::address::{Address, Client};
 use crate::error;
 
-/// The client ends the session when a statement has had no reply for this long. The server ends the session of an unreachable client after
-/// about 35 s, and the holders must know of the loss before that.
-const MAX_SILENCE: Duration = Duration::from_secs(15);
-
 type Reply = Result<Vec<Row>, DriverError>;
 
 /// A connection to the server, which is one session there. Dropping it closes the socket, and does not wait.
 pub(crate) struct Connection {
     state: State,
     runtime: OwnRuntime,
+    max_silence: Duration,
     pub(crate) is_encrypted: bool,
 }
 
@@ -53,6 +50,7 @@ impl Connection {
         Ok(Connection {
             state: State::Idle(Box::new(client)),
             runtime,
+            max_silence: server.max_silence,
             is_encrypted,
         })
     }
@@ -126,7 +124,7 @@ impl Connection {
         let State::Busy { exchange, sent_at } = &mut self.state else {
             return Err(error::closed());
         };
-        let give_up_at = *sent_at + MAX_SILENCE;
+        let give_up_at = *sent_at + self.max_silence;
         let Some((client, reply)) = self.runtime.run(until.min(give_up_at), exchange) else {
             let error = error::no_reply(*sent_at);
             if Instant::now() >= give_up_at {

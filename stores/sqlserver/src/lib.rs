@@ -36,7 +36,7 @@
 //! client may already have acquired the locks by then. Each renewal also asks the server whether the session still holds its lock.
 //!
 //! The server ends the session of an unreachable client after about 35 s. So after 15 s without a reply, the client ends the session
-//! itself and reports the loss, even if the lease is longer.
+//! itself and reports the loss, even if the lease is longer. [`Config::max_silence`] sets this time.
 //!
 //! The server does not end an idle session. **A frozen process keeps its locks** until it continues, or an administrator ends its session.
 //! [`force_release`](Locks::force_release) fails with the statements for that.
@@ -75,5 +75,5 @@ use session::SqlServerSession;
 /// timeout or default is invalid.
 pub fn open<B: Runtime>(runtime: B, config: &Config) -> Result<(Locks, Driver), Error> {
     let session = SqlServerSession::new(Address::of(config)?);
-    open_with(runtime, config, SessionLocks::new(session))
+    open_with(runtime, config, SessionLocks::with_config(session, config))
 }

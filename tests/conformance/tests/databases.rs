@@ -4,6 +4,8 @@
 mod load;
 #[path = "databases/results.rs"]
 mod results;
+#[path = "databases/session_faults.rs"]
+mod session_faults;
 #[path = "databases/session_waits.rs"]
 mod session_waits;
 

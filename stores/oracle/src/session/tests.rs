@@ -101,7 +101,7 @@ fn on_a_silent_server_every_call_returns_by_its_deadline() {
             error::no_reply().text
         );
         session.close();
-        assert_in_time!(started_at.elapsed() < MAX_SILENCE / 2);
+        assert_in_time!(started_at.elapsed() < session.addresses[0].timing.max_silence / 2);
     }
     server.freeze(false);
     server.wait_for_count("sessions", |count| count == 0);

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use tenure_blocking::{BlockingLock, BlockingLocks, Error};
+use tenure_support::assert_in_time;
 use tenure_support::servers::oracle::Oracle;
 
 use crate::{LONG, connect, connect_driver, is_free, request_by_hand};
@@ -99,4 +100,14 @@ fn missing_privilege_is_named() {
     let error = connect(&server.url()).try_acquire("a").unwrap_err();
     assert!(matches!(error, Error::Denied(_)), "{error:?}");
     assert!(error.to_string().contains("grant execute on sys.dbms_lock"));
+}
+
+#[test]
+fn max_silence_sets_when_silence_is_a_loss() {
+    let server = Oracle::start_stand_in();
+    let locks = connect(&(server.url() + "?max_silence=2s"));
+    let lock = locks.lock("hasty").lease(10 * LONG).acquire().unwrap();
+    server.freeze(true);
+    assert_in_time!(lock.lost_timeout(Duration::from_secs(12)).is_some());
+    server.freeze(false);
 }

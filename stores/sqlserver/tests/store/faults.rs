@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use tenure_support::assert_in_time;
 use tenure_support::servers::sqlserver::SqlServer;
 
 use crate::{LONG, connect, eventually, is_taken};
@@ -120,4 +121,14 @@ fn frozen_holder_keeps_its_lock_and_force_release_says_how_to_end_it() {
     );
     relay.kill();
     let _lock = other.lock("frozen").wait(LONG).acquire().unwrap();
+}
+
+#[test]
+fn max_silence_sets_when_silence_is_a_loss() {
+    let server = SqlServer::start();
+    let locks = connect(&(server.url() + "&max_silence=2s"));
+    let lock = locks.lock("hasty").lease(10 * LONG).acquire().unwrap();
+    server.freeze(true);
+    assert_in_time!(lock.lost_timeout(Duration::from_secs(12)).is_some());
+    server.freeze(false);
 }

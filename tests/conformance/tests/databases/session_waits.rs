@@ -7,12 +7,15 @@ use std::time::Duration;
 use tenure_client::{Attempt, Config, Error, Lock, Locks};
 use tenure_support::ServerVersion;
 use tenure_support::servers::{mysql, postgres};
-use tenure_support::wait_until;
+use tenure_support::{assert_in_time, wait_until};
 use tenure_tokio::TokioRuntime;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinHandle;
 
 use super::LONG;
+
+/// With this, no wait ends by itself during a test.
+const KEEPS_PLACE: &str = "&keep_place_for=5m";
 
 /// Executes statements. Returns the single column of the first result.
 type Session = Box<dyn FnMut(&str) -> Vec<String> + Send>;
@@ -105,11 +108,15 @@ impl Setup {
 
     /// Waits until the clients of earlier checks have gone, and connects.
     fn only_client(&self) -> Locks {
-        wait_until("no client is left", || self.connections().is_empty());
-        self.client()
+        self.only_client_with("")
     }
 
-    fn client(&self) -> Locks {
+    fn only_client_with(&self, parameters: &str) -> Locks {
+        wait_until("no client is left", || self.connections().is_empty());
+        self.client(parameters)
+    }
+
+    fn client(&self, parameters: &str) -> Locks {
         let (url, open): (_, fn(_, &_) -> _) = match &self.server {
             Server::Postgres(server) => {
                 let folder = server.folder().display();
@@ -118,7 +125,7 @@ impl Setup {
             }
             Server::MySql(server) => (server.url_of("app", "app"), tenure_mysql::open),
         };
-        let config = Config::from_url(&format!("{url}&mode=session")).unwrap();
+        let config = Config::from_url(&format!("{url}&mode=session{parameters}")).unwrap();
         let _context = self.runtime.enter();
         let (locks, driver) = open(TokioRuntime::new(), &config).unwrap();
         self.runtime.spawn(driver);
@@ -157,7 +164,7 @@ impl Setup {
 }
 
 fn waiter_keeps_its_place_on_its_only_connection(setup: &Setup) {
-    let (locks, holder) = (setup.only_client(), setup.hold(&["a"]));
+    let (locks, holder) = (setup.only_client_with(KEEPS_PLACE), setup.hold(&["a"]));
     let connections = setup.connections();
     let timed_out = locks.lock("a").wait(Duration::from_millis(100)).acquire();
     assert!(matches!(
@@ -208,7 +215,7 @@ fn further_waiters_poll_beyond_the_limit_of_connections(setup: &Setup) {
 }
 
 fn cancelled_waits_leave_nothing_behind(setup: &Setup) {
-    let clients = [setup.only_client(), setup.client()];
+    let clients = [setup.only_client_with(KEEPS_PLACE), setup.client("")];
     setup.beside_a_stream("c", || {
         thread::scope(|scope| {
             for (mut random, locks) in (1_u64..).zip(&clients) {
@@ -261,7 +268,7 @@ fn client_works_if_it_may_have_only_one_connection(setup: &Setup) {
         "alter role app connection limit 1",
         "alter user app@localhost with max_user_connections 1",
     );
-    let (locks, holder) = (setup.only_client(), setup.hold(&["e"]));
+    let (locks, holder) = (setup.only_client_with(KEEPS_PLACE), setup.hold(&["e"]));
     let request = setup.start_waiting(&locks, "e");
     setup.wait_for_waiters(1);
     let attempt = setup.runtime.block_on(locks.try_acquire("free")).unwrap();
@@ -283,6 +290,36 @@ fn check(server: Server) {
 #[test]
 fn on_postgres() {
     check(Server::Postgres(postgres::Server::start(&[])));
+}
+
+#[test]
+fn postgresql_waiter_lets_the_holder_build_indexes_and_logs_no_timeouts() {
+    let setup = Setup::new(Server::Postgres(postgres::Server::start(&[])));
+    let mut holder = setup.hold(&["migrate"]);
+    // A busy machine can end a wait late. The waiter keeps the default of 1 s.
+    holder("set deadlock_timeout = '20s'; set statement_timeout = '25s'");
+    holder("create table orders (id int)");
+    let request = setup.start_waiting(&setup.client(""), "migrate");
+    for _ in 0..3 {
+        setup.wait_for_waiters(1);
+        holder("create index concurrently on orders (id)");
+    }
+    if let Server::Postgres(server) = &setup.server {
+        let log = server.log();
+        assert!(!log.contains("lock timeout"), "{log}");
+        assert_in_time!(!log.contains("deadlock detected"), "{log}");
+    }
+    holder("alter role app set deadlock_timeout = 200");
+    let hasty = setup.start_waiting(&setup.client(""), "migrate");
+    for limit in [500, 100] {
+        let waits = format!(
+            "select '' from pg_stat_activity where usename = 'app' and query like '%lock_timeout = {limit};%'"
+        );
+        wait_until("a wait has this limit", || !holder(&waits).is_empty());
+    }
+    hasty.abort();
+    drop((setup.runtime.block_on(hasty), holder));
+    assert!(setup.finish(request).is_held());
 }
 
 #[test]
