@@ -66,7 +66,8 @@ const ORACLE_ONLY: Table = &[
     ),
     ("wallet_location my_wallet_directory", Sets("wallet")),
     ("wallet_password", Sets("wallet_password")),
-    ("ssl_server_dn_match", Allows(TRUE)),
+    // Many published descriptors turn this off. The driver checks the name anyway.
+    ("ssl_server_dn_match", Ignored),
     (
         "ssl_server_cert_dn server_name",
         Refused("remove it, and connect to the host name in the server's certificate"),

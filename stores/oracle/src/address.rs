@@ -11,6 +11,7 @@ use crate::connection::AbandonedThreads;
 /// One host of the database.
 pub(crate) struct Address {
     pub(crate) driver_config: oracledb::Config,
+    pub(crate) host: String,
     pub(crate) has_tls: bool,
     pub(crate) timing: SessionTiming,
     pub(crate) abandoned_threads: AbandonedThreads,
@@ -45,6 +46,7 @@ pub(crate) fn of(config: &Config) -> Result<Vec<Arc<Address>>, Error> {
         let driver_config = common.clone().set_connect_string(&descriptor);
         Ok(Arc::new(Address {
             driver_config: driver_config.map_err(|_| invalid("check the host of the URL"))?,
+            host: String::from(host),
             has_tls,
             timing: session_timing(config),
             abandoned_threads: AbandonedThreads::default(),

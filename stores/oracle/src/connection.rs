@@ -1,5 +1,6 @@
 //! A connection with a thread of its own. The driver blocks, and has no timeout for logging in or out.
 
+use std::net::ToSocketAddrs;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
@@ -45,11 +46,14 @@ impl Connection {
         if address.has_tls {
             Tls::install_provider_for_driver();
         }
-        let config = address.driver_config.clone();
-        let config = config.set_transport_connect_timeout(Some(timeout));
+        let (config, host) = (address.driver_config.clone(), address.host.clone());
         let ((jobs, queue), (report, outcomes)) = (mpsc::channel(), mpsc::channel());
         let thread = thread::Builder::new().name("tenure-oracle".to_owned());
-        let thread = thread.spawn(move || serve(config, &queue, &report));
+        let thread = thread.spawn(move || {
+            let timeout = timeout_per_address((host, 0), timeout);
+            let config = config.set_transport_connect_timeout(Some(timeout));
+            serve(config, &queue, &report);
+        });
         Ok(Connection {
             address: Arc::clone(address),
             jobs,
@@ -66,6 +70,9 @@ impl Connection {
     }
 
     /// Runs `work` on the thread, and waits for its result until `deadline`. Ends the session if `work` takes longer than `max_silence`.
+    ///
+    /// The socket has no timeout. With one, Linux interrupts a read after a pause of the process or
+    /// a signal, and the driver does not repeat the read.
     pub(crate) fn call<T: Send + 'static>(
         &mut self,
         deadline: Instant,
@@ -78,8 +85,6 @@ impl Connection {
         let (sender, result) = mpsc::sync_channel(1);
         // If the thread has ended, `wait` reports that.
         let _ = self.jobs.send(Box::new(move |connection, handles| {
-            let limit = connection.set_call_timeout(Some(max_silence));
-            limit.map_err(error::of)?;
             let _ = sender.send(work(connection, handles)?);
             Ok(())
         }));
@@ -126,6 +131,12 @@ impl Drop for Connection {
     }
 }
 
+/// The driver tries the addresses of a host in turn, so a silent one must not use up `timeout`.
+fn timeout_per_address(host: impl ToSocketAddrs, timeout: Duration) -> Duration {
+    let count = host.to_socket_addrs().map_or(1, Iterator::count);
+    timeout / count.max(1) as u32
+}
+
 /// Logs in, runs the jobs, and logs out.
 fn serve(config: oracledb::Config, jobs: &Receiver<Job>, outcomes: &Sender<Outcome>) {
     let connection = match oracledb::connect(config) {
@@ -142,8 +153,8 @@ fn serve(config: oracledb::Config, jobs: &Receiver<Job>, outcomes: &Sender<Outco
     let _ = connection.ping();
 }
 
-/// The threads of closed connections that were still waiting for the server, each with the time of closing. A login on a silent server
-/// ends only when the server closes the socket.
+/// The threads of closed connections that were still waiting for the server, each with the time of closing. A login or a call on a silent
+/// server ends only when the server replies or closes the socket.
 #[derive(Default)]
 pub(crate) struct AbandonedThreads(Mutex<Vec<(JoinHandle<()>, Instant)>>);
 
@@ -164,5 +175,20 @@ impl AbandonedThreads {
             true => Err(error::too_many_threads(threads.len())),
             false => Ok(()),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::SocketAddr;
+
+    use super::*;
+
+    #[test]
+    fn addresses_of_a_host_share_the_timeout() {
+        let addresses = [SocketAddr::from(([127, 0, 0, 1], 0)); 3];
+        let seconds =
+            |count| timeout_per_address(&addresses[..count], Duration::from_secs(6)).as_secs();
+        assert_eq!([0, 1, 3].map(seconds), [6, 6, 2]);
     }
 }

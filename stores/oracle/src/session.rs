@@ -191,7 +191,14 @@ impl Session for OracleSession {
         let deadline = Instant::now() + longest;
         let connection = self.connection()?;
         let locked = connection.call(deadline, longest, move |connection, handles| {
-            handles.lock(connection, &[&name], seconds, Instant::now())
+            // The session has no lock to lose. The timeout closes a silent connection, to which the
+            // server may have granted the lock.
+            connection
+                .set_call_timeout(Some(longest))
+                .map_err(error::of)?;
+            let locked = handles.lock(connection, &[&name], seconds, Instant::now())?;
+            connection.set_call_timeout(None).map_err(error::of)?;
+            Ok(locked)
         })?;
         Ok(locked == [true])
     }

@@ -61,6 +61,7 @@ fn addresses_and_tls_are_translated() {
         db1:1522:ORCL | host=db1 port=1522 sid=ORCL database=
         db1,db2:1522,db3;db4:1523/shop | host=db1,db2,db3,db4 port=1522,1522,1521,1523
         db1/shop:dedicated/shop2 | database=shop server=dedicated instance=shop2
+        (description=(address=(protocol=tcps)(host=db1))(connect_data=(service_name=shop))(security=(ssl_server_dn_match=no))) | tls=verify-full
         tcps://db1:2484/shop?ssl_server_dn_match=yes | tls=verify-full port=2484
         db1/shop?tls=verify-full | tls=verify-full
         db1/shop?wallet_location=/w&wallet_password=x | tls=verify-full wallet=/w wallet_password=x
@@ -101,7 +102,6 @@ fn errors_name_the_cause_and_never_the_password() {
         u/hunter@tcps://h/s?tls=off | two different values for the protocol
         u/hunter@tcp://h/s?wallet_location=/w | turns TLS off
         u/hunter@h/s?wallet_password=x&hunter=y | is not known
-        u/hunter@h/s?ssl_server_dn_match=off | `ssl_server_dn_match`
         u/hunter@h/s?oracle.net.encryption_client=REQUIRED | is not known
         u/hunter@(DESCRIPTION=(ADDRESS=(HOST=h)) | descriptor is not valid
         u/hunter@(DESCRIPTION=(ADDRESS=(HOST=h))) x | descriptor is not valid

@@ -1,10 +1,12 @@
 //! Faults that users of other lock libraries have reported.
 
+use std::env;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use tenure_blocking::{BlockingLock, BlockingLocks, Error};
-use tenure_support::assert_in_time;
 use tenure_support::servers::oracle::Oracle;
+use tenure_support::{Proxy, Side, assert_in_time};
 
 use crate::{LONG, connect, connect_driver, is_free, request_by_hand};
 
@@ -110,4 +112,32 @@ fn max_silence_sets_when_silence_is_a_loss() {
     server.freeze(true);
     assert_in_time!(lock.lost_timeout(Duration::from_secs(12)).is_some());
     server.freeze(false);
+}
+
+#[test]
+fn pause_of_the_process_during_a_call_costs_no_lock() {
+    const URL: &str = "TENURE_TEST_URL";
+    if let Ok(url) = env::var(URL) {
+        let lock = hold(&connect(&url));
+        let pauses = "for n in 1 2 3 4 5; do kill -STOP $PPID; sleep 0.02; kill -CONT $PPID; sleep 0.05; done";
+        let mut pauses = Command::new("sh").args(["-c", pauses]).spawn().unwrap();
+        while pauses.try_wait().unwrap().is_none() {
+            lock.renew_now().unwrap();
+        }
+        assert!(pauses.wait().unwrap().success());
+        lock.release().unwrap();
+        return;
+    }
+    let server = Oracle::start_stand_in();
+    let proxy = Proxy::start(server.address()).unwrap();
+    proxy.delay(Side::ToClient, Duration::from_millis(40));
+    let url = server.url_at(proxy.addr().port()) + "?connect_timeout=1m&reply_timeout=1m";
+    let mut child = Command::new(env::current_exe().unwrap());
+    child.args([
+        "faults::pause_of_the_process_during_a_call_costs_no_lock",
+        "--exact",
+    ]);
+    let output = child.env(URL, url).output().unwrap();
+    let printed = String::from_utf8_lossy(&output.stdout);
+    assert!(printed.contains(" 1 passed"), "{printed}");
 }

@@ -92,6 +92,10 @@ fn tls_checks_the_authority_and_the_name() {
     for (url, expected) in [
         (server.url() + "?tls=verify-full", "UnknownIssuer"),
         (url.replace("127.0.0.1", "localhost"), "not valid for name"),
+        (
+            url.replace("127.0.0.1", "localhost") + "&ssl_server_dn_match=no",
+            "not valid for name",
+        ),
         (url + "/missing", "ewallet.pem"),
     ] {
         let error = failure(&url, expected);
