@@ -33,6 +33,18 @@ const SQLSERVER_ONLY: Table = &[
         "multi_subnet_failover",
         Choice("multi_subnet_failover", BOOLEAN),
     ),
+    (
+        "transparent_network_ip_resolution",
+        Choice(
+            "ip_resolution",
+            &[
+                (TRUE, "true"),
+                (FALSE, "false"),
+                ("enabled", "true"),
+                ("disabled", "false"),
+            ],
+        ),
+    ),
     ("application_name app app_name", Sets("application_name")),
     ("workstation_id wsid", Sets("workstation")),
     (
@@ -93,7 +105,7 @@ const SQLSERVER_ONLY: Table = &[
     (
         "driver schema multiple_active_result_sets mars_connection connect_retry_count connect_retry_interval packet_size \
          load_balance_timeout pool_blocking_period current_language language replication transaction_binding type_system_version \
-         asynchronous_processing column_encryption_setting ip_address_preference transparent_network_ip_resolution \
+         asynchronous_processing column_encryption_setting ip_address_preference \
          send_string_parameters_as_unicode send_time_as_datetime select_method response_buffering query_timeout cancel_query_timeout \
          lock_timeout last_update_count xopen_states disable_statement_pooling statement_pooling_cache_size \
          use_bulk_copy_for_batch_insert isolation_level",

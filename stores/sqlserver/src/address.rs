@@ -91,6 +91,12 @@ impl Address {
         Err(StoreError::new(StoreFault::Io, text))
     }
 
+    /// Otherwise the driver tries them in turn, and a silent one uses up the connect timeout.
+    fn tries_all_addresses_at_once(&self) -> bool {
+        self.url.setting("multi_subnet_failover") == Some("true")
+            || self.url.setting("ip_resolution") != Some("false")
+    }
+
     async fn connect(&self, target: &Target) -> Result<TcpStream, StoreError> {
         let mut place = tiberius::Config::new();
         match target.host() {
@@ -101,7 +107,7 @@ impl Address {
             Some(port) => place.port(port),
             None => place.instance_name(self.url.setting("instance").unwrap_or_default()),
         }
-        place.multi_subnet_failover(self.url.setting("multi_subnet_failover") == Some("true"));
+        place.multi_subnet_failover(self.tries_all_addresses_at_once());
         let stream = TcpStream::connect_named(&place).await;
         let stream = stream.map_err(|error| error::of_connect(&error, &place.get_addr()))?;
         // The probes must not end the session before `max_silence` does.
@@ -155,5 +161,28 @@ impl Address {
 impl Target {
     fn host(&self) -> &str {
         self.server.split('\\').next().unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_addresses_are_tried_at_once_unless_the_settings_forbid_it() {
+        for (settings, expected) in [
+            ("", true),
+            ("MultiSubnetFailover=False", true),
+            ("TransparentNetworkIPResolution=False", false),
+            ("TransparentNetworkIPResolution=Disabled", false),
+            (
+                "TransparentNetworkIPResolution=no;MultiSubnetFailover=yes",
+                true,
+            ),
+        ] {
+            let url = format!("sqlserver:Server=db;User ID=app;tls=off;{settings}");
+            let address = Address::of(&Config::from_url(&url).unwrap()).unwrap();
+            assert_eq!(address.tries_all_addresses_at_once(), expected, "{url}");
+        }
     }
 }

@@ -93,7 +93,8 @@ impl Connection {
         });
         let reply = reply.and_then(|reply| match reply {
             Some(reply) => Some(reply.map(Some)),
-            // This fails if the reply to the batch is already on its way.
+            // This fails if the reply to the batch is already on its way, or if the server
+            // confirms in a second message. The driver reads only one message for each that it sends.
             None => {
                 let confirmed = self
                     .runtime

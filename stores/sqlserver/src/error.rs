@@ -66,6 +66,12 @@ pub(crate) fn of_login(error: &Error, has_logged_in: bool) -> StoreError {
             kind: ErrorKind::InvalidInput,
             message,
         } => advise(WrongSettings, "check the files in cert and key", message),
+        // A server that stops ends a handshake in the same way, so the error is temporary.
+        Error::Io { message, .. } if is_failed_handshake(message) => advise(
+            Io,
+            "enable TLS 1.2 with an ECDHE and GCM cipher on the server, or write tls=off: the TLS handshake has failed",
+            message,
+        ),
         _ if lacks_tls(error) => StoreError::new(
             WrongSettings,
             "enable TLS on the server, or write tls=prefer (Encrypt=false): the server offers no encryption",
@@ -131,6 +137,17 @@ fn of_server(error: &TokenError) -> StoreError {
     advise(fault, advice, &cause)
 }
 
+/// The driver keeps only the text of an error of rustls.
+fn is_failed_handshake(message: &str) -> bool {
+    let signs = [
+        "tls handshake eof",
+        "HandshakeFailure",
+        "ProtocolVersion",
+        "peer is incompatible",
+    ];
+    signs.iter().any(|sign| message.contains(sign))
+}
+
 fn is_missing_database(code: u32) -> bool {
     matches!(code, 4060 | 4063 | 4064)
 }
@@ -165,6 +182,11 @@ pub(crate) fn lacks_tls(error: &Error) -> bool {
 pub(crate) fn secondary() -> StoreError {
     let text = "connect to the primary, or to the listener of its availability group: this database is read-only or a secondary replica";
     StoreError::new(Io, text)
+}
+
+pub(crate) fn babelfish() -> StoreError {
+    let text = "use postgres:// with the PostgreSQL port of this server: it is Babelfish, which can crash when it refuses a lock";
+    StoreError::new(Unusable, text)
 }
 
 pub(crate) fn no_reply(sent_at: Instant) -> StoreError {

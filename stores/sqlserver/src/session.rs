@@ -32,7 +32,7 @@ const OWNER: &str = "select case when applock_mode('public', @name, 'Session') =
 const WAIT: &str = "declare @r int; \
     exec @r = sys.sp_getapplock @Resource = @P1, @LockMode = 'Exclusive', @LockOwner = 'Session', @LockTimeout = @P2; select @r;";
 const GREETING: &str = "select cast(databasepropertyex(db_name(), 'Updateability') as nvarchar(20)), db_name(), \
-    cast(serverproperty('ProductVersion') as nvarchar(40))";
+    cast(serverproperty('ProductVersion') as nvarchar(40)), cast(serverproperty('Babelfish') as nvarchar(20))";
 /// The view needs a privilege, and shows only the start of each name. So the store cannot name the holder itself.
 const FIND_AND_KILL: &str = "select request_session_id, resource_description from sys.dm_tran_locks \
     where resource_type = 'APPLICATION' and request_status = 'GRANT'; kill ID";
@@ -87,6 +87,8 @@ fn greet(connection: &mut Connection, until: Instant) -> Result<[String; 2], Sto
     let row = rows.first().ok_or_else(error::unexpected_reply)?;
     let text = |at: usize| row.try_get::<&str, _>(at).ok().flatten();
     match text(0) {
+        // SQL Server returns null for a property that it does not know.
+        _ if text(3).is_some() => Err(error::babelfish()),
         Some("READ_WRITE") => Ok([1, 2].map(|at| text(at).unwrap_or_default().to_owned())),
         _ => Err(error::secondary()),
     }

@@ -23,6 +23,7 @@
 //! or close the connection.
 
 use std::fmt;
+use std::time::Duration;
 
 use futures_util::{AsyncRead, AsyncWrite};
 use tiberius::Client;
@@ -32,7 +33,7 @@ use crate::applock::{Status, lock_name};
 const LOCK: &str = "declare @r int; \
     exec @r = sys.sp_getapplock @Resource = @P1, @LockMode = 'Exclusive', @LockOwner = 'Transaction', @LockTimeout = @P2; select @r;";
 /// The length of one wait. It is below the driver's default timeout of 30 s, and long enough for the server to find a deadlock.
-const WAIT_MS: i32 = 20_000;
+const WAIT: Duration = Duration::from_secs(20);
 
 /// Why a name was not locked.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,6 +54,7 @@ pub enum Error {
 ///
 /// The function waits in the server's queue for 20 s, and then joins the queue again. So the
 /// [`command_timeout`](tiberius::Config::command_timeout) of the connection must be longer than that, as it is by default.
+/// If other programs always have more than 20 s of work in the queue, use [`lock_keeping_place`].
 ///
 /// # Errors
 /// If there is no transaction, if the wait is part of a deadlock, or if the statement fails.
@@ -60,8 +62,27 @@ pub async fn lock<S>(transaction: &mut Client<S>, name: impl AsRef<[u8]>) -> Res
 where
     S: AsyncRead + AsyncWrite + Unpin + Send,
 {
+    lock_keeping_place(transaction, name, WAIT).await
+}
+
+/// Locks a name like [`lock`], but keeps its place in the server's queue for `time` instead of 20 s.
+///
+/// The [`command_timeout`](tiberius::Config::command_timeout) of the connection must be longer than
+/// `time`, or `None`. If the future is dropped, the server waits for up to `time` more.
+///
+/// # Errors
+/// If there is no transaction, if the wait is part of a deadlock, or if the statement fails.
+pub async fn lock_keeping_place<S>(
+    transaction: &mut Client<S>,
+    name: impl AsRef<[u8]>,
+    time: Duration,
+) -> Result<(), Error>
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send,
+{
     let name = lock_name(name);
-    while !request(transaction, &name, WAIT_MS).await? {}
+    let wait_ms = i32::try_from(time.as_millis().max(1)).unwrap_or(i32::MAX);
+    while !request(transaction, &name, wait_ms).await? {}
     Ok(())
 }
 

@@ -97,6 +97,8 @@ locks: defaultdict[tuple[str, bytes], Lock] = defaultdict(Lock)
 sockets: set[socket.socket] = set()
 # The status and the error number of the next calls of sp_getapplock, which then lock nothing.
 faults: list[tuple[int, int]] = []
+# The timeout of each call of sp_getapplock that has joined a queue.
+waits: list[int] = []
 current = threading.local()
 
 
@@ -155,6 +157,8 @@ class Session(connection.Connection):
         try:
             return super()._step_query(responses)
         except Attention:
+            if OPTIONS.late_confirmation:
+                self._send(responses, token.done(status=token.DoneStatus.ERROR))
             # The next step reads the signal and confirms it.
             return True
 
@@ -191,6 +195,7 @@ class Session(connection.Connection):
                 return DEADLOCK
             woken, request.wake = os.pipe()
             lock.queue.append(request)
+            waits.append(timeout_ms)
             self.waits_for = (lock, request)
         try:
             self.sleep(woken, timeout_ms)
@@ -315,6 +320,10 @@ def extend_interpreter() -> None:
     unbound = functools.lru_cache(4096)(catalog.unbound)
     catalog.unbound = lambda sql, known=(): unbound(sql, known=tuple(known))
     connection.server_context = functools.cache(certificate.server_context)
+    if OPTIONS.ciphers:
+        connection.server_context(CERTIFICATE).set_ciphers(OPTIONS.ciphers)
+    if OPTIONS.babelfish:
+        predicate.SERVER_PROPERTIES["BABELFISH"] = 1
 
 
 def play_server(client: socket.socket) -> None:
@@ -382,6 +391,7 @@ COMMANDS: dict[str, Callable[[str], object]] = {
     "end": lambda _: end_sessions(),
     "forget": forget,
     "fail": fail,
+    "waits": lambda _: waits,
     "connections": lambda _: len(sockets),
 }
 
@@ -402,6 +412,9 @@ def parse_options() -> argparse.Namespace:
     add("port", type=int, help="0 selects a free one")
     add("--host", default="127.0.0.1")
     add("--no-tls", action="store_true")
+    add("--ciphers", help="offer only these, in the notation of OpenSSL")
+    add("--babelfish", action="store_true", help="claim to be Babelfish")
+    add("--late-confirmation", action="store_true", help="cancel with two messages")
     add("--strict", action="store_true", help="speak TDS 8.0, which begins with TLS")
     add("--idle-timeout", type=float, help="end sessions after these idle seconds")
     add("--redirect", type=int, help="send clients to this port, or with 0 back here")

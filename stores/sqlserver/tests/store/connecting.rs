@@ -86,6 +86,19 @@ fn server_without_tls_is_used_only_if_the_settings_allow_it() {
 }
 
 #[test]
+fn server_without_a_common_cipher_gets_no_unencrypted_password_unasked() {
+    let server = SqlServer::stand_in(&["--ciphers", "AES128-SHA256"]);
+    assert_refused(&server, "tls=prefer", ["Unavailable", "GCM cipher"]);
+    assert_eq!(log_in(&server, "tls=off").unwrap(), "none");
+}
+
+#[test]
+fn babelfish_is_refused() {
+    let server = SqlServer::stand_in(&["--babelfish"]);
+    assert_refused(&server, "tls=prefer", ["Misconfigured", "use postgres://"]);
+}
+
+#[test]
 fn strict_encryption_begins_with_tls_and_checks_the_certificate() {
     let server = SqlServer::stand_in(&["--strict"]);
     let strict = "Encrypt=Strict;TrustServerCertificate=true";

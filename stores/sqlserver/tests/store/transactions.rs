@@ -4,15 +4,16 @@ use std::pin::pin;
 use std::time::Duration;
 
 use tenure_client::{Attempt, Config};
-use tenure_sqlserver::transaction::{Error, lock, try_lock};
+use tenure_sqlserver::transaction::{Error, lock, lock_keeping_place, try_lock};
 use tenure_support::servers::sqlserver::SqlServer;
+use tenure_support::wait_until;
 use tenure_tokio::TokioRuntime;
 use tiberius::AuthMethod;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_util::compat::{Compat, TokioAsyncWriteCompatExt as _};
 
-use crate::{connect, is_taken};
+use crate::{LONG, connect, is_taken};
 
 type Client = tiberius::Client<Compat<TcpStream>>;
 
@@ -94,6 +95,34 @@ async fn lock_is_held_until_its_transaction_ends() {
         }
         waiting.await.unwrap();
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn waiter_keeps_its_place_for_as_long_as_it_asks() {
+    let server = SqlServer::stand_in(&[]);
+    let (mut holder, mut waiter) = (begin(&server).await, begin(&server).await);
+    lock(&mut holder, "a").await.unwrap();
+    let waiting =
+        tokio::spawn(async move { lock_keeping_place(&mut waiter, "a", Duration::MAX).await });
+    wait_until("it waits", || server.ask("waits") != "[]");
+    holder.commit_transaction().await.unwrap();
+    waiting.await.unwrap().unwrap();
+    assert_eq!(server.ask("waits"), format!("[{}]", i32::MAX));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cancellation_that_is_confirmed_in_a_second_message_costs_no_lock() {
+    let server = SqlServer::stand_in(&["--late-confirmation"]);
+    let (mut holder, locks) = (begin(&server).await, connect(&server.url()).into_async());
+    lock(&mut holder, "a").await.unwrap();
+    let kept = locks.acquire("kept").await.unwrap();
+    let waiting = tokio::spawn(locks.lock("a").wait(LONG).acquire());
+    wait_until("it waits", || server.ask("waits") != "[]");
+    waiting.abort();
+    wait_until("its session is closed", || server.connections() == 2);
+    holder.commit_transaction().await.unwrap();
+    let _lock = locks.lock("a").wait(LONG).acquire().await.unwrap();
+    assert!(kept.release().await.unwrap().confirmed);
 }
 
 #[tokio::test]
