@@ -205,7 +205,7 @@ impl Capabilities {
         use CommandForm::{
             CheckForLoss, Delex, Delifeq, ReadAndSubscribe, ReadToken, Set, SetWithGet,
         };
-        use ServerError::{NoPerm, NoScript, Other, OutOfMemory, WrongType};
+        use ServerError::{NoPerm, NoScript, Other, OutOfMemory, UpstreamFailure, WrongType};
         let is_acquire = matches!(op.kind, OpKind::Acquire { .. });
         let server_failure = |maybe_executed| failure_reply(Failure::Server(error), maybe_executed);
         match (form, error) {
@@ -220,6 +220,9 @@ impl Capabilities {
             }
             (CommandForm::Script(ScriptForm::Sha), NoScript) => {
                 return ParsedReply::Resend(CommandForm::Script(ScriptForm::Text));
+            }
+            (SetWithGet | Set | Delex | Delifeq | CommandForm::Script(_), UpstreamFailure) => {
+                return server_failure(true);
             }
             (CommandForm::Script(_), _) => {
                 return server_failure(maybe_executed || may_have_written(error));

@@ -70,9 +70,6 @@ const MIN_RECEIVE_BUFFER_LEN: usize = 4096;
 const ENCODED_EMPTY_STRING: &[u8] = b"$0\r\n\r\n";
 /// The longest string that a server stores with its default settings.
 const MAX_STRING_LENGTH: usize = 512 * 1024 * 1024;
-/// The prefix of the error that a server sends if it has too many clients. A later retry can succeed, so the client reports the temporary
-/// fault `ConnectionFault::Closed` instead of a permanent handshake error.
-const TOO_MANY_CLIENTS: &[u8] = b"ERR max number of clients";
 
 /// The settings for opening a connection.
 #[derive(Clone, Default)]
@@ -351,9 +348,13 @@ impl<T: Copy> Connection<T> {
     /// reply to the previous one.
     fn handle_handshake_reply(&mut self, len: usize) -> Result<(), ConnectionFault> {
         let reply = read(self.received.split_to(len));
+        let has_password = self.config.password.is_some();
         let next_phase = check_reply(&self.requests, reply, self.phase)
             .and_then(|()| self.requests.handle_reply(reply))
-            .and_then(|_| self.phase.next(reply, self.accepted_mode, &mut self.info))
+            .and_then(|_| {
+                self.phase
+                    .next(reply, self.accepted_mode, has_password, &mut self.info)
+            })
             .inspect_err(|_| self.fault_text = self.config.error_text_without_password(reply))?;
         self.start_handshake_phase(next_phase);
         Ok(())
@@ -380,18 +381,20 @@ impl ConnectionPhase {
         self,
         reply: Value<'_>,
         accepted_mode: ServerMode,
+        has_password: bool,
         info: &mut ServerInfo,
     ) -> Result<Self, ConnectionFault> {
-        use ServerError::{NoAuth, NoPerm, NoProto, Other};
-        let text = reply.error();
-        let has_too_many_clients = text.is_some_and(|text| text.starts_with(TOO_MANY_CLIENTS));
-        match (self, text.map(ServerError::of)) {
+        use ServerError::{NoAuth, NoPerm, NoProto, NoUpstream, Other, TooManyClients};
+        match (self, reply.error().map(ServerError::of)) {
             (Self::Hello, None) => {
                 *info = server_info(&reply, accepted_mode)?;
                 Ok(Self::Select)
             }
             // Fall back to RESP2 if `HELLO` is unknown or denied, or if the server does not support RESP3.
-            (Self::Hello, Some(NoPerm | NoProto | Other)) if !has_too_many_clients => {
+            // A proxy may also have no route for `HELLO`, or overlook the password in it.
+            (Self::Hello, Some(error @ (NoPerm | NoProto | NoUpstream | NoAuth | Other)))
+                if error != NoAuth || has_password =>
+            {
                 info.protocol = 2;
                 Ok(Self::Auth)
             }
@@ -399,7 +402,7 @@ impl ConnectionPhase {
             // The client name is optional, so the handshake continues if the server refuses it.
             (Self::SetName, error) if error != Some(NoAuth) => Ok(Self::Select),
             (Self::Select, None) => Ok(Self::Ready),
-            (_, Some(_)) if has_too_many_clients => Err(ConnectionFault::Closed),
+            (_, Some(TooManyClients)) => Err(ConnectionFault::Closed),
             (_, Some(error)) => Err(ConnectionFault::Handshake(error)),
             (_, None) => Err(ConnectionFault::UnexpectedReply),
         }
@@ -452,7 +455,8 @@ fn check_reply<T: Copy>(
         (None, false) | (Some(_), true) => Err(ConnectionFault::UnexpectedReply),
         // A server that refuses a connection sends an error with the reason, and then closes the connection.
         (Some(text), _)
-            if phase != ConnectionPhase::Ready && !text.starts_with(TOO_MANY_CLIENTS) =>
+            if phase != ConnectionPhase::Ready
+                && ServerError::of(text) != ServerError::TooManyClients =>
         {
             Err(ConnectionFault::Handshake(ServerError::of(text)))
         }

@@ -10,8 +10,8 @@ use crate::resp::ProtocolError;
 #[doc(hidden)]
 pub use crate::compat::error::*;
 
-/// The error code of a server: the first word of its error reply. This crate ignores the text after the code, because that text differs
-/// between servers.
+/// The error code of a server: the first word of its error reply. The text after the code differs between servers, so it counts
+/// only for errors without a code of their own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ServerError {
@@ -55,6 +55,12 @@ pub enum ServerError {
     CrossSlot,
     /// A script has failed halfway, because the cluster is moving its keys to another node.
     NonLocalKey,
+    /// The server has reached its limit of connections.
+    TooManyClients,
+    /// A proxy has no server to which it could pass the command.
+    NoUpstream,
+    /// A proxy has got no reply from its server, which may have executed the command.
+    UpstreamFailure,
 }
 
 impl ServerError {
@@ -96,6 +102,15 @@ impl ServerError {
             b"NOPROTO" => ServerError::NoProto,
             b"DENIED" => ServerError::Denied,
             _ if text.windows(13).any(|part| part == b"non local key") => ServerError::NonLocalKey,
+            // The second text is that of Upstash.
+            _ if text.starts_with(b"ERR max number of clients")
+                || text.starts_with(b"ERR max concurrent connections") =>
+            {
+                ServerError::TooManyClients
+            }
+            // Envoy sends these without a code.
+            _ if text == b"no upstream host" => ServerError::NoUpstream,
+            b"upstream" => ServerError::UpstreamFailure,
             _ => ServerError::Other,
         }
     }
@@ -114,6 +129,9 @@ impl ServerError {
                 | ServerError::NonLocalKey
                 | ServerError::ClusterDown
                 | ServerError::Misconf
+                | ServerError::TooManyClients
+                | ServerError::NoUpstream
+                | ServerError::UpstreamFailure
         )
     }
 }
@@ -288,6 +306,9 @@ impl fmt::Display for ServerError {
             ServerError::Denied => "the server refuses connections from this host",
             ServerError::NoScript => "the server does not know the script",
             ServerError::NoProto => "the server does not support this version of the protocol",
+            ServerError::TooManyClients => "the server has too many connections",
+            ServerError::NoUpstream => "the proxy cannot reach its server",
+            ServerError::UpstreamFailure => "the proxy got no reply from its server",
             ServerError::Other => "the server returned an error",
         })
     }

@@ -509,7 +509,7 @@ impl Queries {
     // ---- helpers ----
 
     /// Whether the query has sent a [`QueryStep::ForceRelease`] and is waiting for the reply. If so, the lock may already be released.
-    fn is_unanswered_force_release(&self, id: QueryId, unsent: bool) -> bool {
+    pub(crate) fn is_unanswered_force_release(&self, id: QueryId, unsent: bool) -> bool {
         self.pending
             .get(&id)
             .is_some_and(|pending| pending.is_sent && !unsent && pending.step.is_forced())

@@ -152,7 +152,12 @@ impl QueryExchange {
         ) = (reply.tag, &reply.value);
         let remaining_replies = usize::from(reply.remaining_replies);
         let error = value.error().map(ServerError::of);
-        let failure = Failure::Server(error.unwrap_or(ServerError::Other));
+        let failure = match error.unwrap_or(ServerError::Other) {
+            ServerError::UpstreamFailure if queries.is_unanswered_force_release(id, false) => {
+                Failure::OutcomeUnknown
+            }
+            error => Failure::Server(error),
+        };
         if let Some(step) = queries.result_step(id) {
             if step.change.is_some() {
                 capabilities.scripts.handle_reply(&CHANGE_RESULT, error);

@@ -50,7 +50,7 @@ pub(super) fn server_info(
         protocol: 3,
         ..ServerInfo::default()
     };
-    let mut mode = None;
+    let (mut mode, mut is_dragonfly) = (None, false);
     let (Value::Map(fields) | Value::Array(fields)) = *reply else {
         return Ok(info);
     };
@@ -64,6 +64,7 @@ pub(super) fn server_info(
                 };
             }
             Some(b"version") => info.version = value.as_bytes().and_then(parse_version),
+            Some(b"dragonfly_version") => is_dragonfly = true,
             Some(b"mode") => mode = value.as_bytes(),
             Some(b"role") => {
                 info.is_replica = matches!(value.as_bytes(), Some(b"replica" | b"slave"))
@@ -75,6 +76,8 @@ pub(super) fn server_info(
     Err(ConnectionFault::UnsuitableServer(match mode {
         Some(b"cluster") if accepted != ServerMode::Cluster => UnsuitableServer::Cluster,
         Some(b"sentinel") if accepted != ServerMode::Sentinel => UnsuitableServer::Sentinel,
+        // An old Dragonfly says this in a cluster too.
+        Some(b"standalone") if is_dragonfly && info.version < Some((7, 0)) => return Ok(info),
         // Another server can get the address of a node. It would accept every key.
         Some(b"standalone") if accepted == ServerMode::Cluster => UnsuitableServer::NoCluster,
         _ => return Ok(info),

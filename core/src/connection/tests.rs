@@ -148,7 +148,7 @@ fn authentication_errors_in_the_handshake_are_permanent() {
             ServerError::WrongPass,
         ),
         (
-            &["-NOAUTH HELLO must be called with the client already authenticated\r\n"],
+            &["-NOAUTH HELLO must be called with the client already authenticated\r\n"; 2],
             ServerError::NoAuth,
         ),
         (
@@ -187,7 +187,34 @@ fn authentication_errors_in_the_handshake_are_permanent() {
 }
 
 #[test]
+fn password_is_sent_alone_if_a_proxy_ignores_it_in_hello() {
+    let replies = ["-NOAUTH Authentication required.\r\n", "+OK\r\n"];
+    let (steps, info) = handshake(config(None, Some("pw"), 0, None), &replies);
+    assert_eq!(steps[1..], ["AUTH pw"]);
+    assert_eq!(info.unwrap().protocol, 2);
+    let (_, info) = handshake(config(None, None, 0, None), &replies);
+    assert_eq!(info, Err(ConnectionFault::Handshake(ServerError::NoAuth)));
+}
+
+#[test]
+fn only_an_old_dragonfly_may_call_itself_standalone_in_a_cluster() {
+    for (version, field, is_accepted) in [
+        ("6.2.11", "dragonfly_version", true),
+        ("7.4.0", "dragonfly_version", false),
+        ("6.2.11", "id", false),
+    ] {
+        let hello =
+            format!("%3\r\n+version\r\n+{version}\r\n+{field}\r\n+1\r\n+mode\r\n+standalone\r\n");
+        let info = server_info(&read(hello.as_bytes()), ServerMode::Cluster);
+        assert_eq!(info.is_ok(), is_accepted, "{version}, {field}");
+    }
+}
+
+#[test]
 fn max_clients_error_is_always_temporary() {
+    let of_upstash = "-ERR max concurrent connections exceeded\r\n";
+    let (_, info) = handshake(config(None, None, 0, None), &[of_upstash]);
+    assert_eq!(info, Err(ConnectionFault::Closed));
     let too_many_clients = "-ERR max number of clients reached\r\n";
     let (_, info) = handshake(config(None, None, 0, None), &[too_many_clients]);
     assert_eq!(info, Err(ConnectionFault::Closed));

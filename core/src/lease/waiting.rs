@@ -4,7 +4,7 @@ use core::time::Duration;
 
 use super::{CurrentOp, Lease, LeaseEvent, LeasePhase, OpKind};
 use crate::config::Wait;
-use crate::error::Failure;
+use crate::error::{Failure, ServerError};
 use crate::time::{Tick, micros};
 
 /// The longest delay before the second attempt. This limit doubles with each attempt, up to `MAX_BACKOFF`. The actual delay is random.
@@ -13,6 +13,10 @@ const INITIAL_BACKOFF_LIMIT: Duration = Duration::from_millis(20);
 pub(super) const MAX_BACKOFF: Duration = Duration::from_millis(400);
 /// The shortest delay between two attempts.
 pub(super) const MIN_BACKOFF: Duration = Duration::from_millis(2);
+/// The further delay after a proxy has lost a reply, doubled for each unanswered attempt.
+///
+/// A request has only a few such attempts, and a proxy whose server is down fails each one at once.
+const UPSTREAM_BACKOFF: Duration = Duration::from_millis(250);
 /// The last attempt is scheduled at least this long before the wait ends, so that its reply can arrive in time.
 const MIN_TIME_FOR_LAST_ATTEMPT: Duration = Duration::from_millis(5);
 /// When this process releases a lock, its next waiter expects a reply from the server within this time.
@@ -187,6 +191,13 @@ impl Lease {
             _ => Duration::from_millis(u64::from(self.settings.max_poll_interval_ms)),
         };
         let mut next_attempt_at = now + self.rng.duration_up_to(max_delay).max(MIN_BACKOFF);
+        if matches!(
+            self.last_failure,
+            Some(Failure::Server(ServerError::UpstreamFailure))
+        ) {
+            let unanswered = self.attempts_to_clean_up.as_slice().len();
+            next_attempt_at = next_attempt_at + UPSTREAM_BACKOFF * (1 << unanswered);
+        }
         if let Some(end) = holder.valid_until {
             // Try again when the holder's lease ends. A short random delay keeps the waiters from all trying at the same moment.
             let jitter = self.rng.duration_up_to(MIN_BACKOFF);

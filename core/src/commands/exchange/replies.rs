@@ -255,7 +255,8 @@ impl ReplyReader<'_> {
             let is_token_of_held_lock = self.exchange.uses_single_release_script()
                 || usize::from(details.answered_release_count) < holder_token_count;
             details.was_held |= count > 0 && is_token_of_held_lock;
-        } else {
+        } else if details.error != Some(ServerError::UpstreamFailure) {
+            // That error is kept, because its command may have removed the token.
             let text = value.error();
             details.error = Some(text.map_or(ServerError::Other, ServerError::of));
         }

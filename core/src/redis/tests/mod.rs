@@ -5,6 +5,7 @@ mod fencing;
 mod min_hold;
 mod notifications;
 mod outages;
+mod proxies;
 mod queries;
 mod random;
 mod release_and_loss;

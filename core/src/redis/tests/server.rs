@@ -41,6 +41,8 @@ pub(super) struct Server {
     pub(super) command_error: Option<&'static str>,
     /// If set, the server executes the next script, but then replies with this error.
     pub(super) next_script_error: Option<&'static str>,
+    /// If set, the server executes the next command, but a proxy replies with this error.
+    pub(super) next_reply_error: Option<&'static str>,
     pub(super) cached_scripts: BTreeSet<String>,
     /// The Unix time on the server at the start of the simulation, in microseconds.
     pub(super) start_time_us: u64,
@@ -89,6 +91,7 @@ impl Server {
             max_subscriptions: usize::MAX,
             command_error: None,
             next_script_error: None,
+            next_reply_error: None,
             cached_scripts: BTreeSet::new(),
             start_time_us: 1_796_000_000_000_000,
             tracking_error: None,

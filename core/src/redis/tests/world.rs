@@ -71,7 +71,10 @@ impl ReplyMode {
     fn answer_commands(&self, connection: &mut Connection, server: &mut Server, now: Tick) {
         let mut replies = Vec::new();
         while let Some(args) = take_command(&mut connection.pending_command_bytes) {
-            let reply = server.execute_and_notify(now.as_micros(), &args);
+            let mut reply = server.execute_and_notify(now.as_micros(), &args);
+            if let Some(error) = server.next_reply_error.take() {
+                reply = ["-", error, "\r\n"].concat().into_bytes();
+            }
             let block_duration_us = core::mem::take(&mut server.block_duration_us);
             if block_duration_us > 0 {
                 // The server sends the earlier replies before the command blocks the connection.
