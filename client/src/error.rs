@@ -228,7 +228,8 @@ impl std::error::Error for Error {
 
 impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        use ConnectionFault::{Closed, ConnectFailed, Store, TlsRefused};
+        use ConnectionFault::{Closed, ConnectFailed, Store, TlsRefused, UnsuitableServer};
+        use tenure_core::error::UnsuitableServer::DifferentClusters;
 
         match self {
             Reason::Config(error) => error.fmt(f),
@@ -238,8 +239,11 @@ impl fmt::Display for Reason {
                 (Failure::Connection(ConnectFailed | TlsRefused), Some(text)) => {
                     write!(f, "cannot connect to {text}")
                 }
-                // Do not write "the server says" before the text, because the store may be a local file, or the text may be advice.
-                (Failure::Connection(Store(_) | Closed), Some(text)) => {
+                // Do not write "the server says" before the text, because the store may be a local file, or the text may be our own.
+                (
+                    Failure::Connection(Store(_) | Closed | UnsuitableServer(DifferentClusters)),
+                    Some(text),
+                ) => {
                     write!(f, "{failure} ({text})")
                 }
                 (Failure::Server(ServerError::Other), Some(text)) => write!(f, "{failure}: {text}"),

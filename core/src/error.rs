@@ -347,7 +347,7 @@ impl fmt::Display for ConnectionFault {
             ConnectionFault::UnsuitableServer(UnsuitableServer::Sentinel) => {
                 "the server is a Sentinel; write redis+sentinel://HOST:PORT/NAME, with the name of the primary"
             }
-            ConnectionFault::UnsuitableServer(UnsuitableServer::NoCluster) => "the server is no node of a cluster; for a single server, write redis:// with one host",
+            ConnectionFault::UnsuitableServer(UnsuitableServer::NoCluster) => "the server is no node of a cluster; for a single server, write redis:// with one host, and name only the primary, not its replicas",
             ConnectionFault::UnsuitableServer(UnsuitableServer::DifferentClusters) => "the hosts in the URL belong to different clusters; remove the wrong one",
             ConnectionFault::UnsuitableServer(UnsuitableServer::UptimeUnknown) => "wait_after_restart needs the uptime of the server; allow the command INFO",
             ConnectionFault::UnsuitableServer(UnsuitableServer::EvictionUnknown) => {

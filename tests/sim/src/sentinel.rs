@@ -15,6 +15,7 @@ pub(crate) struct SentinelState {
     name: String,
     primary: String,
     epoch: u64,
+    hides_epoch: bool,
     subscribers: BTreeSet<usize>,
 }
 
@@ -32,6 +33,7 @@ impl World {
             name: name.to_owned(),
             primary: primary.host(),
             epoch: 0,
+            hides_epoch: false,
             subscribers: BTreeSet::new(),
         };
         let server = self.server(host, ServerModel::Redis8);
@@ -44,6 +46,15 @@ impl Sentinel {
     /// Returns the sentinel as a server, to stop or freeze it or to change its links.
     pub fn server(&self) -> &ServerHandle {
         &self.0
+    }
+
+    /// Leaves the epoch out of the answers, as the discovery service of Redis Enterprise does.
+    pub fn hide_epoch(&self) {
+        self.0.with(|server, _| {
+            if let Role::Sentinel(state) = &mut server.role {
+                state.hides_epoch = true;
+            }
+        });
     }
 
     /// Changes the sentinel's answers, without telling its subscribers.
@@ -115,7 +126,10 @@ impl Server {
                             ("down-after-milliseconds", "30000".to_owned()),
                             ("config-epoch", state.epoch.to_string()),
                         ];
-                        ServerReply::Map(fields.map(|(key, value)| (key.into(), value)).into())
+                        let fields = fields
+                            .into_iter()
+                            .filter(|(key, _)| !state.hides_epoch || *key != "config-epoch");
+                        ServerReply::Map(fields.map(|(key, value)| (key.into(), value)).collect())
                     }
                     b"MASTER" => error("ERR No such master with that name"),
                     b"GET-MASTER-ADDR-BY-NAME" if is_known => {

@@ -13,7 +13,7 @@ use super::facts::Facts;
 use super::first_maps::FirstMaps;
 use super::members::{Inquiry, Member};
 use super::replies::ClusterMap;
-use super::sentinels::Sentinels;
+use super::sentinels::{self, Sentinels};
 use super::slots::SLOT_COUNT;
 use crate::connection::ServerMode;
 use crate::error::{ConnectionFault, ServerError};
@@ -335,20 +335,13 @@ impl Router {
             ..outage
         });
         if sources.values().all(Option::is_some) {
+            let mut failures = Vec::from_iter(sources.values_mut().filter_map(Option::take));
             // An error that no retry can mend says the most.
-            let failures = sources.values_mut().filter_map(Option::take);
-            let Some(mut outage) = failures.min_by_key(|outage| outage.fault.is_temporary()) else {
-                return;
+            failures.sort_by_key(|outage| outage.fault.is_temporary());
+            let outage = match self.discovery.source {
+                Source::Sentinels(_) => sentinels::common_failure(&failures),
+                Source::Cluster(_) | Source::OneNode(_) => failures.swap_remove(0),
             };
-            if matches!(self.discovery.source, Source::Sentinels(_)) {
-                let cause: &[u8] = match outage.fault {
-                    ConnectionFault::Handshake(ServerError::NoAuth | ServerError::WrongPass) => {
-                        b"[from a sentinel: check sentinel_password] "
-                    }
-                    _ => b"[no sentinel has named the primary] ",
-                };
-                outage.text = [cause, &outage.text].concat().trim_ascii_end().to_vec();
-            }
             self.fail_all(now, tables, &outage);
         }
         self.compare_first_maps(now, tables);

@@ -117,7 +117,9 @@ impl Inbox {
             Question::Slots => ClusterMap::parse(value, sender).map(Message::Map),
             Question::Primary if reply.remaining_replies > 0 => {
                 let down_after_ms = number_in(value, "down-after-milliseconds");
-                self.current.primary = number_in(value, "config-epoch").zip(Some(down_after_ms));
+                // The discovery service of Redis Enterprise has no epochs.
+                let epoch = number_in(value, "config-epoch").unwrap_or(0);
+                self.current.primary = value.error().is_none().then_some((epoch, down_after_ms));
                 match self.current.primary {
                     Some(_) => return,
                     None => None,

@@ -7,6 +7,8 @@ use core::time::Duration;
 use super::inbox::View;
 use super::members::{Member, Members};
 use crate::connection::{ConnectionConfig, ServerMode};
+use crate::error::{ConnectionFault, ServerError};
+use crate::redis::tables::Outage;
 use crate::redis::{NodeAddress, NodeId};
 use crate::time::Tick;
 
@@ -101,4 +103,23 @@ impl Sentinels {
         old.is_none_or(|old| old.primary != newest.primary)
             .then(|| newest.primary.clone())
     }
+}
+
+/// Sums up the failures of all sentinels. There is at least one, and the most telling comes first.
+pub(super) fn common_failure(failures: &[Outage]) -> Outage {
+    // A sentinel that has just started may not know the name yet. That is final only if all say so.
+    let is_refusal = |it: &&Outage| it.fault == ConnectionFault::Handshake(ServerError::Other);
+    let other = failures.iter().find(|it| !is_refusal(it));
+    let outage = other.unwrap_or(&failures[0]);
+    let cause: &[u8] = match outage.fault {
+        ConnectionFault::Handshake(ServerError::NoAuth | ServerError::WrongPass) => {
+            b"[from a sentinel: check sentinel_password] "
+        }
+        _ => b"[no sentinel has named the primary] ",
+    };
+    let mut text = [cause, &outage.text].concat().trim_ascii_end().to_vec();
+    if let Some(refusal) = other.and(failures.iter().find(is_refusal)) {
+        text.extend(b"; another sentinel says: ".iter().chain(&refusal.text));
+    }
+    Outage { text, ..*outage }
 }
