@@ -228,7 +228,9 @@ impl std::error::Error for Error {
 
 impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        use ConnectionFault::{Closed, ConnectFailed, Store, TlsRefused, UnsuitableServer};
+        use ConnectionFault::{
+            Closed, ConnectFailed, ConnectTimedOut, Handshake, Store, TlsRefused, UnsuitableServer,
+        };
         use tenure_core::error::UnsuitableServer::DifferentClusters;
 
         match self {
@@ -241,7 +243,13 @@ impl fmt::Display for Reason {
                 }
                 // Do not write "the server says" before the text, because the store may be a local file, or the text may be our own.
                 (
-                    Failure::Connection(Store(_) | Closed | UnsuitableServer(DifferentClusters)),
+                    Failure::Connection(
+                        Store(_)
+                        | Closed
+                        | ConnectTimedOut
+                        | Handshake(ServerError::ClusterDown)
+                        | UnsuitableServer(DifferentClusters),
+                    ),
                     Some(text),
                 ) => {
                     write!(f, "{failure} ({text})")

@@ -518,6 +518,14 @@ impl Lease {
     /// Handles a failure to connect. The request fails if it is limited to a single attempt to acquire the lock, or if the failure is
     /// permanent.
     pub fn handle_connection_failed(&mut self, now: Tick, failure: Failure) {
+        let is_final = self.is_single_attempt() || !failure.is_temporary();
+        if self.note_connection_failure(failure) && is_final {
+            self.apply(Input::FinalFailure, now);
+        }
+    }
+
+    /// Remembers a failure to connect if it concerns this request. Returns whether it does.
+    pub(crate) fn note_connection_failure(&mut self, failure: Failure) -> bool {
         // Only a request that is waiting for a connection can fail here. Held locks are not affected, and neither are requests that are
         // deleting their tokens. If an operation was already sent, the driver reports that operation's failure with `handle_outcome`.
         let needs_connection = match self.state {
@@ -527,10 +535,8 @@ impl Lease {
         };
         if needs_connection {
             self.last_failure = Some(failure);
-            if self.is_single_attempt() || !failure.is_temporary() {
-                self.apply(Input::FinalFailure, now);
-            }
         }
+        needs_connection
     }
 
     /// Does everything that is due at `now`. It does no harm to call this too early or twice.

@@ -287,6 +287,12 @@ impl Queries {
         }
     }
 
+    /// Returns the queries whose time is over.
+    pub(crate) fn overdue(&self, now: Tick) -> impl Iterator<Item = QueryId> {
+        let deadlines = self.deadlines.iter();
+        deadlines.map_while(move |(at, id)| (*at <= now).then_some(*id))
+    }
+
     pub(crate) fn is_pending(&self, id: QueryId) -> bool {
         self.pending.contains_key(&id)
     }

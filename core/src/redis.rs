@@ -381,7 +381,10 @@ impl RedisClient {
     /// Ends the connection, or the attempt to connect, because of a fault. If the server is a node of a cluster, the router takes over.
     #[cold]
     fn handle_fault(&mut self, now: Tick, fault: ConnectionFault, reason_text: &[u8]) {
-        let outage = self.node.end(now, &mut self.tables, fault, reason_text);
+        let mut outage = self.node.end(now, &mut self.tables, fault, reason_text);
+        if let Some(address) = self.router.as_deref().and_then(Router::first_seed) {
+            outage.name_address(address, None);
+        }
         if fault == ConnectionFault::UnsuitableServer(UnsuitableServer::Cluster)
             && self.router.is_some()
         {

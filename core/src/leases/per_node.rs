@@ -83,15 +83,20 @@ impl LeaseTable {
         failure: Failure,
         text: &[u8],
     ) {
+        self.set_error_text_for(&affected, text);
+        self.update_leases_of(now, affected, |lease, now| {
+            lease.handle_connection_failed(now, failure)
+        });
+    }
+
+    /// Stores the text of an error for the requests whose keys are `affected`.
+    pub(crate) fn set_error_text_for(&mut self, affected: impl Fn(&[u8]) -> bool, text: &[u8]) {
         for index in 0..self.slots.len() as u32 {
             let slot = &self.slots[index as usize];
             if slot.state != State::Done && !slot.lease.state().is_held() && affected(&slot.key) {
                 self.set_error_text(self.id(index), text);
             }
         }
-        self.update_leases_of(now, affected, |lease, now| {
-            lease.handle_connection_failed(now, failure)
-        });
     }
 
     /// Forgets notifications about unchanged keys. A key that moves to another node causes one.

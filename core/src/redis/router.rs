@@ -9,14 +9,15 @@ mod facts;
 mod first_maps;
 mod inbox;
 mod members;
+mod old_map;
 mod replies;
 mod retries;
 mod sentinels;
 mod slots;
 
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
+use alloc::vec::Vec;
 use core::mem;
-use core::time::Duration;
 
 use super::events::ConnectionEvents;
 use super::node::{ConnectionState, MAX_UNSENT_BYTES, Node, fail_unsent, withdraw};
@@ -39,8 +40,6 @@ use retries::Retries;
 use slots::SlotMap;
 pub use slots::key_slot;
 
-/// A list of locks begins only with a map that is younger than this. Otherwise it could miss a new node.
-const MAX_MAP_AGE_FOR_LIST: Duration = Duration::from_secs(1);
 /// The failure of a request that was redirected for too long.
 const STILL_MOVING: Failure = Failure::Server(ServerError::TryAgain);
 
@@ -79,6 +78,8 @@ pub(super) struct Router {
     /// The nodes whose transmit buffers may have bytes.
     sending: BTreeSet<NodeId>,
     events: ConnectionEvents,
+    /// Whether a cluster was reported as connected, and some node has been connected ever since.
+    is_reported_up: bool,
 }
 
 impl Router {
@@ -92,6 +93,7 @@ impl Router {
             submitted_queries: BTreeMap::new(),
             sending: BTreeSet::new(),
             events: ConnectionEvents::default(),
+            is_reported_up: false,
         }
     }
 
@@ -99,6 +101,10 @@ impl Router {
 
     pub(super) fn knows_owners(&self) -> bool {
         !self.slots.is_empty()
+    }
+
+    fn is_cluster(&self) -> bool {
+        matches!(self.discovery.source, Source::Cluster(_))
     }
 
     pub(super) fn has_node(&self, id: NodeId) -> bool {
@@ -157,6 +163,7 @@ impl Router {
         let Some(member) = self.members.wake(id) else {
             return;
         };
+        member.received_at = Some(now);
         member.node.received(now, n, tables, &mut member.inbox);
         let fault = member.node.pending_fault.take();
         if member.node.connection.unsent_len() > 0 {
@@ -191,6 +198,7 @@ impl Router {
             self.route(now, tables, work);
         }
         self.run_discovery(now, tables);
+        self.fail_overdue_queries(now, tables);
     }
 
     /// Ends the connection of a node, or its attempt to connect.
@@ -221,36 +229,59 @@ impl Router {
         fault: ConnectionFault,
         text: &[u8],
     ) {
+        let (is_cluster, expects_new_map) = (self.is_cluster(), self.expects_new_map(now));
         let Some(member) = self.members.wake(id) else {
             return;
         };
-        let outage = member.node.end(now, tables, fault, text);
+        let is_owner = self.slots.owners().any(|owner| owner == id);
+        let mut outage = member.node.end(now, tables, fault, text);
+        let announcer = self.discovery.source.announcer(member.address());
+        outage.name_address(member.address(), announcer.filter(|_| is_owner));
+        // Nothing was sent, so the requests can go to a successor. If there is none, a later
+        // attempt to connect ends them.
+        let may_have_successor = is_owner && !outage.was_up && expects_new_map;
         member.inbox.clear_requests();
         (member.inquiry, member.view, member.is_subscribed) = (Inquiry::None, None, false);
         member.outage = Some(outage.clone());
         member.stays_connected = false;
         self.submitted_queries.retain(|_, node| *node != id);
-        if self.slots.owners().any(|owner| owner == id) {
+        if is_owner {
             let is_affected = |key: &[u8]| self.slots.owner(key) == Some(id);
-            outage.tell(now, &mut tables.leases, is_affected);
-            let is_cluster = matches!(self.discovery.source, Source::Cluster(_));
+            if may_have_successor {
+                outage.note(now, &mut tables.leases, is_affected);
+            } else {
+                outage.tell(now, &mut tables.leases, is_affected);
+            }
             member.stays_connected = !is_cluster || tables.leases.has_lease_of(is_affected);
             self.events.report(outage.event());
             self.discovery.doubt(now);
         }
-        if fault.is_temporary() && !member.waiting.is_empty() {
-            tables
-                .queries
-                .handle_connection_failed(outage.failure(), &outage.text);
-        }
-        for work in member.waiting.iter().filter(|_| !fault.is_temporary()) {
+        let is_final = !fault.is_temporary() && !may_have_successor;
+        for work in member.waiting.iter().filter(|_| is_final) {
             if let Work::Query(query) = work {
                 tables
                     .queries
                     .finish_with_error(*query, outage.failure(), &outage.text);
             }
         }
+        if !self.is_any_server_up() && mem::take(&mut self.is_reported_up) && !is_owner {
+            self.events.report(outage.event());
+            self.discovery.doubt(now);
+        }
         self.route_again(now, tables, id);
+    }
+
+    /// Gives each query that times out the failure of the node that it waits for.
+    fn fail_overdue_queries(&self, now: Tick, tables: &mut Tables) {
+        for query in Vec::from_iter(tables.queries.overdue(now)) {
+            let node = self.destination(now, tables, Work::Query(query));
+            let outage = node.and_then(|id| self.members.get(id)?.outage.as_ref());
+            if let Some(outage) = outage.filter(|_| !self.submitted_queries.contains_key(&query)) {
+                tables
+                    .queries
+                    .finish_with_error(query, outage.failure(), &outage.text);
+            }
+        }
     }
 
     fn handle_event(&mut self, now: Tick, tables: &mut Tables, id: NodeId, event: ConnectionEvent) {
@@ -261,13 +292,14 @@ impl Router {
             ConnectionEvent::Up(info) => {
                 let had_failed = member.outage.take().is_some();
                 member.info = info;
-                let is_cluster = matches!(self.discovery.source, Source::Cluster(_));
+                let is_cluster = self.is_cluster();
                 if (had_failed || !is_cluster) && self.slots.owners().any(|owner| owner == id) {
                     let is_affected = |key: &[u8]| self.slots.owner(key) == Some(id);
                     tables
                         .leases
                         .update_leases_of(now, is_affected, Lease::handle_connection_up);
                     self.events.report(event);
+                    self.is_reported_up = is_cluster;
                 }
             }
             ConnectionEvent::NoNotifications(reason) => self.events.report_polling(reason),
@@ -295,9 +327,7 @@ impl Router {
             Message::Refusal(outage) => self.handle_source_failure(now, tables, id, outage),
             Message::Doubt => self.handle_doubt(now, id),
             Message::Facts(facts) => self.discovery.facts = facts,
-            Message::Moved(slot, address)
-                if matches!(self.discovery.source, Source::Cluster(_)) =>
-            {
+            Message::Moved(slot, address) if self.is_cluster() => {
                 let owner =
                     self.members
                         .add(&address, ServerMode::Cluster, &tables.config.connection);
@@ -421,13 +451,8 @@ impl Router {
     /// A list scans one primary after another, and starts again if they change. Returns whether the query has a step to route now.
     fn restart_list_if_needed(&mut self, now: Tick, tables: &mut Tables, id: QueryId) -> bool {
         let (primaries, version) = &self.discovery.primaries;
-        let is_fresh = match self.discovery.source {
-            Source::Cluster(_) => self
-                .discovery
-                .answered_at
-                .is_some_and(|at| now < at + MAX_MAP_AGE_FOR_LIST),
-            Source::Sentinels(_) | Source::OneNode(_) => true,
-        };
+        // With an old map, a list could miss a new node.
+        let is_fresh = self.has_current_map(now);
         match tables.queries.listed_servers(id) {
             Some(servers) if servers.count == 0 && is_fresh => {
                 (servers.count, servers.version) = (primaries.len(), *version)
@@ -541,10 +566,20 @@ impl Router {
             {
                 self.handle_fault(now, tables, id, ConnectionFault::BecameReplica, &[]);
             }
-            ConnectionState::Up => self.fill_buffer(now, tables, id),
+            ConnectionState::Up => {
+                let held_back = self.hold_back_new_requests(now, tables, id);
+                self.fill_buffer(now, tables, id);
+                if let Some(work) = held_back {
+                    self.members.get_mut(id)?.waiting.extend(work);
+                }
+            }
             _ => {}
         }
-        let node = &self.members.get(id)?.node;
+        let member = self.members.get(id)?;
+        if self.is_stalled(now, member) {
+            self.discovery.check_soon(now);
+        }
+        let node = &member.node;
         let has_bytes = node.connection.unsent_len() > 0;
         match has_bytes {
             true => self.sending.insert(id),

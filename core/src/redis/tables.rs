@@ -1,9 +1,10 @@
 //! The leases and queries of a client, which all its connections share.
 
+use alloc::format;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use super::{ConnectionEvent, RedisConfig};
+use super::{ConnectionEvent, NodeAddress, RedisConfig};
 use crate::error::{ConnectionFault, Failure};
 use crate::lease::Lease;
 use crate::leases::LeaseTable;
@@ -61,6 +62,35 @@ impl Outage {
             true => ConnectionEvent::Down(fault),
             false => ConnectionEvent::ConnectFailed { fault, text },
         }
+    }
+
+    /// If `address` could not be reached, adds it to the text, and who has announced it.
+    pub(super) fn name_address(&mut self, address: &NodeAddress, announcer: Option<&str>) {
+        use ConnectionFault::{Closed, ConnectFailed, ConnectTimedOut};
+        let remark = match (self.fault, announcer) {
+            (ConnectFailed | ConnectTimedOut | Closed, Some(announcer)) if !self.was_up => {
+                format!("{announcer} {address}, which cannot be reached")
+            }
+            (ConnectTimedOut, None) => format!("{address} does not answer"),
+            _ => return,
+        };
+        if !self.text.is_empty() {
+            self.text.extend(b"; ");
+        }
+        self.text.extend(remark.bytes());
+    }
+
+    /// Lets the requests whose keys are `affected` go on, and report this if their time runs out.
+    pub(super) fn note(
+        &self,
+        now: Tick,
+        leases: &mut LeaseTable,
+        affected: impl Fn(&[u8]) -> bool,
+    ) {
+        leases.set_error_text_for(&affected, &self.text);
+        leases.update_leases_of(now, affected, |lease, _| {
+            lease.note_connection_failure(self.failure());
+        });
     }
 
     /// Tells the leases whose keys are `affected`.

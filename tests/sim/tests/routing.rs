@@ -1,5 +1,9 @@
 //! Tests of clusters and sentinels, with the whole client in the simulation.
 
+#[path = "routing/addresses.rs"]
+mod addresses;
+#[path = "routing/idle.rs"]
+mod idle;
 #[path = "routing/memory.rs"]
 mod memory;
 #[path = "routing/seeds.rs"]

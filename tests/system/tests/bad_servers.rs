@@ -168,7 +168,7 @@ fn silent_server_is_reported_as_unavailable_and_retried() -> Outcome {
         let error = outcome.expect_err("a silent server granted it");
         let reason = Reason::Failure {
             failure: Fault::Connection(ConnectionFault::ConnectTimedOut),
-            text: None,
+            text: Some(format!("127.0.0.1:{} does not answer", proxy.port()).into()),
         };
         assert_eq!(error, Error::Unavailable(reason));
         assert!(error.is_retryable());

@@ -41,6 +41,19 @@ pub(super) enum Source {
     OneNode(NodeAddress),
 }
 
+impl Source {
+    /// Says who has announced the address of an owner, unless the user has named it.
+    pub(super) fn announcer(&self, owner: &NodeAddress) -> Option<&'static str> {
+        match self {
+            Source::Cluster(cluster) if !cluster.seeds.contains(owner) => {
+                Some("the cluster announces")
+            }
+            Source::Sentinels(_) => Some("the sentinels announce"),
+            Source::Cluster(_) | Source::OneNode(_) => None,
+        }
+    }
+}
+
 #[derive(Clone, Debug)]
 pub(super) struct Discovery {
     pub(super) source: Source,
@@ -55,6 +68,10 @@ pub(super) struct Discovery {
     first_maps: FirstMaps,
     /// When the last map has arrived.
     pub(super) answered_at: Option<Tick>,
+    /// The node that has sent the last map.
+    answered_by: Option<NodeId>,
+    /// When the first round after the last map has begun.
+    pub(super) asking_since: Option<Tick>,
     /// The nodes that have slots, and a number that changes with them.
     pub(super) primaries: (Vec<NodeId>, u64),
 }
@@ -81,6 +98,8 @@ impl Discovery {
             first_sources: BTreeMap::new(),
             first_maps: FirstMaps::default(),
             answered_at: None,
+            answered_by: None,
+            asking_since: None,
             primaries: (Vec::new(), 0),
         }
     }
@@ -103,6 +122,15 @@ impl Discovery {
     pub(super) fn doubt(&mut self, now: Tick) {
         let due_at = self.last_round_at.map_or(now, |last| last + ROUND_INTERVAL);
         self.has_doubts = true;
+        self.check_by(due_at);
+    }
+
+    /// Asks for a round of questions if a node is still in trouble after a moment.
+    pub(super) fn check_soon(&mut self, now: Tick) {
+        self.check_by(now + ROUND_INTERVAL);
+    }
+
+    fn check_by(&mut self, due_at: Tick) {
         self.next_check_at = Some(self.next_check_at.map_or(due_at, |at| at.min(due_at)));
     }
 }
@@ -128,7 +156,12 @@ impl Router {
             .0
             .iter()
             .filter_map(|id| self.members.get(*id));
-        let has_trouble = primaries.clone().any(is_missed) || !self.unrouted.is_empty();
+        let is_stalled = primaries.clone().any(|member| self.is_stalled(now, member));
+        let is_cut_off = self.is_cluster() && !self.is_any_server_up();
+        let has_trouble = is_stalled
+            || is_cut_off
+            || primaries.clone().any(is_missed)
+            || !self.unrouted.is_empty();
         let discovery = &mut self.discovery;
         let is_urgent = has_trouble || discovery.has_doubts;
         let is_repeated = discovery
@@ -140,7 +173,7 @@ impl Router {
                 let is_unanswered = discovery.answered_at < discovery.last_round_at;
                 (
                     cluster.ask(
-                        is_repeated && (has_trouble || is_unanswered),
+                        is_stalled || is_repeated && (has_trouble || is_unanswered),
                         members,
                         config,
                     ),
@@ -157,8 +190,17 @@ impl Router {
             Source::Cluster(_) | Source::OneNode(_) => return discovery.next_check_at = None,
         };
         (discovery.last_round_at, discovery.next_check_at) = (Some(now), Some(now + interval));
+        discovery.asking_since.get_or_insert(now);
         for id in asked.into_iter().filter(|_| self.slots.is_empty()) {
             discovery.first_sources.entry(id).or_default();
+        }
+    }
+
+    /// Returns the address to which the client connects until the router takes over.
+    pub(in crate::redis) fn first_seed(&self) -> Option<&NodeAddress> {
+        match &self.discovery.source {
+            Source::Cluster(cluster) => cluster.seeds.first(),
+            Source::Sentinels(_) | Source::OneNode(_) => None,
         }
     }
 
@@ -267,9 +309,17 @@ impl Router {
         let Source::Cluster(cluster) = &mut self.discovery.source else {
             return;
         };
-        if let Some(member) = self.members.get(sender).filter(|_| self.slots.is_empty()) {
+        let primaries = self.discovery.primaries.0.iter();
+        let replaces_failed_node = primaries
+            .filter_map(|id| self.members.get(*id))
+            .any(|member| {
+                member.outage.is_some() && map.nodes.get(member.address()).is_none_or(Vec::is_empty)
+            });
+        let is_news = !mem::replace(&mut self.is_reported_up, true) || replaces_failed_node;
+        if let Some(member) = self.members.get(sender).filter(|_| is_news) {
             self.events.report(ConnectionEvent::Up(member.info));
         }
+        self.discovery.answered_by = Some(sender);
         cluster.apply(
             map,
             &mut self.slots,
@@ -359,6 +409,7 @@ impl Router {
     fn handle_new_owners(&mut self, now: Tick, tables: &mut Tables) {
         let discovery = &mut self.discovery;
         (discovery.answered_at, discovery.has_doubts) = (Some(now), false);
+        discovery.asking_since = None;
         discovery.first_sources.clear();
         let primaries = Vec::from_iter(BTreeSet::from_iter(self.slots.owners()));
         if primaries != discovery.primaries.0 {
@@ -395,6 +446,11 @@ impl Router {
     /// Closes the connections to nodes that have no slot and no work.
     fn remove_unused_nodes(&mut self, now: Tick, tables: &mut Tables) {
         let mut used = BTreeSet::from_iter(self.slots.owners());
+        // An idle client stays connected to one node, so that it knows whether the cluster is there.
+        let mut owners = used.iter().filter_map(|id| self.members.get(*id));
+        if !owners.any(|member| member.node.is_up()) {
+            used.extend(self.discovery.answered_by);
+        }
         used.extend(self.discovery.first_sources.keys());
         if let Source::Sentinels(sentinels) = &self.discovery.source {
             used.extend(&sentinels.ids);

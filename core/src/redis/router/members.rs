@@ -33,6 +33,8 @@ pub(super) struct Member {
     pub(super) view: Option<View>,
     pub(super) info: ServerInfo,
     pub(super) is_subscribed: bool,
+    /// When the last bytes of this node have arrived.
+    pub(super) received_at: Option<Tick>,
     is_awake: bool,
     timer: Option<Tick>,
 }
@@ -125,6 +127,7 @@ impl Members {
             view: None,
             info: ServerInfo::default(),
             is_subscribed: false,
+            received_at: None,
             is_awake: false,
             timer: None,
         };

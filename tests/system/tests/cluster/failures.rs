@@ -208,3 +208,32 @@ fn replicated_holders_never_overlap_when_a_watched_primary_is_frozen() -> Outcom
 fn replicated_holders_never_overlap_when_a_watched_primary_is_cut_off() -> Outcome {
     behind_sentinels(ServerVersion::Valkey91, Fault::CutOff)
 }
+
+#[test]
+fn first_attempt_of_an_idle_client_succeeds_after_a_failover() -> Outcome {
+    // With this timeout, the failover takes longer than a client relies on a silent node.
+    let setup = Cluster::setup(ServerVersion::Redis86).node_timeout(Duration::from_secs(5));
+    let mut cluster = setup.start()?;
+    let names = [cluster.name_on(0, "frozen")?, cluster.name_on(0, "dead")?];
+    // Only the first client is connected to the primary that fails.
+    let clients = [0, 1].map(|seed| TestClient::connect(&cluster.url_of(seed), "me"));
+    cluster.node(0).freeze(true);
+    for node in cluster.nodes().skip(1) {
+        wait_until("the news of the promotion", || {
+            let mut client = node.client()?;
+            let map = client.ok(&["CLUSTER", "SLOTS"])?;
+            let mut owners = map.parts().iter().map(|it| it.parts()[2].parts()[2].text());
+            let state = client.ok(&["CLUSTER", "INFO"])?.text();
+            Ok(owners.any(|id| id == cluster.id(3)) && state.contains("cluster_state:ok"))
+        });
+    }
+    for (client, name) in clients.into_iter().zip(names) {
+        if name.starts_with("dead") {
+            cluster.kill(0);
+        }
+        let client = client?;
+        let _attempt = client.wait(client.locks().try_acquire(&name))??;
+        assert!(has_lock(cluster.node(3), &name)?);
+    }
+    Ok(())
+}
