@@ -46,11 +46,12 @@ pub(crate) fn servers(kinds: &[ServerVersion]) -> Result<(), String> {
     ))
 }
 
-/// Finds or downloads MariaDB, MySQL, etcd and Kubernetes, and finds or installs PostgreSQL, PgBouncer and the stand-ins.
+/// Finds or downloads MariaDB, MySQL, Galera, etcd and Kubernetes, and finds or installs PostgreSQL, PgBouncer and the stand-ins.
 pub(crate) fn databases() -> Result<(), String> {
     let results = [
         postgres(),
         servers(&ServerVersion::SQL),
+        galera(),
         etcd(),
         kubernetes(),
         stand_ins(),
@@ -70,10 +71,21 @@ fn stand_ins() -> Result<(), String> {
     Ok(())
 }
 
+fn galera() -> Result<(), String> {
+    if installed::galera_library().is_none() && apt::is_available() {
+        unpack("galera", &["galera-4"], "usr/lib").map_err(|error| format!("Galera: {error}"))?;
+    }
+    let library = installed::galera_library()
+        .ok_or("install Galera 4, with libgalera_smm.so in /usr/lib/galera")?;
+    println!("  {:<20} {}", "galera", library.display());
+    Ok(())
+}
+
 fn etcd() -> Result<(), String> {
     let find = || installed::etcd_program("etcd").zip(installed::etcd_program("etcdctl"));
     if find().is_none() && apt::is_available() {
-        unpack_etcd().map_err(|error| format!("etcd: {error}"))?;
+        unpack("etcd", &["etcd-server", "etcd-client"], "usr/bin")
+            .map_err(|error| format!("etcd: {error}"))?;
     }
     let (server, client) = find()
         .ok_or("install etcd 3.4 or later, and put the programs etcd and etcdctl on the PATH")?;
@@ -82,26 +94,27 @@ fn etcd() -> Result<(), String> {
     Ok(())
 }
 
-/// Unpacks the packages of Debian 12, because installing them would start a service. They run with the C library of the machine.
-fn unpack_etcd() -> io::Result<()> {
+/// Unpacks packages of Debian 12, because installing them could start a service. Keeps only their
+/// folder `part`, under the given name.
+fn unpack(name: &str, packages: &[&str], part: &str) -> io::Result<()> {
     const SUITE: &str = "bookworm";
 
     let folder = installed::folder()?;
     let _lock = lock(&folder)?;
-    let target = folder.join("etcd");
+    let target = folder.join(name);
     if target.exists() {
         return Ok(());
     }
     remove_temporary_files(&folder)?;
     let temporary = folder.join(format!("fetching.{}", process::id()));
-    let unpacked = temporary.join("etcd");
-    println!("  fetching etcd of {SUITE}");
+    let unpacked = temporary.join(name);
+    println!("  fetching {name} of {SUITE}");
     let apt = Apt::new(&temporary.join("apt"))?;
     apt.update(&BTreeSet::from([SUITE]))?;
-    for package in ["etcd-server", "etcd-client"] {
+    for package in packages {
         apt.unpack_package(package, SUITE, &unpacked)?;
     }
-    fs::rename(unpacked.join("usr/bin"), target)?;
+    fs::rename(unpacked.join(part), target)?;
     fs::remove_dir_all(temporary)
 }
 

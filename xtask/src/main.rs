@@ -61,7 +61,7 @@ For everybody:
                                          others, which the commit selects
   servers [--on SERVERS]
                         find or fetch the servers
-  servers sql           find or fetch MariaDB, MySQL, etcd and Kubernetes, and find or install PostgreSQL, PgBouncer,
+  servers sql           find or fetch MariaDB, MySQL, Galera, etcd and Kubernetes, and find or install PostgreSQL, PgBouncer,
                         and the stand-ins for SQL Server and Oracle
 
 When a step fails or a table is out of date:

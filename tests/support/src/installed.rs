@@ -277,6 +277,18 @@ pub fn etcd_program(name: &str) -> Option<PathBuf> {
     programs(name).next().or_else(unpacked)
 }
 
+/// Returns the library of Galera: the one that `cargo xtask servers sql` has fetched, or the
+/// installed one.
+#[must_use]
+pub fn galera_library() -> Option<PathBuf> {
+    let fetched = folder().ok().map(|it| it.join("galera"));
+    let installed = ["/usr/lib/galera", "/usr/lib64/galera"].map(PathBuf::from);
+    let folders = fetched.into_iter().chain(installed);
+    folders
+        .map(|it| it.join("libgalera_smm.so"))
+        .find(|path| path.is_file())
+}
+
 /// Returns `kube-apiserver`, `kube-scheduler` or `kubectl`: the one that `cargo xtask servers sql` has fetched, or the one on the PATH.
 #[must_use]
 pub fn kubernetes_program(name: &str) -> Option<PathBuf> {

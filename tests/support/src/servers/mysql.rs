@@ -1,5 +1,7 @@
 //! Starts MariaDB and MySQL.
 
+mod galera;
+
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::ops::Deref;
@@ -14,6 +16,7 @@ use mysql_async::{Conn, Opts, Row};
 use tenure_blocking::{BlockingLocks, Config, open_with};
 use tokio::runtime::{Builder, Runtime};
 
+pub use self::galera::galera;
 use crate::Folder;
 use crate::installed::{InstalledServer, Manifest, ServerVersion};
 use crate::process::{Launch, Process, Signal};
@@ -67,12 +70,24 @@ impl Server {
 
     /// Starts a server with these options.
     pub fn start_with(kind: ServerVersion, options: Vec<String>) -> Server {
+        Server::start_from(kind, &template(kind), |command, _| {
+            _ = command.args(options)
+        })
+    }
+
+    /// Starts a server with a copy of this data. `configure` gets its command and its folder.
+    fn start_from(
+        kind: ServerVersion,
+        source: &Path,
+        configure: impl FnOnce(&mut Command, &Path),
+    ) -> Server {
         let folder = Folder::new().unwrap();
         let data = folder.path().join("data");
-        copy(&template(kind), &data);
+        copy(source, &data);
         let (command, socket) = (program(kind, &data), socket(folder.path()));
         let mut launch = Launch::new(command.get_program(), &folder);
-        launch.command.args(command.get_args()).args(options);
+        launch.command.args(command.get_args());
+        configure(&mut launch.command, folder.path());
         launch.command.arg(format!("--socket={}", socket.display()));
         let process = launch.start(move |_| UnixStream::connect(&socket).is_ok());
         Server {
