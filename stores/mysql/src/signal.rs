@@ -142,26 +142,30 @@ impl Signals {
         }
     }
 
-    /// Returns the statement that takes and frees signals, or nothing. If it succeeds, call [`confirm`](Signals::confirm).
+    /// Returns the statements that free and take signals, or nothing. If they succeed, call [`confirm`](Signals::confirm).
     pub(crate) fn statement(&mut self) -> String {
         let now = Instant::now();
-        let calls = self.signals.iter_mut().filter_map(|(signal, state)| {
+        let (mut frees, mut takes) = (Vec::new(), Vec::new());
+        for (signal, state) in &mut self.signals {
             if matches!(*state, State::Held(until) | State::Wanted(until) if until < now) {
                 *state = State::Unused;
             }
             match state {
                 // A session could take the lock twice, and would then have to free it twice.
                 State::Wanted(_) => {
-                    Some(format!("is_used_lock({signal}) or get_lock({signal}, 0)"))
+                    takes.push(format!("is_used_lock({signal}) or get_lock({signal}, 0)"))
                 }
-                State::Held(_) => None,
-                State::Unused => Some(format!("release_lock({signal})")),
+                State::Held(_) => {}
+                State::Unused => frees.push(format!("release_lock({signal})")),
             }
-        });
-        match Vec::from_iter(calls).join(",") {
-            calls if calls.is_empty() => calls,
-            calls => format!("do {calls}"),
         }
+        // The server's statistics have a row for each shape of a statement. So each statement has
+        // one kind of call, and repeats a call until their number is a power of two.
+        let statements = [frees, takes].into_iter().filter_map(|mut calls| {
+            calls.resize(calls.len().next_power_of_two(), calls.last()?.clone());
+            Some(format!("do {}", calls.join(",")))
+        });
+        Vec::from_iter(statements).join(";")
     }
 
     /// Records that the last [`statement`](Signals::statement) was executed.
@@ -204,5 +208,28 @@ impl Signals {
     fn free(&mut self, token: &Token) -> bool {
         let state = Signal::of(token.as_bytes()).and_then(|signal| self.signals.get_mut(&signal));
         state.map(|state| *state = State::Unused).is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashSet;
+
+    use super::*;
+
+    #[test]
+    fn statements_have_few_shapes() {
+        let wanted = State::Wanted(Instant::now() + Duration::from_secs(3_600));
+        let (mut signals, mut shapes) = (Signals::default(), HashSet::new());
+        for number in 0..MAX_SIGNALS {
+            signals
+                .signals
+                .insert(Signal(number as u128), [wanted, State::Unused][number % 2]);
+            let sql = signals.statement();
+            assert!(sql.contains(&Signal(number as u128).to_string()));
+            let without_names = String::from_iter(sql.split('\'').step_by(2));
+            shapes.extend(without_names.split(';').map(str::to_owned));
+        }
+        assert_eq!(shapes.len(), 16);
     }
 }
