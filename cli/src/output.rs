@@ -11,6 +11,7 @@ use nix::sys::signal::{SigSet, Signal};
 use crate::interrupt::with_signals_blocked;
 
 /// Writes lines on a separate thread, so that a slow reader does not block the caller.
+#[derive(Clone)]
 pub(crate) struct LineWriter {
     commands: Sender<WriterCommand>,
 }

@@ -12,6 +12,7 @@ mod report;
 mod seeds;
 mod server;
 mod store_file;
+mod writers;
 
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::thread;

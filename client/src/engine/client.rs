@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::task::Context;
 use std::time::Duration;
 
+use tenure_core::commands::Risk;
 use tenure_core::connection::ServerInfo;
 use tenure_core::error::{ConfigError, ConnectionFault, Failure, StoreFault};
 use tenure_core::lease::OpKind;
@@ -100,6 +101,7 @@ pub(super) struct EngineClient<E: Engine> {
     has_session_locks: bool,
     /// Empty unless they do.
     awaited_keys: AwaitedKeys,
+    reported_risk: Option<Risk>,
 }
 
 impl<E: Engine> EngineClient<E> {
@@ -129,6 +131,7 @@ impl<E: Engine> EngineClient<E> {
             capabilities,
             has_session_locks: kind == StoreKind::Session,
             awaited_keys: AwaitedKeys::default(),
+            reported_risk: None,
         }
     }
 
@@ -216,10 +219,14 @@ impl<E: Engine> EngineClient<E> {
             self.leases.handle_connection_up(now);
         }
         match job.result {
-            JobResult::Opened(Ok(())) => {
+            JobResult::Opened(Ok(risk)) => {
                 self.policy.handle_opened();
                 let up = ConnectionEvent::Up(ServerInfo::default());
                 self.report(MachineEvent::Connection(up));
+                let known = std::mem::replace(&mut self.reported_risk, risk.clone());
+                if let Some(risk) = risk.filter(|risk| known.as_ref() != Some(risk)) {
+                    self.report(MachineEvent::Connection(ConnectionEvent::Risk(risk)));
+                }
                 self.leases.handle_connection_up(now);
                 self.queries.handle_connection_up();
             }

@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tenure_core::commands::Risk;
 use tenure_core::error::StoreFault;
 use tenure_core::store::{Command, Reply};
 
@@ -124,6 +125,11 @@ pub trait Engine: Send + 'static {
     /// Returns an error if the store cannot be read.
     fn facts(&mut self, _timeout: Duration) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         Ok(Vec::new())
+    }
+
+    /// Returns the risk that the last call of `open` has found. Default: `None`.
+    fn risk(&self) -> Option<Risk> {
+        None
     }
 
     /// Returns the keys that other clients have changed since the last call, or since the store was opened. Returns `None` if it is certain

@@ -10,6 +10,7 @@ use std::task::{Context, Waker};
 use std::time::Duration;
 use std::{iter, mem, thread};
 
+use tenure_core::commands::Risk;
 use tenure_core::error::StoreFault;
 use tenure_core::leases::Op;
 use tenure_core::names::Names;
@@ -28,7 +29,7 @@ pub(super) type ClockFn = Box<dyn Fn() -> Tick + Send + Sync>;
 
 /// The result of a call to the store. There is one variant for each variant of `Job`.
 pub(super) enum JobResult {
-    Opened(Result<(), StoreError>),
+    Opened(Result<Option<Risk>, StoreError>),
     ChangesChecked(Result<Option<Vec<Bytes>>, StoreError>),
     Executed(Vec<(Op, Result<Reply, StoreError>)>),
     QueriesFinished(Vec<(QueryId, QueryStep, Result<QueryReply, StoreError>)>),
@@ -208,7 +209,9 @@ impl<E: Engine> JobQueue<E> {
         // the client might keep using a lock that has already expired in the store.
         let clock_readings = (self.now(), engine.unix_time_us(), self.now());
         let result = match jobs[0] {
-            Job::Open => JobResult::Opened(catch_panic(|| engine.open(timeout))),
+            Job::Open => {
+                JobResult::Opened(catch_panic(|| engine.open(timeout).map(|()| engine.risk())))
+            }
             Job::CheckForChanges => {
                 JobResult::ChangesChecked(catch_panic(|| self.check_for_changes(engine, timeout)))
             }

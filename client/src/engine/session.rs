@@ -3,6 +3,7 @@
 use std::hash::Hash;
 use std::time::Duration;
 
+use tenure_core::commands::Risk;
 use tenure_core::error::StoreFault;
 use tenure_core::time::Tick;
 
@@ -105,6 +106,11 @@ pub trait Session: Send + 'static {
     /// # Errors
     /// Returns an error if the request for the server's information fails.
     fn facts(&mut self, timeout: Duration) -> Result<Vec<(Bytes, Bytes)>, StoreError>;
+
+    /// Returns the risk that the last call of `open` has found. Default: `None`.
+    fn risk(&self) -> Option<Risk> {
+        None
+    }
 
     /// Gives the session its [`ChangeNotifier`]. The session should call the notifier when the server closes the connection. Default: the
     /// session ignores the notifier.

@@ -7,6 +7,7 @@ use std::sync::mpsc::RecvTimeoutError;
 use std::time::{Duration, Instant};
 use std::{mem, thread};
 
+use tenure_core::commands::Risk;
 use tenure_core::error::StoreFault;
 use tenure_core::store::{Action, Command, KeyHolder, KeyState, Reply};
 use tenure_core::time::Tick;
@@ -429,6 +430,10 @@ impl<S: Session> Engine for SessionLocks<S> {
             Some(Owner::Nobody) | None => return Ok(None),
         };
         Err(StoreError::new(StoreFault::Unsupported, text))
+    }
+
+    fn risk(&self) -> Option<Risk> {
+        self.sessions.iter().find_map(|one| one.session.risk())
     }
 
     fn facts(&mut self, timeout: Duration) -> Result<Vec<(Bytes, Bytes)>, StoreError> {

@@ -102,6 +102,9 @@ impl Observer for Tracing {
             Event::NoNotifications(why) => {
                 warn!(parent: None, %why, "the lock server does not notify waiters");
             }
+            Event::Risk(risk @ crate::Risk::LocalToNode) => {
+                warn!(parent: None, %risk, "locks are valid on one node only")
+            }
             Event::Risk(risk) => warn!(parent: None, %risk, "the lock server may forget locks"),
             Event::ClockStepped(step) => {
                 warn!(parent: None, ?step, "the clock of the store was set");

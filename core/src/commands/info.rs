@@ -44,6 +44,9 @@ pub enum Risk {
     /// The server has no append-only file. When the server restarts, it loses the locks that were granted after the last snapshot, or all
     /// locks if there is no snapshot.
     NotPersistent,
+    /// The server is a node of a cluster in which several nodes can accept writes, such as Galera.
+    /// Its session locks and transaction locks do not exclude the clients of other nodes.
+    LocalToNode,
 }
 
 impl InfoSection {
@@ -115,6 +118,9 @@ impl fmt::Display for Risk {
             ),
             Risk::NotPersistent => f.write_str(
                 "the server forgets locks when it restarts; enable its append-only file (appendonly yes)",
+            ),
+            Risk::LocalToNode => f.write_str(
+                "session and transaction locks do not exclude clients of other nodes of this cluster; use leases, or connect all clients to one node",
             ),
         }
     }

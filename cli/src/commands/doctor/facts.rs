@@ -47,6 +47,7 @@ pub(super) fn check_database(info: &StoreInfo) -> Vec<Check> {
     let version = info.fact("server_version").or(info.fact("version"));
     let mut checks = vec![Check::ok("version", version.unwrap_or_default())];
     checks.extend(check_connections(info));
+    checks.extend(super::writers::check(info));
     if info.fact("locks") == Some("session") {
         checks.extend(info.fact("database").map(|name| {
             Check::ok(

@@ -8,6 +8,7 @@ use crate::exit::ExitError;
 use crate::output::LineWriter;
 
 /// Prints messages. By default, a successful run is silent unless standard error is a terminal, because cron emails any output of a job.
+#[derive(Clone)]
 pub(super) struct Messages {
     /// `None` if the writer thread could not be started. In that case, the calling thread prints the messages.
     writer: Option<LineWriter>,

@@ -2,12 +2,13 @@
 
 use std::sync::mpsc::Sender;
 
-use tenure::{Error, Failure, Observer, Reason};
+use tenure::{Error, Failure, Observer, Reason, Risk};
 
 use super::RunEvent;
+use super::messages::Messages;
 
 /// Sends a [`RunEvent::StoreProblem`] when the store cannot be reached, when a renewal fails, and when the store works again.
-pub(super) struct StoreObserver(pub(super) Sender<RunEvent>);
+pub(super) struct StoreObserver(pub(super) Sender<RunEvent>, pub(super) Messages);
 
 impl Observer for StoreObserver {
     fn event(&self, event: &tenure::Event<'_>) {
@@ -19,6 +20,10 @@ impl Observer for StoreObserver {
             }
             tenure::Event::RenewalFailed { error, .. } => Some(Error::clone(error)),
             tenure::Event::Connected(_) | tenure::Event::Renewed { .. } => None,
+            // The other risks need a fault to do harm, so only `doctor` shows them.
+            tenure::Event::Risk(risk @ Risk::LocalToNode) => {
+                return self.1.print(&format!("warning: {risk}"));
+            }
             _ => return,
         };
         // Sending fails only after the end of the run, when nobody needs the event.
