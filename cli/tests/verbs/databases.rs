@@ -7,7 +7,7 @@ use tenure::Config;
 use tenure::blocking::connect_config;
 use tenure_conformance::backends::{Database, InDatabase};
 use tenure_support::Folder;
-use tenure_support::servers::postgres;
+use tenure_support::servers::{mysql, postgres};
 use tenure_support::{Proxy, Side};
 
 use crate::harness::{output_of, tenure, tenure_on};
@@ -435,4 +435,28 @@ fn command_works_on_etcd_and_doctor_asks_for_compaction() {
     server.ctl(&["compact", "3"]);
     let (_, out, _) = run(&["doctor"]);
     assert!(out.contains("old revisions have been removed"), "{out}");
+}
+
+#[test]
+#[ignore = "starts database servers: `cargo xtask verify stores`"]
+fn run_and_doctor_warn_of_session_locks_on_galera() {
+    let nodes = mysql::galera();
+    for (mode, warnings, cause) in [
+        ("", 0, "leases are safe"),
+        ("&mode=session", 1, "each node has its own session locks"),
+    ] {
+        let url = format!("{}{mode}&connect_timeout=30s", nodes[0].url());
+        let (status, _, err) = output_of(&mut tenure_on(&url, &["run", "a", "--", "true"]));
+        assert_eq!(
+            (status, err.matches("other nodes").count()),
+            (0, warnings),
+            "{err}"
+        );
+        let (status, out, _) = output_of(&mut tenure_on(&url, &["doctor"]));
+        assert_eq!(status, 0, "{out}");
+        assert!(
+            out.contains(&format!("warn  writers        Galera: {cause}")),
+            "{out}"
+        );
+    }
 }

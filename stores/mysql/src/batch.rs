@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use tenure_client::engine::{Action, Bytes, Command, Reply};
 use tenure_core::store::AfterRelease;
 
+use crate::cluster::{Cluster, claim};
 use crate::connection::BEGIN;
 use crate::error::MySqlError;
 use crate::fair::{self, AttemptParameters};
@@ -19,12 +20,14 @@ pub(crate) type Answers = Result<Vec<Option<Answer>>, MySqlError>;
 
 /// Executes commands of any kind. Those with the same key are executed in their order.
 pub(crate) fn execute(table: &mut MySqlTable<'_>, commands: &[&Command<'_>]) -> Answers {
-    let states = states(table, message(commands), commands)?;
+    let cluster = table.connection.cluster;
+    let states = states(table, message(commands, cluster), commands)?;
     let admitting = states.iter().filter(|state| state.admits);
     let admitting: HashSet<&[u8]> = admitting.map(|state| &*state.key).collect();
     if !admitting.is_empty() {
         let admit = String::from_iter(admitting.iter().map(|key| shared::admit(key, "true")));
-        let _ = table.query(begin(admitting) + &admit + "commit");
+        let claim = claim(cluster, admitting.iter().copied(), "true");
+        let _ = table.query(begin(admitting) + &claim + &admit + "commit");
     }
     let answers = commands.iter().zip(states);
     Ok(answers
@@ -34,9 +37,10 @@ pub(crate) fn execute(table: &mut MySqlTable<'_>, commands: &[&Command<'_>]) -> 
 
 /// Renews shared locks with a few statements, even if they have the same key. Gives no answer for a share that is lost.
 pub(crate) fn renew_shares(table: &mut MySqlTable<'_>, commands: &[&Command<'_>]) -> Answers {
+    let keys = || commands.iter().map(|command| command.key);
     let rows = table.query(format!(
         "{}{}select token from tenure_holders where {};commit",
-        begin(commands.iter().map(|command| command.key)),
+        begin(keys()) + &claim(table.connection.cluster, keys(), "true"),
         shared::renew(commands),
         shared::places(commands),
     ))?;
@@ -94,7 +98,7 @@ fn states(
         .collect())
 }
 
-fn message(commands: &[&Command<'_>]) -> String {
+fn message(commands: &[&Command<'_>], cluster: Option<Cluster>) -> String {
     // The positions of the commands for each key.
     let mut uses = BTreeMap::<&[u8], Vec<usize>>::new();
     for (index, command) in commands.iter().enumerate() {
@@ -124,6 +128,9 @@ fn message(commands: &[&Command<'_>]) -> String {
             .as_ref()
             .map_or("false".to_owned(), |_| format!("@joins{index}"));
         sql += &format!("set @us = {NOW}, @joins = {joins};{statements}");
+        if let Some(condition) = needs_claim(command) {
+            sql += &claim(cluster, [command.key], condition);
+        }
         // Waiters are usually admitted by a second message, but a later command for this key must find them admitted.
         match command.action {
             _ if uses[command.key].last() == Some(&index) => {}
@@ -165,6 +172,22 @@ fn message(commands: &[&Command<'_>]) -> String {
         .iter()
         .map(|(key, uses)| (Hex(key), uses[0], only_joins[uses[0]].as_deref()));
     begin_with_new_rows(&Vec::from_iter(rows)) + &sql + "commit;"
+}
+
+/// Returns the condition, as SQL, under which a command for a fair or shared lock must [`claim`]
+/// its row. Most refused attempts need not, so rivals do not roll back the holder's transactions.
+fn needs_claim(command: &Command<'_>) -> Option<&'static str> {
+    Some(match command.action {
+        Action::Read { .. } => return None,
+        Action::Swap { .. } | Action::Release { .. } => "true",
+        // The shares of those attempts are removed.
+        Action::Acquire { .. } if !command.unanswered_attempts.is_empty() => "not @joins",
+        // The request may have taken the last place in the queue.
+        Action::Acquire { queue, .. } if queue?.max_waiters.is_some() => {
+            "@grants or @waiters <> (select count(*) from tenure_queue q where q.name = tenure_locks.name and q.alive_us > @us)"
+        }
+        Action::Acquire { .. } => "@grants",
+    })
 }
 
 /// Like [`begin`], but creates missing rows. Each row is a key, the position of its first command, and the condition under which that command

@@ -4,6 +4,8 @@
 use std::future::{Future, poll_fn};
 use std::mem;
 use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -15,17 +17,16 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::time;
 
 use crate::address::Address;
+use crate::cluster::{Cluster, all_or_nothing};
 use crate::error::{self, MySqlError};
 use crate::signal::Signals;
 
 /// The first statement of a message that writes in a single transaction.
 pub(crate) const BEGIN: &str = "start transaction;";
 
-/// If a statement fails, its transaction stays open until the client rolls it back. The client may be frozen or cut off by then. With this
-/// setting, the server ends the session after 2 s, so that the rows of the transaction do not stay locked.
-const LIMIT_IDLE_TIME: &str = "set session wait_timeout = 2;";
-/// Reverts [`LIMIT_IDLE_TIME`] after the transaction.
-const RESTORE_IDLE_TIME: &str = ";set session wait_timeout = 2147483";
+/// Reverts the settings of [`in_transaction`].
+const RESTORE_SETTINGS: &str =
+    ";set session wait_timeout = 2147483, net_write_timeout = default, autocommit = 1";
 
 /// After this time without use, the server may have closed the connection. The client does not know, because nothing reads from the
 /// connection in the meantime.
@@ -52,6 +53,9 @@ pub(crate) struct MySqlConnection {
     /// `tls`, `none` or `socket`.
     pub(crate) encryption: &'static str,
     pub(crate) signals: Signals,
+    pub(crate) cluster: Option<Cluster>,
+    /// A shorter silence [does not count](crate::patience) as a broken connection.
+    pub(crate) patience: Duration,
     /// When this future is ready, [`query`](MySqlConnection::query) gives up as after a timeout, and removes it.
     pub(crate) interrupt: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
     /// The id of the session that the server sent when the client connected.
@@ -90,6 +94,8 @@ impl MySqlConnection {
             blocked_at: None,
             encryption: "none",
             signals: Signals::default(),
+            cluster: None,
+            patience: Duration::ZERO,
             interrupt: None,
             announced_id: 0,
         };
@@ -166,17 +172,42 @@ impl MySqlConnection {
                 let total_wait = Some(self.used_at.elapsed()).filter(|wait| *wait > MAX_ROW_WAIT);
                 return Err(MySqlError {
                     maybe_executed: false,
-                    ..error::no_answer(total_wait.unwrap_or(timeout))
+                    ..self.no_answer(total_wait.unwrap_or(timeout))
                 });
             }
         }
-        self.session = match mem::replace(&mut self.session, SessionState::Closed) {
-            SessionState::Idle(conn) => SessionState::Busy(Box::pin(execute(conn, sql))),
-            SessionState::Busy(_) | SessionState::Closed => return Err(error::closed()),
+        let SessionState::Idle(conn) = mem::replace(&mut self.session, SessionState::Closed) else {
+            return Err(error::closed());
         };
+        let sql = match sql.strip_prefix(BEGIN) {
+            Some(statements) => {
+                in_transaction(statements, self.cluster, timeout.max(self.patience))
+            }
+            None => sql,
+        };
+        let is_rolling_back = Arc::new(AtomicBool::new(false));
+        self.session =
+            SessionState::Busy(Box::pin(execute(conn, sql, Arc::clone(&is_rolling_back))));
         self.used_at = Instant::now();
-        self.wait(until)
-            .unwrap_or_else(|| Err(error::no_answer(timeout)))
+        // Each round trip has the whole timeout, unless a caller is about to give up.
+        let deadline = || match timeout < MAX_ROW_WAIT {
+            true => until,
+            false => Instant::now() + timeout,
+        };
+        let mut reply = self.wait(deadline());
+        if reply.is_none() && is_rolling_back.load(Ordering::Relaxed) {
+            self.used_at = Instant::now();
+            reply = self.wait(deadline());
+        }
+        reply.unwrap_or_else(|| Err(self.no_answer(timeout)))
+    }
+
+    fn no_answer(&self, timeout: Duration) -> MySqlError {
+        let mut error = error::no_answer(timeout);
+        if timeout.max(self.idle_time()) < self.patience {
+            error.fault = StoreFault::Busy;
+        }
+        error
     }
 
     /// Waits for the reply to the last message. `None` if it does not arrive in time.
@@ -186,7 +217,7 @@ impl MySqlConnection {
             return None;
         };
         let left = until.saturating_duration_since(Instant::now());
-        let reply = poll_fn(|cx| match exchange.as_mut().poll(cx) {
+        let mut reply = poll_fn(|cx| match exchange.as_mut().poll(cx) {
             Poll::Pending
                 if self
                     .interrupt
@@ -197,7 +228,14 @@ impl MySqlConnection {
             }
             reply => reply.map(Some),
         });
-        let (conn, answer) = drive(runtime, async { time::timeout(left, reply).await }).ok()??;
+        let in_time = async {
+            match time::timeout(left, &mut reply).await {
+                // After a pause of the process, the timer can fire before the socket is read.
+                Err(_) => time::timeout(Duration::from_millis(1), reply).await,
+                reply => reply,
+            }
+        };
+        let (conn, answer) = drive(runtime, in_time).ok()??;
         self.used_at = Instant::now();
         if answer.as_ref().is_err_and(error::is_lock_timeout) {
             self.blocked_at = Some(self.used_at);
@@ -240,28 +278,46 @@ fn drive<T: Send>(runtime: &Runtime, work: impl Future<Output = T> + Send) -> T 
     })
 }
 
-/// Executes a message.
-async fn execute(mut conn: Conn, sql: String) -> (Option<Conn>, RowsResult) {
+/// Returns the message for the statements of a transaction.
+///
+/// If a statement fails, its transaction stays open until the client rolls it back. The client may
+/// be frozen or cut off by then, or stop reading. So the server ends the session if the client is
+/// silent for `timeout`, and the rows do not stay locked.
+fn in_transaction(statements: &str, cluster: Option<Cluster>, timeout: Duration) -> String {
+    let guarded = cluster.map(|_| all_or_nothing(statements));
+    let statements = guarded
+        .as_deref()
+        .unwrap_or(statements)
+        .trim_end_matches(';');
+    let seconds = timeout.as_millis().div_ceil(1_000).max(2);
+    format!(
+        "{BEGIN}set session wait_timeout = {seconds}, net_write_timeout = {seconds};{statements}{RESTORE_SETTINGS}"
+    )
+}
+
+/// Executes a message. Sets `is_rolling_back` if that takes another round trip.
+async fn execute(
+    mut conn: Conn,
+    sql: String,
+    is_rolling_back: Arc<AtomicBool>,
+) -> (Option<Conn>, RowsResult) {
     let mut was_executed = false;
-    let transaction = sql.strip_prefix(BEGIN).map(|statements| {
-        [
-            BEGIN,
-            LIMIT_IDLE_TIME,
-            statements.trim_end_matches(';'),
-            RESTORE_IDLE_TIME,
-        ]
-        .concat()
-    });
-    let message = transaction.as_deref().unwrap_or(&sql);
-    let error = match read(&mut conn, message, &mut was_executed).await {
+    let error = match read(&mut conn, &sql, &mut was_executed).await {
         Ok(rows) => return (Some(conn), Ok(rows)),
         Err(error) => error,
     };
     let mut is_usable = !error::ends_connection(&error);
     if is_usable && sql.starts_with(BEGIN) {
         // Roll back, because the server keeps the transaction open and the next statement would become part of it.
-        let rollback = format!("rollback{RESTORE_IDLE_TIME}");
-        is_usable = conn.query_drop(rollback).await.is_ok();
+        let rollback = format!("rollback{RESTORE_SETTINGS}");
+        is_rolling_back.store(true, Ordering::Relaxed);
+        // Galera can report a conflict instead of executing the message.
+        is_usable = match read(&mut conn, &rollback, &mut false).await {
+            Err(error) if error::is_undone(&error::of(&error)) => {
+                read(&mut conn, &rollback, &mut false).await.is_ok()
+            }
+            result => result.is_ok(),
+        };
     }
     let error = error::of(&error);
     // A time limit can also end the statement for signals, which follows the commit.

@@ -97,7 +97,7 @@ fn of_server(error: &ServerError) -> MySqlError {
             StoreFault::Busy,
             "raise the timeout for statements, or check why the server is slow",
         ),
-        1213 => (StoreFault::Busy, "try again"),
+        code if is_conflict(code) => (StoreFault::Busy, "try again"),
         1290 | 1792 | 1836 => (StoreFault::Io, READ_ONLY),
         1044 | 1045 | 1698 => (
             StoreFault::Denied,
@@ -205,9 +205,15 @@ pub(crate) fn read_only() -> MySqlError {
     MySqlError::new(StoreFault::Io, READ_ONLY)
 }
 
-/// Returns whether the server has rolled back a statement because of a deadlock, so that it can be repeated at once.
+/// Returns whether the server has rolled back a statement because of a conflict, so that it can be repeated at once.
 pub(crate) fn is_undone(error: &MySqlError) -> bool {
-    error.code() == Some(1213)
+    error.code().is_some_and(is_conflict)
+}
+
+/// A deadlock or a conflict in Galera, the missing savepoint of
+/// [`all_or_nothing`](crate::cluster::all_or_nothing), or a conflict in Group Replication.
+fn is_conflict(code: u16) -> bool {
+    matches!(code, 1213 | 1305 | 3101)
 }
 
 /// Returns whether a statement has timed out while it waited for a locked row or table.

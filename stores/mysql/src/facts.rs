@@ -3,6 +3,7 @@
 use tenure_client::StoreFault;
 use tenure_client::engine::Bytes;
 
+use crate::cluster::Cluster;
 use crate::error::MySqlError;
 use crate::schema::TABLES;
 use crate::table::{MySqlTable, bytes};
@@ -35,7 +36,10 @@ impl MySqlTable<'_> {
             ("may_delete", may_delete),
             ("encryption", self.connection.encryption),
         ];
-        let others = others.map(|(name, value)| (name.into(), value.into()));
+        let others = others
+            .into_iter()
+            .chain(self.connection.cluster.map(Cluster::fact))
+            .map(|(name, value)| (name.into(), value.into()));
         Ok(rows.into_iter().filter_map(fact).chain(others).collect())
     }
 

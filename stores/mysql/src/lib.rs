@@ -66,6 +66,12 @@
 //! Session locks have no fencing tokens, queues or minimum hold times. Their names have no prefix unless the URL sets one. MySQL ignores
 //! the case of a name, MariaDB does not.
 //!
+//! # Clusters with several writers
+//!
+//! The client detects Galera, and Group Replication with several primaries. Leases are safe across
+//! their nodes, if the clocks of the nodes differ by less than the safety margin. Session locks and
+//! transaction locks are not, and the client [warns](tenure_client::Risk::LocalToNode) of that.
+//!
 //! # What a crash can forget
 //!
 //! With the default settings, a crash of the server loses no locks. With `innodb_flush_log_at_trx_commit=2`, a power failure can lose the
@@ -78,6 +84,7 @@
 
 mod address;
 mod batch;
+mod cluster;
 mod connection;
 mod error;
 mod facts;
@@ -85,6 +92,7 @@ mod fair;
 mod key_row;
 mod link;
 mod long_key;
+mod patience;
 mod plain;
 mod reply;
 mod results;
@@ -99,9 +107,11 @@ mod table;
 mod tls;
 pub mod transaction;
 mod wait;
+mod warning;
 mod watch;
 
 use tenure_client::engine::{Engine, SessionLocks, open_with};
+use tenure_client::internal::reply_timeout;
 use tenure_client::runtime::{Driver, Runtime};
 use tenure_client::{Config, DatabaseUrl, Error, Locks, Reason};
 
@@ -143,7 +153,11 @@ pub fn open<B: Runtime>(runtime: B, config: &Config) -> Result<(Locks, Driver), 
 /// Same as [`open`].
 #[doc(hidden)]
 pub fn engine(config: &Config) -> Result<impl Engine + use<>, Error> {
-    Ok(MySql::new(address(config)?, config.creates_tables()))
+    Ok(MySql::new(
+        address(config)?,
+        config.creates_tables(),
+        reply_timeout(config),
+    ))
 }
 
 /// Returns the database that the settings name.

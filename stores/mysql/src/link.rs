@@ -12,6 +12,7 @@ use tenure_client::engine::{ChangeNotifier, ServerClock};
 use crate::address::Address;
 use crate::connection::MySqlConnection;
 use crate::error::{self, MySqlError};
+use crate::patience::Patience;
 use crate::signal::{Signal, Signals};
 use crate::table::MySqlTable;
 use crate::wait::{Wait, WaitEnd};
@@ -28,6 +29,8 @@ pub(crate) struct Link {
     pub(crate) clock: ServerClock,
     pub(crate) notifier: ChangeNotifier,
     pub(crate) creates_tables: bool,
+    pub(crate) leases: Patience,
+    reply_timeout: Duration,
     /// The main connection, or the reason why there is none. Jobs that were queued after a failed attempt to connect return this error.
     main: Result<MySqlConnection, MySqlError>,
     /// The second connection, while no wait uses it.
@@ -42,12 +45,14 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    pub(crate) fn new(address: Address, creates_tables: bool) -> Link {
+    pub(crate) fn new(address: Address, creates_tables: bool, reply_timeout: Duration) -> Link {
         Link {
             address,
             clock: ServerClock::default(),
             notifier: ChangeNotifier::new(|| ()),
             creates_tables,
+            leases: Patience::default(),
+            reply_timeout,
             main: Err(error::closed()),
             spare: None,
             wait: None,
@@ -84,6 +89,11 @@ impl Link {
         Ok(connection)
     }
 
+    /// Returns how long the server may be silent, however short the timeout of a call is.
+    pub(crate) fn patience(&mut self) -> Duration {
+        self.leases.at(Instant::now()).min(self.reply_timeout)
+    }
+
     /// Returns the main connection, unless it is closed or lent.
     pub(crate) fn connection(&mut self) -> Option<&mut MySqlConnection> {
         self.main.as_mut().ok()
@@ -102,12 +112,16 @@ impl Link {
                 self.main = connection;
             }
         }
+        let patience = self.patience();
         match &mut self.main {
-            Ok(connection) => Ok(MySqlTable {
-                connection,
-                clock: &self.clock,
-                timeout,
-            }),
+            Ok(connection) => {
+                connection.patience = patience;
+                Ok(MySqlTable {
+                    connection,
+                    clock: &self.clock,
+                    timeout,
+                })
+            }
             Err(error) => Err(MySqlError {
                 maybe_executed: false,
                 ..error.clone()
@@ -177,14 +191,20 @@ impl Link {
                 return answer;
             }
         } else {
-            // The result does not matter, only whether the connection is still open.
-            let _ = table.query("do 0".to_owned());
+            match table.query("do 0".to_owned()) {
+                Ok(_) => return query(&mut table),
+                Err(error) if table.connection.is_open() => {
+                    return Err(MySqlError {
+                        maybe_executed: false,
+                        ..error
+                    });
+                }
+                Err(_) => {}
+            }
         }
-        let connected = match table.connection.is_open() {
-            true => Ok(()),
-            false => self.open(left()),
-        };
-        let answer = connected.and_then(|()| query(&mut self.table(left())?));
+        let answer = self
+            .open(left())
+            .and_then(|()| query(&mut self.table(timeout)?));
         // The server may have executed the statements once before it closed the first connection.
         answer.map_err(|error| MySqlError {
             maybe_executed: error.maybe_executed || is_repeatable,
@@ -223,6 +243,7 @@ impl Link {
         };
         self.wait = Wait::start(
             (signal, limit),
+            self.reply_timeout,
             connection,
             self.address.clone(),
             self.notifier.clone(),

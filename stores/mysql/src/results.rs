@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use tenure_client::StoreFault;
 use tenure_client::engine::{Bytes, ResultChange};
 
+use crate::cluster::claim;
 use crate::error::{self, MySqlError};
 use crate::long_key::stored;
 use crate::table::{Hex, MySqlTable, NOW, begin, bytes, column, list, micros, number};
@@ -17,7 +18,7 @@ use crate::table::{Hex, MySqlTable, NOW, begin, bytes, column, list, micros, num
 pub(crate) const MAX_CHANGES: usize = 100;
 /// How many results one statement of a sweep deletes.
 const SWEEP_STEP: usize = 500;
-/// For how long a message is repeated after a deadlock or a locked row, and the pause before each repetition.
+/// For how long a message is repeated after a locked row, and the pause before each repetition.
 const REPEAT_FOR: Duration = Duration::from_millis(100);
 const RETRY_DELAY: Duration = Duration::from_millis(5);
 
@@ -49,14 +50,15 @@ pub(crate) fn change(
     let statements = changes
         .iter()
         .map(|(key, change)| statements(&stored(key), change));
-    let sql = begin(held.iter().map(|key| &**key)) + &String::from_iter(statements) + "commit";
+    let keys = || held.iter().map(|key| &**key);
+    let sql = begin(keys())
+        + &claim(table.connection.cluster, keys(), "true")
+        + &String::from_iter(statements)
+        + "commit";
     let until = Instant::now() + REPEAT_FOR;
     loop {
         match table.query(sql.clone()) {
-            Err(error)
-                if Instant::now() < until
-                    && (error::is_undone(&error) || error::is_lock_timeout(&error)) =>
-            {
+            Err(error) if Instant::now() < until && error::is_lock_timeout(&error) => {
                 thread::sleep(RETRY_DELAY);
             }
             rows => return Ok(rows?.iter_mut().map(|row| number(row, 0) == 1).collect()),

@@ -1,8 +1,8 @@
-//! Sends a message, and repeats it after a deadlock. If another transaction has locked a row, repeats it without the commands for that row.
+//! Sends a message. If another transaction has locked a row, repeats it without the commands for that row.
 
 use std::collections::HashSet;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tenure_client::StoreFault;
 use tenure_client::engine::{Action, Bytes, Command};
@@ -14,7 +14,7 @@ use crate::link::Link;
 use crate::reply::Answer;
 use crate::table::MySqlTable;
 
-/// How often a command is repeated if the server has rolled it back, or if another client changed the lock at the same time.
+/// How often a command is repeated if another client changed the lock at the same time.
 pub(crate) const TRIES: usize = 20;
 /// After a message has timed out on a locked row, attempts and releases do not wait for their rows for this long. Otherwise, each locked row
 /// would delay all renewals by another second.
@@ -43,7 +43,7 @@ pub(crate) fn execute(
         .iter()
         .all(|(command, _)| matches!(command.action, Action::Swap { .. }));
     let timeout = if is_renewal {
-        timeout.max(MAX_ROW_WAIT)
+        timeout.max(MAX_ROW_WAIT).max(link.patience())
     } else {
         timeout
     };
@@ -55,8 +55,8 @@ pub(crate) fn execute(
     if has_checked_rows {
         fail_locked(link, &mut pending, timeout, false);
     }
-    let (until, mut maybe_executed) = (Instant::now() + timeout, false);
-    for tries in 1.. {
+    let mut maybe_executed = false;
+    loop {
         let commands = Vec::from_iter(pending.iter().map(|(command, _)| *command));
         if commands.is_empty() {
             return;
@@ -75,19 +75,19 @@ pub(crate) fn execute(
             Err(error) => error,
         };
         maybe_executed |= error.maybe_executed;
-        let may_repeat =
-            if error::is_lock_timeout(&error) && !std::mem::replace(&mut has_checked_rows, true) {
-                if !fail_locked(link, &mut pending, timeout, maybe_executed) && pending.len() > 1 {
-                    return pending
-                        .into_iter()
-                        .for_each(|one| execute(link, message, vec![one], timeout));
-                }
-                // Otherwise a row of another table may be locked, and the message would wait again.
-                pending.len() < commands.len()
-            } else {
-                error::is_undone(&error) && tries < TRIES && Instant::now() < until
-            };
-        if !may_repeat {
+        let is_blocked =
+            error::is_lock_timeout(&error) && !std::mem::replace(&mut has_checked_rows, true);
+        let is_culprit_unknown = match is_blocked {
+            true => !fail_locked(link, &mut pending, timeout, maybe_executed),
+            false => error::is_undone(&error),
+        };
+        if is_culprit_unknown && pending.len() > 1 {
+            return pending
+                .into_iter()
+                .for_each(|one| execute(link, message, vec![one], timeout));
+        }
+        // The same message would fail again, for example on a locked row of another table.
+        if pending.len() == commands.len() {
             return fail(
                 &mut pending,
                 &MySqlError {

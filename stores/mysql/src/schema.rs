@@ -2,6 +2,7 @@
 
 use tenure_client::StoreFault;
 
+use crate::cluster::{Cluster, FIND_CLUSTER};
 use crate::error::{self, MySqlError};
 use crate::results;
 use crate::table::{DAY_US, IS_READ_ONLY, MySqlTable, NOW, number};
@@ -55,10 +56,9 @@ insert ignore into tenure_transactions
 /// Session settings that the statements rely on. A statement waits up to 1 s for a locked row, a locked table or a backup.
 ///
 /// With another `completion_type`, `commit` could start a new transaction. Later renewals would then succeed without being committed.
-/// `net_write_timeout` ends a transaction whose client has stopped reading, so that its rows do not stay locked.
 const SETTINGS: &str = "set session transaction isolation level read committed;
 set session autocommit = 1, completion_type = 0, sql_mode = 'STRICT_ALL_TABLES', innodb_lock_wait_timeout = 1, wait_timeout = 2147483,
-  lock_wait_timeout = 1, net_write_timeout = 2, sql_safe_updates = 0, sql_select_limit = 18446744073709551615;";
+  lock_wait_timeout = 1, sql_safe_updates = 0, sql_select_limit = 18446744073709551615;";
 
 /// The names of the tables, as SQL.
 pub(crate) const TABLES: &str =
@@ -133,14 +133,15 @@ impl MySqlTable<'_> {
     fn set_up_session(&mut self) -> Result<FoundTables, MySqlError> {
         let sql = format!(
             "{SETTINGS}select {IS_READ_ONLY}, {NOW}, count(nullif(table_name, 'tenure_results')), count(nullif(engine, 'InnoDB')),
-              connection_id(), sum(table_name = 'tenure_results') from information_schema.tables where table_schema = database() and table_name in {TABLES}"
+              connection_id(), sum(table_name = 'tenure_results') from information_schema.tables where table_schema = database() and table_name in {TABLES};
+            {FIND_CLUSTER}"
         );
         let (mut rows, has_user_locks) =
             match self.query(format!("{sql}; do release_lock('tenure')")) {
                 Err(error) if error::is_unsupported(&error) => (self.query(sql)?, false),
                 rows => (rows?, true),
             };
-        let row = rows.first_mut().ok_or_else(error::closed)?;
+        let (row, variables) = rows.split_first_mut().ok_or_else(error::closed)?;
         if number(row, 0) != 0 {
             return Err(error::read_only());
         }
@@ -148,6 +149,10 @@ impl MySqlTable<'_> {
         if number(row, 3) > 0 {
             let text = "use the storage engine InnoDB for the tables of Tenure; other engines may not lock rows";
             return Err(MySqlError::new(StoreFault::Unusable, text));
+        }
+        self.connection.cluster = Cluster::of_rows(variables);
+        if let Some(cluster) = self.connection.cluster {
+            self.query(cluster.settings().to_owned())?;
         }
         // A proxy can give each statement another session.
         self.connection.signals.are_supported =

@@ -6,12 +6,13 @@ use std::{slice, str};
 
 use mysql_async::Row;
 use sha2::{Digest as _, Sha256};
-use tenure_client::StoreFault;
 use tenure_client::engine::{Bytes, Owner, Session, StoreError};
 use tenure_client::system::Clock;
+use tenure_client::{Risk, StoreFault};
 use tenure_core::time::Tick;
 
 use crate::address::Address;
+use crate::cluster::{Cluster, FIND_CLUSTER};
 use crate::connection::MySqlConnection;
 use crate::error::{self, MySqlError};
 use crate::signal::get_lock_within;
@@ -159,9 +160,10 @@ impl Session for MySqlSession {
         let left = until.saturating_duration_since(Instant::now());
         let mut greeting = connection.query(
             left,
-            format!("select connection_id(), {IS_READ_ONLY}, version()"),
+            format!("select connection_id(), {IS_READ_ONLY}, version(); {FIND_CLUSTER}"),
         )?;
-        let greeting = greeting.first_mut().ok_or_else(error::closed)?;
+        let (greeting, variables) = greeting.split_first_mut().ok_or_else(error::closed)?;
+        connection.cluster = Cluster::of_rows(variables);
         if !connection.is_session(number(greeting, 0)) {
             let text = "connect to the database server itself: session locks do not work through a proxy such as ProxySQL. Or use leases, without mode=session";
             return Err(StoreError::new(StoreFault::Unusable, text));
@@ -286,10 +288,18 @@ impl Session for MySqlSession {
         let mut rows = connection.query(timeout, "select version()".to_owned())?;
         let version: Option<String> = rows.first_mut().and_then(|row| value(row, 0));
         let version = version.unwrap_or_default().into_bytes();
-        Ok(vec![
+        let mut facts = vec![
             ("version".into(), version.into()),
             ("encryption".into(), connection.encryption.into()),
-        ])
+        ];
+        let cluster = connection.cluster.map(Cluster::fact);
+        facts.extend(cluster.map(|(name, value)| (name.into(), value.into())));
+        Ok(facts)
+    }
+
+    fn risk(&self) -> Option<Risk> {
+        let cluster = self.connection.as_ref().ok()?.cluster;
+        cluster.map(|_| Risk::LocalToNode)
     }
 
     fn now(&self) -> Tick {

@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tenure_client::engine::{Action, Bytes, Command, QueueInfo};
 use tenure_core::store::Waiter;
 
+use crate::cluster::claim;
 use crate::error::MySqlError;
 use crate::fair::{AttemptParameters, first, join};
 use crate::key_row::Select;
@@ -336,7 +337,7 @@ pub(crate) fn force_release(
           where name = if(@removed is null, null, {name});
         select @removed;
         commit",
-        begin = begin([key]),
+        begin = begin([key]) + &claim(table.connection.cluster, [key], "true"),
         last = last(key),
     ))?;
     Ok(column(rows).next())

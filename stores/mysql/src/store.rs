@@ -55,11 +55,11 @@ pub(crate) struct MySql {
 }
 
 impl MySql {
-    pub(crate) fn new(server: Address, creates_tables: bool) -> MySql {
+    pub(crate) fn new(server: Address, creates_tables: bool, reply_timeout: Duration) -> MySql {
         // Start with a random value. So if 10,000 processes send one command each, about one of them deletes old rows.
         let random = RandomState::new().hash_one(());
         MySql {
-            link: Link::new(server, creates_tables),
+            link: Link::new(server, creates_tables, reply_timeout),
             watch: WatchedKeys::default(),
             check_interval: MIN_INTERVAL,
             has_urgent_signal: false,
@@ -78,7 +78,7 @@ impl MySql {
                 .is_none_or(|at| at.elapsed() > MIN_SWEEP_INTERVAL)
         {
             (self.until_sweep, self.swept_at) = (SWEEP_EVERY, Some(Instant::now()));
-            let mut link = Link::new(self.link.address.clone(), false);
+            let mut link = Link::new(self.link.address.clone(), false, SWEEP_TIMEOUT);
             // If this fails, a later call deletes the rows.
             let sweep = move || {
                 link.open(SWEEP_TIMEOUT)
@@ -128,6 +128,9 @@ impl MySql {
 
     fn handle_answer(&mut self, command: &Command<'_>, answer: &Answer) {
         self.link.has_used_tables = true;
+        if let Reply::Granted { .. } = answer.reply {
+            self.link.leases.handle_grant(Instant::now(), command.ttl);
+        }
         self.watch.handle_answer(command, answer);
         self.check_interval = match answer.reply {
             // Start to wait for the signal at once.

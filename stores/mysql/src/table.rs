@@ -8,14 +8,14 @@
 use std::collections::HashSet;
 use std::fmt;
 use std::ops::Deref;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mysql_async::Row;
 use mysql_async::prelude::FromValue;
 use tenure_client::engine::{Bytes, ServerClock};
 
 use crate::connection::{BEGIN, MySqlConnection};
-use crate::error::MySqlError;
+use crate::error::{self, MySqlError};
 use crate::key_row::MySqlKeyRow;
 
 /// The server's clock at the start of the statement. `sysdate` would read the clock for each use, so that the same lease could appear both
@@ -27,6 +27,9 @@ pub(crate) const IS_READ_ONLY: &str = "(cast(@@global.read_only as char) not in 
 
 /// By how much a fencing token may be ahead of the clock: a day, in microseconds.
 pub(crate) const DAY_US: u64 = 86_400_000_000;
+
+/// How often a message is sent if the server rolls it back because of a conflict.
+const MAX_CONFLICTS: usize = 100;
 
 /// Returns statements that start a transaction and lock the rows of these keys.
 ///
@@ -109,9 +112,19 @@ impl MySqlTable<'_> {
         Ok(states)
     }
 
+    /// Executes a message, and repeats it after a conflict.
     pub(crate) fn query(&mut self, sql: String) -> Result<Vec<Row>, MySqlError> {
-        self.clock.record_send_time();
-        self.connection.query(self.timeout, sql)
+        let (until, mut tries) = (Instant::now() + self.timeout, 1..MAX_CONFLICTS);
+        loop {
+            self.clock.record_send_time();
+            match self.connection.query(self.timeout, sql.clone()) {
+                Err(error)
+                    if error::is_undone(&error)
+                        && Instant::now() < until
+                        && tries.next().is_some() => {}
+                rows => return rows,
+            }
+        }
     }
 }
 

@@ -23,6 +23,12 @@
 //!
 //! Lock first, then read. With the default isolation level `repeatable read`, a transaction sees the data as it was at its first `select`.
 //!
+//! # Clusters with several writers
+//!
+//! In Galera, and in Group Replication with several primaries, these locks exclude only clients of
+//! the same node. The first call in a process checks for such a cluster, and so does one call a
+//! minute after it. If one is found, the process prints one warning on standard error.
+//!
 //! # Cancellation
 //!
 //! If the future of [`lock`] is dropped, the server continues to wait, and the transaction may still get the lock. Roll it back. The server
@@ -33,12 +39,13 @@ use mysql_async::{Error, Transaction};
 use sha2::{Digest as _, Sha256};
 use tenure_client::once::{InTransaction, Keep, Once, Value};
 
-use crate::connection;
+use crate::cluster::{Cluster, FIND_CLUSTER};
 use crate::results::in_transaction::{claim_sql, store_sql, undo_sql};
 use crate::table::value;
+use crate::{connection, warning};
 
 /// Fails outside a transaction. After a deadlock, the server has ended the transaction, and a row lock would end with its own statement.
-const CHECK_TRANSACTION: &str =
+pub(crate) const CHECK_TRANSACTION: &str =
     "savepoint tenure_open_transaction; release savepoint tenure_open_transaction";
 /// The number of rows in the table.
 const SLOTS: u16 = 16_384;
@@ -49,6 +56,7 @@ const SLOTS: u16 = 16_384;
 /// The error of the statement, such as a deadlock or a timeout. After a deadlock, the server has rolled back the whole transaction and
 /// released its locks. Further calls fail with error 1305, so start a new transaction.
 pub async fn lock(transaction: &mut Transaction<'_>, name: impl AsRef<[u8]>) -> Result<(), Error> {
+    warn_of_cluster(transaction).await?;
     transaction.query_drop(lock_sql(name)).await
 }
 
@@ -60,6 +68,7 @@ pub async fn try_lock(
     transaction: &mut Transaction<'_>,
     name: impl AsRef<[u8]>,
 ) -> Result<bool, Error> {
+    warn_of_cluster(transaction).await?;
     let row: Option<u16> = transaction.query_first(try_lock_sql(name)).await?;
     Ok(row.is_some())
 }
@@ -109,6 +118,7 @@ pub async fn once<T: Value, E: From<tenure_client::Error> + From<Error>>(
     work: impl AsyncFnOnce(&mut Transaction<'_>) -> Result<T, E>,
 ) -> Result<Once<T>, E> {
     let call = InTransaction::new(name.as_ref(), &keep.into())?;
+    warn_of_cluster(transaction).await?;
     let claim = format!("{};{}", lock_sql(name), claim_sql(&call));
     if let Some(record) = call.done(execute(transaction, claim).await?) {
         return Ok(record.replay()?);
@@ -123,6 +133,15 @@ pub async fn once<T: Value, E: From<tenure_client::Error> + From<Error>>(
     // This fails only if the transaction has already ended.
     let _ = execute(transaction, undo_sql(&call)).await;
     Err(error)
+}
+
+async fn warn_of_cluster(transaction: &mut Transaction<'_>) -> Result<(), Error> {
+    if warning::take_turn() {
+        warning::report(Cluster::of_rows(
+            &mut transaction.query(FIND_CLUSTER).await?,
+        ));
+    }
+    Ok(())
 }
 
 /// Executes statements in one round trip, and returns the record that they select.
@@ -169,7 +188,9 @@ pub mod sqlx {
     use ::sqlx::{AssertSqlSafe, Error, Executor as _, MySql, Row as _, Transaction};
     use tenure_client::once::{InTransaction, Keep, Once, Value};
 
-    use super::{claim_sql, lock_sql, store_sql, try_lock_sql, undo_sql};
+    use super::{
+        Cluster, FIND_CLUSTER, claim_sql, lock_sql, store_sql, try_lock_sql, undo_sql, warning,
+    };
 
     /// Locks a name until the transaction ends: see [`lock`](super::lock).
     ///
@@ -179,6 +200,7 @@ pub mod sqlx {
         transaction: &mut Transaction<'_, MySql>,
         name: impl AsRef<[u8]>,
     ) -> Result<(), Error> {
+        warn_of_cluster(transaction).await?;
         let locked = transaction.execute(AssertSqlSafe(lock_sql(name)));
         locked.await.map(drop)
     }
@@ -191,6 +213,7 @@ pub mod sqlx {
         transaction: &mut Transaction<'_, MySql>,
         name: impl AsRef<[u8]>,
     ) -> Result<bool, Error> {
+        warn_of_cluster(transaction).await?;
         let rows = transaction.fetch_all(AssertSqlSafe(try_lock_sql(name)));
         Ok(!rows.await?.is_empty())
     }
@@ -206,6 +229,7 @@ pub mod sqlx {
         work: impl AsyncFnOnce(&mut Transaction<'_, MySql>) -> Result<T, E>,
     ) -> Result<Once<T>, E> {
         let call = InTransaction::new(name.as_ref(), &keep.into())?;
+        warn_of_cluster(transaction).await?;
         let claim = format!("{};{}", lock_sql(name), claim_sql(&call));
         if let Some(record) = call.done(execute(transaction, claim).await?) {
             return Ok(record.replay()?);
@@ -220,6 +244,19 @@ pub mod sqlx {
         // This fails only if the transaction has already ended.
         let _ = execute(transaction, undo_sql(&call)).await;
         Err(error)
+    }
+
+    async fn warn_of_cluster(transaction: &mut Transaction<'_, MySql>) -> Result<(), Error> {
+        if warning::take_turn() {
+            let rows = transaction.fetch_all(FIND_CLUSTER).await?;
+            let variables = rows.iter().filter_map(|row| {
+                row.try_get_unchecked(0)
+                    .ok()
+                    .zip(row.try_get_unchecked(1).ok())
+            });
+            warning::report(Cluster::of(&Vec::from_iter(variables)));
+        }
+        Ok(())
     }
 
     async fn execute(

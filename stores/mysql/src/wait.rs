@@ -9,7 +9,7 @@ use tenure_client::engine::ChangeNotifier;
 use tokio::sync::oneshot;
 
 use crate::address::Address;
-use crate::connection::{MAX_ROW_WAIT, MySqlConnection};
+use crate::connection::MySqlConnection;
 use crate::error::{self, MySqlError};
 use crate::signal::Signal;
 use crate::table::number;
@@ -40,6 +40,7 @@ impl Wait {
     /// `None` if there is no thread for it.
     pub(crate) fn start(
         (signal, limit): (Signal, Duration),
+        timeout: Duration,
         connection: impl FnOnce() -> Option<MySqlConnection>,
         mut address: Address,
         notifier: ChangeNotifier,
@@ -51,9 +52,9 @@ impl Wait {
         let run = move || {
             let connection = lent
                 .recv()
-                .or_else(|_| MySqlConnection::open(&mut address, MAX_ROW_WAIT));
+                .or_else(|_| MySqlConnection::open(&mut address, timeout));
             let result = match connection {
-                Ok(connection) => wait(connection, signal, ends_at, stopped),
+                Ok(connection) => wait(connection, signal, ends_at, timeout, stopped),
                 Err(error) => (WaitEnd::NoSignal, Err(error)),
             };
             if finish.send(result).is_ok() {
@@ -89,6 +90,7 @@ fn wait(
     mut connection: MySqlConnection,
     signal: Signal,
     ends_at: Instant,
+    timeout: Duration,
     stopped: oneshot::Receiver<()>,
 ) -> Finished {
     // A limit of 0 would mean no limit.
@@ -96,7 +98,7 @@ fn wait(
         .saturating_duration_since(Instant::now())
         .max(Duration::from_millis(1));
     connection.interrupt = Some(Box::pin(async { _ = stopped.await }));
-    let rows = connection.query(limit + MAX_ROW_WAIT, signal.wait(limit));
+    let rows = connection.query(limit + timeout, signal.wait(limit));
     let was_stopped = connection.interrupt.take().is_none();
     let end = match rows {
         Ok(mut rows) => match rows.first_mut().map(|row| number(row, 0)) {

@@ -2,11 +2,15 @@
 //!
 //! Callers first wait for the transaction lock of the name. If they waited for the new row of a result, its rollback would leave each of
 //! them with a lock on the gap in the index. They would deadlock, and block the results of other names.
+//!
+//! Galera can end a transaction between two statements of a message, without an error. So each
+//! message checks at its end that the transaction is open, and writes a record only if it is.
 
 use tenure_client::once::{InTransaction, Value};
 
 use crate::long_key::stored;
 use crate::table::{Hex, NOW};
+use crate::transaction::CHECK_TRANSACTION;
 
 /// Locks the row, and selects its record unless it has expired. A missing row is inserted as an expired one, so that no gap is locked.
 /// Only `for update` sees the latest record with `repeatable read`.
@@ -15,7 +19,7 @@ pub(crate) fn claim_sql(call: &InTransaction) -> String {
     format!(
         "insert into tenure_results (name, value, until_us) values ({name}, '', 0) on duplicate key update until_us = until_us;
         select value from tenure_results where name = {name} and until_us > {NOW} for update;
-        savepoint {savepoint}; savepoint {savepoint}_open"
+        savepoint {savepoint}; savepoint {savepoint}_open; {CHECK_TRANSACTION}"
     )
 }
 
@@ -25,7 +29,7 @@ pub(crate) fn store_sql(call: &InTransaction, value: &impl Value) -> String {
     let (savepoint, name) = (&call.savepoint, stored(&call.key));
     format!(
         "release savepoint {savepoint}_open;
-        update tenure_results set value = {}, until_us = {NOW} + {keep_us} where name = {};
+        update tenure_results set value = {}, until_us = {NOW} + {keep_us} where name = {} /*M! and @@in_transaction */;
         release savepoint {savepoint}",
         Hex(&record),
         Hex(&name)

@@ -2,10 +2,12 @@
 
 mod earlier_version;
 mod faults;
+mod galera;
 mod leases;
 mod sessions;
 mod settings;
 mod shared;
+mod slow_replies;
 #[cfg(feature = "tls")]
 mod tls;
 mod transactions;

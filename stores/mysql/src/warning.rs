@@ -1,0 +1,34 @@
+//! Warns if transaction locks are used in a [cluster](crate::cluster). They have no client and no
+//! observer, so the warning goes to standard error.
+
+use std::io::{Write as _, stderr};
+use std::sync::{Mutex, Once, PoisonError};
+use std::time::{Duration, Instant};
+
+use tenure_client::Risk;
+
+use crate::cluster::Cluster;
+
+/// A check costs a round trip. It is repeated because a process can use several servers.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+static WARNING: Once = Once::new();
+
+/// Returns whether the caller should check its server now.
+pub(crate) fn take_turn() -> bool {
+    static CHECKED_AT: Mutex<Option<Instant>> = Mutex::new(None);
+    let mut checked_at = CHECKED_AT.lock().unwrap_or_else(PoisonError::into_inner);
+    let is_due =
+        !WARNING.is_completed() && checked_at.is_none_or(|at| at.elapsed() >= CHECK_INTERVAL);
+    if is_due {
+        *checked_at = Some(Instant::now());
+    }
+    is_due
+}
+
+/// Prints the warning if the check has found a cluster, once for each process.
+pub(crate) fn report(cluster: Option<Cluster>) {
+    if cluster.is_some() {
+        WARNING.call_once(|| _ = writeln!(stderr(), "tenure: warning: {}", Risk::LocalToNode));
+    }
+}
