@@ -97,7 +97,7 @@ fn of_server(error: &ServerError) -> MySqlError {
             StoreFault::Busy,
             "raise the timeout for statements, or check why the server is slow",
         ),
-        code if is_conflict(code) => (StoreFault::Busy, "try again"),
+        _ if is_conflict(error) => (StoreFault::Busy, "try again"),
         1290 | 1792 | 1836 => (StoreFault::Io, READ_ONLY),
         1044 | 1045 | 1698 => (
             StoreFault::Denied,
@@ -207,13 +207,15 @@ pub(crate) fn read_only() -> MySqlError {
 
 /// Returns whether the server has rolled back a statement because of a conflict, so that it can be repeated at once.
 pub(crate) fn is_undone(error: &MySqlError) -> bool {
-    error.code().is_some_and(is_conflict)
+    error.server.as_ref().is_some_and(is_conflict)
 }
 
 /// A deadlock or a conflict in Galera, the missing savepoint of
 /// [`all_or_nothing`](crate::cluster::all_or_nothing), or a conflict in Group Replication.
-fn is_conflict(code: u16) -> bool {
-    matches!(code, 1213 | 1305 | 3101)
+fn is_conflict(error: &ServerError) -> bool {
+    // The error of a commit contains the number of the storage engine's error. 149 is a deadlock.
+    matches!(error.code, 1213 | 1305 | 3101)
+        || error.code == 1180 && error.message.contains(" 149 ")
 }
 
 /// Returns whether a statement has timed out while it waited for a locked row or table.
@@ -297,4 +299,21 @@ pub(crate) fn connect_timed_out(timeout: Duration) -> MySqlError {
 /// Returns the error for a closed connection, on which nothing was sent.
 pub(crate) fn closed() -> MySqlError {
     MySqlError::new(StoreFault::Io, "the connection to the server is closed")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_commit_is_repeated_only_after_a_deadlock() {
+        for (number, is_repeated) in [(149, true), (28, false)] {
+            let error = ServerError {
+                code: 1180,
+                message: format!("Got error {number} - '..' during COMMIT"),
+                state: "HY000".to_owned(),
+            };
+            assert_eq!(is_undone(&of_server(&error)), is_repeated);
+        }
+    }
 }
