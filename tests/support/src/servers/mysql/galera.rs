@@ -8,7 +8,6 @@ use std::path::Path;
 use super::{Server, template};
 use crate::installed::{ServerVersion, galera_library};
 use crate::port::free_address;
-use crate::process::Signal;
 use crate::wait::{LONG, wait_until};
 
 /// The script for a state transfer. Both nodes start with the same data, so it copies nothing, and
@@ -28,7 +27,8 @@ echo "$uuid:$seqno"
 /// Starts two nodes of MariaDB that both accept writes.
 pub fn galera() -> [Server; 2] {
     let (founder, _) = node(&template(ServerVersion::MariaDb), "");
-    founder.signal(Signal::TERM);
+    // A signal could come before the end of the start, and the server would then hang.
+    founder.session().try_sql("shutdown");
     founder.wait(4 * LONG);
     let data = founder.folder().join("data");
     let (first, address) = node(&data, "");
