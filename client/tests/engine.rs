@@ -42,6 +42,7 @@ struct StoreState {
     changed: Vec<Bytes>,
     /// Default: those of leases.
     capabilities: Option<Capabilities>,
+    has_session_locks: bool,
 }
 
 impl TestStore {
@@ -224,6 +225,10 @@ impl Engine for TestStore {
         }
     }
 
+    fn has_session_locks(&self) -> bool {
+        self.state().has_session_locks
+    }
+
     fn capabilities(&self) -> Capabilities {
         self.state().capabilities.unwrap_or(Capabilities::LEASES)
     }
@@ -339,6 +344,37 @@ async fn queued_commands_are_executed_in_batches() -> Result<(), Error> {
     }
     // The batch size of the store is 3.
     assert_eq!(store.state().largest_batch, 3);
+    Ok(())
+}
+
+#[tokio::test]
+async fn session_gets_releases_and_attempts_apart_and_in_order_for_each_key() -> Result<(), Error> {
+    let store = TestStore::default();
+    store.state().has_session_locks = true;
+    let locks = store.connect().await?;
+    let mut held = Some(locks.acquire("held").await?);
+    store.take_log();
+    store.set_blocked(true);
+    let mut tasks = vec![tokio::spawn(locks.acquire("first"))];
+    store
+        .wait_until(|state| state.execute_limits.len() == 2)
+        .await;
+    for name in ["a", "held", "b"] {
+        tasks.push(tokio::spawn(locks.acquire(name)));
+        tokio::task::yield_now().await;
+        drop(held.take());
+    }
+    store.set_blocked(false);
+    store.wait_until(|state| state.log.len() == 5).await;
+    let expected = [
+        "acquire lock:a",
+        "acquire lock:b",
+        "clear lock:held",
+        "acquire lock:held",
+    ];
+    assert_eq!(store.take_log()[1..], expected);
+    assert_eq!(store.state().execute_limits.len(), 5);
+    drop(tasks);
     Ok(())
 }
 

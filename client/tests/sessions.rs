@@ -39,6 +39,8 @@ struct ServerState {
     fault: Option<StatementFault>,
     /// A statement with a shorter timeout fails. If its session has a lock, so does the test.
     reply_time: Duration,
+    /// How far each statement advances the clock.
+    round_trip: Duration,
     /// The session whose statements use up their timeout, and then fail.
     silent: Option<u32>,
     /// The limit and the reply timeout of each wait.
@@ -66,6 +68,7 @@ impl Server {
                 statements_executed: 0,
                 fault: None,
                 reply_time: Duration::ZERO,
+                round_trip: Duration::ZERO,
                 silent: None,
                 waits: Vec::new(),
             })),
@@ -126,6 +129,7 @@ impl FakeSession {
         }
         let mut state = self.server.state();
         state.statements_executed += 1;
+        state.now = state.now + state.round_trip;
         let error = |fault| Err(StoreError::new(fault, "on purpose"));
         let end = self
             .idle_timeout
@@ -392,6 +396,23 @@ fn requests_of_one_process_exclude_each_other() {
     process.execute_due_commands();
     assert!(!server.is_locked(b"a"));
     assert_eq!(server.state().sessions[&1], Tick::MAX);
+}
+
+#[test]
+fn fresh_reply_replaces_the_check_unless_the_session_has_ended() {
+    let server = Server::new();
+    server.state().round_trip = 200 * MILLISECOND;
+    let mut process = Process::new(&server);
+    let held = process.acquire("a");
+    process.check_changes();
+    assert_eq!(server.state().statements_executed, 1);
+    server.advance(200 * MILLISECOND);
+    process.check_changes();
+    assert_eq!(server.state().statements_executed, 2);
+    process.acquire("b");
+    server.kill(1);
+    process.check_changes();
+    assert!(!process.holds(held));
 }
 
 /// Returns a process whose request stands in the server's queue, and a function that lets the server grant the lock to it.

@@ -38,6 +38,9 @@ pub(super) struct OneSession<S: Session> {
     check_count: usize,
     /// When the session last had work.
     used_at: Tick,
+    /// Until then, the last reply to a command counts as proof that the session is alive. On a slow
+    /// link, a check would otherwise follow each batch, and delay the next one by a round trip.
+    proven_until: Tick,
     /// The keys whose locks were lost when the session ended. [`check`](OneSession::check) reports these keys until `lost_keys_expire_at`.
     /// A key is removed from this set once a reply has told the client about the loss.
     lost_keys: HashSet<Bytes>,
@@ -79,6 +82,7 @@ impl<S: Session> OneSession<S> {
             longest_lease: None,
             has_unlocked: false,
             check_count: 0,
+            proven_until: Tick::ZERO,
             lost_keys: HashSet::new(),
             lost_keys_expire_at: Tick::ZERO,
         }
@@ -241,10 +245,14 @@ impl<S: Session> OneSession<S> {
                 _ if commands.is_empty() => continue,
                 Some(error) => vec![Err(error.clone()); commands.len()],
                 None => {
-                    let until = self.session.now() + timeout;
+                    let sent_at = self.session.now();
                     let results = statement(self, &commands, timeout);
                     let error = results.first().and_then(|result| result.as_ref().err());
-                    let is_late = |_: &_| self.is_open() && self.session.now() >= until;
+                    let took = self.session.now().saturating_since(sent_at);
+                    if error.is_none() {
+                        self.proven_until = sent_at + took + took.min(S::CHECK_INTERVAL);
+                    }
+                    let is_late = |_: &_| self.is_open() && took >= timeout;
                     *timed_out = error.cloned().filter(is_late);
                     results
                 }
@@ -526,6 +534,9 @@ impl<S: Session> OneSession<S> {
         let expired: Vec<S::Name> = expired.map(|(name, _)| name.clone()).collect();
         if !expired.is_empty() {
             self.unlock(&expired, timeout)?;
+        }
+        if polled.is_empty() && now < self.proven_until && !self.session.has_ended() {
+            return Ok(Vec::new());
         }
         let has_unlocked = std::mem::take(&mut self.has_unlocked);
         if polled.is_empty() && self.locked.is_empty() {

@@ -1,14 +1,16 @@
 //! The order in which queued jobs run, and which of them share a call to the store.
 //!
-//! Renewals go first, so a renewal waits for at most one call with other jobs. All other commands keep their order. A command can overtake a query, but a
+//! Renewals go first, so a renewal waits for at most one call with other jobs. All other commands
+//! keep their order, with session locks only for each key. A command can overtake a query, but a
 //! query never overtakes a command.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::mem;
 use std::time::Duration;
 
 use tenure_core::lease::OpKind;
 use tenure_core::leases::Op;
+use tenure_core::names::Names;
 use tenure_core::queries::{QueryId, QueryStep, ResultStep};
 use tenure_core::store::OwnedCommand;
 
@@ -31,6 +33,10 @@ impl Job {
             return false;
         };
         matches!(op.kind, OpKind::Renew { .. } | OpKind::RotateToken { .. })
+    }
+
+    fn is_release(&self) -> bool {
+        matches!(self, Job::Execute(op, _) if op.kind == OpKind::Release)
     }
 
     fn is_command(&self) -> bool {
@@ -96,10 +102,18 @@ impl PendingJobs {
 
     /// Removes the jobs for the next call to the store: up to `max_size` commands or reads, or one other job. Returns them with the longest
     /// of their timeouts, so that one with a short timeout cannot make the others fail.
-    pub(super) fn next_batch(&mut self, max_size: usize) -> Option<(Vec<Job>, Duration)> {
+    ///
+    /// A session needs one round trip for releases, and another for attempts. With
+    /// `has_session_locks` they get separate calls, so that neither waits for the reply to the other.
+    pub(super) fn next_batch(
+        &mut self,
+        max_size: usize,
+        has_session_locks: bool,
+        names: &Names,
+    ) -> Option<(Vec<Job>, Duration)> {
         let others_go_first = mem::take(&mut self.is_turn_of_others) && !self.others.is_empty();
         let batch: Vec<_> = if self.renewals.is_empty() || others_go_first {
-            self.next_others(max_size.min(MAX_OTHER_JOBS))
+            self.next_others(max_size.min(MAX_OTHER_JOBS), has_session_locks, names)
         } else {
             self.is_turn_of_others = self.renewals.len() <= max_size;
             let size = self.renewals.len().min(max_size);
@@ -109,11 +123,25 @@ impl PendingJobs {
         Some((batch.into_iter().map(|(job, _)| job).collect(), timeout))
     }
 
-    fn next_others(&mut self, max_size: usize) -> Vec<(Job, Duration)> {
+    fn next_others(
+        &mut self,
+        max_size: usize,
+        has_session_locks: bool,
+        names: &Names,
+    ) -> Vec<(Job, Duration)> {
         let (mut batch, mut overtaken) = (Vec::from_iter(self.others.pop_front()), Vec::new());
+        let mut overtaken_keys = BTreeSet::new();
         while let (Some((first, _)), Some((next, _))) = (batch.first(), self.others.front()) {
-            match first.joins(next) {
-                _ if batch.len() == max_size => break,
+            let mut joins = first.joins(next);
+            if let (true, Job::Execute(_, command)) = (joins && has_session_locks, next) {
+                let key = command.borrow(names).key;
+                if first.is_release() != next.is_release() {
+                    overtaken_keys.insert(key.to_vec());
+                }
+                joins = !overtaken_keys.contains(key);
+            }
+            match joins {
+                _ if batch.len() == max_size || overtaken_keys.len() > max_size => break,
                 true => batch.extend(self.others.pop_front()),
                 false if first.is_command() => overtaken.extend(self.others.pop_front()),
                 false => break,

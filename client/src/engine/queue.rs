@@ -196,8 +196,11 @@ impl<E: Engine> JobQueue<E> {
         };
         let engine = engine.as_mut()?;
         let max_size = engine.max_batch_size().max(1);
+        let has_session_locks = engine.has_session_locks();
         let mut state = lock(&self.state);
-        let (jobs, timeout) = state.jobs.next_batch(max_size)?;
+        let (jobs, timeout) = state
+            .jobs
+            .next_batch(max_size, has_session_locks, &self.names)?;
         // A notification or an update that comes after this point needs another check.
         state.was_notified &= !matches!(jobs[0], Job::CheckForChanges);
         let awaited = mem::take(&mut state.awaited);
