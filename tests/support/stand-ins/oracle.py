@@ -48,6 +48,7 @@ CONSTANTS = {"true": True, "false": False, "dbms_lock.maxwait": MAXWAIT} | {
     f"dbms_lock.{name}_mode": mode for name, mode in MODES.items()
 }
 OUT, IN = 16, 32
+MAX_BIND_TYPE_BYTES = 64
 
 Variables = dict[str, Any]
 Code = Callable[["Session", Variables], Any]
@@ -377,8 +378,24 @@ def listen(port: int, tls: ssl.SSLContext | None) -> Listener:
             time.sleep(0.02)
 
 
+def speed_up_parsing() -> None:
+    """Without this, a block for many locks takes much longer to read than to run."""
+    # There are no tables, so no statement changes one.
+    seerdb.server.session.is_reusable_dml = lambda SQL: False
+    decode = functools.lru_cache(4096)(seerdb.common.tns._decode_oac_walk)
+
+    def decode_bind_type(data: bytes) -> tuple[Any, ...]:
+        *fields, rest = decode(data[:MAX_BIND_TYPE_BYTES])
+        return (*fields, rest + data[MAX_BIND_TYPE_BYTES:])
+
+    seerdb.common.tns._decode_oac_walk = decode_bind_type  # type: ignore[assignment]
+
+
 def main(port: str, *certificate_and_key: str) -> None:
     logging.disable()
+    # On a busy machine, each switch between threads waits for a processor.
+    sys.setswitchinterval(1)
+    speed_up_parsing()
     # The Rust driver knows only this password verifier.
     seerdb.server.session.make_challenge = functools.partial(
         auth.make_challenge, verifier_type=auth.VFR_12C_SHA2

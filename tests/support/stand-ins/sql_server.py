@@ -9,6 +9,7 @@ The program logs its port, answers each line of its input with a line, and ends 
 import argparse
 import contextlib
 import functools
+import operator
 import os
 import re
 import select
@@ -19,11 +20,11 @@ import sys
 import threading
 from collections import defaultdict
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, is_dataclass
 from pathlib import Path
 from typing import Any
 
-from pysqlbridge import catalog, certificate, predicate
+from pysqlbridge import catalog, certificate, predicate, sql
 from pysqlbridge.tds import connection, token
 from pysqlbridge.tds.login import deobfuscate_password
 from pysqlbridge.tds.prelogin import Encryption
@@ -34,6 +35,7 @@ from pysqlbridge.tds.tls import TlsError
 DATABASES = {"tenure": "READ_WRITE", "other": "READ_WRITE", "secondary": "READ_ONLY"}
 GRANTED, GRANTED_AFTER_WAIT, TIMED_OUT, DEADLOCK, INVALID = 0, 1, -1, -3, -999
 MAX_NAME_UNITS = 255
+SPANS_STATEMENTS = re.compile(r'begin|;\s*else|--|/\*|["\[]', re.IGNORECASE)
 CALL = re.compile(
     r"\s*exec\s+(?:(@\w+)\s*=\s*)?(?:sys\.)?sp_(get|release)applock\s+(.*)",
     re.IGNORECASE | re.DOTALL,
@@ -296,6 +298,19 @@ def routing(host: str, port: int) -> bytes:
     return struct.pack("<BH", 0xE3, len(body)) + body
 
 
+def in_parts(parse: Callable[[str], Any]) -> Callable[..., Any]:
+    """Parses each statement once, although batches come in many lengths."""
+    cached = functools.lru_cache(4096)(parse)
+
+    def parse_batch(batch: str) -> Any:
+        parts = re.split(r"(?<=;)(?=.)", batch)
+        if SPANS_STATEMENTS.search(batch) or any(it.count("'") % 2 for it in parts):
+            return cached(batch)
+        return functools.reduce(operator.add, map(cached, parts))
+
+    return parse_batch
+
+
 def extend_interpreter() -> None:
     functions = {
         "APPLOCK_MODE": lambda _, *rest: current.session.applock_mode(*rest),
@@ -310,6 +325,11 @@ def extend_interpreter() -> None:
         "@@SPID": current.session._spid,
     }
     # Parsing takes most of the time, and clients repeat their statements.
+    catalog._statements = sql.statements = in_parts(sql.statements)
+    catalog.malformed = in_parts(catalog.malformed)
+    catalog.without_comments = in_parts(catalog.without_comments)
+    for name in ("_lexed", "select_assignments", "end_of_branch"):
+        setattr(sql, name, functools.lru_cache(4096)(getattr(sql, name)))
     for name in (
         *("parse_select", "parse_expression", "parse_predicate", "declarations"),
         *("select_assignments", "malformed", "loose_exits", "without_comments"),
@@ -317,6 +337,17 @@ def extend_interpreter() -> None:
         "_split_outside_quotes",
     ):
         setattr(catalog, name, functools.lru_cache(4096)(getattr(catalog, name)))
+    search, found = predicate._all_of, {}
+
+    def search_once(node: object, kind: type) -> list[Any]:
+        if not is_dataclass(node):
+            return search(node, kind)
+        # The entry keeps its node alive, so no other one gets that id.
+        if (id(node), kind) not in found:
+            found[id(node), kind] = (node, search(node, kind))
+        return list(found[id(node), kind][1])
+
+    predicate._all_of = search_once
     unbound = functools.lru_cache(4096)(catalog.unbound)
     catalog.unbound = lambda sql, known=(): unbound(sql, known=tuple(known))
     connection.server_context = functools.cache(certificate.server_context)
@@ -423,6 +454,8 @@ def parse_options() -> argparse.Namespace:
 
 
 if __name__ == "__main__":
+    # On a busy machine, each switch between threads waits for a processor.
+    sys.setswitchinterval(1)
     OPTIONS = parse_options()
     CERTIFICATE = load_certificate(OPTIONS.folder)
     extend_interpreter()
