@@ -22,6 +22,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 use std::time::Duration;
 
+use tenure_core::config::DEFAULT_REPLY_TIMEOUT;
 use tenure_core::time::Tick;
 
 use crate::config::Config;
@@ -71,7 +72,8 @@ pub(crate) struct Shared<M, R> {
     job_runner: Option<Arc<dyn JobRunner>>,
     /// A request with a shorter wait leaves its jobs to the worker, so that it can end in time.
     min_wait_for_own_jobs: Duration,
-    reply_timeout: Duration,
+    /// How long a thread waits for the last releases.
+    shutdown_wait: Duration,
     state: Mutex<ClientState<M, R>>,
 }
 
@@ -93,7 +95,7 @@ pub(crate) fn create_shared_state<M: Machine, R: Runtime>(
             true => machine.longest_overrun(),
             false => Duration::ZERO,
         },
-        reply_timeout: config.redis.reply_timeout,
+        shutdown_wait: config.redis.reply_timeout.max(DEFAULT_REPLY_TIMEOUT),
         observers: config.observers.clone(),
         store_name: config.store_kind(),
         state: Mutex::new(ClientState::new(machine, Arc::clone(&runtime), is_observed)),

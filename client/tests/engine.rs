@@ -551,7 +551,7 @@ async fn rule_s7_reconnect_may_take_half_of_the_time_until_a_lock_is_lost() -> R
 }
 
 #[tokio::test]
-async fn rule_s10_attempt_at_the_end_of_a_wait_has_time_for_a_reply() -> Result<(), Error> {
+async fn rule_s7_short_wait_does_not_shorten_a_call() -> Result<(), Error> {
     let store = TestStore::default();
     let locks = store.connect().await?;
     // On a busy machine, the wait can end before the attempt has started.

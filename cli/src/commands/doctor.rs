@@ -139,9 +139,9 @@ fn check_store(args: &StoreArgs, report: &Report) -> Result<Option<u8>, ExitErro
     let store = SelectedStore::find(args)?;
     let error = server::check(&store, report).err();
     if let Some(error) = &error {
-        let mut check = check_from_connection_error(store.config(), error).caused_by(error);
-        check.detail += &format!("; the URL selects {}", store.config().describe());
+        let check = check_from_connection_error(store.config(), error).caused_by(error);
         report.push(check);
+        report.push(Check::ok("locks", store.config().describe()));
         cluster::explain_failure(store.config(), report);
     }
     report.extend(store_file::check(&store));

@@ -283,7 +283,7 @@ fn doctor_checks_the_tls_certificate() {
     assert_eq!(value[2]["detail"], "the certificate is trusted");
     // Without the option `ca`, the certificate is not trusted.
     let (status, value) = json_output(&mut tenure_on(&server.url(), &["doctor"]));
-    assert_eq!((status, value.as_array().unwrap().len()), (64, 1));
+    assert_eq!((status, value.as_array().unwrap().len()), (64, 2));
     assert_eq!(value[0]["status"], "fail");
 }
 
@@ -447,7 +447,7 @@ fn doctor_gives_advice_on_a_missing_socket_and_approves_nothing() {
         let (status, checks) = json_output(&mut tenure_on(&url, &["doctor"]));
         assert_eq!(
             (status, checks.as_array().unwrap().len()),
-            (69, 1),
+            (69, 2),
             "{checks}"
         );
         assert!(

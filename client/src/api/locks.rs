@@ -37,6 +37,7 @@ use crate::token::OwnerToken;
 /// has sent them.
 ///
 /// When you drop the last handle, the drop blocks for at most 5 s per connection. It gives up earlier if the server sends nothing for 1 s.
+/// A longer [reply timeout](crate::Config::reply_timeout) raises both limits.
 /// With a file or a database, the drop can take longer, because it also waits for a running command to finish or time out. To avoid
 /// blocking a thread of your executor, [`close`](Locks::close) the client first.
 ///

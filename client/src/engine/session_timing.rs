@@ -62,7 +62,7 @@ impl SessionTiming {
         let patience = self.reply_timeout.min(own_lease.unwrap_or_default() / 4);
         // A silent session can delay a renewal in another one by three calls. By default, a renewal
         // may be late by 7/15 of its lease.
-        let limit = other_lease.map_or(Duration::MAX, |lease| (lease / 8).max(timeout / 2));
+        let limit = other_lease.map_or(Duration::MAX, |lease| lease / 8);
         timeout.max(patience).min(limit)
     }
 }

@@ -36,7 +36,7 @@ const REPLY_POLL_DELAY_RANGE: [Duration; 2] = [Duration::from_micros(50), Durati
 /// are reported as lost.
 ///
 /// Dropping the driver blocks the thread until the server has confirmed the pending releases. The thread waits at most for the
-/// [reply timeout](crate::Config::reply_timeout), and a fifth of it for each reply.
+/// [reply timeout](crate::Config::reply_timeout) or 5 s, whichever is longer, and a fifth of that for each reply.
 /// These limits apply to each connection, and a client that uses [replicas](crate::LockOptions::replicas) has two
 /// connections.
 #[must_use = "nothing is read and nothing is renewed unless the driver is run: spawn it"]
@@ -236,7 +236,7 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
         let Some(job_runner) = &self.job_runner else {
             return;
         };
-        let overall_deadline = Instant::now() + self.reply_timeout;
+        let overall_deadline = Instant::now() + self.shutdown_wait;
         let has_releases = || !self.lock().machine.leases().is_empty();
         while has_releases() && Instant::now() < overall_deadline && job_runner.run_one_job(true) {
             self.receive();
@@ -249,7 +249,7 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
     /// This method checks the socket repeatedly, and sleeps between the checks. A blocking read could hang, because a driver that is still
     /// running could take the reply first.
     pub(super) fn wait_for_releases(&self) {
-        let overall_deadline = Instant::now() + self.reply_timeout;
+        let overall_deadline = Instant::now() + self.shutdown_wait;
         let (mut awaited, mut give_up_at) = (None, overall_deadline);
         let [mut pause, longest_pause] = REPLY_POLL_DELAY_RANGE;
         loop {
@@ -261,7 +261,7 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
             let now = Instant::now();
             if missing_replies != awaited {
                 awaited = missing_replies;
-                give_up_at = overall_deadline.min(now + self.reply_timeout / 5);
+                give_up_at = overall_deadline.min(now + self.shutdown_wait / 5);
             }
             if now >= give_up_at {
                 return;

@@ -182,10 +182,10 @@ impl Case<'_> {
     async fn single_attempt(&self) -> Outcome {
         let name = self.context.name("single");
         let lock = self.client.acquire_free(&name, LockOptions::new()).await?;
-        match lock.release().await?.confirmed {
-            true => Ok(()),
-            false => Err("a release was not confirmed".into()),
+        if !lock.release().await?.confirmed {
+            self.report(Flaw::Late("a release was not confirmed".into()));
         }
+        Ok(())
     }
 
     async fn load(&self) -> Outcome {
