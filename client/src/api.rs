@@ -3,10 +3,11 @@
 pub(crate) mod drain;
 mod health;
 pub(crate) mod inspection;
-mod keep;
+pub(crate) mod keep;
 mod lead;
 pub(crate) mod lock;
 pub(crate) mod lock_set;
 pub(crate) mod locks;
 pub(crate) mod queries;
 pub(crate) mod run;
+pub(crate) mod work_scope;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tenure_core::redis::NodeAddress;
 
+pub use crate::api::work_scope::as_work_of;
 use crate::config::Config;
 pub use crate::engine::session_timing::SessionTiming;
 pub use crate::engine::virtual_time::open_in_virtual_time;

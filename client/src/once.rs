@@ -27,12 +27,13 @@ pub(crate) mod outcome;
 mod period;
 mod plan;
 mod record;
+mod spawned;
 #[cfg(feature = "system")]
 mod transaction;
 mod value;
+mod write;
 
 use std::future::Future;
-use std::pin::pin;
 
 use tenure_core::queries::{Answer, ResultChange};
 
@@ -49,6 +50,7 @@ pub use plan::{Claim, Plan};
 #[doc(hidden)]
 pub use record::Record;
 pub use record::{LastRun, MAX_RESULT_SIZE};
+pub use spawned::Spawning;
 #[cfg(feature = "system")]
 #[doc(hidden)]
 pub use transaction::InTransaction;
@@ -129,7 +131,8 @@ impl Request {
     /// [`Error::NoResult`]. Returns [`Error::Misconfigured`] on session locks, and with `shared`, `limit` or `rotate_token`.
     ///
     /// # Cancellation
-    /// Dropping the future drops the work and releases the lock.
+    /// Dropping the future drops the work and releases the lock, so the work runs again. A web server does that when its client leaves: use
+    /// [`spawn_with`](Request::spawn_with) there. The result of finished work is stored in any case.
     pub async fn once<T: Value, E: From<Error>, Fut>(
         self,
         keep: impl Into<Keep>,
@@ -139,18 +142,9 @@ impl Request {
         Fut: Future<Output = Result<T, E>>,
     {
         let mut plan = Plan::new(self, keep.into())?;
-        let lock = match plan.claim().await? {
-            Claim::Done(record) => return Ok(record.replay()?),
-            Claim::Granted(lock) => lock,
-        };
-        let held = lock.held();
-        let ended = lock.run_until_lost(pin!(async { work(held).await })).await;
-        match ended {
-            Ok(result) => plan.conclude(lock, result).await,
-            Err(lost) => {
-                plan.report(None);
-                Err(Error::Lost(lock.release_within_timeout().await.unwrap_or(lost)).into())
-            }
+        match plan.claim().await? {
+            Claim::Done(record) => Ok(record.replay()?),
+            Claim::Granted(lock) => plan.run(lock, work).await,
         }
     }
 }

@@ -440,8 +440,8 @@ impl LockOptions {
         self
     }
 
-    /// Lets this request start and wait while the client [drains](crate::Locks::drain). Use this for a lock that work under another lock
-    /// needs in order to finish.
+    /// Lets this request start and wait while the client [drains](crate::Locks::drain). Use this for a lock that the owner of a guard, or a
+    /// task that it has spawned, needs in order to finish. The work of `run` and `once` does not need it.
     pub const fn while_draining(mut self) -> LockOptions {
         self.on_drain = OnDrain::Continue;
         self

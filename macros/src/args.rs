@@ -42,7 +42,7 @@ impl Attribute {
     fn options(self) -> Vec<&'static str> {
         match self {
             Attribute::Locked => [&OPTIONS[..], &["busy"]].concat(),
-            Attribute::Once => [&OPTIONS[..], &["keep", "at_most_once"]].concat(),
+            Attribute::Once => [&OPTIONS[..], &["keep", "at_most_once", "spawn_with"]].concat(),
         }
     }
 }
@@ -52,6 +52,8 @@ pub(crate) struct LockedArgs {
     pub(crate) attribute: Attribute,
     /// How long `#[once]` keeps the result.
     pub(crate) keep: Option<TokenStream>,
+    /// The function that starts the task in which the body of `#[once]` runs.
+    pub(crate) spawn_with: Option<Expr>,
     pub(crate) template: FormatTemplate,
     pub(crate) locks: Option<Expr>,
     pub(crate) options: Option<Expr>,
@@ -77,6 +79,7 @@ impl LockedArgs {
         let mut args = LockedArgs {
             attribute,
             keep: None,
+            spawn_with: None,
             template: FormatTemplate::parse(template)?,
             locks: None,
             options: None,
@@ -131,6 +134,7 @@ impl LockedArgs {
             "locks" => self.locks = Some(input.parse()?),
             "options" => self.options = Some(input.parse()?),
             "busy" => self.busy = Some(input.parse()?),
+            "spawn_with" => self.spawn_with = Some(input.parse()?),
             "held" => self.held = Some(input.parse()?),
             "crate" => self.tenure = Some(input.call(Path::parse_mod_style)?),
             _ => {

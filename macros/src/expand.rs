@@ -91,7 +91,15 @@ impl<'a> Expansion<'a> {
             (self.request(), self.move_parameters(), self.result());
         if let Some(keep) = &self.args.keep {
             let (once, held) = (self.private("once", self.locks.span()), self.held());
-            return quote_spanned!(self.span=> #once(#request, #keep, move |#held| async move { #move_parameters #work }).await);
+            let work =
+                quote_spanned!(self.span=> move |#held| async move { #move_parameters #work });
+            return match &self.args.spawn_with {
+                None => quote_spanned!(self.span=> #once(#request, #keep, #work).await),
+                Some(spawn) => quote_spanned! {self.span=>
+                    let request = #request.spawn_with(#spawn);
+                    request.once(#keep, #work).await.map(|once| once.value)
+                },
+            };
         }
         let acquire = self.private("acquire", self.locks.span());
         let not_started = self.private("not_started", self.span);
@@ -115,6 +123,10 @@ impl<'a> Expansion<'a> {
 
     /// Generates code that waits for the lock on this thread, and then runs the body.
     fn blocking(&self) -> TokenStream {
+        if let Some(spawn) = &self.args.spawn_with {
+            let message = "only an `async` function can be cancelled: remove `spawn_with`";
+            return Error::new(spawn.span(), message).to_compile_error();
+        }
         let (request, move_parameters, result) =
             (self.request(), self.move_parameters(), self.result());
         let run = self.private("run", self.locks.span());

@@ -192,6 +192,7 @@ pub fn locked(args: TokenStream, item: TokenStream) -> TokenStream {
 /// |---|---|---|
 /// | `keep = "24h"` | How long the result is stored. Or an expression, such as `Period::days(1)`. | required |
 /// | `at_most_once` | After a crash, the function does not run again. | off |
+/// | `spawn_with = tokio::spawn` | The body runs in a task, and finishes even if its caller is dropped. The body and the name must use only owned parameters. | off |
 ///
 /// ```
 /// use tenure::{Error, Locks, once};

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tenure_client::internal::as_work_of;
 use tenure_client::runtime::Driver;
 use tenure_client::{
     Attempt, Capabilities, Config, Drained, Error, Inspection, Listed, LockOptions, OwnerToken,
@@ -404,7 +405,7 @@ impl BlockingRequest {
     pub fn run<T>(self, work: impl FnOnce(BlockingHeld) -> T) -> Result<T, RunError<T>> {
         // If the work panics, the guard is dropped, which releases the lock.
         let lock = self.acquire().map_err(RunError::NotStarted)?;
-        let result = work(lock.held());
+        let result = as_work_of(&lock, || work(lock.held()));
         lock.finish(result)
     }
 
@@ -430,7 +431,7 @@ impl BlockingRequest {
         let Some(lock) = self.try_acquire()?.acquired() else {
             return Ok(None);
         };
-        let result = work(lock.held());
+        let result = as_work_of(&lock, || work(lock.held()));
         RunError::flatten(lock.finish(result)).map(Some)
     }
 }

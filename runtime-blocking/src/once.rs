@@ -1,6 +1,7 @@
 //! Work that runs once: `BlockingRequest::once`.
 
 use tenure_client::Error;
+use tenure_client::internal::as_work_of;
 use tenure_client::once::{Claim, Keep, LastRun, Once, Plan, Value};
 
 use crate::lock::BlockingHeld;
@@ -71,7 +72,7 @@ impl BlockingRequest {
             Claim::Done(record) => return Ok(record.replay()?),
             Claim::Granted(lock) => lock,
         };
-        let result = work(BlockingHeld::new(lock.held(), client));
+        let result = as_work_of(&lock, || work(BlockingHeld::new(lock.held(), client)));
         parker::wait(plan.conclude(lock, result))
     }
 }

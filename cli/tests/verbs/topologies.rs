@@ -1,5 +1,7 @@
 //! Tests of the commands on a real cluster, and behind real sentinels.
 
+use std::io::{BufRead as _, BufReader};
+use std::process::Stdio;
 use std::time::Duration;
 
 use tenure::Config;
@@ -269,4 +271,25 @@ fn doctor_warns_if_a_failover_would_leave_too_few_replicas() {
     wait_until("both replicas count", || primary.set("a", "", None).is_ok());
     let texts = ["warn old-primary after a failover", "at least 3 replicas"];
     expect(&sentinels.url(), &["doctor"], 0, &texts);
+}
+
+#[test]
+#[ignore = "starts a cluster: `cargo xtask verify stores`"]
+fn job_in_a_moving_slot_keeps_its_lock_until_its_success_is_recorded() {
+    let cluster = Cluster::setup(KIND).shape(2, 0).start().unwrap();
+    let (slot, from) = (
+        cluster.slot("lock:a").unwrap(),
+        cluster.owner("lock:a").unwrap(),
+    );
+    cluster.open_slot(slot, from, 1 - from).unwrap();
+    let run = |job| ["run", "a", "--once", "1h", "--wait", "1m", job];
+    let mut first = tenure_on(&cluster.url(), &run("true"));
+    let mut first = first.stderr(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(first.stderr.take().unwrap()).lines();
+    let line = lines.next().unwrap().unwrap();
+    cluster.move_keys(slot, from, 1 - from).unwrap();
+    cluster.close_slot(slot, from, 1 - from).unwrap();
+    assert!(first.wait().unwrap().success());
+    assert!(line.contains("keeping the lock"), "{line}");
+    expect(&cluster.url(), &run("false"), 0, &[]);
 }

@@ -2,6 +2,7 @@
 
 use std::future::{Future, poll_fn};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -20,13 +21,18 @@ pub struct Drained {
     pub finished: bool,
     /// Whether all locks were released. If `false`, some may stay taken until their leases expire.
     pub released: bool,
+    /// Whether every result of [`once`](crate::Request::once) that the drain has waited for was
+    /// stored. If `false`, finished work may run again.
+    pub stored: bool,
 }
 
 impl Locks {
     /// Shuts down this client and all its clones, and gives the holders up to `limit` to finish.
     ///
-    /// - New and waiting requests fail with [`Error::Closed`](crate::Error::Closed), and so does [`health`](Locks::health). If running
-    ///   work needs a further lock, request that lock with [`while_draining`](crate::LockOptions::while_draining).
+    /// - New and waiting requests fail with [`Error::Closed`](crate::Error::Closed), and so does [`health`](Locks::health).
+    /// - The work of `run`, `once`, the attributes and the HTTP layers can still request locks.
+    ///   Other code needs [`while_draining`](crate::LockOptions::while_draining) for that.
+    /// - A result of `once` that is not stored yet counts as a holder.
     /// - [Leaders](crate::Request::lead) step down.
     /// - All other locks are renewed as usual.
     ///
@@ -76,7 +82,12 @@ impl Locks {
             let finished = finished.await;
             let time_left = deadline.saturating_since(locks.now());
             let released = locks.close_within(time_left.max(MIN_RELEASE_TIME)).await;
-            Drained { finished, released }
+            let stored = locks.handle.client.unstored_results.load(Ordering::SeqCst) == 0;
+            Drained {
+                finished,
+                released,
+                stored,
+            }
         }
     }
 }

@@ -18,7 +18,8 @@ impl Locks {
     /// Checks whether the store answers, for a readiness probe.
     ///
     /// If the client already knows that it cannot connect, this fails at once. Otherwise it takes one round trip, and at most 0.5 s. It
-    /// [inspects](Locks::inspect) the lock `tenure-health`. On a cluster, it asks one node.
+    /// [inspects](Locks::inspect) the lock `tenure-health`. On a cluster, it asks one node. It only reads, so a store that is full
+    /// or refuses writes counts as healthy.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() {

@@ -30,12 +30,8 @@ impl Held {
     where
         F: FnOnce(&Held) -> T,
     {
-        // A forked process must not use the state of the lock.
-        if self.handle.store().is_ok() {
-            self.lock_state.keep();
-        }
         // The work is first, so that what it owns is dropped under the lock even if it never runs.
-        let work_and_keeper = (work, Keeper(self.clone()));
+        let work_and_keeper = (work, Keeper::new(self));
         move || {
             let whole = work_and_keeper;
             let held = &whole.1.0;
@@ -48,7 +44,17 @@ impl Held {
 }
 
 /// Keeps a lock until it is dropped.
-struct Keeper(Held);
+pub(crate) struct Keeper(Held);
+
+impl Keeper {
+    pub(crate) fn new(held: &Held) -> Keeper {
+        // A forked process must not use the state of the lock.
+        if held.handle.store().is_ok() {
+            held.lock_state.keep();
+        }
+        Keeper(held.clone())
+    }
+}
 
 impl Drop for Keeper {
     fn drop(&mut self) {

@@ -16,10 +16,11 @@ use crate::api::lock::Lock;
 use crate::api::queries::{
     DEFAULT_LIST_LIMIT, ForceRelease, GetStoreInfo, Inspect, List, QueryFuture,
 };
+use crate::api::work_scope::is_work_of;
 use crate::capabilities::Capabilities;
 use crate::debug::opaque_debug;
 use crate::error::Error;
-use crate::options::LockOptions;
+use crate::options::{LockOptions, OnDrain};
 use crate::shared_state::handle::Handle;
 use crate::shared_state::lock_state::{EndAction, LockState};
 use crate::shared_state::watchers::WatcherId;
@@ -472,7 +473,10 @@ impl Future for TryAcquire {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let mut is_reading = false;
-        if let Some(request) = self.request.take() {
+        if let Some(mut request) = self.request.take() {
+            if is_work_of(&request.handle) && request.options.on_drain == OnDrain::Refuse {
+                request.options.on_drain = OnDrain::Continue;
+            }
             let handle = match request.options.options.replicas {
                 Some(_) => request
                     .handle

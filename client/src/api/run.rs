@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use crate::api::lock::{Held, Lock};
 use crate::api::locks::{Request, Timeout};
+use crate::api::work_scope::as_work_of;
 use crate::error::{Error, Lost};
 
 /// How long `run` waits for the server to confirm the release. After this time, `run` returns the work's result anyway.
@@ -200,7 +201,7 @@ impl Lock {
             // Check the clock too. If the process was paused, the lock may have expired without the driver noticing yet.
             match self.loss() {
                 Some(lost) => Poll::Ready(Err(lost)),
-                None => work.as_mut().poll(cx).map(Ok),
+                None => as_work_of(self, || work.as_mut().poll(cx)).map(Ok),
             }
         })
         .await

@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use tenure_core::error::{ConnectionFault, Failure};
+use tenure_core::config::Wait;
+use tenure_core::error::Failure;
 use tenure_core::names::Token;
 use tenure_core::queries::{Answer, ResultChange};
 use tenure_core::store::Bytes;
@@ -18,6 +19,7 @@ use super::keep::Keep;
 use super::outcome::{Once, Origin};
 use super::record::{Record, Terms};
 use super::value::Value;
+use super::write::{Purpose, Write, Writing, sleep};
 use crate::api::lock::{Held, Lock};
 use crate::api::locks::{Request, Timeout};
 use crate::api::queries::QueryFuture;
@@ -30,9 +32,8 @@ const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// Waiters get the lock one after another, and each then finds the record. So that the last of many does not wait long, they also read it
 /// at intervals, which double within this range.
 const READ_INTERVALS: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(1)];
-/// Giving up on a write lets the work run again, but the caller waits meanwhile. A default lock survives an outage of this length too.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
-const WRITE_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// How long a caller waits for a write. The client goes on writing afterwards.
+const WAIT_FOR_WRITE: Duration = Duration::from_secs(10);
 
 /// One call of `once`. Runtimes, the HTTP layer and the command use it to run the work in their own way.
 #[derive(Debug)]
@@ -143,7 +144,7 @@ impl Plan {
     async fn find_repeatedly(&self) -> Result<Record, Error> {
         let [mut interval, max_interval] = READ_INTERVALS;
         loop {
-            self.sleep(interval).await;
+            sleep(&self.request.handle, interval).await;
             if let Some(record) = self.find().await? {
                 return Ok(record);
             }
@@ -183,17 +184,53 @@ impl Plan {
         if self.request.options.is_at_most_once {
             self.replaced = record.map(|record| record.bytes);
             let start = self.terms.start(self.label(), self.unix_ms());
-            if let Err(error) = self
-                .write(held, Some(start))
-                .await
-                .and_then(|()| held.check())
-            {
-                // The work has not begun, but the record may have been written.
-                self.undo_start(held).await;
+            let limit = match self.request.options.wait {
+                Wait::For(limit) => limit.max(WAIT_FOR_WRITE),
+                _ => WAIT_FOR_WRITE,
+            };
+            // If this future is dropped, the work never begins, but the record may be written.
+            let mut undoing = self.undo_start(held);
+            let written = self
+                .write(held, Purpose::Start, Some(start))
+                .wait(limit)
+                .await;
+            if let Err(error) = or_no_reply(written).and_then(|()| held.check()) {
+                undoing.wait(WAIT_FOR_WRITE).await;
                 return Err(error);
             }
+            undoing.tie_to_caller();
+            return Ok(None);
         }
         held.check().map(|()| None)
+    }
+
+    /// Runs the work under its lock, and records how it has ended.
+    pub(super) fn run<T: Value, E: From<Error>, Fut: Future<Output = Result<T, E>>>(
+        self,
+        lock: Lock,
+        work: impl FnOnce(Held) -> Fut,
+    ) -> impl Future<Output = Result<Once<T>, E>> {
+        // The future may be dropped, or the lock lost, before the work begins.
+        let undoing = self
+            .request
+            .options
+            .is_at_most_once
+            .then(|| self.undo_start(&lock));
+        async move {
+            let ended = lock
+                .run_until_lost(pin!(async {
+                    undoing.into_iter().for_each(|mut it| it.tie_to_caller());
+                    work(lock.held()).await
+                }))
+                .await;
+            match ended {
+                Ok(result) => self.conclude(lock, result).await,
+                Err(lost) => {
+                    self.report(None);
+                    Err(Error::Lost(lock.release_within_timeout().await.unwrap_or(lost)).into())
+                }
+            }
+        }
     }
 
     /// Records how the work has ended, and releases the lock.
@@ -228,11 +265,24 @@ impl Plan {
         self.store(held, self.success(value))
     }
 
+    /// Like [`succeed`](Plan::succeed), for a process that exits next: it waits until the write
+    /// ends or is refused, and nothing goes on afterwards. Calls `on_delay` if that takes long.
+    pub async fn succeed_before_exit(&self, held: &Held, on_delay: impl FnOnce()) -> Origin {
+        let mut writing = self.write(held, Purpose::Success, Some(self.success(&())));
+        writing.tie_to_caller();
+        let mut written = writing.wait(WAIT_FOR_WRITE).await;
+        if written.is_none() {
+            on_delay();
+            written = writing.wait(self.terms.keep).await;
+        }
+        self.report_write(or_no_reply(written))
+    }
+
     /// Lets work that has failed run again. The lock stays held.
     pub async fn fail(&self, held: &Held) {
         // After a loss, the error may only say that the work has stopped halfway.
         if self.request.options.is_at_most_once && held.is_held() {
-            self.undo_start(held).await;
+            self.undo_start(held).wait(WAIT_FOR_WRITE).await;
         }
         self.report(None);
     }
@@ -257,7 +307,14 @@ impl Plan {
     }
 
     async fn store(&self, held: &Held, record: (Bytes, Duration)) -> Origin {
-        let written = self.write(held, Some(record)).await;
+        let written = self
+            .write(held, Purpose::Success, Some(record))
+            .wait(WAIT_FOR_WRITE)
+            .await;
+        self.report_write(or_no_reply(written))
+    }
+
+    fn report_write(&self, written: Result<(), Error>) -> Origin {
         let origin = written
             .as_ref()
             .map_or(Origin::RanNotStored, |()| Origin::Ran);
@@ -265,57 +322,23 @@ impl Plan {
         origin
     }
 
-    /// If this fails, the run counts as interrupted, which is safe.
-    async fn undo_start(&self, held: &Held) {
+    fn undo_start(&self, held: &Held) -> Writing {
         let replaced = self
             .replaced
             .clone()
             .map(|record| (record, self.terms.keep));
-        let _ = self.write(held, replaced).await;
+        self.write(held, Purpose::Undo, replaced)
     }
 
-    async fn write(&self, held: &Held, record: Option<(Bytes, Duration)>) -> Result<(), Error> {
-        let change = ResultChange::by_holder(self.token.clone(), record.clone());
-        let mut writing = pin!(async {
-            loop {
-                match QueryFuture::result(&held.handle, held.name(), Some(change.clone())).await {
-                    Err(Error::Unavailable(_)) if held.is_held() => {
-                        self.sleep(WRITE_RETRY_DELAY).await
-                    }
-                    answer => return answer,
-                }
-            }
-        });
-        let mut timeout = Timeout::new(&held.handle, WRITE_TIMEOUT);
-        let answer = poll_fn(|cx| match writing.as_mut().poll(cx) {
-            Poll::Pending => timeout
-                .poll(cx)
-                .map(|()| Err(Error::from_failure(Failure::NoReply, None))),
-            answer => answer,
-        })
-        .await?;
-        if answer != Answer::ResultChanged(true) {
-            // The renewal finds out who has the lock, and its error says so.
-            return Err(held.renew_now().await.err().unwrap_or(Error::NotHeld));
-        }
-        if self.request.options.options.replicas.is_none() {
-            return Ok(());
-        }
-        // Replicas apply writes in order, so a confirmed renewal confirms the record too, unless a failover came between the two.
-        held.renew_now().await?;
-        let found = read(&held.handle, held.name()).await?;
-        match found.map(|found| found.bytes) == record.map(|(bytes, _)| bytes) {
-            true => Ok(()),
-            false => Err(Error::from_failure(
-                Failure::Connection(ConnectionFault::Closed),
-                Some("the record of the run was lost in a failover".into()),
-            )),
-        }
-    }
-
-    async fn sleep(&self, time: Duration) {
-        let mut timeout = Timeout::new(&self.request.handle, time);
-        poll_fn(|cx| timeout.poll(cx)).await;
+    fn write(&self, held: &Held, purpose: Purpose, record: Option<(Bytes, Duration)>) -> Writing {
+        let write = Write {
+            held: held.clone(),
+            change: ResultChange::by_holder(self.token.clone(), record),
+            purpose,
+            has_replicas: self.request.options.options.replicas.is_some(),
+            useless_at: held.handle.now() + self.terms.keep,
+        };
+        write.prepare()
     }
 
     fn label(&self) -> &str {
@@ -328,6 +351,10 @@ impl Plan {
             .store()
             .map_or(0, |store| store.unix_ms())
     }
+}
+
+fn or_no_reply(written: Option<Result<(), Error>>) -> Result<(), Error> {
+    written.unwrap_or_else(|| Err(Error::from_failure(Failure::NoReply, None)))
 }
 
 pub(super) fn check_store(can_store_results: bool) -> Result<(), Error> {

@@ -50,7 +50,26 @@ macro_rules! as_text {
     )* };
 }
 
-as_text! { String bool i32 i64 u32 u64 usize }
+as_text! { String bool char f32 f64 i8 i16 i32 i64 i128 isize u8 u16 u32 u64 u128 usize }
+
+/// Stores a refusal too: `Ok(Err(reason))` is remembered, while `Err(error)` lets the work run again.
+impl<T: Value, R: Value> Value for Result<T, R> {
+    fn to_bytes(&self) -> Option<Cow<'_, [u8]>> {
+        let (tag, bytes) = match self {
+            Ok(value) => (b"+", value.to_bytes()?),
+            Err(refusal) => (b"-", refusal.to_bytes()?),
+        };
+        Some([tag, &*bytes].concat().into())
+    }
+
+    fn from_bytes(bytes: &[u8]) -> Option<Self> {
+        match bytes.split_first()? {
+            (b'+', value) => T::from_bytes(value).map(Ok),
+            (b'-', refusal) => R::from_bytes(refusal).map(Err),
+            _ => None,
+        }
+    }
+}
 
 /// Stores a result as JSON. Dereferences to the result. Needs the feature `serde`.
 #[cfg(feature = "serde")]
@@ -75,5 +94,26 @@ impl<T> std::ops::Deref for Json<T> {
 
     fn deref(&self) -> &T {
         &self.0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn assert_replays<T: Value + PartialEq + std::fmt::Debug>(value: T) {
+        let bytes = value.to_bytes().unwrap().into_owned();
+        assert_eq!(T::from_bytes(&bytes), Some(value));
+    }
+
+    #[test]
+    fn prices_and_refusals_replay_as_they_were() {
+        for price in (1..=1_000).map(|cents| f64::from(cents) / 100.0 * 1.19) {
+            assert_replays(price);
+            #[cfg(feature = "serde")]
+            assert_replays(Json(price));
+        }
+        assert_replays(Ok::<u16, String>(7));
+        assert_replays(Err::<u16, String>("7".into()));
     }
 }

@@ -15,7 +15,7 @@ use crate::observer::LockDetails;
 use crate::options::LockOptions;
 use crate::runtime::traits::Runtime;
 use crate::shared_state::blocking_reader::{SharedReader, SocketReadPermit};
-use crate::shared_state::handle::{AnyQuery, Store};
+use crate::shared_state::handle::{AnyQuery, Store, Task};
 use crate::shared_state::lock_state::{EndAction, LockState};
 use crate::shared_state::machine::Machine;
 use crate::shared_state::observer_events::{LockChange, report_request_start};
@@ -163,6 +163,17 @@ impl<M: Machine, R: Runtime> Store for Shared<M, R> {
             });
             self.with_state(|state| state.report(&lock_state, Some(change), Duration::ZERO));
         }
+    }
+
+    fn finish_in_driver(&self, task: Task) {
+        let _dropped_after_unlock = self.with_state(|state| {
+            if state.driver_ended {
+                return Some(task);
+            }
+            state.new_tasks.push(task);
+            state.wake_driver_if(true);
+            None
+        });
     }
 
     fn unix_ms(&self) -> u64 {

@@ -18,6 +18,7 @@ use crate::error::Error;
 use crate::options::{LockOptions, OnDrain};
 use crate::runtime::traits::Runtime;
 use crate::shared_state::blocking_reader::{SocketReadPermit, SocketReaderSelector};
+use crate::shared_state::handle::Task;
 use crate::shared_state::lock_state::{EndAction, LockState, PhaseBeforeRelease};
 use crate::shared_state::machine::{Machine, MachineEvent};
 use crate::shared_state::observer_events::{LockChange, ObserverEvent};
@@ -55,6 +56,8 @@ pub(super) struct ClientState<M, R> {
     pub(super) ended_locks: SmallVec<[Arc<LockState>; 2]>,
     /// The waker of the driver's task.
     pub(super) driver_waker: Option<Waker>,
+    /// The tasks that the driver has not taken yet.
+    pub(super) new_tasks: Vec<Task>,
     /// How many requests wait for the driver to send them.
     pub(super) batched_request_count: usize,
     /// Random bytes for tokens, generated in advance for the current batch of requests. `flush` discards the unused bytes. Otherwise two
@@ -117,6 +120,7 @@ impl<M: Machine, R: Runtime> ClientState<M, R> {
             wakers: Wakers::new(),
             ended_locks: SmallVec::new(),
             driver_waker: None,
+            new_tasks: Vec::new(),
             batched_request_count: 0,
             spare_secrets: Vec::new(),
             is_driver_reading: true,

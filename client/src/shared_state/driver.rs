@@ -1,7 +1,7 @@
 //! The driver: the background task that reads replies, renews locks and reconnects.
 
 use std::future::Future;
-use std::mem::replace;
+use std::mem::{replace, take};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,6 +14,7 @@ use super::{ClientState, Shared};
 use crate::debug::opaque_debug;
 use crate::runtime::traits::{Runtime, Timer};
 use crate::shared_state::blocking_reader::BlockingReader;
+use crate::shared_state::handle::Task;
 use crate::shared_state::machine::Machine;
 use crate::shared_state::watchers;
 
@@ -42,10 +43,10 @@ const REPLY_POLL_DELAY_RANGE: [Duration; 2] = [Duration::from_micros(50), Durati
 #[must_use = "nothing is read and nothing is renewed unless the driver is run: spawn it"]
 pub struct Driver {
     /// The driver of the main connection.
-    main_driver: DriverFuture,
+    main_driver: Task,
     is_main_driver_done: bool,
     /// The driver of the second connection. The client uses that connection only for locks that replicas must confirm.
-    replicated_lock_driver: Option<DriverFuture>,
+    replicated_lock_driver: Option<Task>,
     /// The waker with which `replicated_lock_driver` was last polled.
     replicated_lock_driver_waker: Option<Waker>,
     blocking_reader: BlockingReader,
@@ -56,11 +57,12 @@ impl Driver {
         shared: Arc<Shared<M, R>>,
         second_connection: Option<Arc<Shared<M, R>>>,
     ) -> Driver {
-        let driver_of = |shared| -> DriverFuture {
+        let driver_of = |shared| -> Task {
             Box::pin(ConnectionDriver {
                 shared,
                 timer: None,
                 has_yielded: false,
+                tasks: Vec::new(),
             })
         };
         Driver {
@@ -107,8 +109,6 @@ impl Future for Driver {
 
 opaque_debug! { Driver }
 
-type DriverFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
-
 /// The driver of one connection.
 struct ConnectionDriver<M: Machine, R: Runtime> {
     shared: Arc<Shared<M, R>>,
@@ -117,6 +117,8 @@ struct ConnectionDriver<M: Machine, R: Runtime> {
     /// Whether the driver has already yielded for the current batch of requests. It yields once before it sends a batch, so that other
     /// tasks can add their requests.
     has_yielded: bool,
+    /// The writes of `once` that have outlived their callers.
+    tasks: Vec<Task>,
 }
 
 impl<M: Machine, R: Runtime> Future for ConnectionDriver<M, R> {
@@ -127,6 +129,7 @@ impl<M: Machine, R: Runtime> Future for ConnectionDriver<M, R> {
             shared,
             timer,
             has_yielded,
+            tasks,
         } = &mut *self;
         if !shared.owner_process.is_current() {
             return Poll::Ready(());
@@ -135,6 +138,9 @@ impl<M: Machine, R: Runtime> Future for ConnectionDriver<M, R> {
         let mut _dropped_after_unlock = None;
         let poll = shared.with_state(|state| {
             _dropped_after_unlock = watchers::replace_waker(&mut state.driver_waker, cx);
+            if !state.new_tasks.is_empty() {
+                tasks.append(&mut state.new_tasks);
+            }
             let must_yield = state.batched_request_count > 0 && !*has_yielded;
             *has_yielded = must_yield;
             if must_yield {
@@ -146,6 +152,9 @@ impl<M: Machine, R: Runtime> Future for ConnectionDriver<M, R> {
             state.resume_reading_in_driver();
             run_event_loop(state, &shared.runtime, timer, cx)
         });
+        if !tasks.is_empty() {
+            tasks.retain_mut(|task| task.as_mut().poll(cx).is_pending());
+        }
         shared.run_jobs(false);
         poll
     }
@@ -225,7 +234,7 @@ impl<M: Machine, R: Runtime> Drop for ConnectionDriver<M, R> {
         let _dropped_after_unlock = self.shared.change_and_send(|state, now| {
             state.handle_driver_end(now);
             state.resume_reading_in_driver();
-            state.driver_waker.take()
+            (state.driver_waker.take(), take(&mut state.new_tasks))
         });
     }
 }

@@ -3,8 +3,10 @@
 //! The interface is not async. [`Locks`](crate::Locks) and its guards call a [`Store`], and the store writes the result into a
 //! [`LockState`]. The future that the caller polls waits for this result.
 
+use std::future::Future;
+use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -24,9 +26,20 @@ use crate::token::OwnerToken;
 pub(crate) struct Handle {
     store: Arc<dyn Store>,
     pub(crate) owner_process: OwnerProcess,
+    pub(crate) client: Arc<WholeClient>,
     /// The handle to the connection for locks that replicas must confirm, and whether any request has used that connection.
     second_connection: Option<(Arc<Handle>, Arc<AtomicBool>)>,
 }
+
+/// What the connections of a client share. Its address identifies the client.
+#[derive(Default)]
+pub(crate) struct WholeClient {
+    /// The results of `once` that are being written, or that were given up during a drain.
+    pub(crate) unstored_results: AtomicUsize,
+}
+
+/// A future that runs without a caller.
+pub(crate) type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// One client's interface to a store. It manages all locks of the client.
 ///
@@ -84,6 +97,9 @@ pub(crate) trait Store: Send + Sync + 'static {
     /// Tells the observers how a call of `once` has ended.
     fn report_once(&self, name: &[u8], metric_name: Option<&'static str>, change: LockChange);
 
+    /// Lets the driver run a task of the client itself. It is dropped if the driver ends.
+    fn finish_in_driver(&self, task: Task);
+
     fn now(&self) -> Tick;
 
     fn unix_ms(&self) -> u64;
@@ -132,7 +148,11 @@ impl Handle {
         store: Arc<dyn Store>,
         second_connection: Option<(Arc<Handle>, Arc<AtomicBool>)>,
     ) -> Arc<Handle> {
+        let client = second_connection
+            .as_ref()
+            .map(|(it, _)| Arc::clone(&it.client));
         Arc::new(Handle {
+            client: client.unwrap_or_default(),
             store,
             owner_process: OwnerProcess::current(),
             second_connection,

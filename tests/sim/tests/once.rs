@@ -1,5 +1,8 @@
 //! Tests of `once`: its round trips, faults at exact moments, and a daily job through a year.
 
+#[path = "once/late_results.rs"]
+mod late_results;
+
 use std::future::{Future, pending};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

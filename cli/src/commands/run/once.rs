@@ -120,12 +120,17 @@ impl<'a> OnceRun<'a> {
 
     /// Records that the command has succeeded.
     pub(super) fn succeed(&self, lock: &BlockingLock, messages: &Messages, event_log: &EventLog) {
+        let name = escape_unprintable(lock.name());
+        let on_delay = || {
+            messages.print(&format!(
+                "`{name}` has succeeded; keeping the lock until the store confirms the record"
+            ));
+        };
         let origin = self
             .main_thread
-            .wait_for(self.patience, self.plan.succeed(lock, &()));
+            .wait_for(self.patience, self.plan.succeed_before_exit(lock, on_delay));
         let is_confirmed = origin == Ok(Origin::Ran);
         if !is_confirmed {
-            let name = escape_unprintable(lock.name());
             messages.print_even_if_quiet(&format!(
                 "warning: `{name}` has succeeded, but the store did not confirm the record, so later runs may not know; check the store with tenure doctor"
             ));

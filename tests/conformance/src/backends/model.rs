@@ -5,9 +5,9 @@ use std::mem::take;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use tenure_client::engine::{Bytes, Command, Engine, KeyInfo, Reply, StoreError};
+use tenure_client::engine::{Bytes, Command, Engine, KeyInfo, Reply, ResultChange, StoreError};
 use tenure_client::internal::open_in_virtual_time;
-use tenure_client::{Config, Error, StoreFault};
+use tenure_client::{Capabilities, Config, Error, StoreFault};
 use tenure_core::record::Record;
 use tenure_sim::{Client, World};
 use tenure_support::Failure;
@@ -31,6 +31,8 @@ pub(crate) struct Model {
 #[derive(Default)]
 struct Table {
     rows: BTreeMap<Bytes, Record>,
+    /// They never expire.
+    results: BTreeMap<Bytes, Option<Bytes>>,
     /// A row is locked while its guard exists.
     locked_rows: BTreeMap<Bytes, Weak<()>>,
     /// The key of each release so far.
@@ -177,7 +179,7 @@ impl Engine for ModelEngine {
         &mut self,
         commands: &[Command<'_>],
         timeout: Duration,
-    ) -> Vec<Result<Reply, StoreError>> {
+    ) -> Vec<Result<Reply, ResultChange, StoreError>> {
         let (now, mut table) = (self.unix_time_us(), locked(&self.model.table));
         let waits = commands.iter().any(|command| table.is_locked(command.key));
         let arrival = locked(&self.network).await_reply(1, ROW_WAIT * u32::from(waits), timeout);
@@ -213,6 +215,40 @@ impl Engine for ModelEngine {
         let changed = Vec::from_iter(new.filter_map(|key| self.awaited.take(key)));
         self.seen_releases = releases.len();
         Ok((!changed.is_empty()).then_some(changed))
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        Capabilities::LEASES
+    }
+
+    fn read_results(
+        &mut self,
+        keys: &[Bytes],
+        timeout: Duration,
+    ) -> Result<Vec<Option<Bytes>>, StoreError> {
+        locked(&self.network).await_reply(1, Duration::ZERO, timeout)?;
+        let results = &locked(&self.model.table).results;
+        Ok(keys.iter().map(|key| results.get(key)?.clone()).collect())
+    }
+
+    fn change_results(
+        &mut self,
+        changes: &[(Bytes, ResultChange)],
+        timeout: Duration,
+    ) -> Result<Vec<bool>, StoreError> {
+        locked(&self.network).await_reply(1, Duration::ZERO, timeout)?;
+        let mut table = locked(&self.model.table);
+        let change = |(key, change): &(Bytes, ResultChange)| {
+            let token = change.token.as_ref();
+            let is_allowed = token.is_none_or(|token| table.rows[key].is_exclusive_holder(token));
+            if is_allowed {
+                table
+                    .results
+                    .insert(key.clone(), change.value.clone().map(|it| it.0));
+            }
+            is_allowed
+        };
+        Ok(changes.iter().map(change).collect())
     }
 
     fn inspect(&mut self, _: &[Bytes], _: Duration) -> Result<Vec<KeyInfo>, StoreError> {

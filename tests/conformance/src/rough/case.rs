@@ -4,14 +4,16 @@
 //! - the lock is kept, unless it belongs to a connection that has ended
 //! - requests succeed soon after the fault
 //! - a blocked name fails no attempt for another name
+//! - work of `once` that ends during the fault has one effect
 //! - every name is free in the end, long before a forgotten lease would expire
 
 use std::process::Command;
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tenure_client::{Error, Held, LockOptions};
+use tenure_client::{Error, Held, LockOptions, Locks};
 use tenure_support::witness::{Hold, Witness};
 
 use super::{Conditions, Fault, Load, keeps_lock};
@@ -91,14 +93,14 @@ impl Case<'_> {
         let lock = self.client.acquire_free(&name, self.options(LONG)).await?;
         let held = lock.held();
         let hold = self.hold(self.client, &held, self.end());
-        let (fault, load, ()) = tokio::join!(self.fault(), self.load(), hold);
+        let (fault, load, once, ()) = tokio::join!(self.fault(), self.load(), self.once(), hold);
         if held.is_held() != self.keeps_lock() {
             self.report(Flaw::Broken(format!("the lock: {:?}", held.check())));
         }
-        fault.and(load)?;
+        fault.and(load).and(once)?;
         drop(lock.release().await);
         let free = (0..FREE_NAMES).filter(|_| self.conditions.load == Load::Busy);
-        let others = ["held", "turns", "blocked", "single"].map(str::to_owned);
+        let others = ["held", "turns", "blocked", "single", "once"].map(str::to_owned);
         for name in free.map(|it| it.to_string()).chain(others) {
             let name = self.context.name(&name);
             match self.other.acquire(&name, self.options(5 * SECOND)).await {
@@ -211,6 +213,31 @@ impl Case<'_> {
         }
         self.sleep_until(self.recovered_at()).await;
         self.single_attempt().await
+    }
+
+    async fn once(&self) -> Outcome {
+        if self.conditions.load == Load::Idle || !self.context.can(Need::Once) {
+            return Ok(());
+        }
+        let effects = &AtomicU32::new(0);
+        let call = |locks: Locks, at| async move {
+            self.sleep_until(at).await;
+            let request = locks.lock(self.context.name("once")).wait(self.end());
+            let work = |_| async move {
+                effects.fetch_add(1, Ordering::Relaxed);
+                self.sleep_until(FAULT_START + SECOND / 10).await;
+                Ok::<_, Error>(())
+            };
+            request.once(600 * SECOND, work).await
+        };
+        let (first, retry) = tokio::join!(
+            call(self.client.locks(), SECOND),
+            call(self.other.locks(), FAULT_START)
+        );
+        if effects.load(Ordering::Relaxed) > 1 {
+            self.report(Flaw::Broken("the work of `once` ran twice".into()));
+        }
+        Ok(first.and(retry).map(drop)?)
     }
 
     async fn be_busy(&self) {

@@ -1,0 +1,173 @@
+//! Writes the record of a run, and repeats the write for as long as the lock protects it.
+
+use std::future::{Future, poll_fn};
+use std::pin::Pin;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
+use std::task::Poll;
+use std::time::Duration;
+
+use tenure_core::error::{ConnectionFault, Failure};
+use tenure_core::queries::{Answer, ResultChange};
+use tenure_core::store::Bytes;
+use tenure_core::time::Tick;
+
+use crate::api::keep::Keeper;
+use crate::api::lock::Held;
+use crate::api::locks::Timeout;
+use crate::api::queries::QueryFuture;
+use crate::error::Error;
+use crate::shared_state::handle::Handle;
+
+/// The pause after a failed write doubles within this range.
+const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(1)];
+
+/// What a write records.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// The work begins. Only its caller needs this write.
+    Start,
+    /// The work has not begun, or has failed. Without this write, it counts as interrupted.
+    Undo,
+    /// The work has succeeded. Without this write, it runs again.
+    Success,
+}
+
+/// A change of the record under a lock.
+pub(super) struct Write {
+    pub(super) held: Held,
+    pub(super) change: ResultChange,
+    pub(super) purpose: Purpose,
+    pub(super) has_replicas: bool,
+    /// When the record would have expired anyway.
+    pub(super) useless_at: Tick,
+}
+
+type Attempts = Pin<Box<dyn Future<Output = Result<(), Error>> + Send>>;
+
+/// A write that has not ended. It keeps its lock. If it is dropped, the driver finishes it.
+pub(super) struct Writing {
+    attempts: Option<Attempts>,
+    /// The first error that needs an operator.
+    refusal: Arc<OnceLock<Error>>,
+    handle: Arc<Handle>,
+    outlives_caller: bool,
+}
+
+impl Write {
+    /// Sends nothing until the result is awaited or dropped.
+    pub(super) fn prepare(self) -> Writing {
+        let (keeper, refusal) = (Keeper::new(&self.held), Arc::default());
+        let results = usize::from(self.purpose == Purpose::Success);
+        self.held
+            .handle
+            .client
+            .unstored_results
+            .fetch_add(results, Ordering::SeqCst);
+        Writing {
+            refusal: Arc::clone(&refusal),
+            handle: Arc::clone(&self.held.handle),
+            outlives_caller: self.purpose != Purpose::Start,
+            attempts: Some(Box::pin(async move {
+                let result = self.repeat(&refusal).await;
+                let is_draining = || self.held.handle.store().is_ok_and(|it| it.is_draining());
+                // A drain reports the results that it has waited for in vain.
+                if result.is_ok() || !is_draining() {
+                    self.held
+                        .handle
+                        .client
+                        .unstored_results
+                        .fetch_sub(results, Ordering::SeqCst);
+                }
+                drop(keeper);
+                result
+            })),
+        }
+    }
+
+    async fn repeat(&self, refusal: &OnceLock<Error>) -> Result<(), Error> {
+        let [mut delay, max_delay] = RETRY_DELAYS;
+        loop {
+            let error = match self.attempt().await {
+                Err(error @ Error::Unavailable(_)) => error,
+                // A right or a table can come back, and the lock prevents a second run meanwhile.
+                Err(error @ (Error::Denied(_) | Error::Misconfigured(_)))
+                    if self.purpose == Purpose::Success =>
+                {
+                    refusal.get_or_init(|| error).clone()
+                }
+                result => return result,
+            };
+            let now = self.held.handle.now();
+            // After a loss is reported, the token can stay until the end of its lease.
+            let may_have_token = self.held.loss().is_none_or(|lost| now < lost.stop_by);
+            if !may_have_token || now >= self.useless_at {
+                return Err(error);
+            }
+            sleep(&self.held.handle, delay).await;
+            delay = max_delay.min(2 * delay);
+        }
+    }
+
+    async fn attempt(&self) -> Result<(), Error> {
+        let held = &self.held;
+        let answer = QueryFuture::result(&held.handle, held.name(), Some(self.change.clone()));
+        if answer.await? != Answer::ResultChanged(true) {
+            // The renewal finds out who has the lock, and its error says so.
+            return Err(held.renew_now().await.err().unwrap_or(Error::NotHeld));
+        }
+        if !self.has_replicas {
+            return Ok(());
+        }
+        // Replicas apply writes in order, so a confirmed renewal confirms the record too, unless a
+        // failover came between the two.
+        held.renew_now().await?;
+        let written: Option<Bytes> = self.change.value.as_ref().map(|(bytes, _)| bytes.clone());
+        let found = QueryFuture::result(&held.handle, held.name(), None).await?;
+        match found == Answer::StoredResult(written) {
+            true => Ok(()),
+            false => Err(Error::from_failure(
+                Failure::Connection(ConnectionFault::Closed),
+                Some("the record of the run was lost in a failover".into()),
+            )),
+        }
+    }
+}
+
+impl Writing {
+    /// Waits until the write ends or is refused. Returns `None` after `limit`.
+    pub(super) async fn wait(&mut self, limit: Duration) -> Option<Result<(), Error>> {
+        let mut timeout = Timeout::new(&self.handle, limit);
+        poll_fn(|cx| {
+            let polled = self.attempts.as_mut().map(|it| it.as_mut().poll(cx));
+            match (polled, self.refusal.get()) {
+                (Some(Poll::Ready(result)), _) => {
+                    self.attempts = None;
+                    Poll::Ready(Some(result))
+                }
+                (_, Some(error)) => Poll::Ready(Some(Err(error.clone()))),
+                _ => timeout.poll(cx).map(|()| None),
+            }
+        })
+        .await
+    }
+
+    /// Makes the write end when this is dropped.
+    pub(super) fn tie_to_caller(&mut self) {
+        self.outlives_caller = false;
+    }
+}
+
+impl Drop for Writing {
+    fn drop(&mut self) {
+        let attempts = self.attempts.take().filter(|_| self.outlives_caller);
+        if let (Some(attempts), Ok(store)) = (attempts, self.handle.store()) {
+            store.finish_in_driver(Box::pin(async { drop(attempts.await) }));
+        }
+    }
+}
+
+pub(super) async fn sleep(handle: &Arc<Handle>, time: Duration) {
+    let mut timeout = Timeout::new(handle, time);
+    poll_fn(|cx| timeout.poll(cx)).await;
+}
