@@ -131,6 +131,16 @@ impl Drop for Watch<'_> {
 }
 
 impl Calls {
+    /// Returns whether the client may keep the lock after this call, to write a record or to remove
+    /// that of the start. Then only the end of the history checks that the lock becomes free.
+    pub(super) fn may_still_write(&self, id: u64) -> bool {
+        self.0.get(&id).is_some_and(|call| match call.work {
+            Work::Succeeded => !call.success.is_some_and(|it| it.is_relied_on),
+            Work::NotStarted | Work::Failed => call.at_most_once,
+            Work::Started => false,
+        })
+    }
+
     /// Records that the server's clock was set forward, so records may expire early.
     pub(super) fn clock_restored(&mut self) {
         for call in self.0.values_mut() {

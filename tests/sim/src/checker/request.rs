@@ -193,7 +193,9 @@ impl CheckedRequest {
         if let Some(notifications) = &mut state.notifications {
             notifications.ended(self.id, now);
         }
-        state.ledger.end(self.id, stamp, now);
+        if !state.ledger.calls.may_still_write(self.id) {
+            state.ledger.end(self.id, stamp, now);
+        }
     }
 
     /// S9: a request ends within its wait time, unless the process was paused or the caller polled late.
