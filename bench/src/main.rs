@@ -12,7 +12,6 @@ mod counts;
 mod databases;
 mod features;
 mod measure;
-#[cfg(feature = "databases")]
 mod once;
 mod operations;
 mod startup;
@@ -64,7 +63,6 @@ fn main() -> ExitCode {
         #[cfg(feature = "swap")]
         ["swap", ref names @ ..] => swap::compare(names),
         ["features"] => on_the_newest(features::compare),
-        #[cfg(feature = "databases")]
         ["once"] => once::compare(),
         #[cfg(feature = "web")]
         ["web"] => web::compare(),

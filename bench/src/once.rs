@@ -2,13 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use tenure_blocking::{BlockingLocks, Config, Error, open_with};
+use tenure_blocking::{BlockingLocks, Error};
 use tenure_client::once::Origin;
 use tenure_support::Server;
 
+use crate::BenchResult;
 use crate::measure::{OneCore, in_turns, median};
 use crate::table::Unit;
-use crate::{BenchResult, databases};
 
 const ROUNDS: usize = 9;
 const CALLS: u32 = 100;
@@ -31,6 +31,17 @@ pub(crate) fn compare() -> BenchResult<()> {
         let server = Server::start(kind, &[])?;
         print(&kind.to_string(), &tenure_blocking::connect(&server.url())?)
     })?;
+    #[cfg(feature = "databases")]
+    print_databases()?;
+    Ok(())
+}
+
+#[cfg(feature = "databases")]
+fn print_databases() -> BenchResult<()> {
+    use tenure_blocking::{Config, open_with};
+
+    use crate::databases;
+
     let folder = tempfile::tempdir()?;
     let file = Config::in_file(folder.path().join("locks.db"));
     print("sqlite", &open_with(&file, tenure_sqlite::open)?)?;

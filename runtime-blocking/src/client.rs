@@ -99,9 +99,19 @@ impl SharedClient {
     ///
     /// In a forked process the first poll refuses the request. No mutex is locked that the driver's thread may have locked before the fork.
     pub(crate) fn wait_for<F: Future>(&self, future: F) -> F::Output {
+        self.wait(future, false)
+    }
+
+    /// Like [`wait_for`](Self::wait_for), for several requests that follow each other.
+    pub(crate) fn wait_for_steps<F: Future>(&self, future: F) -> F::Output {
+        self.wait(future, true)
+    }
+
+    #[cfg_attr(not(unix), allow(unused_variables))]
+    fn wait<F: Future>(&self, future: F, has_steps: bool) -> F::Output {
         #[cfg(unix)]
         if let Some(reader) = self.reader.as_ref().filter(|_| !self.is_forked()) {
-            return reader.wait_for(future);
+            return reader.wait_for(future, has_steps);
         }
         parker::wait(future)
     }

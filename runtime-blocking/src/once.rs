@@ -6,7 +6,6 @@ use tenure_client::once::{Claim, Keep, LastRun, Once, Plan, Value};
 
 use crate::lock::BlockingHeld;
 use crate::locks::{BlockingLocks, BlockingRequest};
-use crate::parker;
 
 impl BlockingLocks {
     /// Runs `work` unless it has already succeeded under this name, and returns its result. See [`BlockingRequest::once`].
@@ -68,11 +67,13 @@ impl BlockingRequest {
         let (request, client) = self.into_parts();
         client.check_may_wait()?;
         let mut plan = Plan::new(request, keep.into())?;
-        let lock = match parker::wait(plan.claim())? {
+        let lock = match client.wait_for_steps(plan.claim())? {
             Claim::Done(record) => return Ok(record.replay()?),
             Claim::Granted(lock) => lock,
         };
-        let result = as_work_of(&lock, || work(BlockingHeld::new(lock.held(), client)));
-        parker::wait(plan.conclude(lock, result))
+        let result = as_work_of(&lock, || {
+            work(BlockingHeld::new(lock.held(), client.clone()))
+        });
+        client.wait_for_steps(plan.conclude(lock, result))
     }
 }

@@ -28,8 +28,8 @@ impl Reader {
     }
 
     /// Makes a request and waits for the reply. The thread waits on the socket while its request is the only one in flight, and is parked
-    /// otherwise.
-    pub(crate) fn wait_for<F: Future>(&self, future: F) -> F::Output {
+    /// otherwise. If the future `has_steps`, it makes several requests, one after another.
+    pub(crate) fn wait_for<F: Future>(&self, future: F, has_steps: bool) -> F::Output {
         let mut future = pin!(future);
         let parker = Parker::current();
         let waker = Waker::from(Arc::clone(&parker));
@@ -37,6 +37,9 @@ impl Reader {
         let mut socket_wait = self.acquire_read_permit();
         let mut has_begun = false;
         loop {
+            if has_steps && has_begun && socket_wait.is_none() {
+                (socket_wait, has_begun) = (self.acquire_read_permit(), false);
+            }
             if let Poll::Ready(output) = future.as_mut().poll(&mut cx) {
                 return output;
             }
