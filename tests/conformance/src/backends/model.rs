@@ -179,7 +179,7 @@ impl Engine for ModelEngine {
         &mut self,
         commands: &[Command<'_>],
         timeout: Duration,
-    ) -> Vec<Result<Reply, ResultChange, StoreError>> {
+    ) -> Vec<Result<Reply, StoreError>> {
         let (now, mut table) = (self.unix_time_us(), locked(&self.model.table));
         let waits = commands.iter().any(|command| table.is_locked(command.key));
         let arrival = locked(&self.network).await_reply(1, ROW_WAIT * u32::from(waits), timeout);
