@@ -24,10 +24,11 @@ const TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 /// How the failures begin that a busy machine can cause: the marked ones, and an unexpected error
 /// of one of these variants. An error leaves its process only as its `Debug` form.
-const MATTERS_OF_TIME: [&str; 5] = [
+const MATTERS_OF_TIME: [&str; 6] = [
     OUT_OF_TIME,
     "TimedOut {",
     "Unavailable(",
+    "Err(Unavailable(",
     "OutcomeUnknown(",
     "Lost(Lost { cause: Expired",
 ];
