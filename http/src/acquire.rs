@@ -49,11 +49,11 @@ pub(crate) fn request(settings: &LayerSettings, name: String) -> Request {
 }
 
 /// A request that may wait, as counted for [`max_waiting`](crate::LockLayer::max_waiting).
-struct WaitingSlot<'a>(&'a AtomicUsize);
+pub(crate) struct WaitingSlot<'a>(&'a AtomicUsize);
 
 impl WaitingSlot<'_> {
     /// Returns `None` if the request may not wait.
-    fn join(settings: &LayerSettings) -> Option<WaitingSlot<'_>> {
+    pub(crate) fn join(settings: &LayerSettings) -> Option<WaitingSlot<'_>> {
         let limit = match settings.wait.is_zero() {
             true => 0,
             false => settings.max_waiting,

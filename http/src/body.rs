@@ -10,6 +10,7 @@ use http_body_util::{BodyExt, Limited};
 use pin_project_lite::pin_project;
 
 use crate::guard::ResponseGuard;
+use crate::relay::Receiver;
 
 /// The error of [`ResponseBody`].
 pub(crate) type BoxError = Box<dyn StdError + Send + Sync>;
@@ -31,6 +32,8 @@ pin_project! {
         // The data of a body in memory, and the trailers or the error that follow it.
         data: Option<Bytes>,
         end: Option<Box<Result<Frame<Bytes>, BoxError>>>,
+        // The frames of a body that a task reads.
+        relay: Option<Receiver>,
         // Dropped after the body, which may own things that the lock protects.
         guard: Option<ResponseGuard>,
     }
@@ -42,6 +45,7 @@ impl<B> ResponseBody<B> {
             body: Some(body),
             data: None,
             end: None,
+            relay: None,
             guard,
         }
     }
@@ -51,8 +55,15 @@ impl<B> ResponseBody<B> {
             body: None,
             data: Some(data).filter(|data| !data.is_empty()),
             end: None,
+            relay: None,
             guard: None,
         }
+    }
+
+    pub(crate) fn relayed(relay: Receiver) -> ResponseBody<B> {
+        let mut body = ResponseBody::full(Bytes::new());
+        body.relay = Some(relay);
+        body
     }
 
     pub(crate) fn failed(error: BoxError) -> ResponseBody<B> {
@@ -90,13 +101,22 @@ where
         if let Some(data) = this.data.take() {
             return Poll::Ready(Some(Ok(Frame::data(data))));
         }
+        if let Some(relay) = this.relay {
+            let frame = ready!(relay.poll_frame(cx));
+            if !matches!(frame, Some(Ok(_))) {
+                *this.relay = None;
+            }
+            return Poll::Ready(frame);
+        }
         let Some(mut body) = this.body.as_mut().as_pin_mut() else {
             return Poll::Ready(this.end.take().map(|end| *end));
         };
         let lost = this.guard.as_mut().map(|guard| guard.poll_lost(cx));
-        let frame = match lost {
-            Some(Poll::Ready(error)) => Some(Err(error.into())),
-            _ => ready!(body.as_mut().poll_frame(cx)).map(|frame| frame.map_err(Into::into)),
+        let mut poll = || body.as_mut().poll_frame(cx).map_err(Into::into);
+        let frame = match (lost, &*this.guard) {
+            (Some(Poll::Ready(error)), _) => Some(Err(error.into())),
+            (_, Some(guard)) => ready!(guard.as_work(poll)),
+            (_, None) => ready!(poll()),
         };
         // The server may not poll again once the body reports its end.
         if !matches!(frame, Some(Ok(_))) || body.is_end_stream() {
@@ -109,6 +129,7 @@ where
     fn is_end_stream(&self) -> bool {
         self.data.is_none()
             && self.end.is_none()
+            && self.relay.is_none()
             && self.body.as_ref().is_none_or(Body::is_end_stream)
     }
 
@@ -118,7 +139,9 @@ where
             (None, Some(body)) => body.size_hint(),
             // A server does not poll an empty body, and would miss the error.
             (None, None) if self.end.is_some() => SizeHint::default(),
-            (None, None) => SizeHint::with_exact(0),
+            (None, None) => {
+                (self.relay.as_ref()).map_or(SizeHint::with_exact(0), Receiver::size_hint)
+            }
         }
     }
 }

@@ -5,34 +5,41 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 
 use http::Extensions;
+use tenure_client::internal::as_work_of;
 use tenure_client::{Error, Lock, WaitLost};
+
+use crate::layer::HoldUntil;
 
 /// Holds the lock, and notices when it is lost.
 #[derive(Debug)]
 pub(crate) struct ResponseGuard {
     lost: WaitLost,
     lock: Arc<Lock>,
+    pub(crate) until: HoldUntil,
 }
 
 /// The locks that outer layers hold for a request. It is an extension of the request, and does not keep them taken.
 #[derive(Clone, Default)]
-pub(crate) struct OuterLocks(Vec<Weak<Lock>>);
+pub(crate) struct OuterLocks(Vec<(Weak<Lock>, HoldUntil)>);
 
 impl OuterLocks {
     /// Returns guards that keep these locks, even if their layers drop the request.
     pub(crate) fn keep(extensions: &Extensions) -> Vec<ResponseGuard> {
         let locks = extensions.get::<OuterLocks>().into_iter();
-        let locks = locks.flat_map(|locks| &locks.0).filter_map(Weak::upgrade);
-        locks.map(ResponseGuard::new).collect()
+        let locks = locks.flat_map(|locks| &locks.0);
+        locks
+            .filter_map(|(lock, until)| Some(ResponseGuard::new(lock.upgrade()?, *until)))
+            .collect()
     }
 }
 
 impl ResponseGuard {
-    pub(crate) fn new(lock: impl Into<Arc<Lock>>) -> ResponseGuard {
+    pub(crate) fn new(lock: impl Into<Arc<Lock>>, until: HoldUntil) -> ResponseGuard {
         let lock = lock.into();
         ResponseGuard {
             lost: lock.lost(),
             lock,
+            until,
         }
     }
 
@@ -40,17 +47,23 @@ impl ResponseGuard {
         &self.lock
     }
 
+    /// Calls `poll` as work of the lock, whose requests a drain admits.
+    pub(crate) fn as_work<T>(&self, poll: impl FnOnce() -> T) -> T {
+        as_work_of(&self.lock, poll)
+    }
+
     /// Adds the lock to the [`OuterLocks`] of a request.
     pub(crate) fn announce(&self, extensions: &mut Extensions) {
         let locks = extensions.get_or_insert_default::<OuterLocks>();
-        locks.0.push(Arc::downgrade(&self.lock));
+        locks.0.push((Arc::downgrade(&self.lock), self.until));
     }
 
-    /// Releases the lock and waits for the store, unless another guard keeps it.
+    /// Releases the lock, unless another guard keeps it. Waits at most 1 s, because a thread or an
+    /// unwritten result can postpone the release.
     pub(crate) async fn release(self) {
         if let Some(lock) = Arc::into_inner(self.lock) {
             // An error means that the lock is already gone.
-            let _ = lock.release().await;
+            let _ = lock.finish(()).await;
         }
     }
 

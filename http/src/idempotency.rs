@@ -1,6 +1,10 @@
 //! [`IdempotencyLayer`] and its options.
 
+mod fingerprint;
+mod handler_key;
 mod key;
+mod on_retry;
+mod run;
 mod service;
 mod stored;
 
@@ -14,17 +18,25 @@ use http::{HeaderName, Response, StatusCode};
 use tenure_client::{LockOptions, Locks};
 use tower_layer::Layer;
 
-use crate::layer::{DisconnectedTask, LockLayer};
+use crate::layer::{DisconnectedTask, LockLayer, SpawnFn};
 use crate::rejection::Rejection;
 use crate::template::ValueFn;
+use fingerprint::NormalizeFn;
+pub use fingerprint::multipart_fingerprint;
+pub use handler_key::{Fingerprinted, IdempotencyKey, KeyReused};
+pub use on_retry::OnRetry;
 pub use service::IdempotencyService;
 
-/// Runs the handler once for each `Idempotency-Key`, and answers retries with its stored response. **After a crash, the handler runs
-/// again**: a server can die between the effect of a handler and the storing of its response. So the promise is one run if nothing fails,
-/// and at least one otherwise, each under the lock of its key.
+/// Runs the handler once for each `Idempotency-Key`, and answers retries with its stored response.
 ///
-/// The same holds if the store fails before the response is stored, or loses it. To close this gap, pass the key on to your payment
-/// provider, or write it to a unique column. [`at_most_once`](IdempotencyLayer::options) chooses the opposite risk.
+/// | the effect of the handler | use |
+/// |---|---|
+/// | must never repeat, such as a charge at a bank | [`for_payments`](IdempotencyLayer::for_payments) |
+/// | is a write to your database | the defaults, and [`IdempotencyKey`] in the transaction |
+/// | may repeat | the defaults |
+///
+/// **By default, the handler runs again after an error, a panic, a time limit or a crash.** This
+/// differs from the IETF draft, which recommends replaying errors too.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() {
@@ -44,7 +56,8 @@ pub use service::IdempotencyService;
 ///     Duration::from_secs(24 * 3600),
 ///     |request| Some(request.extensions.get::<User>()?.0.clone()),
 ///     |task| drop(tokio::spawn(task)),
-/// );
+/// )
+/// .for_payments();
 /// let app: Router = Router::new().route("/payments", post(async || "paid").route_layer(once));
 /// # let _ = app;
 /// # }
@@ -58,11 +71,13 @@ pub use service::IdempotencyService;
 /// to the handler, and their key is ignored.
 ///
 /// A retry must have the same method, path, query and body, byte for byte. Its other headers may differ.
+/// For uploads, set a [`fingerprint`](IdempotencyLayer::fingerprint).
 ///
 /// # Responses
 ///
 /// The response is stored before it is sent. A retry gets the same status, body and [chosen headers](IdempotencyLayer::replay_header), and
 /// `Idempotent-Replayed: true`. By default, only a status below 400 is [remembered](IdempotencyLayer::remember).
+/// A handler can decide otherwise with [`OnRetry`].
 ///
 /// | what happened | status | `code` |
 /// |---|---|---|
@@ -70,25 +85,28 @@ pub use service::IdempotencyService;
 /// | the request has no scope | 400 | `Idempotency.MissingScope` |
 /// | the body of the request could not be read | 400 | `Idempotency.RequestIncomplete` |
 /// | the body is over the [limit](IdempotencyLayer::max_request_size), 1 MiB by default | 413 | `Idempotency.RequestTooLarge` |
-/// | a request with this key is running | 409 | `Idempotency.InProgress` |
+/// | a request with this key is running, also after the [wait](IdempotencyLayer::wait) | 409 | `Idempotency.InProgress` |
 /// | the key was used with another method, path or body | 422 | `Idempotency.KeyReused` |
 /// | the request is done, but its response is not kept | 410 | `Idempotency.ResponseNotKept` |
-/// | the request was interrupted, and may run [at most once](IdempotencyLayer::options) | 410 | `Idempotency.Interrupted` |
+/// | the request was interrupted, and may run [at most once](IdempotencyLayer::at_most_once), or its stream broke off | 410 | `Idempotency.Interrupted` |
+/// | the handler has panicked under [`for_payments`](IdempotencyLayer::for_payments) | 500 | `Idempotency.HandlerFailed` |
 /// | the store cannot be reached, or the key is new and the client [drains](Locks::drain) | 503 | `DistributedLock.Unavailable` |
 ///
 /// These are problem documents like [those of `LockLayer`](crate#responses), whose three answers with status 500 can occur here too.
 /// 409 and 503 have `Retry-After`. Without the store, the handler does not run.
 ///
 /// A response is not kept if it has more than 64 KiB with its headers, if it is a stream, or with
-/// [`store_only_done`](IdempotencyLayer::store_only_done). It is sent unchanged, and the request counts as done before that. A stream is
-/// a body without a known maximum size.
+/// [`store_only_done`](IdempotencyLayer::store_only_done). A stream is a body without a known maximum size.
+///
+/// The body is part of the work: it keeps the lock, counts for the time limit, and is read to its
+/// end even if the client leaves. Only then is the request done.
 ///
 /// # Where to add the layer
 ///
 /// Add it inside authentication, CORS and compression. A compressed body is a stream, so it could not be replayed.
 ///
-/// It works with a [`LockLayer`] in either order. Prefer this layer outside: then a replay needs no other lock. The refusals of a
-/// `LockLayer` are never remembered. If the client leaves, the handler keeps all its locks until it ends.
+/// It works with a [`LockLayer`] in either order. Prefer this layer outside: then a replay needs no other lock. A refusal to
+/// start the handler is never remembered. If the client leaves, the handler keeps all its locks until it ends.
 ///
 /// The inner service gets a [`RequestBody`](crate::RequestBody). In axum, give middleware from `from_fn` its own call of `route_layer`,
 /// which converts the body. Routers from `nest` need the feature `axum`, because the layer cannot see their whole path without it.
@@ -106,6 +124,11 @@ pub struct IdempotencyLayer {
     lock: LockLayer,
     keep: Duration,
     scope: ValueFn,
+    spawn: SpawnFn,
+    normalize: NormalizeFn,
+    is_at_most_once: bool,
+    /// Whether panics, time limits and errors of the inner service are stored.
+    replays_failures: bool,
     is_optional: bool,
     max_request_size: usize,
     remember: Arc<dyn Fn(StatusCode) -> bool + Send + Sync>,
@@ -121,6 +144,7 @@ impl IdempotencyLayer {
     ///
     /// `spawn` must run a task in the background. If the client leaves, or an outer timeout drops the request, this task finishes the
     /// handler and stores the response. The graceful shutdown of a web server does not wait for it, but [`Locks::drain`] does.
+    /// Streamed and large bodies are always read in such a task.
     ///
     /// # Panics
     /// If `keep` is zero.
@@ -136,15 +160,73 @@ impl IdempotencyLayer {
             "the time to keep a response must not be zero"
         );
         IdempotencyLayer {
-            lock: LockLayer::new(locks, "idempotency").finish_on_disconnect(spawn),
+            lock: LockLayer::new(locks, "idempotency"),
             keep,
             scope: Arc::new(scope),
+            spawn: Arc::new(spawn),
+            normalize: Arc::new(|_, _| None),
+            is_at_most_once: false,
+            replays_failures: false,
             is_optional: false,
             max_request_size: 1024 * 1024,
             remember: Arc::new(|status| status.as_u16() < 400),
             stores_responses: true,
             more_headers: Vec::new(),
         }
+    }
+
+    /// Never runs the handler twice for one key, unless its response has [`OnRetry::RunAgain`] or
+    /// the store forgets the key.
+    ///
+    /// Every status is replayed, unless you call [`remember`](IdempotencyLayer::remember) after
+    /// this. A panic, a [time limit](IdempotencyLayer::time_limit) and an error of the inner service
+    /// are replayed as 500. After a crash or a lost lock, retries get 410, as with
+    /// [`at_most_once`](IdempotencyLayer::at_most_once).
+    pub fn for_payments(mut self) -> IdempotencyLayer {
+        self.replays_failures = true;
+        self.remember(|_| true).at_most_once()
+    }
+
+    /// Answers retries with 410 if the handler has crashed, panicked or was cancelled. It still runs
+    /// again after a status that is not [remembered](IdempotencyLayer::remember).
+    pub fn at_most_once(mut self) -> IdempotencyLayer {
+        self.is_at_most_once = true;
+        self
+    }
+
+    /// Sets how long a retry waits for the response of a running request. Default: it gets 409 at
+    /// once, which many clients do not repeat.
+    pub fn wait(mut self, wait: Duration) -> IdempotencyLayer {
+        self.lock = self.lock.wait(wait);
+        self
+    }
+
+    /// Sets how many requests may wait, as [`LockLayer::max_waiting`] does. Default: 100.
+    pub fn max_waiting(mut self, count: usize) -> IdempotencyLayer {
+        self.lock = self.lock.max_waiting(count);
+        self
+    }
+
+    /// Sets the [lease](LockOptions::lease) of a running request. After a crash, retries get 409
+    /// for this long. Default: that of the client.
+    pub fn lease(mut self, lease: Duration) -> IdempotencyLayer {
+        self.lock = self.lock.lease(lease);
+        self
+    }
+
+    /// Lets different bodies count as the same request. Pass [`multipart_fingerprint`] for uploads.
+    ///
+    /// `normalize` gets the request and its body. It returns the bytes to compare, such as JSON with
+    /// sorted keys, or `None` for the body itself. The method, path and query must still be equal.
+    ///
+    /// Responses that were stored without such a function are still replayed. But if you change or
+    /// remove it, retries of earlier requests can get 422.
+    pub fn fingerprint(
+        mut self,
+        normalize: impl Fn(&Parts, &[u8]) -> Option<Vec<u8>> + Send + Sync + 'static,
+    ) -> IdempotencyLayer {
+        self.normalize = Arc::new(normalize);
+        self
     }
 
     /// Lets requests without a key go straight to the handler, each time they are sent. A malformed key is still answered with 400.
@@ -164,7 +246,8 @@ impl IdempotencyLayer {
 
     /// Sets which statuses are remembered. After any other status, a retry runs the handler again. Default: those below 400.
     ///
-    /// Remember a refusal that is final, such as 402 for a declined card. Remember 500 if a handler that fails may have had its effect.
+    /// Remember a refusal that is final, such as 402 for a declined card. This does not cover
+    /// panics and time limits, but [`for_payments`](IdempotencyLayer::for_payments) does.
     pub fn remember(
         mut self,
         is_final: impl Fn(StatusCode) -> bool + Send + Sync + 'static,
@@ -193,8 +276,7 @@ impl IdempotencyLayer {
 
     /// Sets the options of the lock that a running request holds, as [`LockLayer::options`] does.
     ///
-    /// The [`lease`](LockOptions::lease) is how long retries get 409 after a crash. With [`at_most_once`](LockOptions::at_most_once), a
-    /// handler that has crashed, panicked or was cancelled does not run again, and retries get 410.
+    /// Their wait is ignored: use [`wait`](IdempotencyLayer::wait).
     pub fn options(mut self, options: LockOptions) -> IdempotencyLayer {
         self.lock = self.lock.options(options);
         self

@@ -1,7 +1,7 @@
 //! Tower layers that run each request of a route under a distributed lock, or only once, in every replica of a service.
 //!
-//! [`IdempotencyLayer`] answers a repeated request with the stored response of the first. If a server crashes before it has stored the
-//! response, the handler runs again. The rest of this page describes [`LockLayer`].
+//! [`IdempotencyLayer`] answers a repeated request with the stored response of the first.
+//! The rest of this page describes [`LockLayer`].
 //!
 //! The lock has a name from the request, such as `order:42`. While one request holds it, others with the same name are refused
 //! or wait.
@@ -85,13 +85,17 @@ mod held;
 mod idempotency;
 mod layer;
 mod rejection;
+mod relay;
 mod service;
 mod template;
 
 pub use body::{RequestBody, ResponseBody};
 pub use future::ResponseFuture;
 pub use held::HeldLock;
-pub use idempotency::{IdempotencyLayer, IdempotencyService};
+pub use idempotency::{
+    Fingerprinted, IdempotencyKey, IdempotencyLayer, IdempotencyService, KeyReused, OnRetry,
+    multipart_fingerprint,
+};
 pub use layer::{DisconnectedTask, HoldUntil, LockLayer};
 pub use rejection::{Rejection, RejectionReason};
 pub use service::LockService;

@@ -69,9 +69,13 @@ pub enum RejectionReason {
     KeyReused,
     /// The request with this `Idempotency-Key` is done, but its response is not available. The handler did not run again. Status 410.
     ResponseNotKept,
-    /// The request with this `Idempotency-Key` began and did not end, and may run
-    /// [at most once](tenure_client::LockOptions::at_most_once). The handler did not run again. Status 410.
+    /// The request with this `Idempotency-Key` began and did not end: its streamed body broke off, or
+    /// it may run [at most once](crate::IdempotencyLayer::at_most_once). The handler did not run
+    /// again. Status 410.
     Interrupted,
+    /// Under [`for_payments`](crate::IdempotencyLayer::for_payments), the handler has panicked, or
+    /// its service has returned an error. Its work may be incomplete. Status 500.
+    HandlerFailed,
 }
 
 impl Rejection {
@@ -136,9 +140,10 @@ impl Rejection {
             RejectionReason::ResponseNotKept | RejectionReason::Interrupted => {
                 (StatusCode::GONE, false)
             }
-            RejectionReason::Lost | RejectionReason::Misconfigured | RejectionReason::TimeLimit => {
-                (StatusCode::INTERNAL_SERVER_ERROR, false)
-            }
+            RejectionReason::Lost
+            | RejectionReason::Misconfigured
+            | RejectionReason::TimeLimit
+            | RejectionReason::HandlerFailed => (StatusCode::INTERNAL_SERVER_ERROR, false),
         };
         let max = settings.max_retry_after;
         let retry_after = lease_remaining.map_or(max, |remaining| remaining.min(max));
@@ -204,6 +209,7 @@ impl RejectionReason {
             RejectionReason::KeyReused => "Idempotency.KeyReused",
             RejectionReason::ResponseNotKept => "Idempotency.ResponseNotKept",
             RejectionReason::Interrupted => "Idempotency.Interrupted",
+            RejectionReason::HandlerFailed => "Idempotency.HandlerFailed",
         }
     }
 
@@ -224,19 +230,20 @@ impl RejectionReason {
             RejectionReason::KeyReused => "Idempotency Key Reused",
             RejectionReason::ResponseNotKept => "Response Not Kept",
             RejectionReason::Interrupted => "Request Interrupted",
+            RejectionReason::HandlerFailed => "Request Failed",
         }
     }
 
     pub(crate) fn detail(self) -> &'static str {
         match self {
             RejectionReason::AlreadyHeld => {
-                "Another request holds the lock. Nothing was done; try again later."
+                "Another request holds the lock. This attempt did not run; try again later."
             }
             RejectionReason::Timeout => {
-                "Another request held the lock for as long as this one waited. Nothing was done; try again later."
+                "Another request held the lock for as long as this one waited. This attempt did not run; try again later."
             }
             RejectionReason::Unavailable => {
-                "The lock cannot be acquired at the moment. Nothing was done; try again later."
+                "The lock cannot be acquired at the moment. This attempt did not run; try again later."
             }
             RejectionReason::Lost => {
                 "The lock was lost while the request ran. Check what was done before you try again."
@@ -246,31 +253,34 @@ impl RejectionReason {
             }
             RejectionReason::InvalidName => "The name of the lock is empty or too long.",
             RejectionReason::Misconfigured => {
-                "The lock cannot be acquired because of a configuration error. Nothing was done."
+                "The lock cannot be acquired because of a configuration error. This attempt did not run."
             }
             RejectionReason::InvalidKey => {
-                "The request needs one Idempotency-Key header with 1 to 255 printable ASCII characters. Nothing was done."
+                "The request needs one Idempotency-Key header with 1 to 255 printable ASCII characters. This attempt did not run."
             }
             RejectionReason::MissingScope => {
-                "An Idempotency-Key belongs to a caller, but the caller of this request is not known. Nothing was done."
+                "An Idempotency-Key belongs to a caller, but the caller of this request is not known. This attempt did not run."
             }
             RejectionReason::RequestTooLarge => {
-                "The body of the request is too large. Nothing was done."
+                "The body of the request is too large. This attempt did not run."
             }
             RejectionReason::RequestIncomplete => {
-                "The body of the request could not be read. Nothing was done."
+                "The body of the request could not be read. This attempt did not run."
             }
             RejectionReason::InProgress => {
                 "A request with this Idempotency-Key is still running. Try again later to get its response."
             }
             RejectionReason::KeyReused => {
-                "This Idempotency-Key was used with another method, path or body. Nothing was done; use a new key for a new request."
+                "This Idempotency-Key was used with another method, path or body. This attempt did not run, but the first request may be done. Use a new key only for a new request."
             }
             RejectionReason::ResponseNotKept => {
                 "The request with this Idempotency-Key is done, but its response is not available. It did not run again."
             }
             RejectionReason::Interrupted => {
                 "The request with this Idempotency-Key was interrupted, and does not run again. Check what was done before you use a new key."
+            }
+            RejectionReason::HandlerFailed => {
+                "The request failed, and does not run again. Check what was done before you use a new key."
             }
         }
     }

@@ -92,7 +92,7 @@ where
     };
     parts.extensions.insert(HeldLock::new(lock.held()));
     let method = parts.method.clone();
-    let mut guard = ResponseGuard::new(lock);
+    let mut guard = ResponseGuard::new(lock, settings.hold_until);
     guard.announce(&mut parts.extensions);
     started.store(true, Ordering::Relaxed);
     // The handler is dropped at the end of this block, before the lock.
@@ -106,7 +106,7 @@ where
             if let Poll::Ready(error) = guard.poll_lost(cx) {
                 return Poll::Ready(Err(error));
             }
-            let response = ready!(handler.as_mut().poll(cx));
+            let response = ready!(guard.as_work(|| handler.as_mut().poll(cx)));
             // The handler may have blocked its thread for longer than the lease.
             Poll::Ready(guard.check().map(|()| response))
         })
@@ -127,7 +127,7 @@ where
 }
 
 /// Returns whether the server sends a body with this response. If not, it may keep the body without ever polling it.
-fn has_body<R: Body>(method: &Method, response: &Response<R>) -> bool {
+pub(crate) fn has_body<R: Body>(method: &Method, response: &Response<R>) -> bool {
     let status = response.status();
     let is_tunnel = *method == Method::CONNECT && status.is_success();
     let has_none = matches!(status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED)
@@ -144,10 +144,14 @@ pub(crate) fn refuse<R>(
     settings: &LayerSettings,
     rejection: &Rejection,
 ) -> Response<ResponseBody<R>> {
+    refusal(settings, rejection).map(ResponseBody::full)
+}
+
+pub(crate) fn refusal(settings: &LayerSettings, rejection: &Rejection) -> Response<Bytes> {
     let mut response = match &settings.on_reject {
         Some(respond) => respond(rejection),
         None => rejection.to_response(),
     };
     response.extensions_mut().insert(Refused(rejection.reason));
-    response.map(ResponseBody::full)
+    response
 }

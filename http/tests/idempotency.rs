@@ -1,4 +1,4 @@
-//! Tests of `IdempotencyLayer`. All but the last use the store in memory and virtual time.
+//! Tests of `IdempotencyLayer`. Most use the store in memory and virtual time.
 
 mod common;
 
@@ -9,10 +9,10 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use axum::Router;
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, any, post};
+use axum::{Extension, Router};
 use bytes::Bytes;
 use common::{Answer, VERSIONS, Work, send, serve, with_timeout};
 use http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode};
@@ -21,8 +21,11 @@ use http_body_util::{BodyExt, Full};
 use sha2::{Digest, Sha256};
 use tenure_client::once::MAX_RESULT_SIZE;
 use tenure_client::{Config, Error, LockOptions, Locks};
-use tenure_http::{IdempotencyLayer, LockLayer, RequestBody};
-use tenure_support::{Server, ServerVersion};
+use tenure_http::{
+    HeldLock, HoldUntil, IdempotencyKey, IdempotencyLayer, LockLayer, OnRetry, RequestBody,
+    multipart_fingerprint,
+};
+use tenure_support::{Cut, Proxy, Server, ServerVersion, assert_in_time};
 use tenure_tokio::memory;
 use tokio::time::sleep;
 use tower::{Layer, ServiceExt, service_fn};
@@ -513,12 +516,263 @@ async fn once_rule_11_response_that_is_large_a_stream_or_broken_counts_as_done()
         assert_eq!(see(&app, pay()).await, "410 Idempotency.ResponseNotKept");
         assert_eq!(ask(&app, pay_at("POST", "/other", "")).await.status, 422);
     }
-    // The key is done as soon as a stream begins.
-    let app = app(layer(&memory()), |_| {
-        abc(Err(io::ErrorKind::WouldBlock), None)
+}
+
+/// A stream that does its work when it is polled, and then has one frame.
+struct Lazy(Option<Pin<Box<dyn Future<Output = ()> + Send>>>);
+
+impl http_body::Body for Lazy {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        if let Some(work) = &mut self.0 {
+            std::task::ready!(work.as_mut().poll(cx));
+        }
+        Poll::Ready(self.0.take().map(|_| Ok(Frame::data("end".into()))))
+    }
+}
+
+fn lazy(work: impl Future<Output = ()> + Send + 'static) -> Body {
+    Body::new(Lazy(Some(Box::pin(work))))
+}
+
+#[tokio::test(start_paused = true)]
+async fn stream_keeps_its_locks_and_is_finished_without_its_client() {
+    for until in [HoldUntil::Head, HoldUntil::Body] {
+        let (locks, work) = (memory(), Work::default());
+        let inner = work.clone();
+        let app = app(layer(&locks), move |_| {
+            let work = inner.clone();
+            lazy(async move { work.run().await })
+        });
+        let outer = LockLayer::new(locks.clone(), "order").hold_until(until);
+        drop(app.clone().layer(outer).oneshot(pay()).await);
+        sleep(60 * SECOND).await;
+        assert_eq!(see(&app, pay()).await, "409 Idempotency.InProgress");
+        let is_taken = locks.try_acquire("order").await.unwrap().holder().is_some();
+        assert_eq!(is_taken, until == HoldUntil::Body);
+        work.finish_one();
+        sleep(SECOND).await;
+        assert_eq!(see(&app, pay()).await, "410 Idempotency.ResponseNotKept");
+        assert_eq!(work.starts(), 1);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn stream_that_breaks_off_is_neither_done_nor_repeated() {
+    let bodies: [fn() -> Body; 4] = [
+        || abc(Err(io::ErrorKind::BrokenPipe), None),
+        || abc(Err(io::ErrorKind::WouldBlock), None),
+        || lazy(async { panic!("on purpose") }),
+        // This one only waits for its client.
+        || abc(Ok(Frame::data("d".into())), None),
+    ];
+    for body in bodies {
+        for layer in [layer(&memory()), layer(&memory()).time_limit(SECOND)] {
+            let app = app(layer, move |_| body());
+            let unread = app.clone().oneshot(pay()).await.unwrap();
+            sleep(700 * SECOND).await;
+            assert_eq!(see(&app, pay()).await, "410 Idempotency.Interrupted");
+            assert!(unread.collect().await.is_err());
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn for_payments_replays_errors_panics_and_time_limits() {
+    let safe = || layer(&memory()).for_payments();
+    let slow = || Router::new().route("/pay", handler(&Work::default(), numbered));
+    let limit = || LockLayer::new(memory(), "order").time_limit(SECOND);
+    let late = "500 DistributedLock.TimeLimit";
+    for (app, expected) in [
+        (app(safe(), |_| (StatusCode::BAD_GATEWAY, "no")), "502 no"),
+        (
+            app::<()>(safe(), |_| panic!("on purpose")),
+            "500 Idempotency.HandlerFailed",
+        ),
+        (slow().layer(safe().time_limit(SECOND)), late),
+        (slow().layer((safe(), limit())), late),
+        (slow().layer((limit(), safe())), late),
+    ] {
+        assert_eq!(see(&app, pay()).await, expected);
+        sleep(SECOND).await;
+        assert_eq!(see(&app, pay()).await, format!("{expected} again"));
+        sleep(SECOND).await;
+        assert_eq!(ask(&app, pay_at("POST", "/pay", "6")).await.status, 422);
+    }
+    let (once, failing) = (safe(), service_fn(async |_| Err::<Response, _>("failed")));
+    assert!(once.layer(failing).oneshot(pay()).await.is_err());
+    assert_eq!(
+        see(&app(once, numbered), pay()).await,
+        "500 Idempotency.HandlerFailed again"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn for_payments_does_not_repeat_a_handler_that_has_lost_its_lock() {
+    let (locks, work) = (memory(), Work::default());
+    let once = layer(&locks)
+        .for_payments()
+        .options(LockOptions::new())
+        .lease(SECOND);
+    let app = Router::new().route("/pay", handler(&work, numbered).layer(once));
+    leave(&app, &work, pay()).await;
+    locks.force_release(NAME).await.unwrap();
+    sleep(2 * SECOND).await;
+    assert_eq!(see(&app, pay()).await, "410 Idempotency.Interrupted");
+}
+
+#[tokio::test(start_paused = true)]
+async fn handler_decides_whether_its_response_is_final() {
+    for layer in [layer(&memory()), layer(&memory()).for_payments()] {
+        let app = app(layer, |run| {
+            let on_retry = [OnRetry::RunAgain, OnRetry::Replay][run - 1];
+            #[cfg(not(feature = "axum"))]
+            let on_retry = Extension(on_retry);
+            (StatusCode::BAD_GATEWAY, on_retry, numbered(run))
+        });
+        for expected in ["502 run 1", "502 run 2", "502 run 2 again"] {
+            assert_eq!(see(&app, pay()).await, expected);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn retry_waits_for_the_first_response() {
+    let work = Work::default();
+    let once = layer(&memory())
+        .for_payments()
+        .wait(5 * SECOND)
+        .max_waiting(1);
+    let app = Router::new().route("/pay", handler(&work, numbered).layer(once));
+    leave(&app, &work, pay()).await;
+    assert_eq!(see(&app, pay()).await, "409 Idempotency.InProgress");
+    let waiting = tokio::spawn(ask(&app, pay()));
+    sleep(SECOND).await;
+    assert_eq!(see(&app, pay()).await, "409 Idempotency.InProgress");
+    work.finish_one();
+    assert_eq!(summary(&waiting.await.unwrap()), "200 run 1 again");
+}
+
+#[tokio::test(start_paused = true)]
+async fn upload_with_a_new_boundary_is_a_replay() {
+    let upload = |parameter: &str, data: &str| {
+        let kind = format!("multipart/form-data; Boundary={parameter}; charset=utf-8");
+        let body = format!("--@\r\nContent-Type: a/b\r\n\r\n{data}\r\n--@--\r\n");
+        let body = body.replace('@', parameter.trim_matches('"'));
+        pay_with("content-type", &[&kind]).map(|_| body.into())
+    };
+    let locks = memory();
+    let new = app(layer(&locks).fingerprint(multipart_fingerprint), numbered);
+    assert_eq!(see(&new, upload("a", "12")).await, "200 run 1");
+    assert_eq!(see(&new, upload("\"b=c\"", "12")).await, "200 run 1 again");
+    for other in ["13", "1--@2", "1\r\n--@2"] {
+        assert_eq!(ask(&new, upload("a", other)).await.status, 422);
+    }
+
+    locks.forget(NAME).await.unwrap();
+    let old = app(layer(&locks), |_| "old");
+    assert_eq!(see(&old, upload("a", "12")).await, "200 old");
+    assert_eq!(see(&new, upload("a", "12")).await, "200 old again");
+}
+
+#[tokio::test(start_paused = true)]
+async fn refusal_of_a_retry_speaks_only_of_that_attempt() {
+    let locks = memory();
+    let app = app(layer(&locks), numbered);
+    assert_eq!(see(&app, pay()).await, "200 run 1");
+    let reused = ask(&app, pay_at("POST", "/pay", "6")).await;
+    assert!(locks.drain(SECOND).await.finished);
+    for answer in [reused, ask(&app, pay()).await] {
+        let detail = answer.problem("detail").to_string();
+        assert!(detail.contains("This attempt did not run"), "{detail}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn result_of_the_handler_is_bound_to_its_request_without_the_record_of_the_layer() {
+    let (locks, work) = (memory(), quick_work());
+    let (store, effect) = (locks.clone(), work.clone());
+    let handler = post(|Extension(key): Extension<IdempotencyKey>| async move {
+        let paid = store.once(key.name(), key.keep(), |_| async {
+            effect.run().await;
+            Ok::<_, Error>(key.bind(numbered(effect.starts())))
+        });
+        key.check(paid.await.unwrap()).unwrap_or_default()
     });
-    let _streaming = with_timeout(app.clone().oneshot(pay())).await;
-    assert_eq!(ask(&app, pay()).await.status, 410);
+    let app = Router::new().route("/pay", handler.layer(layer(&locks).remember(|_| true)));
+    assert_eq!(see(&app, pay()).await, "200 run 1");
+    assert!(locks.forget(NAME).await.unwrap());
+    assert_eq!(
+        see(&app, pay_at("POST", "/pay", "6")).await,
+        "422 Idempotency.KeyReused"
+    );
+    assert_eq!(see(&app, pay()).await, "200 run 1 again");
+    assert_eq!(see(&app, pay_with("user", &["bob"])).await, "200 run 2");
+
+    let stored = locks.once(format!("{NAME}:work"), DAY, async |_| {
+        Ok::<_, Error>(vec![])
+    });
+    let expected = [b"tf1:", &Sha256::digest("POST\n/pay\n")[..], b"run 1"].concat();
+    assert_eq!(stored.await.unwrap().value, expected);
+}
+
+#[tokio::test(start_paused = true)]
+async fn handler_gets_the_lock_of_its_key_unless_the_route_has_another() {
+    let name = post(async |Extension(lock): Extension<HeldLock>| lock.name().to_vec());
+    let app = || {
+        Router::new()
+            .route("/pay", name.clone())
+            .layer(layer(&memory()))
+    };
+    assert_eq!(see(&app(), pay()).await, format!("200 {NAME}"));
+    let locked = app().layer(LockLayer::new(memory(), "order"));
+    assert_eq!(see(&locked, pay()).await, "200 order");
+}
+
+#[tokio::test(start_paused = true)]
+async fn work_that_outlives_its_handler_keeps_the_key() {
+    let handler = post(async |Extension(key): Extension<IdempotencyKey>| {
+        let thread = key.lock().keep_for(|_| ());
+        let _ = tokio::spawn(async {
+            sleep(15 * SECOND).await;
+            drop(thread);
+        })
+        .await;
+    });
+    let app = Router::new().route("/pay", handler.layer(layer(&memory()).time_limit(SECOND)));
+    assert_eq!(see(&app, pay()).await, "500 DistributedLock.TimeLimit");
+    assert_eq!(see(&app, pay()).await, "409 Idempotency.InProgress");
+}
+
+#[tokio::test(start_paused = true)]
+async fn drain_admits_the_requests_of_a_handler_and_its_body_under_either_layer() {
+    for has_key in [false, true] {
+        let (locks, work) = (memory(), Work::default());
+        let (inner, gate) = (locks.clone(), work.clone());
+        let handler = post(|| async move {
+            gate.run().await;
+            let mail = inner.once("mail", DAY, |_| async { Ok::<_, Error>(()) });
+            mail.await.unwrap();
+            lazy(async move { drop(inner.acquire("second").await.unwrap()) })
+        });
+        let app = Router::new().route("/pay", handler);
+        let app = match has_key {
+            true => app.layer(layer(&locks)),
+            false => app.layer(LockLayer::new(locks.clone(), "order")),
+        };
+        let answer = tokio::spawn(ask(&app, pay()));
+        work.started().await;
+        let drain = tokio::spawn(locks.drain(DAY));
+        sleep(SECOND).await;
+        work.finish_one();
+        assert_eq!(summary(&answer.await.unwrap()), "200 end");
+        assert!(drain.await.unwrap().finished);
+    }
 }
 
 /// Returns the result of the key `k`, after storing this one if there is none.
@@ -620,5 +874,27 @@ async fn once_rule_12_replicas_share_responses_and_refuse_without_their_store() 
         assert_eq!(see(0, "k").await, "503 DistributedLock.Unavailable");
         assert_eq!(see(1, "new").await, "503 DistributedLock.Unavailable");
         assert_eq!(work.starts(), 1);
+    }
+}
+
+#[tokio::test]
+async fn response_is_stored_after_an_outage_that_outlasts_the_request() {
+    for kind in ServerVersion::selected().into_iter().take(1) {
+        let (server, work) = (Server::start(kind, &[]).unwrap(), Work::default());
+        let proxy = Proxy::start(server.addr()).unwrap();
+        let locks = tenure_tokio::connect_lazily(&Config::from_url(&proxy.url()).unwrap()).unwrap();
+        let once = layer(&locks).lease(300 * SECOND).wait(15 * SECOND);
+        let app = Router::new().route("/pay", handler(&work, numbered).layer(once));
+        let first = tokio::spawn(app.clone().oneshot(pay()));
+        work.started().await;
+        proxy.refuse(true);
+        proxy.cut(Cut::Reset);
+        (0..2).for_each(|_| work.finish_one());
+        let first = tokio::time::timeout(60 * SECOND, first).await;
+        assert_eq!(first.unwrap().unwrap().unwrap().status(), 200);
+        proxy.refuse(false);
+        let retry = ask(&app, pay()).await;
+        assert_in_time!(retry.status == 200, "{retry:?}");
+        assert_eq!(summary(&retry), "200 run 1 again");
     }
 }

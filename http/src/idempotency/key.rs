@@ -1,15 +1,11 @@
-//! What identifies a request: the name from its key and scope, and the fingerprint of what it asks for.
+//! The header with the key, and the name that follows from it.
 
 use std::fmt::Write;
 
 use http::HeaderMap;
-use http::request::Parts;
 use sha2::{Digest, Sha256};
 
 pub(super) const HEADER: &str = "idempotency-key";
-
-/// The hash of the method, the path with the query, and the body.
-pub(super) type Fingerprint = [u8; 32];
 
 /// Returns the key without quotes and escapes. Returns `None` unless there is exactly one, and it is well-formed.
 pub(super) fn parse(headers: &HeaderMap) -> Option<Vec<u8>> {
@@ -46,15 +42,4 @@ pub(super) fn name(key: &[u8], scope: &str) -> String {
         let _ = write!(name, "{byte:02x}");
     }
     name
-}
-
-pub(super) fn fingerprint(parts: &Parts, body: &[u8]) -> Fingerprint {
-    let uri = &parts.uri;
-    // A nested router removes the start of the path.
-    #[cfg(feature = "axum")]
-    let uri = (parts.extensions.get::<axum::extract::OriginalUri>()).map_or(uri, |whole| &whole.0);
-    let path = uri.path_and_query().map_or("", |path| path.as_str());
-    // Neither a method nor a path can contain a line feed.
-    let head = Sha256::new_with_prefix(format!("{}\n{path}\n", parts.method));
-    head.chain_update(body).finalize().into()
 }

@@ -1,10 +1,10 @@
 //! [`IdempotencyService`], which runs a request or replays its response.
 
 use std::future::poll_fn;
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::CONTENT_LENGTH;
@@ -13,17 +13,20 @@ use http::{Request, Response};
 use http_body::Body;
 use http_body_util::LengthLimitError;
 use tenure_client::Error;
-use tenure_client::once::{Claim, MAX_RESULT_SIZE, NoResult, Origin, Plan, Record};
+use tenure_client::once::{Claim, NoResult, Plan, Record};
 use tower_service::Service;
 
-use super::key::{self, Fingerprint};
-use super::{IdempotencyLayer, stored};
-use crate::acquire;
+use super::fingerprint::Fingerprint;
+use super::run::Run;
+use super::{IdempotencyKey, IdempotencyLayer, key, stored};
+use crate::acquire::{self, WaitingSlot};
 use crate::body::{BoxError, RequestBody, ResponseBody};
 use crate::future::ResponseFuture;
 use crate::guard::{OuterLocks, ResponseGuard};
+use crate::held::HeldLock;
+use crate::layer::HoldUntil;
 use crate::rejection::{Rejection, RejectionReason};
-use crate::service::{Refused, refuse};
+use crate::service::refuse;
 
 /// The service that an [`IdempotencyLayer`] wraps around another service.
 #[derive(Clone, Debug)]
@@ -68,11 +71,7 @@ where
             let response = layer.respond(inner, request, &started).await;
             response.unwrap_or_else(|rejection| Ok(refuse(&layer.lock.settings, &rejection)))
         });
-        ResponseFuture::new(
-            response,
-            has_started,
-            self.layer.lock.settings.spawn.clone(),
-        )
+        ResponseFuture::new(response, has_started, Some(Arc::clone(&self.layer.spawn)))
     }
 }
 
@@ -81,27 +80,10 @@ async fn call<S: Service<T>, T>(mut inner: S, request: T) -> Result<S::Response,
     inner.call(request).await
 }
 
-/// Runs `work` until it ends, or until one of the locks is lost.
-async fn until_lost<'a, T>(
-    guards: impl IntoIterator<Item = &'a mut ResponseGuard>,
-    work: impl Future<Output = T>,
-) -> Result<T, Error> {
-    let (mut guards, mut work) = (Vec::from_iter(guards), pin!(work));
-    poll_fn(|cx| {
-        for guard in &mut guards {
-            if let Poll::Ready(error) = guard.poll_lost(cx) {
-                return Poll::Ready(Err(error));
-            }
-        }
-        work.as_mut().poll(cx).map(Ok)
-    })
-    .await
-}
-
 impl IdempotencyLayer {
     /// Answers a request that needs a key. `started` is set once the request has to continue without its client.
     async fn respond<S, B, R>(
-        &self,
+        self: &Arc<Self>,
         inner: S,
         request: Request<B>,
         started: &AtomicBool,
@@ -109,12 +91,12 @@ impl IdempotencyLayer {
     where
         S: Service<Request<RequestBody<B>>, Response = Response<R>>,
         B: Body<Data = Bytes, Error: Into<BoxError>>,
-        R: Body<Data = Bytes, Error: Into<BoxError>>,
+        R: Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
     {
         let settings = &*self.lock.settings;
         let (mut parts, body) = request.into_parts();
         let name = self.name(&parts).map_err(|reason| self.reject(reason))?;
-        let mut outer = OuterLocks::keep(&parts.extensions);
+        let outer = OuterLocks::keep(&parts.extensions);
         if outer
             .iter()
             .any(|outer| outer.lock().name() == name.as_bytes())
@@ -122,47 +104,48 @@ impl IdempotencyLayer {
             return Err(Rejection::nested(settings));
         }
         let (data, body) = self.read(&parts, body).await?;
-        let fingerprint = key::fingerprint(&parts, &data);
+        let fingerprint = Fingerprint::new(&parts, &data, &self.normalize);
         drop(data);
 
-        // From here on, a cancellation could leave the record of a start behind.
-        started.store(true, Ordering::Relaxed);
-        let plan = Plan::new(acquire::request(settings, name), self.keep.into());
-        let mut plan = plan.map_err(|error| self.not_claimed(error))?;
-        let mut guard = match plan
-            .claim()
-            .await
-            .map_err(|error| self.not_claimed(error))?
-        {
-            Claim::Granted(lock) => ResponseGuard::new(lock),
-            Claim::Done(record) => {
+        let claimed = self.claim(name).await;
+        let (plan, lock) = match claimed.map_err(|error| self.not_claimed(error))? {
+            (plan, Claim::Granted(lock)) => (plan, lock),
+            (_, Claim::Done(record)) => {
                 let response = replay(&record, &fingerprint).map_err(|reason| self.reject(reason));
                 return Ok(Ok(response?.map(ResponseBody::full)));
             }
         };
+        started.store(true, Ordering::Relaxed);
+        let key = IdempotencyKey::new(lock.held(), fingerprint, self.keep);
+        parts.extensions.insert(key.clone());
+        // The handler may need the fence of an outer `LockLayer`.
+        parts.extensions.get_or_insert(HeldLock::new(lock.held()));
+        let guard = ResponseGuard::new(lock, HoldUntil::Body);
         guard.announce(&mut parts.extensions);
-        let handler = async {
-            let response = call(inner, Request::from_parts(parts, body)).await?;
-            Ok(self.capture(response, &fingerprint).await)
+        let run = Run {
+            layer: Arc::clone(self),
+            key,
+            method: parts.method.clone(),
+            plan,
+            guard,
+            outer,
         };
-        let ended = until_lost(outer.iter_mut().chain([&mut guard]), handler).await;
-        let (response, outcome) = match ended {
-            Ok(Ok((response, outcome))) => (Ok(Ok(response)), outcome),
-            Ok(Err(error)) => (Ok(Err(error)), Outcome::Failed),
-            Err(error) => (Err(Rejection::lost(settings, error)), Outcome::Cancelled),
-        };
-        match outcome {
-            Outcome::Done(result) => {
-                if plan.succeed(guard.lock(), &result).await == Origin::Ran {
-                    return response;
-                }
-            }
-            Outcome::Failed => plan.fail(guard.lock()).await,
-            Outcome::Cancelled => plan.report(None),
+        let handler = call(inner, Request::from_parts(parts, body));
+        Ok(run.respond(handler).await)
+    }
+
+    async fn claim(&self, name: String) -> Result<(Plan, Claim), Error> {
+        let mut request = acquire::request(&self.lock.settings, name);
+        if self.is_at_most_once {
+            request = request.at_most_once();
         }
-        // The client may retry at once, and must then find the key free.
-        guard.release().await;
-        response
+        let waiter = WaitingSlot::join(&self.lock.settings);
+        if waiter.is_none() {
+            request = request.wait(Duration::ZERO);
+        }
+        let mut plan = Plan::new(request, self.keep.into())?;
+        let claim = plan.claim().await?;
+        Ok((plan, claim))
     }
 
     fn name(&self, parts: &Parts) -> Result<String, RejectionReason> {
@@ -182,7 +165,7 @@ impl IdempotencyLayer {
         let limit = self.max_request_size;
         let too_large = || Rejection {
             detail: format!(
-                "The body of the request is larger than {limit} bytes. Nothing was done."
+                "The body of the request is larger than {limit} bytes. This attempt did not run."
             ),
             ..self.reject(RejectionReason::RequestTooLarge)
         };
@@ -198,41 +181,6 @@ impl IdempotencyLayer {
         })
     }
 
-    /// Decides what to store of a response, and reads its body if that is needed.
-    async fn capture<R>(
-        &self,
-        response: Response<R>,
-        fingerprint: &Fingerprint,
-    ) -> (Response<ResponseBody<R>>, Outcome)
-    where
-        R: Body<Data = Bytes, Error: Into<BoxError>>,
-    {
-        let (head, body) = response.into_parts();
-        let done = || Outcome::Done(stored::done(fingerprint));
-        let is_small =
-            (body.size_hint().upper()).is_some_and(|size| size <= MAX_RESULT_SIZE as u64);
-        let without_body = match head.extensions.get() {
-            Some(Refused(RejectionReason::Lost | RejectionReason::TimeLimit)) => {
-                Some(Outcome::Cancelled)
-            }
-            Some(Refused(_)) => Some(Outcome::Failed),
-            None if !(self.remember)(head.status) => Some(Outcome::Failed),
-            None if self.stores_responses && (is_small || body.is_end_stream()) => None,
-            None => Some(done()),
-        };
-        let (body, outcome) = match without_body {
-            Some(outcome) => (ResponseBody::new(body, None), outcome),
-            None => match ResponseBody::read(body, MAX_RESULT_SIZE).await {
-                Ok((data, body)) => {
-                    let result = stored::response(fingerprint, &head, &self.more_headers, &data);
-                    (body, result.map_or_else(done, Outcome::Done))
-                }
-                Err(error) => (ResponseBody::failed(error), done()),
-            },
-        };
-        (Response::from_parts(head, body), outcome)
-    }
-
     fn not_claimed(&self, error: Error) -> Rejection {
         let settings = &self.lock.settings;
         match error {
@@ -243,19 +191,9 @@ impl IdempotencyLayer {
         }
     }
 
-    fn reject(&self, reason: RejectionReason) -> Rejection {
+    pub(super) fn reject(&self, reason: RejectionReason) -> Rejection {
         Rejection::new(&self.lock.settings, reason, None)
     }
-}
-
-/// How a handler has ended.
-enum Outcome {
-    /// It must not run again. The store keeps this result.
-    Done(Vec<u8>),
-    /// It may run again.
-    Failed,
-    /// Nobody knows whether it had its effect.
-    Cancelled,
 }
 
 fn replay(record: &Record, fingerprint: &Fingerprint) -> Result<Response<Bytes>, RejectionReason> {

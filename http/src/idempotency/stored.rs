@@ -2,19 +2,26 @@
 //!
 //! It begins with the version `th1:` and the 32 bytes of the fingerprint. If the response was kept, there follow a line with the status, a
 //! line `name:value` for each header, an empty line, and the body. Each line ends with a line feed.
+//! If the request did not reach its end, only the word `interrupted` follows.
 
 use bytes::Bytes;
-use http::{HeaderName, HeaderValue, Response, StatusCode, response};
+use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, response};
 use tenure_client::once::MAX_RESULT_SIZE;
 
-use super::key::Fingerprint;
+use super::fingerprint::Fingerprint;
 use crate::rejection::RejectionReason;
 
 const VERSION: &[u8] = b"th1:";
+const INTERRUPTED: &[u8] = b"interrupted";
 
 /// Returns the result for a request that is done, without its response.
 pub(super) fn done(fingerprint: &Fingerprint) -> Vec<u8> {
-    [VERSION, fingerprint].concat()
+    [VERSION, &fingerprint.normal].concat()
+}
+
+/// Returns the result for a request that has stopped halfway, and must not run again.
+pub(super) fn interrupted(fingerprint: &Fingerprint) -> Vec<u8> {
+    [VERSION, &fingerprint.normal, INTERRUPTED].concat()
 }
 
 /// Returns the result with the response, or `None` if that is too large.
@@ -52,7 +59,8 @@ pub(super) fn replay(
         .strip_prefix(VERSION)
         .and_then(<[u8]>::split_first_chunk);
     match known.ok_or(RejectionReason::ResponseNotKept)? {
-        (first, _) if first != fingerprint => Err(RejectionReason::KeyReused),
+        (first, _) if !fingerprint.matches(first) => Err(RejectionReason::KeyReused),
+        (_, INTERRUPTED) => Err(RejectionReason::Interrupted),
         (_, response) => parse(response).ok_or(RejectionReason::ResponseNotKept),
     }
 }
@@ -68,6 +76,10 @@ fn parse(stored: &[u8]) -> Option<Response<Bytes>> {
         let name = HeaderName::from_bytes(halves.next()?).ok()?;
         headers.append(name, HeaderValue::from_bytes(halves.next()?).ok()?);
     }
-    headers.insert("idempotent-replayed", HeaderValue::from_static("true"));
+    mark_as_replay(headers);
     Some(response)
+}
+
+pub(super) fn mark_as_replay(headers: &mut HeaderMap) {
+    headers.insert("idempotent-replayed", HeaderValue::from_static("true"));
 }

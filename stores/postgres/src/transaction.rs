@@ -92,6 +92,10 @@ pub async fn try_lock_by_id(transaction: &Transaction<'_>, id: i64) -> Result<bo
 /// # Ok(()) }
 /// ```
 ///
+/// Write the work as an async closure: `async |t| insert(t).await`, not `|t| insert(t)`. Its error
+/// type must hold the errors of Tenure and of the driver, as `anyhow::Error` does. In a web handler,
+/// `IdempotencyKey` of `tenure-http` gives the name, and binds the result to the request.
+///
 /// A concurrent caller waits until this transaction ends. It then gets the result, or runs the work after a rollback or a crash. If the
 /// work returns an error, its writes are undone and nothing is stored, even if you commit. Effects outside this database can repeat.
 ///

@@ -1,0 +1,174 @@
+//! [`IdempotencyKey`], with which a handler carries its key into a transaction.
+
+use std::borrow::Cow;
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use tenure_client::Held;
+use tenure_client::once::{Once, Origin, Value};
+
+use super::fingerprint::Fingerprint;
+
+/// The start of a stored [`Fingerprinted`]. The fingerprint and the bytes of the value follow.
+const VERSION: &[u8] = b"tf1:";
+
+/// The key under which a handler runs, with the fingerprint and the lock of its request.
+///
+/// [`IdempotencyLayer`](crate::IdempotencyLayer) adds it to the extensions of the request. With the
+/// feature `axum` it is also an extractor, which answers 500 if there is none. If the key is
+/// [optional](crate::IdempotencyLayer::optional), extract an `Option`.
+///
+/// # Exactly once
+///
+/// If the effect is a write to your database, pass the key to `transaction::once`:
+///
+/// ```ignore
+/// let mut transaction = pool.begin().await?;
+/// let paid = transaction::sqlx::once(&mut transaction, key.name(), key.keep(), async |transaction| {
+///     anyhow::Ok(key.bind(insert_payment(transaction).await?))
+/// })
+/// .await?;
+/// transaction.commit().await?;
+/// let receipt = key.check(paid)?;
+/// ```
+///
+/// If the server dies after the commit, a retry runs the handler again, but not the work. It gets
+/// the first result, and another request with this key gets 422. Build the response only from that
+/// result. Use the defaults of the layer: [`for_payments`](crate::IdempotencyLayer::for_payments)
+/// and `at_most_once` would keep the retry from reaching the database.
+#[derive(Clone, Debug)]
+pub struct IdempotencyKey(pub(super) Arc<KeyState>);
+
+#[derive(Debug)]
+pub(super) struct KeyState {
+    name: String,
+    keep: Duration,
+    lock: Held,
+    pub(super) fingerprint: Fingerprint,
+    /// The handler has found the result of another request.
+    pub(super) is_reused: AtomicBool,
+    /// The handler has found the result of an earlier attempt.
+    pub(super) is_replay: AtomicBool,
+}
+
+impl IdempotencyKey {
+    pub(super) fn new(lock: Held, fingerprint: Fingerprint, keep: Duration) -> IdempotencyKey {
+        IdempotencyKey(Arc::new(KeyState {
+            // The record of the layer may be in the same table as that of the handler.
+            name: format!("{}:work", String::from_utf8_lossy(lock.name())),
+            keep,
+            lock,
+            fingerprint,
+            is_reused: AtomicBool::new(false),
+            is_replay: AtomicBool::new(false),
+        }))
+    }
+
+    /// Returns `idempotency:HASH:work`, which has 81 characters. Unlike the header, it differs
+    /// between callers. Use it for `once`, in a unique column, or as the key for another service.
+    pub fn name(&self) -> &str {
+        &self.0.name
+    }
+
+    /// Returns the hash of the method, the path, the query and the body.
+    pub fn fingerprint(&self) -> &[u8; 32] {
+        &self.0.fingerprint.normal
+    }
+
+    /// Returns how long the layer keeps the response.
+    pub fn keep(&self) -> Duration {
+        self.0.keep
+    }
+
+    /// Returns the lock of the key, for example to [keep it for a thread](Held::keep_for).
+    pub fn lock(&self) -> &Held {
+        &self.0.lock
+    }
+
+    /// Adds the fingerprint of this request to a result, so that `once` stores both.
+    pub fn bind<T: Value>(&self, value: T) -> Fingerprinted<T> {
+        Fingerprinted {
+            fingerprint: *self.fingerprint(),
+            value,
+        }
+    }
+
+    /// Returns the result of `once`, if it belongs to this request. If an earlier attempt has
+    /// stored it, the response gets `Idempotent-Replayed: true`.
+    ///
+    /// # Errors
+    /// If the key was used for another request. Whatever the handler then returns, the layer
+    /// answers 422 and stores nothing.
+    pub fn check<T>(&self, result: Once<Fingerprinted<T>>) -> Result<T, KeyReused> {
+        if !self.0.fingerprint.matches(&result.fingerprint) {
+            self.0.is_reused.store(true, Ordering::Relaxed);
+            return Err(KeyReused);
+        }
+        let is_replay = result.origin == Origin::Stored;
+        self.0.is_replay.store(is_replay, Ordering::Relaxed);
+        Ok(result.value.value)
+    }
+}
+
+/// A result with the fingerprint of its request. [`IdempotencyKey::bind`] creates it, and
+/// [`IdempotencyKey::check`] returns the result.
+#[derive(Clone, Debug)]
+pub struct Fingerprinted<T> {
+    fingerprint: [u8; 32],
+    value: T,
+}
+
+impl<T: Value> Value for Fingerprinted<T> {
+    fn to_bytes(&self) -> Option<Cow<'_, [u8]>> {
+        let value = self.value.to_bytes()?;
+        Some([VERSION, &self.fingerprint, &value].concat().into())
+    }
+
+    fn from_bytes(bytes: &[u8]) -> Option<Fingerprinted<T>> {
+        let (&fingerprint, value) = bytes.strip_prefix(VERSION)?.split_first_chunk()?;
+        let value = T::from_bytes(value)?;
+        Some(Fingerprinted { fingerprint, value })
+    }
+}
+
+/// The error of [`IdempotencyKey::check`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct KeyReused;
+
+impl fmt::Display for KeyReused {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("the Idempotency-Key was used with another method, path or body")
+    }
+}
+
+impl std::error::Error for KeyReused {}
+
+#[cfg(feature = "axum")]
+impl<S: Sync> axum::extract::FromRequestParts<S> for IdempotencyKey {
+    type Rejection = (http::StatusCode, &'static str);
+
+    async fn from_request_parts(
+        parts: &mut http::request::Parts,
+        _: &S,
+    ) -> Result<IdempotencyKey, Self::Rejection> {
+        parts.extensions.get().cloned().ok_or((
+            http::StatusCode::INTERNAL_SERVER_ERROR,
+            "This request runs without a key: add an `IdempotencyLayer`, or extract an `Option`",
+        ))
+    }
+}
+
+#[cfg(feature = "axum")]
+impl<S: Sync> axum::extract::OptionalFromRequestParts<S> for IdempotencyKey {
+    type Rejection = std::convert::Infallible;
+
+    async fn from_request_parts(
+        parts: &mut http::request::Parts,
+        _: &S,
+    ) -> Result<Option<IdempotencyKey>, Self::Rejection> {
+        Ok(parts.extensions.get().cloned())
+    }
+}

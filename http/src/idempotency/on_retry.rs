@@ -1,0 +1,28 @@
+//! [`OnRetry`], with which a handler overrides what the layer remembers.
+
+/// What a retry gets after this response, whatever its status and the settings of the
+/// [`IdempotencyLayer`](crate::IdempotencyLayer) are.
+///
+/// Add it to the extensions of the response. With the feature `axum`, it can be part of the tuple
+/// that a handler returns: `(StatusCode::BAD_GATEWAY, OnRetry::RunAgain, "the bank is closed")`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum OnRetry {
+    /// The handler runs again. Use this only if it had no effect, or if repeating it is harmless.
+    RunAgain,
+    /// The response is final, and the handler does not run again.
+    Replay,
+}
+
+#[cfg(feature = "axum")]
+impl axum::response::IntoResponseParts for OnRetry {
+    type Error = std::convert::Infallible;
+
+    fn into_response_parts(
+        self,
+        mut parts: axum::response::ResponseParts,
+    ) -> Result<axum::response::ResponseParts, Self::Error> {
+        parts.extensions_mut().insert(self);
+        Ok(parts)
+    }
+}

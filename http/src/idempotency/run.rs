@@ -1,0 +1,224 @@
+//! One run of a handler under the lock of its key, until its outcome is stored.
+
+use std::any::Any;
+use std::future::poll_fn;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::Poll;
+
+use bytes::Bytes;
+use http::{Method, Response, response};
+use http_body::Body;
+use tenure_client::Error;
+use tenure_client::once::{MAX_RESULT_SIZE, Origin, Plan};
+
+use super::{IdempotencyKey, IdempotencyLayer, OnRetry, stored};
+use crate::body::{BoxError, ResponseBody};
+use crate::guard::ResponseGuard;
+use crate::layer::HoldUntil;
+use crate::rejection::{Rejection, RejectionReason};
+use crate::relay::{Sender, relay};
+use crate::service::{Refused, has_body, refusal};
+
+pub(super) struct Run {
+    pub(super) layer: Arc<IdempotencyLayer>,
+    pub(super) key: IdempotencyKey,
+    pub(super) method: Method,
+    pub(super) plan: Plan,
+    pub(super) guard: ResponseGuard,
+    pub(super) outer: Vec<ResponseGuard>,
+}
+
+/// How a handler has ended.
+enum Outcome {
+    /// It must not run again. The store keeps this result.
+    Done(Vec<u8>),
+    /// It may run again.
+    Failed,
+    /// Nobody knows whether it had its effect.
+    Cancelled,
+}
+
+/// Why work has not reached its end.
+enum Stop {
+    Lost(Error),
+    Panic(Box<dyn Any + Send>),
+}
+
+/// The body of a handler's response.
+enum Content<R> {
+    /// It has ended, with this data unless it has failed.
+    Read(Option<Bytes>, ResponseBody<R>),
+    /// It may be too large to store, and has not been polled.
+    Stream(R),
+}
+
+impl<R: Body<Data = Bytes, Error: Into<BoxError>>> Content<R> {
+    async fn of(body: R) -> Content<R> {
+        let size = body.size_hint().upper();
+        if size.is_none_or(|size| size > MAX_RESULT_SIZE as u64) && !body.is_end_stream() {
+            return Content::Stream(body);
+        }
+        match ResponseBody::read(body, MAX_RESULT_SIZE).await {
+            Ok((data, body)) => Content::Read(Some(data), body),
+            Err(error) => Content::Read(None, ResponseBody::failed(error)),
+        }
+    }
+}
+
+impl Run {
+    pub(super) async fn respond<R, E>(
+        mut self,
+        handler: impl Future<Output = Result<Response<R>, E>>,
+    ) -> Result<Response<ResponseBody<R>>, E>
+    where
+        R: Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
+    {
+        let layer = Arc::clone(&self.layer);
+        let settings = &layer.lock.settings;
+        let mut has_begun = false;
+        let ended = self.supervise(async {
+            has_begun = true;
+            let (head, body) = handler.await?.into_parts();
+            Ok((head, Content::of(body).await))
+        });
+        let ended = ended.await;
+        let is_reused = self.key.0.is_reused.load(Ordering::Relaxed);
+        let rejection = match ended {
+            _ if is_reused => layer.reject(RejectionReason::KeyReused),
+            Ok(Ok((head, content))) => return Ok(self.send(head, content).await),
+            Ok(Err(error)) if !layer.replays_failures => {
+                self.end(Outcome::Failed).await;
+                return Err(error);
+            }
+            Ok(Err(error)) => {
+                // Only the retries get this refusal.
+                self.refuse(layer.reject(RejectionReason::HandlerFailed))
+                    .await;
+                return Err(error);
+            }
+            Err(Stop::Lost(error)) if has_begun => Rejection::lost(settings, error),
+            Err(Stop::Lost(error)) => {
+                Rejection::new(settings, RejectionReason::Unavailable, Some(error))
+            }
+            Err(Stop::Panic(panic)) if !layer.replays_failures => resume_unwind(panic),
+            Err(Stop::Panic(_)) => layer.reject(RejectionReason::HandlerFailed),
+        };
+        Ok(self.refuse(rejection).await.map(ResponseBody::full))
+    }
+
+    /// Runs `work` until it ends or panics, or until one of the locks is lost.
+    async fn supervise<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Stop> {
+        let mut work = pin!(work);
+        poll_fn(|cx| {
+            for guard in self.outer.iter_mut().chain([&mut self.guard]) {
+                if let Poll::Ready(error) = guard.poll_lost(cx) {
+                    return Poll::Ready(Err(Stop::Lost(error)));
+                }
+            }
+            // The work is not polled again after a panic.
+            let poll = AssertUnwindSafe(|| work.as_mut().poll(cx).map(Ok));
+            let polled = self.guard.as_work(|| catch_unwind(poll));
+            polled.unwrap_or_else(|panic| Poll::Ready(Err(Stop::Panic(panic))))
+        })
+        .await
+    }
+
+    async fn refuse(self, rejection: Rejection) -> Response<Bytes> {
+        let (head, data) = refusal(&self.layer.lock.settings, &rejection).into_parts();
+        let outcome = self.outcome(&head, Some(&data));
+        self.end(outcome).await;
+        Response::from_parts(head, data)
+    }
+
+    async fn send<R>(
+        self,
+        mut head: response::Parts,
+        content: Content<R>,
+    ) -> Response<ResponseBody<R>>
+    where
+        R: Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
+    {
+        if self.key.0.is_replay.load(Ordering::Relaxed) {
+            stored::mark_as_replay(&mut head.headers);
+        }
+        match content {
+            Content::Read(data, body) => {
+                let outcome = self.outcome(&head, data.as_ref());
+                self.end(outcome).await;
+                Response::from_parts(head, body)
+            }
+            Content::Stream(body) => {
+                let outcome = self.outcome(&head, None);
+                let response = Response::from_parts(head, body);
+                let is_sent = has_body(&self.method, &response);
+                response.map(|body| {
+                    let (sender, receiver) = relay(body.size_hint().exact());
+                    let spawn = Arc::clone(&self.layer.spawn);
+                    spawn(Box::pin(self.stream(body, sender, outcome)));
+                    match is_sent {
+                        true => ResponseBody::relayed(receiver),
+                        false => ResponseBody::full(Bytes::new()),
+                    }
+                })
+            }
+        }
+    }
+
+    /// Finishes a body, which may do the work. As a task, this also ends if the client stops reading.
+    async fn stream<R>(mut self, body: R, mut sender: Sender, mut outcome: Outcome)
+    where
+        R: Body<Data = Bytes, Error: Into<BoxError>>,
+    {
+        self.outer.retain(|guard| guard.until == HoldUntil::Body);
+        let end = match self.supervise(sender.forward(body)).await {
+            Ok(end) => end,
+            Err(Stop::Lost(error)) => Some(Err(error.into())),
+            Err(Stop::Panic(_)) => Some(Err("the body has panicked".into())),
+        };
+        if self.key.0.is_reused.load(Ordering::Relaxed) {
+            outcome = Outcome::Failed;
+        } else if let (Some(Err(_)), Outcome::Done(result)) = (&end, &mut outcome) {
+            // The status was final, so the effect may have come before the body.
+            *result = stored::interrupted(&self.key.0.fingerprint);
+        }
+        self.end(outcome).await;
+        sender.finish(end).await;
+    }
+
+    /// Decides what to store of a response. `data` is its body, if that is known.
+    fn outcome(&self, head: &response::Parts, data: Option<&Bytes>) -> Outcome {
+        use RejectionReason::{HandlerFailed, Lost, TimeLimit};
+
+        let (layer, fingerprint) = (&self.layer, &self.key.0.fingerprint);
+        let without_response = match (head.extensions.get(), head.extensions.get()) {
+            (Some(Refused(HandlerFailed | TimeLimit)), _) if layer.replays_failures => {
+                stored::interrupted(fingerprint)
+            }
+            (Some(Refused(Lost | TimeLimit)), _) => return Outcome::Cancelled,
+            (Some(Refused(_)), _) | (None, Some(OnRetry::RunAgain)) => return Outcome::Failed,
+            (None, None) if !(layer.remember)(head.status) => return Outcome::Failed,
+            (None, None | Some(OnRetry::Replay)) => stored::done(fingerprint),
+        };
+        let data = data.filter(|_| layer.stores_responses);
+        let result =
+            data.and_then(|it| stored::response(fingerprint, head, &layer.more_headers, it));
+        Outcome::Done(result.unwrap_or(without_response))
+    }
+
+    async fn end(self, outcome: Outcome) {
+        match outcome {
+            Outcome::Done(result) => {
+                if self.plan.succeed(self.guard.lock(), &result).await == Origin::Ran {
+                    return;
+                }
+            }
+            Outcome::Failed => self.plan.fail(self.guard.lock()).await,
+            Outcome::Cancelled => self.plan.report(None),
+        }
+        // The client may retry at once, and must then find the key free.
+        self.guard.release().await;
+    }
+}
