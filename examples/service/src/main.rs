@@ -2,6 +2,7 @@
 
 mod monitoring;
 mod payments;
+mod shipments;
 mod totals;
 
 use std::net::SocketAddr;
@@ -10,12 +11,12 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use serde::Deserialize;
 use serde::de::value::{Error as SettingsError, MapDeserializer};
-use sqlx::PgPool;
+use sqlx::{Executor as _, PgPool};
 use tenure::{Config, telemetry};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout_at};
 
 /// Longer than a payment may take, and shorter than the 30 s after which Kubernetes kills a process.
 const DRAIN_LIMIT: Duration = Duration::from_secs(25);
@@ -51,12 +52,13 @@ async fn main() -> Result<()> {
     let mut interrupt = signal(SignalKind::interrupt())?;
 
     // PostgreSQL can fail if two replicas create the same table at the same time.
-    let schema = sqlx::raw_sql(include_str!("schema.sql"));
-    let create = async |_| anyhow::Ok(schema.execute(&database).await?);
+    let create = |_lock| create_tables(&database);
     locks.lock("schema").run_fallible(create).await?;
 
     println!("listening on {}", listener.local_addr()?);
-    let app = payments::routes(&locks, &database).merge(monitoring::routes(&locks, metrics));
+    let app = payments::routes(&locks, &database)
+        .merge(shipments::routes(&locks, &database))
+        .merge(monitoring::routes(&locks, metrics));
     let (stop, stopped) = oneshot::channel::<()>();
     let server = axum::serve(listener, app).with_graceful_shutdown(async { drop(stopped.await) });
     let server = tokio::spawn(server.into_future());
@@ -69,11 +71,22 @@ async fn main() -> Result<()> {
     };
 
     // The server runs during the drain, so the load balancer sees that `/health` fails, and new payments get 503.
+    let deadline = Instant::now() + DRAIN_LIMIT + Duration::from_secs(3);
     let drained = locks.drain(DRAIN_LIMIT).await;
     drop(stop);
-    if timeout(Duration::from_secs(3), server).await.is_err() {
-        eprintln!("some connections were still open");
-    }
-    ensure!(drained.finished, "some payments were cancelled");
+    // The drain does not wait for handlers without a lock, so they get the rest of the time.
+    let closed = timeout_at(deadline, server).await;
+    ensure!(drained.finished, "some work was cancelled");
+    ensure!(closed.is_ok(), "some connections were still open");
     outcome
+}
+
+async fn create_tables(database: &PgPool) -> Result<()> {
+    // The statements of Tenure lock its tables, which would delay the payments of other replicas.
+    let is_new = sqlx::query_scalar("SELECT to_regclass('tenure_results') IS NULL");
+    if is_new.fetch_one(database).await? {
+        database.execute(tenure::postgres::CREATE_TABLES).await?;
+    }
+    database.execute(include_str!("schema.sql")).await?;
+    Ok(())
 }

@@ -1,77 +1,73 @@
-//! `POST /orders/{id}/pay`: pays an order once, whichever replicas get the request.
+//! `POST /payments/{cents}`: pays exactly once for each `Idempotency-Key`, even across a crash.
 
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::Result;
 use axum::Router;
 use axum::extract::{Path, State};
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, StatusCode};
 use axum::routing::post;
 use sqlx::PgPool;
-use tenure::{Held, Locks};
-use tenure_http::{HeldLock, LockLayer};
+use tenure::Locks;
+use tenure::postgres::transaction::sqlx::once;
+use tenure_http::{IdempotencyKey, IdempotencyLayer};
 
 pub(crate) fn routes(locks: &Locks, database: &PgPool) -> Router {
-    let lock = LockLayer::new(locks.clone(), "order:{id}")
-        .parse::<i64>("id")
-        .fenced()
-        .wait(Duration::from_secs(2))
-        .time_limit(Duration::from_secs(20))
-        .finish_on_disconnect(|payment| drop(tokio::spawn(payment)));
+    // After an error or a crash, the layer lets a retry in. The database knows whether it has paid.
+    let layer = IdempotencyLayer::new(
+        locks.clone(),
+        Duration::from_secs(24 * 3600),
+        |request| customer(&request.headers),
+        |payment| drop(tokio::spawn(payment)),
+    )
+    .lease(Duration::from_secs(5))
+    .wait(Duration::from_secs(2))
+    .time_limit(Duration::from_secs(20));
     Router::new()
-        .route("/orders/{id}/pay", post(respond).route_layer(lock))
-        .with_state((locks.clone(), database.clone()))
+        .route("/payments/{cents}", post(respond).route_layer(layer))
+        .with_state(database.clone())
+}
+
+/// Stands for authentication. A real service must not trust a header.
+fn customer(headers: &HeaderMap) -> Option<String> {
+    Some(headers.get("customer")?.to_str().ok()?.into())
 }
 
 async fn respond(
-    State((locks, database)): State<(Locks, PgPool)>,
-    Path(order): Path<i64>,
-    lock: HeldLock,
+    State(database): State<PgPool>,
+    Path(cents): Path<u32>,
+    headers: HeaderMap,
+    key: IdempotencyKey,
 ) -> Result<String, StatusCode> {
-    pay(&locks, &database, order, &lock).await.map_err(|error| {
-        eprintln!("order {order}: {error:#}");
+    let customer = customer(&headers).ok_or(StatusCode::UNAUTHORIZED)?;
+    let receipt = pay(&database, &key, customer, cents.into()).await;
+    receipt.map_err(|error| {
+        eprintln!("{}: {error:#}", key.name());
         StatusCode::INTERNAL_SERVER_ERROR
     })
 }
 
-/// Returns the receipt.
-async fn pay(locks: &Locks, database: &PgPool, order: i64, lock: &Held) -> Result<String> {
-    let fence = lock.fence_i64().context("the lock has no fence")?;
-
-    // Write the fence first. From now on, the database refuses the writes of earlier holders.
-    let begin = "INSERT INTO payments (order_id, fence) VALUES ($1, $2)
-        ON CONFLICT (order_id) DO UPDATE SET fence = $2 WHERE payments.fence <= $2
-        RETURNING receipt";
-    let begin = sqlx::query_scalar(begin).bind(order).bind(fence);
-    let row = begin.fetch_optional(database).await?;
-    if let Some(receipt) = row.context("a later holder has the order")? {
-        return Ok(receipt); // The lock does not prevent a second request after the first.
-    }
-
-    // The bank allows three calls at a time, from all replicas together. A payment that has begun needs its permit even in a drain.
-    let permit = locks.lock("bank").metric_name("bank").limit(3);
-    let permit = permit.while_draining();
-    permit.run_fallible(|_permit| charge(order)).await?;
-
-    // A thread cannot be cancelled, so it keeps the lock until it returns.
-    let render = lock.keep_for(move |_lock| render_receipt(order));
-    let receipt = tokio::task::spawn_blocking(render).await??;
-
-    let finish = "UPDATE payments SET receipt = $3 WHERE order_id = $1 AND fence <= $2";
-    let finish = sqlx::query(finish).bind(order).bind(fence).bind(&receipt);
-    let written = finish.execute(database).await?.rows_affected();
-    ensure!(written == 1, "a later holder has the order");
-    Ok(receipt)
-}
-
-/// Stands for the call to a bank. Send the order as the idempotency key: if a replica crashes after this call, the next request repeats it.
-async fn charge(_order: i64) -> Result<()> {
-    tokio::time::sleep(Duration::from_millis(50)).await;
-    Ok(())
-}
-
-/// Stands for work that blocks its thread, such as rendering a PDF.
-fn render_receipt(order: i64) -> String {
-    std::thread::sleep(Duration::from_millis(50));
-    format!("order {order} is paid\n")
+/// Returns the receipt, which commits together with the payment and the fingerprint of the request.
+async fn pay(
+    database: &PgPool,
+    key: &IdempotencyKey,
+    customer: String,
+    cents: i64,
+) -> Result<String> {
+    let mut transaction = database.begin().await?;
+    let paid = once(
+        &mut transaction,
+        key.name(),
+        key.keep(),
+        async |transaction| {
+            let insert = "INSERT INTO payments (customer, cents) VALUES ($1, $2) RETURNING id";
+            let insert = sqlx::query_scalar(insert).bind(customer).bind(cents);
+            let id: i64 = insert.fetch_one(&mut **transaction).await?;
+            anyhow::Ok(key.bind(format!("payment {id}: {cents} cents\n")))
+        },
+    )
+    .await?;
+    transaction.commit().await?;
+    // If the receipt belongs to another request, this fails, and the layer answers 422.
+    Ok(key.check(paid)?)
 }

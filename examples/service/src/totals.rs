@@ -1,4 +1,4 @@
-//! The work of the leader: one replica counts the paid orders, and the others stand by.
+//! The work of the leader: one replica counts the shipped orders, and the others stand by.
 
 use std::future::pending;
 use std::time::Duration;
@@ -23,7 +23,7 @@ pub(crate) async fn lead(locks: Locks, database: PgPool) -> Result<()> {
 
 async fn count(database: &PgPool, term: &Held) -> Result<()> {
     let fence = term.fence_i64().context("the term has no fence")?;
-    let update = "UPDATE totals SET paid = (SELECT count(receipt) FROM payments), fence = $1 WHERE fence <= $1";
+    let update = "UPDATE totals SET shipped = (SELECT count(receipt) FROM shipments), fence = $1 WHERE fence <= $1";
     let written = sqlx::query(update).bind(fence).execute(database).await?;
     ensure!(written.rows_affected() == 1, "a later leader has written");
     Ok(())

@@ -1,5 +1,6 @@
 //! Runs replicas of the service on real servers. Triggers in the database are the witness: see `witness.sql`.
 
+mod payments;
 mod replica;
 
 use std::net::{SocketAddr, TcpStream};
@@ -15,7 +16,7 @@ use tenure_support::wait_until;
 use tenure_support::{Proxy, Server, ServerVersion, Side};
 
 #[test]
-fn payments_and_leaders_never_overlap_and_no_restart_cuts_off_a_payment() {
+fn shipments_and_leaders_never_overlap_and_no_restart_cuts_off_a_shipment() {
     let postgres = postgres::Server::start(&[]);
     let database = postgres.database();
     let witness = database.session();
@@ -38,29 +39,29 @@ fn payments_and_leaders_never_overlap_and_no_restart_cuts_off_a_payment() {
         let balancer = Arc::downgrade(&balancer);
         thread::spawn(move || client(&balancer, leaves_early))
     });
-    let wait_for_payments = || {
-        let paid = || count("payments WHERE receipt IS NOT NULL");
-        let goal = paid() + 5;
-        wait_until("more orders are paid", || paid() >= goal);
+    let wait_for_shipments = || {
+        let shipped = || count("shipments WHERE receipt IS NOT NULL");
+        let goal = shipped() + 5;
+        wait_until("more orders are shipped", || shipped() >= goal);
     };
     wait_until("an old replica leads", || count("terms") > 0);
 
     let (mut new, mut ended) = (Vec::new(), Vec::new());
     for (number, replica) in (1..).zip(old) {
-        wait_for_payments();
+        wait_for_shipments();
 
-        // The signal always meets the hardest case: a payment has begun, its client has left, and it has no permit yet.
+        // The signal always meets the hardest case: a shipment has begun, its client has left, and it has no permit yet.
         let order = -number;
         witness.run(&format!("SELECT pg_advisory_lock({order})"));
-        let pay = || {
-            let request = send(replica.address, "POST", &format!("/orders/{order}/pay")).unwrap();
+        let ship = || {
+            let request = send(replica.address, "POST", &format!("/orders/{order}/ship")).unwrap();
             request.set_nonblocking(true).unwrap();
             request
         };
-        let mut request = pay();
-        wait_until("the payment has begun", || {
+        let mut request = ship();
+        wait_until("the shipment has begun", || {
             if request.peek(&mut [0]).is_ok() {
-                request = pay(); // It was refused, after a stall of the machine.
+                request = ship(); // It was refused, after a stall of the machine.
             }
             count("pg_locks WHERE locktype = 'advisory' AND NOT granted") > 0
         });
@@ -79,7 +80,7 @@ fn payments_and_leaders_never_overlap_and_no_restart_cuts_off_a_payment() {
         addresses().push(replica.address);
         new.push(replica);
     }
-    wait_for_payments();
+    wait_for_shipments();
     wait_until("a new replica leads", || {
         count("terms WHERE writer LIKE 'new%'") > 0
     });
@@ -97,14 +98,14 @@ fn payments_and_leaders_never_overlap_and_no_restart_cuts_off_a_payment() {
         let rows = witness.run(&format!("SELECT found::text FROM {view} AS found"));
         assert!(rows.is_empty(), "{view}: {rows:?}\n{ended:?}");
     }
-    assert_eq!(count("payments WHERE order_id < 0"), 3);
+    assert_eq!(count("shipments WHERE order_id < 0"), 3);
     let contested = count("histories WHERE writers[1] <> ANY (writers)");
     assert!(contested > 0, "no order has reached two replicas");
     assert!(ended.iter().all(|(code, _)| *code == Some(0)), "{ended:?}");
-    let paid = witness.run("SELECT order_id FROM payments WHERE receipt IS NOT NULL");
+    let shipped = witness.run("SELECT order_id FROM shipments WHERE receipt IS NOT NULL");
     for (order, status) in responses {
         match status {
-            200 => assert!(paid.contains(&order.to_string()), "order {order}"),
+            200 => assert!(shipped.contains(&order.to_string()), "order {order}"),
             _ => assert!(matches!(status, 409 | 503), "{status}: {ended:?}"),
         }
     }
@@ -152,12 +153,12 @@ impl Balancer {
         let address = addresses[request % addresses.len()];
         (
             order,
-            send(address, "POST", &format!("/orders/{order}/pay")),
+            send(address, "POST", &format!("/orders/{order}/ship")),
         )
     }
 }
 
-/// Pays orders until the balancer is dropped. Returns the order and the status of each response.
+/// Ships orders until the balancer is dropped. Returns the order and the status of each response.
 fn client(balancer: &Weak<Balancer>, leaves_early: bool) -> Vec<(usize, u16)> {
     let mut responses = Vec::new();
     while let Some((order, sent)) = balancer.upgrade().map(|balancer| balancer.send()) {

@@ -62,9 +62,20 @@ impl Drop for Replica {
 
 /// Sends a request. Dropping the connection is how a client leaves.
 pub(crate) fn send(address: SocketAddr, method: &str, path: &str) -> io::Result<TcpStream> {
+    send_with(address, method, path, "")
+}
+
+/// Sends a request with more headers, each of which ends with a line break.
+pub(crate) fn send_with(
+    address: SocketAddr,
+    method: &str,
+    path: &str,
+    headers: &str,
+) -> io::Result<TcpStream> {
     let mut connection = TcpStream::connect(address)?;
     connection.set_read_timeout(Some(LONG))?;
-    let request = format!("{method} {path} HTTP/1.1\r\nHost: test\r\nConnection: close\r\n\r\n");
+    let request =
+        format!("{method} {path} HTTP/1.1\r\nHost: test\r\nConnection: close\r\n{headers}\r\n");
     connection.write_all(request.as_bytes())?;
     Ok(connection)
 }
