@@ -4,8 +4,7 @@
 use std::future::{Future, poll_fn};
 use std::mem;
 use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -54,8 +53,8 @@ pub(crate) struct MySqlConnection {
     pub(crate) encryption: &'static str,
     pub(crate) signals: Signals,
     pub(crate) cluster: Option<Cluster>,
-    /// A shorter silence [does not count](crate::patience) as a broken connection.
-    pub(crate) patience: Duration,
+    /// How long the last successful message for the tables took.
+    pub(crate) round_trip: Duration,
     /// When this future is ready, [`query`](MySqlConnection::query) gives up as after a timeout, and removes it.
     pub(crate) interrupt: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
     /// The id of the session that the server sent when the client connected.
@@ -95,7 +94,7 @@ impl MySqlConnection {
             encryption: "none",
             signals: Signals::default(),
             cluster: None,
-            patience: Duration::ZERO,
+            round_trip: Duration::ZERO,
             interrupt: None,
             announced_id: 0,
         };
@@ -164,15 +163,14 @@ impl MySqlConnection {
 
     /// Executes the statements of a message, and returns all their rows.
     pub(crate) fn query(&mut self, timeout: Duration, sql: String) -> RowsResult {
-        let until = Instant::now() + timeout;
         if let SessionState::Busy(_) = self.session {
-            let earlier = self.wait(until);
+            let earlier = self.wait(Instant::now() + timeout);
             if earlier.is_none() {
                 // Several short timeouts in a row can show that the connection is broken.
                 let total_wait = Some(self.used_at.elapsed()).filter(|wait| *wait > MAX_ROW_WAIT);
                 return Err(MySqlError {
                     maybe_executed: false,
-                    ..self.no_answer(total_wait.unwrap_or(timeout))
+                    ..error::no_answer(total_wait.unwrap_or(timeout))
                 });
             }
         }
@@ -180,34 +178,18 @@ impl MySqlConnection {
             return Err(error::closed());
         };
         let sql = match sql.strip_prefix(BEGIN) {
-            Some(statements) => {
-                in_transaction(statements, self.cluster, timeout.max(self.patience))
-            }
+            Some(statements) => in_transaction(statements, self.cluster, self.round_trip),
             None => sql,
         };
-        let is_rolling_back = Arc::new(AtomicBool::new(false));
-        self.session =
-            SessionState::Busy(Box::pin(execute(conn, sql, Arc::clone(&is_rolling_back))));
+        let rollback_at = Arc::new(OnceLock::new());
+        self.session = SessionState::Busy(Box::pin(execute(conn, sql, Arc::clone(&rollback_at))));
         self.used_at = Instant::now();
-        // Each round trip has the whole timeout, unless a caller is about to give up.
-        let deadline = || match timeout < MAX_ROW_WAIT {
-            true => until,
-            false => Instant::now() + timeout,
-        };
-        let mut reply = self.wait(deadline());
-        if reply.is_none() && is_rolling_back.load(Ordering::Relaxed) {
-            self.used_at = Instant::now();
-            reply = self.wait(deadline());
+        let mut reply = self.wait(self.used_at + timeout);
+        // The server has been silent only since the error that caused the rollback.
+        if let (None, Some(&at)) = (&reply, rollback_at.get()) {
+            reply = self.wait(at + timeout);
         }
-        reply.unwrap_or_else(|| Err(self.no_answer(timeout)))
-    }
-
-    fn no_answer(&self, timeout: Duration) -> MySqlError {
-        let mut error = error::no_answer(timeout);
-        if timeout.max(self.idle_time()) < self.patience {
-            error.fault = StoreFault::Busy;
-        }
-        error
+        reply.unwrap_or_else(|| Err(error::no_answer(timeout)))
     }
 
     /// Waits for the reply to the last message. `None` if it does not arrive in time.
@@ -282,24 +264,24 @@ fn drive<T: Send>(runtime: &Runtime, work: impl Future<Output = T> + Send) -> T 
 ///
 /// If a statement fails, its transaction stays open until the client rolls it back. The client may
 /// be frozen or cut off by then, or stop reading. So the server ends the session if the client is
-/// silent for `timeout`, and the rows do not stay locked.
-fn in_transaction(statements: &str, cluster: Option<Cluster>, timeout: Duration) -> String {
+/// silent for 2 s or two round trips, and the rows do not stay locked.
+fn in_transaction(statements: &str, cluster: Option<Cluster>, round_trip: Duration) -> String {
     let guarded = cluster.map(|_| all_or_nothing(statements));
     let statements = guarded
         .as_deref()
         .unwrap_or(statements)
         .trim_end_matches(';');
-    let seconds = timeout.as_millis().div_ceil(1_000).max(2);
+    let seconds = (2 * round_trip).as_millis().div_ceil(1_000).max(2);
     format!(
         "{BEGIN}set session wait_timeout = {seconds}, net_write_timeout = {seconds};{statements}{RESTORE_SETTINGS}"
     )
 }
 
-/// Executes a message. Sets `is_rolling_back` if that takes another round trip.
+/// Executes a message. Sets `rollback_at` if that takes another round trip.
 async fn execute(
     mut conn: Conn,
     sql: String,
-    is_rolling_back: Arc<AtomicBool>,
+    rollback_at: Arc<OnceLock<Instant>>,
 ) -> (Option<Conn>, RowsResult) {
     let mut was_executed = false;
     let error = match read(&mut conn, &sql, &mut was_executed).await {
@@ -310,7 +292,7 @@ async fn execute(
     if is_usable && sql.starts_with(BEGIN) {
         // Roll back, because the server keeps the transaction open and the next statement would become part of it.
         let rollback = format!("rollback{RESTORE_SETTINGS}");
-        is_rolling_back.store(true, Ordering::Relaxed);
+        rollback_at.get_or_init(Instant::now);
         // Galera can report a conflict instead of executing the message.
         is_usable = match read(&mut conn, &rollback, &mut false).await {
             Err(error) if error::is_undone(&error::of(&error)) => {
@@ -376,6 +358,8 @@ mod tests {
         on_both(|server| {
             let mut url = crate::Address::parse(&server.url());
             let mut connection = MySqlConnection::open(&mut url, TIMEOUT).unwrap();
+            let rows = connection.query(TIMEOUT, format!("{BEGIN}select @@wait_timeout;commit"));
+            assert_eq!(rows.unwrap()[0].get(0), Some(2));
             for statement in ["select 1", "select nothing"] {
                 let _ = connection.query(TIMEOUT, format!("{BEGIN}{statement};commit"));
                 let rows = connection.query(TIMEOUT, "select @@wait_timeout".to_owned());

@@ -6,7 +6,7 @@ use mysql_async::{DriverError, Error, ServerError};
 use tenure_client::StoreFault;
 use tenure_client::engine::StoreError;
 
-/// If a request had less time than this, a timeout does not mean that the server has a problem.
+/// The server waits at least this long for a locked row, so a shorter silence proves nothing.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A [`StoreError`] that also keeps the server's own error, so that no decision needs the text.
@@ -287,6 +287,16 @@ pub(crate) fn no_answer(timeout: Duration) -> MySqlError {
         maybe_executed: true,
         ..MySqlError::new(fault, text)
     }
+}
+
+/// Returns the error for a message that was not sent, because earlier ones have used up the time.
+pub(crate) fn out_of_time(was_blocked: bool) -> MySqlError {
+    let advice = match was_blocked {
+        true => LOCKED,
+        false => "check whether the server is overloaded",
+    };
+    let text = format!("{advice}; earlier statements have used up the time");
+    MySqlError::new(StoreFault::Busy, text)
 }
 
 /// Returns the error for an attempt to connect that has timed out.

@@ -84,6 +84,7 @@
 
 mod address;
 mod batch;
+mod budget;
 mod cluster;
 mod connection;
 mod error;
@@ -92,7 +93,6 @@ mod fair;
 mod key_row;
 mod link;
 mod long_key;
-mod patience;
 mod plain;
 mod reply;
 mod results;

@@ -10,9 +10,9 @@ use tenure_client::StoreFault;
 use tenure_client::engine::{ChangeNotifier, ServerClock};
 
 use crate::address::Address;
+use crate::budget::Budget;
 use crate::connection::MySqlConnection;
 use crate::error::{self, MySqlError};
-use crate::patience::Patience;
 use crate::signal::{Signal, Signals};
 use crate::table::MySqlTable;
 use crate::wait::{Wait, WaitEnd};
@@ -29,7 +29,6 @@ pub(crate) struct Link {
     pub(crate) clock: ServerClock,
     pub(crate) notifier: ChangeNotifier,
     pub(crate) creates_tables: bool,
-    pub(crate) leases: Patience,
     reply_timeout: Duration,
     /// The main connection, or the reason why there is none. Jobs that were queued after a failed attempt to connect return this error.
     main: Result<MySqlConnection, MySqlError>,
@@ -51,7 +50,6 @@ impl Link {
             clock: ServerClock::default(),
             notifier: ChangeNotifier::new(|| ()),
             creates_tables,
-            leases: Patience::default(),
             reply_timeout,
             main: Err(error::closed()),
             spare: None,
@@ -63,23 +61,22 @@ impl Link {
     }
 
     /// Closes all connections, and opens a main connection.
-    pub(crate) fn open(&mut self, timeout: Duration) -> Result<(), MySqlError> {
+    pub(crate) fn open(&mut self, budget: Budget) -> Result<(), MySqlError> {
         (self.main, self.spare, self.wait, self.is_lent) =
             (Err(error::closed()), None, None, false);
         self.main = match &self.lost_tables {
             Some((at, error)) if at.elapsed() < PAUSE_FOR_RESTORE => Err(error.clone()),
-            _ => self.connect(timeout).map_err(|error| self.classify(error)),
+            _ => self.connect(budget).map_err(|error| self.classify(error)),
         };
-        self.table(timeout).map(drop)
+        self.table(budget).map(drop)
     }
 
-    fn connect(&mut self, timeout: Duration) -> Result<MySqlConnection, MySqlError> {
-        let started_at = Instant::now();
-        let mut connection = MySqlConnection::open(&mut self.address, timeout)?;
+    fn connect(&mut self, budget: Budget) -> Result<MySqlConnection, MySqlError> {
+        let mut connection = MySqlConnection::open(&mut self.address, budget.left())?;
         let mut table = MySqlTable {
             connection: &mut connection,
             clock: &self.clock,
-            timeout: timeout.saturating_sub(started_at.elapsed()),
+            budget: Budget::new(budget.left()),
         };
         let is_restoring = self
             .lost_tables
@@ -89,22 +86,17 @@ impl Link {
         Ok(connection)
     }
 
-    /// Returns how long the server may be silent, however short the timeout of a call is.
-    pub(crate) fn patience(&mut self) -> Duration {
-        self.leases.at(Instant::now()).min(self.reply_timeout)
-    }
-
     /// Returns the main connection, unless it is closed or lent.
     pub(crate) fn connection(&mut self) -> Option<&mut MySqlConnection> {
         self.main.as_mut().ok()
     }
 
     /// Returns the main connection, or why there is none. In that case, nothing was executed.
-    fn table(&mut self, timeout: Duration) -> Result<MySqlTable<'_>, MySqlError> {
+    fn table(&mut self, budget: Budget) -> Result<MySqlTable<'_>, MySqlError> {
         if mem::take(&mut self.is_lent) {
             let soon = Instant::now() + MAX_COMMAND_DELAY;
             if self.wait.as_ref().is_some_and(|wait| wait.ends_at > soon) {
-                self.main = self.connect(timeout);
+                self.main = self.connect(budget);
             }
             if self.main.is_err()
                 && let Some((_, connection)) = self.wait.take().and_then(Wait::stop)
@@ -112,17 +104,18 @@ impl Link {
                 self.main = connection;
             }
         }
-        let patience = self.patience();
         match &mut self.main {
-            Ok(connection) => {
-                connection.patience = patience;
-                Ok(MySqlTable {
-                    connection,
-                    clock: &self.clock,
-                    timeout,
-                })
-            }
+            Ok(connection) => Ok(MySqlTable {
+                connection,
+                clock: &self.clock,
+                budget,
+            }),
             Err(error) => Err(MySqlError {
+                // After `Busy`, the client would not connect again.
+                fault: match error.fault {
+                    StoreFault::Busy => StoreFault::Io,
+                    fault => fault,
+                },
                 maybe_executed: false,
                 ..error.clone()
             }),
@@ -133,11 +126,11 @@ impl Link {
     /// timeouts.
     pub(crate) fn query<T>(
         &mut self,
-        timeout: Duration,
+        budget: Budget,
         is_repeatable: bool,
         query: impl Fn(&mut MySqlTable<'_>) -> Result<T, MySqlError>,
     ) -> Result<T, MySqlError> {
-        let result = self.query_or_reconnect(timeout, is_repeatable, query);
+        let result = self.query_or_reconnect(budget, is_repeatable, query);
         self.lost_tables.take_if(|_| result.is_ok());
         result.map_err(|error| self.handle_error(error))
     }
@@ -145,10 +138,10 @@ impl Link {
     /// Like [`query`](Link::query), but does not reconnect. The client then notices a broken connection, and renews its locks at once.
     pub(crate) fn check<T>(
         &mut self,
-        timeout: Duration,
+        budget: Budget,
         query: impl FnOnce(&mut MySqlTable<'_>) -> Result<T, MySqlError>,
     ) -> Result<T, MySqlError> {
-        let result = query(&mut self.table(timeout)?);
+        let result = query(&mut self.table(budget)?);
         result.map_err(|error| self.handle_error(error))
     }
 
@@ -177,13 +170,11 @@ impl Link {
     /// once, and repeated if necessary. Before other statements, an empty one tests the connection.
     fn query_or_reconnect<T>(
         &mut self,
-        timeout: Duration,
+        budget: Budget,
         is_repeatable: bool,
         query: impl Fn(&mut MySqlTable<'_>) -> Result<T, MySqlError>,
     ) -> Result<T, MySqlError> {
-        let until = Instant::now() + timeout;
-        let left = || until.saturating_duration_since(Instant::now());
-        let mut table = self.table(timeout)?;
+        let mut table = self.table(budget)?;
         let is_idle = table.connection.is_idle();
         if is_repeatable || !is_idle {
             let answer = query(&mut table);
@@ -203,8 +194,8 @@ impl Link {
             }
         }
         let answer = self
-            .open(left())
-            .and_then(|()| query(&mut self.table(timeout)?));
+            .open(budget)
+            .and_then(|()| query(&mut self.table(budget)?));
         // The server may have executed the statements once before it closed the first connection.
         answer.map_err(|error| MySqlError {
             maybe_executed: error.maybe_executed || is_repeatable,
@@ -254,7 +245,7 @@ impl Link {
     /// Returns how the wait has ended, if it has. Fails if the main connection was lost.
     pub(crate) fn finish_wait(
         &mut self,
-        timeout: Duration,
+        budget: Budget,
     ) -> Result<Option<(Signal, WaitEnd)>, MySqlError> {
         let Some((signal, (end, connection))) = self
             .awaited_signal()
@@ -265,11 +256,11 @@ impl Link {
         self.wait = None;
         if mem::take(&mut self.is_lent) {
             self.main = connection;
-            self.table(timeout)?;
+            self.table(budget)?;
         } else if let (Ok(main), Ok(mut spare)) = (&mut self.main, connection) {
             // It has signals if it was the main connection.
             Signals::pass_to(&mut spare.signals, &mut main.signals);
-            self.spare = spare.send_signals(timeout).is_ok().then_some(spare);
+            self.spare = spare.send_signals(budget.timeout).is_ok().then_some(spare);
         }
         Ok(Some((signal, end)))
     }

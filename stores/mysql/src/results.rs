@@ -92,7 +92,6 @@ fn statements(name: &[u8], change: &ResultChange) -> String {
 
 /// Deletes expired results, a few at a time. Leaves out those that a transaction of the user is replacing.
 pub(crate) fn sweep(table: &mut MySqlTable<'_>) -> Result<(), MySqlError> {
-    let until = Instant::now() + table.timeout;
     loop {
         let names = Vec::from_iter(column(table.query(format!(
             "select name from tenure_results where until_us <= {NOW} order by until_us limit {SWEEP_STEP}"
@@ -103,7 +102,7 @@ pub(crate) fn sweep(table: &mut MySqlTable<'_>) -> Result<(), MySqlError> {
                 list(names)
             )
         };
-        let is_last = names.len() < SWEEP_STEP || Instant::now() > until;
+        let is_last = names.len() < SWEEP_STEP;
         let free = Vec::from_iter(column(table.query(format!(
             "select name {} for update skip locked",
             rows(names)

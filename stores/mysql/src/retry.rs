@@ -8,7 +8,7 @@ use tenure_client::StoreFault;
 use tenure_client::engine::{Action, Bytes, Command};
 
 use crate::batch::Answers;
-use crate::connection::MAX_ROW_WAIT;
+use crate::budget::Budget;
 use crate::error::{self, MySqlError};
 use crate::link::Link;
 use crate::reply::Answer;
@@ -29,31 +29,20 @@ pub(crate) type Message = fn(&mut MySqlTable<'_>, &[&Command<'_>]) -> Answers;
 type Pending<'a> = Vec<(&'a Command<'a>, &'a mut Option<Result<Answer, MySqlError>>)>;
 
 /// Executes the commands, and stores each result. Stores none where `message` gives no answer.
-pub(crate) fn execute(
-    link: &mut Link,
-    message: Message,
-    mut pending: Pending<'_>,
-    timeout: Duration,
-) {
+pub(crate) fn execute(link: &mut Link, message: Message, mut pending: Pending<'_>, budget: Budget) {
     if pending.is_empty() {
         return;
     }
-    // A holder depends on its renewals. They must wait long enough to tell a locked row from a broken connection, even if a lease is short.
     let is_renewal = pending
         .iter()
         .all(|(command, _)| matches!(command.action, Action::Swap { .. }));
-    let timeout = if is_renewal {
-        timeout.max(MAX_ROW_WAIT).max(link.patience())
-    } else {
-        timeout
-    };
     let blocked_at = link
         .connection()
         .and_then(|connection| connection.blocked_at());
     let mut has_checked_rows =
         !is_renewal && blocked_at.is_some_and(|at| at.elapsed() < AVOID_LOCKED_ROWS_FOR);
     if has_checked_rows {
-        fail_locked(link, &mut pending, timeout, false);
+        fail_locked(link, &mut pending, budget, false);
     }
     let mut maybe_executed = false;
     loop {
@@ -65,7 +54,7 @@ pub(crate) fn execute(
         let is_repeatable = !commands
             .iter()
             .any(|command| matches!(command.action, Action::Release { .. }));
-        let error = match link.query(timeout, is_repeatable, |table| message(table, &commands)) {
+        let error = match link.query(budget, is_repeatable, |table| message(table, &commands)) {
             Ok(answers) => {
                 return pending
                     .into_iter()
@@ -78,13 +67,17 @@ pub(crate) fn execute(
         let is_blocked =
             error::is_lock_timeout(&error) && !std::mem::replace(&mut has_checked_rows, true);
         let is_culprit_unknown = match is_blocked {
-            true => !fail_locked(link, &mut pending, timeout, maybe_executed),
+            true => !fail_locked(link, &mut pending, budget, maybe_executed),
             false => error::is_undone(&error),
         };
         if is_culprit_unknown && pending.len() > 1 {
-            return pending
-                .into_iter()
-                .for_each(|one| execute(link, message, vec![one], timeout));
+            for (command, result) in pending {
+                execute(link, message, vec![(command, &mut *result)], budget);
+                if let Some(Err(error)) = result {
+                    error.maybe_executed |= maybe_executed;
+                }
+            }
+            return;
         }
         // The same message would fail again, for example on a locked row of another table.
         if pending.len() == commands.len() {
@@ -105,7 +98,7 @@ pub(crate) fn execute(
 fn fail_locked(
     link: &mut Link,
     pending: &mut Pending<'_>,
-    timeout: Duration,
+    budget: Budget,
     maybe_executed: bool,
 ) -> bool {
     // A read does not wait for the row.
@@ -116,7 +109,7 @@ fn fail_locked(
             .filter(|(command, _)| writes(command))
             .map(|(command, _)| command.key),
     );
-    let locked = link.query(timeout, true, |table| {
+    let locked = link.query(budget, true, |table| {
         let locked = table.locked_rows(keys.iter().copied())?;
         if locked.is_empty() {
             return Ok(locked);
@@ -127,7 +120,7 @@ fn fail_locked(
     let (error, locked): (_, Option<HashSet<Bytes>>) = match locked {
         Ok(locked) => (error::locked_row(), Some(locked)),
         Err(error) if error::is_lock_timeout(&error) => (error::locked_table(error), None),
-        // An earlier statement is still waiting.
+        // An earlier statement is still waiting, or has used up the time.
         Err(error) if error.fault == StoreFault::Busy => (error, None),
         Err(_) => return false,
     };

@@ -14,6 +14,7 @@ use tenure_client::engine::{
 
 use crate::address::Address;
 use crate::batch;
+use crate::budget::Budget;
 use crate::error::{self, MySqlError};
 use crate::key_row::Select;
 use crate::link::{Link, RESTORE_TIME};
@@ -81,8 +82,9 @@ impl MySql {
             let mut link = Link::new(self.link.address.clone(), false, SWEEP_TIMEOUT);
             // If this fails, a later call deletes the rows.
             let sweep = move || {
-                link.open(SWEEP_TIMEOUT)
-                    .and_then(|()| link.check(SWEEP_TIMEOUT, |table| table.sweep()))
+                let budget = Budget::new(SWEEP_TIMEOUT);
+                link.open(budget)
+                    .and_then(|()| link.check(budget, |table| table.sweep()))
             };
             let _ = thread::Builder::new()
                 .name("tenure-sweep".to_owned())
@@ -93,7 +95,7 @@ impl MySql {
     fn execute_batch(
         &mut self,
         commands: &[Command<'_>],
-        timeout: Duration,
+        budget: Budget,
     ) -> Vec<Result<Reply, StoreError>> {
         let is_share_renewal = |command: &Command<'_>| {
             command.sharing.is_shared() && matches!(command.action, Action::Swap { .. })
@@ -111,13 +113,15 @@ impl MySql {
         let mut send = |message: Message, is_for: &dyn Fn(&Command<'_>) -> bool| {
             let chosen = commands.iter().zip(&mut answers);
             let chosen = chosen.filter(|(command, answer)| answer.is_none() && is_for(command));
-            retry::execute(&mut self.link, message, chosen.collect(), timeout);
+            retry::execute(&mut self.link, message, chosen.collect(), budget);
         };
         send(batch::keep_places, &keeps_place);
         send(batch::execute, &|command| !renews_share(command));
         // Shares have their own message, so that a problem with their table does not cost exclusive locks.
         send(batch::renew_shares, &renews_share);
-        (0..retry::TRIES).for_each(|_| send(batch::execute, &|_| true));
+        (0..retry::TRIES)
+            .take_while(|_| !budget.is_spent())
+            .for_each(|_| send(batch::execute, &|_| true));
         let replies = commands.iter().zip(answers).map(|(command, answer)| {
             let answer = answer.unwrap_or_else(|| Err(error::too_many_changes()))?;
             self.handle_answer(command, &answer);
@@ -128,9 +132,6 @@ impl MySql {
 
     fn handle_answer(&mut self, command: &Command<'_>, answer: &Answer) {
         self.link.has_used_tables = true;
-        if let Reply::Granted { .. } = answer.reply {
-            self.link.leases.handle_grant(Instant::now(), command.ttl);
-        }
         self.watch.handle_answer(command, answer);
         self.check_interval = match answer.reply {
             // Start to wait for the signal at once.
@@ -155,16 +156,20 @@ impl MySql {
     ) -> Result<T, MySqlError> {
         let needs_tables = self.link.creates_tables;
         self.link
-            .query(timeout, is_repeatable, |table| match query(table) {
-                Err(error) if !needs_tables && error::is_missing_table(&error) => Ok(T::default()),
-                result => result,
+            .query(Budget::new(timeout), is_repeatable, |table| {
+                match query(table) {
+                    Err(error) if !needs_tables && error::is_missing_table(&error) => {
+                        Ok(T::default())
+                    }
+                    result => result,
+                }
             })
     }
 
     /// Executes statements on `tenure_results`. If only this table is missing, the connection stays open for the locks.
     fn query_results<T>(
         &mut self,
-        timeout: Duration,
+        budget: Budget,
         is_read: bool,
         query: impl Fn(&mut MySqlTable<'_>) -> Result<T, MySqlError>,
     ) -> Result<T, MySqlError> {
@@ -172,7 +177,7 @@ impl MySql {
             self.link.creates_tables,
             Cell::new(self.lacks_results_since),
         );
-        let result = self.link.query(timeout, is_read, |table| {
+        let result = self.link.query(budget, is_read, |table| {
             let mut result = query(table);
             if creates_tables && result.as_ref().is_err_and(results::is_missing) {
                 // If the locks are missing too, the client waits for their restore.
@@ -198,7 +203,7 @@ impl MySql {
 
 impl Engine for MySql {
     fn open(&mut self, timeout: Duration) -> Result<(), StoreError> {
-        Ok(self.link.open(timeout)?)
+        Ok(self.link.open(Budget::new(timeout))?)
     }
 
     fn max_batch_size(&self) -> usize {
@@ -211,6 +216,11 @@ impl Engine for MySql {
         timeout: Duration,
     ) -> Vec<Result<Reply, StoreError>> {
         self.sweep_if_due(commands.len());
+        let is_renewal = |command: &Command<'_>| matches!(command.action, Action::Swap { .. });
+        let budget = match commands.iter().all(is_renewal) {
+            true => Budget::for_renewals(timeout),
+            false => Budget::new(timeout),
+        };
         let keys = Vec::from_iter(commands.iter().map(|command| stored(command.key)));
         let commands = commands
             .iter()
@@ -222,7 +232,7 @@ impl Engine for MySql {
         );
         let batches = commands.chunks(MAX_KEY_BYTES.div_ceil(longest_key.unwrap_or(0).max(1)));
         batches
-            .flat_map(|batch| self.execute_batch(batch, timeout))
+            .flat_map(|batch| self.execute_batch(batch, budget))
             .collect()
     }
 
@@ -304,7 +314,9 @@ impl Engine for MySql {
         keys: &[Bytes],
         timeout: Duration,
     ) -> Result<Vec<Option<Bytes>>, StoreError> {
-        Ok(self.query_results(timeout, true, |table| results::read(table, keys))?)
+        Ok(self.query_results(Budget::new(timeout), true, |table| {
+            results::read(table, keys)
+        })?)
     }
 
     fn change_results(
@@ -312,10 +324,10 @@ impl Engine for MySql {
         changes: &[(Bytes, ResultChange)],
         timeout: Duration,
     ) -> Result<Vec<bool>, StoreError> {
-        let mut replies = Vec::new();
+        let (mut replies, budget) = (Vec::new(), Budget::new(timeout));
         for changes in changes.chunks(results::MAX_CHANGES) {
             replies.extend(
-                self.query_results(timeout, false, |table| results::change(table, changes))?,
+                self.query_results(budget, false, |table| results::change(table, changes))?,
             );
         }
         Ok(replies)
@@ -327,21 +339,21 @@ impl Engine for MySql {
 
     fn changes(&mut self, timeout: Duration) -> Result<Option<Vec<Bytes>>, StoreError> {
         self.check_interval = MIN_INTERVAL;
-        let wait = self.link.finish_wait(timeout)?;
+        let budget = Budget::new(timeout);
+        let wait = self.link.finish_wait(budget)?;
         if self.link.is_lent() {
             return Ok(None);
         }
         if std::mem::take(&mut self.has_urgent_signal) {
-            self.link.check(timeout, |table| {
-                table.connection.send_signals(table.timeout)
-            })?;
+            self.link
+                .check(budget, |table| table.connection.send_signals(timeout))?;
         }
         let mut changed = self.watch.take_ended(wait);
         let timed_out = wait
             .filter(|(_, end)| *end == WaitEnd::TimedOut)
             .map(|(signal, _)| signal);
         let due = self.watch.due(self.link.awaited_signal().or(timed_out));
-        self.link.check(timeout, |table| match due {
+        self.link.check(budget, |table| match due {
             _ if !changed.is_empty() => Ok(()),
             Some((keys, sql)) => table
                 .states(sql)
@@ -388,7 +400,9 @@ impl Engine for MySql {
     }
 
     fn facts(&mut self, timeout: Duration) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
-        Ok(self.link.query(timeout, true, |table| table.facts())?)
+        Ok(self
+            .link
+            .query(Budget::new(timeout), true, |table| table.facts())?)
     }
 
     fn unix_time_us(&self) -> u64 {

@@ -14,6 +14,7 @@ use mysql_async::Row;
 use mysql_async::prelude::FromValue;
 use tenure_client::engine::{Bytes, ServerClock};
 
+use crate::budget::Budget;
 use crate::connection::{BEGIN, MySqlConnection};
 use crate::error::{self, MySqlError};
 use crate::key_row::MySqlKeyRow;
@@ -43,11 +44,11 @@ pub(crate) fn begin<'a>(keys: impl IntoIterator<Item = &'a [u8]>) -> String {
     )
 }
 
-/// A connection on which statements are executed, with a timeout for each message.
+/// A connection on which statements are executed, and the time for them.
 pub(crate) struct MySqlTable<'a> {
     pub(crate) connection: &'a mut MySqlConnection,
     pub(crate) clock: &'a ServerClock,
-    pub(crate) timeout: Duration,
+    pub(crate) budget: Budget,
 }
 
 impl MySqlTable<'_> {
@@ -114,15 +115,30 @@ impl MySqlTable<'_> {
 
     /// Executes a message, and repeats it after a conflict.
     pub(crate) fn query(&mut self, sql: String) -> Result<Vec<Row>, MySqlError> {
-        let (until, mut tries) = (Instant::now() + self.timeout, 1..MAX_CONFLICTS);
+        let timeout = self.budget.timeout;
+        if self.budget.is_spent() {
+            let blocked_at = self.connection.blocked_at();
+            return Err(error::out_of_time(
+                blocked_at.is_some_and(|at| at.elapsed() < timeout),
+            ));
+        }
+        let (mut tries, mut maybe_executed) = (1..MAX_CONFLICTS, false);
         loop {
             self.clock.record_send_time();
-            match self.connection.query(self.timeout, sql.clone()) {
-                Err(error)
-                    if error::is_undone(&error)
-                        && Instant::now() < until
-                        && tries.next().is_some() => {}
-                rows => return rows,
+            let sent_at = Instant::now();
+            let error = match self.connection.query(timeout, sql.clone()) {
+                Ok(rows) => {
+                    self.connection.round_trip = sent_at.elapsed().min(timeout);
+                    return Ok(rows);
+                }
+                Err(error) => error,
+            };
+            maybe_executed |= error.maybe_executed;
+            if !error::is_undone(&error) || self.budget.is_spent() || tries.next().is_none() {
+                return Err(MySqlError {
+                    maybe_executed,
+                    ..error
+                });
             }
         }
     }
@@ -196,7 +212,7 @@ pub(crate) fn with_table(
     let mut table = MySqlTable {
         connection: &mut MySqlConnection::open(&mut address, timeout).unwrap(),
         clock: &ServerClock::default(),
-        timeout,
+        budget: Budget::new(timeout),
     };
     table.prepare(true).unwrap();
     test(&mut table);
@@ -205,7 +221,26 @@ pub(crate) fn with_table(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenure_support::servers::mysql::on_both;
+    use tenure_client::StoreFault;
+    use tenure_support::ServerVersion;
+    use tenure_support::servers::mysql::{Server, on_both};
+
+    #[test]
+    fn messages_of_a_call_share_their_deadline_and_their_effects() {
+        with_table(&Server::start(ServerVersion::MariaDb), |table| {
+            // The first try ends with a conflict after a statement. The second one fails at once.
+            let sql = "create table t (id int); signal sqlstate '40001' set mysql_errno = 1213";
+            assert!(table.query(sql.to_owned()).unwrap_err().maybe_executed);
+
+            table.budget = Budget::new(Duration::from_millis(500));
+            let replies = [(); 3].map(|()| table.query("do sleep(0.3)".to_owned()));
+            let error = replies[2].as_ref().unwrap_err();
+            assert_eq!(
+                (error.fault, error.maybe_executed),
+                (StoreFault::Busy, false)
+            );
+        });
+    }
 
     #[test]
     fn failed_transaction_of_a_frozen_client_does_not_keep_its_rows_locked() {
@@ -217,9 +252,10 @@ mod tests {
                 let mut other = server.session();
                 other.sql(&format!("begin; {}", lock("b")));
                 // The transaction locks `a`, and fails on `b`. Like a frozen client, this one never reads the error.
-                table.timeout = Duration::from_millis(100);
+                let sql = begin([&b"a"[..], b"b"]) + "commit";
                 table
-                    .query(begin([&b"a"[..], b"b"]) + "commit")
+                    .connection
+                    .query(Duration::from_millis(100), sql)
                     .unwrap_err();
                 while server.sql("show global status like 'Innodb_row_lock_waits'") == ["0"] {}
                 server.sql(&format!("set innodb_lock_wait_timeout = 30; {}", lock("a")));

@@ -64,6 +64,8 @@ fn test_of_an_idle_connection_leaves_time_for_the_command() {
 fn failed_transaction_does_not_cost_the_connection() {
     with_slow_replies(|server, locks, held| {
         server.sql("drop table tenure_results");
+        // The last round trip decides how long the server waits for a rollback.
+        held.renew_now().unwrap();
         // The statement fails, which means that there is no result.
         assert!(!locks.forget("other").unwrap());
         held.abandon();
