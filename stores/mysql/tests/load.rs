@@ -37,16 +37,20 @@ fn many_fair_waiters_do_not_harm_the_holder_and_are_all_served() {
                 .acquire()
         };
         let held = acquire().unwrap();
+        let (mut admin, before) = (server.session(), status(server, "Connections"));
         thread::scope(|scope| {
             for _ in 0..WAITERS {
                 scope.spawn(|| assert!(acquire().unwrap().release().unwrap().confirmed));
             }
             wait_until("all wait", || {
-                server.sql("select token from tenure_queue").len() == WAITERS || !held.is_held()
+                admin.sql("select token from tenure_queue").len() == WAITERS || !held.is_held()
             });
             assert_eq!(held.lost_timeout(lease / 2), None);
             assert!(held.release().unwrap().confirmed);
         });
+        let logins = (status(server, "Connections") - before) as usize;
+        println!("{logins} logins");
+        assert_in_time!(logins < 5 * WAITERS);
     });
 }
 

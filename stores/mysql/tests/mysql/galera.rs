@@ -53,7 +53,7 @@ fn in_rounds(nodes: &[Server; 2], step: impl Fn(&BlockingLocks, u32) + Sync) {
 fn hold(witness: &Witness, request: BlockingRequest, limit: u32) {
     let lock = request.lease(LEASE).wait(LONG).acquire().unwrap();
     witness.watch(&lock.held(), limit, || _ = lock.renew_now().unwrap());
-    assert!(lock.release().unwrap().confirmed);
+    tenure_support::assert_in_time!(lock.release().unwrap().confirmed);
 }
 
 #[test]

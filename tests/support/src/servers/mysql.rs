@@ -200,6 +200,8 @@ fn program(kind: ServerVersion, data: &Path) -> Command {
         // When a server starts, it deletes all temporary tables in this folder, including those of other servers.
         .arg(format!("--tmpdir={}", data.parent().unwrap().display()))
         .args(["--user=root", "--innodb-buffer-pool-size=32M"])
+        // MariaDB queues only 80 connections by default, and a full Unix socket refuses more.
+        .arg("--back-log=1000")
         // Commits survive a killed server, but not a crash of the machine.
         .arg("--innodb-flush-log-at-trx-commit=2");
     match kind {
