@@ -52,6 +52,7 @@
 mod awaited_keys;
 mod client;
 pub(crate) mod engine_trait;
+mod failed_writes;
 mod one_session;
 mod pending;
 mod policy;

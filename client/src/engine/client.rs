@@ -18,7 +18,8 @@ use tenure_core::time::Tick;
 
 use super::awaited_keys::AwaitedKeys;
 use super::engine_trait::{Engine, PollingSettings, StoreError};
-use super::pending::Job;
+use super::failed_writes::FailedWrites;
+use super::pending::{Job, Try};
 use super::policy::{Policy, StoreKind};
 use super::queue::{FinishedJob, JobQueue, JobResult};
 use crate::api::locks::Locks;
@@ -82,6 +83,7 @@ pub(super) fn open_with_runner<R: Runtime, E: Engine>(
 pub(super) struct EngineClient<E: Engine> {
     leases: LeaseTable,
     queries: Queries,
+    failed_writes: FailedWrites,
     jobs: Arc<JobQueue<E>>,
     runner: Arc<dyn JobRunner>,
     policy: Policy,
@@ -119,6 +121,7 @@ impl<E: Engine> EngineClient<E> {
                 .with_timeouts(settings.connect_timeout, settings.reply_timeout)
                 .with_max_poll_interval(settings.max_poll_interval),
             queries: Queries::new(settings.names.clone(), timeout),
+            failed_writes: FailedWrites::default(),
             jobs,
             runner,
             policy: Policy::new(kind, &settings),
@@ -164,10 +167,19 @@ impl<E: Engine> EngineClient<E> {
             let Some(id) = self.queries.next_ready_query() else {
                 break;
             };
+            if self.failed_writes.defer(now, id, &self.queries) {
+                continue;
+            }
             if let Some(step) = self.queries.step(id).cloned() {
                 self.jobs.push(Job::Query(id, step), timeout);
             } else if let Some(step) = self.queries.result_step(id).cloned() {
-                self.jobs.push(Job::Result(id, step), timeout);
+                self.jobs.push(Job::Result(id, step, Try::First), timeout);
+            }
+        }
+        for &id in self.failed_writes.poll(now, &self.queries) {
+            if let Some(step) = self.queries.result_step(id).cloned() {
+                self.jobs
+                    .push(Job::Result(id, step, Try::AfterFailure), timeout);
             }
         }
         let waits_until = self.leases.has_waiters_in_backoff();
@@ -267,10 +279,20 @@ impl<E: Engine> EngineClient<E> {
             JobResult::ResultsFinished(ids, Ok(answers)) => {
                 self.policy.handle_reply();
                 for (id, answer) in ids.into_iter().zip(answers) {
+                    self.failed_writes.handle_reply(id, &self.queries);
                     self.queries.handle_result_reply(id, answer);
                 }
             }
             JobResult::ResultsFinished(ids, Err(error)) => {
+                let is_refusal = matches!(
+                    error.fault,
+                    StoreFault::Busy | StoreFault::Full | StoreFault::Unsupported
+                );
+                let writes = &mut self.failed_writes;
+                ids.iter().for_each(|id| writes.handle_no_reply(*id));
+                if is_refusal && writes.handle_refusal(now, sent_at, &ids, &self.queries) {
+                    return;
+                }
                 for id in ids {
                     self.handle_query_error(now, id, error.clone());
                 }
@@ -394,7 +416,8 @@ impl<E: Engine> EngineClient<E> {
                     };
                     self.leases.handle_reply(now, &op, now, reply);
                 }
-                Job::Query(id, _) | Job::Result(id, _) => {
+                Job::Query(id, _) | Job::Result(id, ..) => {
+                    self.failed_writes.handle_no_reply(id);
                     self.queries.handle_no_reply(id, false, fault)
                 }
                 Job::Open | Job::CheckForChanges => {}
@@ -422,7 +445,7 @@ fn is_attempt(op: &Op) -> bool {
 /// Removes the pending step of a query from the queue `jobs`. Returns `false` if that step has already started to run.
 fn withdraw_query<E: Engine>(jobs: &JobQueue<E>, id: QueryId) -> bool {
     let is_job_of_query =
-        |job: &Job| matches!(job, Job::Query(queued, _) | Job::Result(queued, _) if *queued == id);
+        |job: &Job| matches!(job, Job::Query(queued, _) | Job::Result(queued, ..) if *queued == id);
     jobs.withdraw(is_job_of_query)
 }
 
@@ -477,7 +500,17 @@ impl<E: Engine> Machine for EngineClient<E> {
         let reopen_at = self.policy.opens_at(&self.leases);
         let leases = self.leases.timer().at(now);
         let queries = self.queries.timer().at(now);
-        let times = [reopen_at, self.change_poll_due_at(), leases, queries];
+        let writes = self
+            .failed_writes
+            .due_at()
+            .filter(|_| self.policy.is_open());
+        let times = [
+            reopen_at,
+            self.change_poll_due_at(),
+            leases,
+            queries,
+            writes,
+        ];
         times.into_iter().flatten().min().unwrap_or(Tick::MAX)
     }
 

@@ -109,6 +109,9 @@ pub trait Engine: Send + 'static {
     /// Changes the stored results of these keys, in the given order, and returns the reply to each change. Results are apart from locks:
     /// they outlive a release, and no other method shows them. The store deletes expired ones in time. Default: fails.
     ///
+    /// Wait only briefly for a locked row. After [`StoreFault::Busy`], [`StoreFault::Full`] or
+    /// [`StoreFault::Unsupported`], the client splits the batch to find the change that fails.
+    ///
     /// # Errors
     /// Returns an error if a change failed. The client may then repeat all changes that have a token.
     fn change_results(

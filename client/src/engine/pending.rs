@@ -14,8 +14,14 @@ use tenure_core::names::Names;
 use tenure_core::queries::{QueryId, QueryStep, ResultStep};
 use tenure_core::store::OwnedCommand;
 
+use crate::once::MAX_RESULT_SIZE;
+
 /// The largest batch of other jobs than renewals. This limits how long a renewal has to wait.
 const MAX_OTHER_JOBS: usize = 256;
+/// A batch of results ends at this size. Stores copy them several times, often as hexadecimal text.
+const MAX_WRITTEN_BYTES: usize = 1 << 20;
+/// The same for reads, each of which counts as the largest result. Few of them are that large.
+const MAX_READ_BYTES: usize = 4 << 20;
 
 /// A blocking call to the store. The store can be a file or a database, for example.
 pub(super) enum Job {
@@ -24,10 +30,34 @@ pub(super) enum Job {
     CheckForChanges,
     Execute(Op, Box<OwnedCommand>),
     Query(QueryId, QueryStep),
-    Result(QueryId, ResultStep),
+    Result(QueryId, ResultStep, Try),
+}
+
+/// Whether a step is one of the [failed writes](super::failed_writes).
+#[derive(PartialEq, Eq)]
+pub(super) enum Try {
+    First,
+    AfterFailure,
 }
 
 impl Job {
+    /// Returns the bytes of the result that this job may transfer, and the limit for its batch.
+    fn size_and_limit(&self) -> (usize, usize) {
+        let Job::Result(_, step, _) = self else {
+            return (0, usize::MAX);
+        };
+        let Some(change) = &step.change else {
+            return (MAX_RESULT_SIZE, MAX_READ_BYTES);
+        };
+        let size = change.value.as_ref().map_or(0, |(value, _)| value.len());
+        (size, MAX_WRITTEN_BYTES)
+    }
+
+    /// Returns whether the jobs that join this one may run before `other`.
+    fn overtakes(&self, other: &Job) -> bool {
+        self.is_command() || matches!((self, other), (Job::Result(..), Job::Result(..)))
+    }
+
     fn is_renewal(&self) -> bool {
         let Job::Execute(op, _) = self else {
             return false;
@@ -48,11 +78,14 @@ impl Job {
         match (self, next) {
             (Job::Execute(..), Job::Execute(..)) => true,
             (Job::Query(_, QueryStep::Read { .. }), Job::Query(_, QueryStep::Read { .. })) => true,
-            (Job::Result(_, first), Job::Result(_, next)) => match (&first.change, &next.change) {
-                // Changes fail together, and a removal that fails must not cost a holder its result.
-                (Some(first), Some(next)) => first.token.is_some() && next.token.is_some(),
-                (first, next) => first.is_none() && next.is_none(),
-            },
+            (Job::Result(.., first), Job::Result(.., next)) if first != next => false,
+            (Job::Result(_, first, _), Job::Result(_, next, _)) => {
+                match (&first.change, &next.change) {
+                    // Changes fail together, and a removal that fails must not cost a holder its result.
+                    (Some(first), Some(next)) => first.token.is_some() && next.token.is_some(),
+                    (first, next) => first.is_none() && next.is_none(),
+                }
+            }
             _ => false,
         }
     }
@@ -131,6 +164,9 @@ impl PendingJobs {
     ) -> Vec<(Job, Duration)> {
         let (mut batch, mut overtaken) = (Vec::from_iter(self.others.pop_front()), Vec::new());
         let mut overtaken_keys = BTreeSet::new();
+        let (mut bytes, max_bytes) = batch
+            .first()
+            .map_or((0, 0), |(job, _)| job.size_and_limit());
         while let (Some((first, _)), Some((next, _))) = (batch.first(), self.others.front()) {
             let mut joins = first.joins(next);
             if let (true, Job::Execute(_, command)) = (joins && has_session_locks, next) {
@@ -142,13 +178,43 @@ impl PendingJobs {
             }
             match joins {
                 _ if batch.len() == max_size || overtaken_keys.len() > max_size => break,
-                true => batch.extend(self.others.pop_front()),
-                false if first.is_command() => overtaken.extend(self.others.pop_front()),
+                _ if bytes >= max_bytes => break,
+                true => {
+                    bytes += next.size_and_limit().0;
+                    batch.extend(self.others.pop_front());
+                }
+                false if first.overtakes(next) => overtaken.extend(self.others.pop_front()),
                 false => break,
             }
         }
         let overtaken = overtaken.into_iter().rev();
         overtaken.for_each(|job| self.others.push_front(job));
         batch
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tenure_core::queries::{Queries, ResultChange};
+    use tenure_core::time::Tick;
+
+    use super::*;
+
+    #[test]
+    fn batches_of_results_are_limited_by_their_bytes() {
+        let names = Names::new("lock:", "me").unwrap();
+        let mut queries = Queries::new(names.clone(), Duration::MAX);
+        let value = (vec![0; MAX_RESULT_SIZE].into(), Duration::MAX);
+        let write = ResultChange::by_holder("token".into(), Some(value));
+        let mut jobs = PendingJobs::default();
+        for change in [Some(write), None].into_iter().cycle().take(200) {
+            let id = queries
+                .start_result_query(Tick::ZERO, b"a", change)
+                .unwrap();
+            let step = queries.result_step(id).unwrap().clone();
+            jobs.push(Job::Result(id, step, Try::First), Duration::MAX);
+        }
+        let sizes = [(); 2].map(|()| jobs.next_batch(1_000, false, &names).unwrap().0.len());
+        assert_eq!(sizes, [16, 64]);
     }
 }

@@ -388,7 +388,9 @@ fn add_queues(
 fn execute_result_steps(engine: &mut impl Engine, jobs: Vec<Job>, timeout: Duration) -> JobResult {
     let (mut ids, mut keys, mut changes) = (Vec::new(), Vec::new(), Vec::new());
     for job in jobs {
-        let Job::Result(id, step) = job else { continue };
+        let Job::Result(id, step, _) = job else {
+            continue;
+        };
         ids.push(id);
         match step.change {
             Some(change) => changes.push((step.key, change)),

@@ -11,7 +11,7 @@ use tenure_client::{DatabaseUrl, Error, Reason};
 use crate::error::{self, MySqlError};
 
 /// The size of the largest message, in bytes. Servers accept 16 MiB by default.
-const MAX_MESSAGE: usize = 16 << 20;
+pub(crate) const MAX_MESSAGE: usize = 16 << 20;
 /// The idle time after which TCP checks the connection of a session.
 const KEEPALIVE: Duration = Duration::from_secs(10);
 

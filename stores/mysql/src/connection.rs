@@ -15,7 +15,7 @@ use tenure_client::StoreFault;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::time;
 
-use crate::address::Address;
+use crate::address::{Address, MAX_MESSAGE};
 use crate::cluster::{Cluster, all_or_nothing};
 use crate::error::{self, MySqlError};
 use crate::signal::Signals;
@@ -55,6 +55,8 @@ pub(crate) struct MySqlConnection {
     pub(crate) cluster: Option<Cluster>,
     /// How long the last successful message for the tables took.
     pub(crate) round_trip: Duration,
+    /// The server ends the connection if a message has more bytes than this.
+    pub(crate) max_message: usize,
     /// When this future is ready, [`query`](MySqlConnection::query) gives up as after a timeout, and removes it.
     pub(crate) interrupt: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
     /// The id of the session that the server sent when the client connected.
@@ -95,6 +97,7 @@ impl MySqlConnection {
             signals: Signals::default(),
             cluster: None,
             round_trip: Duration::ZERO,
+            max_message: MAX_MESSAGE,
             interrupt: None,
             announced_id: 0,
         };
@@ -174,12 +177,16 @@ impl MySqlConnection {
                 });
             }
         }
-        let SessionState::Idle(conn) = mem::replace(&mut self.session, SessionState::Closed) else {
-            return Err(error::closed());
-        };
         let sql = match sql.strip_prefix(BEGIN) {
             Some(statements) => in_transaction(statements, self.cluster, self.round_trip),
             None => sql,
+        };
+        // One more byte says that the message is a query.
+        if sql.len() + 1 >= self.max_message {
+            return Err(error::too_large(sql.len()));
+        }
+        let SessionState::Idle(conn) = mem::replace(&mut self.session, SessionState::Closed) else {
+            return Err(error::closed());
         };
         let rollback_at = Arc::new(OnceLock::new());
         self.session = SessionState::Busy(Box::pin(execute(conn, sql, Arc::clone(&rollback_at))));
@@ -218,8 +225,10 @@ impl MySqlConnection {
             }
         };
         let (conn, answer) = drive(runtime, in_time).ok()??;
+        // A statement with `nowait` fails in the same way, but delays nothing.
+        let has_waited = self.idle_time() > MAX_ROW_WAIT / 4;
         self.used_at = Instant::now();
-        if answer.as_ref().is_err_and(error::is_lock_timeout) {
+        if has_waited && answer.as_ref().is_err_and(error::is_lock_timeout) {
             self.blocked_at = Some(self.used_at);
         }
         self.session = conn.map_or(SessionState::Closed, SessionState::Idle);

@@ -299,6 +299,12 @@ pub(crate) fn out_of_time(was_blocked: bool) -> MySqlError {
     MySqlError::new(StoreFault::Busy, text)
 }
 
+/// Returns the error for a message that was not sent, because the server would not accept it.
+pub(crate) fn too_large(bytes: usize) -> MySqlError {
+    let text = format!("raise max_allowed_packet on the server: a message has {bytes} bytes");
+    MySqlError::new(StoreFault::Unsupported, text)
+}
+
 /// Returns the error for an attempt to connect that has timed out.
 pub(crate) fn connect_timed_out(timeout: Duration) -> MySqlError {
     let text =

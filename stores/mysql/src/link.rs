@@ -3,13 +3,15 @@
 //! A client that holds no exclusive lock lends its main connection to the wait, so a process that only waits needs one connection. If the
 //! program makes another request meanwhile, the client opens a new main connection.
 
+use std::collections::HashSet;
 use std::mem;
+use std::slice::Chunks;
 use std::time::{Duration, Instant};
 
 use tenure_client::StoreFault;
-use tenure_client::engine::{ChangeNotifier, ServerClock};
+use tenure_client::engine::{Bytes, ChangeNotifier, ServerClock};
 
-use crate::address::Address;
+use crate::address::{Address, MAX_MESSAGE};
 use crate::budget::Budget;
 use crate::connection::MySqlConnection;
 use crate::error::{self, MySqlError};
@@ -29,6 +31,10 @@ pub(crate) struct Link {
     pub(crate) clock: ServerClock,
     pub(crate) notifier: ChangeNotifier,
     pub(crate) creates_tables: bool,
+    /// The keys whose rows another transaction has locked recently.
+    pub(crate) locked_keys: HashSet<Bytes>,
+    /// The limit of the main connection, which is also needed while that is lent.
+    max_message: usize,
     reply_timeout: Duration,
     /// The main connection, or the reason why there is none. Jobs that were queued after a failed attempt to connect return this error.
     main: Result<MySqlConnection, MySqlError>,
@@ -50,6 +56,8 @@ impl Link {
             clock: ServerClock::default(),
             notifier: ChangeNotifier::new(|| ()),
             creates_tables,
+            locked_keys: HashSet::new(),
+            max_message: MAX_MESSAGE,
             reply_timeout,
             main: Err(error::closed()),
             spare: None,
@@ -83,7 +91,14 @@ impl Link {
             .as_ref()
             .is_some_and(|(at, _)| at.elapsed() < RESTORE_TIME);
         table.prepare(self.creates_tables && !is_restoring)?;
+        self.max_message = connection.max_message;
         Ok(connection)
+    }
+
+    /// Splits items into parts that fit into a message. `size` is the most bytes that one needs.
+    pub(crate) fn split<'a, T>(&self, items: &'a [T], size: fn(&T) -> usize) -> Chunks<'a, T> {
+        let largest = items.iter().map(size).max().unwrap_or(1);
+        items.chunks((self.max_message / largest).max(1))
     }
 
     /// Returns the main connection, unless it is closed or lent.

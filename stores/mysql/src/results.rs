@@ -10,17 +10,24 @@ use tenure_client::StoreFault;
 use tenure_client::engine::{Bytes, ResultChange};
 
 use crate::cluster::claim;
+use crate::connection::BEGIN;
 use crate::error::{self, MySqlError};
 use crate::long_key::stored;
-use crate::table::{Hex, MySqlTable, NOW, begin, bytes, column, list, micros, number};
+use crate::table::{Hex, MySqlTable, NOW, bytes, column, list, micros, number};
 
-/// The largest number of changes in one message. Servers accept 16 MiB by default, and a result can take 128 KiB as text.
-pub(crate) const MAX_CHANGES: usize = 100;
 /// How many results one statement of a sweep deletes.
 const SWEEP_STEP: usize = 500;
 /// For how long a message is repeated after a locked row, and the pause before each repetition.
 const REPEAT_FOR: Duration = Duration::from_millis(100);
 const RETRY_DELAY: Duration = Duration::from_millis(5);
+/// The same as [`REPEAT_FOR`] for the changes of holders, who try again anyway.
+const REPEAT_FOR_HOLDERS: Duration = Duration::from_millis(20);
+
+/// Returns how many bytes a message needs at most for a read or a change.
+pub(crate) fn message_size(key: &[u8], change: Option<&ResultChange>) -> usize {
+    let value = change.and_then(|change| change.value.as_ref());
+    2_048 + 2 * (5 * key.len() + value.map_or(0, |(value, _)| value.len()))
+}
 
 pub(crate) fn read(
     table: &mut MySqlTable<'_>,
@@ -51,11 +58,16 @@ pub(crate) fn change(
         .iter()
         .map(|(key, change)| statements(&stored(key), change));
     let keys = || held.iter().map(|key| &**key);
-    let sql = begin(keys())
+    let sql = BEGIN.to_owned()
+        + &String::from_iter(keys().map(lock_rows))
         + &claim(table.connection.cluster, keys(), "true")
         + &String::from_iter(statements)
         + "commit";
-    let until = Instant::now() + REPEAT_FOR;
+    let repeat_for = match held.is_empty() {
+        true => REPEAT_FOR,
+        false => REPEAT_FOR_HOLDERS,
+    };
+    let until = Instant::now() + repeat_for;
     loop {
         match table.query(sql.clone()) {
             Err(error) if Instant::now() < until && error::is_lock_timeout(&error) => {
@@ -64,6 +76,18 @@ pub(crate) fn change(
             rows => return Ok(rows?.iter_mut().map(|row| number(row, 0) == 1).collect()),
         }
     }
+}
+
+/// Returns the statements that lock the rows of a lock and of its result, or fail. The shortest
+/// wait would delay all other commands by a second. On MySQL, only the hint ends the wait for a table.
+fn lock_rows(name: &[u8]) -> String {
+    let lock = |table| {
+        format!(
+            "select /*+ max_execution_time(100) */ count(*) into @locked from {table} where name = {} for update nowait;",
+            Hex(name)
+        )
+    };
+    lock("tenure_results") + &lock("tenure_locks")
 }
 
 /// Returns the statements of a change. They select its reply.
@@ -126,6 +150,10 @@ pub(crate) fn is_missing(error: &MySqlError) -> bool {
 ///
 /// The server does not tell a user without privileges whether the table exists. For a read, it then counts as missing.
 pub(crate) fn explain(error: MySqlError, is_read: bool) -> MySqlError {
+    if error::is_lock_timeout(&error) || error::is_time_limit(&error) && !is_read {
+        let text = "end the transaction or the backup that has locked tenure_results, tenure_locks or a row of them".to_owned();
+        return MySqlError { text, ..error };
+    }
     let is_denied = error.fault == StoreFault::Denied && error.names_table("tenure_results");
     let text = if is_missing(&error) || is_denied && is_read {
         format!("{}, and grant what it shows", tenure_client::once::NO_TABLE)

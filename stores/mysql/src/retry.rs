@@ -39,8 +39,17 @@ pub(crate) fn execute(link: &mut Link, message: Message, mut pending: Pending<'_
     let blocked_at = link
         .connection()
         .and_then(|connection| connection.blocked_at());
-    let mut has_checked_rows =
-        !is_renewal && blocked_at.is_some_and(|at| at.elapsed() < AVOID_LOCKED_ROWS_FOR);
+    let was_blocked = blocked_at.is_some_and(|at| at.elapsed() < AVOID_LOCKED_ROWS_FOR);
+    if !was_blocked {
+        link.locked_keys.clear();
+    }
+    // A holder depends on its renewals, so only their own rows shorten their wait.
+    let mut has_checked_rows = match is_renewal {
+        true => pending
+            .iter()
+            .any(|(command, _)| link.locked_keys.contains(command.key)),
+        false => was_blocked,
+    };
     if has_checked_rows {
         fail_locked(link, &mut pending, budget, false);
     }
@@ -118,7 +127,10 @@ fn fail_locked(
         table.locked_rows(locked)
     });
     let (error, locked): (_, Option<HashSet<Bytes>>) = match locked {
-        Ok(locked) => (error::locked_row(), Some(locked)),
+        Ok(locked) => {
+            link.locked_keys.extend(locked.iter().cloned());
+            (error::locked_row(), Some(locked))
+        }
         Err(error) if error::is_lock_timeout(&error) => (error::locked_table(error), None),
         // An earlier statement is still waiting, or has used up the time.
         Err(error) if error.fault == StoreFault::Busy => (error, None),

@@ -2,10 +2,11 @@
 
 use tenure_client::StoreFault;
 
+use crate::address::MAX_MESSAGE;
 use crate::cluster::{Cluster, FIND_CLUSTER};
 use crate::error::{self, MySqlError};
 use crate::results;
-use crate::table::{DAY_US, IS_READ_ONLY, MySqlTable, NOW, number};
+use crate::table::{DAY_US, IS_READ_ONLY, MySqlTable, NOW, number, value};
 
 /// The statement that creates the table for [results](crate::results). Locks work without it.
 macro_rules! create_results {
@@ -133,7 +134,8 @@ impl MySqlTable<'_> {
     fn set_up_session(&mut self) -> Result<FoundTables, MySqlError> {
         let sql = format!(
             "{SETTINGS}select {IS_READ_ONLY}, {NOW}, count(nullif(table_name, 'tenure_results')), count(nullif(engine, 'InnoDB')),
-              connection_id(), sum(table_name = 'tenure_results') from information_schema.tables where table_schema = database() and table_name in {TABLES};
+              connection_id(), sum(table_name = 'tenure_results'), least(@@max_allowed_packet, {MAX_MESSAGE})
+            from information_schema.tables where table_schema = database() and table_name in {TABLES};
             {FIND_CLUSTER}"
         );
         let (mut rows, has_user_locks) =
@@ -150,6 +152,7 @@ impl MySqlTable<'_> {
             let text = "use the storage engine InnoDB for the tables of Tenure; other engines may not lock rows";
             return Err(MySqlError::new(StoreFault::Unusable, text));
         }
+        self.connection.max_message = value(row, 6).unwrap_or(MAX_MESSAGE);
         self.connection.cluster = Cluster::of_rows(variables);
         if let Some(cluster) = self.connection.cluster {
             self.query(cluster.settings().to_owned())?;

@@ -29,8 +29,6 @@ use crate::watch::{INTERVAL_WITH_SIGNAL, MIN_INTERVAL, WatchedKeys};
 
 /// The largest number of commands in one call.
 const BATCH: usize = 1_000;
-/// The largest total size of the keys in one message. Statements repeat a key many times, and servers accept 16 MiB by default.
-const MAX_KEY_BYTES: usize = 128 << 10;
 /// How many commands are executed between two deletions of old rows.
 const SWEEP_EVERY: usize = 10_000;
 /// The shortest time between two deletions of old rows, each of which reads the whole table.
@@ -226,11 +224,11 @@ impl Engine for MySql {
             .iter()
             .zip(&keys)
             .map(|(command, key)| Command { key, ..*command });
-        let (commands, longest_key) = (
-            Vec::from_iter(commands),
-            keys.iter().map(|key| key.len()).max(),
-        );
-        let batches = commands.chunks(MAX_KEY_BYTES.div_ceil(longest_key.unwrap_or(0).max(1)));
+        let commands = Vec::from_iter(commands);
+        // Statements repeat a key many times, and are long even for a short one.
+        let batches = self
+            .link
+            .split(&commands, |command| 128 * command.key.len().max(128));
         batches
             .flat_map(|batch| self.execute_batch(batch, budget))
             .collect()
@@ -314,9 +312,14 @@ impl Engine for MySql {
         keys: &[Bytes],
         timeout: Duration,
     ) -> Result<Vec<Option<Bytes>>, StoreError> {
-        Ok(self.query_results(Budget::new(timeout), true, |table| {
-            results::read(table, keys)
-        })?)
+        let (mut found, budget) = (Vec::new(), Budget::new(timeout));
+        for keys in self
+            .link
+            .split(keys, |key| results::message_size(key, None))
+        {
+            found.extend(self.query_results(budget, true, |table| results::read(table, keys))?);
+        }
+        Ok(found)
     }
 
     fn change_results(
@@ -325,7 +328,9 @@ impl Engine for MySql {
         timeout: Duration,
     ) -> Result<Vec<bool>, StoreError> {
         let (mut replies, budget) = (Vec::new(), Budget::new(timeout));
-        for changes in changes.chunks(results::MAX_CHANGES) {
+        for changes in self.link.split(changes, |(key, change)| {
+            results::message_size(key, Some(change))
+        }) {
             replies.extend(
                 self.query_results(budget, false, |table| results::change(table, changes))?,
             );

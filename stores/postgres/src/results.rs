@@ -2,13 +2,19 @@
 
 pub(crate) mod in_transaction;
 
+use std::time::Duration;
+
 use tenure_client::StoreFault;
 use tenure_client::engine::{Bytes, ResultChange};
 
 use crate::batch::SHORT_LOCK_TIMEOUT;
 use crate::error::{Cause, PostgresError};
-use crate::message::{self, MAX_LOCK_TIMEOUT, Message, bytes, hex, list, number};
+use crate::message::{self, Message, bytes, hex, list, number};
 use crate::table::{PostgresTable, micros, now};
+
+/// How long a holder's change waits for a locked row or table. A transaction of the user can lock
+/// them for long, all other commands wait meanwhile, and the holder tries again anyway.
+const HOLDER_LOCK_TIMEOUT: Duration = Duration::from_millis(20);
 
 const READ: &str = concat!(
     "select (select encode(value, 'hex') from tenure_results where key = k.key and until_us > ",
@@ -55,9 +61,8 @@ pub(crate) fn change(
     table: &PostgresTable<'_>,
     changes: &[(Bytes, ResultChange)],
 ) -> Result<Vec<bool>, PostgresError> {
-    // A transaction of the user can keep the row of a result locked for long. Only a holder has a reason to delay other commands.
     let lock_timeout = match changes.iter().any(|(_, change)| change.token.is_some()) {
-        true => MAX_LOCK_TIMEOUT,
+        true => HOLDER_LOCK_TIMEOUT,
         false => SHORT_LOCK_TIMEOUT,
     };
     let mut message = Message::new(table.connection, lock_timeout.min(table.timeout / 4 * 3));
@@ -89,11 +94,15 @@ pub(crate) fn no_table() -> PostgresError {
     PostgresError::new(StoreFault::Unsupported, tenure_client::once::NO_TABLE)
 }
 
-/// Keeps a missing privilege for this table from ending the connection.
+/// Names this table in an error, and keeps a missing privilege for it from ending the connection.
 pub(crate) fn explain(error: PostgresError) -> PostgresError {
     let advice = "grant this user select, insert, update and delete on tenure_results, as `tenure schema` shows";
-    match error.cause == Cause::ResultsDenied {
-        true => PostgresError::new(StoreFault::Unsupported, advice),
-        false => error,
+    match error.cause {
+        Cause::ResultsDenied => PostgresError::new(StoreFault::Unsupported, advice),
+        Cause::Locked => PostgresError::new(
+            StoreFault::Busy,
+            "end the transaction that has locked tenure_results, tenure_locks or a row of them",
+        ),
+        _ => error,
     }
 }

@@ -2,6 +2,8 @@
 
 #[path = "databases/load.rs"]
 mod load;
+#[path = "databases/result_batches.rs"]
+mod result_batches;
 #[path = "databases/results.rs"]
 mod results;
 #[path = "databases/session_faults.rs"]
