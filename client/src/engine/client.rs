@@ -163,7 +163,9 @@ impl<E: Engine> EngineClient<E> {
             }
         }
         // If the connection to the store has failed, hold back the queries until the client has reconnected.
-        while self.policy.is_open() || self.policy.is_healthy() {
+        while (self.policy.is_open() || self.policy.is_healthy())
+            && self.jobs.has_room_for_queries()
+        {
             let Some(id) = self.queries.next_ready_query() else {
                 break;
             };

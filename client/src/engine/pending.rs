@@ -41,16 +41,23 @@ pub(super) enum Try {
 }
 
 impl Job {
+    fn written_bytes(&self) -> usize {
+        let Job::Result(_, step, _) = self else {
+            return 0;
+        };
+        let value = step
+            .change
+            .as_ref()
+            .and_then(|change| change.value.as_ref());
+        value.map_or(0, |(value, _)| value.len())
+    }
+
     /// Returns the bytes of the result that this job may transfer, and the limit for its batch.
     fn size_and_limit(&self) -> (usize, usize) {
-        let Job::Result(_, step, _) = self else {
-            return (0, usize::MAX);
-        };
-        let Some(change) = &step.change else {
-            return (MAX_RESULT_SIZE, MAX_READ_BYTES);
-        };
-        let size = change.value.as_ref().map_or(0, |(value, _)| value.len());
-        (size, MAX_WRITTEN_BYTES)
+        match self {
+            Job::Result(_, step, _) if step.change.is_none() => (MAX_RESULT_SIZE, MAX_READ_BYTES),
+            _ => (self.written_bytes(), MAX_WRITTEN_BYTES),
+        }
     }
 
     /// Returns whether the jobs that join this one may run before `other`.
@@ -99,6 +106,8 @@ pub(super) struct PendingJobs {
     /// Whether the last batch contained all renewals that were due. With many locks, the next one is due before the reply arrives, so the
     /// other jobs need a turn.
     is_turn_of_others: bool,
+    /// The size of the results that `others` write.
+    written_bytes: usize,
 }
 
 impl PendingJobs {
@@ -106,7 +115,14 @@ impl PendingJobs {
         self.renewals.is_empty() && self.others.is_empty()
     }
 
+    /// Returns whether less than a batch of results is queued. More would delay later commands, and
+    /// each job has a copy of its result.
+    pub(super) fn has_room_for_queries(&self) -> bool {
+        self.written_bytes < MAX_WRITTEN_BYTES
+    }
+
     pub(super) fn push(&mut self, job: Job, timeout: Duration) {
+        self.written_bytes += job.written_bytes();
         match job.is_renewal() {
             true => self.renewals.push_back((job, timeout)),
             false => self.others.push_back((job, timeout)),
@@ -119,7 +135,9 @@ impl PendingJobs {
             .into_iter()
             .any(|jobs| {
                 let index = jobs.iter().position(|(job, _)| matches(job));
-                index.and_then(|index| jobs.remove(index)).is_some()
+                let removed = index.and_then(|index| jobs.remove(index));
+                self.written_bytes -= removed.as_ref().map_or(0, |(job, _)| job.written_bytes());
+                removed.is_some()
             })
     }
 
@@ -129,7 +147,7 @@ impl PendingJobs {
         let (requests, kept): (VecDeque<_>, _) = jobs.partition(|(job, _)| {
             matches!(job, Job::Execute(..) | Job::Query(..) | Job::Result(..))
         });
-        self.others = kept;
+        (self.others, self.written_bytes) = (kept, 0);
         requests.into_iter().map(|(job, _)| job).collect()
     }
 
@@ -189,6 +207,10 @@ impl PendingJobs {
         }
         let overtaken = overtaken.into_iter().rev();
         overtaken.for_each(|job| self.others.push_front(job));
+        self.written_bytes -= batch
+            .iter()
+            .map(|(job, _)| job.written_bytes())
+            .sum::<usize>();
         batch
     }
 }
@@ -216,5 +238,8 @@ mod tests {
         }
         let sizes = [(); 2].map(|()| jobs.next_batch(1_000, false, &names).unwrap().0.len());
         assert_eq!(sizes, [16, 64]);
+        assert!(!jobs.has_room_for_queries());
+        while jobs.withdraw(|_| true) {}
+        assert_eq!(jobs.written_bytes, 0);
     }
 }

@@ -105,6 +105,10 @@ impl<E: Engine> JobQueue<E> {
         (self.clock)()
     }
 
+    pub(super) fn has_room_for_queries(&self) -> bool {
+        lock(&self.state).jobs.has_room_for_queries()
+    }
+
     pub(super) fn push(&self, job: Job, timeout: Duration) {
         lock(&self.state).jobs.push(job, timeout);
     }
