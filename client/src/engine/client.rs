@@ -286,13 +286,10 @@ impl<E: Engine> EngineClient<E> {
                 }
             }
             JobResult::ResultsFinished(ids, Err(error)) => {
-                let is_refusal = matches!(
-                    error.fault,
-                    StoreFault::Busy | StoreFault::Full | StoreFault::Unsupported
-                );
-                let writes = &mut self.failed_writes;
-                ids.iter().for_each(|id| writes.handle_no_reply(*id));
-                if is_refusal && writes.handle_refusal(now, sent_at, &ids, &self.queries) {
+                if self
+                    .failed_writes
+                    .handle_error(now, sent_at, &ids, error.fault, &self.queries)
+                {
                     return;
                 }
                 for id in ids {

@@ -9,6 +9,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
+use tenure_core::error::StoreFault;
 use tenure_core::queries::{Queries, QueryId};
 use tenure_core::store::Bytes;
 use tenure_core::time::Tick;
@@ -72,22 +73,29 @@ impl FailedWrites {
         }
     }
 
-    /// Call this for each query that has failed or was withdrawn.
+    /// Call this for each query that was withdrawn.
     pub(super) fn handle_no_reply(&mut self, id: QueryId) {
         self.running.retain(|running| *running != id);
     }
 
-    /// Handles a call that has failed on a working connection. Returns whether its queries will be
-    /// repeated. Otherwise, they must get the error.
-    pub(super) fn handle_refusal(
+    /// Returns whether the queries of a failed call will be repeated. If not, they get the error.
+    pub(super) fn handle_error(
         &mut self,
         now: Tick,
         sent_at: Tick,
         ids: &[QueryId],
+        fault: StoreFault,
         queries: &Queries,
     ) -> bool {
         let keys = Vec::from_iter(ids.iter().filter_map(|id| written_key(*id, queries)));
-        if keys.is_empty() {
+        self.running.retain(|id| !ids.contains(id));
+        let may_concern_one_key = match fault {
+            StoreFault::Busy | StoreFault::Full => !keys.is_empty(),
+            // A damaged record also fails a batch of reads. A removal is never in a batch.
+            StoreFault::Unsupported => true,
+            _ => false,
+        };
+        if !may_concern_one_key {
             return false;
         }
         self.keys.retain(|_, until| *until > now);
@@ -108,4 +116,54 @@ impl FailedWrites {
 fn written_key(id: QueryId, queries: &Queries) -> Option<&Bytes> {
     let step = queries.result_step(id)?;
     step.change.as_ref()?.token.as_ref().map(|_| &step.key)
+}
+
+#[cfg(test)]
+mod tests {
+    use tenure_core::names::Names;
+    use tenure_core::queries::{Answer, ResultChange};
+
+    use super::*;
+
+    const CALL: Duration = Duration::from_millis(20);
+
+    #[test]
+    fn only_the_cause_of_a_failure_gets_the_error() {
+        let write = ResultChange::by_holder("token".into(), None);
+        for (change, fault) in [
+            (Some(write), StoreFault::Busy),
+            (None, StoreFault::Unsupported),
+        ] {
+            let mut queries = Queries::new(Names::new("lock:", "me").unwrap(), Duration::MAX);
+            let (mut writes, mut now) = (FailedWrites::default(), Tick::ZERO);
+            let ids = [b"a", b"b", b"c", b"d", b"e"].map(|name| {
+                queries
+                    .start_result_query(now, name, change.clone())
+                    .unwrap()
+            });
+            let (mut batch, mut failed, mut succeeded) = (ids.to_vec(), Vec::new(), 0);
+            while !batch.is_empty() {
+                if batch.contains(&ids[1]) {
+                    if !writes.handle_error(now + CALL, now, &batch, fault, &queries) {
+                        failed.extend(batch);
+                    }
+                    assert!(writes.poll(now + CALL, &queries).is_empty(), "no pause");
+                } else {
+                    for id in batch {
+                        writes.handle_reply(id, &queries);
+                        queries.handle_result_reply(id, Answer::ResultChanged(true));
+                        succeeded += 1;
+                    }
+                }
+                now = writes.due_at().unwrap_or(now);
+                batch = writes.poll(now, &queries).to_vec();
+            }
+            assert_eq!((failed, succeeded), (vec![ids[1]], 4));
+            let are_deferred = [b"a", b"b"].map(|name| {
+                let id = queries.start_result_query(now, name, change.clone());
+                writes.defer(now, id.unwrap(), &queries)
+            });
+            assert_eq!(are_deferred, [false, change.is_some()]);
+        }
+    }
 }
