@@ -18,6 +18,10 @@ use crate::once::MAX_RESULT_SIZE;
 
 /// The largest batch of other jobs than renewals. This limits how long a renewal has to wait.
 const MAX_OTHER_JOBS: usize = 256;
+/// With a short timeout, such a batch has one job for each `TIME_PER_JOB`, but at least this many.
+/// A batch that a busy server cannot finish in time costs the connection, and then forms again.
+const MIN_OTHER_JOBS: usize = 48;
+const TIME_PER_JOB: Duration = Duration::from_millis(19);
 /// A batch of results ends at this size. Stores copy them several times, often as hexadecimal text.
 const MAX_WRITTEN_BYTES: usize = 1 << 20;
 /// The same for reads, each of which counts as the largest result. Few of them are that large.
@@ -164,7 +168,9 @@ impl PendingJobs {
     ) -> Option<(Vec<Job>, Duration)> {
         let others_go_first = mem::take(&mut self.is_turn_of_others) && !self.others.is_empty();
         let batch: Vec<_> = if self.renewals.is_empty() || others_go_first {
-            self.next_others(max_size.min(MAX_OTHER_JOBS), has_session_locks, names)
+            let in_time = self.others.front()?.1.div_duration_f32(TIME_PER_JOB) as usize;
+            let size = in_time.clamp(MIN_OTHER_JOBS, MAX_OTHER_JOBS);
+            self.next_others(max_size.min(size), has_session_locks, names)
         } else {
             self.is_turn_of_others = self.renewals.len() <= max_size;
             let size = self.renewals.len().min(max_size);
@@ -217,10 +223,26 @@ impl PendingJobs {
 
 #[cfg(test)]
 mod tests {
-    use tenure_core::queries::{Queries, ResultChange};
+    use tenure_core::queries::{Queries, Query, ResultChange};
     use tenure_core::time::Tick;
 
     use super::*;
+
+    #[test]
+    fn short_timeout_makes_batches_smaller() {
+        let names = Names::new("lock:", "me").unwrap();
+        let mut queries = Queries::new(names.clone(), Duration::MAX);
+        let query = Query::Inspect { name: b"a".into() };
+        let id = queries.start_query(Tick::ZERO, &query).unwrap();
+        let sizes = [0, 2, 5].map(Duration::from_secs).map(|timeout| {
+            let mut jobs = PendingJobs::default();
+            for _ in 0..300 {
+                jobs.push(Job::Query(id, queries.step(id).unwrap().clone()), timeout);
+            }
+            jobs.next_batch(1_000, false, &names).unwrap().0.len()
+        });
+        assert_eq!(sizes, [48, 105, 256]);
+    }
 
     #[test]
     fn batches_of_results_are_limited_by_their_bytes() {
