@@ -276,10 +276,16 @@ fn array(values: impl Iterator<Item = Option<impl std::fmt::Display>>) -> String
 }
 
 fn to_hex(value: &[u8]) -> String {
-    let digits = value.iter().flat_map(|byte| [byte >> 4, byte & 15]);
-    digits
-        .map(|digit| char::from(b"0123456789abcdef"[usize::from(digit)]))
-        .collect()
+    const DIGITS: &[u8; 16] = b"0123456789abcdef";
+    let mut text = vec![0; 2 * value.len()];
+    let (digits, mut at) = (&mut text[..], 0);
+    // Without optimizations, iterator adapters take seconds for a burst of large results.
+    for byte in value {
+        digits[at] = DIGITS[usize::from(*byte >> 4)];
+        digits[at + 1] = DIGITS[usize::from(*byte & 15)];
+        at += 2;
+    }
+    String::from_utf8(text).expect("the digits are ASCII")
 }
 
 pub(crate) fn integer(text: Option<&str>) -> i64 {
