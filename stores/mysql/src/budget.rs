@@ -16,7 +16,12 @@ pub(crate) struct Budget {
 
 impl Budget {
     pub(crate) fn new(timeout: Duration) -> Budget {
-        let deadline = Instant::now() + timeout;
+        Budget::for_steps(timeout, 1)
+    }
+
+    /// Allows the whole timeout for each of several steps.
+    pub(crate) fn for_steps(timeout: Duration, steps: u32) -> Budget {
+        let deadline = Instant::now() + steps * timeout;
         Budget { timeout, deadline }
     }
 

@@ -3,6 +3,7 @@
 use tenure_client::StoreFault;
 
 use crate::address::MAX_MESSAGE;
+use crate::budget::Budget;
 use crate::cluster::{Cluster, FIND_CLUSTER};
 use crate::error::{self, MySqlError};
 use crate::results;
@@ -68,6 +69,9 @@ pub(crate) const TABLES: &str =
 /// The user-level lock that lets one client at a time create the tables. Clients that all insert the same rows would block each other.
 const CREATING: &str = "concat('tenure:create:', crc32(ifnull(database(), '')))";
 
+/// The slow steps of creating the tables: the wait for other clients, the creation, and the checks.
+const CREATION_STEPS: u32 = 3;
+
 /// Which tables exist.
 struct FoundTables {
     has_lock_tables: bool,
@@ -87,6 +91,8 @@ impl MySqlTable<'_> {
         if found.has_lock_tables && self.has_transaction_rows()? {
             return Ok(());
         }
+        // First clients take turns, and one that gave up halfway would only queue up again.
+        self.budget = Budget::for_steps(self.budget.timeout, CREATION_STEPS);
         if !self.connection.signals.are_supported {
             return self.create_tables();
         }
