@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use tenure_client::{Config, LockOptions};
+use tenure_client::{Cause, Config, LockOptions};
 use tenure_conformance::backends::{Database, InDatabase};
 use tenure_support::assert_in_time;
 use tenure_support::{Proxy, Side};
@@ -110,10 +110,13 @@ fn rule_s7_locks_survive_while_many_threads_lock_other_names() {
                     }
                 });
             }
-            let lost = held[0].lost_timeout(lease);
+            let _ = held[0].lost_timeout(lease);
             is_over.store(true, Ordering::Relaxed);
-            assert_eq!(lost, None);
         });
-        assert!(held.iter().all(|lock| lock.is_held()));
+        for lock in &held {
+            let lost = lock.lost_timeout(Duration::ZERO).map(|lost| lost.cause);
+            assert_in_time!(!matches!(lost, Some(Cause::Expired { .. })));
+            assert_eq!(lost, None);
+        }
     });
 }
