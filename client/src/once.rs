@@ -132,7 +132,8 @@ impl Request {
     ///
     /// # Cancellation
     /// Dropping the future drops the work and releases the lock, so the work runs again. A web server does that when its client leaves: use
-    /// [`spawn_with`](Request::spawn_with) there. The result of finished work is stored in any case.
+    /// [`spawn_with`](Request::spawn_with) there. The client goes on writing the result of finished
+    /// work. [`drain`](Locks::drain) waits for that, but [`close`](Locks::close) does not.
     pub async fn once<T: Value, E: From<Error>, Fut>(
         self,
         keep: impl Into<Keep>,

@@ -583,6 +583,17 @@ async fn stream_that_breaks_off_is_neither_done_nor_repeated() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn stream_that_loses_its_lock_is_not_repeated() {
+    let locks = memory();
+    let app = app(layer(&locks), |_| lazy(std::future::pending()));
+    let _unread = app.clone().oneshot(pay()).await.unwrap();
+    let (name, _) = locks.list("").await.unwrap().names.remove(0);
+    locks.force_release(name).await.unwrap();
+    sleep(SECOND).await;
+    assert_eq!(see(&app, pay()).await, "410 Idempotency.Interrupted");
+}
+
+#[tokio::test(start_paused = true)]
 async fn for_payments_replays_errors_panics_and_time_limits() {
     let safe = || layer(&memory()).for_payments();
     let slow = || Router::new().route("/pay", handler(&Work::default(), numbered));

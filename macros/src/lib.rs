@@ -66,7 +66,7 @@ mod template;
 /// | `wait = "5s"` | How long to wait while another caller holds the lock. `"0s"` makes one attempt. | no limit |
 /// | `time_limit = "5m"` | How long the body may run. After that, the lock is reported as lost. | no limit |
 /// | `max_hold = "5m"` | The longest time for which the lock is held. The loss is reported earlier, so that the body can stop. | no limit |
-/// | `while_draining` | The function also gets its lock during a drain, because its caller holds another lock and has to finish. | off |
+/// | `while_draining` | The function also gets its lock during a drain, because its caller has a guard and has to finish. | off |
 /// | `fenced` | Requests a fence, which `held.fence()` returns. | no fence |
 /// | `options = NIGHTLY` | A `LockOptions`, for every other option. The options above take precedence. | those of `locks` |
 /// | `busy = None` | The result if the lock is not acquired: [see below](#functions-without-an-error). | an error |

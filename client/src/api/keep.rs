@@ -1,6 +1,7 @@
 //! [`Held::keep_for`]: blocking work that keeps its lock.
 
 use crate::api::lock::Held;
+use crate::api::work_scope::as_work_of;
 use crate::error::Error;
 
 impl Held {
@@ -36,7 +37,7 @@ impl Held {
             let whole = work_and_keeper;
             let held = &whole.1.0;
             held.check()?;
-            let result = (whole.0)(held);
+            let result = as_work_of(held, || (whole.0)(held));
             held.loss()
                 .map_or(Ok(result), |lost| Err(Error::FinishedAfterLoss(lost)))
         }

@@ -6,6 +6,7 @@
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -34,6 +35,8 @@ const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(1);
 const READ_INTERVALS: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(1)];
 /// How long a caller waits for a write. The client goes on writing afterwards.
 const WAIT_FOR_WRITE: Duration = Duration::from_secs(10);
+/// With this many results that are not stored yet, no more work begins. Each keeps a lock.
+const MAX_UNSTORED_RESULTS: usize = 4_096;
 
 /// One call of `once`. Runtimes, the HTTP layer and the command use it to run the work in their own way.
 #[derive(Debug)]
@@ -181,6 +184,10 @@ impl Plan {
             self.report(Some(Origin::Stored));
             return Ok(record);
         }
+        if held.handle.client.unstored_results.load(Ordering::SeqCst) >= MAX_UNSTORED_RESULTS {
+            let text = "too many results wait to be stored; check the store with tenure doctor";
+            return Err(Error::from_failure(Failure::NoReply, Some(text.into())));
+        }
         if self.request.options.is_at_most_once {
             self.replaced = record.map(|record| record.bytes);
             let start = self.terms.start(self.label(), self.unix_ms());
@@ -202,6 +209,16 @@ impl Plan {
             return Ok(None);
         }
         held.check().map(|()| None)
+    }
+
+    /// Makes running work count as interrupted unless it ends, as if it had `at_most_once`.
+    pub async fn record_start(&mut self, held: &Held) {
+        if !std::mem::replace(&mut self.request.options.is_at_most_once, true) {
+            let start = self.terms.start(self.label(), self.unix_ms());
+            self.write(held, Purpose::Start, Some(start))
+                .wait(WAIT_FOR_WRITE)
+                .await;
+        }
     }
 
     /// Runs the work under its lock, and records how it has ended.
@@ -331,6 +348,10 @@ impl Plan {
     }
 
     fn write(&self, held: &Held, purpose: Purpose, record: Option<(Bytes, Duration)>) -> Writing {
+        // The time limit is for the work, which has ended.
+        if let (Purpose::Success, Ok(store)) = (purpose, held.handle.store()) {
+            store.clear_time_limit(&held.lock_state);
+        }
         let write = Write {
             held: held.clone(),
             change: ResultChange::by_holder(self.token.clone(), record),

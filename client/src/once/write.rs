@@ -43,7 +43,7 @@ pub(super) struct Write {
     pub(super) useless_at: Tick,
 }
 
-type Attempts = Pin<Box<dyn Future<Output = Result<(), Error>> + Send>>;
+type Attempts = Pin<Box<dyn Future<Output = Result<(), Error>> + Send + Sync>>;
 
 /// A write that has not ended. It keeps its lock. If it is dropped, the driver finishes it.
 pub(super) struct Writing {

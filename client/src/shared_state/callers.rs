@@ -101,6 +101,12 @@ impl<M: Machine, R: Runtime> Store for Shared<M, R> {
         }
     }
 
+    fn clear_time_limit(&self, lock_state: &LockState) {
+        if let Some(id) = lock_state.id().filter(|_| !lock_state.is_kept()) {
+            self.change_and_send(|state, now| state.machine.leases_mut().clear_time_limit(now, id));
+        }
+    }
+
     fn complete_releases(&self) {
         if self.may_block() {
             self.run_jobs_on_this_thread(true, false);

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tenure_core::time::Tick;
 
 use super::{ClientState, Shared};
@@ -62,7 +63,7 @@ impl Driver {
                 shared,
                 timer: None,
                 has_yielded: false,
-                tasks: Vec::new(),
+                tasks: FuturesUnordered::new(),
             })
         };
         Driver {
@@ -118,7 +119,7 @@ struct ConnectionDriver<M: Machine, R: Runtime> {
     /// tasks can add their requests.
     has_yielded: bool,
     /// The writes of `once` that have outlived their callers.
-    tasks: Vec<Task>,
+    tasks: FuturesUnordered<Task>,
 }
 
 impl<M: Machine, R: Runtime> Future for ConnectionDriver<M, R> {
@@ -139,7 +140,7 @@ impl<M: Machine, R: Runtime> Future for ConnectionDriver<M, R> {
         let poll = shared.with_state(|state| {
             _dropped_after_unlock = watchers::replace_waker(&mut state.driver_waker, cx);
             if !state.new_tasks.is_empty() {
-                tasks.append(&mut state.new_tasks);
+                tasks.extend(state.new_tasks.drain(..));
             }
             let must_yield = state.batched_request_count > 0 && !*has_yielded;
             *has_yielded = must_yield;
@@ -152,9 +153,7 @@ impl<M: Machine, R: Runtime> Future for ConnectionDriver<M, R> {
             state.resume_reading_in_driver();
             run_event_loop(state, &shared.runtime, timer, cx)
         });
-        if !tasks.is_empty() {
-            tasks.retain_mut(|task| task.as_mut().poll(cx).is_pending());
-        }
+        while !tasks.is_empty() && tasks.poll_next_unpin(cx).is_ready() {}
         shared.run_jobs(false);
         poll
     }

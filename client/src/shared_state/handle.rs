@@ -75,6 +75,9 @@ pub(crate) trait Store: Send + Sync + 'static {
     /// Reports a held lock as lost after `limit`.
     fn set_time_limit(&self, lock_state: &LockState, limit: Duration);
 
+    /// Removes that limit, unless work on another thread keeps the lock.
+    fn clear_time_limit(&self, lock_state: &LockState);
+
     /// Executes the queued releases on this thread, even if that means waiting for the store. Does nothing if the thread must not block.
     fn complete_releases(&self);
 

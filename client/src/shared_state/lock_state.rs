@@ -244,6 +244,10 @@ impl LockState {
         self.inner().extras().keeper_count += 1;
     }
 
+    pub(crate) fn is_kept(&self) -> bool {
+        self.inner().extras().keeper_count > 0
+    }
+
     /// Returns the postponed end of the guard, if nothing else keeps the lock.
     pub(crate) fn stop_keeping(&self) -> Option<EndAction> {
         let mut inner = self.inner();

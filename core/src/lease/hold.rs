@@ -78,6 +78,13 @@ impl Lease {
         }
     }
 
+    #[cfg(feature = "alloc")]
+    pub(crate) fn clear_time_limit(&mut self) {
+        if let (LeasePhase::Granted(hold), true) = (&mut self.phase, self.state.is_held()) {
+            hold.ends_by = hold.ends_by.filter(|_| hold.key_loss.is_some());
+        }
+    }
+
     /// Returns the deadline for sending renewals. A renewal sent after this deadline would keep the lock valid for longer than
     /// [`max_hold`](crate::config::LeaseConfig::max_hold).
     fn renewals_allowed_until(&self) -> Option<Tick> {

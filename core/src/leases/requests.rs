@@ -96,6 +96,11 @@ impl LeaseTable {
         self.update_lease(now, id, |lease, _| lease.set_time_limit(end));
     }
 
+    /// Removes the time limit of a held lock, for example because its work has ended.
+    pub fn clear_time_limit(&mut self, now: Tick, id: LeaseId) {
+        self.update_lease(now, id, |lease, _| lease.clear_time_limit());
+    }
+
     /// Does to one lease what [`close`](LeaseTable::close) does to all. The table stays open.
     pub fn close_lease(&mut self, now: Tick, id: LeaseId) {
         self.update_lease(now, id, Lease::close);

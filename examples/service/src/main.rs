@@ -76,6 +76,7 @@ async fn main() -> Result<()> {
     drop(stop);
     // The drain does not wait for handlers without a lock, so they get the rest of the time.
     let closed = timeout_at(deadline, server).await;
+    ensure!(drained.stored, "some results were not stored");
     ensure!(drained.finished, "some work was cancelled");
     ensure!(closed.is_ok(), "some connections were still open");
     outcome

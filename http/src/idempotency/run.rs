@@ -134,7 +134,7 @@ impl Run {
     }
 
     async fn send<R>(
-        self,
+        mut self,
         mut head: response::Parts,
         content: Content<R>,
     ) -> Response<ResponseBody<R>>
@@ -152,6 +152,11 @@ impl Run {
             }
             Content::Stream(body) => {
                 let outcome = self.outcome(&head, None);
+                // The client sees a final status, so the handler must not run again even if the
+                // lock ends before the body.
+                if matches!(outcome, Outcome::Done(_)) {
+                    self.plan.record_start(self.guard.lock()).await;
+                }
                 let response = Response::from_parts(head, body);
                 let is_sent = has_body(&self.method, &response);
                 response.map(|body| {
@@ -167,7 +172,8 @@ impl Run {
         }
     }
 
-    /// Finishes a body, which may do the work. As a task, this also ends if the client stops reading.
+    /// Finishes a body, which may do the work. As a task, this meets its time limit even if the client
+    /// stops reading.
     async fn stream<R>(mut self, body: R, mut sender: Sender, mut outcome: Outcome)
     where
         R: Body<Data = Bytes, Error: Into<BoxError>>,

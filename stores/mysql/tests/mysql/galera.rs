@@ -52,7 +52,7 @@ fn in_rounds(nodes: &[Server; 2], step: impl Fn(&BlockingLocks, u32) + Sync) {
 /// Acquires, renews and releases a lock.
 fn hold(witness: &Witness, request: BlockingRequest, limit: u32) {
     let lock = request.lease(LEASE).wait(LONG).acquire().unwrap();
-    witness.watch(&lock.held(), limit, || _ = lock.renew_now().unwrap());
+    witness.watch(&lock.held(), limit, || lock.renew_now().unwrap());
     tenure_support::assert_in_time!(lock.release().unwrap().confirmed);
 }
 

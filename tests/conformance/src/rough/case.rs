@@ -75,7 +75,7 @@ pub(super) async fn run(
         case.run().await
     };
     let flaw = run.await.err().map(|failure| match failure.downcast_ref() {
-        Some(Error::Unavailable(_)) => Flaw::Late(failure.to_string()),
+        Some(Error::Unavailable(_) | Error::TimedOut { .. }) => Flaw::Late(failure.to_string()),
         _ => Flaw::Broken(failure.to_string()),
     });
     flaws

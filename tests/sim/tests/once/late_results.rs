@@ -46,7 +46,7 @@ fn rule_s25_result_is_written_for_as_long_as_the_token_is_there() {
     for (lease, outage, patience) in [(30, 13, 99), (30, 13, 1), (30, 25, 99), (300, 90, 99)] {
         simulate(move |world, server, [a, b]| async move {
             let call = a.once(
-                options().lease(SECOND * lease),
+                options().lease(SECOND * lease).time_limit(SECOND * 5),
                 a.cut_off(&world, &server, outage),
             );
             leave_after(&world, SECOND * patience, call).await;
@@ -58,6 +58,16 @@ fn rule_s25_result_is_written_for_as_long_as_the_token_is_there() {
             assert_eq!(server.text("lock:job"), None);
         });
     }
+}
+
+#[test]
+fn time_limit_does_not_end_the_lock_of_finished_work() {
+    simulate(|world, server, [a, _]| async move {
+        let call = a.once(options().time_limit(SECOND), a.cut_off(&world, &server, 12));
+        assert_eq!(call.await, Ok((1, Origin::RanNotStored)));
+        let drained = a.locks.drain(SECOND * 25).await;
+        assert!(drained.finished && drained.stored);
+    });
 }
 
 #[test]
