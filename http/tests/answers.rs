@@ -61,6 +61,7 @@ async fn taken_lock_returns_409_at_once_or_after_the_wait() {
         assert!((1..=30_000).contains(&remaining), "{remaining}");
 
         let refused = post(version, waiting_service, PAY_PATH).await;
+        tenure_support::assert_in_time!(refused.status != 503, "no reply within the wait");
         assert_eq!(refused.status, 409);
         assert!(refused.headers.contains_key("retry-after"));
         assert_eq!(refused.code(), "DistributedLock.Timeout");

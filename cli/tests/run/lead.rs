@@ -8,8 +8,9 @@ use crate::harness::{
 
 /// Returns a script that appends its fencing token to the file `terms`, and then keeps running.
 fn fence_script(markers: &MarkerFiles) -> String {
+    // A child that the shell is just starting can miss a signal to the group.
     format!(
-        "echo $TENURE_FENCE >>{}; sleep 100",
+        "echo $TENURE_FENCE >>{}; exec sleep 100",
         markers.path_string("terms")
     )
 }
