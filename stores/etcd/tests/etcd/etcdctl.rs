@@ -67,9 +67,10 @@ fn tenure_waits_until_etcdctl_releases_its_lock() {
     let locks = connect(&server.url());
     let etcdctl = Etcdctl::lock(&server, "lock:job");
     wait_until("etcdctl has the lock", || etcdctl.has_lock());
+    // The attempts come later, because they can open and close watches too.
+    let waiter = watching(&server, locks.lock("job"));
     assert!(is_refused(&locks, "job"));
     assert!(!is_refused(&locks, "jo"));
-    let waiter = watching(&server, locks.lock("job"));
     assert!(waiter.is_waiting());
     etcdctl.release();
     let _lock = waiter.lock();
