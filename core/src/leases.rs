@@ -36,6 +36,7 @@
 
 mod cell;
 mod changes;
+mod clock;
 mod command;
 mod event;
 mod heap;
@@ -158,6 +159,8 @@ pub struct LeaseTable {
     /// Those of them that a router has taken from `op_queue`, and whose operation it has not taken yet.
     parked_with_token_rotation: BTreeSet<u64>,
     now: Tick,
+    /// The value of `now` after the last call of `handle_timeout`.
+    now_at_last_timeout: Tick,
     closed: bool,
     /// The timeout of a request that makes only one attempt. It includes the time to connect.
     single_attempt_timeout: Duration,
@@ -195,6 +198,7 @@ impl LeaseTable {
             leases_with_token_rotation: 0,
             parked_with_token_rotation: BTreeSet::new(),
             now: Tick::ZERO,
+            now_at_last_timeout: Tick::ZERO,
             closed: false,
             single_attempt_timeout: DEFAULT_REPLY_TIMEOUT * 2,
             reply_timeout: DEFAULT_REPLY_TIMEOUT,
@@ -225,7 +229,9 @@ impl LeaseTable {
 
     /// Returns whether the lock is held at `now`. Read the clock just before this call.
     pub fn is_held_at(&self, id: LeaseId, now: Tick) -> bool {
-        self.slot(id).is_some_and(|slot| slot.lease.is_held_at(now))
+        self.lease(id).is_some_and(|lease| {
+            lease.is_held_at(now) && !clock::is_too_far_behind(lease, now, self.now_at_last_timeout)
+        })
     }
 
     /// Returns the lease, or `None` if it is no longer in the table.
@@ -433,8 +439,18 @@ impl LeaseTable {
     ///
     /// Renewals and the reads that follow them are batched to save round trips: when one of them is due, the table also starts those that
     /// are due [soon](Lease::renew_early).
+    ///
+    /// Read `now` after the previous call of this method has returned. If `now` is earlier than a
+    /// time that the table had seen by then, the clock has gone back. A lock is then
+    /// [lost](crate::lease::Cause::ClockWentBack), unless the step is within half of its margin.
+    /// The same happens to new locks until the clock has caught up. A stale `now` in a call of
+    /// another method costs no lock.
     pub fn handle_timeout(&mut self, now: Tick) {
+        if now < self.now_at_last_timeout {
+            self.handle_clock_behind(now);
+        }
         let now = self.advance_clock(now);
+        self.now_at_last_timeout = now;
         let mut is_batching = false;
         while let Some((tick, index, _)) = self.deadlines.first() {
             if tick > now {

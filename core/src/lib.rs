@@ -98,6 +98,8 @@ pub mod config;
 #[cfg(feature = "alloc")]
 pub mod connection;
 mod decimal;
+#[cfg(feature = "alloc")]
+pub mod driver;
 pub mod error;
 pub mod fence;
 pub mod lease;

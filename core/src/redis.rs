@@ -78,6 +78,7 @@ use core::time::Duration;
 use crate::commands::Exchange;
 use crate::connection::ServerMode;
 use crate::error::{ConnectionFault, UnsuitableServer};
+use crate::lease::Lease;
 use crate::leases::{LeaseTable, Op};
 use crate::queries::{Answer, QueryResult};
 use crate::time::{Deadline, DeadlineReason, Tick};
@@ -238,6 +239,7 @@ impl RedisClient {
     }
 
     /// Handles every timeout that is due at `now`. Process all bytes that have arrived before you call this.
+    /// This call also [notices](LeaseTable::handle_timeout) a clock that has gone back.
     pub fn handle_timeout(&mut self, now: Tick) {
         if let Some(fault) = self.node.timeout_fault(now) {
             self.handle_fault(now, fault, &[]);
@@ -249,7 +251,23 @@ impl RedisClient {
         self.handle_query_timeouts(now);
     }
 
+    /// Handles a span of time of unknown length. Any lease may have ended in it, even one whose
+    /// grant is still on its way.
+    #[cold]
+    pub(crate) fn handle_unmeasured_time(&mut self, now: Tick) {
+        let leases = &mut self.tables.leases;
+        leases.update_leases_of(now, |_| true, Lease::handle_clock_went_back);
+        if self.node.is_up() && self.unanswered_count() > 0 {
+            self.handle_fault(now, ConnectionFault::ReplyOverdue, &[]);
+        }
+    }
+
     // ---- output ----
+
+    /// Returns whether an [`Output::Disconnect`] is waiting to be taken.
+    pub(crate) fn must_disconnect(&self) -> bool {
+        self.node.must_disconnect
+    }
 
     /// Returns what the driver must do next. Call this repeatedly, until it returns `Output::Idle` or the transport accepts no more bytes.
     /// The [module documentation](self) shows the driver's whole loop.

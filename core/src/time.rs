@@ -10,6 +10,7 @@
 //!
 //! let start = Tick::from_micros(0);
 //! let due = start + Duration::from_millis(3);
+//! assert_eq!(due, Tick::from_millis(3));
 //! assert_eq!(due.saturating_since(start), Duration::from_millis(3));
 //!
 //! let deadline = Deadline::At(due, DeadlineReason::RenewalDue).or_earlier(Deadline::Never);
@@ -45,6 +46,16 @@ impl Tick {
     pub const fn from_micros(micros: u64) -> Tick {
         // Store `micros + 1`, which is never zero. The compiler can then use zero for `None`, so `Option<Tick>` takes only eight bytes.
         Tick(NonZeroU64::MIN.saturating_add(micros))
+    }
+
+    /// Returns the tick that is `millis` milliseconds after the epoch.
+    pub const fn from_millis(millis: u64) -> Tick {
+        Tick::from_micros(millis.saturating_mul(1_000))
+    }
+
+    /// Returns the tick that is `elapsed` after the epoch.
+    pub const fn from_duration(elapsed: Duration) -> Tick {
+        Tick::from_micros(micros(elapsed))
     }
 
     /// Returns the number of microseconds since the epoch.

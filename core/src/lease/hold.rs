@@ -70,6 +70,16 @@ impl Lease {
         self.apply(Input::GiveUp, now);
     }
 
+    /// Reports a held lock as lost, with no time left to stop the work.
+    #[cfg(feature = "alloc")]
+    pub(crate) fn handle_clock_went_back(&mut self, now: Tick) {
+        if self.state.is_held() {
+            self.give_up(now);
+            let (cause, stop_by) = (Cause::ClockWentBack, now);
+            self.final_event = Some(LeaseEvent::Lost(Loss { cause, stop_by }));
+        }
+    }
+
     /// Reports the lock as lost with [`Cause::TimeLimit`] at `end`, unless it ends earlier. Until then the lease is renewed as usual, so
     /// the work still has time to stop afterwards. Does nothing if the lock is not held.
     pub fn set_time_limit(&mut self, end: Tick) {

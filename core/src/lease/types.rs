@@ -212,6 +212,8 @@ pub enum Cause {
     Closed,
     /// The work has used all of its [time limit](super::Lease::set_time_limit).
     TimeLimit,
+    /// The clock of the client has wrapped or gone back, so the rest of the lease is unknown.
+    ClockWentBack,
 }
 
 impl core::fmt::Display for Cause {
@@ -226,6 +228,7 @@ impl core::fmt::Display for Cause {
             ),
             Cause::MaxHold => f.write_str("its lease is about to end, because max_hold allows no further renewal"),
             Cause::TimeLimit => f.write_str("the work has reached its time limit"),
+            Cause::ClockWentBack => f.write_str("the clock of this client went back"),
             Cause::Replaced => f.write_str("another client holds it"),
             Cause::Gone => f.write_str("its key was deleted, evicted or flushed on the server, or its database session has ended"),
             Cause::Forced => f.write_str("it was released by force"),

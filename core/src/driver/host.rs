@@ -1,0 +1,52 @@
+//! What a program provides to the driver.
+
+use core::fmt::Display;
+use core::task::Poll;
+use core::time::Duration;
+
+/// A clock, random bytes, and one connection to a Redis or Valkey server.
+///
+/// No method may block. If the socket is not ready, return [`Poll::Pending`]. The driver then tries
+/// again in its next [step](super::Driver::step). After an error, it aborts the connection and
+/// opens a new one.
+pub trait Host {
+    /// An error of the connection. If connecting fails, the events contain its text.
+    type Error: Display;
+
+    /// Returns the time since any fixed moment. Read the clock anew for each call.
+    ///
+    /// The clock must keep running while the machine is suspended. If it wraps or goes back, all
+    /// held locks are [lost](crate::lease::Cause::ClockWentBack), and can be acquired again.
+    fn uptime(&mut self) -> Duration;
+
+    /// Returns new, unpredictable bytes. They must differ between devices and after each restart:
+    /// two clients with the same bytes can hold the same lock.
+    fn random(&mut self) -> [u8; 16];
+
+    /// Starts or continues to connect. The driver calls this until it is ready or has timed out.
+    fn connect(&mut self) -> Poll<Result<(), Self::Error>>;
+
+    /// Reads bytes that have arrived, and returns their number. Zero is the end of the connection.
+    fn read(&mut self, buffer: &mut [u8]) -> Poll<Result<usize, Self::Error>>;
+
+    /// Takes as many bytes as possible, and returns their number. `Pending` means that it has taken
+    /// none, and the next call may offer different bytes.
+    ///
+    /// If writes complete later, as with libuv or io_uring, copy the bytes and count them at once.
+    fn write(&mut self, bytes: &[u8]) -> Poll<Result<usize, Self::Error>>;
+
+    /// Sends the bytes that `write` has left in a buffer, as TLS does. Default: does nothing.
+    fn flush(&mut self) -> Poll<Result<(), Self::Error>> {
+        Poll::Ready(Ok(()))
+    }
+
+    /// Ends the connection or the attempt to connect, and discards its unsent and unread bytes. For
+    /// TCP, send a reset: set linger to zero, and close the socket.
+    fn abort(&mut self);
+
+    /// Returns the time since 1970. It only shows operators when a lock was requested. Default:
+    /// `None`.
+    fn unix_time(&mut self) -> Option<Duration> {
+        None
+    }
+}
