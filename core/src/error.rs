@@ -256,6 +256,8 @@ pub enum Failure {
     QueueFull,
     /// The server has restarted, and the leases that it may have forgotten have not ended yet.
     RecentRestart,
+    /// The request was released before it had the lock.
+    Cancelled,
 }
 
 impl Failure {
@@ -378,6 +380,7 @@ impl fmt::Display for Failure {
             Failure::Connection(fault) => return fault.fmt(f),
             Failure::Fence(fault) => return fault.fmt(f),
             Failure::Replicas(fault) => return fault.fmt(f),
+            Failure::Cancelled => "the request was released before it had the lock",
             Failure::RecentRestart => "the server has restarted, and grants no lock until wait_after_restart has passed",
             Failure::QueueFull => "the queue for the lock is full",
             Failure::Unconfirmed(confirmed) => {

@@ -440,9 +440,27 @@ impl Lease {
     }
 
     /// Releases the lock. From now on, [`is_held_at`](Lease::is_held_at) returns `false`.
+    ///
+    /// A request that does not have the lock yet ends with [`Failure::Cancelled`].
     pub fn release(&mut self, now: Tick) {
+        if !self.state.is_held() {
+            return self.release_without_lock(now);
+        }
         self.check_expiry(now);
         self.apply(Input::Release, now);
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn release_without_lock(&mut self, now: Tick) {
+        match self.state {
+            State::Releasing | State::CleaningUp | State::Done => {}
+            State::Lost => self.apply(Input::Release, now),
+            _ => {
+                self.apply(Input::Drop, now);
+                self.final_event = Some(LeaseEvent::Failed(Failure::Cancelled));
+            }
+        }
     }
 
     /// Stops renewing the lease. The server keeps the lock until the lease expires.

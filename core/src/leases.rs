@@ -160,7 +160,7 @@ pub struct LeaseTable {
     parked_with_token_rotation: BTreeSet<u64>,
     now: Tick,
     /// The value of `now` after the last call of `handle_timeout`.
-    now_at_last_timeout: Tick,
+    now_at_last_timeout: clock::Reached,
     closed: bool,
     /// The timeout of a request that makes only one attempt. It includes the time to connect.
     single_attempt_timeout: Duration,
@@ -198,7 +198,7 @@ impl LeaseTable {
             leases_with_token_rotation: 0,
             parked_with_token_rotation: BTreeSet::new(),
             now: Tick::ZERO,
-            now_at_last_timeout: Tick::ZERO,
+            now_at_last_timeout: clock::Reached(Tick::ZERO),
             closed: false,
             single_attempt_timeout: DEFAULT_REPLY_TIMEOUT * 2,
             reply_timeout: DEFAULT_REPLY_TIMEOUT,
@@ -230,7 +230,8 @@ impl LeaseTable {
     /// Returns whether the lock is held at `now`. Read the clock just before this call.
     pub fn is_held_at(&self, id: LeaseId, now: Tick) -> bool {
         self.lease(id).is_some_and(|lease| {
-            lease.is_held_at(now) && !clock::is_too_far_behind(lease, now, self.now_at_last_timeout)
+            lease.is_held_at(now)
+                && !clock::is_too_far_behind(lease, now, self.now_at_last_timeout.0)
         })
     }
 
@@ -446,11 +447,11 @@ impl LeaseTable {
     /// The same happens to new locks until the clock has caught up. A stale `now` in a call of
     /// another method costs no lock.
     pub fn handle_timeout(&mut self, now: Tick) {
-        if now < self.now_at_last_timeout {
+        if now < self.now_at_last_timeout.0 {
             self.handle_clock_behind(now);
         }
         let now = self.advance_clock(now);
-        self.now_at_last_timeout = now;
+        self.now_at_last_timeout.0 = now;
         let mut is_batching = false;
         while let Some((tick, index, _)) = self.deadlines.first() {
             if tick > now {

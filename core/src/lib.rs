@@ -13,58 +13,29 @@
 //!
 //! | if you have | start with |
 //! |---|---|
-//! | an event loop of your own, or no operating system, and a Redis or Valkey server | [`redis::RedisClient`] |
+//! | an event loop of your own, or no operating system, and a Redis or Valkey server | [`driver::Driver`] |
+//! | the same with a cluster or sentinels, or a need to control each read and write | [`redis::RedisClient`] |
 //! | a connection to Redis or Valkey that belongs to another client library | [`commands`] |
 //! | another database or service that should store locks | [`store`], and [`leases::LeaseTable`] |
 //! | a platform without a memory allocator | [`lease::Lease`] |
 //!
-//! # How to drive it
+//! # A complete event loop
 //!
-//! The driver repeats these steps:
+//! Implement [`driver::Host`] for your clock, your random bytes and your socket. Then take steps:
 //!
-//! 1. Pass in the inputs: replies from the server, requests from the program, or the loss of the connection.
-//! 2. Call `handle_timeout` to handle all expired timers.
-//! 3. Take all outputs: commands for the server, and events for the program.
-//! 4. Sleep until `deadline()`, or until something happens.
+#![cfg_attr(feature = "alloc", doc = concat!("```\n", include_str!("driver/example.rs"), "```"))]
 //!
-//! Every method that depends on time has an argument `now`. Read the clock again for each call. This crate does not panic on any input.
+//! `sleep` waits for the socket or the timeout, for example with `poll(2)`. With the standard
+//! library, `Config::step_driver` of the crate `tenure-client` takes the settings from a URL.
 //!
-//! ```
-//! use core::time::Duration;
-//! use tenure_core::config::{LeaseConfig, Wait};
-//! use tenure_core::leases::{EventKind, LeaseTable, Options, LeaseRequest};
-//! use tenure_core::memory::MemoryStore;
-//! use tenure_core::names::Names;
-//! use tenure_core::time::{Deadline, DeadlineReason, Tick};
-//!
-//! let mut leases = LeaseTable::new(Names::new("lock:", "web-1")?, 1);
-//! let mut server = MemoryStore::default();
-//! let now = Tick::from_micros(0);
-//!
-//! // The program requests a lock.
-//! let timing = LeaseConfig::new(Duration::from_secs(30)).build()?;
-//! let secret = [7; 16]; // 16 new random bytes for every request
-//! let options = Options::default();
-//! let lock = leases.acquire(now, &LeaseRequest { name: b"order:42", timing, wait: Wait::Forever, options, secret, requested_at_ms: 0 })?;
-//!
-//! // The driver executes the commands, and passes the replies back.
-//! while let Some(op) = leases.poll_op(now) {
-//!     let Some(command) = leases.command(&op) else { continue };
-//!     let reply = server.execute(now, &command);
-//!     leases.handle_reply(now, &op, now, reply);
-//! }
-//!
-//! // The lock is held, and has to be renewed in about 6 s.
-//! assert!(matches!(leases.poll_event().unwrap().kind, EventKind::Acquired { .. }));
-//! assert!(leases.is_held_at(lock, now));
-//! assert!(matches!(leases.deadline(), Deadline::At(_, DeadlineReason::RenewalDue)));
-//! # Ok::<(), tenure_core::error::ConfigError>(())
-//! ```
+//! The layers below the driver take the time as an argument `now`. Read the clock again for each
+//! call. This crate does not panic on any input.
 //!
 //! # Modules
 //!
 //! | module | contents |
 //! |---|---|
+//! | [`driver`] | the steps of an event loop, in the right order |
 //! | [`redis`] | a complete client for Redis and Valkey: many locks on one connection, and reconnecting |
 //! | [`leases`] | the table of all locks of a process, and their local queues |
 //! | [`lease`] | a single lock: when to acquire, renew, retry and release |

@@ -1,6 +1,8 @@
 //! A client for Redis and Valkey that keeps many leases on one connection. It combines [`leases`](crate::leases),
 //! [`commands`](crate::commands) and [`connection`](crate::connection), and decides when to reconnect. It does no I/O itself.
 //!
+//! For one server, [`Driver`](crate::driver::Driver) already takes the steps below.
+//!
 //! A driver owns the transport and the clock, and repeats these steps:
 //!
 //! 1. Read from the transport into [`receive_buffer`](RedisClient::receive_buffer) and call [`received`](RedisClient::received). Repeat

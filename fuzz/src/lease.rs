@@ -91,7 +91,7 @@ pub fn lease_ops(data: &[u8]) {
             (4, Some(id)) => leases.renew_now(now, id),
             (5, _) => now = now + MS * u32::from(arg),
             (6, _) => now = now + Duration::from_micros(u64::from(arg)) * 997,
-            // A time in the past must change nothing.
+            // A time in the past can end a lock, but only with an event.
             (7, _) => leases.handle_timeout(now - MS * u32::from(arg)),
             (8, _) => {
                 if let Some(at) = leases.timer().at(now) {
@@ -211,7 +211,7 @@ type LeaseIdBits = u64;
 
 fn end_hold(models: &mut BTreeMap<LeaseIdBits, Model>, id: LeaseId) {
     if let Some(model) = models.get_mut(&id.to_bits()) {
-        // A release before the grant does not end the request. Only a drop or `close` does.
+        // Before the grant, a request ends only with an event or a drop.
         model.is_over |= model.acquired == 1;
     }
 }

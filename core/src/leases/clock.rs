@@ -8,12 +8,23 @@ use super::LeaseTable;
 use crate::lease::Lease;
 use crate::time::Tick;
 
+/// A time that the clock has reached.
+#[derive(Clone)]
+pub(super) struct Reached(pub(super) Tick);
+
+// The exhaustive searches tell states apart by this text, and their clocks never go back.
+impl core::fmt::Debug for Reached {
+    fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
+        f.write_str("..")
+    }
+}
+
 impl LeaseTable {
     /// Reports the locks as lost that `now` is [too far behind](is_too_far_behind) for.
     #[cold]
     #[inline(never)]
     pub(super) fn handle_clock_behind(&mut self, now: Tick) {
-        let reached = self.now_at_last_timeout;
+        let reached = self.now_at_last_timeout.0;
         self.update_all_leases(now, |lease, _| {
             if is_too_far_behind(lease, now, reached) {
                 lease.handle_clock_went_back(now);

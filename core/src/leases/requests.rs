@@ -60,6 +60,7 @@ impl LeaseTable {
     }
 
     /// Releases the lock. An event reports the result, unless the lock was already reported as lost.
+    /// A request that does not have the lock yet ends with [`Failure::Cancelled`].
     pub fn release(&mut self, now: Tick, id: LeaseId) {
         self.update_lease(now, id, Lease::release);
     }

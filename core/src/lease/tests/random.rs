@@ -120,15 +120,7 @@ impl LeaseUnderTest {
             0 | 1 => lease.start_attempts(now),
             2 => lease.pause_attempts(now),
             3 if arg % 3 == 0 => {
-                self.allows_only_cleanup |= !matches!(
-                    lease.state(),
-                    State::Queued
-                        | State::Ready
-                        | State::Acquiring
-                        | State::Backoff
-                        | State::ReplacingOldToken
-                        | State::RenewingBeforeGrant
-                );
+                self.allows_only_cleanup = true;
                 lease.release(now);
                 assert!(!lease.is_held_at(now));
             }

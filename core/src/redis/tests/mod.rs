@@ -1,6 +1,8 @@
 //! Tests of the Redis client with a simulated server, and with invalid bytes.
 
 mod capabilities;
+mod clock;
+mod driver;
 mod fencing;
 mod min_hold;
 mod notifications;

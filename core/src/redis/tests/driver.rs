@@ -1,0 +1,305 @@
+//! The step driver, on a host with a virtual clock and an awkward socket.
+
+use core::task::Poll;
+use std::collections::VecDeque;
+use std::vec::Vec;
+
+use super::server::{Server, take_command};
+use super::world::ms;
+use crate as tenure_core;
+use crate::error::Failure;
+use crate::lease::Cause;
+use crate::leases::LeaseId;
+use crate::queries::{Answer, Query};
+
+include!("../../driver/example.rs");
+
+/// Its socket moves a few bytes at a time, is ready only at every second call, and sends nothing
+/// before a flush. Its clock counts microseconds in 32 bits.
+struct Board {
+    micros: u64,
+    server: Server,
+    unflushed: Vec<u8>,
+    replies: VecDeque<u8>,
+    is_ready: bool,
+    is_open: bool,
+    is_refusing: bool,
+    holds_replies: bool,
+    is_flooded: bool,
+    aborts: u32,
+    draws: u128,
+}
+
+const WRAP: u64 = 1 << 32;
+
+impl Board {
+    fn new() -> Board {
+        Board {
+            micros: WRAP - 600_000_000,
+            server: Server::redis(),
+            unflushed: Vec::new(),
+            replies: VecDeque::new(),
+            is_ready: false,
+            is_open: false,
+            is_refusing: false,
+            holds_replies: false,
+            is_flooded: false,
+            aborts: 0,
+            draws: 0,
+        }
+    }
+
+    fn when_ready<T>(&mut self, act: impl FnOnce(&mut Board) -> T) -> Poll<T> {
+        self.is_ready = !self.is_ready;
+        match self.is_ready {
+            true => Poll::Ready(act(self)),
+            false => Poll::Pending,
+        }
+    }
+
+    fn sleep(&mut self, sleep: Sleep) {
+        let is_ready = sleep.wants_write || !(self.replies.is_empty() || self.holds_replies);
+        let span = if is_ready { ms(0) } else { sleep.at_most };
+        self.micros += 100 + span.as_micros() as u64;
+    }
+
+    fn token(&mut self) -> Option<Vec<u8>> {
+        self.server.get(self.micros, "lock:a")
+    }
+}
+
+impl Host for Board {
+    type Error = &'static str;
+
+    fn uptime(&mut self) -> Duration {
+        Duration::from_micros(self.micros % WRAP)
+    }
+
+    fn random(&mut self) -> [u8; 16] {
+        self.draws += 1;
+        self.draws.to_le_bytes()
+    }
+
+    fn connect(&mut self) -> Poll<Result<(), Self::Error>> {
+        assert!(!self.is_open);
+        self.when_ready(|board| {
+            board.is_open = !board.is_refusing;
+            board.is_open.then_some(()).ok_or("no cable")
+        })
+    }
+
+    fn read(&mut self, buffer: &mut [u8]) -> Poll<Result<usize, Self::Error>> {
+        assert!(self.is_open);
+        if self.is_refusing {
+            return Poll::Ready(Ok(0));
+        }
+        if self.is_flooded {
+            self.replies.extend(b">1\r\n+some noise\r\n");
+        }
+        if self.replies.is_empty() || self.holds_replies {
+            return Poll::Pending;
+        }
+        let count = self.replies.len().min(buffer.len()).min(17);
+        buffer[..count].fill_with(|| self.replies.pop_front().unwrap());
+        Poll::Ready(Ok(count))
+    }
+
+    fn write(&mut self, bytes: &[u8]) -> Poll<Result<usize, Self::Error>> {
+        assert!(self.is_open);
+        self.when_ready(|board| {
+            board.unflushed.push(bytes[0]);
+            Ok(1)
+        })
+    }
+
+    fn flush(&mut self) -> Poll<Result<(), Self::Error>> {
+        self.when_ready(|board| {
+            while let Some(command) = take_command(&mut board.unflushed) {
+                let reply = board.server.execute_and_notify(board.micros, &command);
+                board.replies.extend(reply);
+            }
+            Ok(())
+        })
+    }
+
+    fn abort(&mut self) {
+        self.unflushed.clear();
+        self.replies.clear();
+        self.is_open = false;
+        self.aborts += 1;
+    }
+}
+
+fn driver() -> Driver<Board> {
+    let names = Names::new("lock:", "me").unwrap();
+    Driver::new(Board::new(), RedisConfig::new(names))
+}
+
+fn request(driver: &mut Driver<Board>, wait: Wait, options: Options) -> LeaseId {
+    let lease = LeaseConfig::new(ms(30_000));
+    driver.acquire("a", lease, wait, options).unwrap()
+}
+
+/// Runs the loop for this many milliseconds, and returns all steps other than sleeps.
+fn steps(driver: &mut Driver<Board>, millis: u64) -> Vec<Step> {
+    let (end, mut steps) = (driver.host().micros + millis * 1_000, Vec::new());
+    while let Some(left) = end.checked_sub(driver.host().micros) {
+        match driver.step() {
+            Step::Sleep(mut sleep) => {
+                sleep.at_most = sleep.at_most.min(Duration::from_micros(left));
+                driver.host_mut().sleep(sleep);
+            }
+            step => steps.push(step),
+        }
+    }
+    steps
+}
+
+fn events(driver: &mut Driver<Board>, millis: u64) -> Vec<EventKind> {
+    let kind = |step| match step {
+        Step::Lock(event) => Some(event.kind),
+        _ => None,
+    };
+    steps(driver, millis).into_iter().filter_map(kind).collect()
+}
+
+fn holder(options: Options) -> (Driver<Board>, LeaseId) {
+    let mut driver = driver();
+    let id = request(&mut driver, Wait::Now, options);
+    steps(&mut driver, 1_000);
+    assert!(driver.is_held(id));
+    (driver, id)
+}
+
+#[test]
+fn loop_of_the_first_page_ends_after_its_work_or_a_loss() {
+    let mut rounds = 0..1_000;
+    lead(Board::new(), || rounds.next().is_some(), Board::sleep).unwrap();
+    assert!(rounds.is_empty());
+    // This work never ends, but the clock wraps.
+    lead(Board::new(), || true, Board::sleep).unwrap();
+}
+
+#[test]
+fn lock_survives_an_outage_and_is_released() {
+    let (mut driver, id) = holder(Options::NONE);
+    driver.host_mut().is_refusing = true;
+    steps(&mut driver, 8_000);
+    driver.host_mut().is_refusing = false;
+    steps(&mut driver, 100_000);
+    assert!(driver.is_held(id) && driver.host().aborts > 1);
+    driver.release(id);
+    let last = events(&mut driver, 1_000).pop();
+    assert_eq!(last, Some(EventKind::Released { confirmed: true }));
+    assert!(driver.is_idle() && driver.host_mut().token().is_none());
+}
+
+#[test]
+fn clock_that_wraps_loses_the_lock_and_it_can_be_acquired_again() {
+    let (mut driver, id) = holder(Options::NONE);
+    steps(&mut driver, 598_000);
+    assert!(driver.is_held(id));
+    driver.host_mut().micros = WRAP;
+    assert!(!driver.is_held(id));
+    let events = events(&mut driver, 0);
+    assert!(
+        matches!(events[..], [EventKind::Lost { lost, .. }] if lost.cause == Cause::ClockWentBack)
+    );
+    driver.release(id);
+    let id = request(&mut driver, Wait::Forever, Options::NONE);
+    steps(&mut driver, 100_000);
+    assert!(driver.is_held(id));
+}
+
+#[test]
+fn rule_s12_grant_from_before_a_wrap_is_not_believed() {
+    let mut driver = driver();
+    steps(&mut driver, 1_000);
+    driver.host_mut().holds_replies = true;
+    let id = request(&mut driver, Wait::Forever, Options::NONE);
+    steps(&mut driver, 1_000);
+    let board = driver.host_mut();
+    assert!(board.token().is_some());
+    (board.micros, board.holds_replies) = (WRAP, false);
+    board.server.put("lock:a", b"other", None);
+    assert_eq!(events(&mut driver, 1_000), []);
+    assert!(!driver.is_held(id));
+}
+
+#[test]
+fn reply_that_arrived_during_a_pause_is_read_before_its_timeout() {
+    let (mut driver, id) = holder(Options::NONE);
+    driver.host_mut().holds_replies = true;
+    driver.renew_now(id);
+    steps(&mut driver, 1_000);
+    driver.host_mut().holds_replies = false;
+    driver.host_mut().micros += 10_000_000;
+    assert!(matches!(
+        events(&mut driver, 0)[..],
+        [EventKind::Renewed { .. }]
+    ));
+    assert_eq!(driver.host().aborts, 0);
+}
+
+#[test]
+fn peer_that_never_stops_sending_does_not_hide_a_loss() {
+    let (mut driver, _) = holder(Options::NONE);
+    driver.host_mut().is_flooded = true;
+    assert!(matches!(driver.step(), Step::Sleep(sleep) if sleep.at_most.is_zero()));
+    driver.host_mut().micros += 25_000_000;
+    assert!(matches!(
+        events(&mut driver, 0)[..],
+        [EventKind::Lost { .. }]
+    ));
+}
+
+#[test]
+fn release_ends_a_request_that_has_no_lock_yet() {
+    // The release meets each phase: connecting, writing the attempt, and waiting.
+    for millis in 0..60 {
+        let mut driver = driver();
+        driver.host_mut().server.put("lock:a", b"other", None);
+        let id = request(&mut driver, Wait::Forever, Options::NONE);
+        steps(&mut driver, millis);
+        driver.release(id);
+        driver.host_mut().server.remove("lock:a");
+        let events = events(&mut driver, 20_000);
+        assert!(matches!(&events[..], [EventKind::Failed(it)] if it.failure == Failure::Cancelled));
+        assert!(driver.is_idle() && driver.host_mut().token().is_none());
+    }
+}
+
+#[test]
+fn failure_has_the_text_of_the_connect_error() {
+    let mut driver = driver();
+    driver.host_mut().is_refusing = true;
+    request(&mut driver, Wait::Now, Options::NONE);
+    let events = events(&mut driver, 1_000);
+    assert!(
+        matches!(&events[..], [EventKind::Failed(it)] if it.text.as_deref() == Some("no cable"))
+    );
+}
+
+#[test]
+fn rotation_draws_new_random_bytes() {
+    let (mut driver, id) = holder(Options {
+        rotate_token: true,
+        ..Options::NONE
+    });
+    let (token, draws) = (driver.host_mut().token(), driver.host().draws);
+    steps(&mut driver, 7_000);
+    assert!(driver.is_held(id) && driver.host().draws > draws);
+    assert_ne!(driver.host_mut().token(), token);
+}
+
+#[test]
+fn query_finds_an_abandoned_lock() {
+    let (mut driver, id) = holder(Options::NONE);
+    driver.abandon(id);
+    let query = driver.query(&Query::Inspect { name: "a".into() }).unwrap();
+    let Some(Step::Query(answer)) = steps(&mut driver, 1_000).pop() else {
+        panic!("no answer")
+    };
+    assert_eq!(answer.id, query);
+    assert!(matches!(answer.result, Ok(Answer::Inspected(Some(_)))));
+}
