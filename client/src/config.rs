@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tenure_core::connection::ConnectionConfig;
+use tenure_core::driver::{Driver, Host};
 use tenure_core::names::{Names, escape, shorten_label};
 use tenure_core::redis::{NodeAddress, RedisClient, RedisConfig, Routing};
 
@@ -498,6 +499,33 @@ impl Config {
             StoreLocation::Server(endpoint, _) => Some(endpoint),
             _ => None,
         }
+    }
+
+    /// Creates a driver with these settings, for a program that has its own event loop.
+    ///
+    /// `host` has to connect to the [`endpoint`](Config::endpoint). Observers and the defaults for
+    /// locks do not apply: each step returns its event, and each request names its lease.
+    ///
+    /// # Errors
+    /// Fails if a setting is not valid, or if the URL names another store, a cluster or sentinels.
+    /// TLS is refused too, because the driver cannot make `host` encrypt the password.
+    pub fn step_driver<H: Host>(&self, host: H) -> Result<Driver<H>, Error> {
+        if !matches!(self.location, StoreLocation::Server(_, Topology::Server)) {
+            return Err(Error::invalid_input(
+                "the step driver needs the URL of a single Redis or Valkey server",
+            ));
+        }
+        #[cfg(feature = "tls")]
+        if self.tls.is_some() {
+            return Err(Error::invalid_input(
+                "the step driver has no TLS; encrypt in its Host, and begin the URL with redis://",
+            ));
+        }
+        let driver = Driver::new(host, self.redis_config()?);
+        Ok(match self.wait_after_restart {
+            Some(longest_lease) => driver.with_wait_after_restart(longest_lease),
+            None => driver,
+        })
     }
 
     /// Returns the hosts of a cluster or the sentinels, as the URL names them.

@@ -1,4 +1,4 @@
-//! Six event loops that drive the core without a runtime. See `docs/architecture.md` in the repository.
+//! Six event loops that drive the core without a runtime. See `docs/event-loops.md` in the repository.
 //!
 //! Each loop is one program, and `src/bin/poll.rs` is the simplest. This library contains the functions that they share.
 //!
@@ -11,10 +11,13 @@
 
 #![forbid(unsafe_code)]
 
+mod host;
+
 use std::io;
 use std::os::fd::AsFd;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+pub use host::TcpHost;
 use tenure_client::system::entropy;
 
 /// Returns the `N` arguments of the program.

@@ -137,7 +137,35 @@ fn check_renewal_and_loss(path: &str, address: impl Fn(&Proxy) -> String) -> Out
 
 #[test]
 fn poll_keeps_one_lease() -> Outcome {
-    check_renewal_and_loss(env!("CARGO_BIN_EXE_poll"), |proxy| proxy.addr().to_string())
+    check_renewal_and_loss(env!("CARGO_BIN_EXE_poll"), Proxy::url)
+}
+
+#[test]
+fn poll_takes_its_settings_from_the_url() -> Outcome {
+    let kind = ServerVersion::selected().pop().ok_or("no server")?;
+    let server = Server::start(kind, &[])?;
+    let mut client = server.client()?;
+    client.ok(&["SELECT", "2"])?;
+    client.config_set("requirepass", "p@ss")?;
+    let url = format!("redis://:p%40ss@{}/2?prefix=app:", server.addr());
+    let program = Program::start(env!("CARGO_BIN_EXE_poll"), &[&url, "a"])?;
+    program.wait_for_line("held")?;
+    assert_in_time!(client.exists("app:a")?);
+
+    for scheme in ["rediss", "redis+cluster", "etcd"] {
+        let config = tenure_client::Config::from_url(&format!("{scheme}://{}", server.addr()))?;
+        let host = tenure_event_loops::TcpHost::new(server.addr());
+        assert!(config.step_driver(host).is_err(), "{scheme}");
+    }
+    Ok(())
+}
+
+#[test]
+fn page_shows_the_code_of_poll() {
+    let page = include_str!("../../../docs/event-loops.md");
+    let (_, rest) = page.split_once("```rust\n").unwrap();
+    let (code, _) = rest.split_once("```").unwrap();
+    assert!(include_str!("../src/bin/poll.rs").contains(code));
 }
 
 #[test]
