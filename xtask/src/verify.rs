@@ -125,6 +125,7 @@ fn features(steps: &mut Steps, _: Option<&[ServerVersion]>) {
             "any executor",
             "clippy -p tenure-smol --no-default-features",
         ),
+        ("Embassy without its network", "clippy -p tenure-embassy"),
         ("threads without TLS", "clippy -p tenure-blocking"),
         (
             "HTTP without axum",
