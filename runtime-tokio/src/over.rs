@@ -3,6 +3,7 @@
 use std::any::Any;
 use std::future::Future;
 use std::io::{self, ErrorKind};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker, ready};
 
@@ -14,7 +15,10 @@ use tokio::net::TcpStream;
 
 use crate::{TokioRuntime, TokioTimer, spawn};
 
-/// Connects over a connection that `dial` opens, such as a tunnel, a proxy, a socket with special options, or a simulated network.
+/// Connects over a connection that `dial` opens, such as a tunnel, a proxy, or a socket with special options.
+///
+/// For turmoil, use the crate `tenure-sim`. With this function, a seed does not repeat its run, and
+/// a host that crashes releases its locks.
 ///
 /// The client calls `dial` with the address of the server whenever it connects or reconnects. If `dial` takes longer than the [connect
 /// timeout](Config::connect_timeout), its future is dropped. If the settings enable TLS, the client encrypts the connection.
@@ -141,6 +145,29 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> TokioOverStream<T> {
         }
     }
 
+    fn write_or_buffer(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        // No task needs to be woken, because the driver writes the rest with its own waker.
+        let mut cx = Context::from_waker(Waker::noop());
+        match self.poll_flush_buffer(&mut cx) {
+            Poll::Ready(flushed) => flushed?,
+            Poll::Pending => return Err(ErrorKind::WouldBlock.into()),
+        }
+        self.needs_flush = true;
+        match Pin::new(&mut self.io).poll_write(&mut cx, bytes) {
+            Poll::Ready(Ok(n)) => {
+                // These bytes count as written, so an error can only be reported by the next read.
+                let _ = self.poll_flush_keeping_error(&mut cx);
+                Ok(n)
+            }
+            Poll::Ready(Err(error)) => Err(error),
+            Poll::Pending => {
+                let taken = bytes.len().min(MAX_BUFFERED);
+                self.buffer.extend_from_slice(&bytes[..taken]);
+                Ok(taken)
+            }
+        }
+    }
+
     /// Writes the buffered bytes, and flushes the connection.
     fn poll_flush_buffer(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while let Some(rest) = self
@@ -185,26 +212,10 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Stream for TokioOverStr
     }
 
     fn try_write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        // No task needs to be woken, because the driver writes the rest with its own waker.
-        let mut cx = Context::from_waker(Waker::noop());
-        match self.poll_flush_buffer(&mut cx) {
-            Poll::Ready(flushed) => flushed?,
-            Poll::Pending => return Err(ErrorKind::WouldBlock.into()),
-        }
-        self.needs_flush = true;
-        match Pin::new(&mut self.io).poll_write(&mut cx, bytes) {
-            Poll::Ready(Ok(n)) => {
-                // These bytes count as written, so an error can only be reported by the next read.
-                let _ = self.poll_flush_keeping_error(&mut cx);
-                Ok(n)
-            }
-            Poll::Ready(Err(error)) => Err(error),
-            Poll::Pending => {
-                let taken = bytes.len().min(MAX_BUFFERED);
-                self.buffer.extend_from_slice(&bytes[..taken]);
-                Ok(taken)
-            }
-        }
+        // Destructors write too, even after the runtime has ended. Some connections panic then, and
+        // a second such panic would abort the process.
+        catch_unwind(AssertUnwindSafe(|| self.write_or_buffer(bytes)))
+            .unwrap_or_else(|_| Err(io::Error::other("the connection panicked")))
     }
 
     fn is_flushed(&self) -> bool {

@@ -21,7 +21,8 @@ const LEASE: Duration = Duration::from_secs(3);
 const SHORT: Duration = Duration::from_millis(700);
 const FIVE_SECONDS: Duration = Duration::from_secs(5);
 
-/// The simulated server with tokio's clock. All of its connections use the same version of the protocol.
+/// The simulated server with tokio's clock. It treats all connections as one, so waiters must poll.
+/// To simulate a service, use `tenure_sim::TokioSim` instead.
 #[derive(Clone)]
 struct Server(Rc<RefCell<(FakeServer, Instant)>>);
 
@@ -335,6 +336,22 @@ fn waiter_gets_the_lock_after_the_network_is_repaired() {
             matches!(wait, Err(Error::Unavailable(_) | Error::TimedOut { .. })),
             "{wait:?}"
         );
+        Ok(())
+    });
+    sim.run().unwrap();
+}
+
+#[test]
+fn simulation_can_end_while_a_host_holds_a_lock() {
+    let mut sim = network();
+    sim.host("leader", || async {
+        let (locks, driver) = connect_simulated();
+        spawn_local(driver);
+        let _lock = locks.acquire("job").await?;
+        std::future::pending().await
+    });
+    sim.client("test", async {
+        sleep(SHORT).await;
         Ok(())
     });
     sim.run().unwrap();
