@@ -80,7 +80,10 @@ pub fn memory_config(config: &Config) -> Result<Locks, Error> {
 /// See [`connect`].
 #[track_caller]
 pub fn connect_lazily(config: &Config) -> Result<Locks, Error> {
-    tenure_tokio::open_with(config, open)
+    match config.store_kind() {
+        "memory" => memory_config(config),
+        _ => tenure_tokio::open_with(config, open),
+    }
 }
 
 /// Creates locks in the memory of this process, for tests of code that takes a [`Locks`].

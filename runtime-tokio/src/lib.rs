@@ -21,6 +21,7 @@
 //! On a thread outside the runtime, tokio's clock cannot be paused. In a test with paused time, `is_held` uses the real time there.
 
 mod compat;
+mod memory_runtime;
 mod over;
 mod stream;
 
@@ -36,6 +37,7 @@ use tenure_client::system::{self, Clock, RunningClock};
 use tenure_client::{Config, Error, Locks};
 use tokio::time::Instant;
 
+use memory_runtime::MemoryRuntime;
 pub use over::{TokioOver, TokioOverStream, connect_over};
 pub use stream::TokioStream;
 
@@ -86,7 +88,10 @@ pub async fn connect_config(config: &Config) -> Result<Locks, Error> {
 /// See [`connect`].
 #[track_caller]
 pub fn connect_lazily(config: &Config) -> Result<Locks, Error> {
-    open_with(config, connect_with)
+    match config.store_kind() {
+        "memory" => memory_config(config),
+        _ => open_with(config, connect_with),
+    }
 }
 
 /// Like [`connect_lazily`], with a store of another crate. `open` is the function that opens the store, such as `tenure_sqlite::open`.
@@ -123,6 +128,8 @@ pub fn open_with(
 /// With paused time, `tokio::time::sleep` executes every renewal that is due in the meantime. `tokio::time::advance` skips them, as if the
 /// process had been suspended, so locks are lost. To simulate a deleted key or a network failure, use the crate `tenure-sim`.
 ///
+/// The periods of `once` follow the wall clock of the system, plus the time that tokio has skipped.
+///
 /// # Panics
 /// Panics outside a tokio runtime, or if its time driver is not enabled.
 ///
@@ -152,7 +159,9 @@ pub fn memory() -> Locks {
 /// See [`memory`].
 #[track_caller]
 pub fn memory_config(config: &Config) -> Result<Locks, Error> {
-    open_with(config, memory_with)
+    open_with(config, |runtime, config| {
+        memory_with(MemoryRuntime(runtime), config)
+    })
 }
 
 #[track_caller]

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use tenure_client::once::Period;
 use tenure_client::runtime::Runtime as _;
 use tenure_client::runtime::memory_with;
 use tenure_client::{
@@ -323,4 +324,17 @@ async fn decrease_of_the_suspended_time_is_ignored() {
     assert!(lock.is_held());
     sleep(Duration::from_secs(120)).await;
     assert!(lock.is_held());
+}
+
+#[tokio::test(start_paused = true)]
+async fn daily_job_runs_on_seven_days_of_seven() {
+    let from_url = tenure_tokio::connect("memory:").await.unwrap();
+    for locks in [from_url, tenure_tokio::memory()] {
+        for day in 0..7_u64 {
+            let work = async |_| Ok::<_, Error>(day);
+            let once = locks.once("report", Period::days(1), work).await.unwrap();
+            assert_eq!(once.value, day);
+            sleep(Duration::from_secs(24 * 3600)).await;
+        }
+    }
 }
