@@ -643,6 +643,13 @@ impl Config {
         Ok(key)
     }
 
+    /// Returns these settings, with `label` if they have no label.
+    pub(crate) fn or_label(&self, label: Option<String>) -> Config {
+        let mut config = self.clone();
+        config.label = config.label.take().or(label);
+        config
+    }
+
     pub(crate) fn names(&self) -> Result<Names, Error> {
         let label = self.label.clone().unwrap_or_else(host_label);
         let names = Names::new(&self.prefix, &label)?;

@@ -2,6 +2,7 @@
 //!
 //! This module is outside the compatibility promise: any release can change or remove its items.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tenure_core::redis::NodeAddress;
@@ -14,6 +15,7 @@ use crate::runtime::traits::Endpoint;
 pub use crate::url::tls_mode::TlsMode;
 use crate::url::topology::Topology;
 use crate::url::{DatabaseUrl, StoreLocation};
+use crate::{ObservedLock, Wait};
 
 /// Returns the settings from which the timeouts of sessions follow.
 pub fn session_timing(config: &Config) -> SessionTiming {
@@ -44,6 +46,18 @@ pub fn seeds(config: &Config) -> Vec<NodeAddress> {
         }
         _ => Vec::new(),
     }
+}
+
+/// Returns whether the wait for `lock` ends by itself.
+pub fn has_wait_limit(lock: &ObservedLock<'_>) -> bool {
+    matches!(lock.details.limits, Some((Wait::Now | Wait::For(_), _)))
+}
+
+/// Returns whether `lock` ends by itself even if it is renewed.
+pub fn has_hold_limit(lock: &ObservedLock<'_>) -> bool {
+    let timing = lock.details.limits.and_then(|(_, it)| it.build().ok());
+    timing.is_some_and(|timing| timing.max_hold().is_some())
+        || lock.details.has_time_limit.load(Ordering::Relaxed)
 }
 
 // Errors and facts cross released types that have room only for text. So the crate that writes

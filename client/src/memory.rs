@@ -28,7 +28,7 @@ use crate::shared_state::machine::{Machine, MachineEvent};
 /// # Errors
 /// Returns [`Error::Misconfigured`] if the prefix, the label or a default option is invalid.
 pub fn memory_with<R: Runtime>(runtime: R, config: &Config) -> Result<(Locks, Driver), Error> {
-    let names = config.names()?;
+    let names = config.or_label(runtime.default_label()).names()?;
     let shared = create_shared_state(Arc::new(runtime), config, |seed| Memory {
         // Every query gets its reply immediately, so queries need no timeout.
         queries: Queries::new(names.clone(), Duration::MAX),

@@ -3,9 +3,11 @@
 use std::any::Any;
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use tenure_core::commands::Risk;
+use tenure_core::config::{LeaseConfig, Wait};
 use tenure_core::connection::ServerInfo;
 use tenure_core::error::ConnectionFault;
 use tenure_core::leases::Holder;
@@ -99,6 +101,9 @@ pub(crate) struct LockDetails {
     pub(crate) store: &'static str,
     pub(crate) metric_name: Option<&'static str>,
     pub(crate) contexts: Vec<LockContext>,
+    /// With these limits, the simulator tells a long wait from a deadlock.
+    pub(crate) limits: Option<(Wait, LeaseConfig)>,
+    pub(crate) has_time_limit: AtomicBool,
 }
 
 impl<'a> ObservedLock<'a> {

@@ -56,7 +56,7 @@ fn open_redis<R: Runtime, S: Stream>(
     endpoint: Endpoint,
     dial: Arc<DialFn<R, S>>,
 ) -> Result<(Locks, Driver), Error> {
-    let redis = config.redis_config()?;
+    let redis = config.or_label(runtime.default_label()).redis_config()?;
     let config_for_replicas = RedisConfig {
         connects_on_demand: true,
         // The main connection already checks the server's settings.

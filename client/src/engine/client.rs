@@ -58,7 +58,7 @@ pub(super) fn open_with_runner<R: Runtime, E: Engine>(
             "Config::tls works only with Redis and Valkey; for a database, add tls=verify-full to the URL",
         ));
     }
-    let settings = config.redis_config()?;
+    let settings = config.or_label(runtime.default_label()).redis_config()?;
     let runtime = Arc::new(runtime);
     let clock = Arc::clone(&runtime);
     let now = Box::new(move || clock.now());

@@ -83,6 +83,12 @@ pub trait Runtime: Send + Sync + 'static {
         let since_epoch = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
         since_epoch.as_secs() * 1_000 + u64::from(since_epoch.subsec_millis())
     }
+
+    /// Returns the [label](crate::Config::label) of a client whose settings have none. Default:
+    /// `None`, which means the host name and the process ID.
+    fn default_label(&self) -> Option<String> {
+        None
+    }
 }
 
 /// An open connection to a server.

@@ -1,5 +1,6 @@
 //! What callers do with the shared state: request and end locks, make queries, and read their own replies.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, TryLockError};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -33,6 +34,8 @@ impl<M: Machine, R: Runtime> Store for Shared<M, R> {
             let details = LockDetails {
                 store: self.store_name,
                 metric_name: options.metric_name,
+                limits: Some((options.wait, options.lease)),
+                has_time_limit: false.into(),
                 contexts: Vec::new(),
             };
             report_request_start(&self.observers, details, lock_state);
@@ -93,6 +96,9 @@ impl<M: Machine, R: Runtime> Store for Shared<M, R> {
     }
 
     fn set_time_limit(&self, lock_state: &LockState, limit: Duration) {
+        if let Some(details) = lock_state.details() {
+            details.has_time_limit.store(true, Ordering::Relaxed);
+        }
         if let Some(id) = lock_state.id() {
             let end = self.runtime.now() + limit;
             self.change_and_send(|state, now| {
@@ -165,6 +171,8 @@ impl<M: Machine, R: Runtime> Store for Shared<M, R> {
             lock_state.set_details(LockDetails {
                 store: self.store_name,
                 metric_name,
+                limits: None,
+                has_time_limit: false.into(),
                 contexts: Vec::new(),
             });
             self.with_state(|state| state.report(&lock_state, Some(change), Duration::ZERO));
