@@ -4,7 +4,7 @@
 pub(crate) const QUICK: &str = "-p tenure -p tenure-core -p tenure-client -p tenure-tokio -p tenure-smol -p tenure-blocking -p tenure-embassy \
     -p tenure-sqlite -p tenure-swap -p tenure-cli -p tenure-http -p tenure-sim -p tenure-conformance -p tenure-support -p tenure-system -p tenure-event-loops -p xtask \
     -p tenure-compatibility --features tenure/smol,tenure/blocking,tenure/sqlite,tenure/macros,tenure/serde,tenure/calendar,tenure/tls,tenure/tracing,tenure/opentelemetry,tenure/metrics,\
-    tenure-tokio/tls,tenure-smol/tls,tenure-blocking/tls,tenure-embassy/net,tenure-sim/cells";
+    tenure-tokio/tls,tenure-smol/tls,tenure-blocking/tls,tenure-embassy/net,tenure-sim/cells,tenure-sim/turmoil";
 
 /// What `cargo xtask verify` builds, and CI for all its tests.
 pub(crate) const FULL: &str = "--workspace --exclude tenure-bench --all-features";

@@ -119,6 +119,15 @@ impl FakeServer {
         self.send_notifications();
     }
 
+    /// Returns the time until [`find_expired`](FakeServer::find_expired) has something to send.
+    #[cfg(feature = "tokio")]
+    pub(crate) fn next_expiry(&self) -> Option<Duration> {
+        let at_ms = self.server.keys.next_expiry()?;
+        Some(Duration::from_millis(
+            at_ms.saturating_sub(self.server.now_ms(self.now)),
+        ))
+    }
+
     /// Sets the mode, which decides whether the server refuses commands with an error.
     pub fn server_mode(&mut self, server_mode: ServerMode) {
         self.server.server_mode = server_mode;

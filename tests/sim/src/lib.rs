@@ -10,6 +10,9 @@
 //! To test your own code, give it the [`Locks`](tenure_client::Locks) of a simulated client. Then you can delete a key, freeze the server,
 //! cut a connection or pause the process at any moment.
 //!
+//! Code that uses tokio's timers or tasks needs `TokioSim`, with the feature `tokio` or `turmoil`.
+//! [`check_seeds`] runs either kind of simulation with many seeds.
+//!
 //! ```
 //! use std::time::Duration;
 //! use tenure_client::Cause;
@@ -52,11 +55,15 @@ mod replicas;
 mod results;
 mod runtime;
 mod scan;
+mod seeds;
 mod sentinel;
 mod server;
 mod shared;
 mod tap;
 mod thread;
+mod timeline;
+#[cfg(feature = "tokio")]
+mod tokio_sim;
 mod tracking;
 mod world;
 
@@ -66,10 +73,17 @@ pub use keys::ServerModel;
 pub use machine::{Client, ServerHandle, Snapshot, Traffic};
 pub use net::Link;
 pub use runtime::{SimRuntime, SimStream, SimTimer};
+pub use seeds::check_seeds;
 pub use sentinel::Sentinel;
 pub use server::{Executed, ServerMode};
 pub use thread::Threads;
+#[cfg(feature = "tokio")]
+pub use tokio_sim::{Replica, TokioSim};
 pub use world::{Counts, Sim, Sleep, World};
 
 #[doc(hidden)]
 pub use compat::*;
+
+#[cfg(all(doctest, feature = "turmoil"))]
+#[doc = include_str!("../../../docs/simulation.md")]
+struct Simulation;

@@ -43,6 +43,11 @@ pub struct Traffic {
     pub reads: u64,
 }
 
+/// Returns the default label of a client, which is also its name in reports.
+pub(crate) fn client_name(id: usize) -> String {
+    format!("client-{id}")
+}
+
 impl Client {
     /// Connects to `server` with the default settings.
     ///
@@ -58,10 +63,20 @@ impl Client {
     /// # Errors
     /// Fails if `config` is invalid, or if the first attempt to connect fails.
     pub async fn connect_config(&self, config: &Config) -> Result<Locks, Error> {
-        let (locks, driver) = connect_with(self.runtime(), config)?;
+        let (locks, driver) = connect_with(self.runtime(), &self.observed(config))?;
         self.spawn(driver);
         locks.ready().await?;
         Ok(locks)
+    }
+
+    /// Adds the observer that writes this client's locks into the timeline.
+    pub(crate) fn observed(&self, config: &Config) -> Config {
+        let client = self.clone();
+        let clock = move || (!client.is_killed()).then(|| client.world.now());
+        let timeline = self.world.lock().timeline.clone();
+        config
+            .clone()
+            .observe(timeline.observer(client_name(self.id), clock))
     }
 
     /// Returns the runtime of this client, for `connect_with` and `memory_with`.
@@ -145,7 +160,9 @@ impl Client {
 
     /// Kills the process. Its tasks are dropped, and its connections are reset.
     pub fn kill(&self) {
+        let now = self.world.now();
         let mut inner = self.world.lock();
+        inner.timeline.crash(now, &client_name(self.id));
         inner.dead.push(self.id);
         inner.clients[self.id].killed = true;
         let connections = 0..inner.connections.len();

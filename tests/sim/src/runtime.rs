@@ -94,6 +94,10 @@ impl Runtime for SimRuntime {
         true
     }
 
+    fn default_label(&self) -> Option<String> {
+        Some(crate::machine::client_name(self.client))
+    }
+
     fn unix_ms(&self) -> u64 {
         let offset_ms = self.world.lock().clients[self.client].wall_clock_offset_ms;
         // In a token, 0 means that the time is unknown.

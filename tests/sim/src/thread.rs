@@ -34,7 +34,7 @@ impl Threads {
     /// Fails if `config` is invalid.
     pub fn connect(client: &Client, config: &Config) -> Result<(Locks, Threads), Error> {
         let runtime = client.runtime();
-        let (locks, driver) = connect_with(runtime.clone(), config)?;
+        let (locks, driver) = connect_with(runtime.clone(), &client.observed(config))?;
         let blocking_reader = driver.blocking_reader();
         let threads = Threads {
             runtime,

@@ -18,9 +18,13 @@ use crate::machine::{Client, ServerHandle};
 use crate::net::{Link, NetworkConnection, Pipe};
 use crate::server::Server;
 use crate::tap::{CommandStream, TapEvent};
+use crate::timeline::Timeline;
 
 /// The Unix time at which the clock of a server starts, in November 2023.
 const SERVER_EPOCH: Duration = Duration::from_secs(1_700_000_000);
+
+/// How long only renewals may happen before an endless wait counts as a deadlock.
+const DEADLOCK_AFTER: Duration = Duration::from_secs(6 * 3600);
 
 /// Runs a simulated world. The seed determines everything that happens in it.
 ///
@@ -46,6 +50,7 @@ pub struct Sim {
     world: World,
     executor: Executor,
     rng: Rng,
+    time_limit: Option<Duration>,
 }
 
 /// A handle through which tasks access the simulated world. Cheap to clone.
@@ -72,6 +77,9 @@ pub(crate) struct WorldState {
     /// A counter that orders commands and the actions of callers.
     pub(crate) stamp: u64,
     pub(crate) counts: Counts,
+    pub(crate) timeline: Timeline,
+    /// True time at which the last [`Sleep`] ends.
+    sleeps_end: Tick,
 }
 
 /// How often faults have had an effect. Injecting a fault does not always cause one.
@@ -144,11 +152,14 @@ impl Sim {
             tap: None,
             stamp: 0,
             counts: Counts::default(),
+            timeline: Timeline::new(seed),
+            sleeps_end: Tick::ZERO,
         };
         Sim {
             world: World(Arc::new(Mutex::new(inner))),
             executor: Executor::default(),
             rng,
+            time_limit: None,
         }
     }
 
@@ -172,10 +183,27 @@ impl Sim {
         self.world.event_count()
     }
 
+    /// Returns who held which lock and when, and who holds and waits now. The report leaves out
+    /// clients that were created from [`Client::runtime`].
+    pub fn report(&self) -> String {
+        self.world.lock().timeline.report()
+    }
+
+    /// Makes [`block_on`](Sim::block_on) panic with a [report](Sim::report) when true time passes
+    /// `limit`. This replaces the detection of deadlocks, which misses them while a task keeps
+    /// sleeping. Default: no limit.
+    pub fn time_limit(&mut self, limit: Duration) {
+        self.time_limit = Some(limit);
+    }
+
     /// Runs the world until `future` completes, without waiting in real time.
     ///
     /// # Panics
     /// Panics if the future is pending although no task can run and no event is scheduled. This indicates a missed wake-up.
+    ///
+    /// Panics with a [report](Sim::report) at the [time limit](Sim::time_limit), or in a deadlock.
+    /// In a deadlock, a request waits for a lock that is being renewed, and no wait or hold has a
+    /// limit. For six hours, no task has slept and no lock has changed its holder.
     pub fn block_on<T: Send + 'static>(
         &mut self,
         future: impl Future<Output = T> + Send + 'static,
@@ -198,7 +226,20 @@ impl Sim {
                 "seed {}: no task can run and no event is scheduled: a wake-up was missed",
                 self.world.lock().seed
             );
+            if let Some(problem) = self.problem() {
+                panic!("{problem}\n{}", self.report());
+            }
         }
+    }
+
+    /// Returns why the simulation must not go on.
+    fn problem(&self) -> Option<&'static str> {
+        let inner = self.world.lock();
+        if let Some(limit) = self.time_limit {
+            return (inner.now > Tick::ZERO + limit).then_some("the time limit has passed");
+        }
+        let is_idle = inner.now.saturating_since(inner.sleeps_end) > DEADLOCK_AFTER;
+        (is_idle && inner.timeline.is_stuck_for(DEADLOCK_AFTER)).then_some("deadlock")
     }
 
     /// Runs the world for `duration` of true time.
@@ -235,6 +276,12 @@ impl Sim {
         drop(inner);
         wakers.into_iter().for_each(Waker::wake);
         true
+    }
+}
+
+impl Drop for Sim {
+    fn drop(&mut self) {
+        self.world.lock().timeline.end();
     }
 }
 
@@ -297,7 +344,9 @@ impl World {
 
     /// Waits for `duration` of true time.
     pub fn sleep(&self, duration: Duration) -> Sleep {
-        let until = self.lock().now + duration;
+        let mut inner = self.lock();
+        let until = inner.now + duration;
+        inner.sleeps_end = inner.sleeps_end.max(until);
         Sleep {
             world: self.clone(),
             until,

@@ -1,0 +1,186 @@
+//! Records who held which lock and when, for the report of a failed run.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tenure_client::internal::{has_hold_limit, has_wait_limit};
+use tenure_client::{Event, LockContext, ObservedLock, Observer};
+
+use crate::seeds::LATEST_TIMELINE;
+
+/// A report shows only this many of the latest events.
+const MAX_LINES: usize = 500;
+
+#[derive(Clone)]
+pub(crate) struct Timeline(Arc<Mutex<State>>);
+
+#[derive(Default)]
+struct State {
+    seed: u64,
+    lines: VecDeque<String>,
+    omitted_lines: u64,
+    /// The requests that wait or hold, as their clients see them.
+    requests: BTreeMap<RequestId, Request>,
+    request_count: u64,
+    changed_at: Duration,
+    has_ended: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct RequestId(u64);
+
+struct Request {
+    who: String,
+    lock: String,
+    /// Whether the wait or the hold ends by itself. A hold does so unless it is renewed.
+    will_end: bool,
+    is_held: bool,
+    since: Duration,
+    renewed_at: Duration,
+}
+
+impl Timeline {
+    pub(crate) fn new(seed: u64) -> Timeline {
+        let timeline = Timeline(Arc::default());
+        timeline.state().seed = seed;
+        LATEST_TIMELINE.set(Some(timeline.clone()));
+        timeline
+    }
+
+    /// Returns the observer for a client. `clock` returns `None` once its process is dead.
+    pub(crate) fn observer<C>(self, who: String, clock: C) -> Recorder<C> {
+        Recorder {
+            timeline: self,
+            who,
+            clock,
+        }
+    }
+
+    pub(crate) fn note(&self, now: Duration, who: &str, what: &str) {
+        let mut state = self.state();
+        state.changed_at = now;
+        state
+            .lines
+            .push_back(format!("{:10.3} s  {who} {what}\n", now.as_secs_f64()));
+        if state.lines.len() > MAX_LINES {
+            state.lines.pop_front();
+            state.omitted_lines += 1;
+        }
+    }
+
+    pub(crate) fn crash(&self, now: Duration, who: &str) {
+        self.state()
+            .requests
+            .retain(|_, request| request.who != who);
+        self.note(now, who, "crashes");
+    }
+
+    /// Ignores the clients from now on, so that their destructors do not change the report.
+    pub(crate) fn end(&self) {
+        self.state().has_ended = true;
+    }
+
+    /// Returns whether an awaited lock was still renewed `duration` after the last change, and no
+    /// request will end by itself.
+    pub(crate) fn is_stuck_for(&self, duration: Duration) -> bool {
+        let state = self.state();
+        let requests = || state.requests.values();
+        let is_awaited = |lock: &str| requests().any(|it| !it.is_held && it.lock == lock);
+        requests().any(|it| it.renewed_at > state.changed_at + duration && is_awaited(&it.lock))
+            && !requests().any(|it| it.will_end)
+    }
+
+    pub(crate) fn report(&self) -> String {
+        let state = self.state();
+        let mut report = format!("Events of seed {}:\n", state.seed);
+        if state.omitted_lines > 0 {
+            report += &format!("  ({} earlier events are not shown)\n", state.omitted_lines);
+        }
+        report.extend(state.lines.iter().map(String::as_str));
+        if !state.requests.is_empty() {
+            report += "At the end:\n";
+        }
+        for request in state.requests.values() {
+            let Request { who, lock, .. } = request;
+            let verb = if request.is_held {
+                "holds"
+            } else {
+                "waits for"
+            };
+            let since = request.since.as_secs_f64();
+            report += &format!("  {who} {verb} `{lock}` (since {since:.3} s)\n");
+        }
+        report
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Writes the events of one client into the timeline.
+pub(crate) struct Recorder<C> {
+    timeline: Timeline,
+    who: String,
+    clock: C,
+}
+
+impl<C: Fn() -> Option<Duration>> Recorder<C> {
+    fn now(&self) -> Option<Duration> {
+        (self.clock)().filter(|_| !self.timeline.state().has_ended)
+    }
+
+    fn record(&self, event: &Event<'_>) -> Option<()> {
+        let lock = event.lock()?;
+        let (id, now) = (lock.context::<RequestId>()?, self.now()?);
+        let mut state = self.timeline.state();
+        let request = state.requests.get_mut(id)?;
+        let what = match event {
+            Event::Renewed { .. } => {
+                (request.renewed_at, request.will_end) = (now, has_hold_limit(&lock));
+                return None;
+            }
+            Event::Acquired { .. } => format!("acquires `{lock}`"),
+            Event::HeldByOther { .. } => format!("finds `{lock}` taken"),
+            Event::Failed { error, .. } => format!("does not get `{lock}`: {error}"),
+            Event::Cancelled { .. } => format!("stops waiting for `{lock}`"),
+            Event::Lost { lost, .. } => format!("loses `{lock}`: {lost}"),
+            Event::Released { .. } => format!("releases `{lock}`"),
+            Event::Dropped { .. } => format!("drops `{lock}`"),
+            Event::Abandoned { .. } => format!("abandons `{lock}`"),
+            _ => return None,
+        };
+        if let Event::Acquired { .. } = event {
+            (request.is_held, request.since, request.will_end) = (true, now, true);
+        } else {
+            state.requests.remove(id);
+        }
+        drop(state);
+        self.timeline.note(now, &self.who, &what);
+        Some(())
+    }
+}
+
+impl<C: Fn() -> Option<Duration> + Send + Sync> Observer for Recorder<C> {
+    fn event(&self, event: &Event<'_>) {
+        self.record(event);
+    }
+
+    fn request_started(&self, lock: &ObservedLock<'_>) -> Option<LockContext> {
+        let request = Request {
+            who: self.who.clone(),
+            lock: lock.to_string(),
+            will_end: has_wait_limit(lock),
+            is_held: false,
+            since: self.now()?,
+            renewed_at: Duration::ZERO,
+        };
+        let mut state = self.timeline.state();
+        state.changed_at = request.since;
+        state.request_count += 1;
+        let id = RequestId(state.request_count);
+        state.requests.insert(id, request);
+        Some(Arc::new(id))
+    }
+}

@@ -1,0 +1,185 @@
+//! Runs ordinary tokio programs against the simulated server.
+
+#[cfg(feature = "turmoil")]
+mod on_turmoil;
+mod replica;
+mod runtime;
+mod server;
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tenure_core::rng::Rng;
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout};
+
+use crate::timeline::Timeline;
+use crate::{FakeServer, ServerModel};
+use replica::Faults;
+pub use replica::Replica;
+
+/// The Unix time at which every wall clock starts: 1 January 2030, 00:00 UTC.
+const EPOCH: Duration = Duration::from_secs(1_893_456_000);
+
+/// A simulated Redis server and the [replicas](Replica) of a tokio service. Cheap to clone.
+///
+/// The random bytes of the clients come from the seed. Their wall clocks start on 1 January 2030 at
+/// 00:00 UTC. Tokio's own random choices, in `watch` and in a `select!` without `biased`, follow
+/// the seed only with `RUSTFLAGS="--cfg tokio_unstable"`.
+///
+/// ```
+/// use std::time::Duration;
+/// use tenure_sim::TokioSim;
+///
+/// TokioSim::paused(7, Duration::from_secs(60), async |sim| {
+///     let (a, b) = (sim.replica("a"), sim.replica("b"));
+///     let _lock = a.locks().acquire("job").await.unwrap();
+///     a.crash();
+///     let _lock = b.locks().acquire("job").await.unwrap();
+///     assert!(sim.now() >= Duration::from_secs(30), "a crash releases nothing");
+/// });
+/// ```
+#[derive(Clone)]
+pub struct TokioSim {
+    network: Network,
+    timeline: Timeline,
+    state: Arc<Mutex<State>>,
+    /// Wakes the connections of the server, which may have notifications to send.
+    server_changed: Arc<Notify>,
+}
+
+#[derive(Clone, Copy)]
+enum Network {
+    InMemory {
+        started_at: Instant,
+    },
+    #[cfg(feature = "turmoil")]
+    Turmoil,
+}
+
+struct State {
+    /// The latest time that was read, which is also the time of the server.
+    now: Duration,
+    rng: Rng,
+    server: FakeServer,
+    connection_count: usize,
+    /// The sockets of crashed hosts. They stay open, as after a power failure.
+    dead_sockets: Vec<Box<dyn runtime::Socket>>,
+    trace: String,
+    replicas: BTreeMap<String, Arc<Mutex<Faults>>>,
+    /// Tokio catches the panic of a task, so the simulation has to report it.
+    has_panicked: bool,
+}
+
+impl TokioSim {
+    /// Runs `test` on a new runtime with paused time. The server answers without latency.
+    ///
+    /// # Panics
+    /// Panics with a [report](TokioSim::report) if `test` takes more virtual time than `limit`, as
+    /// in a deadlock, or if a [task of a replica](Replica::run) has panicked. Also panics inside
+    /// another runtime, so use `#[test]` and not `#[tokio::test]`.
+    #[allow(unexpected_cfgs)]
+    pub fn paused<T>(seed: u64, limit: Duration, test: impl AsyncFnOnce(TokioSim) -> T) -> T {
+        let mut builder = Builder::new_current_thread();
+        #[cfg(tokio_unstable)]
+        builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_le_bytes()));
+        let runtime = builder.enable_time().start_paused(true).build();
+        runtime
+            .expect("a runtime without I/O needs no resources")
+            .block_on(async {
+                let started_at = Instant::now();
+                let sim = TokioSim::new(seed, Network::InMemory { started_at });
+                let test = pin!(test(sim.clone()));
+                let result = timeout(limit, test).await;
+                sim.timeline.end();
+                assert!(
+                    !sim.state().has_panicked,
+                    "a replica has panicked\n{}",
+                    sim.report()
+                );
+                result.unwrap_or_else(|_| panic!("the time limit has passed\n{}", sim.report()))
+            })
+    }
+
+    fn new(seed: u64, network: Network) -> TokioSim {
+        let mut server = FakeServer::new(ServerModel::Redis8);
+        server.set_clock(EPOCH);
+        let state = State {
+            now: Duration::ZERO,
+            rng: Rng::new(seed),
+            server,
+            connection_count: 0,
+            dead_sockets: Vec::new(),
+            trace: String::new(),
+            replicas: BTreeMap::new(),
+            has_panicked: false,
+        };
+        TokioSim {
+            network,
+            timeline: Timeline::new(seed),
+            state: Arc::new(Mutex::new(state)),
+            server_changed: Arc::default(),
+        }
+    }
+
+    /// Returns the replica with this name, and creates it if it is new. The name is also the
+    /// default label of its clients.
+    pub fn replica(&self, name: &str) -> Replica {
+        Replica {
+            sim: self.clone(),
+            name: name.to_owned(),
+            faults: Arc::clone(self.state().replicas.entry(name.to_owned()).or_default()),
+        }
+    }
+
+    /// Returns the virtual time since the start. Between the steps of turmoil, the result can be
+    /// 100 ms old.
+    pub fn now(&self) -> Duration {
+        // Outside a runtime, tokio reads the real clock.
+        let reading = Handle::try_current()
+            .ok()
+            .and_then(|_| self.network.elapsed());
+        let mut state = self.state();
+        let passed = reading.unwrap_or_default().saturating_sub(state.now);
+        state.server.advance(passed);
+        state.now += passed;
+        state.now
+    }
+
+    /// Returns a random number below `bound`. The seed determines the result.
+    pub fn below(&self, bound: u64) -> u64 {
+        self.state().rng.next_u64() % bound.max(1)
+    }
+
+    /// Returns a random duration of up to `max`. The seed determines the result.
+    pub fn up_to(&self, max: Duration) -> Duration {
+        self.state().rng.duration_up_to(max)
+    }
+
+    /// Returns who held which lock and when, the faults, and who holds and waits now.
+    pub fn report(&self) -> String {
+        self.timeline.report()
+    }
+
+    /// Returns all bytes that the server has received and sent, escaped and with their times.
+    pub fn trace(&self) -> String {
+        self.state().trace.clone()
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Network {
+    fn elapsed(self) -> Option<Duration> {
+        match self {
+            Network::InMemory { started_at } => Some(started_at.elapsed()),
+            #[cfg(feature = "turmoil")]
+            Network::Turmoil => turmoil::sim_elapsed(),
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! One process of a service, and its faults.
+
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::pin::pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker};
+
+use tenure_client::runtime::connect_with;
+use tenure_client::{Config, Error, Locks};
+use tokio::runtime::Handle;
+
+use super::TokioSim;
+use super::runtime::{ReplicaRuntime, is_shutting_down};
+
+/// One process of a service, which a test can crash, pause and cut off. Cheap to clone.
+///
+/// Faults affect its clients, and the futures that were passed to [`run`](Replica::run).
+#[derive(Clone)]
+pub struct Replica {
+    pub(super) sim: TokioSim,
+    pub(super) name: String,
+    pub(super) faults: Arc<Mutex<Faults>>,
+}
+
+#[derive(Default)]
+pub(super) struct Faults {
+    crash_count: u64,
+    is_paused: bool,
+    is_cut_off: bool,
+    gate_count: u64,
+    /// The waker of each gate. Tokio's `watch` would wake them in a random order.
+    wakers: BTreeMap<u64, Waker>,
+}
+
+impl Replica {
+    /// Creates a client with the default settings. It connects in the background.
+    ///
+    /// # Panics
+    /// Panics outside the simulation, or if the name of the replica is not a valid label.
+    pub fn locks(&self) -> Locks {
+        Config::from_url("redis://redis/")
+            .and_then(|config| self.locks_with(&config))
+            .unwrap_or_else(|error| panic!("{error}"))
+    }
+
+    /// Like [`locks`](Replica::locks), with settings. Every `redis://` URL leads to the simulated
+    /// server. With [`Config::in_memory`], the client has its own store, and follows the seed too.
+    ///
+    /// # Errors
+    /// Fails if `config` is invalid, or names a file or a database.
+    ///
+    /// # Panics
+    /// Panics outside the simulation.
+    pub fn locks_with(&self, config: &Config) -> Result<Locks, Error> {
+        let (gate, runtime) = (self.gate(), Handle::current());
+        let clock = move || {
+            let is_dead = gate.has_crashed() || is_shutting_down(&runtime);
+            (!is_dead).then(|| gate.replica.sim.now())
+        };
+        let observer = self.sim.timeline.clone().observer(self.name.clone(), clock);
+        let config = config.clone().observe(observer);
+        let (locks, driver) = connect_with(ReplicaRuntime::new(self.clone()), &config)?;
+        #[cfg(feature = "turmoil")]
+        let driver = super::on_turmoil::detect_crash(self.gate(), driver);
+        tokio::spawn(self.run(driver));
+        Ok(locks)
+    }
+
+    /// Makes `future` a part of this replica. Await or spawn the result.
+    ///
+    /// The future is not polled during a pause. At a crash it is dropped, and the result is `None`.
+    /// If it panics, the simulation fails. None of this applies to the tasks that it spawns, unless
+    /// they use `run` too.
+    pub fn run<F: Future>(&self, future: F) -> impl Future<Output = Option<F::Output>> + use<F> {
+        let gate = self.gate();
+        async move {
+            let mut future = pin!(future);
+            poll_fn(|cx| {
+                if gate.has_crashed() {
+                    return Poll::Ready(None);
+                }
+                if gate.watch(cx).is_paused {
+                    return Poll::Pending;
+                }
+                let poll = AssertUnwindSafe(|| future.as_mut().poll(cx).map(Some));
+                catch_unwind(poll).unwrap_or_else(|panic| {
+                    gate.replica.log("panics");
+                    gate.replica.sim.state().has_panicked = true;
+                    resume_unwind(panic)
+                })
+            })
+            .await
+        }
+    }
+
+    /// Kills the process. It releases nothing, so its locks stay taken until their leases end.
+    ///
+    /// To restart it, create a new client and run the service again. Under turmoil, use `bounce`.
+    pub fn crash(&self) {
+        self.sim.timeline.crash(self.sim.now(), &self.name);
+        self.change(|faults| {
+            faults.crash_count += 1;
+            faults.is_paused = false;
+        });
+    }
+
+    /// Stops the process until [`resume`](Replica::resume). Its clock keeps running.
+    pub fn pause(&self) {
+        self.log("is paused");
+        self.change(|faults| faults.is_paused = true);
+    }
+
+    /// Ends a pause.
+    pub fn resume(&self) {
+        self.log("resumes");
+        self.change(|faults| faults.is_paused = false);
+    }
+
+    /// Holds back all bytes between this replica and the server until [`repair`](Replica::repair).
+    pub fn cut_off(&self) {
+        self.log("is cut off");
+        self.change(|faults| faults.is_cut_off = true);
+    }
+
+    /// Lets this replica reach the server again.
+    pub fn repair(&self) {
+        self.log("can reach the server again");
+        self.change(|faults| faults.is_cut_off = false);
+    }
+
+    /// Adds a line to the [report](TokioSim::report), after the time and the name of this replica.
+    pub fn log(&self, what: &str) {
+        self.sim.timeline.note(self.sim.now(), &self.name, what);
+    }
+
+    pub(super) fn gate(&self) -> Gate {
+        let mut faults = self.faults();
+        faults.gate_count += 1;
+        Gate {
+            replica: self.clone(),
+            id: faults.gate_count,
+            crash_count: faults.crash_count,
+        }
+    }
+
+    fn change(&self, change: impl FnOnce(&mut Faults)) {
+        change(&mut self.faults());
+        let wakers = std::mem::take(&mut self.faults().wakers);
+        wakers.into_values().for_each(Waker::wake);
+    }
+
+    fn faults(&self) -> MutexGuard<'_, Faults> {
+        self.faults.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Tells one future or connection whether the faults of its replica let it proceed.
+pub(super) struct Gate {
+    pub(super) replica: Replica,
+    id: u64,
+    crash_count: u64,
+}
+
+impl Gate {
+    /// Returns whether the replica has crashed since this gate was created.
+    pub(super) fn has_crashed(&self) -> bool {
+        self.replica.faults().crash_count != self.crash_count
+    }
+
+    /// Waits until bytes can travel between the replica and the server.
+    pub(super) fn poll_link(&self, cx: &Context<'_>) -> Poll<()> {
+        // The driver can still be in the poll in which an observer or its work has caused a crash.
+        match self.has_crashed() || self.watch(cx).is_cut_off {
+            true => Poll::Pending,
+            false => Poll::Ready(()),
+        }
+    }
+
+    /// Returns the faults, and wakes the task when they change.
+    fn watch(&self, cx: &Context<'_>) -> MutexGuard<'_, Faults> {
+        let mut faults = self.replica.faults();
+        faults.wakers.insert(self.id, cx.waker().clone());
+        faults
+    }
+}
+
+impl Drop for Gate {
+    fn drop(&mut self) {
+        let _dropped_after_unlock = self.replica.faults().wakers.remove(&self.id);
+    }
+}

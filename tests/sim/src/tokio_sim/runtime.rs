@@ -1,0 +1,139 @@
+//! The clocks, random bytes and connections of a replica's client.
+
+use std::future::poll_fn;
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use tenure_client::runtime::{Endpoint, Runtime, Stream, Tick};
+use tenure_tokio::{TokioRuntime, TokioTimer};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::runtime::Handle;
+
+use super::replica::Gate;
+use super::{EPOCH, Network, Replica};
+
+pub(super) trait Socket: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Socket for T {}
+
+pub(super) struct ReplicaRuntime {
+    replica: Replica,
+    clock: TokioRuntime,
+}
+
+impl ReplicaRuntime {
+    pub(super) fn new(replica: Replica) -> ReplicaRuntime {
+        let clock = TokioRuntime::with_suspended(|| Duration::ZERO);
+        ReplicaRuntime { replica, clock }
+    }
+}
+
+impl Runtime for ReplicaRuntime {
+    type Stream = Connection;
+    type Timer = TokioTimer;
+
+    fn dial(&self, _: &Endpoint) -> impl Future<Output = io::Result<Connection>> + Send + 'static {
+        let (sim, gate) = (self.replica.sim.clone(), self.replica.gate());
+        async move {
+            poll_fn(|cx| gate.poll_link(cx)).await;
+            let socket: Box<dyn Socket> = match sim.network {
+                Network::InMemory { .. } => {
+                    let (client_end, server_end) = tokio::io::duplex(64 * 1024);
+                    tokio::spawn(sim.accept(server_end));
+                    Box::new(client_end)
+                }
+                #[cfg(feature = "turmoil")]
+                Network::Turmoil => Box::new(super::on_turmoil::dial().await?),
+            };
+            Ok(Connection {
+                socket,
+                gate,
+                unsent: Vec::new(),
+                is_broken: false,
+            })
+        }
+    }
+
+    fn timer(&self) -> TokioTimer {
+        self.clock.timer()
+    }
+
+    fn now(&self) -> Tick {
+        self.clock.now()
+    }
+
+    fn entropy(&self, bytes: &mut [u8]) -> io::Result<()> {
+        bytes.fill_with(|| self.replica.sim.below(256) as u8);
+        Ok(())
+    }
+
+    fn unix_ms(&self) -> u64 {
+        (EPOCH + self.replica.sim.now()).as_millis() as u64
+    }
+
+    fn default_label(&self) -> Option<String> {
+        Some(self.replica.name.clone())
+    }
+}
+
+/// A connection that sends only while the driver is polled.
+///
+/// A simulated crash runs destructors, which a real one does not. Their releases stay in `unsent`.
+pub(super) struct Connection {
+    socket: Box<dyn Socket>,
+    gate: Gate,
+    unsent: Vec<u8>,
+    is_broken: bool,
+}
+
+impl Stream for Connection {
+    fn poll_read(&mut self, cx: &mut Context<'_>, bytes: &mut [u8]) -> Poll<io::Result<usize>> {
+        ready!(self.gate.poll_link(cx));
+        if self.is_broken {
+            return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
+        }
+        let mut buffer = ReadBuf::new(bytes);
+        ready!(Pin::new(&mut self.socket).poll_read(cx, &mut buffer))?;
+        Poll::Ready(Ok(buffer.filled().len()))
+    }
+
+    fn try_write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.unsent.extend_from_slice(bytes);
+        Ok(bytes.len())
+    }
+
+    fn is_flushed(&self) -> bool {
+        self.unsent.is_empty()
+    }
+
+    fn poll_write_ready(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.gate.poll_link(cx));
+        while !self.unsent.is_empty() && !self.is_broken {
+            match ready!(Pin::new(&mut self.socket).poll_write(cx, &self.unsent)) {
+                Ok(0) | Err(_) => self.is_broken = true,
+                Ok(count) => drop(self.unsent.drain(..count)),
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    fn abort(self) {}
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        if Handle::try_current().is_ok_and(|runtime| is_shutting_down(&runtime)) {
+            let socket = std::mem::replace(&mut self.socket, Box::new(tokio::io::empty()));
+            self.gate.replica.sim.state().dead_sockets.push(socket);
+        }
+    }
+}
+
+/// Returns whether `runtime` has begun to drop its tasks. The seed does not determine their order,
+/// so their destructors must not affect the network or the report.
+pub(super) fn is_shutting_down(runtime: &Handle) -> bool {
+    // Such a runtime cancels new tasks at once.
+    runtime.spawn(async {}).is_finished()
+}
