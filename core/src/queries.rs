@@ -477,13 +477,17 @@ impl Queries {
 
     /// Handles a connection that failed or was lost. If the failure is permanent, all pending queries fail.
     pub fn handle_connection_failed(&mut self, failure: Failure, text: &[u8]) {
-        let error = error_report(failure, text);
         if !failure.is_temporary() {
             while let Some((id, _)) = self.pending.first_key_value() {
-                self.finish(*id, Err(error.clone()));
+                self.finish_with_error(*id, failure, text);
             }
         }
-        self.connection_error = Some(error);
+        self.note_connection_failure(failure, text);
+    }
+
+    /// Keeps the failure for the queries that time out before there is a connection.
+    pub(crate) fn note_connection_failure(&mut self, failure: Failure, text: &[u8]) {
+        self.connection_error = Some(error_report(failure, text));
     }
 
     /// Ends the queries that have timed out. The `withdraw` callback tries to remove a query's current step from the transmit buffer. It

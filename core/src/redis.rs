@@ -64,6 +64,7 @@ mod events;
 mod node;
 mod output;
 mod queries;
+mod query_hooks;
 mod replica_delay;
 mod request_tag;
 mod router;
@@ -185,7 +186,7 @@ impl RedisClient {
     /// [`is_finished`](RedisClient::is_finished) returns `true`.
     pub fn close(&mut self, now: Tick) {
         self.tables.leases.close(now);
-        self.close_queries();
+        (self.tables.query_hooks.close)(self);
     }
 
     // ---- inputs ----
@@ -247,10 +248,10 @@ impl RedisClient {
             self.handle_fault(now, fault, &[]);
         }
         if let Some((router, tables)) = self.active_router_mut() {
-            router.handle_timeout(now, tables);
+            (router.hooks.handle_timeout)(router, now, tables);
         }
         self.tables.leases.handle_timeout(now);
-        self.handle_query_timeouts(now);
+        (self.tables.query_hooks.handle_timeout)(self, now);
     }
 
     /// Handles a span of time of unknown length. Any lease may have ended in it, even one whose
@@ -327,7 +328,7 @@ impl RedisClient {
     #[inline(never)]
     fn timer_of_connecting(&self) -> Option<Tick> {
         match self.active_router() {
-            Some(router) => router.timer(&self.tables),
+            Some(router) => (router.hooks.timer)(router, &self.tables),
             None => self
                 .node
                 .deadline(|| self.tables.needs_connection())
@@ -340,7 +341,7 @@ impl RedisClient {
         if let (Ok(Answer::StoreInfo(facts)), Some(router)) =
             (&mut result.result, self.active_router())
         {
-            router.add_facts(facts);
+            (router.hooks.add_facts)(router, facts);
         }
         result
     }
@@ -358,7 +359,7 @@ impl RedisClient {
         if let Some(op) = tables.leases.poll_op(now) {
             node.submit(&tables.leases, &Exchange::new(&node.capabilities, op));
         } else if let Some(id) = tables.queries.next_ready_query() {
-            node.submit_query_step(tables, id, &[]);
+            (tables.query_hooks.submit_step)(node, tables, id, &[]);
         } else {
             node.submit_pending_check(tables);
         }
@@ -367,7 +368,7 @@ impl RedisClient {
     #[cold]
     fn withdraw(&mut self, now: Tick, op: &Op) {
         match self.active_router_mut() {
-            Some((router, tables)) => router.withdraw(now, &mut tables.leases, op),
+            Some((router, tables)) => (router.hooks.withdraw)(router, now, &mut tables.leases, op),
             None => self.node.withdraw(now, &mut self.tables.leases, op),
         }
     }
@@ -402,8 +403,8 @@ impl RedisClient {
     #[cold]
     fn handle_fault(&mut self, now: Tick, fault: ConnectionFault, reason_text: &[u8]) {
         let mut outage = self.node.end(now, &mut self.tables, fault, reason_text);
-        if let Some(address) = self.router.as_deref().and_then(Router::first_seed) {
-            outage.name_address(address, None);
+        if let Some(router) = &self.router {
+            (router.hooks.name_first_seed)(router, &mut outage);
         }
         if fault == ConnectionFault::UnsuitableServer(UnsuitableServer::Cluster)
             && self.router.is_some()
@@ -412,9 +413,8 @@ impl RedisClient {
             return;
         }
         self.node.events.report(outage.event());
-        self.tables
-            .queries
-            .handle_connection_failed(outage.failure(), &outage.text);
+        let (hooks, queries) = (self.tables.query_hooks, &mut self.tables.queries);
+        (hooks.handle_connection_failed)(queries, outage.failure(), &outage.text);
         outage.tell(now, &mut self.tables.leases, |_| true);
     }
 }

@@ -277,7 +277,8 @@ impl Node {
                         }
                         RequestTag::Query(exchange) => {
                             let (reply, queries) = (with_tag(exchange, reply), &mut tables.queries);
-                            QueryExchange::handle_reply(&reply, now, queries, leases, capabilities);
+                            let handle_reply = tables.query_hooks.handle_reply;
+                            handle_reply(&reply, now, queries, leases, capabilities);
                         }
                         RequestTag::ServerCheck(section) => {
                             let (events, value) = (&mut self.events, &reply.value);
@@ -456,9 +457,8 @@ impl Node {
                     failure,
                 ),
                 RequestTag::Query(step) => {
-                    tables
-                        .queries
-                        .handle_no_reply(step.id, maybe_executed, fault)
+                    let handle_no_reply = tables.query_hooks.handle_no_reply;
+                    handle_no_reply(&mut tables.queries, step.id, maybe_executed, fault)
                 }
                 RequestTag::ServerCheck(_) | RequestTag::Uptime | RequestTag::Router(_) => {}
             }

@@ -2,6 +2,7 @@
 
 use super::RedisClient;
 use super::node::withdraw;
+use super::query_hooks::QueryHooks;
 use crate::error::ConfigError;
 use crate::queries::{Queries, Query, QueryId, ResultChange};
 use crate::time::Tick;
@@ -32,9 +33,7 @@ impl RedisClient {
     /// [`ConfigError::Name`] if the name is not valid. The client then sends no query.
     pub fn start_query(&mut self, now: Tick, query: &Query) -> Result<QueryId, ConfigError> {
         let id = self.tables.queries.start_query(now, query)?;
-        if self.tables.leases.is_closed() {
-            self.close_queries();
-        }
+        self.handle_new_query();
         Ok(id)
     }
 
@@ -49,9 +48,7 @@ impl RedisClient {
         change: Option<ResultChange>,
     ) -> Result<QueryId, ConfigError> {
         let id = self.tables.queries.start_result_query(now, name, change)?;
-        if self.tables.leases.is_closed() {
-            self.close_queries();
-        }
+        self.handle_new_query();
         Ok(id)
     }
 
@@ -60,6 +57,13 @@ impl RedisClient {
     pub fn cancel_query(&mut self, id: QueryId) {
         let (queries, mut withdraw) = self.queries_and_withdrawal();
         queries.cancel_query(id, withdraw(id));
+    }
+
+    fn handle_new_query(&mut self) {
+        self.tables.query_hooks = &QueryHooks::USED;
+        if self.tables.leases.is_closed() {
+            self.close_queries();
+        }
     }
 
     pub(super) fn close_queries(&mut self) {
@@ -76,7 +80,7 @@ impl RedisClient {
     fn queries_and_withdrawal(&mut self) -> (&mut Queries, impl FnMut(QueryId) -> bool) {
         let (is_routing, node, router) = (self.is_routing(), &mut self.node, &mut self.router);
         let withdraw = move |id| match router {
-            Some(router) if is_routing => router.withdraw_query(id),
+            Some(router) if is_routing => (router.hooks.withdraw_query)(router, id),
             _ => withdraw(&mut node.connection, id),
         };
         (&mut self.tables.queries, withdraw)

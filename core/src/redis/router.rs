@@ -7,6 +7,7 @@ mod cluster;
 mod discovery;
 mod facts;
 mod first_maps;
+mod hooks;
 mod inbox;
 mod members;
 mod old_map;
@@ -33,6 +34,7 @@ use crate::leases::{LeaseId, LeaseTable, Op};
 use crate::queries::{QueryId, QueryStep};
 use crate::time::Tick;
 use discovery::{Discovery, Source};
+use hooks::{HOOKS, RouterHooks};
 use inbox::{ASKING, Message};
 use members::{Inquiry, Member, Members};
 use replies::Redirect;
@@ -67,6 +69,7 @@ pub(super) enum Instruction {
 
 #[derive(Clone, Debug)]
 pub(super) struct Router {
+    pub(super) hooks: &'static RouterHooks,
     members: Members,
     slots: SlotMap,
     discovery: Discovery,
@@ -85,6 +88,7 @@ pub(super) struct Router {
 impl Router {
     pub(super) fn new(topology: Topology, seed: u64) -> Router {
         Router {
+            hooks: &HOOKS,
             members: Members::new(seed),
             slots: SlotMap::default(),
             discovery: Discovery::new(topology),
@@ -138,7 +142,7 @@ impl Router {
         counts.sum::<usize>() + self.retries.paused_count() + self.unrouted.len()
     }
 
-    pub(super) fn timer(&self, tables: &Tables) -> Option<Tick> {
+    fn timer(&self, tables: &Tables) -> Option<Tick> {
         let timers = [
             self.members.next_timer(),
             self.retries.timer(),
@@ -188,7 +192,7 @@ impl Router {
     }
 
     #[inline(never)]
-    pub(super) fn handle_timeout(&mut self, now: Tick, tables: &mut Tables) {
+    fn handle_timeout(&mut self, now: Tick, tables: &mut Tables) {
         while let Some(id) = self.members.take_due(now) {
             if let Some(fault) = self.node_mut(id).timeout_fault(now) {
                 self.handle_fault(now, tables, id, fault, &[]);
@@ -393,7 +397,7 @@ impl Router {
 
     /// Removes a cancelled operation from its transmit buffer, unless part of it has already been sent. That need not be the buffer of the
     /// key's owner: an `ASK` names another node, and the slot may have moved.
-    pub(super) fn withdraw(&mut self, now: Tick, leases: &mut LeaseTable, op: &Op) {
+    fn withdraw(&mut self, now: Tick, leases: &mut LeaseTable, op: &Op) {
         for id in &self.sending {
             if let Some(member) = self.members.get_mut(*id) {
                 member.node.withdraw(now, leases, op);
@@ -402,7 +406,7 @@ impl Router {
     }
 
     /// Keeps the step of a query from being sent. Returns `false` if it is too late.
-    pub(super) fn withdraw_query(&mut self, id: QueryId) -> bool {
+    fn withdraw_query(&mut self, id: QueryId) -> bool {
         let member = self
             .submitted_queries
             .remove(&id)

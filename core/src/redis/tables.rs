@@ -4,6 +4,7 @@ use alloc::format;
 use alloc::vec::Vec;
 use core::time::Duration;
 
+use super::query_hooks::QueryHooks;
 use super::{ConnectionEvent, NodeAddress, RedisConfig};
 use crate::error::{ConnectionFault, Failure};
 use crate::lease::Lease;
@@ -19,6 +20,7 @@ pub(super) struct Tables {
     pub(super) wait_after_restart: Option<Duration>,
     pub(super) leases: LeaseTable,
     pub(super) queries: Queries,
+    pub(super) query_hooks: &'static QueryHooks,
 }
 
 impl Tables {
@@ -29,6 +31,7 @@ impl Tables {
                 .with_timeouts(config.connect_timeout, config.reply_timeout)
                 .with_max_poll_interval(config.max_poll_interval),
             queries: Queries::new(config.names.clone(), query_timeout),
+            query_hooks: &QueryHooks::UNUSED,
             wait_after_restart: None,
             config,
         }

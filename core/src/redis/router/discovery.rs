@@ -197,7 +197,7 @@ impl Router {
     }
 
     /// Returns the address to which the client connects until the router takes over.
-    pub(in crate::redis) fn first_seed(&self) -> Option<&NodeAddress> {
+    pub(super) fn first_seed(&self) -> Option<&NodeAddress> {
         match &self.discovery.source {
             Source::Cluster(cluster) => cluster.seeds.first(),
             Source::Sentinels(_) | Source::OneNode(_) => None,
@@ -472,7 +472,7 @@ impl Router {
     }
 
     /// Adds what the router knows to the facts of a server. They come first, because the number of facts is limited.
-    pub(in crate::redis) fn add_facts(&self, facts: &mut StoreFacts) {
+    pub(super) fn add_facts(&self, facts: &mut StoreFacts) {
         let mut own: Vec<(String, String)> = Vec::new();
         let mut add = |name: &str, value: String| own.push((name.into(), value));
         match &self.discovery.source {
