@@ -55,6 +55,8 @@ mod buffer;
 mod debug;
 #[cfg(feature = "redis-protocol")]
 mod decoded_frame;
+#[cfg(any(target_os = "none", test))]
+mod double;
 mod encode;
 mod error;
 mod line;

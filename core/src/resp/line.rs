@@ -1,6 +1,10 @@
 //! The grammar of the numbers in a line: lengths, integers, big numbers and doubles.
 
+#[cfg(target_os = "none")]
+use super::double::parse as parse_f64;
 use crate::decimal;
+#[cfg(not(target_os = "none"))]
+use crate::decimal::parse as parse_f64;
 
 /// Parses a length or count, such as the number after `$` or `*`. Returns `None` if it is not a decimal number, or has leading zeros.
 ///
@@ -41,10 +45,10 @@ pub(super) fn parse_double(line: &[u8]) -> Option<f64> {
     let has_point_before_exponent = line.windows(2).any(|pair| matches!(pair, b".e" | b".E"));
     let is_number =
         is_digit(without_sign(line).first()) && is_digit(line.last()) && !has_point_before_exponent;
-    decimal::parse(line).filter(|_| is_inf_or_nan || is_number)
+    parse_f64(line).filter(|_| is_inf_or_nan || is_number)
 }
 
-fn without_sign(line: &[u8]) -> &[u8] {
+pub(super) fn without_sign(line: &[u8]) -> &[u8] {
     match line {
         [b'+' | b'-', rest @ ..] => rest,
         rest => rest,
