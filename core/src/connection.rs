@@ -65,7 +65,7 @@ pub use info::{ServerInfo, ServerKind};
 use requests::Requests;
 
 /// The minimum length of the slice that [`Connection::receive_buffer`] returns.
-const MIN_RECEIVE_BUFFER_LEN: usize = 4096;
+const MIN_RECEIVE_BUFFER_LEN: usize = if cfg!(target_os = "none") { 256 } else { 4096 };
 /// An encoded empty string. It replaces every received string that exceeds the maximum length.
 const ENCODED_EMPTY_STRING: &[u8] = b"$0\r\n\r\n";
 /// The longest string that a server stores with its default settings.

@@ -41,7 +41,7 @@
 
 mod act;
 mod attempts;
-#[cfg(feature = "alloc")]
+#[cfg(all(feature = "alloc", not(target_os = "none")))]
 mod compact;
 mod hold;
 mod rotation;
@@ -63,7 +63,7 @@ use crate::rng::Rng;
 use crate::time::{Deadline, DeadlineReason, Tick, micros};
 
 pub use attempts::AttemptsToCleanUp;
-#[cfg(feature = "alloc")]
+#[cfg(all(feature = "alloc", not(target_os = "none")))]
 pub(crate) use compact::CompactHeldLease;
 use hold::HoldState;
 use rotation::TokenRotation;

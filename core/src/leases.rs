@@ -34,6 +34,7 @@
 //! # Ok::<(), tenure_core::error::ConfigError>(())
 //! ```
 
+#[cfg(not(target_os = "none"))]
 mod cell;
 mod changes;
 mod clock;
@@ -53,23 +54,28 @@ mod update_table;
 use alloc::boxed::Box;
 use alloc::collections::{BTreeSet, VecDeque};
 use alloc::string::String;
-use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::time::Duration;
 
 use crate::config::{DEFAULT_MAX_POLL_INTERVAL, DEFAULT_REPLY_TIMEOUT};
 use crate::error::Failure;
-use crate::lease::{KeyLoss, Lease, LeaseOp, LeaseSettings, OpKind, Outcome, Seq, State};
+use crate::lease::{KeyLoss, Lease, LeaseOp, OpKind, Outcome, Seq, State};
 use crate::names::{Names, Token};
 use crate::rng::Rng;
 use crate::time::{Deadline, Tick};
-use cell::LeaseCell;
+#[cfg(not(target_os = "none"))]
+use cell::{CachedSettings, LeaseCell};
 pub use event::{ErrorReport, EventKind, Holder, LockEvent};
 use heap::DeadlineHeap;
 use index::KeyIndex;
 use queue::QueuePosition;
 use rotation::TokenRotationSecrets;
 pub use types::{LeaseId, LeaseRequest, Op, Options};
+
+/// A microcontroller has few leases, and keeps their full form. So a renewal allocates nothing, and
+/// there is no need for `Arc`, which some processors lack.
+#[cfg(target_os = "none")]
+type LeaseCell = Box<Lease>;
 
 #[doc(hidden)]
 pub use crate::compat::leases::*;
@@ -175,7 +181,8 @@ pub struct LeaseTable {
     /// The last time at which the store reported that all keys were deleted.
     all_keys_deleted_at: Option<Tick>,
     /// A cached copy of a recent lease's settings. Held leases that have the same settings point to this copy, which saves memory.
-    cached_lease_settings: Option<Arc<LeaseSettings>>,
+    #[cfg(not(target_os = "none"))]
+    cached_lease_settings: CachedSettings,
 }
 
 impl LeaseTable {
@@ -207,6 +214,7 @@ impl LeaseTable {
             spurious_notification_count: 0,
             last_notification_at: Tick::ZERO,
             all_keys_deleted_at: None,
+            #[cfg(not(target_os = "none"))]
             cached_lease_settings: None,
         }
     }

@@ -8,6 +8,8 @@ use core::ops::{Deref, DerefMut};
 
 use crate::lease::{CompactHeldLease, Lease, LeaseSettings};
 
+pub(super) type CachedSettings = Option<Arc<LeaseSettings>>;
+
 /// A lease in its full or its compact form. When a compact lease is used, its full form is restored.
 #[derive(Clone)]
 pub(super) struct LeaseCell {
@@ -27,7 +29,7 @@ impl LeaseCell {
 
     /// Replaces the `Lease` with a smaller representation, if its state allows that. If `cached` contains the same settings as the `Lease`,
     /// this method reuses that `Arc`. Otherwise, it creates a new `Arc` and stores it in `cached`.
-    pub(super) fn compact(&mut self, cached: &mut Option<Arc<LeaseSettings>>) {
+    pub(super) fn compact(&mut self, cached: &mut CachedSettings) {
         let Some(compact) = self.to_compact() else {
             return;
         };

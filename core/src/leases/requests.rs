@@ -2,8 +2,9 @@
 
 use alloc::vec::Vec;
 
-use super::cell::LeaseCell;
-use super::{LeaseExtras, LeaseId, LeaseRequest, LeaseTable, Options, Slot, make_room, queue};
+use super::{
+    LeaseCell, LeaseExtras, LeaseId, LeaseRequest, LeaseTable, Options, Slot, make_room, queue,
+};
 use crate::config::{DEFAULT_WAITER_LEASE, MAX_LEASE, MIN_WAITER_LEASE};
 use crate::error::{ConfigError, Failure};
 use crate::fence::MAX_FENCE;

@@ -64,6 +64,7 @@ impl LeaseTable {
             self.waiters_in_backoff.remove(&index);
         }
         if state == State::Held {
+            #[cfg(not(target_os = "none"))]
             slot.lease.compact(&mut self.cached_lease_settings);
         } else if state == State::Done && old_state != State::Done {
             // Invalidate the old `LeaseId`, because another request can now reuse this slot.
