@@ -163,7 +163,7 @@ impl Capabilities {
     }
 
     /// Chooses the commands for an operation, based on what the server supports.
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     pub fn form(&self, op: &Op) -> CommandForm {
         let native_form = match op.kind {
             OpKind::Read { .. } if op.shared => Some(CommandForm::CheckSharedHolder),

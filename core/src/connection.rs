@@ -251,7 +251,8 @@ impl<T: Copy> Connection<T> {
     /// # Errors
     /// Fails if the server violates the protocol or refuses the handshake. After an error, call [`end`](Connection::end) and abort the
     /// transport.
-    #[inline(always)] // It has two callers: for a single server, and for the nodes of a router.
+    // It has two callers: for a single server, and for the nodes of a router.
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     pub fn poll(&mut self) -> Result<Option<Incoming<'_, T>>, ConnectionFault> {
         match self.received.has_remaining() {
             true => self.poll_frame(),
@@ -267,7 +268,7 @@ impl<T: Copy> Connection<T> {
     // ---- helpers ----
 
     /// Handles the next frame.
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     fn poll_frame(&mut self) -> Result<Option<Incoming<'_, T>>, ConnectionFault> {
         // Short replies are the most common ones, so try the faster parsers first. The replies of the handshake do not use them.
         let was_ready = self.is_ready();

@@ -10,7 +10,7 @@ const HUNDRED_MILLION: u64 = 100_000_000;
 /// Writes the decimal digits of `number` to the start of `out` and returns the number of digits.
 ///
 /// The rest of `out` may be overwritten too.
-#[inline(always)]
+#[cfg_attr(not(target_os = "none"), inline(always))]
 pub(crate) fn write(number: u64, out: &mut [u8; BUFFER_LEN]) -> usize {
     if number < 10 {
         out[0] = b'0' + number as u8;
@@ -31,7 +31,7 @@ pub(crate) fn write(number: u64, out: &mut [u8; BUFFER_LEN]) -> usize {
 
 /// Converts a number below 10^8 to ASCII digits, and returns the digits and their count. The digits are packed into a `u64`, with the first
 /// digit in the lowest byte. Unused bytes are zero.
-#[inline(always)]
+#[cfg_attr(not(target_os = "none"), inline(always))]
 pub(crate) fn digits_of_small_number(number: u32) -> (u64, usize) {
     let digits = to_packed_digits(number);
     // Set a bit in the byte of the last digit, so that this digit is never removed as a leading zero. Otherwise, the number 0 would have no
@@ -42,7 +42,7 @@ pub(crate) fn digits_of_small_number(number: u32) -> (u64, usize) {
 }
 
 /// Writes the digits of a number below 10^8 to the start of `out`. Returns the number of digits.
-#[inline(always)]
+#[cfg_attr(not(target_os = "none"), inline(always))]
 fn write_leading_digits(number: u32, out: &mut [u8; BUFFER_LEN]) -> usize {
     let (digits, len) = digits_of_small_number(number);
     out[..8].copy_from_slice(&digits.to_le_bytes());
@@ -50,7 +50,7 @@ fn write_leading_digits(number: u32, out: &mut [u8; BUFFER_LEN]) -> usize {
 }
 
 /// Writes a number below 10^8 to `out[len..]` as exactly eight digits, with leading zeros. Returns the new length.
-#[inline(always)]
+#[cfg_attr(not(target_os = "none"), inline(always))]
 fn append_eight_digits(number: u32, out: &mut [u8; BUFFER_LEN], len: usize) -> usize {
     if let Some(target) = out.get_mut(len..len + 8) {
         target.copy_from_slice(&(to_packed_digits(number) | ASCII_ZEROS).to_le_bytes());
@@ -66,7 +66,7 @@ const ASCII_ZEROS: u64 = 0x3030_3030_3030_3030;
 /// The function splits the number into two parts of four digits, then into four parts of two digits, and then into single digits. The parts
 /// share one `u64`, so each step processes all of them at once. To divide by 100 or by 10, the code multiplies and shifts, which is exact
 /// for such small numbers.
-#[inline(always)]
+#[cfg_attr(not(target_os = "none"), inline(always))]
 fn to_packed_digits(number: u32) -> u64 {
     let four_digit_parts = u64::from(number / 10_000) | u64::from(number % 10_000) << 32;
     let hundreds = ((four_digit_parts * 10_486) >> 20) & 0x7f_0000_007f;

@@ -314,7 +314,7 @@ impl Lease {
     }
 
     /// Returns the time at which to call [`handle_timeout`](Lease::handle_timeout).
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     pub fn deadline(&self) -> Deadline {
         use DeadlineReason::{
             AllTokensExpired, CleanUpRetry, GiveUp, KeyReadDue, RenewalDue, Retry,
@@ -496,7 +496,8 @@ impl Lease {
     // ---- inputs ----
 
     /// Handles the outcome of operation `seq`. The outcome is ignored unless `seq` is the newest operation.
-    #[inline(always)] // Most callers know the kind of outcome, so that only a few branches remain.
+    // Most callers know the kind of outcome, so that only a few branches remain.
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     pub fn handle_outcome(&mut self, now: Tick, seq: Seq, outcome: Outcome) {
         // Check the expiry first. A reply that arrived while the process was paused must not revive an expired lock.
         self.check_expiry(now);

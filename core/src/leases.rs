@@ -361,7 +361,7 @@ impl LeaseTable {
     // ---- outputs ----
 
     /// Returns the next operation to execute. Call this only when the store can execute an operation.
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     pub fn poll_op(&mut self, now: Tick) -> Option<Op> {
         let now = self.advance_clock(now);
         loop {
@@ -373,7 +373,7 @@ impl LeaseTable {
     }
 
     /// Like [`take_op`](LeaseTable::take_op). `now` is the time of the table's clock.
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     fn take_op_at(&mut self, now: Tick, id: LeaseId) -> Option<Op> {
         let slot = self.slot_mut(id)?;
         slot.in_op_queue = false;
@@ -523,7 +523,7 @@ impl LeaseTable {
     }
 
     /// Calls `input` with the `Lease` that `id` identifies. Then updates the table's deadlines, queues and events to match that `Lease`.
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     fn update_lease(&mut self, now: Tick, id: LeaseId, input: impl FnOnce(&mut Lease, Tick)) {
         let now = self.advance_clock(now);
         if let Some(slot) = self.slot_mut(id) {
@@ -546,7 +546,7 @@ fn make_room<T>(list: &mut Vec<T>) {
 }
 
 /// Appends copies of `filler` until the list has an element at `index`.
-#[inline(always)]
+#[cfg_attr(not(target_os = "none"), inline(always))]
 fn resize_to_contain<T: Copy>(list: &mut Vec<T>, index: u32, filler: T) {
     while list.len() <= index as usize {
         make_room(list);
@@ -565,7 +565,7 @@ impl Slot {
         self.options().sharing.is_shared()
     }
 
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     fn op(&self, id: LeaseId, LeaseOp { seq, kind }: LeaseOp, now: Tick) -> Op {
         let (lease, options) = (&*self.lease, self.options());
         Op {

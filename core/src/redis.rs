@@ -156,7 +156,7 @@ impl RedisClient {
 
     /// Returns when to call [`handle_timeout`](RedisClient::handle_timeout). Always call [`poll_output`](RedisClient::poll_output) before
     /// you sleep: the deadline can be in the future even though output is pending.
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     pub fn deadline(&self) -> Deadline {
         let connection_deadline = match self.node.is_up() {
             true => self.node.connection.deadline(),
@@ -219,7 +219,7 @@ impl RedisClient {
     }
 
     /// Returns the buffer for incoming bytes. The driver fills it from the transport.
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     pub fn receive_buffer(&mut self) -> &mut [u8] {
         self.node.connection.receive_buffer()
     }
@@ -274,7 +274,9 @@ impl RedisClient {
 
     /// Returns what the driver must do next. Call this repeatedly, until it returns `Output::Idle` or the transport accepts no more bytes.
     /// The [module documentation](self) shows the driver's whole loop.
-    #[inline(always)] // Lets the compiler merge these branches with the caller's `match`, which avoids copying the `Output`.
+    // Lets the compiler merge these branches with the caller's `match`, which avoids copying the
+    // `Output`.
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     pub fn poll_output(&mut self, now: Tick) -> Output<'_> {
         loop {
             while let Some(op) = self.tables.leases.poll_cancelled_op() {

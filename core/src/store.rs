@@ -254,7 +254,7 @@ impl<'a> TokenFactory<'a> {
     }
 
     /// Like [`token`](Self::token), but writes the token in place, which saves a copy.
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     pub(crate) fn write_token(&self, token: &mut Token, attempt: u32) {
         let mut rotated_token_secrets = self.rotated_token_secrets.iter();
         let secret = rotated_token_secrets.find(|(rotated_attempt, _)| *rotated_attempt == attempt);

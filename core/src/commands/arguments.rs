@@ -16,7 +16,8 @@ impl Exchange {
     /// arguments to [`encode`](crate::resp::encode), or convert them for another client library.
     ///
     /// Returns the number of commands that were passed to `on_command`. Expect the same number of replies from the server.
-    #[inline(always)] // Inlining avoids building the parts of `command` that a simple command does not use.
+    // Inlining avoids building the parts of `command` that a simple command does not use.
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     pub fn commands(&self, command: &Command<'_>, mut on_command: impl FnMut(&[Arg<'_>])) -> u8 {
         let mut count = 0;
         let mut send = |args: &[Arg<'_>]| {

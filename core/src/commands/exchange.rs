@@ -79,12 +79,12 @@ pub struct PartialReply {
 
 impl Exchange {
     /// Chooses the Redis commands that execute `op`. Uses only commands that this server supports.
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     pub fn new(capabilities: &Capabilities, op: Op) -> Exchange {
         Exchange::with_command_form(capabilities, op, capabilities.form(&op))
     }
 
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     fn with_command_form(capabilities: &Capabilities, op: Op, form: CommandForm) -> Exchange {
         let mut exchange = Exchange {
             op,
@@ -113,7 +113,7 @@ impl Exchange {
     /// An `Exchange` can consist of several commands, and `partial_reply` collects their replies. Use one [`PartialReply`] for each
     /// connection.
     #[must_use = "the operation is not complete before the returned exchange was sent"]
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     pub fn handle_reply(
         reply: &Response<'_, impl Borrow<Exchange>>,
         now: Tick,
@@ -213,7 +213,7 @@ impl Exchange {
     }
 
     /// Returns the first two arguments of the command that runs the operation's script: `EVAL <source>` or `EVALSHA <hash>`.
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     pub(super) fn script(&self) -> [Arg<'static>; 2] {
         Script::of(&self.op).eval_command_prefix(match self.form {
             CommandForm::Script(sent) => sent,

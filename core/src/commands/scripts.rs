@@ -55,7 +55,7 @@ impl CachedScripts {
 
 impl Script {
     /// Returns the script for an operation.
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     pub(super) fn of(op: &Op) -> &'static Script {
         match op.kind {
             OpKind::Acquire { .. } if op.fair => &ACQUIRE_FAIR,
@@ -72,7 +72,7 @@ impl Script {
     }
 
     /// Returns the first two arguments of the command that runs the script.
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     pub(super) fn eval_command_prefix(&self, form: ScriptForm) -> [Arg<'static>; 2] {
         match form {
             ScriptForm::Sha => ["EVALSHA".into(), self.sha.into()],

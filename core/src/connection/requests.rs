@@ -65,7 +65,7 @@ impl<T: Copy> Connection<T> {
     /// return 0.
     ///
     /// A reply is overdue if it has not arrived within `timeout` after the request was sent.
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     pub fn submit(&mut self, tag: T, timeout: Duration, encode: impl FnOnce(&mut Buffer) -> u8) {
         let reply_count = encode(&mut self.requests.unsent);
         if reply_count > 0 {
@@ -155,7 +155,7 @@ impl<T: Copy> Requests<T> {
     }
 
     /// Adds a request whose bytes were just appended to `unsent`.
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     fn push(&mut self, tag: Option<T>, timeout: Duration, remaining_replies: u8) {
         self.queue.push_back(QueuedRequest {
             tag,
@@ -185,7 +185,7 @@ impl<T: Copy> Requests<T> {
 
     /// Assigns a reply to the oldest request, and returns the result for [`Connection::poll`]. Removes the request once it has all its
     /// replies. Fails if no reply is expected.
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     pub(super) fn handle_reply<'a>(
         &mut self,
         value: Value<'a>,

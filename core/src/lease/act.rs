@@ -16,7 +16,7 @@ use crate::time::Tick;
 
 impl Lease {
     /// Converts the outcome of an operation into an input for the state machine.
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     pub(super) fn outcome_to_input(&mut self, now: Tick, kind: OpKind, outcome: Outcome) -> Input {
         match outcome {
             Outcome::Granted { sent_at } => self.handle_granted(now, kind, sent_at),
@@ -119,7 +119,7 @@ impl Lease {
     }
 
     /// Handles a grant or a renewal.
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     fn handle_granted(&mut self, now: Tick, kind: OpKind, sent_at: Tick) -> Input {
         self.update_confirmed_attempt(kind);
         let validity = self.timing().validity();
@@ -219,7 +219,8 @@ impl Lease {
         can_continue
     }
 
-    #[inline(always)] // Most callers pass a constant input, so that only a few branches remain.
+    // Most callers pass a constant input, so that only a few branches remain.
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     pub(super) fn apply(&mut self, input: Input, now: Tick) {
         let Some(rule) = table::rule(self.state, input) else {
             return;
@@ -243,7 +244,7 @@ impl Lease {
 
     /// Cancels the current operation before a change to the state `next`. Does nothing if `input` is `OperationDispatched`. A clean-up also
     /// continues if `next` is `State::CleaningUp`.
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     fn cancel_current_op(&mut self, input: Input, next: State) {
         let is_clean_up = matches!(self.current_op, CurrentOp::Due(kind) | CurrentOp::Dispatched(kind) if kind == OpKind::Release);
         if input == Input::OperationDispatched || (is_clean_up && next == State::CleaningUp) {

@@ -109,7 +109,7 @@ impl Lease {
     }
 
     /// Extends the lock's validity after a renewal that was sent at `sent_at`. Never moves the expiry to an earlier time.
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     pub(super) fn extend_validity(&mut self, sent_at: Tick) {
         // Never extend the validity beyond `max_hold`, even if the server keeps the key for longer.
         let latest = self.renewals_allowed_until().unwrap_or(Tick::MAX);

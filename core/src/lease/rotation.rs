@@ -123,7 +123,7 @@ impl Lease {
     }
 
     /// Remembers which token the key has after this successful operation.
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     pub(super) fn update_confirmed_attempt(&mut self, kind: OpKind) {
         self.confirmed_attempt = kind.new_attempt().unwrap_or(self.confirmed_attempt);
         let attempts = &mut self.attempts_to_clean_up;

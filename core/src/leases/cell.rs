@@ -61,7 +61,7 @@ impl Deref for LeaseCell {
 }
 
 impl DerefMut for LeaseCell {
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     fn deref_mut(&mut self) -> &mut Lease {
         if self.full.get().is_none() {
             self.expand();

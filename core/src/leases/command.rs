@@ -15,7 +15,7 @@ impl LeaseTable {
     /// Returns the command for an operation, or `None` if the operation's request or lock is no longer in the table. You can call this
     /// several times for the same operation.
     // Most callers use only a few fields of the command. With inlining, the other fields are never computed.
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     pub fn command(&self, op: &Op) -> Option<Command<'_>> {
         let slot = self.slot(op.id)?;
         let (lease, options) = (&*slot.lease, slot.options());
@@ -158,7 +158,7 @@ impl LeaseTable {
     }
 
     /// Handles a grant or a renewal. If `reads_key` is `true`, also [schedules a read](Lease::schedule_first_key_read) of the key.
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     pub(crate) fn handle_grant(
         &mut self,
         now: Tick,
@@ -238,7 +238,7 @@ impl LeaseTable {
         own_attempt
     }
 
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     fn token_factory_for<'a>(&'a self, slot: &'a Slot) -> TokenFactory<'a> {
         let extras = slot.extras.as_deref();
         TokenFactory {

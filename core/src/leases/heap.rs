@@ -24,7 +24,7 @@ impl DeadlineHeap {
     }
 
     /// Sets, moves or removes the deadline of a lease.
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     pub(super) fn set(&mut self, lease: u32, deadline: Deadline) {
         resize_to_contain(&mut self.positions, lease, NOT_IN_HEAP);
         let position = self.positions[lease as usize] as usize;
@@ -46,7 +46,7 @@ impl DeadlineHeap {
     }
 
     /// Replaces the entry at `position` with `entry`, and moves the new entry up or down to where it belongs.
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     fn place(&mut self, mut position: usize, entry: HeapEntry) {
         while let Some(other) = self.neighbour_out_of_order(position, entry) {
             self.write(position, self.entries[other]);
@@ -57,7 +57,7 @@ impl DeadlineHeap {
 
     /// Returns the position that `entry` must move to: the parent if `entry` is due before it, or the earlier child if `entry` is due after
     /// it. Returns `None` if `entry` belongs at `position`.
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     fn neighbour_out_of_order(&self, position: usize, entry: HeapEntry) -> Option<usize> {
         if position > 0 && entry < self.entries[(position - 1) / 2] {
             return Some((position - 1) / 2);
@@ -69,7 +69,7 @@ impl DeadlineHeap {
         (self.entries[child] < entry).then_some(child)
     }
 
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     fn write(&mut self, position: usize, entry: HeapEntry) {
         self.entries[position] = entry;
         self.positions[entry.1 as usize] = position as u32;

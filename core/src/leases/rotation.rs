@@ -93,7 +93,7 @@ impl LeaseTable {
 impl Slot {
     /// Stores the random part of the new token that a renewal writes. Does nothing for other operations. Call this when the driver fetches
     /// an operation to send.
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     pub(super) fn save_token_rotation_secret(&mut self, kind: OpKind) {
         if let (OpKind::RotateToken { attempt, .. }, Some(extras)) = (kind, &mut self.extras) {
             let (lease, rotation) = (&*self.lease, &mut extras.rotation);

@@ -84,7 +84,7 @@ impl Token {
     }
 
     /// Returns an empty buffer for [`write`](Token::write).
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     pub(crate) fn empty() -> Token {
         let bytes = [0; BUFFER_LEN];
         Token { bytes, len: 0 }
@@ -198,7 +198,7 @@ pub struct ParsedToken<'a> {
 
 /// Converts the random bytes of a token to hexadecimal digits. These bytes must stay secret. The code has no branches and no table lookups,
 /// so that its running time does not reveal them.
-#[inline(always)]
+#[cfg_attr(not(target_os = "none"), inline(always))]
 fn hex(secret: &[u8; 16]) -> [u8; SECRET_DIGITS] {
     let mut digits = [0; SECRET_DIGITS];
     for (pair, byte) in digits.chunks_exact_mut(2).zip(secret) {

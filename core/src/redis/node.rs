@@ -60,13 +60,13 @@ pub(super) trait Interceptor {
     }
 
     /// Returns whether the node should handle this reply.
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     fn passes(&mut self, _reply: &mut Response<'_, RequestTag>, _tables: &Tables) -> bool {
         true
     }
 
     /// Takes the next commands of an operation that needs several round trips. `previous` are the commands that were answered.
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     fn follow_up(
         &mut self,
         node: &mut Node,
@@ -198,7 +198,7 @@ impl Node {
     }
 
     /// Processes `n` new bytes in the receive buffer. If there is a `pending_fault` afterwards, the connection must [end](Node::end) with it.
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     pub(super) fn received(
         &mut self,
         now: Tick,
@@ -215,7 +215,7 @@ impl Node {
     }
 
     /// Processes everything that has arrived. Fails if the server violates the protocol or refuses the handshake.
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     fn process_received(
         &mut self,
         now: Tick,
@@ -321,7 +321,7 @@ impl Node {
     }
 
     /// Switches to polling if the last reply has shown that notifications are unreliable or not permitted.
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     fn check_notifications(&mut self, now: Tick, leases: &mut LeaseTable, was_tracking: bool) {
         let reason = if leases.take_missed_notification() {
             NoNotifications::MissedNotification
@@ -352,13 +352,13 @@ impl Node {
         is_too_early
     }
 
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     pub(super) fn submit(&mut self, leases: &LeaseTable, exchange: &Exchange) {
         self.submit_with_prefix(leases, exchange, &[]);
     }
 
     /// Submits the commands of an exchange. Each command follows the encoded command `prefix`, unless that is empty.
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     pub(super) fn submit_with_prefix(
         &mut self,
         leases: &LeaseTable,
@@ -377,7 +377,7 @@ impl Node {
         self.connection.submit(tag, timeout, |out| {
             let count = exchange.commands(
                 command,
-                #[inline(always)]
+                #[cfg_attr(not(target_os = "none"), inline(always))]
                 |args| encode_after(prefix, args, out),
             );
             count << u8::from(!prefix.is_empty())
@@ -524,7 +524,7 @@ pub(super) fn fail_unsent(now: Tick, leases: &mut LeaseTable, op: &Op, failure: 
 }
 
 /// Appends a command that is already encoded, which can be empty, and then the command with these arguments.
-#[inline(always)]
+#[cfg_attr(not(target_os = "none"), inline(always))]
 fn encode_after(prefix: &[u8], args: &[Arg<'_>], out: &mut Buffer) {
     if !prefix.is_empty() {
         out.reserve_space(prefix.len())[..prefix.len()].copy_from_slice(prefix);

@@ -34,7 +34,7 @@ impl Buffer {
     }
 
     /// Returns the free space at the end of the buffer. If fewer than `min_len` bytes are free, the buffer makes room first.
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     pub fn reserve_space(&mut self, min_len: usize) -> &mut [u8] {
         if self.memory.len() - self.end < min_len {
             self.make_room(min_len);

@@ -49,7 +49,7 @@ pub struct ShortText {
 const BLOCK_LEN: usize = 16;
 
 impl ShortText {
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     fn new(text: &[u8]) -> Option<ShortText> {
         if text.len() > 9 {
             return None;
@@ -67,7 +67,7 @@ impl ShortText {
     }
 
     /// Returns the length of the encoded text.
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     fn encoded_len(self) -> usize {
         (self.encoded[1] >> 56) as usize % BLOCK_LEN
     }
@@ -85,7 +85,8 @@ impl<'a> From<&'a [u8]> for Arg<'a> {
 }
 
 impl<'a> From<&'a str> for Arg<'a> {
-    #[inline(always)] // With inlining, a constant string is encoded at compile time.
+    // With inlining, a constant string is encoded at compile time.
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     fn from(text: &'a str) -> Self {
         ShortText::new(text.as_bytes()).map_or(Self::Bytes(text.as_bytes()), Self::ShortText)
     }
@@ -195,7 +196,7 @@ pub fn encode(args: &[Arg<'_>], out: &mut [u8]) -> Result<usize, BufferTooSmall>
 /// assert_eq!(out.chunk(), b"*1\r\n$4\r\nPING\r\n*1\r\n$4\r\nPING\r\n");
 /// ```
 #[cfg(feature = "alloc")]
-#[inline(always)]
+#[cfg_attr(not(target_os = "none"), inline(always))]
 pub fn encode_to(args: &[Arg<'_>], out: &mut super::Buffer) {
     match write_command(args, out.reserve_space(0)) {
         Some(len) => out.mark_as_written(len),
@@ -237,19 +238,19 @@ fn write_command(args: &[Arg<'_>], out: &mut [u8]) -> Option<usize> {
 
 // Each of the following functions writes to the start of `out`. It returns the rest of `out`, or `None` if the bytes do not fit.
 
-#[inline(always)]
+#[cfg_attr(not(target_os = "none"), inline(always))]
 fn put_bytes<'a>(out: &'a mut [u8], bytes: &[u8]) -> Option<&'a mut [u8]> {
     let (target, rest) = out.split_at_mut_checked(bytes.len())?;
     target.copy_from_slice(bytes);
     Some(rest)
 }
 
-#[inline(always)]
+#[cfg_attr(not(target_os = "none"), inline(always))]
 fn put_line<'a>(out: &'a mut [u8], bytes: &[u8]) -> Option<&'a mut [u8]> {
     put_bytes(put_bytes(out, bytes)?, b"\r\n")
 }
 
-#[inline(always)]
+#[cfg_attr(not(target_os = "none"), inline(always))]
 fn put_short_text(out: &mut [u8], short_text: ShortText) -> Option<&mut [u8]> {
     let len = short_text.encoded_len();
     let Some(target) = out.first_chunk_mut::<BLOCK_LEN>() else {
@@ -260,7 +261,7 @@ fn put_short_text(out: &mut [u8], short_text: ShortText) -> Option<&mut [u8]> {
     out.get_mut(len..)
 }
 
-#[inline(always)]
+#[cfg_attr(not(target_os = "none"), inline(always))]
 fn put_string<'a>(out: &'a mut [u8], bytes: &[u8]) -> Option<&'a mut [u8]> {
     let len = bytes.len();
     if !(10..100).contains(&len) {
@@ -298,7 +299,7 @@ fn put_long_number(out: &mut [u8], number: u64) -> Option<&mut [u8]> {
     put_line(put_header(out, b'$', len)?, digits.get(..len)?)
 }
 
-#[inline(always)]
+#[cfg_attr(not(target_os = "none"), inline(always))]
 fn put_header(out: &mut [u8], type_byte: u8, count: usize) -> Option<&mut [u8]> {
     match count {
         0..10 => put_bytes(out, &[type_byte, b'0' + count as u8, b'\r', b'\n']),

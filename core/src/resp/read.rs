@@ -182,7 +182,7 @@ impl<'a> Items<'a> {
     ///
     /// For an aggregate, such as an array, this method reads only the header. It adds the elements to `values_to_skip`, so the next call
     /// skips them first. Because it counts instead of recursing, it can skip values of any nesting depth.
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     fn read_next(&mut self, values_to_skip: &mut u64) -> Option<Value<'a>> {
         loop {
             let (&type_byte, rest) = self.bytes.split_first()?;
@@ -208,7 +208,7 @@ impl<'a> Items<'a> {
     }
 
     /// Reads the payload that follows the length of a string. If the payload is incomplete, no bytes are left to read afterwards.
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     fn read_payload(&mut self, type_byte: u8, len: usize) -> Option<Value<'a>> {
         let (payload, rest) = core::mem::take(&mut self.bytes).split_at_checked(len)?;
         self.bytes = rest.get(2..)?;
@@ -223,7 +223,7 @@ impl<'a> Items<'a> {
     }
 
     /// Returns the aggregate whose header was just read, or `None` if it is nested too deeply.
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     fn nested_aggregate(&self, type_byte: u8, count: u64) -> Option<Value<'a>> {
         let items = Items {
             bytes: self.bytes,
@@ -255,7 +255,8 @@ pub(super) enum LineContent<'a> {
 
 /// Parses the first line of a value. `line` is the text between the type byte and CR LF. The scanner and the reader both use this function,
 /// so they agree on the grammar.
-#[inline(always)] // Inlining merges the `match` below with the caller's `match`, which avoids a temporary value.
+// Inlining merges the `match` below with the caller's `match`, which avoids a temporary value.
+#[cfg_attr(not(target_os = "none"), inline(always))]
 pub(super) fn parse_line(type_byte: u8, line: &[u8]) -> Result<LineContent<'_>, ProtocolError> {
     let length = || match line {
         b"?" => Err(ProtocolError::Streamed),

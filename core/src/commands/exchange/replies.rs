@@ -101,7 +101,7 @@ impl ReplyReader<'_> {
 
     /// Returns `Some` if the server's reply says that the lock was acquired or renewed. The inner value is the fence, if one was requested.
     /// If the reply comes from a script, also records that the server has cached the script.
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     pub(super) fn parse_grant(&mut self, value: &Value<'_>) -> Option<Option<u64>> {
         let op = &self.exchange.op;
         match (self.exchange.form, value) {
@@ -118,7 +118,7 @@ impl ReplyReader<'_> {
 
     /// Passes a grant to the lease table, and schedules a read of the key. Reading the key subscribes the holder to notifications about
     /// changes. Holders of a shared lock do not subscribe, because every renewal by another holder would cause a notification.
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     pub(super) fn handle_grant(&mut self, sent_at: Tick, fence: Option<u64>) {
         let Exchange { op, subscribes, .. } = *self.exchange;
         let reads_key = !op.shared && !subscribes && self.capabilities.is_tracking();
@@ -371,7 +371,7 @@ impl ReplyReader<'_> {
     }
 
     /// Whether the operation expects to find this token in the key.
-    #[inline(always)]
+    #[cfg_attr(not(target_os = "none"), inline(always))]
     fn expects_token(&self, token: &[u8]) -> bool {
         let Op { id, kind, .. } = self.exchange.op;
         let expected = self.leases.tokens(id).zip(attempt_of_expected_token(kind));
