@@ -706,7 +706,7 @@ pub(crate) fn host_label() -> String {
         .unwrap_or_default();
     let mut host = shorten_label(if host.is_empty() { "unknown" } else { &host });
     loop {
-        let label = format!("{host}:{}", std::process::id());
+        let label = format!("{host}:{}", crate::process::process_id());
         // If the label is too long, shorten the host name. The process ID must stay complete.
         if shorten_label(&label) == label || host.pop().is_none() {
             return label;

@@ -211,7 +211,7 @@ impl fmt::Display for Error {
             Error::Forked { process } => write!(
                 f,
                 "this client was created in process {process} and does not work in a forked process; connect again in process {}",
-                std::process::id()
+                crate::process::process_id()
             ),
         }
     }

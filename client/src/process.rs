@@ -1,4 +1,15 @@
-//! Detects when a forked process uses its parent's client.
+//! What a process knows about itself. Detects when a forked process uses its parent's client.
+
+/// Whether the standard library can tell the time and sleep. In plain WebAssembly, it panics.
+pub(crate) const HAS_CLOCK: bool = !cfg!(all(target_family = "wasm", target_os = "unknown"));
+
+/// Returns the ID of this process. WebAssembly has none, and gets 0.
+pub(crate) fn process_id() -> u32 {
+    match cfg!(target_family = "wasm") {
+        true => 0,
+        false => std::process::id(),
+    }
+}
 
 /// The process that created an object, such as a client with its socket.
 ///
@@ -24,7 +35,7 @@ impl OwnerProcess {
     /// Returns the current process.
     pub fn current() -> OwnerProcess {
         OwnerProcess {
-            id: std::process::id(),
+            id: process_id(),
             fork_detector: forkguard::new(),
         }
     }

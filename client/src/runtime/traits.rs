@@ -79,7 +79,13 @@ pub trait Runtime: Send + Sync + 'static {
 
     /// Returns the Unix time in milliseconds. The client writes this time into each token, to show when the lock was requested. No lease
     /// depends on it.
+    ///
+    /// On `wasm32-unknown-unknown`, the default returns 0. Implement it there if you use
+    /// [`once`](crate::Locks::once), whose periods need the date.
     fn unix_ms(&self) -> u64 {
+        if !crate::process::HAS_CLOCK {
+            return 0;
+        }
         let since_epoch = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
         since_epoch.as_secs() * 1_000 + u64::from(since_epoch.subsec_millis())
     }

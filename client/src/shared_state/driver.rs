@@ -257,6 +257,10 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
     /// This method checks the socket repeatedly, and sleeps between the checks. A blocking read could hang, because a driver that is still
     /// running could take the reply first.
     pub(super) fn wait_for_releases(&self) {
+        if !crate::process::HAS_CLOCK {
+            while self.receive() {}
+            return;
+        }
         let overall_deadline = Instant::now() + self.shutdown_wait;
         let (mut awaited, mut give_up_at) = (None, overall_deadline);
         let [mut pause, longest_pause] = REPLY_POLL_DELAY_RANGE;
