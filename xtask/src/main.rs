@@ -15,9 +15,10 @@ mod pages;
 mod platforms;
 mod python;
 mod recipes;
+mod small;
 mod steps;
 mod test;
-mod thumb;
+mod toolchain;
 mod verify;
 mod workspace;
 
@@ -57,6 +58,7 @@ For everybody:
                           mutants        break safety rules and see that the tests fail; the commit selects an eighth
                           budgets        instructions, allocations and system calls of a lock
                           browser        the example `11_shop` in Chromium, which is installed if it is missing
+                          small          firmware in QEMU, with its size, and WebAssembly in Node; both are installed if missing
                           ci             `lint`, `stores`, `cluster`, `searches`, `histories`, `compatibility`, and a fifth of the
                                          others, which the commit selects
   servers [--on SERVERS]
@@ -77,7 +79,7 @@ When a step fails or a table is out of date:
   fuzz-replay           run every input that fuzzing found
   oldest-rust           check the library with the oldest Rust that it supports, fetched from Debian
   platforms             check the library for macOS and Windows
-  thumbv7em             build the core for a microcontroller; needs nightly and the source of its library
+  small                 build the programs for microcontrollers and WebAssembly
 
 SERVERS is a list such as redis-8.6,valkey-9.1; there are redis-7.0, redis-8.6, valkey-8.1 and valkey-9.1. They are kept in
 the folder TENURE_SERVERS, by default tenure-servers in the user's cache folder.
@@ -135,7 +137,7 @@ fn run(arguments: &[String]) -> Result<(), String> {
         ["freestanding"] => freestanding::check(&root),
         ["oldest-rust"] => oldest_rust::check(&root),
         ["platforms"] => platforms::check(&root),
-        ["thumbv7em"] => thumb::check(&root),
+        ["small"] => small::build(&root),
         _ => Err(format!("unknown: {}\n\n{HELP}", rest.join(" "))),
     }
 }

@@ -35,7 +35,7 @@ enum When {
 type Part = fn(&mut Steps, Option<&[ServerVersion]>);
 
 /// The parts, in order.
-const PARTS: [(&str, When, Part); 20] = [
+const PARTS: [(&str, When, Part); 21] = [
     ("lint", When::Always, lint),
     ("stores", When::Always, stores),
     ("rough", When::Always, rough),
@@ -54,6 +54,7 @@ const PARTS: [(&str, When, Part); 20] = [
     ("servers", When::Turn(4), servers),
     ("runtimes", When::Turn(4), runtimes),
     ("browser", When::Turn(4), browser),
+    ("small", When::Turn(4), small),
     ("doctests", When::OutsideCi, doctests),
     ("databases", When::Never, all_on_databases),
 ];
@@ -377,12 +378,28 @@ fn budgets(steps: &mut Steps, _: Option<&[ServerVersion]>) {
 
 /// Tests the page of the example `11_shop` in a browser.
 fn browser(steps: &mut Steps, _: Option<&[ServerVersion]>) {
-    let install = "sh -c 'apt-get update && apt-get install -y --no-install-recommends chromium'";
-    let has_browser =
-        succeeds("chromium", "--version") || steps.run("install Chromium", &[], install);
-    if has_browser && build(steps) {
+    if install(steps, "chromium", "chromium") && build(steps) {
         on("").together(steps, "shop in a browser", "--test browser");
     }
+}
+
+/// Runs firmware on an emulated Cortex-M4, and the client in WebAssembly.
+fn small(steps: &mut Steps, _: Option<&[ServerVersion]>) {
+    if install(steps, "qemu-system-arm", "qemu-system-arm")
+        && install(steps, "node", "nodejs")
+        && steps.run("build for small targets", &[], "cargo xtask small")
+        && fetch(steps, NEWEST.id())
+        && build(steps)
+    {
+        on(NEWEST.id()).together(steps, "firmware and WebAssembly", "--test small");
+    }
+}
+
+/// Installs a package from Debian if its program is missing. Returns whether that is available.
+fn install(steps: &mut Steps, program: &str, package: &str) -> bool {
+    let line =
+        format!("sh -c 'apt-get update && apt-get install -y --no-install-recommends {package}'");
+    succeeds(program, "--version") || steps.run(&format!("install {package}"), &[], &line)
 }
 
 fn on(servers: &str) -> Tests<'_> {
