@@ -198,7 +198,8 @@ impl LeaseTable {
             deadlines: DeadlineHeap::default(),
             op_queue: VecDeque::new(),
             events: VecDeque::new(),
-            cancelled_ops: Vec::new(),
+            // A renewal cancels a read that is under way, and must not allocate in firmware.
+            cancelled_ops: Vec::with_capacity(if cfg!(target_os = "none") { 4 } else { 0 }),
             rng,
             held_count: 0,
             waiters_in_backoff: BTreeSet::new(),
