@@ -68,7 +68,7 @@ on_every_store! {
 
     fn the_next_host_leads_when_the_command_ends(store) {
         let markers = MarkerFiles::new();
-        let script = format!("{}; test -e {}", fence_script(&markers).replace("100", "0"), markers.path_string("works"));
+        let script = format!("{}; test -e {}", fence_script(&markers).replace("exec sleep 100", "true"), markers.path_string("works"));
         let arguments = ["a", "--", "sh", "-c", &fence_script(&markers)];
         let first_run = Tenure::run(store, &["a", "sleep", "100"]).start();
         assert!(eventually(TIMEOUT, || store.remaining_lease("a").is_some()));
