@@ -21,7 +21,7 @@ async fn water(
             Timer::after_millis(100).await;
         }
     });
-    // `drive` connects and renews. It never ends, and can also have a task of its own.
+    // `drive` connects and renews. A program that goes on gives it a task of its own.
     let Either::Second(result) = select(locks.drive(tcp), work).await;
     result
 }

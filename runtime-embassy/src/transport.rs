@@ -27,7 +27,8 @@ pub trait Transport {
     async fn connect(&mut self, session: Session<'_>) -> Result<(), Self::Error>;
 
     /// Resets the connection, so that none of its bytes arrive later in either direction. The
-    /// client calls this after each `connect`, however that has ended.
+    /// client calls this after each `connect`, however that has ended, unless the future of
+    /// [`drive`](Locks::drive) is dropped.
     async fn abort(&mut self);
 }
 

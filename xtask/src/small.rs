@@ -7,12 +7,14 @@ use crate::toolchain;
 
 /// The standard library for the microcontrollers is built from its source, because not every
 /// machine can get a compiled one. Paths are trimmed, so that the size does not depend on them.
-const BUILDS: [&str; 4] = [
+const BUILDS: [&str; 5] = [
     "build -p firmware --release --target thumbv7em-none-eabihf -Zbuild-std=core,alloc \
      -Ztrim-paths --config=profile.release.trim-paths=true",
     "check -p firmware --target thumbv6m-none-eabi -Zbuild-std=core,alloc",
     "check --manifest-path ../../core/Cargo.toml --no-default-features \
      --target thumbv6m-none-eabi -Zbuild-std=core,alloc",
+    "check --manifest-path ../../runtime-embassy/Cargo.toml --features net \
+     --target thumbv7em-none-eabihf -Zbuild-std=core,alloc",
     "build -p wasm --target wasm32-unknown-unknown",
 ];
 

@@ -121,7 +121,9 @@ impl<'a> OnceRun<'a> {
     /// Records that the command has succeeded.
     pub(super) fn succeed(&self, lock: &BlockingLock, messages: &Messages, event_log: &EventLog) {
         let name = escape_unprintable(lock.name());
+        let mut is_late = false;
         let on_delay = || {
+            is_late = true;
             messages.print(&format!(
                 "`{name}` has succeeded; keeping the lock until the store confirms the record"
             ));
@@ -134,6 +136,8 @@ impl<'a> OnceRun<'a> {
             messages.print_even_if_quiet(&format!(
                 "warning: `{name}` has succeeded, but the store did not confirm the record, so later runs may not know; check the store with tenure doctor"
             ));
+        } else if is_late {
+            messages.print(&format!("the success of `{name}` is recorded"));
         }
         event_log.report("recorded", |object| {
             object.boolean("confirmed", is_confirmed)

@@ -174,10 +174,10 @@ fn holder(options: Options) -> (Driver<Board>, LeaseId) {
 #[test]
 fn loop_of_the_first_page_ends_after_its_work_or_a_loss() {
     let mut rounds = 0..1_000;
-    lead(Board::new(), || rounds.next().is_some(), Board::sleep).unwrap();
+    assert!(lead(Board::new(), || rounds.next().is_some(), Board::sleep).unwrap());
     assert!(rounds.is_empty());
     // This work never ends, but the clock wraps.
-    lead(Board::new(), || true, Board::sleep).unwrap();
+    assert!(!lead(Board::new(), || true, Board::sleep).unwrap());
 }
 
 #[test]
