@@ -1,4 +1,4 @@
-//! Converts numbers to decimal digits, eight digits at a time.
+//! Writes and reads decimal numbers.
 
 use core::str::FromStr;
 
@@ -80,6 +80,19 @@ pub(crate) fn parse<T: FromStr>(digits: &[u8]) -> Option<T> {
     core::str::from_utf8(digits).ok()?.parse().ok()
 }
 
+/// Whether a line is a decimal number of any length.
+pub(crate) fn is_big_number(line: &[u8]) -> bool {
+    let digits = without_sign(line);
+    !digits.is_empty() && digits.iter().all(u8::is_ascii_digit)
+}
+
+pub(crate) fn without_sign(line: &[u8]) -> &[u8] {
+    match line {
+        [b'+' | b'-', rest @ ..] => rest,
+        rest => rest,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::string::ToString;
@@ -99,6 +112,18 @@ mod tests {
                 let (out, len) = write_to_buffer(number);
                 assert_eq!(&out[..len], number.to_string().as_bytes());
             }
+        }
+    }
+
+    #[test]
+    fn big_number_may_have_any_number_of_digits() {
+        assert!(is_big_number(
+            b"3492890328409238509324850943850943825024385"
+        ));
+        assert!(is_big_number(b"-1"));
+        assert!(is_big_number(b"+1"));
+        for invalid in ["", "-", "1.5", "1e5", "a", "--1"] {
+            assert!(!is_big_number(invalid.as_bytes()), "{invalid}");
         }
     }
 

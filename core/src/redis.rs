@@ -361,7 +361,7 @@ impl RedisClient {
         if let Some(op) = tables.leases.poll_op(now) {
             node.submit(&tables.leases, &Exchange::new(&node.capabilities, op));
         } else if let Some(id) = tables.queries.next_ready_query() {
-            (tables.query_hooks.submit_step)(node, tables, id, &[]);
+            (tables.query_hooks.submit_step)(self, id);
         } else {
             node.submit_pending_check(tables);
         }

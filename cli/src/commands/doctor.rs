@@ -7,6 +7,7 @@ mod etcd;
 mod facts;
 mod failover;
 mod kubernetes;
+mod nodes;
 mod probes;
 mod report;
 mod seeds;

@@ -238,7 +238,7 @@ fn acquire_and_run(
         }
         WaitResult::Refused(name, refusal) => {
             let reply =
-                refusal::ask_store_for_holder(&name, &locks, reply_timeout, (sender, inbox));
+                waiting::ask_store_for_holder(&name, &locks, reply_timeout, (sender, inbox));
             let result = refusal.report(args, &name, reply, messages, event_log);
             (result, if_unused)
         }

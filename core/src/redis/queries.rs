@@ -3,9 +3,19 @@
 use super::RedisClient;
 use super::node::withdraw;
 use super::query_hooks::QueryHooks;
+use crate::commands::QueryExchange;
 use crate::error::ConfigError;
 use crate::queries::{Queries, Query, QueryId, ResultChange};
 use crate::time::Tick;
+
+const HOOKS: QueryHooks = QueryHooks {
+    submit_step: |client, id| client.node.submit_query_step(&client.tables, id, &[]),
+    handle_reply: QueryExchange::handle_reply,
+    handle_no_reply: Queries::handle_no_reply,
+    handle_connection_failed: Queries::handle_connection_failed,
+    handle_timeout: RedisClient::handle_query_timeouts,
+    close: RedisClient::close_queries,
+};
 
 impl RedisClient {
     /// Starts a query. Every query produces an [`Output::Query`](super::Output::Query), even if the client is closed.
@@ -60,18 +70,18 @@ impl RedisClient {
     }
 
     fn handle_new_query(&mut self) {
-        self.tables.query_hooks = &QueryHooks::USED;
+        self.tables.query_hooks = &HOOKS;
         if self.tables.leases.is_closed() {
             self.close_queries();
         }
     }
 
-    pub(super) fn close_queries(&mut self) {
+    fn close_queries(&mut self) {
         let (queries, withdraw) = self.queries_and_withdrawal();
         queries.close(withdraw);
     }
 
-    pub(super) fn handle_query_timeouts(&mut self, now: Tick) {
+    fn handle_query_timeouts(&mut self, now: Tick) {
         let (queries, withdraw) = self.queries_and_withdrawal();
         queries.handle_timeout(now, withdraw);
     }

@@ -6,8 +6,6 @@
 use core::fmt;
 
 use super::RedisClient;
-use super::node::Node;
-use super::tables::Tables;
 use crate::commands::{Capabilities, QueryExchange};
 use crate::connection::Response;
 use crate::error::{ConnectionFault, Failure};
@@ -16,7 +14,7 @@ use crate::queries::{Queries, QueryId};
 use crate::time::Tick;
 
 pub(super) struct QueryHooks {
-    pub(super) submit_step: fn(&mut Node, &Tables, QueryId, &[u8]),
+    pub(super) submit_step: fn(&mut RedisClient, QueryId),
     pub(super) handle_reply:
         fn(&Response<'_, QueryExchange>, Tick, &mut Queries, &mut LeaseTable, &mut Capabilities),
     pub(super) handle_no_reply: fn(&mut Queries, QueryId, bool, ConnectionFault),
@@ -28,21 +26,12 @@ pub(super) struct QueryHooks {
 impl QueryHooks {
     /// Before the first query.
     pub(super) const UNUSED: QueryHooks = QueryHooks {
-        submit_step: |_, _, _, _| {},
+        submit_step: |_, _| {},
         handle_reply: |_, _, _, _, _| {},
         handle_no_reply: |_, _, _, _| {},
         handle_connection_failed: Queries::note_connection_failure,
         handle_timeout: |_, _| {},
         close: |_| {},
-    };
-
-    pub(super) const USED: QueryHooks = QueryHooks {
-        submit_step: Node::submit_query_step,
-        handle_reply: QueryExchange::handle_reply,
-        handle_no_reply: Queries::handle_no_reply,
-        handle_connection_failed: Queries::handle_connection_failed,
-        handle_timeout: RedisClient::handle_query_timeouts,
-        close: RedisClient::close_queries,
     };
 }
 

@@ -637,7 +637,7 @@ impl Router {
             }
             Work::Query(query) => {
                 if tables.queries.step(query) == Some(&QueryStep::StoreInfo) {
-                    let commands = facts::commands(&self.discovery.source);
+                    let commands = self.discovery.source.fact_commands();
                     discovery::submit(member, tables, Question::Facts, commands);
                 }
                 member.inbox.asking.extend(is_asking.then_some((work, 0)));

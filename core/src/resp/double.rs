@@ -1,7 +1,7 @@
 //! Converts decimal text to an `f64` on microcontrollers. The result is that of Rust's parser,
 //! which is much faster but takes 18 KB of flash. No reply to a lock's commands has such a number.
 
-use super::line::{is_big_number, without_sign};
+use crate::decimal::{is_big_number, without_sign};
 
 /// A limb has nine decimal digits.
 const BASE: u32 = 1_000_000_000;

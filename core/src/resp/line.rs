@@ -1,10 +1,10 @@
-//! The grammar of the numbers in a line: lengths, integers, big numbers and doubles.
+//! The grammar of the numbers in a line: lengths, integers and doubles.
 
 #[cfg(target_os = "none")]
 use super::double::parse as parse_f64;
-use crate::decimal;
 #[cfg(not(target_os = "none"))]
 use crate::decimal::parse as parse_f64;
+use crate::decimal::{self, without_sign};
 
 /// Parses a length or count, such as the number after `$` or `*`. Returns `None` if it is not a decimal number, or has leading zeros.
 ///
@@ -29,12 +29,6 @@ pub(super) fn parse_integer(line: &[u8]) -> Option<i64> {
     decimal::parse(line)
 }
 
-/// Whether the content of a `(` line is a decimal number of any length.
-pub(super) fn is_big_number(line: &[u8]) -> bool {
-    let digits = without_sign(line);
-    !digits.is_empty() && digits.iter().all(u8::is_ascii_digit)
-}
-
 /// Parses the content of a `,` line: `[+-]digits[.digits][(e|E)[+-]digits]`, `inf`, `-inf`, `nan` or `-nan`.
 ///
 /// Older servers can send `-nan`, depending on their C library.
@@ -46,13 +40,6 @@ pub(super) fn parse_double(line: &[u8]) -> Option<f64> {
     let is_number =
         is_digit(without_sign(line).first()) && is_digit(line.last()) && !has_point_before_exponent;
     parse_f64(line).filter(|_| is_inf_or_nan || is_number)
-}
-
-pub(super) fn without_sign(line: &[u8]) -> &[u8] {
-    match line {
-        [b'+' | b'-', rest @ ..] => rest,
-        rest => rest,
-    }
 }
 
 #[cfg(test)]
@@ -109,18 +96,6 @@ mod tests {
             "1 ", "--1", "1.e5", "1.E5",
         ] {
             assert_eq!(parse_double(invalid.as_bytes()), None, "{invalid}");
-        }
-    }
-
-    #[test]
-    fn big_number_may_have_any_number_of_digits() {
-        assert!(is_big_number(
-            b"3492890328409238509324850943850943825024385"
-        ));
-        assert!(is_big_number(b"-1"));
-        assert!(is_big_number(b"+1"));
-        for invalid in ["", "-", "1.5", "1e5", "a", "--1"] {
-            assert!(!is_big_number(invalid.as_bytes()), "{invalid}");
         }
     }
 }

@@ -1,7 +1,8 @@
 //! Reads the values of a complete frame. The values borrow from the frame, and nothing is copied.
 
 use super::ProtocolError;
-use super::line::{is_big_number, parse_double, parse_integer, parse_length};
+use super::line::{parse_double, parse_integer, parse_length};
+use crate::decimal::is_big_number;
 
 /// The maximum nesting depth of a frame. A higher [`Limits::depth`](super::Limits::depth) is reduced to this value.
 pub const MAX_DEPTH: u8 = 32;

@@ -1,32 +1,16 @@
-//! Asks every node of a cluster about itself, and sums up the answers.
+//! Checks a cluster, from the answers of its nodes.
 
 use std::collections::BTreeSet;
-use std::thread;
 
 use tenure::{Config, Error, StoreInfo};
 
-use super::checked_store::{CheckedStore, Examination};
+use super::nodes::{Node, ask_all};
 use super::report::Report;
 use super::{Check, CheckStatus, facts, failover, seeds};
 
 const SLOT_COUNT: u64 = 16_384;
-/// How many nodes are asked at the same time. Each needs threads and open files.
-const NODES_AT_ONCE: usize = 32;
 /// How many addresses a line names.
 const SHOWN_ADDRESSES: usize = 3;
-
-/// A node of the cluster's map or of the URL, and its answer.
-pub(super) struct Node<'a> {
-    pub(super) address: &'a str,
-    slot_count: u64,
-    pub(super) answer: Result<Examination, Error>,
-}
-
-impl Node<'_> {
-    pub(super) fn fact(&self, name: &str) -> Option<&str> {
-        self.answer.as_ref().ok()?.info.fact(name)
-    }
-}
 
 /// Looks for the reason why the client does not work, if the URL leads to a cluster.
 pub(super) fn explain_failure(config: &Config, report: &Report) {
@@ -56,28 +40,6 @@ fn ask_seeds<'a>(config: &Config, addresses: &'a [String]) -> Vec<Node<'a>> {
     ask_all(config, addresses.iter().map(|address| (&**address, "")))
 }
 
-/// Asks the nodes side by side. `map` has the address of each, and the fact about its slots.
-fn ask_all<'a>(config: &Config, map: impl Iterator<Item = (&'a str, &'a str)>) -> Vec<Node<'a>> {
-    let map = Vec::from_iter(map);
-    let mut nodes = Vec::new();
-    for group in map.chunks(NODES_AT_ONCE) {
-        thread::scope(|scope| {
-            let spawn = |&(address, slots)| {
-                let thread =
-                    thread::Builder::new().spawn_scoped(scope, move || ask(config, address, slots));
-                thread.map_err(|_| (address, slots))
-            };
-            for thread in Vec::from_iter(group.iter().map(spawn)) {
-                nodes.push(match thread {
-                    Ok(thread) => thread.join().expect("it does not panic"),
-                    Err((address, slots)) => ask(config, address, slots),
-                });
-            }
-        });
-    }
-    nodes
-}
-
 fn check_map(config: &Config, info: &StoreInfo) -> Vec<Check> {
     let nodes = ask_all(config, facts::with_prefix(info, "node "));
     let mut checks = check_answers(&nodes);
@@ -102,19 +64,6 @@ fn check_map(config: &Config, info: &StoreInfo) -> Vec<Check> {
     checks.extend(sum_up(of_primaries, count_primaries(&nodes), "primaries"));
     checks.push(failover::check_cluster_timeout(info));
     checks
-}
-
-fn ask<'a>(config: &Config, address: &'a str, slots: &str) -> Node<'a> {
-    let (host, port) = facts::split_address(address);
-    let store = CheckedStore::connect(config.for_node(host, port));
-    Node {
-        address,
-        slot_count: slots
-            .trim_matches(|c: char| !c.is_ascii_digit())
-            .parse()
-            .unwrap_or(0),
-        answer: store.and_then(|store| store.examine()),
-    }
 }
 
 fn count_primaries(nodes: &[Node<'_>]) -> usize {

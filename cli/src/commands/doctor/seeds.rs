@@ -4,7 +4,7 @@ use tenure::Config;
 use tenure_client::internal;
 
 use super::Check;
-use super::cluster::Node;
+use super::nodes::Node;
 
 pub(super) fn addresses(config: &Config) -> Vec<String> {
     internal::seeds(config)

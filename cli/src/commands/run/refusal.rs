@@ -3,18 +3,14 @@
 use std::ffi::OsStr;
 use std::fmt;
 use std::os::unix::ffi::OsStrExt as _;
-use std::sync::mpsc::{Receiver, Sender};
-use std::thread;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
-use tenure::blocking::BlockingLocks;
 use tenure::{Holder, Inspection};
 
+use super::RunResult;
 use super::args::RunArgs;
 use super::events::EventLog;
 use super::messages::Messages;
-use super::waiting::handle_signal;
-use super::{RunEvent, RunResult};
 use crate::exit::{ExitError, ProcessExit, UNAVAILABLE};
 use crate::inherited_locks;
 use crate::output::{Timestamp, format_duration};
@@ -144,34 +140,6 @@ pub(super) fn report_nested_run(
     print_refusal(args, messages, &text);
     event_log.report("refused", |object| object.boolean("nested", true));
     lock_refused_result(args)
-}
-
-/// Asks the store who holds the lock. Returns `Some(Some(holder))` if the lock is held, and `Some(None)` if it is free.
-///
-/// Returns `None` if the store reports an error or does not reply within `timeout`, and if a signal
-/// ends the wait. The signal goes back into the channel.
-pub(super) fn ask_store_for_holder(
-    name: &OsStr,
-    locks: &BlockingLocks,
-    timeout: Duration,
-    (sender, inbox): (&Sender<RunEvent>, &Receiver<RunEvent>),
-) -> Option<Option<Inspection>> {
-    let (name, locks, replies) = (name.to_owned(), locks.clone(), sender.clone());
-    let thread = thread::Builder::new().name("tenure-inspect".to_owned());
-    let inspect = move || drop(replies.send(RunEvent::Inspected(locks.inspect(name.as_bytes()))));
-    thread.spawn(inspect).ok()?;
-    let asked_at = Instant::now();
-    loop {
-        let time_left = timeout.saturating_sub(asked_at.elapsed());
-        match inbox.recv_timeout(time_left).ok()? {
-            RunEvent::Inspected(reply) => return reply.ok(),
-            RunEvent::Signal(signal) if handle_signal(signal).is_err() => {
-                let _ = sender.send(RunEvent::Signal(signal));
-                return None;
-            }
-            _ => {}
-        }
-    }
 }
 
 /// Prints why the command was not run. If `--conflict-exit-code` is 0, the message appears only with `--verbose`.

@@ -10,7 +10,7 @@ use signal_hook::consts::{SIGCHLD, SIGCONT, SIGTSTP};
 use signal_hook::low_level::emulate_default_handler;
 use tenure::blocking::{Attempt, BlockingLock, BlockingLocks, BlockingRequest, BlockingRequestAll};
 use tenure::once::LastRun;
-use tenure::{Error, Holder, LockOptions, Wait};
+use tenure::{Error, Holder, Inspection, LockOptions, Wait};
 
 use super::args::RunArgs;
 use super::messages::Messages;
@@ -172,7 +172,7 @@ fn wait_for_attempts(
 }
 
 /// Handles a signal that arrives during the wait. Fails if the signal ends the wait.
-pub(super) fn handle_signal(signal: i32) -> Result<(), WaitResult> {
+fn handle_signal(signal: i32) -> Result<(), WaitResult> {
     match signal {
         // Suspend this process only if a shell can resume it.
         SIGTSTP if shell_can_resume_this_process() => drop(emulate_default_handler(SIGTSTP)),
@@ -312,6 +312,34 @@ fn send_request(
         let _ = sender.send(RunEvent::RequestFinished(result));
     })?;
     Ok(())
+}
+
+/// Asks the store who holds the lock. Returns `Some(Some(holder))` if the lock is held, and `Some(None)` if it is free.
+///
+/// Returns `None` if the store reports an error or does not reply within `timeout`, and if a signal
+/// ends the wait. The signal goes back into the channel.
+pub(super) fn ask_store_for_holder(
+    name: &OsStr,
+    locks: &BlockingLocks,
+    timeout: Duration,
+    (sender, inbox): (&Sender<RunEvent>, &Receiver<RunEvent>),
+) -> Option<Option<Inspection>> {
+    let (name, locks, replies) = (name.to_owned(), locks.clone(), sender.clone());
+    let thread = thread::Builder::new().name("tenure-inspect".to_owned());
+    let inspect = move || drop(replies.send(RunEvent::Inspected(locks.inspect(name.as_bytes()))));
+    thread.spawn(inspect).ok()?;
+    let asked_at = Instant::now();
+    loop {
+        let time_left = timeout.saturating_sub(asked_at.elapsed());
+        match inbox.recv_timeout(time_left).ok()? {
+            RunEvent::Inspected(reply) => return reply.ok(),
+            RunEvent::Signal(signal) if handle_signal(signal).is_err() => {
+                let _ = sender.send(RunEvent::Signal(signal));
+                return None;
+            }
+            _ => {}
+        }
+    }
 }
 
 /// Asks the store repeatedly who holds the lock, and sends the replies as events. Stops when the returned sender is dropped.

@@ -9,7 +9,7 @@ use core::time::Duration;
 
 use super::Router;
 use super::cluster::Cluster;
-use super::facts::Facts;
+use super::facts::{self, Facts};
 use super::first_maps::FirstMaps;
 use super::members::{Inquiry, Member};
 use super::replies::ClusterMap;
@@ -42,6 +42,14 @@ pub(super) enum Source {
 }
 
 impl Source {
+    pub(super) fn fact_commands(&self) -> &'static [&'static [&'static str]] {
+        match self {
+            Source::OneNode(_) => &facts::COMMANDS,
+            Source::Cluster(_) => &facts::COMMANDS[2..],
+            Source::Sentinels(_) => &facts::COMMANDS[4..],
+        }
+    }
+
     /// Says who has announced the address of an owner, unless the user has named it.
     pub(super) fn announcer(&self, owner: &NodeAddress) -> Option<&'static str> {
         match self {

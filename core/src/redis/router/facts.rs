@@ -4,7 +4,6 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use super::discovery::Source;
 use super::replies::ClusterMap;
 use crate::error::ServerError;
 use crate::names::escape_text;
@@ -14,23 +13,15 @@ use crate::resp::Value;
 /// Names and values, both escaped.
 pub(super) type Facts = Vec<(String, String)>;
 
+/// A client sends a tail of these, so that the number of remaining replies identifies a command.
 /// Redis 6 reads only one setting in each command.
-const COMMANDS: [&[&str]; 5] = [
+pub(super) const COMMANDS: [&[&str]; 5] = [
     &["CLUSTER", "SLOTS"],
     &["CLUSTER", "NODES"],
     &["CONFIG", "GET", "cluster-require-full-coverage"],
     &["CONFIG", "GET", "cluster-node-timeout"],
     &["CONFIG", "GET", "min-replicas-to-write"],
 ];
-
-/// Returns a tail of [`COMMANDS`], so that the number of remaining replies identifies a command.
-pub(super) fn commands(source: &Source) -> &'static [&'static [&'static str]] {
-    match source {
-        Source::OneNode(_) => &COMMANDS,
-        Source::Cluster(_) => &COMMANDS[2..],
-        Source::Sentinels(_) => &COMMANDS[4..],
-    }
-}
 
 /// Adds the facts in a reply of the node at `sender`. An error leaves them unknown.
 pub(super) fn add_reply(

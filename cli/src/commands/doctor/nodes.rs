@@ -1,0 +1,62 @@
+//! Asks the nodes of a cluster about themselves.
+
+use std::thread;
+
+use tenure::{Config, Error};
+
+use super::checked_store::{CheckedStore, Examination};
+use super::facts;
+
+/// How many nodes are asked at the same time. Each needs threads and open files.
+const NODES_AT_ONCE: usize = 32;
+
+/// A node of the cluster's map or of the URL, and its answer.
+pub(super) struct Node<'a> {
+    pub(super) address: &'a str,
+    pub(super) slot_count: u64,
+    pub(super) answer: Result<Examination, Error>,
+}
+
+impl Node<'_> {
+    pub(super) fn fact(&self, name: &str) -> Option<&str> {
+        self.answer.as_ref().ok()?.info.fact(name)
+    }
+}
+
+/// Asks the nodes side by side. `map` has the address of each, and the fact about its slots.
+pub(super) fn ask_all<'a>(
+    config: &Config,
+    map: impl Iterator<Item = (&'a str, &'a str)>,
+) -> Vec<Node<'a>> {
+    let map = Vec::from_iter(map);
+    let mut nodes = Vec::new();
+    for group in map.chunks(NODES_AT_ONCE) {
+        thread::scope(|scope| {
+            let spawn = |&(address, slots)| {
+                let thread =
+                    thread::Builder::new().spawn_scoped(scope, move || ask(config, address, slots));
+                thread.map_err(|_| (address, slots))
+            };
+            for thread in Vec::from_iter(group.iter().map(spawn)) {
+                nodes.push(match thread {
+                    Ok(thread) => thread.join().expect("it does not panic"),
+                    Err((address, slots)) => ask(config, address, slots),
+                });
+            }
+        });
+    }
+    nodes
+}
+
+fn ask<'a>(config: &Config, address: &'a str, slots: &str) -> Node<'a> {
+    let (host, port) = facts::split_address(address);
+    let store = CheckedStore::connect(config.for_node(host, port));
+    Node {
+        address,
+        slot_count: slots
+            .trim_matches(|c: char| !c.is_ascii_digit())
+            .parse()
+            .unwrap_or(0),
+        answer: store.and_then(|store| store.examine()),
+    }
+}
