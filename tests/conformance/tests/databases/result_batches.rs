@@ -129,3 +129,55 @@ fn large_results_fit_into_the_messages_of_the_server() {
         }
     });
 }
+
+/// The client has a process of its own, so that nothing else counts for its memory.
+#[test]
+#[cfg(target_os = "linux")]
+fn five_hundred_large_results_are_stored_within_256_mb() {
+    const URL: &str = "TENURE_TEST_URL";
+    let Ok(url) = env::var(URL) else {
+        return on_each_database(|_, database| {
+            let this = "result_batches::five_hundred_large_results_are_stored_within_256_mb";
+            let mut client = Command::new(env::current_exe().unwrap());
+            client.args(["--exact", this, "--nocapture"]);
+            let output = client.env(URL, database.url()).output().unwrap();
+            assert!(output.status.success(), "{output:?}");
+            let text = String::from_utf8_lossy(&output.stdout);
+            let mut words = text.split_whitespace().skip_while(|word| *word != "VmHWM:");
+            let peak_kb: u32 = words.nth(1).unwrap().parse().unwrap();
+            println!("at most {peak_kb} kB");
+            assert!(peak_kb < 256 << 10);
+        });
+    };
+    let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+    let _entered = runtime.enter();
+    let (config, names) = (Config::from_url(&url).unwrap(), names("", 500));
+    let open = match url.starts_with("postgres") {
+        true => tenure_postgres::open,
+        false => tenure_mysql::open,
+    };
+    let locks = tenure_tokio::open_with(&config, open).unwrap();
+    let all_started = Arc::new(tokio::sync::Barrier::new(names.len()));
+    let calls = names.iter().map(|name| {
+        let all_started = Arc::clone(&all_started);
+        let request = locks.lock(name).lease(10 * LONG).wait(LONG);
+        request.once(10 * LONG, async move |_| {
+            all_started.wait().await;
+            Ok::<_, Error>("x".repeat(MAX_RESULT_SIZE))
+        })
+    });
+    runtime.block_on(async {
+        let mut calls = tokio::task::JoinSet::from_iter(calls);
+        while let Some(call) = calls.join_next().await {
+            call.unwrap().unwrap();
+        }
+        for name in &names {
+            let replay = locks
+                .lock(name)
+                .wait(LONG)
+                .once(10 * LONG, async |_| Ok::<_, Error>(String::new()));
+            assert_eq!(replay.await.unwrap().value.len(), MAX_RESULT_SIZE);
+        }
+    });
+    println!("{}", std::fs::read_to_string("/proc/self/status").unwrap());
+}
