@@ -32,7 +32,7 @@
 //! | `tenure.lock.outcome` | `hold.duration` | `released`, `abandoned`, `lost` |
 //! | `error.type` | `acquire.duration` with the outcome `failed` | `unavailable`, `denied`, `misconfigured`, `protocol`, `closed`, `other` |
 //! | `tenure.once.outcome` | `once.calls` | `ran`, `replayed`, `not_stored` (the work ran, and may run again), `failed` |
-//! | `tenure.lock.loss.cause` | `losses` | `expired`, `max_hold`, `time_limit`, `replaced`, `gone`, `forced`, `closed`, `other` |
+//! | `tenure.lock.loss.cause` | `losses` | `expired`, `max_hold`, `time_limit`, `replaced`, `gone`, `forced`, `closed`, `clock_went_back`, `other` |
 //!
 //! In Prometheus, the names of the labels have `_` instead of `.`.
 

@@ -115,6 +115,17 @@ fn cause_label(cause: &Cause) -> &'static str {
         Cause::Gone => "gone",
         Cause::Forced => "forced",
         Cause::Closed => "closed",
+        Cause::ClockWentBack => "clock_went_back",
         _ => "other",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clock_that_went_back_has_its_own_label() {
+        assert_eq!(cause_label(&Cause::ClockWentBack), "clock_went_back");
     }
 }
