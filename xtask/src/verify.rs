@@ -132,6 +132,19 @@ fn features(steps: &mut Steps, _: Option<&[ServerVersion]>) {
             "HTTP without axum",
             "clippy -p tenure-http --no-default-features",
         ),
+        ("simulator alone", "clippy -p tenure-sim"),
+        (
+            "simulator with cells",
+            "clippy -p tenure-sim --features cells",
+        ),
+        (
+            "simulator with tokio",
+            "clippy -p tenure-sim --features tokio",
+        ),
+        (
+            "simulator with turmoil",
+            "clippy -p tenure-sim --features turmoil",
+        ),
         ("logs alone", "clippy -p tenure-client --features tracing"),
         (
             "metrics alone",
