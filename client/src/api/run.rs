@@ -3,7 +3,7 @@
 use std::fmt;
 use std::future::Future;
 use std::pin::{Pin, pin};
-use std::task::Poll;
+use std::task::{Poll, ready};
 use std::time::Duration;
 
 use crate::api::lock::{Held, Lock};
@@ -195,6 +195,9 @@ impl Lock {
     ) -> Result<F::Output, Lost> {
         let mut lost = self.lost();
         std::future::poll_fn(|cx| {
+            if let Ok(store) = self.handle.store() {
+                ready!(store.poll_running(cx));
+            }
             if let Poll::Ready(lost) = Pin::new(&mut lost).poll(cx) {
                 return Poll::Ready(Err(lost));
             }

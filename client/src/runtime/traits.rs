@@ -95,6 +95,12 @@ pub trait Runtime: Send + Sync + 'static {
     fn default_label(&self) -> Option<String> {
         None
     }
+
+    /// Holds back the work under a lock while `tenure-sim` has stopped this process. Not stable.
+    #[doc(hidden)]
+    fn poll_running(&self, _: &mut Context<'_>) -> Poll<()> {
+        Poll::Ready(())
+    }
 }
 
 /// An open connection to a server.

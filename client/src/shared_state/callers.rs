@@ -194,6 +194,10 @@ impl<M: Machine, R: Runtime> Store for Shared<M, R> {
         self.runtime.unix_ms()
     }
 
+    fn poll_running(&self, cx: &mut Context<'_>) -> Poll<()> {
+        self.runtime.poll_running(cx)
+    }
+
     fn now(&self) -> Tick {
         self.runtime.now()
     }

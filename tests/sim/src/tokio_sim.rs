@@ -2,6 +2,7 @@
 
 #[cfg(feature = "turmoil")]
 mod on_turmoil;
+mod process;
 mod replica;
 mod runtime;
 mod server;
@@ -12,12 +13,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tenure_core::rng::Rng;
-use tokio::runtime::{Builder, Handle};
-use tokio::sync::Notify;
+use tokio::runtime::Handle;
+use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, timeout};
 
 use crate::timeline::Timeline;
 use crate::{FakeServer, ServerModel};
+use process::{Process, now_on, paused_runtime, take_turns};
 use replica::Faults;
 pub use replica::Replica;
 
@@ -51,10 +53,13 @@ pub struct TokioSim {
     server_changed: Arc<Notify>,
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 enum Network {
     InMemory {
+        /// The runtime of the test and the server. Its clock is that of the simulation.
+        main: Handle,
         started_at: Instant,
+        starts: mpsc::UnboundedSender<Process>,
     },
     #[cfg(feature = "turmoil")]
     Turmoil,
@@ -75,33 +80,31 @@ struct State {
 }
 
 impl TokioSim {
-    /// Runs `test` on a new runtime with paused time. The server answers without latency.
+    /// Runs `test` on a new runtime with paused time. The network has no latency.
     ///
     /// # Panics
     /// Panics with a [report](TokioSim::report) if `test` takes more virtual time than `limit`, as
     /// in a deadlock, or if a [task of a replica](Replica::run) has panicked. Also panics inside
     /// another runtime, so use `#[test]` and not `#[tokio::test]`.
-    #[allow(unexpected_cfgs)]
     pub fn paused<T>(seed: u64, limit: Duration, test: impl AsyncFnOnce(TokioSim) -> T) -> T {
-        let mut builder = Builder::new_current_thread();
-        #[cfg(tokio_unstable)]
-        builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_le_bytes()));
-        let runtime = builder.enable_time().start_paused(true).build();
-        runtime
-            .expect("a runtime without I/O needs no resources")
-            .block_on(async {
-                let started_at = Instant::now();
-                let sim = TokioSim::new(seed, Network::InMemory { started_at });
-                let test = pin!(test(sim.clone()));
-                let result = timeout(limit, test).await;
-                sim.timeline.end();
-                assert!(
-                    !sim.state().has_panicked,
-                    "a replica has panicked\n{}",
-                    sim.report()
-                );
-                result.unwrap_or_else(|_| panic!("the time limit has passed\n{}", sim.report()))
-            })
+        let main = paused_runtime(seed);
+        let _context = main.enter();
+        let (starts, started) = mpsc::unbounded_channel();
+        let network = Network::InMemory {
+            main: main.handle().clone(),
+            started_at: Instant::now(),
+            starts,
+        };
+        let sim = TokioSim::new(seed, network);
+        let test = pin!(timeout(limit, test(sim.clone())));
+        let result = take_turns(&main, started, test);
+        sim.timeline.end();
+        assert!(
+            !sim.state().has_panicked,
+            "a replica has panicked\n{}",
+            sim.report()
+        );
+        result.unwrap_or_else(|_| panic!("the time limit has passed\n{}", sim.report()))
     }
 
     fn new(seed: u64, network: Network) -> TokioSim {
@@ -175,9 +178,11 @@ impl TokioSim {
 }
 
 impl Network {
-    fn elapsed(self) -> Option<Duration> {
+    fn elapsed(&self) -> Option<Duration> {
         match self {
-            Network::InMemory { started_at } => Some(started_at.elapsed()),
+            Network::InMemory {
+                main, started_at, ..
+            } => Some(now_on(main) - *started_at),
             #[cfg(feature = "turmoil")]
             Network::Turmoil => turmoil::sim_elapsed(),
         }

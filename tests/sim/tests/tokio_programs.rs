@@ -13,7 +13,8 @@ use forgotten_fence::simulate;
 use tenure_client::once::Period;
 use tenure_client::{Config, Error, Locks};
 use tenure_sim::{ServerModel, Sim, TokioSim, check_seeds};
-use tokio::time::{sleep, timeout};
+use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+use tokio::time::{Instant, sleep, timeout};
 
 const SECOND: Duration = Duration::from_secs(1);
 const LEASE: Duration = Duration::from_secs(30);
@@ -138,6 +139,109 @@ fn paused_replica_notices_its_loss_when_it_resumes() {
     });
 }
 
+/// Sends its age in seconds, once per second.
+async fn beat(beats: UnboundedSender<u64>) -> Result<u64, Error> {
+    let start = Instant::now();
+    loop {
+        sleep(SECOND).await;
+        beats.send(start.elapsed().as_secs()).unwrap();
+    }
+}
+
+#[test]
+fn pause_and_crash_stop_all_tasks_of_a_started_service() {
+    TokioSim::paused(1, LIMIT, async |sim| {
+        let (a, (sender, mut beats)) = (sim.replica("a"), unbounded_channel());
+        let service = a.start(|locks| {
+            tokio::spawn(async { drop(tokio::spawn(beat(sender))) });
+            tokio::spawn(hold(locks, &["job"]))
+        });
+        assert_eq!(beats.recv().await, Some(1));
+        a.pause();
+        sleep(4 * SECOND).await;
+        assert!(beats.is_empty());
+        a.resume();
+        assert_eq!(beats.recv().await, Some(5));
+        a.crash();
+        assert_eq!(beats.recv().await, None);
+        assert!(service.await.unwrap_err().is_cancelled());
+        let restarted = a.start(async |locks| locks.acquire("job").await.is_ok());
+        assert!(restarted.await.unwrap());
+        assert_eq!(sim.now().as_secs(), LEASE.as_secs());
+    });
+}
+
+#[test]
+fn started_service_renews_its_lock_and_loses_it_in_a_pause() {
+    TokioSim::paused(1, LIMIT, async |sim| {
+        let (a, b) = (sim.replica("a"), sim.replica("b").locks());
+        let (wake, mut woken) = unbounded_channel();
+        let is_held = a.start(|locks| {
+            tokio::spawn(async move {
+                let lock = locks.lock("job").lease(SECOND).acquire().await.unwrap();
+                woken.recv().await;
+                lock.is_held()
+            })
+        });
+        sleep(3 * SECOND).await;
+        assert!(b.try_acquire("job").await.unwrap().holder().is_some());
+        a.pause();
+        wake.send(()).unwrap();
+        let _lock = b.acquire("job").await.unwrap();
+        a.resume();
+        assert!(!is_held.await.unwrap().unwrap());
+    });
+}
+
+#[test]
+#[should_panic(expected = "b waits for `job`")]
+fn time_limit_reports_the_waiters_of_started_services() {
+    TokioSim::paused(1, SECOND, async |sim| {
+        for name in ["a", "b"] {
+            sim.replica(name).start(|locks| hold(locks, &["job"]));
+        }
+        pending::<()>().await;
+    });
+}
+
+#[test]
+fn crash_stops_all_tasks_of_a_host() {
+    let ((sim, mut network), (sender, mut beats)) = (network(1), unbounded_channel());
+    sim.replica("a").host(&mut network, move |_| {
+        tokio::spawn(beat(sender.clone()));
+        pending()
+    });
+    network.client("test", async move {
+        assert_eq!(beats.recv().await, Some(1));
+        sim.replica("a").crash();
+        assert!(timeout(3 * SECOND, beats.recv()).await.is_err());
+        Ok(())
+    });
+    network.run().unwrap();
+}
+
+#[test]
+fn pause_and_crash_stop_locked_work_in_any_task() {
+    on_both(async |sim| {
+        let (a, (sender, beats)) = (sim.replica("a"), unbounded_channel());
+        let (locks, work) = (a.locks(), move |_| beat(sender.clone()));
+        let run = tokio::spawn(locks.lock("run").run(work.clone()));
+        tokio::spawn(locks.lock("lead").lead(pending::<()>(), work.clone()));
+        tokio::spawn(async move { locks.once("once", Period::days(1), work).await });
+        sleep(SECOND * 3 / 2).await;
+        a.pause();
+        sleep(3 * SECOND).await;
+        assert_eq!(beats.len(), 3);
+        a.resume();
+        sleep(SECOND / 2).await;
+        assert_eq!(beats.len(), 6);
+        a.crash();
+        sleep(3 * SECOND).await;
+        assert_eq!(beats.len(), 6);
+        assert!(!run.is_finished(), "a dead process handles no error");
+    });
+}
+
 #[test]
 fn replica_that_is_cut_off_loses_its_lock_in_time_and_recovers() {
     on_both(async |sim| {
@@ -223,6 +327,13 @@ fn recording(seed: u64) -> String {
         sleep(LEASE).await;
         sim.replica("a").crash();
         sleep(2 * LEASE).await;
+        for name in ["e", "f"] {
+            sim.replica(name)
+                .start(|locks| tokio::spawn(hold(locks, &["spawned"])));
+        }
+        sleep(SECOND).await;
+        sim.replica("e").crash();
+        sleep(SECOND).await;
         format!(
             "{:?}{:?}{}{}",
             lock.fence(),

@@ -52,6 +52,7 @@ impl TokioSim {
 impl Replica {
     /// Adds a host with the name of this replica, which [runs](Replica::run) `service` with a new
     /// [client](Replica::locks) after each start. A crash also stops the tasks that it has spawned.
+    /// In these tasks, a pause stops only work under `run`, `once`, `lead` or [`Replica::run`].
     ///
     /// Turmoil stops a host whose service returns, so await [`Locks::close`] before that.
     pub fn host<F>(&self, network: &mut turmoil::Sim<'_>, service: impl Fn(Locks) -> F + 'static)

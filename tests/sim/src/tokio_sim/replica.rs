@@ -16,7 +16,9 @@ use super::runtime::{ReplicaRuntime, is_shutting_down};
 
 /// One process of a service, which a test can crash, pause and cut off. Cheap to clone.
 ///
-/// Faults affect its clients, and the futures that were passed to [`run`](Replica::run).
+/// Faults affect all tasks of a service that it has [started](Replica::start), and the futures that
+/// were passed to [`run`](Replica::run). They also affect its clients, and the work that these
+/// clients run with `run`, `once` or `lead` in any task.
 #[derive(Clone)]
 pub struct Replica {
     pub(super) sim: TokioSim,
@@ -32,6 +34,8 @@ pub(super) struct Faults {
     gate_count: u64,
     /// The waker of each gate. Tokio's `watch` would wake them in a random order.
     wakers: BTreeMap<u64, Waker>,
+    /// The tasks whose work under a lock waits for the end of a pause.
+    paused_work: Vec<Waker>,
 }
 
 impl Replica {
@@ -72,7 +76,7 @@ impl Replica {
     ///
     /// The future is not polled during a pause. At a crash it is dropped, and the result is `None`.
     /// If it panics, the simulation fails. None of this applies to the tasks that it spawns, unless
-    /// they use `run` too.
+    /// they use `run` too. For a whole service, use [`start`](Replica::start).
     pub fn run<F: Future>(&self, future: F) -> impl Future<Output = Option<F::Output>> + use<F> {
         let gate = self.gate();
         async move {
@@ -97,7 +101,7 @@ impl Replica {
 
     /// Kills the process. It releases nothing, so its locks stay taken until their leases end.
     ///
-    /// To restart it, create a new client and run the service again. Under turmoil, use `bounce`.
+    /// To restart it, [start](Replica::start) the service again. Under turmoil, use `bounce`.
     pub fn crash(&self) {
         self.sim.timeline.crash(self.sim.now(), &self.name);
         self.change(|faults| {
@@ -148,7 +152,11 @@ impl Replica {
     fn change(&self, change: impl FnOnce(&mut Faults)) {
         change(&mut self.faults());
         let wakers = std::mem::take(&mut self.faults().wakers);
-        wakers.into_values().for_each(Waker::wake);
+        let paused_work = std::mem::take(&mut self.faults().paused_work);
+        wakers
+            .into_values()
+            .chain(paused_work)
+            .for_each(Waker::wake);
     }
 
     fn faults(&self) -> MutexGuard<'_, Faults> {
@@ -167,6 +175,19 @@ impl Gate {
     /// Returns whether the replica has crashed since this gate was created.
     pub(super) fn has_crashed(&self) -> bool {
         self.replica.faults().crash_count != self.crash_count
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        !self.has_crashed() && !self.replica.faults().is_paused
+    }
+
+    /// Waits until the end of a pause, or forever after a crash. Several tasks can wait at once.
+    pub(super) fn poll_running(&self, cx: &Context<'_>) -> Poll<()> {
+        if self.is_running() {
+            return Poll::Ready(());
+        }
+        self.replica.faults().paused_work.push(cx.waker().clone());
+        Poll::Pending
     }
 
     /// Waits until bytes can travel between the replica and the server.

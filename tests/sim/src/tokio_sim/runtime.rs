@@ -20,13 +20,18 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Socket for T {}
 
 pub(super) struct ReplicaRuntime {
     replica: Replica,
+    gate: Gate,
     clock: TokioRuntime,
 }
 
 impl ReplicaRuntime {
     pub(super) fn new(replica: Replica) -> ReplicaRuntime {
         let clock = TokioRuntime::with_suspended(|| Duration::ZERO);
-        ReplicaRuntime { replica, clock }
+        ReplicaRuntime {
+            gate: replica.gate(),
+            replica,
+            clock,
+        }
     }
 }
 
@@ -38,10 +43,10 @@ impl Runtime for ReplicaRuntime {
         let (sim, gate) = (self.replica.sim.clone(), self.replica.gate());
         async move {
             poll_fn(|cx| gate.poll_link(cx)).await;
-            let socket: Box<dyn Socket> = match sim.network {
-                Network::InMemory { .. } => {
+            let socket: Box<dyn Socket> = match &sim.network {
+                Network::InMemory { main, .. } => {
                     let (client_end, server_end) = tokio::io::duplex(64 * 1024);
-                    tokio::spawn(sim.accept(server_end));
+                    main.spawn(sim.clone().accept(server_end));
                     Box::new(client_end)
                 }
                 #[cfg(feature = "turmoil")]
@@ -71,6 +76,10 @@ impl Runtime for ReplicaRuntime {
 
     fn unix_ms(&self) -> u64 {
         (EPOCH + self.replica.sim.now()).as_millis() as u64
+    }
+
+    fn poll_running(&self, cx: &mut Context<'_>) -> Poll<()> {
+        self.gate.poll_running(cx)
     }
 
     fn default_label(&self) -> Option<String> {
