@@ -2,6 +2,7 @@
 
 mod rig;
 mod scenarios;
+mod steps;
 mod transports;
 
 include!("../../src/example.rs");

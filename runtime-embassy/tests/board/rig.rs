@@ -5,6 +5,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::task::{Context, Waker};
+use std::time::Duration;
 
 use embassy_futures::select::{Either, select};
 use embassy_net::driver::{Capabilities, Driver, HardwareAddress, LinkState, RxToken, TxToken};
@@ -31,7 +32,7 @@ pub(crate) struct Rig {
     pub(crate) is_unplugged: &'static Cell<bool>,
     /// How many connections the board has reset.
     pub(crate) resets: &'static Cell<u32>,
-    pub(crate) server: Server,
+    pub(crate) server: RefCell<Server>,
 }
 
 impl Rig {
@@ -68,13 +69,19 @@ impl Rig {
             proxy,
             is_unplugged,
             resets,
-            server,
+            server: RefCell::new(server),
         })
     }
 
     /// Returns a client whose driver runs in a task of its own.
     pub(crate) fn locks(&self, label: &str) -> &'static Locks {
-        let locks = undriven(label);
+        self.locks_with(label, |_| ())
+    }
+
+    pub(crate) fn locks_with(&self, label: &str, set: impl Fn(&mut RedisConfig)) -> &'static Locks {
+        let mut config = config(label);
+        set(&mut config);
+        let locks = &*leak(Locks::new(config, random));
         self.tasks.spawn(locks.drive(self.tcp())).detach();
         locks
     }
@@ -84,7 +91,7 @@ impl Rig {
     }
 
     pub(crate) fn redis(&self) -> Client {
-        self.server.client().unwrap()
+        self.server.borrow().client().unwrap()
     }
 
     pub(crate) async fn until_no_key_is_left(&self) {
@@ -118,8 +125,14 @@ pub(crate) async fn until(mut is_met: impl FnMut() -> bool) {
 }
 
 pub(crate) fn undriven(label: &str) -> &'static Locks {
-    let names = Names::new("lock:", label).unwrap();
-    leak(Locks::new(RedisConfig::new(names), random))
+    leak(Locks::new(config(label), random))
+}
+
+/// Waiters do not poll, so that a missing notification shows.
+fn config(label: &str) -> RedisConfig {
+    let mut config = RedisConfig::new(Names::new("lock:", label).unwrap());
+    config.max_poll_interval = Duration::MAX;
+    config
 }
 
 pub(crate) fn random() -> [u8; 16] {
@@ -140,8 +153,12 @@ async fn relay(stack: Stack<'static>, server: SocketAddr, resets: &Cell<u32>) {
     let mut board = socket(stack);
     board.set_nagle_enabled(false);
     loop {
+        board.abort();
+        board.flush().await.ok();
         board.accept(RELAY.port()).await.unwrap();
-        let server = smol::net::TcpStream::connect(server).await.unwrap();
+        let Ok(server) = smol::net::TcpStream::connect(server).await else {
+            continue;
+        };
         server.set_nodelay(true).ok();
         let (mut reader, mut writer) = board.split();
         let commands = async {
@@ -161,8 +178,6 @@ async fn relay(stack: Stack<'static>, server: SocketAddr, resets: &Cell<u32>) {
             }
         };
         select(commands, replies).await;
-        board.abort();
-        board.flush().await.ok();
     }
 }
 
