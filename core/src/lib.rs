@@ -1,4 +1,4 @@
-//! The logic of Tenure's distributed locks, without any I/O.
+//! The sans-IO core of Tenure: the logic of its distributed locks, without any I/O.
 //!
 //! Each lock has a name, and only one process can hold it at a time (unless it is a shared lock). The lock is stored on a server, such as
 //! Redis, or in a database. The server grants the lock for a limited time, called the lease. While the holder works, it renews the lease.

@@ -1,4 +1,5 @@
-//! The attribute `#[tenure::locked]`.
+//! The attributes `#[tenure::locked]` and `#[tenure::once]`, which run a function under a
+//! distributed lock, or only once. Use them through the feature `macros` of the crate `tenure`.
 
 use proc_macro::TokenStream;
 use proc_macro2::Span;

@@ -1,4 +1,4 @@
-//! A distributed lock on etcd. Unlike Redis and the SQL databases, etcd loses no lock in a failover.
+//! A distributed lock on etcd. Unlike Redis and the SQL databases, etcd forgets no lock in a failover.
 //!
 //! ```no_run
 //! use tenure_client::Config;
