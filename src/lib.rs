@@ -1,4 +1,4 @@
-//! Distributed locks for Rust: one process at a time does a job, and it stops before another process can start.
+//! Distributed locks for Rust: one process at a time does a job, and is told if it loses its lock.
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")]
@@ -47,7 +47,7 @@
 //! - [`engine`] connects another database or service that can store locks.
 //! - [`runtime`] runs a client on another async runtime or executor. [`connect_over`] uses a connection that you open.
 //! - [`mysql`], [`oracle`], [`postgres`], [`sqlite`] and [`sqlserver`] are the stores for these databases. All but `sqlite` also have locks
-//!   that belong to a transaction. [`etcd`] and [`kubernetes`] are the stores that lose no lock in a failover.
+//!   that belong to a transaction. [`etcd`] and [`kubernetes`] are the stores that forget no lock in a failover.
 //!
 //! # Features
 //!
@@ -63,6 +63,16 @@
 //! | `calendar` | [`once::Period`], for work that runs once in each day or hour |
 //! | `macros` | the attributes [`#[locked]`](locked) and [`#[once]`](macro@once) |
 //! | `tracing`, `metrics`, `opentelemetry` | an observer in [`telemetry`] |
+//!
+//! # Other crates
+//!
+//! | crate | is for |
+//! |---|---|
+//! | `tenure-http` | web routes that run under a lock, or once for each `Idempotency-Key` |
+//! | `tenure-cli` | the command `tenure`, which runs any program under a lock |
+//! | `tenure-core` | your own event loop, on Redis or Valkey. It is sans-IO and `no_std` |
+//! | `tenure-embassy` | microcontrollers |
+//! | `tenure-sim` | deterministic tests with crashes, pauses and outages |
 //!
 //! # Guarantees
 //!
@@ -170,8 +180,25 @@ struct Readme;
     feature = "tokio",
     feature = "tracing"
 ))]
-#[doc = include_str!("../docs/guide.md")]
-struct Guide;
+mod pages {
+    #[doc = include_str!("../docs/guide.md")]
+    struct Guide;
+
+    #[doc = include_str!("../docs/monitoring.md")]
+    struct Monitoring;
+
+    #[doc = include_str!("../docs/options.md")]
+    struct Options;
+
+    #[doc = include_str!("../docs/runtimes.md")]
+    struct Runtimes;
+
+    #[doc = include_str!("../docs/services.md")]
+    struct Services;
+
+    #[doc = include_str!("../docs/testing.md")]
+    struct Testing;
+}
 
 #[cfg(all(
     doctest,
@@ -184,8 +211,16 @@ struct Guide;
 struct RunningOnce;
 
 #[cfg(all(doctest, feature = "calendar", feature = "tokio"))]
+#[doc = include_str!("../docs/scheduled-jobs.md")]
+struct ScheduledJobs;
+
+#[cfg(all(doctest, feature = "tokio"))]
 #[doc = include_str!("../docs/recipes.md")]
 struct Recipes;
+
+#[cfg(all(doctest, feature = "macros", feature = "tokio"))]
+#[doc = include_str!("../docs/http.md")]
+struct Http;
 
 #[cfg(all(doctest, feature = "macros", feature = "tokio"))]
 #[doc = include_str!("../docs/from-dotnet.md")]

@@ -185,7 +185,9 @@ mod tests {
     fn every_run_command_in_the_documentation_is_valid() {
         let pages = [
             include_str!("../../docs/recipes.md"),
+            include_str!("../../docs/scheduled-jobs.md"),
             include_str!("../../docs/command-line.md"),
+            include_str!("../../docs/run.md"),
             include_str!("../../README.md"),
         ];
         let mut checked_commands = 0;

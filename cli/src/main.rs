@@ -4,7 +4,7 @@
 //! tenure run nightly-report --store redis://db1/ --wait 30s -- ./report.sh
 //! ```
 //!
-//! `docs/command-line.md` explains each exit status, and what happens to the command when the lock is lost.
+//! `docs/run.md` explains each exit status, and what happens to the command when the lock is lost.
 
 #![forbid(unsafe_code)]
 

@@ -91,7 +91,7 @@ impl Config {
     ///
     /// Connection strings work as providers and frameworks issue them: with `jdbc:` or `postgresql+psycopg://`, in quotes, in the form
     /// `host=.. dbname=..` of libpq, and in the forms of .NET after a scheme such as `postgres:`. White space around them does not
-    /// count. For PostgreSQL, this function also reads variables such as `PGPASSWORD`. In the repository, `docs/urls.md` has all rules.
+    /// count. For PostgreSQL, this function also reads variables such as `PGPASSWORD`. In the repository, `docs/urls.md` has the rules.
     ///
     /// Add parameters after a `?`, separated by `&`, each of them at most once:
     ///

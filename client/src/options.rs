@@ -398,7 +398,7 @@ impl LockOptions {
     /// lock is lost after [`give_up_after`](LockOptions::give_up_after).
     ///
     /// Set `count` to the number of replicas that can become the primary. After a failover to one of them, the new primary knows that the
-    /// lock is held, and does not grant it to another client. `docs/operations.md` describes the limits of this guarantee.
+    /// lock is held, and does not grant it to another client. `docs/replicas.md` describes the limits of this guarantee.
     ///
     /// Waiting for replicas blocks all other commands on a connection, so locks with this option use a second connection. The first request
     /// with this option opens that connection.

@@ -297,7 +297,7 @@ impl fmt::Display for ServerError {
             ServerError::WrongPass => "wrong user or password",
             ServerError::NoAuth => "the server requires a password; add it to the URL",
             ServerError::NoPerm => {
-                "the user lacks a permission; docs/operations.md lists the commands to allow"
+                "the user lacks a permission; docs/permissions.md lists the commands to allow"
             }
             ServerError::Moved => {
                 "the key is on another node of a cluster; begin the URL with redis+cluster://"

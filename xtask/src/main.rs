@@ -45,7 +45,7 @@ For everybody:
                           macro          the compiler messages of `#[locked]`
                           compatibility  the API, the command, the data and the programs of the releases
                           packages       a program and the command, installed from the packages and from git
-                          recipes        the crontabs, systemd units and manifests in docs/recipes.md
+                          recipes        the crontabs, systemd units and manifests in the recipes
                           stores         the scenarios and races on every store, and all tests that need a database, etcd or Kubernetes
                           servers        the tests of `test` on another version of Redis and Valkey
                           runtimes       the runtimes that `test` leaves out; the commit selects their server
@@ -71,10 +71,10 @@ When a step fails or a table is out of date:
   mutants [--part N/M] [NAME]...
                         run all mutants, those with NAME in their name, or every M-th
   mutants --check       check that the mutants can be applied, and that their tests exist
-  pages [--check]       update the table of rules in docs/verification.md, or check it and the names on the pages
+  pages [--check]       update the table of rules in docs/rule-tests.md, or check it and the names on the pages
   core-rules            check that the core depends on `bytes` only and names no clock, runtime or randomness
   python                run ruff and mypy on the stand-ins
-  recipes               check the files in docs/recipes.md with the tools that read them
+  recipes               check the files in the recipes with the tools that read them
   freestanding          run the core in a program without a standard library
   fuzz-replay           run every input that fuzzing found
   oldest-rust           check the library with the oldest Rust that it supports, fetched from Debian

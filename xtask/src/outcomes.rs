@@ -136,8 +136,9 @@ impl OutcomeTable {
     pub(crate) fn render(&self) -> String {
         let mut page = String::from(
             "# Outcomes\n\n\
-             With this page, you can look up what can happen to a lock. Each row says what the caller gets, and what is left on the \
-             server.\n\n\
+             Each row says what the caller gets, and what is left on the server.\n\n\
+             [Running once](once.md#after-a-crash), [etcd](etcd.md) and [Kubernetes](kubernetes.md) \
+             describe their further cases themselves.\n\n\
              The column *wait* says how each event affects a request that is allowed to wait for its lock:\n\n\
              - *within wait*: the request keeps trying until its `wait` time has passed.\n\
              - *ends*: the request fails at once, because waiting cannot help.\n\

@@ -11,7 +11,7 @@ use crate::mutants::{self, RULES};
 use crate::workspace::{Workspace, read};
 
 /// The page with the table of rules, tests and mutants.
-const PAGE: &str = "docs/verification.md";
+const PAGE: &str = "docs/rule-tests.md";
 const BEGIN: &str = "<!-- made by `cargo xtask pages` -->\n";
 const END: &str = "<!-- to here -->\n";
 /// The page that defines the rules.
@@ -19,7 +19,14 @@ const RULES_PAGE: &str = "docs/safety.md";
 /// The page that also names outcomes.
 const DEFECTS_PAGE: &str = "tests/known-defects.md";
 /// The pages on which every file and function must exist.
-const CHECKED_PAGES: [&str; 4] = [PAGE, RULES_PAGE, DEFECTS_PAGE, "docs/architecture.md"];
+const CHECKED_PAGES: [&str; 6] = [
+    PAGE,
+    RULES_PAGE,
+    DEFECTS_PAGE,
+    "docs/architecture.md",
+    "docs/lease-states.md",
+    "docs/verification.md",
+];
 
 /// Writes the table of rules.
 pub(crate) fn update(root: &Path) -> Result<(), String> {

@@ -1,4 +1,5 @@
-//! `cargo xtask recipes`: checks the files in `docs/recipes.md` with the tools that read them. `cli/tests/run/recipes.rs` runs their commands.
+//! `cargo xtask recipes`: checks the files in the recipes with the tools that read them.
+//! `cli/tests/run/recipes.rs` runs their commands.
 
 use std::fs;
 use std::io;
@@ -16,7 +17,7 @@ const RECIPE_TOOLS: Packages = Packages {
     list: include_str!("../recipe-tools.txt"),
 };
 
-const PAGE: &str = "docs/recipes.md";
+const PAGES: [&str; 2] = ["docs/recipes.md", "docs/scheduled-jobs.md"];
 
 /// Calls the argument for Alembic, which is in the file `sys.argv[1]`.
 const CHECK_ALEMBIC_FILTER: &str = "import sys
@@ -24,8 +25,11 @@ keeps = eval(f'dict({open(sys.argv[1]).read()})')['include_name']
 assert keeps('orders', 'table', {}) and keeps(None, 'schema', {}) and not keeps('tenure_locks', 'table', {})";
 
 pub(crate) fn check(root: &Path) -> Result<(), String> {
-    let page = read(root, PAGE)?;
-    check_blocks(&page, &root.join("target/recipes")).map_err(|error| format!("{PAGE}: {error}"))
+    let folder = root.join("target/recipes");
+    for page in PAGES {
+        check_blocks(&read(root, page)?, &folder).map_err(|error| format!("{page}: {error}"))?;
+    }
+    Ok(())
 }
 
 fn check_blocks(page: &str, folder: &Path) -> io::Result<()> {

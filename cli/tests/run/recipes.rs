@@ -1,4 +1,5 @@
-//! Runs the commands in `docs/recipes.md`, with stubs for the programs that they start.
+//! Runs the commands in `docs/recipes.md` and `docs/scheduled-jobs.md`, with stubs for the programs
+//! that they start.
 //!
 //! `cargo xtask recipes` checks the files with the tools that read them. The documentation tests run the Rust code, and
 //! `verbs/databases.rs` runs what needs a database.
@@ -12,14 +13,17 @@ use rustix::process::{getgid, getuid};
 
 use crate::harness::{MarkerFiles, Redis, Store as _};
 
-const PAGE: &str = include_str!("../../../docs/recipes.md");
+const PAGES: &str = concat!(
+    include_str!("../../../docs/recipes.md"),
+    include_str!("../../../docs/scheduled-jobs.md")
+);
 
 /// The programs of the system that a recipe may call, and a test must not.
 const SYSTEM_PROGRAMS: [&str; 2] = ["curl", "systemctl"];
 
 /// Returns the code blocks of this language.
 fn blocks(language: &str) -> Vec<&'static str> {
-    let blocks = PAGE.split("```").skip(1).step_by(2);
+    let blocks = PAGES.split("```").skip(1).step_by(2);
     let blocks =
         Vec::from_iter(blocks.filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n')));
     assert!(!blocks.is_empty(), "{language}");
@@ -124,7 +128,7 @@ impl Host {
 
 #[test]
 fn page_has_only_languages_that_are_checked() {
-    for block in PAGE.split("```").skip(1).step_by(2) {
+    for block in PAGES.split("```").skip(1).step_by(2) {
         let language = block.lines().next().unwrap();
         assert!(
             ["sh", "crontab", "ini", "yaml", "rust", "sql", "python"].contains(&language),
@@ -157,7 +161,7 @@ fn shell_recipes_run_their_jobs() {
         }
     }
     // Commands in the text.
-    let spans = PAGE
+    let spans = PAGES
         .split("```")
         .step_by(2)
         .flat_map(|text| text.split('`').skip(1).step_by(2));

@@ -43,7 +43,7 @@ fn manual_pages_have_the_usual_sections() {
 fn manual_page_lists_every_documented_exit_status() {
     let page = output(&["man", "run"]);
     let statuses = section(&page, "\"EXIT STATUS\"");
-    let document = include_str!("../../../docs/command-line.md");
+    let document = include_str!("../../../docs/run.md");
     let (_, table) = document.split_once("| status | meaning |").unwrap();
     let rows = table
         .lines()

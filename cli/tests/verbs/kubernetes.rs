@@ -4,7 +4,10 @@ use tenure_support::servers::kubernetes::Server;
 
 use crate::harness::{output_of, tenure_on};
 
-const RECIPES: &str = include_str!("../../../docs/recipes.md");
+const RECIPES: &str = concat!(
+    include_str!("../../../docs/scheduled-jobs.md"),
+    include_str!("../../../docs/recipes.md")
+);
 
 #[test]
 #[ignore = "starts an API server: `cargo xtask verify stores`"]

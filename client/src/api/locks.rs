@@ -157,7 +157,7 @@ impl Locks {
     /// # Errors
     /// Returns [`Error::Unavailable`] if the server does not reply within the connect timeout plus the reply timeout (10 s in total by
     /// default). [`Error::Denied`], [`Error::Misconfigured`], [`Error::Protocol`] and [`Error::Closed`] are returned at once.
-    /// `docs/operations.md` lists the permissions that the user needs on the server.
+    /// `docs/permissions.md` lists the permissions that the user needs on the server.
     pub fn inspect(&self, name: impl AsRef<[u8]>) -> Inspect {
         let name = name.into();
         Inspect(QueryFuture::new(&self.handle, Query::Inspect { name }))

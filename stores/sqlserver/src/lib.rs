@@ -61,7 +61,7 @@ use session::SqlServerSession;
 /// Creates locks that are held in the database that `config` names. The caller must run the returned driver.
 ///
 /// The URL is `sqlserver://user:password@host:port/database`. A string of JDBC works too, and so does one of ADO.NET after `sqlserver:`.
-/// In the repository, `docs/urls.md` lists the parameters.
+/// In the repository, `docs/urls.md` and `docs/sqlserver.md` list the parameters.
 ///
 /// With a URL, the client encrypts the connection if the server offers it. It checks the server's certificate only if the URL asks for
 /// that, for example with `tls=verify-full`. With a string of JDBC or ADO.NET, it checks the certificate by default. The authorities in

@@ -1,4 +1,4 @@
-//! Tests the permission tables of `docs/operations.md` on every server: the listed rights are sufficient, and each one is necessary.
+//! Tests the permission tables of `docs/permissions.md` on every server: the listed rights are sufficient, and each one is necessary.
 
 use std::path::Path;
 use std::time::Duration;
@@ -184,8 +184,8 @@ fn additional_rights_enable_additional_features() -> Outcome {
 }
 
 #[test]
-fn operations_page_lists_the_tested_rights() -> Outcome {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/operations.md");
+fn permissions_page_lists_the_tested_rights() -> Outcome {
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/permissions.md");
     let page = std::fs::read_to_string(page)?;
     for kind in ServerVersion::ALL {
         let (server, commands) = row(kind);
@@ -442,8 +442,8 @@ fn rights_for_each_extra_feature_are_sufficient_and_necessary() -> Outcome {
 }
 
 #[test]
-fn operations_page_lists_the_rights_for_each_extra_feature() -> Outcome {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/operations.md");
+fn permissions_page_lists_the_rights_for_each_extra_feature() -> Outcome {
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/permissions.md");
     let page = std::fs::read_to_string(page)?;
     for Feature { name, commands, .. } in &FEATURES {
         let commands: Vec<String> = commands.iter().map(|it| format!("+{it}")).collect();

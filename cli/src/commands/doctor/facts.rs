@@ -369,7 +369,7 @@ fn check_memory_for_results(info: &StoreInfo) -> Option<Check> {
     Some(Check::warn(
         "once-memory",
         format!("if the results of `once` fill maxmemory, the server {effect}"),
-        "if you store many results, leave room for them, or use a separate server: see docs/operations.md",
+        "if you store many results, leave room for them, or use a separate server: see docs/redis.md",
     ))
 }
 

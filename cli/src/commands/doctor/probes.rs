@@ -169,7 +169,7 @@ impl<'a> Probe<'a> {
         vec![renew_check, release_check]
     }
 
-    /// Checks the optional features. The ACL permissions that are listed below must match `docs/operations.md`.
+    /// Checks the optional features. The ACL permissions that are listed below must match `docs/permissions.md`.
     fn check_optional_features(&self) -> [Check; 7] {
         let name = &self.name;
         // Check this before `fair`. If a database refuses that request, its clean-up could share a message with this release, and fail it.
@@ -399,5 +399,5 @@ fn advice_for(error: &Error, permissions: &str) -> String {
 }
 
 fn permission_advice(permissions: &str) -> String {
-    format!("allow {permissions} for this user: see docs/operations.md")
+    format!("allow {permissions} for this user: see docs/permissions.md")
 }
