@@ -9,6 +9,7 @@
 
 #![doc(hidden)]
 
+mod connect;
 mod draft;
 mod engine;
 mod format;
@@ -17,6 +18,7 @@ mod records;
 mod store;
 mod time;
 
+pub use connect::first_connection;
 pub use draft::{Operation, Output};
 pub use engine::{Server, SwapEngine, SystemClock};
 pub use format::Timer;

@@ -229,6 +229,11 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
             }
             false => (draft.known, Some(outputs)),
         };
+        for waiter in &mut known.stored.queue {
+            if waiter.timer.is_none() {
+                waiter.timer = Some(self.store.waiter_timer(waiter.duration()).await?);
+            }
+        }
         for entry in known.stored.entries_mut() {
             if entry.timer.is_none() {
                 entry.timer = Some(self.store.timer(entry.duration()).await?);

@@ -32,6 +32,21 @@ pub trait SwapStore: Send + 'static {
         at_least: Duration,
     ) -> impl Future<Output = Result<Timer, StoreError>> + Send;
 
+    /// Like [`timer`](SwapStore::timer), for a place in the queue. It may run much too long,
+    /// because a dead waiter costs only its turn.
+    fn waiter_timer(
+        &mut self,
+        at_least: Duration,
+    ) -> impl Future<Output = Result<Timer, StoreError>> + Send {
+        self.timer(at_least)
+    }
+
+    /// Returns whether the timer has run out on the server's clock, even if that is no proof yet.
+    /// The answer is only reported to callers. Default: `false`.
+    fn is_overdue(&self, _timer: &Timer) -> bool {
+        false
+    }
+
     /// Returns the time that each timer has left. Zero needs a proof that the timer has ended. Any other value can be an estimate.
     fn time_left(
         &mut self,
