@@ -31,6 +31,9 @@ pub struct Inspection {
     /// differ from yours.
     pub since: Option<SystemTime>,
     /// The remaining lease time. The next renewal extends it. `None` if the key does not expire.
+    ///
+    /// Zero if the lease is overdue: it has run out, but Kubernetes cannot prove that yet. This
+    /// client can take the lock one lease after it first saw it, even with a single attempt.
     pub remaining: Option<Duration>,
     /// The fencing token of the holder. `None` if the holder requested no fencing token. Also `None` if the lock has been held for more
     /// than a day, because the server deletes its fence counter after a day.

@@ -25,7 +25,7 @@ const MIN_TIME_SINCE_EPOCH: Duration = DAY.saturating_mul(365);
 
 /// Every write goes to all waiters. So a waiter keeps its place for one more waiter lease for each of this many waiters before it, and
 /// writes only when its last one has begun.
-const WAITERS_PER_EXTRA_LEASE: usize = 8;
+const WAITERS_PER_EXTRA_LEASE: usize = 3;
 /// This limits how long dead waiters stay in the queue.
 const MAX_EXTRA_LEASES: usize = 11;
 
@@ -102,7 +102,13 @@ impl<'a, V: Clone> Draft<'a, V> {
         let mut record = before.clone();
         Ok(match operation {
             Operation::Execute(command) => Output::Reply(self.execute(&before, command)),
-            Operation::Inspect => Output::Info(record.inspect(time), record.inspect_queue(time)),
+            Operation::Inspect => {
+                let mut info = record.inspect(time);
+                if self.known.is_overdue(self.now) {
+                    info.remaining = info.remaining.and(Some(Duration::ZERO));
+                }
+                Output::Info(info, record.inspect_queue(time))
+            }
             Operation::ForceRelease { .. } if self.known.foreign_holder(self.now).is_some() => {
                 let text = "stop the program that holds this lock; it is not Tenure, and would not notice a forced release";
                 return Err(StoreError::new(StoreFault::Unsupported, text));
@@ -178,6 +184,10 @@ impl<'a, V: Clone> Draft<'a, V> {
                 waiter_token.as_deref().filter(is_due),
             ];
             self.store(before, record, &restarted);
+            let mut holders = self.known.stored.holders.iter_mut();
+            if let Some(own) = holders.find(|it| Some(&it.value) == granted_token.as_ref()) {
+                own.started_at_us = Some((self.real_wall_time - self.delay).as_micros());
+            }
         }
         let known = &mut self.known;
         for (own, token) in [

@@ -120,8 +120,9 @@ impl<S: Server> SwapEngine<S> {
         work: impl AsyncFnOnce(&mut S) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
         self.block_on(async |records| {
+            records.silence.clone().map_or(Ok(()), Err)?;
             let result = tokio::time::timeout(timeout, work(&mut records.store)).await;
-            result.unwrap_or_else(|_| Err(timed_out(timeout)))
+            result.unwrap_or_else(|_| Err(records.silence.insert(timed_out(timeout)).clone()))
         })?
     }
 

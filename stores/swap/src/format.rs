@@ -53,6 +53,10 @@ pub(crate) struct Entry {
     /// How long a waiter has to claim its turn, if that is less than the duration.
     #[prost(uint64, optional, tag = "7")]
     pub(crate) turn_us: Option<u64>,
+    /// When a holder began its last renewal, as Unix time. This only tells others when to leave it
+    /// a gap. Older clients drop it.
+    #[prost(uint64, optional, tag = "8")]
+    pub(crate) started_at_us: Option<u64>,
 }
 
 /// A timer of the store. Only the store knows what the numbers mean.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use tenure_client::engine::StoreError;
 
 use crate::format::{Entry, Stored, Timer, find};
+use crate::place::Place;
 use crate::store::{Loaded, Occupant};
 use crate::time::{Moment, micros};
 
@@ -15,9 +16,6 @@ const TIME_FOR_NEXT_ATTEMPT: Duration = Duration::from_secs(20);
 
 /// A holder starts no watch until its last command is this old.
 const SHORT_HOLD: Duration = Duration::from_millis(100);
-
-/// Each write goes to every watch. So waiters further back learn of their places only from the attempts that keep them.
-const MAX_WATCHING_WAITERS: usize = 32;
 
 #[derive(Clone, Default)]
 pub(crate) struct Known<V> {
@@ -38,6 +36,8 @@ pub(crate) struct Known<V> {
     pub(crate) own_holders: Vec<Vec<u8>>,
     /// The tokens of this client in the queue.
     pub(crate) own_waiters: Vec<Vec<u8>>,
+    /// The place of the first of them at the last attempt.
+    pub(crate) place: Option<Place>,
     /// The holders because of which the last attempt was refused.
     pub(crate) awaited: Option<Vec<Vec<u8>>>,
     /// A request that still waits makes its next attempt before this time.
@@ -57,6 +57,10 @@ pub(crate) struct End {
     estimate: Moment,
     /// Whether this client has written the entry. If so, the timer cannot tell it anything.
     is_own: bool,
+    /// The entry was written after the client's previous look, so it lasts at least until then.
+    earliest: Moment,
+    /// Whether the entry has probably ended.
+    is_overdue: bool,
 }
 
 impl End {
@@ -67,6 +71,8 @@ impl End {
             at,
             estimate: at,
             is_own,
+            earliest: at,
+            is_overdue: false,
         }
     }
 
@@ -103,11 +109,14 @@ impl<V> Known<V> {
             }),
             Occupant::Nobody | Occupant::Tenure => None,
         };
+        let previous_look = self.confirmed_at.replace(now).unwrap_or(Moment::LONG_AGO);
         for entry in self.stored.entries().chain(&self.foreign) {
-            let end = End::after(now, entry, false);
+            let end = End {
+                earliest: previous_look + entry.duration(),
+                ..End::after(now, entry, false)
+            };
             self.ends.entry(entry.write_id).or_insert(end);
         }
-        let previous_look = self.confirmed_at.replace(now).unwrap_or(Moment::LONG_AGO);
         let written_at = if is_prompt { now } else { previous_look };
         for waiter in &self.stored.queue {
             let joined_at = written_at - waiter.waited();
@@ -164,13 +173,26 @@ impl<V> Known<V> {
     }
 
     /// Records what the store has said about the timer of an entry.
-    pub(crate) fn set_time_left(&mut self, write_id: u64, left: Duration, now: Moment) {
+    pub(crate) fn set_time_left(
+        &mut self,
+        write_id: u64,
+        left: Duration,
+        is_overdue: bool,
+        now: Moment,
+    ) {
         if let Some(end) = self.ends.get_mut(&write_id) {
             end.estimate = now + left;
+            end.is_overdue = is_overdue && now >= end.earliest;
             if left.is_zero() {
                 end.at = end.at.min(now);
             }
         }
+    }
+
+    /// Returns whether all leases have probably ended.
+    pub(crate) fn is_overdue(&self, now: Moment) -> bool {
+        let mut holders = self.stored.holders.iter().chain(&self.foreign);
+        holders.all(|holder| self.end(holder).is_overdue || !self.is_running(holder, now))
     }
 
     pub(crate) fn holder_tokens(&self) -> Vec<Vec<u8>> {
@@ -185,6 +207,9 @@ impl<V> Known<V> {
             .map(|holder| self.end(holder).at)
             .fold(now, Moment::max);
         self.awaited_until = lease_end + TIME_FOR_NEXT_ATTEMPT;
+        let mut queue = self.stored.queue.iter();
+        let ahead = queue.position(|waiter| self.own_waiters.contains(&waiter.value));
+        self.place = ahead.map(|ahead| Place::new(ahead, now, self.place));
     }
 
     /// Returns whether a request of this client holds the lock or waits for it.
@@ -204,9 +229,8 @@ impl<V> Known<V> {
     pub(crate) fn needs_watch(&self, now: Moment) -> bool {
         let is_new = self.confirmed_at.is_some_and(|at| now < at + SHORT_HOLD);
         let is_short_hold = is_new && !self.is_fair && self.awaited.is_none();
-        let mut queue = self.stored.queue.iter();
-        let place = queue.position(|waiter| self.own_waiters.contains(&waiter.value));
-        let is_far_back = place >= Some(MAX_WATCHING_WAITERS) && self.own_holders.is_empty();
+        let only_waits = self.own_holders.is_empty() && !self.own_waiters.is_empty();
+        let is_far_back = only_waits && self.place.is_some_and(|place| !place.needs_watch());
         self.is_in_use(now) && !is_short_hold && !(is_far_back && self.is_fair)
     }
 

@@ -10,10 +10,13 @@
 #![doc(hidden)]
 
 mod connect;
+mod deadline;
 mod draft;
 mod engine;
 mod format;
+mod gaps;
 mod known;
+mod place;
 mod records;
 mod store;
 mod time;

@@ -6,9 +6,11 @@ use std::{iter, mem};
 
 use futures_lite::future;
 use tenure_client::StoreFault;
-use tenure_client::engine::{Bytes, Reply, StoreError};
+use tenure_client::engine::{Action, Bytes, Reply, StoreError};
 
+use crate::deadline::Deadline;
 use crate::draft::{Draft, Operation, Output};
+use crate::gaps;
 use crate::known::Known;
 use crate::store::{Clock, Holders, Loaded, SwapStore, Swapped, Write};
 use crate::time::{Moment, WallTime, micros};
@@ -36,6 +38,8 @@ pub struct Records<S: SwapStore, C> {
     waiter_lacks_watch: bool,
     /// Whether a fair lock is held, but not watched yet. Its holder must see when others join the queue, to place its own waiters among them.
     holder_lacks_watch: bool,
+    /// Set from a timeout until the next connection. Each further call would wait just as long.
+    pub(crate) silence: Option<StoreError>,
 }
 
 /// The operations of a batch on one key. They share a write.
@@ -49,14 +53,24 @@ struct Group<'a> {
 
 type Outputs = Vec<Result<Output, StoreError>>;
 
-/// A write, what the client knows after it, and the outputs of its operations. Without outputs, the operations follow in the next round.
-type Plan<'a, V> = (Write<'a, V>, Known<V>, Option<Outputs>);
+/// What to do next for a group.
+enum Plan<'a, V> {
+    /// A write, what the client knows after it, and the outputs of its operations. Without outputs,
+    /// the operations follow in the next round.
+    Write(Write<'a, V>, Box<Known<V>>, Option<Outputs>),
+    Read,
+    /// Leave a [gap](gaps), and read again.
+    Wait,
+    Finish(Outputs),
+}
 
 /// The state of a batch, which outlives its timeout.
 struct Batch {
     outputs: Vec<Option<Result<Output, StoreError>>>,
     /// Whether writes are on their way.
     is_writing: bool,
+    /// How much longer the batch may wait for the renewals of others.
+    patience: Duration,
 }
 
 impl Batch {
@@ -87,6 +101,7 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
             changed: BTreeSet::new(),
             waiter_lacks_watch: false,
             holder_lacks_watch: false,
+            silence: None,
         }
     }
 
@@ -96,6 +111,9 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         operations: &[(&[u8], Operation<'_>)],
         timeout: Duration,
     ) -> Vec<Result<Output, StoreError>> {
+        if let Some(error) = &self.silence {
+            return vec![Err(error.clone()); operations.len()];
+        }
         self.receive_changes();
         self.forget_unused();
         let mut by_key: BTreeMap<&[u8], Vec<_>> = BTreeMap::new();
@@ -110,15 +128,25 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         let mut batch = Batch {
             outputs: vec![None; operations.len()],
             is_writing: false,
+            patience: (operations.iter().map(|(_, it)| gaps::patience(it)))
+                .fold(timeout / 3, Duration::min),
         };
         let (groups, clock) = (groups.collect(), self.clock.clone());
-        future::or(self.run_rounds(groups, &mut batch), clock.sleep(timeout)).await;
-        for (key, _) in operations {
+        let deadline = Deadline::new(self.now(), timeout);
+        let rounds = self.run_rounds(groups, &mut batch, &deadline);
+        future::or(rounds, deadline.silence(&clock)).await;
+        if batch.outputs.iter().any(Option::is_none) {
+            self.silence = Some(timed_out(timeout));
+        }
+        for ((key, operation), output) in iter::zip(operations, &mut batch.outputs) {
             self.collect_news(key);
             let is_watched = self.watched.contains_key(*key);
             if let Some(known) = self.known.get(*key).filter(|_| !is_watched) {
                 self.waiter_lacks_watch |= known.awaited.is_some();
                 self.holder_lacks_watch |= known.is_fair && !known.own_holders.is_empty();
+                if let (Some(place), Some(Ok(output))) = (known.place, output) {
+                    hasten_next_attempt(operation, output, place.next_look());
+                }
             }
         }
         let no_reply = || {
@@ -132,18 +160,30 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
     }
 
     /// Each round starts from what the client knows. So without contention, a command is one request.
-    async fn run_rounds(&mut self, mut groups: Vec<Group<'_>>, batch: &mut Batch) {
-        let (started_at, mut conflicts) = (self.now(), 0);
+    async fn run_rounds(
+        &mut self,
+        mut groups: Vec<Group<'_>>,
+        batch: &mut Batch,
+        deadline: &Deadline,
+    ) {
+        let mut conflicts = 0;
         while !groups.is_empty() {
             let (mut to_read, mut to_write, mut writes) = (Vec::new(), Vec::new(), Vec::new());
+            let (began_at, mut leaves_gap) = (self.now(), false);
+            let (has_time, may_wait) = (deadline.allows_round(began_at), !batch.patience.is_zero());
             for group in mem::take(&mut groups) {
-                match self.plan(&group, started_at).await {
-                    Ok(Ok((write, known, outputs))) => {
+                match self.plan(&group, deadline, may_wait).await {
+                    Ok(Plan::Finish(outputs)) => batch.finish(&group, outputs),
+                    Ok(_) if !has_time => batch.fail(&group, contended()),
+                    Ok(Plan::Write(write, known, outputs)) => {
                         writes.push(write);
-                        to_write.push((group, known, outputs));
+                        to_write.push((group, *known, outputs));
                     }
-                    Ok(Err(outputs)) if group.is_current => batch.finish(&group, outputs),
-                    Ok(Err(_)) => to_read.push(group),
+                    Ok(Plan::Read) => to_read.push(group),
+                    Ok(Plan::Wait) => {
+                        leaves_gap = true;
+                        to_read.push(group);
+                    }
                     Err(error) => batch.fail(&group, error),
                 }
             }
@@ -153,6 +193,7 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
                 batch.is_writing = true;
                 results = self.store.swap(&writes).await;
                 batch.is_writing = false;
+                deadline.handle_reply(self.now());
             }
             for ((mut group, mut known, outputs), result) in iter::zip(to_write, results) {
                 match result {
@@ -175,11 +216,21 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
                     Err(error) => batch.fail(&group, error),
                 }
             }
+            if leaves_gap {
+                self.clock
+                    .sleep(gaps::LOOK_INTERVAL.min(batch.patience))
+                    .await;
+            }
             if !to_read.is_empty() {
                 let keys = Vec::from_iter(to_read.iter().map(|group| group.key));
                 for (group, loaded) in iter::zip(to_read, self.store.read(&keys).await) {
                     groups.extend(self.load(group, loaded, batch));
                 }
+                deadline.handle_reply(self.now());
+            }
+            if leaves_gap {
+                let waited = self.now().saturating_since(began_at);
+                batch.patience = batch.patience.saturating_sub(waited);
             }
             if let Err(error) = self.ask_timers(&groups).await {
                 return (groups.iter()).for_each(|group| batch.fail(group, error.clone()));
@@ -193,29 +244,39 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         }
     }
 
-    /// Executes a group on a copy of its record. Returns the write, or the outputs if nothing has to be written.
+    /// Executes a group on a copy of its record.
     async fn plan<'a>(
         &mut self,
         group: &Group<'a>,
-        started_at: Moment,
-    ) -> Result<Result<Plan<'a, S::Version>, Outputs>, StoreError> {
+        deadline: &Deadline,
+        may_wait: bool,
+    ) -> Result<Plan<'a, S::Version>, StoreError> {
+        let wall_time = WallTime::from_micros(self.store.wall_time());
         let (now, clock) = (self.now(), &self.clock);
         let random = || clock.random();
         let old = self.known.entry(group.key.to_vec()).or_default();
         let mut draft = Draft::new(
             old.clone(),
             now,
-            now.saturating_since(started_at),
-            WallTime::from_micros(self.store.wall_time()),
+            now.saturating_since(deadline.started_at),
+            wall_time,
             &random,
         );
         let operations = group.operations.iter();
         let outputs: Outputs = operations.map(|(_, it)| draft.apply(*it)).collect();
         if draft.known.stored == old.stored {
-            if group.is_current {
-                *old = draft.known;
+            if !group.is_current {
+                return Ok(Plan::Read);
             }
-            return Ok(Err(outputs));
+            *old = draft.known;
+            return Ok(Plan::Finish(outputs));
+        }
+        if may_wait && gaps::is_gap(old, wall_time) {
+            return Ok(if group.is_current {
+                Plan::Wait
+            } else {
+                Plan::Read
+            });
         }
         let mut write = draft.finish(group.key, old, self.store.wall_time_allowance());
         // A write that creates a record can be late: meanwhile, a record with a higher fence may have come and gone. So an empty record
@@ -232,15 +293,17 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         for waiter in &mut known.stored.queue {
             if waiter.timer.is_none() {
                 waiter.timer = Some(self.store.waiter_timer(waiter.duration()).await?);
+                deadline.handle_reply(clock.now().into());
             }
         }
         for entry in known.stored.entries_mut() {
             if entry.timer.is_none() {
                 entry.timer = Some(self.store.timer(entry.duration()).await?);
+                deadline.handle_reply(clock.now().into());
             }
         }
         write.bytes = known.exists.then(|| known.stored.to_bytes());
-        Ok(Ok((write, known, outputs)))
+        Ok(Plan::Write(write, Box::new(known), outputs))
     }
 
     /// Takes over a record that was just read. Returns the group, unless it has failed.
@@ -265,7 +328,7 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         let (mut entries, mut timers) = (Vec::new(), Vec::new());
         for group in groups {
             for (write_id, timer) in self.known[group.key].timers_to_ask(self.now()) {
-                entries.push((group.key, write_id));
+                entries.push((group.key, write_id, self.store.is_overdue(&timer)));
                 timers.push(timer);
             }
         }
@@ -274,9 +337,9 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         }
         let times_left = self.store.time_left(&timers).await?;
         let now = self.now();
-        for ((key, write_id), left) in iter::zip(entries, times_left) {
+        for ((key, write_id, is_overdue), left) in iter::zip(entries, times_left) {
             if let Some(known) = self.known.get_mut(key) {
-                known.set_time_left(write_id, left, now);
+                known.set_time_left(write_id, left, is_overdue, now);
             }
         }
         Ok(())
@@ -319,6 +382,7 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
 
     /// Records that the store has a new connection, and so has lost its watches.
     pub fn handle_reconnect(&mut self) {
+        self.silence = None;
         self.watched.clear();
         self.waiter_lacks_watch = true;
     }
@@ -358,6 +422,22 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
     fn now(&self) -> Moment {
         Moment::from(self.clock.now())
     }
+}
+
+/// Makes a fair waiter try again after `pause` at the latest, as it does at the end of a lease.
+fn hasten_next_attempt(operation: &Operation<'_>, output: &mut Output, pause: Option<Duration>) {
+    if let (Operation::Execute(command), Output::Reply(Reply::Refused(state))) = (operation, output)
+        && let Action::Acquire { queue, .. } = command.action
+        && queue.is_some_and(|queue| queue.waiter.is_some())
+    {
+        state.remaining = state.remaining.into_iter().chain(pause).min();
+    }
+}
+
+/// The store has answered, so the client keeps its connection.
+fn contended() -> StoreError {
+    let text = "try again; the server is slow, or other clients keep changing this lock";
+    StoreError::new(StoreFault::Busy, text)
 }
 
 fn is_refusal(output: &Result<Output, StoreError>) -> bool {

@@ -1,6 +1,8 @@
 //! Tests of the engine in virtual time.
 
 mod histories;
+mod rivals;
+mod slow;
 mod store;
 
 use std::time::Duration;
@@ -41,6 +43,7 @@ struct Process {
     secret: [u8; 16],
     lease: Duration,
     is_fenced: bool,
+    sharing: Sharing,
 }
 
 impl Process {
@@ -51,6 +54,7 @@ impl Process {
             secret: std::array::from_fn(|_| server.world.below(256) as u8),
             lease: LEASE,
             is_fenced: false,
+            sharing: Sharing::Exclusive,
         }
     }
 
@@ -69,7 +73,7 @@ impl Process {
             tokens: TokenFactory::new(&names, &secret, 1),
             ttl: self.lease,
             fence: (self.is_fenced && is_attempt).then_some(0),
-            sharing: Sharing::Exclusive,
+            sharing: self.sharing,
             unanswered_attempts: &[],
             action,
         };
@@ -98,16 +102,27 @@ impl Process {
 
     /// Makes an attempt as a fair request that has waited for this long.
     async fn acquires_in_turn(&mut self, waited: Duration) -> bool {
+        matches!(
+            self.fair_attempt(waited).await.unwrap(),
+            Reply::Granted { .. }
+        )
+    }
+
+    async fn fair_attempt(&mut self, waited: Duration) -> Result<Reply, StoreError> {
         let waiter = Waiter {
             lease: self.lease,
             waited,
-            sharing: Sharing::Exclusive,
+            sharing: self.sharing,
         };
         let queue = QueueOptions {
             waiter: Some(waiter),
             max_waiters: None,
         };
-        matches!(self.attempt(Some(queue)).await, Reply::Granted { .. })
+        self.execute(Action::Acquire {
+            attempt: 1,
+            queue: Some(queue),
+        })
+        .await
     }
 
     async fn renew(&mut self) -> Result<bool, StoreError> {
@@ -119,6 +134,10 @@ impl Process {
     }
 
     async fn release(&mut self) {
+        assert_eq!(self.leave().await, Ok(Reply::released(true)));
+    }
+
+    async fn leave(&mut self) -> Result<Reply, StoreError> {
         let action = Action::Release {
             attempts: &[1],
             holder_token_count: 1,
@@ -127,13 +146,20 @@ impl Process {
                 next_request: None,
             },
         };
-        assert_eq!(self.execute(action).await, Ok(Reply::released(true)));
+        self.execute(action).await
     }
 
     async fn store_result(&mut self, value: &str, keep: Duration) -> bool {
         let token = TokenFactory::new(&self.names, &self.secret, 1).token(1);
         let change = ResultChange::by_holder(token.as_bytes().into(), Some((value.into(), keep)));
         self.run(Operation::ChangeResult(&change)).await == Ok(Output::Changed(true))
+    }
+
+    async fn remaining(&mut self) -> Duration {
+        match self.run(Operation::Inspect).await {
+            Ok(Output::Info(key, _)) => key.remaining.unwrap(),
+            other => panic!("{other:?}"),
+        }
     }
 
     fn is_watching(&mut self) -> bool {
@@ -223,6 +249,7 @@ fn rule_s27_renewal_restarts_the_lease_even_if_the_client_has_just_read_it() {
         assert!(holder.acquires().await);
         holder.records.store.link().loses_next_reply = true;
         assert!(holder.renew().await.unwrap_err().maybe_executed);
+        holder.records.handle_reconnect();
         assert!(!waiter.acquires().await);
         world.sleep(secs(10)).await;
         assert!(holder.renew().await.unwrap());
@@ -438,5 +465,32 @@ fn rule_s25_only_the_holder_stores_a_result_and_the_result_expires() {
         world.sleep(secs(22)).await;
         let result = Process::new(&server).run(Operation::ReadResult).await;
         assert_eq!(result, Ok(Output::Bytes(None)));
+    });
+}
+
+#[test]
+fn overdue_lock_has_no_time_left_and_is_taken_after_one_lease_of_watching() {
+    simulate(|world, server| async move {
+        server.state().has_no_timers = true;
+        assert!(Process::new(&server).acquires().await);
+        assert!(!Process::new(&server).remaining().await.is_zero());
+        world.sleep(2 * LEASE).await;
+        let (mut job, began) = (Process::new(&server), world.now());
+        while world.now() < began + LEASE - secs(1) {
+            assert!(!job.acquires().await && job.remaining().await.is_zero());
+            world.sleep(ms(500)).await;
+        }
+        world.sleep(secs(2)).await;
+        assert!(job.acquires().await);
+    });
+}
+
+#[test]
+fn holder_that_is_seen_to_renew_is_not_overdue_whatever_the_clock_says() {
+    simulate(|_, server| async move {
+        server.state().clock_ahead = 2 * LEASE;
+        let [mut holder, mut job] = [(); 2].map(|()| Process::new(&server));
+        assert!(holder.acquires().await && job.remaining().await.is_zero());
+        assert!(holder.renew().await.unwrap() && !job.remaining().await.is_zero());
     });
 }

@@ -34,6 +34,8 @@ pub(crate) struct State {
     pub(crate) has_no_timers: bool,
     /// A defect: timers end after half of their time.
     pub(crate) has_early_timers: bool,
+    /// Makes timers seem overdue earlier.
+    pub(crate) clock_ahead: Duration,
     pub(crate) requests: u32,
 }
 
@@ -55,6 +57,15 @@ pub(crate) struct Link {
     pub(crate) loses_next_reply: bool,
     pub(crate) next_write_delay: Option<Duration>,
     pub(crate) wall_time_error_ms: i64,
+    /// Added to each request and each reply.
+    pub(crate) delay: Duration,
+    /// How long the server needs for each write.
+    pub(crate) write_time: Duration,
+    /// How many requests make a timer.
+    pub(crate) writes_per_timer: u32,
+    /// Whether a conflict costs a second round trip.
+    pub(crate) reads_after_conflict: bool,
+    pub(crate) is_silent: bool,
 }
 
 pub(crate) struct Connection {
@@ -63,7 +74,7 @@ pub(crate) struct Connection {
 }
 
 #[derive(Clone)]
-pub(crate) struct SimClock(Client, World);
+pub(crate) struct SimClock(pub(crate) Client, pub(crate) World);
 
 impl Server {
     pub(crate) fn new(world: &World) -> Server {
@@ -214,11 +225,11 @@ impl Connection {
 
     /// Carries a request or a reply, unless it is lost.
     async fn travel(&self) {
-        if self.has_fault() {
+        if self.has_fault() || self.link().is_silent {
             pending::<()>().await;
         }
-        let world = &self.server.world;
-        world.sleep(ms(1) + world.up_to(ms(3))).await;
+        let (world, delay) = (&self.server.world, self.link().delay);
+        world.sleep(delay + ms(1) + world.up_to(ms(3))).await;
     }
 }
 
@@ -239,6 +250,7 @@ impl SwapStore for Connection {
         let world = self.server.world.clone();
         let planned = self.link().next_write_delay.take();
         let delay = planned.or(self.has_fault().then(|| world.up_to(secs(4))));
+        let keys = Vec::from_iter(writes.iter().map(|write| write.key));
         // The server makes the writes even if the client stops waiting.
         let writes = Vec::from_iter(writes.iter().map(|write| {
             let (bytes, holders) = (write.bytes.clone(), write.holders.clone());
@@ -251,7 +263,7 @@ impl SwapStore for Connection {
             )
         }));
         let (server, replies) = (self.server.clone(), Arc::new(Mutex::new(Vec::new())));
-        let (delay, results) = (delay.unwrap_or_default(), replies.clone());
+        let (delay, results) = (delay.unwrap_or(self.link().write_time), replies.clone());
         world.spawn(async move {
             server.world.sleep(delay).await;
             for (key, version, bytes, holders, keep_for) in writes {
@@ -270,11 +282,26 @@ impl SwapStore for Connection {
             pending::<()>().await;
         }
         self.travel().await;
-        std::mem::take(&mut replies.lock().unwrap())
+        let mut replies = std::mem::take(&mut *replies.lock().unwrap());
+        for (key, reply) in keys.into_iter().zip(&mut replies) {
+            if matches!(reply, Ok(Swapped::Conflict(_))) && self.link().reads_after_conflict {
+                *reply = self.read(&[key]).await.remove(0).map(Swapped::Conflict);
+            }
+        }
+        replies
     }
 
     async fn timer(&mut self, at_least: Duration) -> Result<Timer, StoreError> {
+        let writes = self.link().writes_per_timer;
+        for _ in 0..writes {
+            self.swap(&[]).await;
+        }
         Ok(self.server.timer(at_least))
+    }
+
+    fn is_overdue(&self, timer: &Timer) -> bool {
+        let now = self.server.world.now() + self.server.state().clock_ahead;
+        now.as_micros() > timer.id.into()
     }
 
     async fn time_left(&mut self, timers: &[Timer]) -> Result<Vec<Duration>, StoreError> {

@@ -1,0 +1,53 @@
+//! How a fair waiter follows its place in the queue.
+//!
+//! Each write goes to every watch. So while a queue moves fast, only its first waiters watch. The
+//! others read the record a few times, and more often as their turn comes nearer.
+
+use std::time::Duration;
+
+use crate::time::Moment;
+
+const WATCHERS_WHILE_MOVING: usize = 8;
+/// A queue that stands has few writes. When it starts to move, these waiters keep the lock in use
+/// until the others notice.
+const WATCHERS_WHILE_STANDING: usize = 32;
+/// The assumed time for each turn, until the waiter has measured it.
+const SHORT_TURN: Duration = Duration::from_millis(8);
+
+/// What an attempt has found.
+#[derive(Clone, Copy)]
+pub(crate) struct Place {
+    ahead: usize,
+    seen_at: Moment,
+    /// The time for each turn, if the queue has moved since the attempt before.
+    pace: Option<Duration>,
+}
+
+impl Place {
+    pub(crate) fn new(ahead: usize, now: Moment, previous: Option<Place>) -> Place {
+        let pace = previous.and_then(|previous| {
+            let turns = previous.ahead.saturating_sub(ahead) as u32;
+            let measured = now.saturating_since(previous.seen_at).checked_div(turns)?;
+            // The queue may have stood for most of the first interval.
+            Some(previous.pace.map_or(SHORT_TURN, |_| measured))
+        });
+        Place {
+            ahead,
+            seen_at: now,
+            pace,
+        }
+    }
+
+    pub(crate) fn needs_watch(self) -> bool {
+        match self.pace {
+            Some(_) => self.ahead < WATCHERS_WHILE_MOVING,
+            None => self.ahead < WATCHERS_WHILE_STANDING,
+        }
+    }
+
+    /// Returns when half of the waiters ahead will be gone, if no watch will tell.
+    pub(crate) fn next_look(self) -> Option<Duration> {
+        let pace = self.pace.filter(|_| !self.needs_watch())?;
+        Some(pace * self.ahead as u32 / 2)
+    }
+}

@@ -1,0 +1,196 @@
+//! The real client with default settings, on a store that is slow or silent.
+
+use std::future::pending;
+use std::mem::take;
+use std::pin::pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use tenure_client::engine::{Bytes, Command, Engine, KeyInfo, Reply, StoreError};
+use tenure_client::internal::open_in_virtual_time;
+use tenure_client::{Config, Locks, StoreFault};
+use tenure_sim::{Sim, World};
+use tenure_swap::{Clock, Operation, Output, Records, first_connection};
+
+use crate::store::{Connection, Server, SimClock};
+use crate::{LEASE, ms, secs};
+
+/// An engine blocks. So the store has a world of its own, which runs ahead during each call.
+struct Store {
+    sim: Sim,
+    server: Server,
+    clock: SimClock,
+    records: Records<Connection, SimClock>,
+    /// How many of the next connections are silent.
+    silent_connections: u32,
+    connections: u32,
+    duration_of_call: Duration,
+}
+
+struct SimEngine(Arc<Mutex<Store>>, World);
+
+/// Runs a call that begins at `now`. Returns its result and its duration.
+fn finish<T>(sim: &mut Sim, now: Duration, call: impl Future<Output = T>) -> (T, Duration) {
+    sim.run_for(now.saturating_sub(sim.world().now()));
+    let mut call = pin!(call);
+    loop {
+        if let Poll::Ready(result) = call.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+            return (result, sim.world().now() - now);
+        }
+        sim.run_for(ms(5));
+    }
+}
+
+impl Engine for SimEngine {
+    fn open(&mut self, timeout: Duration) -> Result<(), StoreError> {
+        let store = &mut *self.0.lock().unwrap();
+        let (clock, handshake) = (&store.clock, 6 * store.records.store.link().delay);
+        let connect = first_connection(clock, 1, |_| {
+            let is_silent = store.silent_connections > 0;
+            store.silent_connections -= u32::from(is_silent);
+            async move {
+                if is_silent {
+                    pending::<()>().await;
+                }
+                clock.sleep(handshake).await;
+                Ok(())
+            }
+        });
+        let call = futures_lite::future::or(connect, async {
+            clock.sleep(timeout).await;
+            Err(StoreError::new(StoreFault::Io, "no connection"))
+        });
+        let result;
+        (result, store.duration_of_call) = finish(&mut store.sim, self.1.now(), call);
+        result?;
+        store.records.handle_reconnect();
+        store.records.store.link().is_silent = false;
+        store.connections += 1;
+        Ok(())
+    }
+
+    fn execute(
+        &mut self,
+        commands: &[Command<'_>],
+        timeout: Duration,
+    ) -> Vec<Result<Reply, StoreError>> {
+        let store = &mut *self.0.lock().unwrap();
+        let operations = Vec::from_iter(commands.iter().map(|it| (it.key, Operation::Execute(it))));
+        let call = store.records.run(&operations, timeout);
+        let outputs;
+        (outputs, store.duration_of_call) = finish(&mut store.sim, self.1.now(), call);
+        let reply = |output| match output {
+            Output::Reply(reply) => reply,
+            other => panic!("{other:?}"),
+        };
+        outputs.into_iter().map(|it| it.map(reply)).collect()
+    }
+
+    fn inspect(&mut self, _: &[Bytes], _: Duration) -> Result<Vec<KeyInfo>, StoreError> {
+        unreachable!("these tests make no queries")
+    }
+
+    fn list(&mut self, _: &[u8], _: Duration) -> Result<Vec<Bytes>, StoreError> {
+        unreachable!("these tests make no queries")
+    }
+
+    fn force_release(
+        &mut self,
+        _: &[u8],
+        _: &str,
+        _: Option<&[u8]>,
+        _: Duration,
+    ) -> Result<Option<Bytes>, StoreError> {
+        unreachable!("these tests make no queries")
+    }
+
+    fn unix_time_us(&self) -> u64 {
+        self.1.now().as_micros() as u64
+    }
+}
+
+fn with_client<F: Future<Output = ()> + Send + 'static>(
+    test: impl FnOnce(World, Locks, Arc<Mutex<Store>>) -> F,
+) {
+    let sim = Sim::new(1);
+    let (server, client) = (Server::new(&sim.world()), sim.world().client());
+    let store = Arc::new(Mutex::new(Store {
+        records: server.connect(&client),
+        clock: SimClock(client, sim.world()),
+        sim,
+        server,
+        silent_connections: 0,
+        connections: 0,
+        duration_of_call: Duration::ZERO,
+    }));
+    let mut sim = Sim::new(2);
+    let (world, process, shared) = (sim.world(), sim.world().client(), store.clone());
+    let duration = move || world.sleep(take(&mut shared.lock().unwrap().duration_of_call));
+    let config = Config::for_store("swap", "swap://").unwrap();
+    let engine = SimEngine(store.clone(), sim.world());
+    let (locks, driver, worker) =
+        open_in_virtual_time(process.runtime(), &config, engine, duration).unwrap();
+    process.spawn(driver);
+    process.spawn(worker);
+    sim.block_on(test(sim.world(), locks, store));
+}
+
+/// Makes the connection silent, and this many after it.
+fn silence(store: &Mutex<Store>, further_connections: u32) {
+    let mut store = store.lock().unwrap();
+    store.records.store.link().is_silent = true;
+    store.silent_connections = further_connections;
+}
+
+#[test]
+fn slow_store_costs_neither_the_lock_nor_the_connection() {
+    for (write_ms, round_trip_ms, writes_per_timer) in
+        [(3_000, 0, 0), (3_000, 0, 1), (0, 1_500, 2), (0, 2_000, 2)]
+    {
+        with_client(|world, locks, store| async move {
+            let lock = locks.acquire("job").await.unwrap();
+            {
+                let store = store.lock().unwrap();
+                let mut link = store.records.store.link();
+                (link.write_time, link.delay) = (ms(write_ms), ms(round_trip_ms / 2));
+                link.writes_per_timer = writes_per_timer;
+            }
+            world.sleep(4 * LEASE).await;
+            assert!(
+                lock.is_held(),
+                "{write_ms} {round_trip_ms} {writes_per_timer}"
+            );
+            assert_eq!(store.lock().unwrap().connections, 1);
+        });
+    }
+}
+
+#[test]
+fn silent_connections_cost_no_lock() {
+    for further_connections in [0, 3, 12] {
+        for start in (0..6).map(secs) {
+            with_client(|world, locks, store| async move {
+                let lock = locks.acquire("job").await.unwrap();
+                world.sleep(start).await;
+                silence(&store, further_connections);
+                drop(locks.acquire("other").await);
+                world.sleep(2 * LEASE).await;
+                assert!(lock.is_held(), "{further_connections} {start:?}");
+            });
+        }
+    }
+}
+
+/// After a signal, `tenure run` waits for 7.5 s.
+#[test]
+fn release_reaches_another_server_soon_after_the_reply_timeout() {
+    with_client(|world, locks, store| async move {
+        let lock = locks.acquire("job").await.unwrap();
+        silence(&store, 3);
+        drop(lock.release().await);
+        locks.close().await;
+        assert!(world.now() < secs(7), "{:?}", world.now());
+        assert_eq!(store.lock().unwrap().server.record_count(), 0);
+    });
+}
