@@ -189,6 +189,17 @@ fn job_that_ends_during_an_outage_still_releases_its_lock() {
 }
 
 #[test]
+fn release_after_a_signal_outlasts_a_silent_connection() {
+    let (store, markers) = (Redis::start(), MarkerFiles::new());
+    let proxy = Proxy::start(store.0.addr()).unwrap();
+    let run = hold_three_locks(&proxy, &markers);
+    proxy.abandon_connections();
+    run.signal(Signal::TERM);
+    run.wait_for_all();
+    assert_in_time!(store.remaining_lease("a").is_none());
+}
+
+#[test]
 fn release_timeout_ends_the_wait_for_a_release() {
     let (store, markers) = (Redis::start(), MarkerFiles::new());
     let proxy = Proxy::start(store.0.addr()).unwrap();

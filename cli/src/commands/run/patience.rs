@@ -25,6 +25,16 @@ impl Patience {
         }
     }
 
+    /// Returns the limits for a lock that is still held. The client notices a silent server only
+    /// after one reply timeout, and then needs time to reach another one.
+    pub(super) fn with_failover(self) -> Patience {
+        let after_signal = self.after_signal.saturating_add(self.after_signal / 2);
+        Patience {
+            after_signal: after_signal.min(self.limit),
+            ..self
+        }
+    }
+
     /// Returns the next shorter limits: those after a signal, or if no lock is known to be held.
     pub(super) fn shortened(self) -> Patience {
         Patience {

@@ -269,9 +269,10 @@ impl Supervisor<'_> {
         };
         let (ended_at, shortest_lease) = (Instant::now(), leases().min().unwrap_or_default());
         let has_lost_all = lock_was_lost && leases().all(|left| left.is_zero());
-        let patience = match shutdown_requested || has_lost_all {
+        let patience = match has_lost_all {
             true => self.patience.shortened(),
-            false => self.patience,
+            false if shutdown_requested => self.patience.with_failover().shortened(),
+            false => self.patience.with_failover(),
         };
         // The minimum hold time (`--at-least`) does not apply if the command never started.
         let skips_min_hold = !was_started && args.min_hold.is_some();
