@@ -41,6 +41,7 @@ pub(crate) enum Subcommand {
             unavailable, 77 access denied, 64 usage error. All options: tenure help lead"
     )]
     #[command(mut_arg("wait", |arg| arg.hide(true)), mut_arg("conflict_exit_code", |arg| arg.hide(true)))]
+    #[command(mut_arg("wait_overdue", |arg| arg.hide(true)))]
     #[command(mut_arg("lost_exit_code", |arg| arg.hide(true)), mut_arg("fenced", |arg| arg.hide(true)))]
     #[command(mut_arg("shared", |arg| arg.hide(true)), mut_arg("limit", |arg| arg.hide(true)))]
     #[command(mut_arg("once", |arg| arg.hide(true)), mut_arg("once_per", |arg| arg.hide(true)))]

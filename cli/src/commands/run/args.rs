@@ -76,6 +76,10 @@ pub(crate) struct RunArgs {
     #[arg(short = 'n', hide = true, conflicts_with = "wait")]
     pub(crate) no_wait: bool,
 
+    /// On Kubernetes: if the holder is overdue, wait up to one more lease
+    #[arg(hide_short_help = true, long)]
+    pub(crate) wait_overdue: bool,
+
     /// Lock lifetime without renewal
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_duration)]
     pub(crate) lease: Duration,
@@ -274,11 +278,11 @@ pub(crate) fn error_for_unsupported_lead_option(matches: &ArgMatches) -> Option<
         .subcommand()
         .filter(|(subcommand, _)| *subcommand == "lead")?;
     let is_given = |id: &&str| lead_matches.value_source(id) == Some(ValueSource::CommandLine);
-    match ["wait", "no_wait", "shared", "limit"]
+    match ["wait", "no_wait", "wait_overdue", "shared", "limit"]
         .iter()
         .find(|id| is_given(id))?
     {
-        &"wait" | &"no_wait" => {
+        &"wait" | &"no_wait" | &"wait_overdue" => {
             Some("tenure lead always waits without limit; remove --wait, or use tenure run")
         }
         _ => Some("only one host leads at a time; for --shared or --limit, use tenure run"),

@@ -24,6 +24,12 @@ pub(super) struct HolderInfo {
     released_early: bool,
 }
 
+impl HolderInfo {
+    fn is_overdue(&self) -> bool {
+        self.remaining == Some(Duration::ZERO)
+    }
+}
+
 /// The value of `--wait` that the error message recommends.
 const RECOMMENDED_WAIT: Duration = Duration::from_secs(30);
 
@@ -75,6 +81,9 @@ impl Refusal {
         let is_stale = args.stale_after.is_some_and(|limit| held_for > limit);
         let name = escape_unprintable(name.as_bytes());
         let advice = match self {
+            Refusal::HeldByOther(_) | Refusal::TimedOut(_) if holder_info.is_overdue() => {
+                "; use --wait-overdue to take it after one more lease".to_owned()
+            }
             // Do not recommend `--wait 30s` if the minimum hold time keeps the lock taken for longer than that.
             Refusal::HeldByOther(_)
                 if holder_info.released_early && holder_info.remaining > Some(RECOMMENDED_WAIT) =>
@@ -186,6 +195,7 @@ impl fmt::Display for HolderInfo {
             true => {
                 write!(f, "already ran on {label}")?;
                 return match self.remaining.map(format_duration) {
+                    _ if self.is_overdue() => f.write_str(", and the end of --at-least is overdue"),
                     Some(remaining) => write!(f, "; may run again in {remaining} (--at-least)"),
                     None => f.write_str("; may not run again yet (--at-least)"),
                 };
@@ -197,6 +207,7 @@ impl fmt::Display for HolderInfo {
             write!(f, " since {} ({ago} ago)", Timestamp(since))?;
         }
         match self.remaining.map(format_duration) {
+            _ if self.is_overdue() => f.write_str(", lease is overdue"),
             Some(remaining) => write!(f, ", lease expires in {remaining}"),
             None => Ok(()),
         }

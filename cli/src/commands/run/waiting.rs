@@ -14,6 +14,7 @@ use tenure::{Error, Holder, Inspection, LockOptions, Wait};
 
 use super::args::RunArgs;
 use super::messages::Messages;
+use super::overdue::retry_while_overdue;
 use super::refusal::{HolderInfo, Refusal};
 use super::terminal::shell_can_resume_this_process;
 use super::{RunEvent, process_or_thread_error};
@@ -192,7 +193,8 @@ fn acquire_one(
     inbox: &Receiver<RunEvent>,
     messages: &Messages,
 ) -> Result<Result<BlockingLock, WaitResult>, ExitError> {
-    send_request(args.wait_limit(), request, sender.clone())
+    let overdue = args.wait_overdue.then(|| (locks.clone(), name.to_owned()));
+    send_request(args.wait_limit(), request, overdue, sender.clone())
         .map_err(|error| process_or_thread_error(&error))?;
     // Dropping `holder_poller` stops the thread that asks the store who holds the lock.
     let mut holder_poller = None;
@@ -290,13 +292,14 @@ fn acquire_one(
 fn send_request(
     wait_limit: WaitLimit,
     request: BlockingRequest,
+    overdue: Option<(BlockingLocks, OsString)>,
     sender: Sender<RunEvent>,
 ) -> std::io::Result<()> {
     let thread = thread::Builder::new().name("tenure-request".to_owned());
     thread.spawn(move || {
         let result = match wait_limit {
-            WaitLimit::NoWait => request.try_acquire(),
-            WaitLimit::For(_) => request.acquire().map(Attempt::Acquired),
+            WaitLimit::NoWait => request.clone().try_acquire(),
+            WaitLimit::For(_) => request.clone().acquire().map(Attempt::Acquired),
             WaitLimit::Forever => loop {
                 match request.clone().acquire() {
                     // Even a request without a time limit fails if too many attempts get no reply. Start a new request and keep waiting.
@@ -307,6 +310,10 @@ fn send_request(
                     result => break result.map(Attempt::Acquired),
                 }
             },
+        };
+        let result = match overdue {
+            Some((locks, name)) => retry_while_overdue(result, &request, &locks, &name),
+            None => result,
         };
         // If the main thread has dropped the receiver, `send` fails. The lock in `result` is then dropped, which releases it.
         let _ = sender.send(RunEvent::RequestFinished(result));
