@@ -86,8 +86,6 @@ pub fn stores() -> Vec<Combination> {
                 version == ServerVersion::Redis86
             }
             Combination::Simulated(model) => model == Some(ServerModel::Redis8),
-            // These two do not meet the conditions: see `docs/stores.md`.
-            Combination::Etcd(_) | Combination::Kubernetes(_) => false,
             _ => true,
         };
         let is_new = stores.iter().all(|other| other.store() != it.store());
