@@ -1,4 +1,4 @@
-//! Watches Leases. A client has one watch: for the name of its only lock, or else for the whole namespace.
+//! Watches Leases: a few by their names, or else the whole namespace.
 
 use std::collections::{HashMap, HashSet};
 use std::mem;
@@ -28,12 +28,14 @@ const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const MAX_PAUSE: Duration = Duration::from_secs(3);
 /// How many Leases are read at once to catch up.
 const MAX_READS: usize = 4;
+/// Up to this many Leases get a watch each. A watch of the namespace gets every client's writes.
+const MAX_SINGLE_WATCHES: usize = 4;
 
 /// The watch of a client. Dropping it ends the watch.
 pub(crate) struct Watch {
     watcher: Arc<Watcher>,
-    /// The task, and the only name that it watches.
-    task: Option<(JoinHandle<()>, Option<String>)>,
+    /// A task for each name, or one for the namespace.
+    tasks: HashMap<Option<String>, JoinHandle<()>>,
 }
 
 struct Watcher {
@@ -59,30 +61,33 @@ impl Watch {
         });
         Watch {
             watcher,
-            task: None,
+            tasks: HashMap::new(),
         }
     }
 
     pub(crate) fn add(&mut self, key: &[u8]) {
         let name = name_of(key);
         locked(&self.watcher.keys).insert(name.clone(), key.into());
-        let only = match &self.task {
-            None => Some(name),
-            Some((_, Some(only))) if *only != name => None,
-            Some(_) => {
-                locked(&self.watcher.unread).insert(name);
-                return self.watcher.has_unread.notify_one();
-            }
-        };
-        self.stop();
-        let task = tokio::spawn(Arc::clone(&self.watcher).run(only.clone()));
-        self.task = Some((task, only));
+        if self.tasks.contains_key(&None) {
+            locked(&self.watcher.unread).insert(name);
+            return self.watcher.has_unread.notify_one();
+        }
+        let only = (self.tasks.len() < MAX_SINGLE_WATCHES).then_some(name);
+        if only.is_none() {
+            self.stop();
+        }
+        let start =
+            |only: &Option<String>| tokio::spawn(Arc::clone(&self.watcher).run(only.clone()));
+        self.tasks.entry(only).or_insert_with_key(start);
     }
 
     pub(crate) fn remove(&mut self, key: &[u8]) {
         let (name, mut keys) = (name_of(key), locked(&self.watcher.keys));
         keys.remove(&name);
         locked(&self.watcher.unread).remove(&name);
+        if let Some(task) = self.tasks.remove(&Some(name)) {
+            task.abort();
+        }
         if keys.is_empty() {
             drop(keys);
             self.stop();
@@ -90,7 +95,7 @@ impl Watch {
     }
 
     fn stop(&mut self) {
-        if let Some((task, _)) = self.task.take() {
+        for (_, task) in self.tasks.drain() {
             task.abort();
         }
     }
@@ -104,11 +109,10 @@ impl Drop for Watch {
 
 impl Watcher {
     async fn run(self: Arc<Self>, only: Option<String>) {
-        let selector = only.map_or(String::new(), |name| format!("metadata.name={name}"));
         let mut pause = FIRST_PAUSE;
         loop {
             let started_at = Instant::now();
-            let _ = timeout(MAX_AGE, self.follow(&selector)).await;
+            let _ = timeout(MAX_AGE, self.follow(only.as_deref())).await;
             if started_at.elapsed() > MAX_PAUSE {
                 pause = FIRST_PAUSE;
             }
@@ -118,12 +122,16 @@ impl Watcher {
     }
 
     /// Reads all watched Leases, and reports their changes until something fails. Without the right to watch, it only reads them.
-    async fn follow(&self, selector: &str) {
+    async fn follow(&self, only: Option<&str>) {
+        let selector: &str = &only.map_or(String::new(), |name| format!("metadata.name={name}"));
         let list = self
             .api
             .list(&[("fieldSelector", selector), ("limit", "1")])
             .await;
-        let names = Vec::from_iter(locked(&self.keys).keys().cloned());
+        let names = match only {
+            Some(name) => vec![name.to_owned()],
+            None => Vec::from_iter(locked(&self.keys).keys().cloned()),
+        };
         locked(&self.unread).extend(names);
         let events = async {
             let (_, list) = list.ok()?;

@@ -185,7 +185,7 @@ fn waiters_for_several_leases_are_woken_by_one_watch() {
             crate::queued(&holder, name, locks.lock(name).lease(ENDLESS)),
         )
     };
-    let waiting = ["a", "b", "c"].map(start);
+    let waiting = ["a", "b", "c", "e", "f"].map(start);
     let last = hold(&holder, "d");
     let plain = Waiter::start(locks.lock("d"));
     for (lock, waiter) in waiting.into_iter().chain([(last, plain)]) {
