@@ -2,6 +2,7 @@
 //!
 //! [`Record`] needs end times. So each operation converts the durations to end times, and afterwards converts new end times back.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tenure_client::StoreFault;
@@ -282,8 +283,12 @@ impl<'a, V: Clone> Draft<'a, V> {
             stored.holders.push(entry);
         }
         after.queue.sort_by_key(|waiter| waiter.joined_at);
+        let old_queue = BTreeMap::from_iter(old.queue.iter().map(|it| (&it.value[..], it)));
         for (place, waiter) in after.queue.iter().enumerate() {
-            let old = find(&old.queue, &waiter.token).filter(|_| !is_restarted(&waiter.token));
+            let old = old_queue
+                .get(&*waiter.token)
+                .copied()
+                .filter(|_| !is_restarted(&waiter.token));
             let entry = old
                 .cloned()
                 .unwrap_or_else(|| self.new_waiter(waiter, place));

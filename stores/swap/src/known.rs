@@ -226,8 +226,11 @@ impl<V> Known<V> {
     }
 
     /// Returns whether the lock must be watched. For a short hold, a watch would only echo this client's own writes.
-    pub(crate) fn needs_watch(&self, now: Moment) -> bool {
-        let is_new = self.confirmed_at.is_some_and(|at| now < at + SHORT_HOLD);
+    /// Its release may have had to wait for the last batch, which took `batch_time`.
+    pub(crate) fn needs_watch(&self, now: Moment, batch_time: Duration) -> bool {
+        let is_new = self
+            .confirmed_at
+            .is_some_and(|at| now < at + SHORT_HOLD.max(3 * batch_time));
         let is_short_hold = is_new && !self.is_fair && self.awaited.is_none();
         let only_waits = self.own_holders.is_empty() && !self.own_waiters.is_empty();
         let is_far_back = only_waits && self.place.is_some_and(|place| !place.needs_watch());

@@ -13,13 +13,16 @@ const WATCHERS_WHILE_MOVING: usize = 8;
 const WATCHERS_WHILE_STANDING: usize = 32;
 /// The assumed time for each turn, until the waiter has measured it.
 const SHORT_TURN: Duration = Duration::from_millis(8);
+/// A queue moves fast from this many turns between two attempts, until a turn takes `LONG_TURN`.
+const MIN_TURNS: u32 = 8;
+const LONG_TURN: Duration = Duration::from_millis(200);
 
 /// What an attempt has found.
 #[derive(Clone, Copy)]
 pub(crate) struct Place {
     ahead: usize,
     seen_at: Moment,
-    /// The time for each turn, if the queue has moved since the attempt before.
+    /// The time for each turn, if the queue moves fast.
     pace: Option<Duration>,
 }
 
@@ -27,9 +30,18 @@ impl Place {
     pub(crate) fn new(ahead: usize, now: Moment, previous: Option<Place>) -> Place {
         let pace = previous.and_then(|previous| {
             let turns = previous.ahead.saturating_sub(ahead) as u32;
-            let measured = now.saturating_since(previous.seen_at).checked_div(turns)?;
-            // The queue may have stood for most of the first interval.
-            Some(previous.pace.map_or(SHORT_TURN, |_| measured))
+            let Some(pace) = previous.pace else {
+                return (turns >= MIN_TURNS).then_some(SHORT_TURN);
+            };
+            // The estimate grows slowly. Otherwise one halt would make waiters late for their
+            // turns, which causes the next halt.
+            let slower = pace * 3 / 2;
+            let pace = match now.saturating_since(previous.seen_at).checked_div(turns) {
+                Some(measured) => measured.min(slower),
+                None if ahead < WATCHERS_WHILE_STANDING => return None,
+                None => slower,
+            };
+            (pace < LONG_TURN).then_some(pace)
         });
         Place {
             ahead,
@@ -45,9 +57,9 @@ impl Place {
         }
     }
 
-    /// Returns when half of the waiters ahead will be gone, if no watch will tell.
+    /// Returns when a third of the waiters ahead will be gone, if no watch will tell.
     pub(crate) fn next_look(self) -> Option<Duration> {
         let pace = self.pace.filter(|_| !self.needs_watch())?;
-        Some(pace * self.ahead as u32 / 2)
+        Some(pace * self.ahead as u32 / 3)
     }
 }

@@ -38,6 +38,8 @@ pub struct Records<S: SwapStore, C> {
     waiter_lacks_watch: bool,
     /// Whether a fair lock is held, but not watched yet. Its holder must see when others join the queue, to place its own waiters among them.
     holder_lacks_watch: bool,
+    /// How long the last batch took.
+    batch_time: Duration,
     /// Set from a timeout until the next connection. Each further call would wait just as long.
     pub(crate) silence: Option<StoreError>,
 }
@@ -101,6 +103,7 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
             changed: BTreeSet::new(),
             waiter_lacks_watch: false,
             holder_lacks_watch: false,
+            batch_time: Duration::ZERO,
             silence: None,
         }
     }
@@ -135,6 +138,7 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         let deadline = Deadline::new(self.now(), timeout);
         let rounds = self.run_rounds(groups, &mut batch, &deadline);
         future::or(rounds, deadline.silence(&clock)).await;
+        self.batch_time = self.now().saturating_since(deadline.started_at);
         if batch.outputs.iter().any(Option::is_none) {
             self.silence = Some(timed_out(timeout));
         }
@@ -352,7 +356,7 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         for (key, known) in self
             .known
             .iter()
-            .filter(|(_, known)| known.needs_watch(now))
+            .filter(|(_, known)| known.needs_watch(now, self.batch_time))
         {
             if self.watched.insert(key.clone(), now).is_none() {
                 self.store.watch(key, &known.version);

@@ -408,6 +408,19 @@ fn watch_ends_when_the_attempts_have_stopped() {
 }
 
 #[test]
+fn short_hold_on_a_slow_network_starts_no_watch() {
+    simulate(|world, server| async move {
+        let mut holder = Process::new(&server);
+        holder.records.store.link().delay = ms(100);
+        assert!(holder.acquires().await);
+        world.sleep(ms(400)).await;
+        assert!(!holder.is_watching());
+        world.sleep(ms(400)).await;
+        assert!(holder.is_watching());
+    });
+}
+
+#[test]
 fn rule_s8_holder_learns_of_a_forced_release() {
     simulate(|world, server| async move {
         let mut holder = Process::new(&server);
