@@ -72,9 +72,20 @@ pub(super) fn open_with_runner<R: Runtime, E: Engine>(
         replicas: false,
         ..engine.capabilities()
     };
+    let has_rights_per_lock = engine.has_rights_per_lock();
     let jobs = JobQueue::new(engine, settings.names.clone(), now);
     let runner = runner(Arc::clone(&jobs));
-    let create_client = |seed| EngineClient::new(settings, seed, jobs, runner, capabilities, kind);
+    let create_client = |seed| {
+        EngineClient::new(
+            settings,
+            seed,
+            jobs,
+            runner,
+            capabilities,
+            kind,
+            has_rights_per_lock,
+        )
+    };
     let shared = create_shared_state(runtime, config, create_client)?;
     open(config, capabilities, shared, None)
 }
@@ -103,6 +114,7 @@ pub(super) struct EngineClient<E: Engine> {
     has_session_locks: bool,
     /// Empty unless they do.
     awaited_keys: AwaitedKeys,
+    has_rights_per_lock: bool,
     reported_risk: Option<Risk>,
 }
 
@@ -114,6 +126,7 @@ impl<E: Engine> EngineClient<E> {
         runner: Arc<dyn JobRunner>,
         capabilities: Capabilities,
         kind: StoreKind,
+        has_rights_per_lock: bool,
     ) -> EngineClient<E> {
         let timeout = settings.connect_timeout + settings.reply_timeout;
         EngineClient {
@@ -134,6 +147,7 @@ impl<E: Engine> EngineClient<E> {
             capabilities,
             has_session_locks: kind == StoreKind::Session,
             awaited_keys: AwaitedKeys::default(),
+            has_rights_per_lock,
             reported_risk: None,
         }
     }
@@ -387,6 +401,9 @@ impl<E: Engine> EngineClient<E> {
             // The store is open, but temporarily unusable. Treat this like a lost connection, so that the client stops retrying a failed
             // release once the lock has expired.
             StoreFault::Busy | StoreFault::Full => self.leases.handle_connection_down(now),
+            StoreFault::Denied if self.has_rights_per_lock => {
+                self.leases.handle_connection_down(now)
+            }
             StoreFault::Unsupported => {}
             _ => self.handle_broken_connection(now, error),
         }

@@ -180,6 +180,12 @@ pub trait Engine: Send + 'static {
         false
     }
 
+    /// Returns whether a command that is denied leaves the connection usable for other locks.
+    #[doc(hidden)]
+    fn has_rights_per_lock(&self) -> bool {
+        false
+    }
+
     /// Returns what the store supports. The client calls this once, before it opens the store. Default: [`Capabilities::LEASES`] without
     /// `once`, or none of the capabilities if the store [has session locks](Engine::has_session_locks).
     ///

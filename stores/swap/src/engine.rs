@@ -32,8 +32,16 @@ pub trait Server: SwapStore {
     /// How many commands a batch has at most. All of them fail together if their time is up.
     const MAX_BATCH_SIZE: usize;
 
+    /// Whether a command that is denied says nothing about other locks.
+    const HAS_RIGHTS_PER_LOCK: bool = false;
+
     /// Drops the connection and its watches, and opens a new one. The store calls `notifier` for each change that it collects.
     fn open(&mut self, notifier: ChangeNotifier) -> impl Future<Output = Result<(), StoreError>>;
+
+    /// Returns why `open` has timed out, if the cause is not the server.
+    fn explain_timeout(&self) -> Option<StoreError> {
+        None
+    }
 
     /// Returns the keys that begin with `start` and whose locks may be held.
     fn list(&mut self, start: &[u8]) -> impl Future<Output = Result<Vec<Bytes>, StoreError>>;
@@ -122,7 +130,11 @@ impl<S: Server> SwapEngine<S> {
         self.block_on(async |records| {
             records.silence.clone().map_or(Ok(()), Err)?;
             let result = tokio::time::timeout(timeout, work(&mut records.store)).await;
-            result.unwrap_or_else(|_| Err(records.silence.insert(timed_out(timeout)).clone()))
+            result.unwrap_or_else(|_| {
+                let cause = records.store.explain_timeout();
+                let error = cause.unwrap_or_else(|| timed_out(timeout));
+                Err(records.silence.insert(error).clone())
+            })
         })?
     }
 
@@ -277,6 +289,10 @@ impl<S: Server> Engine for SwapEngine<S> {
             interval_while_held: WATCH_INTERVAL,
             poll_while_idle: false,
         }
+    }
+
+    fn has_rights_per_lock(&self) -> bool {
+        S::HAS_RIGHTS_PER_LOCK
     }
 
     fn capabilities(&self) -> Capabilities {
