@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    date_time_ymd,
+    SigningKey, date_time_ymd,
 };
 
 use crate::Failure;
@@ -87,6 +87,22 @@ impl Authority {
         self.sign(&params)
     }
 
+    /// Issues a client certificate of X.509 version 1. Returns it as DER, and its key as PEM.
+    ///
+    /// # Errors
+    /// If it cannot be created.
+    pub fn client_of_version_1(&self) -> Result<(Vec<u8>, String), Failure> {
+        let (mut params, key) = (CertificateParams::new(Vec::new())?, KeyPair::generate()?);
+        params.distinguished_name.push(DnType::CommonName, "tenure");
+        let modern = params.signed_by(&key, &self.issuer)?;
+        let parts = der_fields(modern.der());
+        // The version comes before these six fields, and the extensions come after them.
+        let body = der(0x30, &der_fields(parts[0])[1..7].concat());
+        let signature = der(0x03, &[vec![0], self.issuer.key().sign(&body)?].concat());
+        let certificate = der(0x30, &[&body, parts[1], &signature].concat());
+        Ok((certificate, key.serialize_pem()))
+    }
+
     /// Writes its certificate into a folder.
     ///
     /// # Errors
@@ -119,6 +135,33 @@ impl CertifiedKey {
         fs::write(&key, &self.key)?;
         Ok((certificate, key))
     }
+}
+
+/// Encodes a value of less than 64 KiB.
+fn der(tag: u8, content: &[u8]) -> Vec<u8> {
+    let head: &[u8] = match (content.len() as u16).to_be_bytes() {
+        [0, low @ ..0x80] => &[tag, low],
+        [0, low] => &[tag, 0x81, low],
+        [high, low] => &[tag, 0x82, high, low],
+    };
+    [head, content].concat()
+}
+
+/// Splits a sequence of less than 64 KiB into its encoded fields.
+fn der_fields(sequence: &[u8]) -> Vec<&[u8]> {
+    let lengths = |value: &[u8]| match value[1] {
+        0x82 => (4, u16::from_be_bytes([value[2], value[3]])),
+        0x81 => (3, value[2].into()),
+        length => (2, length.into()),
+    };
+    let (mut start, mut fields) = (lengths(sequence).0, Vec::new());
+    while start < sequence.len() {
+        let (head, content) = lengths(&sequence[start..]);
+        let end = start + head + usize::from(content);
+        fields.push(&sequence[start..end]);
+        start = end;
+    }
+    fields
 }
 
 fn params(names: &[&str], purpose: ExtendedKeyUsagePurpose) -> Result<CertificateParams, Failure> {

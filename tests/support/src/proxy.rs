@@ -87,7 +87,7 @@ impl Proxy {
         let listener = TcpListener::bind(address)?;
         let address = listener.local_addr()?;
         let shared = Arc::new(Shared::default());
-        shared.lock().upstream = Some(upstream);
+        shared.lock().upstream = Some(Box::new(move || upstream));
         let acceptor = thread::spawn({
             let shared = Arc::clone(&shared);
             move || accept(&shared, &listener)
@@ -174,7 +174,12 @@ impl Proxy {
 
     /// Forwards new connections to this address.
     pub fn redirect(&self, upstream: SocketAddr) {
-        self.shared.lock().upstream = Some(upstream);
+        self.balance(move || upstream);
+    }
+
+    /// Asks `choose` for the address of each new connection.
+    pub fn balance(&self, choose: impl FnMut() -> SocketAddr + Send + 'static) {
+        self.shared.lock().upstream = Some(Box::new(choose));
     }
 
     /// Sets whether new connections are reset at once.
@@ -284,7 +289,7 @@ struct State {
     last_side: Option<Side>,
     links: Vec<Link>,
     handles: Vec<JoinHandle<()>>,
-    upstream: Option<SocketAddr>,
+    upstream: Option<Box<dyn FnMut() -> SocketAddr + Send>>,
     new_filter: Option<Box<dyn Fn() -> Filter + Send>>,
     login_delay: Duration,
     refuse: bool,
@@ -328,9 +333,10 @@ fn accept(shared: &Arc<Shared>, listener: &TcpListener) {
             continue;
         };
         let (upstream, stopped) = {
-            let state = shared.lock();
+            let mut state = shared.lock();
             let is_refused = state.refuse || client.is_from(&state.shut_out);
-            (state.upstream.filter(|_| !is_refused), state.stopped)
+            let choose = state.upstream.as_mut().filter(|_| !is_refused);
+            (choose.map(|choose| choose()), state.stopped)
         };
         if stopped {
             return;

@@ -24,6 +24,9 @@ const ADMIN_TOKEN: &str = "administrator";
 pub struct Server {
     process: Process,
     address: SocketAddr,
+    flags: Vec<String>,
+    /// The authority of its certificate, and of those of its clients.
+    pub authority: Authority,
     /// The etcd of the server.
     pub etcd: etcd::Server,
 }
@@ -71,32 +74,30 @@ impl Server {
         let [ca, certificate, key] = [&ca, &certificate, &key].map(|path| path.display());
         // A loopback address can be advertised only without the endpoint reconciler.
         let own_flags = format!(
-            "--etcd-servers=http://{} --bind-address=127.0.0.1 --advertise-address=127.0.0.1 --secure-port={} \
+            "--etcd-servers=http://{} --bind-address=127.0.0.1 --advertise-address=127.0.0.1 \
              --endpoint-reconciler-type=none --tls-cert-file={certificate} --tls-private-key-file={key} --token-auth-file={} \
              --client-ca-file={ca} --authorization-mode=RBAC --anonymous-auth=false --service-account-issuer=https://{} \
              --service-account-key-file={certificate} --service-account-signing-key-file={key} --service-cluster-ip-range=10.0.0.0/24",
             etcd.address,
-            address.port(),
             users.display(),
             address,
         );
-        let admin = kubeconfig(address, "default", &format!("token: {ADMIN_TOKEN}"));
-        fs::write(folder.path().join("admin"), admin).unwrap();
-        let mut launch = Launch::new(program("kube-apiserver"), &folder);
-        launch
-            .command
-            .env_clear()
-            .args(own_flags.split(' '))
-            .args(flags);
-        let process = launch.start(|it| {
-            let mut ask = kubectl(it.folder(), &["get", "--raw=/readyz"]);
-            it.log().contains("Serving securely") && ask.output().unwrap().status.success()
-        });
+        let flags = own_flags.split(' ').chain(flags.iter().copied());
+        let flags = Vec::from_iter(flags.map(str::to_owned));
         Arc::new(Server {
-            process: process.unwrap(),
+            process: launch_server(&folder, address, &flags),
             address,
+            flags,
+            authority,
             etcd,
         })
+    }
+
+    /// Starts a second API server of the same cluster.
+    pub fn start_twin(&self) -> (Process, SocketAddr) {
+        let (folder, address) = (Folder::in_memory().unwrap(), free_address());
+        self.authority.write(folder.path(), "ca.crt").unwrap();
+        (launch_server(&folder, address, &self.flags), address)
     }
 
     /// Returns the address for clients.
@@ -125,13 +126,7 @@ impl Server {
             name,
         };
         namespace.renew_token(&[]);
-        let (name, verb) = (&namespace.name, rights.split(',').next().unwrap());
-        let account = format!("--as=system:serviceaccount:{name}:app");
-        // New rights take effect after a moment.
-        let can_i = ["auth", "can-i", verb, "leases", "-n", name, &account];
-        wait_until("the account has its rights", || {
-            self.try_kubectl(&can_i, "").status.success()
-        });
+        namespace.wait_for_right(rights, "leases");
         namespace
     }
 
@@ -217,6 +212,28 @@ impl Namespace {
         (self.server).replace_file(&format!("{}.token", self.name), token.trim());
     }
 
+    /// Gives the service account further verbs, such as `get,update`, for one Lease.
+    pub fn allow_only(&self, lease: &str, verbs: &str) {
+        let name = &self.name;
+        for line in [
+            format!("create role {lease} --resource=leases --resource-name={lease} --verb={verbs}"),
+            format!("create rolebinding {lease} --role={lease} --serviceaccount={name}:app"),
+        ] {
+            self.kubectl(&Vec::from_iter(line.split(' ')));
+        }
+        self.wait_for_right(verbs, &format!("leases/{lease}"));
+    }
+
+    /// New rights take effect after a moment.
+    fn wait_for_right(&self, verbs: &str, resource: &str) {
+        let (name, verb) = (&self.name, verbs.split(',').next().unwrap());
+        let account = format!("--as=system:serviceaccount:{name}:app");
+        let can_i = ["auth", "can-i", verb, resource, "-n", name, &account];
+        wait_until("the account has its rights", || {
+            self.server.try_kubectl(&can_i, "").status.success()
+        });
+    }
+
     /// Runs `kubectl` in this namespace.
     pub fn kubectl(&self, args: &[&str]) -> String {
         self.server.kubectl(&[&["-n", &self.name], args].concat())
@@ -230,26 +247,56 @@ impl Namespace {
 
     /// Starts an elector for this Lease. It tries twice a second.
     pub fn scheduler(&self, lease: &str, duration: Duration) -> Scheduler {
-        let (admin, seconds) = (self.server.folder().join("admin"), duration.as_secs());
+        let seconds = duration.as_secs();
+        let timing = [
+            format!("--leader-elect-lease-duration={seconds}s"),
+            format!("--leader-elect-renew-deadline={}s", seconds - 1),
+            "--leader-elect-retry-period=400ms".into(),
+        ];
+        self.launch_scheduler(lease, self.server.address(), &timing)
+    }
+
+    /// Starts an elector with the default timing, which reaches the cluster at this address.
+    pub fn default_scheduler(&self, lease: &str, address: SocketAddr) -> Scheduler {
+        self.launch_scheduler(lease, address, &[])
+    }
+
+    fn launch_scheduler(&self, lease: &str, address: SocketAddr, timing: &[String]) -> Scheduler {
         let flags = format!(
-            "--kubeconfig={} --secure-port=0 --leader-elect-resource-namespace={} --leader-elect-resource-name={lease} \
-             --leader-elect-lease-duration={seconds}s --leader-elect-renew-deadline={}s --leader-elect-retry-period=400ms",
-            admin.display(),
+            "--kubeconfig={} --master=https://{address} --secure-port=0 \
+             --leader-elect-resource-namespace={} --leader-elect-resource-name={lease}",
+            self.server.folder().join("admin").display(),
             self.name,
-            seconds - 1,
         );
         let mut launch = Launch::new(program("kube-scheduler"), &Folder::new().unwrap());
-        launch.command.env_clear().args(flags.split(' '));
+        launch
+            .command
+            .env_clear()
+            .args(flags.split(' '))
+            .args(timing);
         let process = launch.start(|it| it.log().contains("attempting to acquire leader lease"));
         Scheduler(process.unwrap())
     }
 }
 
 impl Scheduler {
-    /// Returns whether it has been elected.
+    /// Returns whether it has been elected, and still runs. It exits when it loses its Lease.
     pub fn has_lease(&self) -> bool {
-        self.0.log().contains("successfully acquired lease")
+        self.0.log().contains("successfully acquired lease") && self.0.ended().is_none()
     }
+}
+
+fn launch_server(folder: &Folder, address: SocketAddr, flags: &[String]) -> Process {
+    let admin = kubeconfig(address, "default", &format!("token: {ADMIN_TOKEN}"));
+    fs::write(folder.path().join("admin"), admin).unwrap();
+    let mut launch = Launch::new(program("kube-apiserver"), folder);
+    let port = format!("--secure-port={}", address.port());
+    launch.command.env_clear().arg(port).args(flags);
+    let process = launch.start(|it| {
+        let mut ask = kubectl(it.folder(), &["get", "--raw=/readyz"]);
+        it.log().contains("Serving securely") && ask.output().unwrap().status.success()
+    });
+    process.unwrap()
 }
 
 fn kubectl(folder: &Path, args: &[&str]) -> Command {
