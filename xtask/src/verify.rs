@@ -27,7 +27,7 @@ enum When {
     Always,
     /// In CI, only if the commit selects this turn.
     Turn(usize),
-    /// Outside CI, whose `cargo xtask test` includes it.
+    /// Outside CI. It is too slow for CI, or `cargo xtask test` includes it there.
     OutsideCi,
     Never,
 }
@@ -35,7 +35,7 @@ enum When {
 type Part = fn(&mut Steps, Option<&[ServerVersion]>);
 
 /// The parts, in order.
-const PARTS: [(&str, When, Part); 21] = [
+const PARTS: [(&str, When, Part); 22] = [
     ("lint", When::Always, lint),
     ("stores", When::Always, stores),
     ("rough", When::Always, rough),
@@ -56,6 +56,7 @@ const PARTS: [(&str, When, Part); 21] = [
     ("browser", When::Turn(4), browser),
     ("small", When::Turn(4), small),
     ("doctests", When::OutsideCi, doctests),
+    ("balancer", When::OutsideCi, balancer),
     ("databases", When::Never, all_on_databases),
 ];
 
@@ -320,6 +321,14 @@ fn rough(steps: &mut Steps, _: Option<&[ServerVersion]>) {
     if fetch(steps, NEWEST.id()) & databases(steps) && build(steps) {
         let targets = "--test conformance -- --ignored rough::";
         on(NEWEST.id()).apart(steps, "rough conditions", targets, "all()");
+    }
+}
+
+/// Kills and freezes two API servers of Kubernetes in turn.
+fn balancer(steps: &mut Steps, _: Option<&[ServerVersion]>) {
+    if databases(steps) {
+        let targets = "--test kubernetes -- --ignored --nocapture failover::";
+        on(NEWEST.id()).together(steps, "API servers behind a balancer", targets);
     }
 }
 

@@ -1,6 +1,5 @@
 //! Requests to the API server.
 
-use std::collections::HashSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use futures_util::{Stream, stream};
@@ -11,13 +10,14 @@ use jiff::fmt::rfc2822::DateTimeParser;
 use kube_client::Client;
 use kube_client::client::Body;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tenure_client::StoreFault;
 use tenure_client::engine::StoreError;
 use tenure_swap::{Clock, SystemClock, micros};
 
 use crate::error;
 use crate::lease::Lease;
+use crate::login::Login;
 use crate::names::PROBE;
 use crate::time::{Date, Local};
 use crate::transport::Transport;
@@ -30,11 +30,14 @@ const PAGE_SIZE: &str = "200";
 pub(crate) const MAX_REPLY_SIZE: usize = 64 << 20;
 /// How much of a reply that is not JSON is shown.
 const MAX_MESSAGE_LENGTH: usize = 200;
+const RULES: &str = "/apis/authorization.k8s.io/v1/selfsubjectrulesreviews";
 
 /// The connection to the API server.
 #[derive(Clone)]
 pub(crate) struct Api {
-    client: Client,
+    pub(crate) login: Arc<Login>,
+    /// The client, and the credentials that it uses.
+    client: Arc<Mutex<(Client, Arc<Transport>)>>,
     /// The host and the port.
     host: Arc<str>,
     /// The path of the namespace's Leases.
@@ -42,20 +45,8 @@ pub(crate) struct Api {
     clock: SystemClock,
     /// The newest header.
     date: Arc<Mutex<Option<Date>>>,
-    allowed: Allowed,
-}
-
-/// The kinds of requests that the server has allowed so far.
-pub(crate) type Allowed = Arc<Mutex<HashSet<Verb>>>;
-
-/// A kind of request, as far as rights are concerned.
-#[derive(Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) enum Verb {
-    Read,
-    List,
-    Write,
-    Delete,
-    Other,
+    /// The only Leases that the account may read. Empty if it may read all.
+    only_names: Arc<Mutex<Vec<String>>>,
 }
 
 /// A reply whose status is no error, or says that the Lease has changed or is missing.
@@ -66,11 +57,11 @@ pub(crate) enum Reply {
 }
 
 impl Api {
-    /// Connects, and checks that Leases can be read. If the server refuses that, the error is permanent.
-    pub(crate) async fn open(
-        transport: &Transport,
+    /// Returns a client that connects with its first request.
+    pub(crate) async fn new(
+        login: &Arc<Login>,
+        transport: &Arc<Transport>,
         clock: &SystemClock,
-        allowed: &Allowed,
     ) -> Result<Api, StoreError> {
         let namespace = encode(&transport.config.default_namespace);
         let address = transport
@@ -78,24 +69,79 @@ impl Api {
             .cluster_url
             .authority()
             .map_or("", |it| it.as_str());
-        let mut api = Api {
-            client: transport.client().await?,
+        let client = transport.client().await?;
+        Ok(Api {
+            login: Arc::clone(login),
+            client: Arc::new(Mutex::new((client, Arc::clone(transport)))),
             host: address.rsplit('@').next().unwrap_or_default().into(),
             leases: format!("/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases").into(),
             clock: clock.clone(),
             date: Arc::default(),
-            allowed: Allowed::default(),
+            only_names: Arc::default(),
+        })
+    }
+
+    /// Returns the credentials that are in use.
+    pub(crate) fn transport(&self) -> Arc<Transport> {
+        Arc::clone(&locked(&self.client).1)
+    }
+
+    /// Fetches new credentials for the later requests.
+    pub(crate) async fn log_in_again(&self, outdated: &Arc<Transport>) -> Result<(), StoreError> {
+        let transport = self.login.get(Some(outdated)).await?;
+        let new = transport.client().await?;
+        let mut client = locked(&self.client);
+        if Arc::ptr_eq(&client.1, outdated) && !Arc::ptr_eq(&transport, outdated) {
+            *client = (new, transport);
+        }
+        Ok(())
+    }
+
+    /// Checks that a Lease can be read, and learns the server's time.
+    pub(crate) async fn probe(&self) -> Result<(), StoreError> {
+        let name = self.only_names().pop();
+        let refusal = match self.get(name.as_deref().unwrap_or(PROBE)).await {
+            Err(error) if error.fault == StoreFault::Denied => error,
+            result => return result.map(drop),
         };
-        api.get(PROBE).await?;
-        locked(allowed).insert(Verb::Read);
-        api.allowed = Arc::clone(allowed);
-        Ok(api)
+        let names = match self.ask_for_names().await {
+            Err(error) if error.fault.is_temporary() => return Err(error::not_executed(error)),
+            names => names.unwrap_or_default(),
+        };
+        self.get(names.last().ok_or(refusal)?).await?;
+        *locked(&self.only_names) = names;
+        Ok(())
+    }
+
+    /// Returns the only Leases that the account may read, or none if it may read all.
+    pub(crate) fn only_names(&self) -> Vec<String> {
+        locked(&self.only_names).clone()
+    }
+
+    /// Returns the `resourceNames` of the rules that let the account read Leases.
+    async fn ask_for_names(&self) -> Result<Vec<String>, StoreError> {
+        let review = json!({"spec": {"namespace": self.transport().config.default_namespace}});
+        let Reply::Done(review) = self.call(Method::POST, RULES, Some(&review)).await? else {
+            return Err(error::not_kubernetes());
+        };
+        let has = |list, word: &str| items(list).any(|it| it == word || it == "*");
+        let names = items(&review["status"]["resourceRules"])
+            .filter(|&rule| has(&rule["apiGroups"], "coordination.k8s.io"))
+            .filter(|&rule| has(&rule["resources"], "leases") && has(&rule["verbs"], "get"))
+            .flat_map(|rule| items(&rule["resourceNames"]).filter_map(Value::as_str));
+        Ok(names.map(str::to_owned).collect())
+    }
+
+    /// Asks whether the server is ready. By default, every account may do that.
+    pub(crate) async fn readiness(&self) -> Result<StatusCode, StoreError> {
+        let response = self.send(Method::GET, "/readyz", None).await;
+        Ok(response.map_err(error::not_executed)?.status())
     }
 
     /// Reads a Lease. Without a `resourceVersion`, the reply is never stale.
     pub(crate) async fn get(&self, name: &str) -> Result<Lease, StoreError> {
-        let path = format!("{}/{name}", self.leases);
-        let lease = match self.call(Verb::Read, Method::GET, &path, None).await {
+        let path = format!("{}/{}", self.leases, encode(name));
+        let lease = match self.call(Method::GET, &path, None).await {
             Ok(Reply::Done(object)) => Lease::checked(object),
             Ok(Reply::Missing) => Ok(Lease::default()),
             Ok(Reply::Conflict) => Err(error::not_kubernetes()),
@@ -114,10 +160,7 @@ impl Api {
             true => (Method::POST, self.leases.to_string()),
             false => (Method::PUT, format!("{}/{}", self.leases, lease.name())),
         };
-        match self
-            .call(Verb::Write, method, &path, Some(lease.object()))
-            .await?
-        {
+        match self.call(method, &path, Some(lease.object())).await? {
             Reply::Done(object) => Lease::checked(object).map(Some),
             Reply::Conflict | Reply::Missing => Ok(None),
         }
@@ -127,7 +170,7 @@ impl Api {
     pub(crate) async fn delete(&self, lease: &Lease) -> Result<bool, StoreError> {
         let path = format!("{}/{}", self.leases, lease.name());
         let options = lease.delete_options();
-        let reply = self.call(Verb::Delete, Method::DELETE, &path, Some(&options));
+        let reply = self.call(Method::DELETE, &path, Some(&options));
         Ok(matches!(reply.await?, Reply::Done(_)))
     }
 
@@ -137,7 +180,7 @@ impl Api {
         query: &[(&str, &str)],
     ) -> Result<(Vec<Lease>, Value), StoreError> {
         let path = self.list_path(query);
-        let Reply::Done(mut page) = self.call(Verb::List, Method::GET, &path, None).await? else {
+        let Reply::Done(mut page) = self.call(Method::GET, &path, None).await? else {
             return Err(error::not_kubernetes());
         };
         let items = page["items"].as_array_mut().map(std::mem::take);
@@ -186,7 +229,6 @@ impl Api {
     /// Makes a request, and reads all of its reply.
     pub(crate) async fn call(
         &self,
-        verb: Verb,
         method: Method,
         path: &str,
         body: Option<&Value>,
@@ -204,13 +246,9 @@ impl Api {
             status => {
                 let text = String::from_utf8_lossy(&bytes[..bytes.len().min(MAX_MESSAGE_LENGTH)]);
                 let message = object["message"].as_str().unwrap_or(text.trim());
-                let is_login = status == StatusCode::UNAUTHORIZED;
-                let has_worked =
-                    locked(&self.allowed).contains(if is_login { &Verb::Read } else { &verb });
-                return Err(error::of_status(status, message, has_worked));
+                return Err(error::of_status(status, message));
             }
         };
-        locked(&self.allowed).insert(verb);
         // Only now is it certain that the reply is not from a load balancer, which has another clock.
         let header = head.headers.get(DATE);
         if let Some(time) = header.and_then(|it| DateTimeParser::new().parse_timestamp(it).ok()) {
@@ -237,7 +275,8 @@ impl Api {
             .header(USER_AGENT, concat!("tenure/", env!("CARGO_PKG_VERSION")))
             .body(body);
         let request = request.map_err(|error| error::of_settings(&error, None))?;
-        let response = self.client.send(request).await;
+        let client = locked(&self.client).0.clone();
+        let response = client.send(request).await;
         response.map_err(|error| error::of_connection(&error, &self.host))
     }
 
@@ -245,14 +284,6 @@ impl Api {
     pub(crate) fn date(&self) -> Result<Date, StoreError> {
         let text = "let the proxy pass on the Date header of the API server; the replies have none";
         locked(&self.date).ok_or_else(|| StoreError::new(StoreFault::WrongSettings, text))
-    }
-
-    /// Returns a time that the server has certainly not passed.
-    pub(crate) async fn latest_time(&self) -> Result<u64, StoreError> {
-        if self.date()?.is_stale(self.now()) {
-            self.get(PROBE).await?;
-        }
-        Ok(self.date()?.latest(self.clock.now()))
     }
 
     pub(crate) fn now(&self) -> Local {
@@ -263,8 +294,12 @@ impl Api {
     }
 }
 
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
 fn encode(text: &str) -> String {
-    const SPECIAL: &percent_encoding::AsciiSet = &NON_ALPHANUMERIC.remove(b'-');
+    const SPECIAL: &percent_encoding::AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.');
     utf8_percent_encode(text, SPECIAL).to_string()
 }
 

@@ -8,20 +8,15 @@ use kube_client::client::AuthError;
 use tenure_client::engine::StoreError;
 use tenure_client::{StoreFault, Tls};
 
-/// Explains a reply that is an error. `has_worked` says whether the server has allowed such a request before.
-pub(crate) fn of_status(status: StatusCode, message: &str, has_worked: bool) -> StoreError {
-    // A server that is starting refuses everybody for a moment, and a new connection reads a replaced token.
-    let refused = match has_worked {
-        true => StoreFault::Io,
-        false => StoreFault::Denied,
-    };
+/// Explains a reply that is an error.
+pub(crate) fn of_status(status: StatusCode, message: &str) -> StoreError {
     let (fault, advice) = match status.as_u16() {
-        401 => (refused, "check the token or the certificate"),
+        401 => (StoreFault::Denied, "check the token or the certificate"),
         403 if message.contains("exceeded quota") => {
             (StoreFault::Full, "raise the namespace's quota for leases")
         }
         403 => (
-            refused,
+            StoreFault::Denied,
             "check the namespace, and apply the Role that `tenure schema` prints",
         ),
         404 if message.starts_with("namespaces ") => {
@@ -54,10 +49,17 @@ pub(crate) fn not_kubernetes() -> StoreError {
 pub(crate) fn of_settings(error: &(dyn Error + 'static), plugin: Option<&str>) -> StoreError {
     let cause = causes(error).find_map(without_secrets);
     let cause = cause.unwrap_or_else(|| error.to_string());
-    let text = match plugin {
-        Some(plugin) => format!("check that the login plugin {plugin} works; {cause}"),
-        None => format!("check the kubeconfig; {cause}"),
-    };
+    match plugin {
+        Some(plugin) => of_plugin(plugin, &cause),
+        None => StoreError::new(
+            StoreFault::WrongSettings,
+            format!("check the kubeconfig; {cause}"),
+        ),
+    }
+}
+
+pub(crate) fn of_plugin(name: &str, cause: &str) -> StoreError {
+    let text = format!("check that the login plugin {name} works; {cause}");
     StoreError::new(StoreFault::WrongSettings, text)
 }
 
@@ -75,8 +77,12 @@ pub(crate) fn of_connection(error: &(dyn Error + 'static), host: &str) -> StoreE
         None => (StoreFault::Io, "check that the API server is running"),
     };
     let kind = cause.downcast_ref().map(io::Error::kind);
+    let is_untrusted = matches!(
+        cause.downcast_ref(),
+        Some(rustls::Error::InvalidCertificate(_))
+    );
     StoreError {
-        maybe_executed: kind != Some(io::ErrorKind::ConnectionRefused),
+        maybe_executed: kind != Some(io::ErrorKind::ConnectionRefused) && !is_untrusted,
         ..StoreError::new(fault, format!("{advice}; {host}: {cause}"))
     }
 }
@@ -103,7 +109,7 @@ fn without_secrets(error: &(dyn Error + 'static)) -> Option<String> {
                 said.trim()
             ))
         }
-        AuthError::AuthExecParse(_) | AuthError::ParseTokenKey(_) | AuthError::AuthExec(_) => {
+        AuthError::ParseTokenKey(_) | AuthError::AuthExec(_) => {
             Some("its output cannot be used".into())
         }
         _ => None,

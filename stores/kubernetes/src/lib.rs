@@ -18,11 +18,17 @@
 //! off. In the repository, `docs/kubernetes.md` says what the store guarantees and costs.
 
 mod api;
+mod certificate;
 mod error;
 mod facts;
+mod kubeconfig;
 mod lease;
 mod login;
 mod names;
+mod patience;
+mod plugin;
+mod refresh;
+mod refusal;
 mod store;
 mod sweep;
 mod time;

@@ -1,101 +1,93 @@
-//! Finds the cluster and the credentials: in a kubeconfig, or else in the pod.
+//! Keeps the credentials of a client.
+//!
+//! They are fetched in the background, and never twice at the same time. So the result of a slow
+//! login plugin is kept, even if the call that has asked for it has timed out.
 
-use std::net::IpAddr;
-use std::{env, fs, io};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
-use kube_client::Config;
-use kube_client::config::{ExecInteractiveMode, KubeConfigOptions, Kubeconfig, KubeconfigError};
 use tenure_client::engine::StoreError;
 use tenure_client::{DatabaseUrl, StoreFault};
+use tokio::sync::watch;
+use tokio::time::Instant;
 
-/// Reads the settings anew, so that new credentials are used. The cluster and the namespace stay those of `earlier`, because
-/// `kubectl config use-context` must not move the locks of a running program.
-pub(crate) async fn load(
-    url: &DatabaseUrl,
-    earlier: Option<&Config>,
-) -> Result<Config, StoreError> {
-    let place = |it: &Config| (it.cluster_url.clone(), it.default_namespace.clone());
-    match (read(url).await, earlier) {
-        (Ok(config), _) if earlier.is_none_or(|it| place(it) == place(&config)) => Ok(config),
-        (_, Some(earlier)) => Ok(earlier.clone()),
-        (result, None) => result.map_err(|text| StoreError::new(StoreFault::WrongSettings, text)),
-    }
+use crate::patience::Patience;
+use crate::transport::Transport;
+use crate::{kubeconfig, plugin};
+
+/// For this long after credentials were fetched, no new ones are, even if they are refused.
+const MIN_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The credentials, which all connections of a client share.
+pub(crate) struct Login {
+    url: DatabaseUrl,
+    state: watch::Sender<State>,
+    pub(crate) patience: Mutex<Patience>,
 }
 
-async fn read(url: &DatabaseUrl) -> Result<Config, String> {
-    let options = KubeConfigOptions {
-        context: url.setting("context").map(str::to_owned),
-        ..KubeConfigOptions::default()
-    };
-    let path = url.setting("kubeconfig");
-    let is_named = path.is_some() || options.context.is_some() || has_variable("KUBECONFIG");
-    let mut config = match path.map_or_else(Kubeconfig::read, Kubeconfig::read_from) {
-        Err(error) if !is_named && is_missing(&error) => Config::incluster().map_err(|error| {
-            format!("add ?kubeconfig=FILE to the URL, or set KUBECONFIG; there is no ~/.kube/config, and no service account of a pod ({error})")
-        })?,
-        file => (Config::from_custom_kubeconfig(file.map_err(explain)?, &options).await).map_err(explain)?,
-    };
-    if let Some(namespace) = url.setting("namespace") {
-        namespace.clone_into(&mut config.default_namespace);
-    }
-    // The library would repeat a write whose outcome is unknown.
-    config.default_retry = false;
-    // Unlike kubectl, the library fails on a line break after the token.
-    let token = config
-        .auth_info
-        .token_file
-        .as_ref()
-        .and_then(|path| fs::read_to_string(path).ok());
-    if let Some(token) = token.filter(|token| token.trim() != token) {
-        config.auth_info.token = Some(token.trim().into());
-    }
-    // The input belongs to the program, and a renewal cannot wait for a person.
-    if let Some(plugin) = &mut config.auth_info.exec {
-        plugin.interactive_mode = Some(ExecInteractiveMode::Never);
-    }
-    // Like kubectl, reach this machine without the proxy of the environment.
-    if is_local(&config) && (has_variable("HTTPS_PROXY") || has_variable("https_proxy")) {
-        config.proxy_url = None;
-    }
-    Ok(config)
+#[derive(Default)]
+struct State {
+    newest: Option<Arc<Transport>>,
+    /// When the last fetch has ended, and its result.
+    last: Option<(Instant, Result<Arc<Transport>, StoreError>)>,
+    is_fetching: bool,
+    running_plugin: Option<String>,
 }
 
-/// Returns whether the API server is on this machine.
-pub(crate) fn is_local(config: &Config) -> bool {
-    let host = config.cluster_url.host().unwrap_or_default();
-    let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
-    host == "localhost" || address.is_ok_and(|address| address.is_loopback())
-}
-
-fn has_variable(name: &str) -> bool {
-    env::var_os(name).is_some_and(|value| !value.is_empty())
-}
-
-fn is_missing(error: &KubeconfigError) -> bool {
-    match error {
-        KubeconfigError::ReadConfig(error, _) => error.kind() == io::ErrorKind::NotFound,
-        error => matches!(error, KubeconfigError::FindPath),
+impl Login {
+    pub(crate) fn new(url: DatabaseUrl) -> Arc<Login> {
+        Arc::new(Login {
+            url,
+            state: watch::Sender::new(State::default()),
+            patience: Mutex::default(),
+        })
     }
-}
 
-fn explain(error: KubeconfigError) -> String {
-    match error {
-        // The parser quotes the file, which contains secrets.
-        KubeconfigError::Parse(_) => {
-            "check the kubeconfig with kubectl config view; it cannot be parsed".into()
+    /// Returns the newest credentials. If there are none but `outdated`, fetches others first.
+    pub(crate) async fn get(
+        self: &Arc<Login>,
+        outdated: Option<&Arc<Transport>>,
+    ) -> Result<Arc<Transport>, StoreError> {
+        let newest = self.state.borrow().newest.clone();
+        if let Some(it) = newest.filter(|it| outdated.is_none_or(|old| !Arc::ptr_eq(old, it))) {
+            return Ok(it);
         }
-        KubeconfigError::ReadConfig(error, path) => {
-            format!(
-                "check the path of the kubeconfig; {}: {error}",
-                path.display()
-            )
+        let must_fetch = self.state.send_if_modified(|state| {
+            let last = state.last.as_ref();
+            last.is_none_or(|(at, _)| at.elapsed() >= MIN_INTERVAL)
+                && !std::mem::replace(&mut state.is_fetching, true)
+        });
+        if must_fetch {
+            tokio::spawn(Arc::clone(self).fetch());
         }
-        KubeconfigError::LoadContext(name) => {
-            format!("name another context; the kubeconfig has no context {name:?}")
-        }
-        KubeconfigError::CurrentContextNotSet => {
-            "add ?context=NAME to the URL; the kubeconfig has no current context".into()
-        }
-        error => format!("check the kubeconfig; {error}"),
+        let mut changes = self.state.subscribe();
+        let state = changes.wait_for(|state| !state.is_fetching).await;
+        let last = state.ok().and_then(|state| state.last.clone());
+        last.expect("a fetch has ended").1
+    }
+
+    /// Returns the error for a call that has timed out, if a plugin is still running.
+    pub(crate) fn slow_plugin(&self) -> Option<StoreError> {
+        let name = self.state.borrow().running_plugin.clone()?;
+        let text =
+            format!("check the login plugin {name}, or raise connect_timeout; it is still running");
+        Some(StoreError::new(StoreFault::Io, text))
+    }
+
+    async fn fetch(self: Arc<Login>) {
+        let earlier = self.state.borrow().newest.clone();
+        let result = async {
+            let config = kubeconfig::load(&self.url, earlier.as_ref().map(|it| &it.config)).await?;
+            let name = config.auth_info.exec.as_ref().map(plugin::name);
+            self.state
+                .send_modify(|state| state.running_plugin = name.map(str::to_owned));
+            Transport::new(config).await.map(Arc::new)
+        };
+        let result = result.await;
+        self.state.send_replace(State {
+            newest: result.clone().ok().or(earlier),
+            last: Some((Instant::now(), result)),
+            ..State::default()
+        });
     }
 }

@@ -1,35 +1,39 @@
 //! The store. Each lock is one Lease, and each write has the Lease's `uid` and `resourceVersion` as its conditions.
 
 use std::pin::pin;
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tenure_client::engine::{Bytes, ChangeNotifier, StoreError};
 use tenure_client::{DatabaseUrl, StoreFault};
 use tenure_core::time::Tick;
-use tenure_swap::{Change, Clock, Loaded, Server, SwapStore, Swapped, SystemClock, Timer, Write};
+use tenure_swap::{
+    Change, Clock, Loaded, Server, SwapStore, Swapped, SystemClock, Timer, Write, first_connection,
+};
 
-use crate::api::{Allowed, Api, MAX_REQUESTS, locked};
+use crate::api::{Api, MAX_REQUESTS, locked};
 use crate::lease::{Lease, Writer};
+use crate::login::Login;
 use crate::names::name_of;
+use crate::refresh::Refresh;
+use crate::refusal::insist;
 use crate::time::{self, Allowance, Date};
-use crate::transport::Transport;
 use crate::watch::Watch;
-use crate::{facts, login, sweep};
+use crate::{facts, sweep};
 
 /// The wall times of two clients also differ by the rounding of `Date`, and by the time that it takes to arrive.
 const WALL_TIME_ERROR: Duration = Duration::from_secs(30);
+/// How many API servers a balancer usually has. One failed connection says nothing about the others.
+const USUAL_SERVERS: usize = 3;
 
 pub(crate) struct Kubernetes {
-    url: DatabaseUrl,
     allowance: Allowance,
     clock: SystemClock,
     /// Tells the writes of this client from those of others.
     id: u32,
-    /// The cluster and the credentials, once they have been read.
-    transport: Option<Transport>,
-    allowed: Allowed,
+    login: Arc<Login>,
+    refresh: Option<Refresh>,
     /// The connection, or why there is none.
     api: Result<Api, StoreError>,
     /// The header from which `renewTime` is counted.
@@ -45,10 +49,9 @@ impl Kubernetes {
         let difference_ms = difference.and_then(|ms| ms.parse::<u64>().ok());
         Kubernetes {
             allowance: Allowance(difference_ms.map(|ms| ms * 1_000)),
-            url,
             id: clock.random() as u32,
-            transport: None,
-            allowed: Allowed::default(),
+            login: Login::new(url),
+            refresh: None,
             api: Err(not_connected()),
             first_date: None,
             next_sweep: clock.now(),
@@ -58,22 +61,19 @@ impl Kubernetes {
         }
     }
 
-    /// Reads the credentials again only if the old ones are refused.
-    async fn connect(&mut self) -> Result<Api, StoreError> {
-        if let Some(transport) = &self.transport {
-            match Api::open(transport, &self.clock, &self.allowed).await {
-                Err(error) if !error.fault.is_temporary() => {}
-                result => return result,
-            }
-        }
-        let earlier = self.transport.as_ref().map(|it| &it.config);
-        let transport = Transport::new(login::load(&self.url, earlier).await?).await?;
-        Api::open(self.transport.insert(transport), &self.clock, &self.allowed).await
+    async fn connect(&self) -> Result<Api, StoreError> {
+        let transport = &self.login.get(None).await?;
+        let connect = |_| async move {
+            let api = Api::new(&self.login, transport, &self.clock).await?;
+            insist(&api, || api.probe()).await?;
+            Ok(api)
+        };
+        first_connection(&self.clock, USUAL_SERVERS, connect).await
     }
 
     async fn prepare_writes(&mut self) -> Result<(Api, Writer), StoreError> {
         let api = self.api.clone()?;
-        let (latest_time, now) = (api.latest_time().await?, self.clock.now());
+        let (latest_time, now) = (latest_time(&api).await?, self.clock.now());
         if now >= self.next_sweep {
             self.next_sweep = now + sweep::INTERVAL;
             let sweep = sweep::sweep(api.clone());
@@ -93,18 +93,63 @@ fn not_connected() -> StoreError {
     StoreError::new(StoreFault::Io, text)
 }
 
+/// Returns a time that the server has certainly not passed.
+async fn latest_time(api: &Api) -> Result<u64, StoreError> {
+    if api.date()?.is_stale(api.now()) {
+        insist(api, || api.probe()).await?;
+    }
+    Ok(api.date()?.latest(api.now().tick))
+}
+
+async fn held_keys(api: &Api, start: &[u8]) -> Result<Vec<Bytes>, StoreError> {
+    let (mut pages, mut keys) = (pin!(api.pages("")), Vec::new());
+    while let Some(leases) = pages.try_next().await? {
+        let held = leases.iter().filter(|lease| lease.holder().is_some());
+        let held = held
+            .filter_map(Lease::key)
+            .filter(|key| key.starts_with(start));
+        keys.extend(held.map(Bytes::from));
+    }
+    Ok(keys)
+}
+
+async fn read_one(api: &Api, name: &str) -> Result<Loaded<Lease>, StoreError> {
+    match insist(api, || api.get(name)).await {
+        // This refusal concerns all locks. So the client connects again, and reports it for all.
+        Err(error)
+            if error.fault == StoreFault::Denied && locked(&api.login.patience).is_shut_out() =>
+        {
+            Err(StoreError::new(StoreFault::Io, error.text))
+        }
+        result => result.map(Lease::loaded),
+    }
+}
+
 async fn swap_one(
     api: &Api,
     writer: &Writer,
     write: &Write<'_, Lease>,
 ) -> Result<Swapped<Lease>, StoreError> {
-    Ok(match try_write(api, writer, write).await? {
-        Some(version) => Swapped::Done {
-            revision: version.revision(),
-            version,
-        },
-        None => Swapped::Conflict(api.get(&name_of(write.key)).await?.loaded()),
-    })
+    let refusal = match try_write(api, writer, write).await {
+        Ok(Some(version)) => {
+            let revision = version.revision();
+            return Ok(Swapped::Done { version, revision });
+        }
+        Ok(None) => None,
+        // The server checks the right to create, and the quota, before it looks for the Lease.
+        Err(error)
+            if !write.version.exists()
+                && matches!(error.fault, StoreFault::Denied | StoreFault::Full) =>
+        {
+            Some(error)
+        }
+        Err(error) => return Err(error),
+    };
+    let lease = api.get(&name_of(write.key)).await?;
+    match refusal {
+        Some(error) if !lease.exists() => Err(error),
+        _ => Ok(Swapped::Conflict(lease.loaded())),
+    }
 }
 
 /// Returns the new state of the Lease, or `None` after a conflict.
@@ -137,7 +182,7 @@ impl SwapStore for Kubernetes {
 
     async fn read(&mut self, keys: &[&[u8]]) -> Vec<Result<Loaded<Lease>, StoreError>> {
         let api = &self.api;
-        let read = |name: String| async move { Ok(api.clone()?.get(&name).await?.loaded()) };
+        let read = |name: String| async move { read_one(&api.clone()?, &name).await };
         run_all(Vec::from_iter(keys.iter().map(|key| read(name_of(key))))).await
     }
 
@@ -148,7 +193,9 @@ impl SwapStore for Kubernetes {
         match self.prepare_writes().await {
             Ok((api, writer)) => {
                 run_all(Vec::from_iter(
-                    writes.iter().map(|it| swap_one(&api, &writer, it)),
+                    writes
+                        .iter()
+                        .map(|it| insist(&api, || swap_one(&api, &writer, it))),
                 ))
                 .await
             }
@@ -158,7 +205,7 @@ impl SwapStore for Kubernetes {
 
     async fn timer(&mut self, at_least: Duration) -> Result<Timer, StoreError> {
         Ok(time::timer(
-            self.api.clone()?.latest_time().await?,
+            latest_time(&self.api.clone()?).await?,
             at_least,
         ))
     }
@@ -168,6 +215,11 @@ impl SwapStore for Kubernetes {
         let (date, now) = (self.api.clone()?.date()?, self.clock.now());
         let left = |timer| date.time_left(timer, self.allowance, now);
         Ok(timers.iter().map(left).collect())
+    }
+
+    fn is_overdue(&self, timer: &Timer) -> bool {
+        let date = self.api.as_ref().ok().and_then(|api| api.date().ok());
+        date.is_some_and(|date| date.is_overdue(timer, self.clock.now()))
     }
 
     fn wall_time(&self) -> u64 {
@@ -199,21 +251,12 @@ impl SwapStore for Kubernetes {
 
 impl Server for Kubernetes {
     const MAX_BATCH_SIZE: usize = MAX_REQUESTS;
+    const HAS_RIGHTS_PER_LOCK: bool = true;
 
     async fn open(&mut self, notifier: ChangeNotifier) -> Result<(), StoreError> {
-        (self.api, self.watch) = (Err(not_connected()), None);
-        self.api = self.connect().await.map_err(|error| {
-            // Once the settings have worked, the server is probably starting, or a login plugin lacks the network.
-            let is_temporary = !error.fault.is_temporary() && !locked(&self.allowed).is_empty();
-            StoreError::new(
-                if is_temporary {
-                    StoreFault::Io
-                } else {
-                    error.fault
-                },
-                error.text,
-            )
-        });
+        (self.api, self.watch, self.refresh) = (Err(not_connected()), None, None);
+        self.api = self.connect().await;
+        self.refresh = Some(Refresh::start(self.api.clone()?));
         self.watch = Some(Watch::new(
             self.api.clone()?,
             self.changes.0.clone(),
@@ -222,24 +265,17 @@ impl Server for Kubernetes {
         Ok(())
     }
 
+    fn explain_timeout(&self) -> Option<StoreError> {
+        self.login.slow_plugin()
+    }
+
     async fn list(&mut self, start: &[u8]) -> Result<Vec<Bytes>, StoreError> {
-        let (api, mut keys) = (self.api.clone()?, Vec::new());
-        let mut pages = pin!(api.pages(""));
-        while let Some(leases) = pages.try_next().await? {
-            let held = leases.iter().filter(|lease| lease.holder().is_some());
-            let held = held
-                .filter_map(Lease::key)
-                .filter(|key| key.starts_with(start));
-            keys.extend(held.map(Bytes::from));
-        }
-        Ok(keys)
+        let api = self.api.clone()?;
+        insist(&api, || held_keys(&api, start)).await
     }
 
     async fn facts(&mut self) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
-        let transport = self.transport.as_ref().ok_or_else(not_connected)?;
-        let facts = facts::facts(&self.api.clone()?, &transport.config)
-            .await?
-            .into_iter();
+        let facts = facts::facts(&self.api.clone()?).await?.into_iter();
         Ok(facts
             .map(|(name, value)| (name.into(), value.into()))
             .collect())

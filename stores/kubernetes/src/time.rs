@@ -63,6 +63,11 @@ impl Date {
         now.wall_time.clamp(earliest, earliest + SECOND_US)
     }
 
+    /// Returns whether the timer has run out on the clock of this server.
+    pub(crate) fn is_overdue(&self, timer: &Timer, now: Tick) -> bool {
+        self.earliest(now) >= timer.started_at_us.saturating_add(timer.length_us)
+    }
+
     /// Returns zero if the timer has ended. Otherwise, returns the likely time until its holder stops, or else until it ends.
     pub(crate) fn time_left(&self, timer: &Timer, allowance: Allowance, now: Tick) -> Duration {
         let end = timer.started_at_us.saturating_add(timer.length_us);
@@ -72,6 +77,7 @@ impl Date {
         }
         Duration::from_micros(match end.checked_sub(self.latest(now)) {
             Some(left) if left > 0 => left,
+            _ if !self.is_overdue(timer, now) => (end - self.earliest(now)).max(SECOND_US / 4),
             _ => (safe_end - self.time).max(SECOND_US / 4),
         })
     }
@@ -123,6 +129,17 @@ mod tests {
             assert!(!has_ended(start_ms + lease_ms - 1, 5_000, allowance));
             assert!(has_ended(start_ms + lease_ms + 8_000, 0, allowance));
             assert!(!has_ended(u64::from(u32::MAX), 0, Allowance(None)));
+        }
+    }
+
+    #[test]
+    fn time_left_stays_short_until_the_timer_is_overdue() {
+        let timer = timer(10_500 * MS, Duration::from_secs(3));
+        for at_ms in (11_000..16_000).step_by(100) {
+            let date = header(at_ms, 0, 0);
+            let left = date.time_left(&timer, Allowance(None), date.received_at);
+            let is_overdue = date.is_overdue(&timer, date.received_at);
+            assert_eq!([is_overdue, left.as_secs() > 3], [at_ms >= 14_000; 2]);
         }
     }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 use hyper_rustls::{FixedServerNameResolver, HttpsConnectorBuilder};
 use hyper_util::client::legacy::{self, connect::HttpConnector};
 use hyper_util::rt::{TokioExecutor, TokioTimer};
+use jiff::Timestamp;
 use kube_client::client::ConfigExt;
 use kube_client::client::middleware::AuthLayer;
 use kube_client::{Client, Config};
@@ -17,7 +18,7 @@ use tenure_client::Tls;
 use tenure_client::engine::StoreError;
 use tower::{BoxError, ServiceBuilder};
 
-use crate::error;
+use crate::{certificate, error, plugin};
 
 /// A silent connection gets a ping after this time, and is closed after this time again.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
@@ -25,9 +26,10 @@ const PING_INTERVAL: Duration = Duration::from_secs(10);
 type NewClient = dyn Fn() -> Result<Client, BoxError> + Send + Sync;
 
 /// Makes new connections with the same credentials, so that a broken connection does not wait for a login plugin.
-#[derive(Clone)]
 pub(crate) struct Transport {
     pub(crate) config: Config,
+    /// When the credentials of a login plugin expire.
+    pub(crate) expires_at: Option<Timestamp>,
     new_client: Arc<NewClient>,
 }
 
@@ -35,18 +37,24 @@ impl Transport {
     /// Reads the files of the credentials, or runs the login plugin.
     pub(crate) async fn new(config: Config) -> Result<Transport, StoreError> {
         Tls::install_provider_for_driver();
-        let settings = config.clone();
+        let mut settings = config.clone();
+        let expires_at = plugin::resolve(&mut settings.auth_info).await?;
         let new_client = blocking(&config, move || -> Result<Arc<NewClient>, BoxError> {
             if settings.proxy_url.is_some() {
                 return Ok(Arc::new(move || Ok(Client::try_from(settings.clone())?)));
             }
-            let (tls, auth) = (settings.rustls_client_config()?, settings.auth_layer()?);
+            let tls = certificate::tls_config(settings.clone())?;
+            let auth = settings.auth_layer()?;
             Ok(Arc::new(move || {
                 direct_client(&settings, tls.clone(), auth.as_ref())
             }))
         });
         let new_client = new_client.await?;
-        Ok(Transport { config, new_client })
+        Ok(Transport {
+            config,
+            expires_at,
+            new_client,
+        })
     }
 
     /// Returns a client that has no connection yet.
@@ -62,11 +70,7 @@ async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, BoxError> + Send + 'static,
 ) -> Result<T, StoreError> {
     let result = tokio::task::spawn_blocking(work).await;
-    let plugin = config
-        .auth_info
-        .exec
-        .as_ref()
-        .and_then(|it| it.command.as_deref());
+    let plugin = config.auth_info.exec.as_ref().map(plugin::name);
     let result = result.unwrap_or_else(|panic| Err(panic.into()));
     result.map_err(|error| error::of_settings(&*error, plugin))
 }

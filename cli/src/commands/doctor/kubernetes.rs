@@ -40,13 +40,28 @@ pub(super) fn check(config: &Config, info: &StoreInfo) -> Vec<Check> {
     ]
 }
 
+/// Returns what to report in place of the test locks, if the account could not use them.
+pub(super) fn check_names(info: &StoreInfo) -> Option<Check> {
+    let names = match info.fact("only_names") {
+        Some(names) => format!("these Leases: {names}"),
+        None if info.fact("missing_rights")?.contains("create") => "Leases that exist".into(),
+        None => return None,
+    };
+    let text = format!("not tried; the account may use only {names}");
+    Some(Check::ok("acquire", text))
+}
+
 fn check_rights(missing: Option<&str>) -> Check {
     let fix = "apply the Role that `tenure schema` prints";
     match missing {
         None => Check::ok("rights", "not checked; the server does not tell them"),
         Some("") => Check::ok("rights", "the account has all that it needs"),
-        Some(verbs) if verbs.contains("create") || verbs.contains("update") => {
+        Some(verbs) if verbs.contains("update") => {
             Check::fail("rights", format!("the account may not {verbs} leases"), fix)
+        }
+        Some(verbs) if verbs.contains("create") => {
+            let text = format!("the account may not {verbs} leases; create each Lease yourself");
+            Check::warn("rights", text, fix)
         }
         Some(verbs) => {
             let effect = "waiters need list and watch to be woken, and old Leases stay without list and delete";

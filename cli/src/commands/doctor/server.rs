@@ -78,6 +78,9 @@ impl CheckedStore {
             let text = "a frozen process keeps its locks until it continues, or until its session is killed";
             checks.push(Check::ok("freezes", text));
         }
+        if let Some(check) = info.and_then(kubernetes::check_names) {
+            return checks.push(check);
+        }
         let probe = Probe::new(&self.locks, self.server());
         checks.extend(probe.measure_round_trips());
         probe.check_operations(&self.config, checks);

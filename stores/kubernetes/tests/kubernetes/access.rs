@@ -2,12 +2,16 @@
 
 use std::fs;
 
-use tenure_support::clients::{ENDLESS, hold, is_refused};
+use data_encoding::BASE64;
+use tenure_support::clients::{ENDLESS, LONG, hold, is_refused};
 use tenure_support::servers::kubernetes::Server;
 use tenure_support::wait_until;
 use tenure_support::{Authority, Cut, Proxy};
 
-use crate::{connect, leases, namespace, queued, try_connect};
+use crate::{
+    allow_certificates, connect, leases, namespace, queued, try_connect, url_with_login,
+    write_lease,
+};
 
 #[test]
 fn mistakes_fail_at_once_and_name_their_cause() {
@@ -35,6 +39,22 @@ fn mistakes_fail_at_once_and_name_their_cause() {
             "cannot be parsed",
         ),
         (good.replace(&login, "tokenFile: missing"), "?", "missing"),
+        (
+            good.replace(
+                &login,
+                "client-certificate: client.pem, client-key: server.key",
+            ),
+            "?",
+            "does not belong",
+        ),
+        (
+            good.replace(
+                &login,
+                "client-certificate: server.pem, client-key: server.key",
+            ),
+            "?",
+            "or the certificate",
+        ),
         (good.replace(&login, plugin), "?", "/no/plugin"),
         (
             good.replace("ca.crt", "other.crt"),
@@ -194,26 +214,88 @@ fn token_file_may_end_with_a_line_break() {
 }
 
 #[test]
-fn client_certificate_is_a_login() {
+fn token_file_comes_before_a_token_unless_it_is_missing() {
     let namespace = namespace();
-    namespace.kubectl(&[
-        "create",
-        "rolebinding",
-        "all",
-        "--role=app",
-        "--group=system:authenticated",
-    ]);
-    let path = namespace.kubeconfig(namespace.server.address());
-    let token = format!("tokenFile: {}.token", namespace.name);
-    let certificate = "client-certificate: client.pem, client-key: client.key";
-    fs::write(
-        &path,
-        fs::read_to_string(&path)
-            .unwrap()
-            .replace(&token, certificate),
-    )
-    .unwrap();
-    let url = format!("kubernetes://?kubeconfig={}", path.display());
-    wait_until("the rights have taken effect", || try_connect(&url).is_ok());
-    assert!(hold(&connect(&url), "job").is_held());
+    for login in [
+        format!("token: stale, tokenFile: {}.token", namespace.name),
+        "token: administrator, tokenFile: missing".into(),
+    ] {
+        connect(&url_with_login(&namespace, &login));
+    }
+}
+
+#[test]
+fn client_certificates_of_versions_1_and_3_are_logins() {
+    let namespace = namespace();
+    allow_certificates(&namespace);
+    let (der, key) = namespace.server.authority.client_of_version_1().unwrap();
+    let pem = format!(
+        "-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n",
+        BASE64.encode(&der)
+    );
+    let [pem, key] = [pem, key].map(|text| BASE64.encode(text.as_bytes()));
+    for login in [
+        "client-certificate: client.pem, client-key: client.key",
+        &format!("client-certificate-data: {pem}, client-key-data: {key}"),
+    ] {
+        connect(&url_with_login(&namespace, login));
+    }
+}
+
+#[test]
+fn role_for_one_name_is_enough_and_a_refusal_of_another_ends_no_wait() {
+    let namespace = Server::shared().namespace("create");
+    namespace.allow_only("job", "get,update");
+    let (one, two) = (connect(&namespace.url()), connect(&namespace.url()));
+    let lock = hold(&one, "job");
+    let waiter = queued(&one, "job", two.lock("job").lease(ENDLESS).fenced());
+    wait_until("the other name is refused", || {
+        two.inspect("other").is_err_and(is_denial)
+    });
+    wait_until("the client is healthy", || two.health().is_ok());
+    drop(lock);
+    assert!(waiter.lock().is_held());
+}
+
+#[test]
+fn existing_lease_needs_no_right_to_create() {
+    let namespace = Server::shared().namespace("get, update");
+    write_lease(&namespace, "job", "");
+    let locks = connect(&namespace.url());
+    let _lock = hold(&locks, "job");
+    assert!(is_refused(&connect(&namespace.url()), "job"));
+    assert!(is_denial(
+        locks.lock("new").wait(LONG).acquire().unwrap_err()
+    ));
+}
+
+#[test]
+fn right_that_is_taken_away_is_no_io_error() {
+    let namespace = namespace();
+    let locks = connect(&namespace.url());
+    namespace.kubectl(&["delete", "rolebinding", "app"]);
+    wait_until("the right is missing", || {
+        locks.inspect("job").is_err_and(is_denial)
+    });
+}
+
+#[test]
+fn certificate_that_is_no_longer_trusted_is_no_io_error() {
+    let namespace = namespace();
+    let proxy = Proxy::start(namespace.server.address()).unwrap();
+    let locks = connect(&namespace.url_through(proxy.addr()));
+    let other = Server::start(&[]);
+    proxy.redirect(other.address());
+    proxy.cut(Cut::Reset);
+    let error = locks.lock("job").wait(ENDLESS / 5).acquire().unwrap_err();
+    let text = error.to_string();
+    assert!(
+        !error.is_retryable() && text.contains("certificate") && !text.contains("I/O"),
+        "{text}"
+    );
+}
+
+fn is_denial(error: tenure_blocking::Error) -> bool {
+    let text = error.to_string();
+    !error.is_retryable() && text.contains("403") && !text.contains("I/O")
 }

@@ -9,7 +9,7 @@ use tenure_support::servers::kubernetes::{ALL_RIGHTS, Server};
 use tenure_support::wait_until;
 use tenure_support::{Cut, Proxy, Side};
 
-use crate::{connect, namespace, queued, try_connect};
+use crate::{connect, namespace, open, queued, try_connect};
 
 /// A holder of `job`, and a fair and a plain waiter. Each has a client of its own.
 struct Contest {
@@ -62,7 +62,11 @@ impl Contest {
 fn locks_and_waiters_survive_restarts_of_the_api_server() {
     let namespace = Server::start(&[]).namespace(ALL_RIGHTS);
     let contest = Contest::start(&namespace.url());
-    for _ in 0..2 {
+    for name in ["first", "second"] {
+        namespace.server.kill();
+        // The first reply that this client gets is a refusal of the starting server.
+        let new = open(&(namespace.url() + "&max_reconnect_delay=20ms")).unwrap();
+        let job = Waiter::start(new.lock(name));
         thread::scope(|scope| {
             let restart = scope.spawn(|| namespace.server.restart());
             // Some of these renewals meet a server that is still starting.
@@ -70,6 +74,7 @@ fn locks_and_waiters_survive_restarts_of_the_api_server() {
                 contest.renew();
             }
         });
+        assert!(job.lock().is_held());
     }
     contest.finish();
 }
@@ -164,4 +169,18 @@ fn lock_and_label_both_stay_after_a_lost_reply_and_a_conflict() {
     assert_eq!(lock.lost_timeout(Duration::ZERO), None);
     assert!(is_refused(&connect(&namespace.url()), "job"));
     assert_eq!(namespace.field("job", ".metadata.labels.team"), "billing");
+}
+
+#[test]
+fn one_attempt_to_connect_gets_past_silent_and_dead_servers_behind_a_balancer() {
+    let namespace = namespace();
+    let good = namespace.server.address();
+    let [balancer, silent, dead] = [(); 3].map(|()| Proxy::start(good).unwrap());
+    silent.black_hole(true);
+    dead.refuse(true);
+    let mut bad = [&dead, &silent, &silent, &dead, &silent]
+        .map(Proxy::addr)
+        .into_iter();
+    balancer.balance(move || bad.next().unwrap_or(good));
+    try_connect(&(namespace.url_through(balancer.addr()) + "&connect_timeout=30s")).unwrap();
 }

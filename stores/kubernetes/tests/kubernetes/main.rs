@@ -2,8 +2,12 @@
 
 mod access;
 mod client_go;
+mod failover;
 mod faults;
 mod leases;
+mod plugins;
+
+use std::fs;
 
 use tenure_blocking::{BlockingLocks, BlockingRequest, Config, Error, open_with};
 use tenure_support::clients::{ENDLESS, Waiter};
@@ -14,10 +18,14 @@ fn namespace() -> Namespace {
     Server::shared().namespace(ALL_RIGHTS)
 }
 
-fn try_connect(url: &str) -> Result<BlockingLocks, Error> {
+fn open(url: &str) -> Result<BlockingLocks, Error> {
     // Without polling, only a watch or the end of a lease wakes a waiter.
     let config = Config::from_url(url)?.max_poll_interval(ENDLESS);
-    let locks = open_with(&config, tenure_kubernetes::open)?;
+    open_with(&config, tenure_kubernetes::open)
+}
+
+fn try_connect(url: &str) -> Result<BlockingLocks, Error> {
+    let locks = open(url)?;
     locks.ready()?;
     Ok(locks)
 }
@@ -53,4 +61,38 @@ fn write_lease(namespace: &Namespace, name: &str, spec: &str) {
         "{{apiVersion: coordination.k8s.io/v1, kind: Lease, metadata: {{name: {name}, namespace: {}}}, spec: {{{spec}}}}}",
         namespace.name
     ));
+}
+
+/// Returns a URL whose kubeconfig has these fields for its user.
+fn url_with_login(namespace: &Namespace, login: &str) -> String {
+    let path = namespace.kubeconfig(namespace.server.address());
+    let (text, old) = (
+        fs::read_to_string(&path).unwrap(),
+        format!("tokenFile: {}.token", namespace.name),
+    );
+    fs::write(&path, text.replace(&old, login)).unwrap();
+    format!("kubernetes://?kubeconfig={}", path.display())
+}
+
+/// Gives the rights of the service account to the user of the client certificates.
+fn allow_certificates(namespace: &Namespace) {
+    namespace.kubectl(&[
+        "create",
+        "rolebinding",
+        "user",
+        "--role=app",
+        "--user=tenure",
+    ]);
+    let can_i = [
+        "auth",
+        "can-i",
+        "get",
+        "leases",
+        "-n",
+        &namespace.name,
+        "--as=tenure",
+    ];
+    wait_until("the rights have taken effect", || {
+        namespace.server.try_kubectl(&can_i, "").status.success()
+    });
 }

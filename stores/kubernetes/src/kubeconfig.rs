@@ -1,0 +1,112 @@
+//! Finds the cluster and the credentials: in a kubeconfig, or else in the pod.
+
+use std::net::IpAddr;
+use std::{env, fs, io};
+
+use kube_client::Config;
+use kube_client::config::{AuthInfo, KubeConfigOptions, Kubeconfig, KubeconfigError};
+use tenure_client::engine::StoreError;
+use tenure_client::{DatabaseUrl, StoreFault};
+
+/// Reads the settings anew, so that new credentials are used. The cluster and the namespace stay those of `earlier`, because
+/// `kubectl config use-context` must not move the locks of a running program.
+pub(crate) async fn load(
+    url: &DatabaseUrl,
+    earlier: Option<&Config>,
+) -> Result<Config, StoreError> {
+    let place = |it: &Config| (it.cluster_url.clone(), it.default_namespace.clone());
+    match (read(url).await, earlier) {
+        (Ok(config), _) if earlier.is_none_or(|it| place(it) == place(&config)) => Ok(config),
+        (_, Some(earlier)) => Ok(earlier.clone()),
+        (result, None) => result.map_err(|text| StoreError::new(StoreFault::WrongSettings, text)),
+    }
+}
+
+async fn read(url: &DatabaseUrl) -> Result<Config, String> {
+    let options = KubeConfigOptions {
+        context: url.setting("context").map(str::to_owned),
+        ..KubeConfigOptions::default()
+    };
+    let path = url.setting("kubeconfig");
+    let is_named = path.is_some() || options.context.is_some() || has_variable("KUBECONFIG");
+    let mut config = match path.map_or_else(read_default_files, Kubeconfig::read_from) {
+        Err(error) if !is_named && is_missing(&error) => Config::incluster().map_err(|error| {
+            format!("add ?kubeconfig=FILE to the URL, or set KUBECONFIG; there is no ~/.kube/config, and no service account of a pod ({error})")
+        })?,
+        file => (Config::from_custom_kubeconfig(file.map_err(explain)?, &options).await).map_err(explain)?,
+    };
+    if let Some(namespace) = url.setting("namespace") {
+        namespace.clone_into(&mut config.default_namespace);
+    }
+    // The library would repeat a write whose outcome is unknown.
+    config.default_retry = false;
+    choose_login(&mut config.auth_info);
+    // Like kubectl, reach this machine without the proxy of the environment.
+    if is_local(&config) && (has_variable("HTTPS_PROXY") || has_variable("https_proxy")) {
+        config.proxy_url = None;
+    }
+    Ok(config)
+}
+
+/// Like kubectl, skips the files in `KUBECONFIG` that do not exist. But one of them must exist.
+fn read_default_files() -> Result<Kubeconfig, KubeconfigError> {
+    let paths = env::var_os("KUBECONFIG").unwrap_or_default();
+    (env::split_paths(&paths).map(Kubeconfig::read_from))
+        .filter(|file| !file.as_ref().is_err_and(is_missing))
+        .reduce(|merged, next| merged?.merge(next?))
+        .unwrap_or_else(Kubeconfig::read)
+}
+
+/// Like kubectl, prefers a token file to a token, and both to a plugin.
+fn choose_login(login: &mut AuthInfo) {
+    let path = login.token_file.as_ref();
+    let text = path.and_then(|path| fs::read_to_string(path).ok());
+    if let Some(text) = text.filter(|text| !text.trim().is_empty()) {
+        // The library follows the changes of the file, but fails on a line break after the token.
+        login.token = (text.trim() != text).then(|| text.trim().into());
+    }
+    let has_password = login.username.is_some() && login.password.is_some();
+    if path.is_some() || login.token.is_some() || has_password || login.auth_provider.is_some() {
+        login.exec = None;
+    }
+}
+
+/// Returns whether the API server is on this machine.
+pub(crate) fn is_local(config: &Config) -> bool {
+    let host = config.cluster_url.host().unwrap_or_default();
+    let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
+    host == "localhost" || address.is_ok_and(|address| address.is_loopback())
+}
+
+fn has_variable(name: &str) -> bool {
+    env::var_os(name).is_some_and(|value| !value.is_empty())
+}
+
+fn is_missing(error: &KubeconfigError) -> bool {
+    match error {
+        KubeconfigError::ReadConfig(error, _) => error.kind() == io::ErrorKind::NotFound,
+        error => matches!(error, KubeconfigError::FindPath),
+    }
+}
+
+fn explain(error: KubeconfigError) -> String {
+    match error {
+        // The parser quotes the file, which contains secrets.
+        KubeconfigError::Parse(_) => {
+            "check the kubeconfig with kubectl config view; it cannot be parsed".into()
+        }
+        KubeconfigError::ReadConfig(error, path) => {
+            format!(
+                "check the path of the kubeconfig; {}: {error}",
+                path.display()
+            )
+        }
+        KubeconfigError::LoadContext(name) => {
+            format!("name another context; the kubeconfig has no context {name:?}")
+        }
+        KubeconfigError::CurrentContextNotSet => {
+            "add ?context=NAME to the URL; the kubeconfig has no current context".into()
+        }
+        error => format!("check the kubeconfig; {error}"),
+    }
+}

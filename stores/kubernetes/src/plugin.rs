@@ -1,0 +1,102 @@
+//! Runs the login plugin of a kubeconfig.
+//!
+//! `kube` would run it twice for each client, and again in the middle of a request.
+
+use std::io::{self, Read};
+use std::process::{Command, Output, Stdio};
+use std::time::Duration;
+
+use data_encoding::BASE64;
+use jiff::Timestamp;
+use kube_client::config::{AuthInfo, ExecConfig};
+use serde_json::{Value, json};
+use tenure_client::engine::StoreError;
+use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::time::{sleep, timeout};
+
+use crate::error;
+
+/// After this time, a plugin is killed, so that it can run again.
+const MAX_RUN_TIME: Duration = Duration::from_secs(120);
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// Replaces the plugin, if there is one, with its credentials. Returns when they expire.
+pub(crate) async fn resolve(login: &mut AuthInfo) -> Result<Option<Timestamp>, StoreError> {
+    let Some(plugin) = login.exec.take() else {
+        return Ok(None);
+    };
+    let fail = |cause: &str| error::of_plugin(name(&plugin), cause);
+    let output = run(&plugin).await.map_err(|it| fail(&it.to_string()))?;
+    if !output.status.success() {
+        let (status, said) = (output.status, String::from_utf8_lossy(&output.stderr));
+        return Err(fail(&format!(
+            "it has failed with {status}: {}",
+            said.trim()
+        )));
+    }
+    // The errors of the parsers would quote the secrets.
+    let unusable = || fail("its output cannot be used");
+    let output: Value = serde_saphyr::from_slice(&output.stdout).map_err(|_| unusable())?;
+    let field = |name: &str| output["status"][name].as_str().filter(|it| !it.is_empty());
+    login.token = field("token").map(Into::into);
+    match field("clientCertificateData").zip(field("clientKeyData")) {
+        Some((certificate, key)) => {
+            login.client_certificate_data = Some(BASE64.encode(certificate.as_bytes()));
+            login.client_key_data = Some(BASE64.encode(key.as_bytes()).into());
+        }
+        None if login.token.is_none() => return Err(unusable()),
+        None => {}
+    }
+    let expires_at = field("expirationTimestamp").map(str::parse).transpose();
+    expires_at.map_err(|_| unusable())
+}
+
+/// Returns the program. Its arguments can contain secrets.
+pub(crate) fn name(plugin: &ExecConfig) -> &str {
+    plugin.command.as_deref().unwrap_or_default()
+}
+
+async fn run(plugin: &ExecConfig) -> io::Result<Output> {
+    // The input belongs to the program, and a renewal cannot wait for a person.
+    let mut request = json!({"kind": "ExecCredential", "spec": {"interactive": false}});
+    request["apiVersion"] = json!(plugin.api_version);
+    if plugin.provide_cluster_info {
+        request["spec"]["cluster"] = json!(plugin.cluster);
+    }
+    let variables = plugin.env.iter().flatten();
+    let mut child = Command::new(name(plugin))
+        .args(plugin.args.iter().flatten())
+        .envs(variables.filter_map(|it| it.get("name").zip(it.get("value"))))
+        .env("KUBERNETES_EXEC_INFO", request.to_string())
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()?;
+    let (stdout, stderr) = (read(child.stdout.take()), read(child.stderr.take()));
+    let output = async {
+        let (stdout, stderr) = (stdout.await??, stderr.await??);
+        loop {
+            if let Some(status) = child.try_wait()? {
+                return Ok(Output {
+                    status,
+                    stdout,
+                    stderr,
+                });
+            }
+            sleep(EXIT_POLL_INTERVAL).await;
+        }
+    };
+    let output = timeout(MAX_RUN_TIME, output).await;
+    output.unwrap_or_else(|_| {
+        spawn_blocking(move || child.kill().and_then(|()| child.wait()));
+        Err(io::ErrorKind::TimedOut.into())
+    })
+}
+
+fn read(pipe: Option<impl Read + Send + 'static>) -> JoinHandle<io::Result<Vec<u8>>> {
+    spawn_blocking(|| {
+        let mut bytes = Vec::new();
+        pipe.expect("the output is piped").read_to_end(&mut bytes)?;
+        Ok(bytes)
+    })
+}
