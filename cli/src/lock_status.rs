@@ -1,7 +1,7 @@
 //! Formats the state of a lock and its holder: as lines of text, as a table row, or as JSON.
 
 use std::fmt::Write as _;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use serde_json::{Map, Value, json};
 use tenure::{Inspection, Removed, Warning};
@@ -39,6 +39,12 @@ impl LockStatus<'_> {
             Some(inspection) if inspection.released_early => Availability::ReleasedEarly,
             Some(_) => Availability::Held,
         }
+    }
+
+    /// Returns whether the time of the lock is up, but the store cannot prove that yet.
+    pub(crate) fn is_overdue(&self) -> bool {
+        self.inspection
+            .is_some_and(|inspection| inspection.remaining == Some(Duration::ZERO))
     }
 
     /// Returns all known facts about the lock, one on each line.
@@ -83,6 +89,7 @@ impl LockStatus<'_> {
             inspection.remaining.map(format_duration),
             inspection.released_early,
         ) {
+            _ if self.is_overdue() => add_line("Lease:", "overdue; its time is up"),
             (Some(remaining), true) => add_line("Free in:", &remaining),
             (Some(remaining), false) => {
                 add_line("Lease:", &format!("expires in {remaining} unless renewed"))
@@ -130,6 +137,9 @@ impl LockStatus<'_> {
         if self.state() == Availability::ReleasedEarly {
             notes.push("released");
         }
+        if self.is_overdue() {
+            notes.push("overdue");
+        }
         let warnings = inspection.map_or(&[][..], |inspection| &inspection.warnings);
         notes.extend(warnings.iter().map(|warning| warning_name(*warning)));
         [
@@ -161,6 +171,9 @@ impl LockStatus<'_> {
         let remaining = inspection.remaining.map(|remaining| remaining.as_millis());
         if let Some(Ok(ms)) = remaining.map(u64::try_from) {
             json.insert("lease_left_ms".into(), ms.into());
+        }
+        if self.is_overdue() {
+            json.insert("overdue".into(), true.into());
         }
         if let Some(fence) = inspection.fence {
             json.insert("fence".into(), fence.into());

@@ -70,6 +70,9 @@ pub(crate) fn status(args: &StatusArgs) -> Result<u8, ExitError> {
 fn advice(status: &LockStatus<'_>, can_force: bool) -> &'static str {
     match status.state() {
         Availability::Free => "",
+        _ if status.is_overdue() => {
+            "\nTo take the lock after watching it for one lease, use `tenure run --wait-overdue`.\n"
+        }
         Availability::ReleasedEarly => "\nTo wait for the lock, use `tenure run --wait`.\n",
         Availability::Held if !can_force => {
             "\nTo wait for the lock, use `tenure run --wait`. `tenure release --force` shows how to end the session of its holder.\n"

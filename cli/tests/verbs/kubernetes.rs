@@ -1,6 +1,10 @@
 //! The command and its recipes on a real API server of Kubernetes.
 
-use tenure_support::servers::kubernetes::Server;
+use std::time::{Duration, Instant};
+
+use tenure_support::clients::{LONG, crash, hold};
+use tenure_support::servers::kubernetes::{ALL_RIGHTS, Server};
+use tenure_support::wait_until;
 
 use crate::harness::{output_of, tenure_on};
 
@@ -32,7 +36,7 @@ fn printed_role_gives_the_recipes_and_doctor_all_that_they_need_on_kubernetes() 
     apply(&run(&["schema"]).1);
     let token = namespace.kubectl(&["create", "token", "tenure"]);
     std::fs::write(namespace.token_file(), token.trim()).unwrap();
-    tenure_support::wait_until("the rights have taken effect", || {
+    wait_until("the rights have taken effect", || {
         let (status, out, _) = run(&["doctor"]);
         status == 0 && out.contains("has all that it needs") && !out.contains("warn")
     });
@@ -56,4 +60,51 @@ fn printed_role_gives_the_recipes_and_doctor_all_that_they_need_on_kubernetes() 
         kinds.push(value("\nkind: "));
     }
     assert_eq!(kinds, ["CronJob", "Deployment"]);
+}
+
+#[test]
+#[ignore = "starts an API server: `cargo xtask verify stores`"]
+fn job_works_with_a_list_of_kubeconfigs_and_a_role_for_one_lease() {
+    let namespace = Server::start(&[]).namespace("create");
+    namespace.allow_only("job", "get,update");
+    let real = namespace.kubeconfig(namespace.server.address());
+    let missing = real.with_extension("missing");
+    let list = std::env::join_paths([missing, real]).unwrap();
+    let run =
+        |words: &[&str]| output_of(tenure_on("kubernetes://", words).env("KUBECONFIG", &list));
+    let (status, _, err) = run(&["run", "--wait=1m", "job", "--", "true"]);
+    assert_eq!(status, 0, "{err}");
+    let (status, _, err) = run(&["run", "--wait=1m", "other", "--", "true"]);
+    assert!(status == 77 && !err.contains("I/O"), "{err}");
+    let (status, out, _) = run(&["doctor"]);
+    assert!(
+        status == 0 && out.contains("only these Leases: job"),
+        "{out}"
+    );
+}
+
+#[test]
+#[ignore = "starts an API server: `cargo xtask verify stores`"]
+fn crashed_holder_is_shown_as_overdue_and_replaced_after_one_watched_lease() {
+    let namespace = Server::start(&[]).namespace(ALL_RIGHTS);
+    let (url, lease) = (
+        namespace.url() + "&max_clock_difference=60m",
+        Duration::from_secs(6),
+    );
+    let run = |words: &[&str]| output_of(&mut tenure_on(&url, words));
+    let locks = tenure::blocking::connect(&url).unwrap();
+    let _alive = hold(&locks, "alive");
+    crash(locks.lock("job").lease(lease).wait(LONG).acquire().unwrap());
+    wait_until("the lock is overdue", || {
+        run(&["status", "job"]).1.contains("Lease:   overdue")
+    });
+    assert!(run(&["status", "job", "--json"]).1.contains("\"overdue\""));
+    assert_eq!(run(&["list"]).1.matches("overdue").count(), 1);
+
+    let (status, _, err) = run(&["run", "-n", "job", "--", "true"]);
+    assert!(status == 75 && err.contains("--wait-overdue"), "{err}");
+    assert_eq!(run(&["run", "--wait-overdue", "alive", "--", "true"]).0, 75);
+    let started_at = Instant::now();
+    let (status, _, err) = run(&["run", "--wait-overdue", "job", "--", "true"]);
+    assert!(status == 0 && started_at.elapsed() >= lease, "{err}");
 }
