@@ -219,7 +219,7 @@ impl SwapStore for Kubernetes {
 
     fn is_overdue(&self, timer: &Timer) -> bool {
         let date = self.api.as_ref().ok().and_then(|api| api.date().ok());
-        date.is_some_and(|date| date.is_overdue(timer, self.clock.now()))
+        date.is_some_and(|date| date.is_overdue(timer))
     }
 
     fn wall_time(&self) -> u64 {

@@ -64,8 +64,8 @@ impl Date {
     }
 
     /// Returns whether the timer has run out on the clock of this server.
-    pub(crate) fn is_overdue(&self, timer: &Timer, now: Tick) -> bool {
-        self.earliest(now) >= timer.started_at_us.saturating_add(timer.length_us)
+    pub(crate) fn is_overdue(&self, timer: &Timer) -> bool {
+        self.time >= timer.started_at_us.saturating_add(timer.length_us)
     }
 
     /// Returns zero if the timer has ended. Otherwise, returns the likely time until its holder stops, or else until it ends.
@@ -77,7 +77,7 @@ impl Date {
         }
         Duration::from_micros(match end.checked_sub(self.latest(now)) {
             Some(left) if left > 0 => left,
-            _ if !self.is_overdue(timer, now) => (end - self.earliest(now)).max(SECOND_US / 4),
+            _ if !self.is_overdue(timer) => (end - self.time).max(SECOND_US / 4),
             _ => (safe_end - self.time).max(SECOND_US / 4),
         })
     }
@@ -138,7 +138,7 @@ mod tests {
         for at_ms in (11_000..16_000).step_by(100) {
             let date = header(at_ms, 0, 0);
             let left = date.time_left(&timer, Allowance(None), date.received_at);
-            let is_overdue = date.is_overdue(&timer, date.received_at);
+            let is_overdue = date.is_overdue(&timer);
             assert_eq!([is_overdue, left.as_secs() > 3], [at_ms >= 14_000; 2]);
         }
     }

@@ -285,8 +285,11 @@ fn certificate_that_is_no_longer_trusted_is_no_io_error() {
     let proxy = Proxy::start(namespace.server.address()).unwrap();
     let locks = connect(&namespace.url_through(proxy.addr()));
     let other = Server::start(&[]);
-    proxy.redirect(other.address());
+    proxy.refuse(true);
     proxy.cut(Cut::Reset);
+    assert!(locks.try_acquire("job").is_err());
+    proxy.redirect(other.address());
+    proxy.refuse(false);
     let error = locks.lock("job").wait(ENDLESS / 5).acquire().unwrap_err();
     let text = error.to_string();
     assert!(

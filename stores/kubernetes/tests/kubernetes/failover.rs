@@ -5,9 +5,11 @@ use std::thread;
 use std::time::Duration;
 
 use tenure_blocking::{Config, open_with};
-use tenure_support::clients::LONG;
+use tenure_support::clients::{LONG, Waiter};
 use tenure_support::servers::kubernetes::{ALL_RIGHTS, Server};
 use tenure_support::{Proxy, wait_until};
+
+use crate::open;
 
 const HOLDERS: usize = 16;
 /// Longer than the default lease, so that each lock needs the other server.
@@ -35,7 +37,8 @@ fn default_locks_are_kept_while_two_api_servers_are_killed_and_frozen_in_turn() 
             .unwrap()
     }));
     for fault in ["killed", "frozen"] {
-        for (name, server) in [("first", &**namespace.server), ("second", &second)] {
+        let servers = [("first", &**namespace.server), ("second", &second)];
+        for ((name, server), address) in servers.into_iter().zip(addresses) {
             let scheduler =
                 namespace.default_scheduler(&format!("{name}-{fault}"), balancer.addr());
             wait_until("the scheduler is elected", || scheduler.has_lease());
@@ -44,10 +47,14 @@ fn default_locks_are_kept_while_two_api_servers_are_killed_and_frozen_in_turn() 
                 _ => server.freeze(true),
             }
             thread::sleep(OUTAGE);
+            // This job meets the refusals of the starting server.
+            let new = open(&(namespace.url_through(address) + "&max_reconnect_delay=20ms"));
+            let job = Waiter::start(new.unwrap().lock(format!("new-{name}-{fault}")));
             match fault {
                 "killed" => server.restart(),
                 _ => server.freeze(false),
             }
+            assert!(job.lock().is_held());
             let losses =
                 Vec::from_iter(held.iter().filter_map(|it| it.lost_timeout(Duration::ZERO)));
             let (ours, theirs) = (HOLDERS - losses.len(), u8::from(scheduler.has_lease()));

@@ -5,6 +5,7 @@ use std::{fs, thread};
 
 use tenure_blocking::BlockingLock;
 use tenure_support::clients::{ENDLESS, LONG, Waiter, hold, is_refused};
+use tenure_support::process::Signal;
 use tenure_support::servers::kubernetes::{ALL_RIGHTS, Server};
 use tenure_support::wait_until;
 use tenure_support::{Cut, Proxy, Side};
@@ -62,11 +63,7 @@ impl Contest {
 fn locks_and_waiters_survive_restarts_of_the_api_server() {
     let namespace = Server::start(&[]).namespace(ALL_RIGHTS);
     let contest = Contest::start(&namespace.url());
-    for name in ["first", "second"] {
-        namespace.server.kill();
-        // The first reply that this client gets is a refusal of the starting server.
-        let new = open(&(namespace.url() + "&max_reconnect_delay=20ms")).unwrap();
-        let job = Waiter::start(new.lock(name));
+    for _ in 0..2 {
         thread::scope(|scope| {
             let restart = scope.spawn(|| namespace.server.restart());
             // Some of these renewals meet a server that is still starting.
@@ -74,7 +71,6 @@ fn locks_and_waiters_survive_restarts_of_the_api_server() {
                 contest.renew();
             }
         });
-        assert!(job.lock().is_held());
     }
     contest.finish();
 }
@@ -183,4 +179,24 @@ fn one_attempt_to_connect_gets_past_silent_and_dead_servers_behind_a_balancer() 
         .into_iter();
     balancer.balance(move || bad.next().unwrap_or(good));
     try_connect(&(namespace.url_through(balancer.addr()) + "&connect_timeout=30s")).unwrap();
+}
+
+#[test]
+fn refusal_of_a_server_that_is_not_ready_ends_no_wait() {
+    let namespace = Server::start(&["--shutdown-delay-duration=10m"]).namespace("create");
+    // Like a starting server, it now answers, is not ready, and does not know the client's rights.
+    namespace.server.signal(Signal::TERM);
+    wait_until("the server is not ready", || {
+        !namespace
+            .server
+            .try_kubectl(&["get", "--raw=/readyz"], "")
+            .status
+            .success()
+    });
+    let locks = open(&namespace.url()).unwrap();
+    let job = Waiter::start(locks.lock("job"));
+    let error = locks.ready().unwrap_err();
+    assert!(error.is_retryable(), "{error}");
+    namespace.allow_only("job", "get,update");
+    assert!(job.lock().is_held());
 }

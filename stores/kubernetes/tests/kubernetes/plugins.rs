@@ -13,7 +13,7 @@ use tenure_support::{Folder, wait_until};
 use crate::{allow_certificates, namespace, open, url_with_login};
 
 /// Each run waits for its own answer, or for the end of the test.
-const SCRIPT: &str = r#"cd "$HERE"; echo >> runs; run=$(($(wc -l < runs)))
+const SCRIPT: &str = r#"cd "$HERE" || exit; echo >> runs; run=$(($(wc -l < runs)))
 while [ -e runs ] && [ ! -e $run ]; do sleep 0.1; done; cat $run"#;
 
 struct Plugin(Folder);
