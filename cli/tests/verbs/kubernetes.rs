@@ -1,10 +1,11 @@
 //! The command and its recipes on a real API server of Kubernetes.
 
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use tenure_support::clients::{LONG, crash, hold};
 use tenure_support::servers::kubernetes::{ALL_RIGHTS, Server};
-use tenure_support::wait_until;
+use tenure_support::{assert_in_time, wait_until};
 
 use crate::harness::{output_of, tenure_on};
 
@@ -71,7 +72,7 @@ fn job_works_with_a_list_of_kubeconfigs_and_a_role_for_one_lease() {
     let missing = real.with_extension("missing");
     let list = std::env::join_paths([missing, real]).unwrap();
     let run =
-        |words: &[&str]| output_of(tenure_on("kubernetes://", words).env("KUBECONFIG", &list));
+        |words: &[&str]| answer_of(tenure_on("kubernetes://", words).env("KUBECONFIG", &list));
     let (status, _, err) = run(&["run", "--wait=1m", "job", "--", "true"]);
     assert_eq!(status, 0, "{err}");
     let (status, _, err) = run(&["run", "--wait=1m", "other", "--", "true"]);
@@ -91,14 +92,15 @@ fn crashed_holder_is_shown_as_overdue_and_replaced_after_one_watched_lease() {
         namespace.url() + "&max_clock_difference=60m",
         Duration::from_secs(6),
     );
-    let run = |words: &[&str]| output_of(&mut tenure_on(&url, words));
+    let run = |words: &[&str]| answer_of(&mut tenure_on(&url, words));
     let locks = tenure::blocking::connect(&url).unwrap();
     let _alive = hold(&locks, "alive");
     crash(locks.lock("job").lease(lease).wait(LONG).acquire().unwrap());
     wait_until("the lock is overdue", || {
         run(&["status", "job"]).1.contains("Lease:   overdue")
     });
-    assert!(run(&["status", "job", "--json"]).1.contains("\"overdue\""));
+    let (_, out, err) = run(&["status", "job", "--json"]);
+    assert!(out.contains("\"overdue\""), "{out}{err}");
     assert_eq!(run(&["list"]).1.matches("overdue").count(), 1);
 
     let (status, _, err) = run(&["run", "-n", "job", "--", "true"]);
@@ -107,4 +109,11 @@ fn crashed_holder_is_shown_as_overdue_and_replaced_after_one_watched_lease() {
     let started_at = Instant::now();
     let (status, _, err) = run(&["run", "--wait-overdue", "job", "--", "true"]);
     assert!(status == 0 && started_at.elapsed() >= lease, "{err}");
+}
+
+/// Runs a command. On a busy machine, the server can be too slow for it.
+fn answer_of(command: &mut Command) -> (i32, String, String) {
+    let (status, out, err) = output_of(command);
+    assert_in_time!(status != 69, "{err}");
+    (status, out, err)
 }

@@ -159,6 +159,11 @@ async fn try_write(
     write: &Write<'_, Lease>,
 ) -> Result<Option<Lease>, StoreError> {
     let old = &write.version;
+    let (names, name) = (api.only_names(), name_of(write.key));
+    // The right to create covers all names. But this account could neither renew nor release others.
+    if !old.exists() && !names.is_empty() && !names.contains(&name) {
+        api.get(&name).await?;
+    }
     if write.bytes.is_none() && old.is_disposable() {
         match api.delete(old).await {
             // Without the right to delete, the Lease stays with no holder.
