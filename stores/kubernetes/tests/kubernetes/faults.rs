@@ -8,7 +8,7 @@ use tenure_support::clients::{ENDLESS, LONG, Waiter, hold, is_refused};
 use tenure_support::process::Signal;
 use tenure_support::servers::kubernetes::{ALL_RIGHTS, Server};
 use tenure_support::wait_until;
-use tenure_support::{Cut, Proxy, Side};
+use tenure_support::{Cut, Proxy, Side, eventually};
 
 use crate::{connect, namespace, open, queued, try_connect};
 
@@ -68,9 +68,10 @@ fn locks_and_waiters_survive_restarts_of_the_api_server() {
             let restart = scope.spawn(|| namespace.server.restart());
             // Some of these renewals meet a server that is still starting.
             while !restart.is_finished() {
-                contest.renew();
+                eventually(LONG, || contest.lock.renew_now().is_ok());
             }
         });
+        contest.renew();
     }
     contest.finish();
 }
