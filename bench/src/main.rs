@@ -15,7 +15,7 @@ mod measure;
 mod once;
 mod operations;
 mod startup;
-#[cfg(feature = "swap")]
+#[cfg(feature = "etcd")]
 mod swap;
 mod table;
 mod valgrind;
@@ -38,7 +38,8 @@ usage: tenure-bench [COMMAND]
               time these workloads, or all; --chart draws docs/images/workloads.svg
   cluster     a pair and 64 tasks on a cluster, beside `redis` and `fred`; needs `--features cluster`
   swap [pairs] [hand-over] [held] [waiters]
-              what locks on etcd and Kubernetes cost, beside the Lock service of etcd; needs `--features swap`
+              what locks on etcd and Kubernetes cost, beside the Lock service of etcd; needs `--features swap`,
+              or `--features etcd` to leave out Kubernetes
   features    what the options of a lock cost
   once        what a first run and a replay of `once` cost, beside a plain lock, on each kind of store
   web         what a locked route costs
@@ -60,7 +61,7 @@ fn main() -> ExitCode {
         ["workloads", ref names @ ..] => workloads::run(names),
         #[cfg(feature = "cluster")]
         ["cluster"] => cluster::compare(),
-        #[cfg(feature = "swap")]
+        #[cfg(feature = "etcd")]
         ["swap", ref names @ ..] => swap::compare(names),
         ["features"] => on_the_newest(features::compare),
         ["once"] => once::compare(),

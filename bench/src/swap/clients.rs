@@ -69,11 +69,12 @@ impl Client {
             return Ok(Client::Service(channel, lease.id));
         }
         let config = Config::from_url(&url)?;
-        let open = match config.store_kind() {
-            "etcd" => tenure_etcd::open,
-            _ => tenure_kubernetes::open,
+        let locks = match config.store_kind() {
+            #[cfg(feature = "swap")]
+            "kubernetes" => tenure_tokio::open_with(&config, tenure_kubernetes::open)?,
+            "etcd" => tenure_tokio::open_with(&config, tenure_etcd::open)?,
+            kind => return Err(format!("this build lacks the store {kind}").into()),
         };
-        let locks = tenure_tokio::open_with(&config, open)?;
         locks.ready().await?;
         Ok(Client::Tenure(Box::new(locks)))
     }

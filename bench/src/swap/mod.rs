@@ -4,7 +4,9 @@ mod clients;
 
 use std::time::{Duration, Instant};
 
-use tenure_support::servers::{etcd, kubernetes};
+use tenure_support::servers::etcd;
+#[cfg(feature = "swap")]
+use tenure_support::servers::kubernetes;
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
@@ -39,10 +41,12 @@ pub(crate) fn compare(names: &[&str]) -> BenchResult<()> {
     }
     let on_disk = tempfile::tempdir()?;
     let etcd = etcd::Server::start(&[&format!("--data-dir={}/data", on_disk.path().display())]);
+    #[cfg(feature = "swap")]
     let namespace = kubernetes::Server::start(&[]).namespace(kubernetes::ALL_RIGHTS);
     let contenders = [
         (etcd.url(), vec![etcd.pid()]),
         (format!("http://{}", etcd.address), vec![etcd.pid()]),
+        #[cfg(feature = "swap")]
         (
             namespace.url(),
             vec![namespace.server.pid(), namespace.server.etcd.pid()],
@@ -50,7 +54,7 @@ pub(crate) fn compare(names: &[&str]) -> BenchResult<()> {
     ];
     let contenders = contenders.map(|(url, servers)| Contender { url, servers });
     let (runtime, is_wanted) = (runtime()?, |name| names.is_empty() || names.contains(&name));
-    table::print_header(&["etcd", "service", "Kubernetes"]);
+    table::print_header(&["etcd", "service", "Kubernetes"][..contenders.len()]);
     if is_wanted("pairs") {
         table::print(&rate_rows(
             "One pair after another",
