@@ -73,7 +73,8 @@ fn stand_ins() -> Result<(), String> {
 
 fn galera() -> Result<(), String> {
     if installed::galera_library().is_none() && apt::is_available() {
-        unpack("galera", &["galera-4"], "usr/lib").map_err(|error| format!("Galera: {error}"))?;
+        unpack("galera", "bookworm", &["galera-4"], "usr/lib")
+            .map_err(|error| format!("Galera: {error}"))?;
     }
     let library = installed::galera_library()
         .ok_or("install Galera 4, with libgalera_smm.so in /usr/lib/galera")?;
@@ -84,21 +85,30 @@ fn galera() -> Result<(), String> {
 fn etcd() -> Result<(), String> {
     let find = || installed::etcd_program("etcd").zip(installed::etcd_program("etcdctl"));
     if find().is_none() && apt::is_available() {
-        unpack("etcd", &["etcd-server", "etcd-client"], "usr/bin")
-            .map_err(|error| format!("etcd: {error}"))?;
+        unpack(
+            "etcd",
+            "bookworm",
+            &["etcd-server", "etcd-client"],
+            "usr/bin",
+        )
+        .map_err(|error| format!("etcd: {error}"))?;
     }
     let (server, client) = find()
         .ok_or("install etcd 3.4 or later, and put the programs etcd and etcdctl on the PATH")?;
     println!("  {:<20} {}", "etcd", server.display());
     println!("  {:<20} {}", "etcdctl", client.display());
+    if installed::etcd_3_5().is_none() && apt::is_available() {
+        unpack("etcd-3.5", "trixie", &["etcd-server"], "usr/bin")
+            .map_err(|error| format!("etcd 3.5: {error}"))?;
+    }
+    let newer = installed::etcd_3_5().ok_or("put etcd 3.5 on the PATH, with the name etcd-3.5")?;
+    println!("  {:<20} {}", "etcd-3.5", newer.display());
     Ok(())
 }
 
-/// Unpacks packages of Debian 12, because installing them could start a service. Keeps only their
+/// Unpacks packages of Debian, because installing them could start a service. Keeps only their
 /// folder `part`, under the given name.
-fn unpack(name: &str, packages: &[&str], part: &str) -> io::Result<()> {
-    const SUITE: &str = "bookworm";
-
+fn unpack(name: &str, suite: &str, packages: &[&str], part: &str) -> io::Result<()> {
     let folder = installed::folder()?;
     let _lock = lock(&folder)?;
     let target = folder.join(name);
@@ -108,11 +118,11 @@ fn unpack(name: &str, packages: &[&str], part: &str) -> io::Result<()> {
     remove_temporary_files(&folder)?;
     let temporary = folder.join(format!("fetching.{}", process::id()));
     let unpacked = temporary.join(name);
-    println!("  fetching {name} of {SUITE}");
+    println!("  fetching {name} of {suite}");
     let apt = Apt::new(&temporary.join("apt"))?;
-    apt.update(&BTreeSet::from([SUITE]))?;
+    apt.update(&BTreeSet::from([suite]))?;
     for package in packages {
-        apt.unpack_package(package, SUITE, &unpacked)?;
+        apt.unpack_package(package, suite, &unpacked)?;
     }
     fs::rename(unpacked.join(part), target)?;
     fs::remove_dir_all(temporary)

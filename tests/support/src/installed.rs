@@ -277,6 +277,14 @@ pub fn etcd_program(name: &str) -> Option<PathBuf> {
     programs(name).next().or_else(unpacked)
 }
 
+/// Returns the server of etcd 3.5: `etcd-3.5` on the PATH, or the one that
+/// `cargo xtask servers sql` has unpacked.
+#[must_use]
+pub fn etcd_3_5() -> Option<PathBuf> {
+    let unpacked = || Some(folder().ok()?.join("etcd-3.5/etcd")).filter(|path| path.is_file());
+    programs("etcd-3.5").next().or_else(unpacked)
+}
+
 /// Returns the library of Galera: the one that `cargo xtask servers sql` has fetched, or the
 /// installed one.
 #[must_use]

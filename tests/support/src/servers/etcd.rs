@@ -14,6 +14,8 @@ use crate::process::{Launch, Process};
 use crate::wait::LONG;
 use crate::{Folder, free_address, installed};
 
+const MISSING: &str = "etcd is missing: run `cargo xtask servers sql`";
+
 /// A member with a folder of its own.
 pub struct Server {
     /// The address for clients.
@@ -33,11 +35,18 @@ impl Server {
     /// Starts a cluster of one member with these flags. With `--cert-file`, clients must use TLS.
     pub fn start(flags: &[&str]) -> Server {
         let peer = free_address();
-        Server::start_member(peer, &[peer], 0, flags)
+        Server::start_member(program("etcd"), peer, &[peer], 0, flags)
+    }
+
+    /// Like [`start`](Server::start), with etcd 3.5.
+    pub fn start_3_5(flags: &[&str]) -> Server {
+        let (etcd, peer) = (installed::etcd_3_5().expect(MISSING), free_address());
+        Server::start_member(etcd, peer, &[peer], 0, flags)
     }
 
     /// Starts the member with this index. `peers` has the addresses at which the members reach each other.
     fn start_member(
+        etcd: PathBuf,
         peer: SocketAddr,
         peers: &[SocketAddr],
         index: usize,
@@ -59,7 +68,7 @@ impl Server {
             format!("--initial-advertise-peer-urls=http://{}", peers[index]),
             format!("--initial-cluster={}", Vec::from_iter(members).join(",")),
         ];
-        let mut launch = Launch::new(program("etcd"), &folder);
+        let mut launch = Launch::new(etcd, &folder);
         launch.command.env_clear().args(own_flags).args(flags);
         // Unlike a request, the log needs neither a certificate nor a password.
         let process = launch.start(|it| it.log().contains("ready to serve client requests"));
@@ -93,6 +102,22 @@ impl Server {
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
+    /// Saves a snapshot in the folder of the server.
+    pub fn save_snapshot(&self) {
+        let file = format!("{}/snapshot", self.folder().display());
+        self.ctl(&["snapshot", "save", &file]);
+    }
+
+    /// Restarts a cluster of one member from the saved snapshot.
+    pub fn restore_snapshot(&self) {
+        let [file, data] =
+            ["snapshot", "data"].map(|it| format!("{}/{it}", self.folder().display()));
+        self.kill();
+        std::fs::remove_dir_all(&data).unwrap();
+        self.ctl(&["snapshot", "restore", &file, "--data-dir", &data]);
+        self.restart();
+    }
+
     /// Returns the value of a metric, such as `etcd_server_is_leader`, or `None` if the server does not report it.
     pub fn metric(&self, name: &str) -> Option<f64> {
         let read = || -> io::Result<String> {
@@ -118,5 +143,5 @@ impl Deref for Server {
 }
 
 fn program(name: &str) -> PathBuf {
-    installed::etcd_program(name).expect("etcd is missing: run `cargo xtask servers sql`")
+    installed::etcd_program(name).expect(MISSING)
 }

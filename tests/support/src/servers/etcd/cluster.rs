@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Condvar, Mutex, OnceLock};
 use std::thread;
 
-use super::Server;
+use super::{Server, program};
 use crate::proxy::Filter;
 use crate::{Proxy, Side, free_address, wait_until};
 
@@ -41,8 +41,11 @@ impl Cluster {
         }
         // No member is ready without the others.
         let members = thread::scope(|scope| {
-            let start =
-                |at| scope.spawn(move || Server::start_member(peers[at], &addresses, at, flags));
+            let start = |at| {
+                scope.spawn(move || {
+                    Server::start_member(program("etcd"), peers[at], &addresses, at, flags)
+                })
+            };
             [0, 1, 2].map(start).map(|member| member.join().unwrap())
         });
         Cluster {
