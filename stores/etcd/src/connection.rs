@@ -1,17 +1,13 @@
 //! The connection to one member of the cluster, and its login.
 
+use std::iter;
 use std::sync::Arc;
-use std::time::Duration;
-use std::{io, iter};
 
-use futures_util::stream::{self, FuturesUnordered};
-use futures_util::{FutureExt, Stream, StreamExt};
-use hyper_util::rt::TokioIo;
+use futures_util::Stream;
 use prost::Message;
+use tenure_client::DatabaseUrl;
 use tenure_client::engine::StoreError;
-use tenure_client::{DatabaseUrl, StoreFault};
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
+use tenure_swap::{SystemClock, first_connection};
 use tokio::sync::Mutex;
 use tonic::client::Grpc;
 use tonic::metadata::{AsciiMetadataValue, MetadataValue};
@@ -19,20 +15,16 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status, Streaming};
 use tonic_prost::ProstCodec;
 
+use crate::dialer::Dialer;
 use crate::error;
 use crate::messages::{
     AUTHENTICATE, Authenticate, AuthenticateResponse, RANGE, Range, RangeResponse, WATCH,
     WatchRequest, WatchResponse,
 };
 
-/// How long a member has to answer before the next one is tried as well.
-const HEAD_START: Duration = Duration::from_millis(150);
-/// The pause before a member that has failed is tried again, while another one has not answered yet.
-const RETRY_PAUSE: Duration = Duration::from_millis(250);
-
-trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
+/// How long to wait for the reason of a failed attempt. Other attempts go on meanwhile.
+#[cfg(feature = "tls")]
+const REFUSAL_TIME: std::time::Duration = std::time::Duration::from_secs(2);
 
 #[derive(Clone)]
 pub(crate) struct Connection {
@@ -48,6 +40,7 @@ impl Connection {
     /// Connects to the first member that can read `probe`, beginning with the member at this position.
     pub(crate) async fn open(
         url: &Arc<DatabaseUrl>,
+        clock: &SystemClock,
         first: usize,
         probe: &[u8],
     ) -> Result<Connection, StoreError> {
@@ -55,40 +48,47 @@ impl Connection {
         let mut members = Vec::from_iter(iter::zip(list("host"), list("port")).enumerate());
         let count = members.len();
         members.rotate_left(first % count);
-        let attempt = async |turn: usize, pause: Duration| {
-            tokio::time::sleep(pause).await;
-            let (member, (host, port)) = members[turn];
-            let connection = Connection::to(url, member, host, port).await?;
+        let spare_login = Mutex::new(());
+        let connect = async |number: usize, member, host, dialer| {
+            let connection = Connection::to(url, member, host, dialer).await?;
+            // A password costs the server much time. So the spare attempts log in one at a time,
+            // and only where a server answers.
+            let mut _turn = None;
+            if number > 0 && url.setting("user").is_some() {
+                let read = Range::of(probe.to_vec());
+                let _: Result<RangeResponse, _> = connection.send(RANGE, read, None).await;
+                _turn = Some(spare_login.lock().await);
+            }
             connection.log_in(None).await?;
             connection.revision(probe).await.map(|_| connection)
         };
-        let start = |turn, pause| attempt(turn, pause).map(move |result| (turn, result));
-        let first_attempts = (0..count).map(|turn| start(turn, HEAD_START * turn as u32));
-        let mut attempts = FuturesUnordered::from_iter(first_attempts);
-        let mut has_failed = vec![false; count];
-        while let Some((turn, result)) = attempts.next().await {
-            has_failed[turn] = true;
-            match result {
-                // All members have the same users.
-                Err(error) if error.fault != StoreFault::Denied && has_failed.contains(&false) => {
-                    // During an election, the healthy members refuse at once, while the old leader may stay silent for ever.
-                    if error.fault.is_temporary() {
-                        attempts.push(start(turn, RETRY_PAUSE));
-                    }
-                }
-                result => return result,
+        let attempt = async |turn: usize, number: usize| {
+            let (member, (host, port)) = members[turn];
+            let dialer = Dialer::new(url, host, port, (first + number) / count)?;
+            let result = connect(number, member, host, dialer.clone()).await;
+            #[cfg(feature = "tls")]
+            if result.as_ref().is_err_and(|it| it.fault.is_temporary())
+                && let Ok(Some(refusal)) =
+                    tokio::time::timeout(REFUSAL_TIME, dialer.refusal()).await
+            {
+                return Err(error::of_connection(&refusal, host));
             }
-        }
-        Err(StoreError::new(StoreFault::WrongSettings, "name a member"))
+            result
+        };
+        let mut attempts = 0;
+        let next = |turn| {
+            attempts += 1;
+            attempt(turn, attempts - 1)
+        };
+        first_connection(clock, count, next).await
     }
 
     async fn to(
         url: &Arc<DatabaseUrl>,
         member: usize,
         host: &str,
-        port: &str,
+        dialer: Dialer,
     ) -> Result<Connection, StoreError> {
-        let dialer = Dialer::new(url, host, port)?;
         let connector = tower::service_fn(move |_| dialer.clone().dial());
         // The dialer ignores this address, and so does etcd.
         let endpoint = Endpoint::from_static("http://etcd");
@@ -171,16 +171,16 @@ impl Connection {
         Ok(response.into_inner())
     }
 
-    /// Opens a stream with these watches.
+    /// Opens a stream for watches.
     pub(crate) async fn watch(
         &self,
-        watches: [WatchRequest; 2],
-    ) -> Result<impl Stream<Item = Result<WatchResponse, Status>> + use<>, Status> {
+        requests: impl Stream<Item = WatchRequest> + Send + 'static,
+    ) -> Result<Streaming<WatchResponse>, Status> {
         let token = self.token.lock().await.clone();
-        let request = request(stream::iter(watches).chain(stream::pending()), token);
+        let request = request(requests, token);
         let (mut grpc, path) = (self.grpc().await?, WATCH.parse().expect("it is a path"));
         let response = grpc.streaming(request, path, ProstCodec::default()).await?;
-        Ok::<Streaming<WatchResponse>, _>(response.into_inner())
+        Ok(response.into_inner())
     }
 
     async fn grpc(&self) -> Result<Grpc<Channel>, Status> {
@@ -206,53 +206,4 @@ fn request<T>(message: T, token: Option<AsciiMetadataValue>) -> Request<T> {
         metadata.insert("token", token);
     }
     request
-}
-
-/// Opens sockets to one member.
-#[derive(Clone)]
-struct Dialer {
-    address: (String, u16),
-    #[cfg(feature = "tls")]
-    tls: Option<(tokio_rustls::TlsConnector, String)>,
-}
-
-impl Dialer {
-    /// Reads the files for TLS, so that a renewed certificate is used from the next connection on.
-    #[cfg_attr(not(feature = "tls"), allow(unused_variables))]
-    fn new(url: &DatabaseUrl, host: &str, port: &str) -> Result<Dialer, StoreError> {
-        let wrong = |text| StoreError::new(StoreFault::WrongSettings, text);
-        let port = port
-            .parse()
-            .map_err(|_| wrong("check the port".to_owned()))?;
-        #[cfg(feature = "tls")]
-        let tls = match tenure_client::internal::tls_mode(url).uses_tls() {
-            false => None,
-            true => {
-                let mut config = tenure_client::Tls::config_for_database(url).map_err(|text| {
-                    wrong(format!("check the files in ca, cert and key; {text}"))
-                })?;
-                config.alpn_protocols = vec![b"h2".to_vec()];
-                let name = url.setting("server_name").unwrap_or(host);
-                Some((Arc::new(config).into(), name.to_owned()))
-            }
-        };
-        Ok(Dialer {
-            address: (host.to_owned(), port),
-            #[cfg(feature = "tls")]
-            tls,
-        })
-    }
-
-    async fn dial(self) -> io::Result<TokioIo<Box<dyn Socket>>> {
-        let socket = TcpStream::connect(self.address).await?;
-        socket.set_nodelay(true)?;
-        #[cfg(feature = "tls")]
-        if let Some((connector, name)) = self.tls {
-            let name = name.try_into().map_err(io::Error::other)?;
-            return Ok(TokioIo::new(Box::new(
-                connector.connect(name, socket).await?,
-            )));
-        }
-        Ok(TokioIo::new(Box::new(socket)))
-    }
 }

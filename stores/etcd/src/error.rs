@@ -7,9 +7,16 @@ use tenure_client::StoreFault;
 use tenure_client::engine::StoreError;
 use tonic::{Code, Status};
 
-/// Returns whether the request has failed only because the login has expired.
+/// Returns whether the request has failed only because the login has expired, or because
+/// authentication was enabled after it.
 pub(crate) fn needs_login(status: &Status) -> bool {
-    status.code() == Code::Unauthenticated || status.message().contains("auth store is old")
+    let texts = [
+        "auth store is old",
+        "revision in header is old",
+        "invalid auth token",
+        "user name is empty",
+    ];
+    status.code() == Code::Unauthenticated || texts.iter().any(|it| status.message().contains(it))
 }
 
 /// `maybe_executed` is set unless etcd has refused the request.
@@ -20,10 +27,11 @@ pub(crate) fn of_status(status: &Status, host: &str) -> StoreError {
             StoreFault::Full,
             "run etcdctl compact, defrag and alarm disarm, and start etcd with --auto-compaction-retention",
         ),
-        _ if has("authentication failed") || has("user name is empty") || needs_login(status) => {
+        _ if has("authentication failed") || needs_login(status) => {
             (StoreFault::Denied, "check the user and the password")
         }
-        Code::PermissionDenied => (
+        // Some requests report a missing right without its code.
+        code if code == Code::PermissionDenied || has("permission denied") => (
             StoreFault::Denied,
             "grant the user's role readwrite on the prefix",
         ),

@@ -5,6 +5,7 @@
 //! | `KEY%record` | the record of the lock |
 //! | `KEY/tenure` | nothing. This *mark* exists while Tenure holds the lock. `etcdctl lock KEY` waits for all older keys below `KEY/` |
 //! | `PREFIX%timer:ID` | nothing. It exists while a timer runs |
+//! | `PREFIX%timer:overdue:TIME:ID` | nothing. It says when a long lease should be gone |
 //!
 //! In a name, `%` is always followed by two hexadecimal digits, so these keys cannot collide.
 
@@ -40,6 +41,12 @@ impl Keys {
 
     pub(crate) fn timer(&self, id: u64) -> Vec<u8> {
         [&self.prefix, format!("%timer:{id:x}").as_bytes()].concat()
+    }
+
+    /// These keys are in the order of their times.
+    pub(crate) fn overdue(&self, at_us: u64, id: u64) -> Vec<u8> {
+        let name = format!("%timer:overdue:{at_us:016x}:{id:x}");
+        [&self.prefix, name.as_bytes()].concat()
     }
 
     /// Tells apart the prefixes with which one key can begin.

@@ -16,12 +16,17 @@
 //!
 //! `etcdctl lock lock:NAME` and Tenure exclude each other. In the repository, `docs/etcd.md` says what the store guarantees and costs.
 
+mod batch;
 mod connection;
+mod dialer;
 mod error;
 mod keys;
+mod leases;
 mod messages;
 mod record;
 mod store;
+mod sweep;
+mod task;
 mod timers;
 mod watch;
 

@@ -21,6 +21,7 @@ messages! {
         key: Vec<u8> = "1" (bytes = "vec"),
         mod_revision: i64 = "3" (int64),
         value: Vec<u8> = "5" (bytes = "vec"),
+        lease: u64 = "6" (uint64),
     }
     Range {
         key: Vec<u8> = "1" (bytes = "vec"),
@@ -39,7 +40,8 @@ messages! {
     Put {
         key: Vec<u8> = "1" (bytes = "vec"),
         value: Vec<u8> = "2" (bytes = "vec"),
-        lease: i64 = "3" (int64),
+        lease: u64 = "3" (uint64),
+        ignore_lease: bool = "6" (bool),
     }
     Delete {
         key: Vec<u8> = "1" (bytes = "vec"),
@@ -50,6 +52,7 @@ messages! {
         key: Vec<u8> = "3" (bytes = "vec"),
         create_revision: Option<i64> = "5" (int64, optional),
         mod_revision: Option<i64> = "6" (int64, optional),
+        value: Option<Vec<u8>> = "7" (bytes = "vec", optional),
         range_end: Vec<u8> = "64" (bytes = "vec"),
     }
     Txn {
@@ -73,22 +76,40 @@ messages! {
         txn: Option<TxnResponse> = "4" (message, optional),
     }
     LeaseGrant {
-        seconds: i64 = "1" (int64),
+        seconds: u64 = "1" (uint64),
     }
     LeaseGrantResponse {
-        id: i64 = "2" (int64),
+        id: u64 = "2" (uint64),
+    }
+    LeaseRevoke {
+        id: u64 = "1" (uint64),
+    }
+    LeaseTimeToLive {
+        id: u64 = "1" (uint64),
+        keys: bool = "2" (bool),
+    }
+    LeaseTimeToLiveResponse {
+        seconds_left: i64 = "3" (int64),
+        seconds_granted: i64 = "4" (int64),
+        keys: Vec<Vec<u8>> = "5" (bytes = "vec", repeated),
     }
     WatchRequest {
-        create: WatchCreate = "1" (message, required),
+        create: Option<WatchCreate> = "1" (message, optional),
+        cancel: Option<WatchCancel> = "2" (message, optional),
+    }
+    WatchCancel {
+        watch_id: i64 = "1" (int64),
     }
     WatchCreate {
         key: Vec<u8> = "1" (bytes = "vec"),
         range_end: Vec<u8> = "2" (bytes = "vec"),
         start_revision: i64 = "3" (int64),
         filters: Vec<i32> = "5" (int32, repeated),
+        watch_id: i64 = "7" (int64),
     }
     WatchResponse {
         header: Header = "1" (message, required),
+        watch_id: i64 = "2" (int64),
         created: bool = "3" (bool),
         canceled: bool = "4" (bool),
         events: Vec<Event> = "11" (message, repeated),
@@ -115,18 +136,22 @@ messages! {
 pub(crate) const RANGE: &str = "/etcdserverpb.KV/Range";
 pub(crate) const TXN: &str = "/etcdserverpb.KV/Txn";
 pub(crate) const LEASE_GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
+pub(crate) const LEASE_REVOKE: &str = "/etcdserverpb.Lease/LeaseRevoke";
+pub(crate) const LEASE_TIME_TO_LIVE: &str = "/etcdserverpb.Lease/LeaseTimeToLive";
 pub(crate) const WATCH: &str = "/etcdserverpb.Watch/Watch";
 pub(crate) const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 pub(crate) const STATUS: &str = "/etcdserverpb.Maintenance/Status";
 
 /// Values of [`Range::sort_order`] and [`Range::sort_target`].
 pub(crate) const ASCENDING: i32 = 1;
+pub(crate) const DESCENDING: i32 = 2;
 pub(crate) const BY_CREATION: i32 = 2;
 /// Values of [`Compare::result`] and [`Compare::target`].
 pub(crate) const EQUAL: i32 = 0;
 pub(crate) const GREATER: i32 = 1;
 pub(crate) const CREATE_REVISION: i32 = 1;
 pub(crate) const MOD_REVISION: i32 = 2;
+pub(crate) const VALUE: i32 = 3;
 /// A value of [`WatchCreate::filters`].
 pub(crate) const WITHOUT_PUTS: i32 = 0;
 
@@ -157,11 +182,15 @@ impl Step {
         }
     }
 
-    /// Writes a key that disappears with this lease.
-    pub(crate) fn put(key: Vec<u8>, value: Vec<u8>, lease: u64) -> Step {
-        let lease = lease.cast_signed();
+    /// Writes a key that disappears with this lease. With `None`, it keeps the lease that it has.
+    pub(crate) fn put(key: Vec<u8>, value: Vec<u8>, lease: Option<u64>) -> Step {
         Step {
-            put: Some(Put { key, value, lease }),
+            put: Some(Put {
+                key,
+                value,
+                lease: lease.unwrap_or(0),
+                ignore_lease: lease.is_none(),
+            }),
             ..Step::default()
         }
     }

@@ -2,32 +2,40 @@
 //!
 //! The value of a record begins with one byte that says whether the mark was written with it.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tenure_swap::{Foreign, Holders, Loaded, Occupant, Write};
 
 use crate::keys::{Keys, range_end};
+use crate::leases::Chosen;
 use crate::messages::{
     ASCENDING, BY_CREATION, CREATE_REVISION, Compare, EQUAL, GREATER, KeyValue, MOD_REVISION,
-    Range, Step, StepResponse, Txn,
+    Range, Step, StepResponse, Txn, VALUE,
 };
 
 /// The state of a lock in etcd.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Version {
     /// The revision of the record's last change. 0 if there is no record.
     mod_revision: i64,
+    /// The value of the record. A cluster that is restored from a snapshot repeats its revisions.
+    value: Option<Arc<[u8]>>,
+    /// The lease of the record. 0 if there is none.
+    pub(crate) lease: u64,
     /// Whether the holders in the record have the mark.
     has_mark: bool,
-    /// The revision of the cluster at which this state was current.
+    /// The revision of the cluster at which this state was current. 0 if it is only a guess.
     pub(crate) seen_at: i64,
 }
 
 impl Version {
     /// Returns the state after a write that has succeeded at this revision.
-    pub(crate) fn after(write: &Write<'_, Version>, revision: i64) -> Version {
+    pub(crate) fn after(write: &Write<'_, Version>, lease: u64, revision: i64) -> Version {
         Version {
             mod_revision: write.bytes.as_ref().map_or(0, |_| revision),
+            value: value_after(write).map(Arc::from),
+            lease,
             has_mark: has_mark_after(write),
             seen_at: revision,
         }
@@ -40,6 +48,10 @@ fn has_mark_after(write: &Write<'_, Version>) -> bool {
         Holders::None => false,
         Holders::New { .. } => true,
     }
+}
+
+fn value_after(write: &Write<'_, Version>) -> Option<Vec<u8>> {
+    Some([&[u8::from(has_mark_after(write))], write.bytes.as_deref()?].concat())
 }
 
 /// Reads the record, and the oldest contender.
@@ -86,6 +98,8 @@ pub(crate) fn of_record(record: Option<&KeyValue>, revision: i64) -> Loaded<Vers
     Loaded {
         version: Version {
             mod_revision: record.map_or(0, |record| record.mod_revision),
+            value: record.map(|record| record.value[..].into()),
+            lease: record.map_or(0, |record| record.lease),
             has_mark,
             seen_at: revision,
         },
@@ -98,12 +112,8 @@ pub(crate) fn of_record(record: Option<&KeyValue>, revision: i64) -> Loaded<Vers
     }
 }
 
-/// Makes the write, or else reads. The two keys disappear with these timers.
-pub(crate) fn swap(
-    keys: &Keys,
-    write: &Write<'_, Version>,
-    (record_timer, mark_timer): (u64, u64),
-) -> Txn {
+/// Makes the write, or else reads. The two keys disappear with these leases.
+pub(crate) fn swap(keys: &Keys, write: &Write<'_, Version>, leases: Chosen) -> Txn {
     let (record, mark) = (keys.record(write.key), keys.mark(write.key));
     let mut compare = vec![Compare {
         result: EQUAL,
@@ -112,13 +122,20 @@ pub(crate) fn swap(
         mod_revision: Some(write.version.mod_revision),
         ..Compare::default()
     }];
+    compare.extend(write.version.value.as_ref().map(|value| Compare {
+        result: EQUAL,
+        target: VALUE,
+        key: record.clone(),
+        value: Some(value.to_vec()),
+        ..Compare::default()
+    }));
     let creation = |result, key, range_end| Compare {
         result,
         target: CREATE_REVISION,
         key,
         range_end,
         create_revision: Some(0),
-        mod_revision: None,
+        ..Compare::default()
     };
     // Only a write of the record creates the mark. So if both conditions hold, the mark has existed all the time.
     if write.version.has_mark {
@@ -127,17 +144,16 @@ pub(crate) fn swap(
         let contenders = keys.contenders(write.key);
         compare.push(creation(EQUAL, contenders.clone(), range_end(&contenders)));
     }
-    let mut success = vec![match &write.bytes {
-        Some(bytes) => {
-            let value = [&[u8::from(has_mark_after(write))], &bytes[..]].concat();
-            Step::put(record, value, record_timer)
-        }
+    // To name a lease, the user needs the rights for all of its keys. To keep it, the user does not.
+    let new_lease = Some(leases.record).filter(|lease| *lease != write.version.lease);
+    let mut success = vec![match value_after(write) {
+        Some(value) => Step::put(record, value, new_lease),
         None => Step::delete(record),
     }];
     success.extend(match write.holders {
         Holders::Same => None,
         Holders::None => Some(Step::delete(mark)),
-        Holders::New { .. } => Some(Step::put(mark, Vec::new(), mark_timer)),
+        Holders::New { .. } => Some(Step::put(mark, Vec::new(), Some(leases.mark))),
     });
     Txn {
         compare,

@@ -1,6 +1,6 @@
-//! The store. The reads or writes of a batch share transactions, so that etcd writes its log once for all of them.
+//! The store.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::iter;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
@@ -10,21 +10,21 @@ use tenure_client::engine::{Bytes, ChangeNotifier, StoreError};
 use tenure_client::internal::tls_mode;
 use tenure_client::{DatabaseUrl, StoreFault};
 use tenure_core::fence::DAY_US;
-use tenure_swap::{Change, Holders, Loaded, Server, SwapStore, Swapped, SystemClock, Timer, Write};
+use tenure_swap::{Change, Loaded, Server, SwapStore, Swapped, SystemClock, Timer, Write};
 
+use crate::batch::{self, MAX_STEPS};
 use crate::connection::Connection;
 use crate::keys::{Keys, range_end};
+use crate::leases::{Leases, OwnKey};
 use crate::messages::{
     RANGE, Range, RangeResponse, STATUS, StatusResponse, Step, TXN, Txn, TxnResponse,
 };
 use crate::record::{self, Version};
-use crate::timers::{Timers, slack};
-use crate::watch::{Watch, Watcher};
+use crate::sweep::sweep;
+use crate::task::Task;
+use crate::timers::Timers;
+use crate::watch::{Watcher, Watches};
 
-/// By default, etcd allows 128 steps in a transaction, including those of an inner one.
-pub(crate) const MAX_STEPS: usize = 120;
-/// By default, etcd allows 1.5 MiB in a request.
-const MAX_BYTES: usize = 512 * 1_024;
 /// How many keys one request of a list reads.
 const PAGE_SIZE: i64 = 2_000;
 
@@ -32,16 +32,23 @@ pub(crate) struct Etcd {
     url: Arc<DatabaseUrl>,
     keys: Keys,
     clock: SystemClock,
-    timers: Timers,
+    timers: Arc<Timers>,
     /// The connection, or why there is none.
-    connection: Result<(Connection, ChangeNotifier), StoreError>,
+    session: Result<Session, StoreError>,
     /// The member that the next connection tries first.
     next_member: usize,
-    watches: HashMap<Bytes, Watch>,
     changes: (
         mpsc::Sender<Change<Version>>,
         mpsc::Receiver<Change<Version>>,
     ),
+}
+
+/// A connection, and the tasks that end with it.
+struct Session {
+    connection: Connection,
+    watches: Watches,
+    _timers_ahead: Task,
+    sweep: Option<Task>,
 }
 
 impl Etcd {
@@ -51,40 +58,63 @@ impl Etcd {
             timers: Timers::new(clock.clone(), keys.clone()),
             keys,
             clock,
-            connection: Err(not_connected()),
+            session: Err(not_connected()),
             next_member: 0,
-            watches: HashMap::new(),
             changes: mpsc::channel(),
         }
     }
 
     fn connection(&self) -> Result<Connection, StoreError> {
-        Ok(self.connection.clone()?.0)
+        let session = self.session.as_ref().map_err(StoreError::clone)?;
+        Ok(session.connection.clone())
     }
 
-    /// Returns the transaction for each write.
-    async fn transactions(
+    /// Returns the result of each write, or an error if none of them was sent.
+    async fn write(
         &mut self,
         writes: &[Write<'_, Version>],
-    ) -> Result<Vec<Txn>, StoreError> {
-        let (connection, mut transactions) = (self.connection()?, Vec::new());
-        for write in writes {
-            let (mut record_timer, mut mark_timer) = (0, 0);
-            if let Holders::New { held_for, .. } = write.holders {
-                mark_timer = self.timer(held_for).await?.id;
-            }
-            if write.bytes.is_some() {
-                // Nobody waits for this timer, so it may be much too long.
-                let slack = slack(write.keep_for).max(write.keep_for / 5);
-                record_timer = self
-                    .timers
-                    .get(&connection, write.keep_for, slack)
-                    .await?
-                    .id;
-            }
-            transactions.push(record::swap(&self.keys, write, (record_timer, mark_timer)));
+    ) -> Result<Vec<Result<Swapped<Version>, StoreError>>, StoreError> {
+        let (connection, keys) = (self.connection()?, &self.keys);
+        let leases = self.timers.choose(&connection, writes).await?;
+        let own_keys = self.timers.leases().missing_keys();
+        let puts = Vec::from_iter(own_keys.iter().map(|&(id, key)| {
+            let key = match key {
+                OwnKey::Timer => keys.timer(id),
+                OwnKey::Overdue { at_us } => keys.overdue(at_us, id),
+            };
+            Step::put(key, Vec::new(), Some(id))
+        }));
+        if let Ok(session) = &mut self.session
+            && own_keys.iter().any(|(_, key)| *key != OwnKey::Timer)
+        {
+            let sweep = sweep(connection.clone(), keys.clone(), self.clock.wall_time());
+            session.sweep = Some(Task::spawn(sweep));
         }
-        Ok(transactions)
+        let swaps = Vec::from_iter(iter::zip(writes, &leases).map(|(it, leases)| match leases {
+            Some(leases) => record::swap(keys, it, *leases),
+            None => Txn::of(record::read(keys, it.key)),
+        }));
+        let responses = batch::execute(&connection, &puts, swaps).await?;
+        if responses.iter().any(Result::is_ok) {
+            for (id, _) in own_keys {
+                self.timers.leases().handle_key_written(id);
+            }
+        }
+        let results = iter::zip(writes, leases).zip(responses);
+        let results = results.map(|((write, leases), response)| {
+            let response = response?;
+            let revision = response.header.revision;
+            let Some(leases) = leases.filter(|_| response.succeeded) else {
+                let found = record::of_responses(keys, write.key, &response.responses, revision);
+                return Ok(Swapped::Conflict(found));
+            };
+            self.timers.handle_written(write, leases);
+            Ok(Swapped::Done {
+                version: Version::after(write, leases.record, revision),
+                revision: revision.cast_unsigned(),
+            })
+        });
+        Ok(results.collect())
     }
 }
 
@@ -101,34 +131,6 @@ fn not_executed(error: StoreError) -> StoreError {
         maybe_executed: false,
         ..error
     }
-}
-
-/// Executes independent transactions in one request. Returns the response to each, with the revision of the whole.
-async fn execute_together(
-    connection: &Connection,
-    transactions: Vec<Txn>,
-) -> Vec<Result<TxnResponse, StoreError>> {
-    let count = transactions.len();
-    let all = Txn::of(transactions.into_iter().map(Step::txn));
-    let (header, steps) = match connection.call::<_, TxnResponse>(TXN, all).await {
-        Ok(response) => (response.header, response.responses),
-        Err(error) => return vec![Err(error); count],
-    };
-    let mut responses = steps.into_iter().filter_map(|step| step.txn);
-    let next = |_| match responses.next() {
-        Some(response) => Ok(TxnResponse {
-            header: header.clone(),
-            ..response
-        }),
-        None => Err(StoreError {
-            maybe_executed: true,
-            ..StoreError::new(
-                StoreFault::Unusable,
-                "check that the server is etcd; its reply is incomplete",
-            )
-        }),
-    };
-    (0..count).map(next).collect()
 }
 
 impl SwapStore for Etcd {
@@ -165,65 +167,27 @@ impl SwapStore for Etcd {
         &mut self,
         writes: &[Write<'_, Version>],
     ) -> Vec<Result<Swapped<Version>, StoreError>> {
-        let (transactions, connection) = match (self.transactions(writes).await, self.connection())
-        {
-            (Ok(transactions), Ok(connection)) => (transactions, connection),
-            (Err(error), _) | (_, Err(error)) => {
-                return writes
-                    .iter()
-                    .map(|_| Err(not_executed(error.clone())))
-                    .collect();
-            }
-        };
-        let (mut requests, mut size) = (Vec::<Vec<Txn>>::new(), 0);
-        for transaction in transactions {
-            let own_size = prost::Message::encoded_len(&transaction);
-            size += own_size;
-            match requests.last_mut() {
-                Some(last) if last.len() < MAX_STEPS && size <= MAX_BYTES => last.push(transaction),
-                _ => {
-                    requests.push(vec![transaction]);
-                    size = own_size;
-                }
-            }
+        let results = self.write(writes).await.map_err(not_executed);
+        let results =
+            results.unwrap_or_else(|error| writes.iter().map(|_| Err(error.clone())).collect());
+        // The cause of a refusal may be a lease that somebody has revoked.
+        let mut errors = results.iter().filter_map(|it| it.as_ref().err());
+        if errors.any(|error| error.fault != StoreFault::Io) {
+            self.timers.leases().forget_all();
         }
-        let requests = Vec::from_iter(
-            requests
-                .into_iter()
-                .map(|it| execute_together(&connection, it)),
-        );
-        let responses = join_all(requests).await.concat();
-        // The cause may be a timer that somebody has revoked.
-        if responses.iter().any(Result::is_err) {
-            self.timers.clear();
-        }
-        let swapped =
-            |(write, response): (&Write<'_, Version>, Result<TxnResponse, StoreError>)| {
-                let response = response?;
-                let revision = response.header.revision;
-                Ok(match response.succeeded {
-                    true => Swapped::Done {
-                        version: Version::after(write, revision),
-                        revision: revision.cast_unsigned(),
-                    },
-                    false => Swapped::Conflict(record::of_responses(
-                        &self.keys,
-                        write.key,
-                        &response.responses,
-                        revision,
-                    )),
-                })
-            };
-        iter::zip(writes, responses).map(swapped).collect()
+        results
     }
 
     async fn timer(&mut self, at_least: Duration) -> Result<Timer, StoreError> {
         let connection = self.connection()?;
-        let timer = self
-            .timers
-            .get(&connection, at_least, slack(at_least))
-            .await;
-        timer.map_err(not_executed)
+        let timer = self.timers.get(&connection, at_least, Leases::timer);
+        timer.await.map_err(not_executed)
+    }
+
+    async fn waiter_timer(&mut self, at_least: Duration) -> Result<Timer, StoreError> {
+        let connection = self.connection()?;
+        let timer = self.timers.get(&connection, at_least, Leases::waiter_timer);
+        timer.await.map_err(not_executed)
     }
 
     async fn time_left(&mut self, timers: &[Timer]) -> Result<Vec<Duration>, StoreError> {
@@ -241,22 +205,15 @@ impl SwapStore for Etcd {
     }
 
     fn watch(&mut self, key: &[u8], after: &Version) {
-        if let Ok((connection, notifier)) = self.connection.clone() {
-            let watcher = Watcher {
-                key: key.into(),
-                keys: self.keys.clone(),
-                connection,
-                clock: self.clock.clone(),
-                changes: self.changes.0.clone(),
-                notifier,
-            };
-            self.watches
-                .insert(key.into(), watcher.start(after.seen_at));
+        if let Ok(session) = &self.session {
+            session.watches.add(key, after.seen_at);
         }
     }
 
     fn unwatch(&mut self, key: &[u8]) {
-        self.watches.remove(key);
+        if let Ok(session) = &self.session {
+            session.watches.remove(key);
+        }
     }
 
     fn take_changes(&mut self) -> Vec<Change<Version>> {
@@ -268,13 +225,28 @@ impl Server for Etcd {
     const MAX_BATCH_SIZE: usize = 256;
 
     async fn open(&mut self, notifier: ChangeNotifier) -> Result<(), StoreError> {
-        self.watches.clear();
-        self.connection = Err(not_connected());
+        self.session = Err(not_connected());
+        self.timers.leases().handle_reconnect();
         let first = self.next_member;
         // A short timeout can end this call before a second member is tried.
         self.next_member += 1;
-        let opened = Connection::open(&self.url, first, &self.keys.timer(0)).await;
-        self.connection = opened.map(|it| (it, notifier)).map_err(not_executed);
+        let opened = Connection::open(&self.url, &self.clock, first, &self.keys.timer(0)).await;
+        self.session = opened.map_err(not_executed).map(|connection| {
+            let watcher = Watcher {
+                keys: self.keys.clone(),
+                connection: connection.clone(),
+                clock: self.clock.clone(),
+                changes: self.changes.0.clone(),
+                notifier,
+            };
+            let timers = Arc::clone(&self.timers);
+            Session {
+                watches: watcher.start(),
+                _timers_ahead: Task::spawn(timers.start_ahead(connection.clone())),
+                sweep: None,
+                connection,
+            }
+        });
         self.next_member = self.connection()?.member + 1;
         Ok(())
     }

@@ -1,89 +1,173 @@
 //! Timers. A timer is a lease of etcd with one key, and it has ended when that key is gone.
 //!
 //! No lease is ever kept alive. A leader whose disk stalls can delete a lease right after confirming a keep-alive, but a lease without
-//! keep-alives has only one end. A client uses one timer for all its locks, while enough of that timer is left.
+//! keep-alives has only one end. [`Leases`] decides which leases to start, and this module asks etcd.
 
 use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use futures_util::future::{join_all, try_join_all};
 use tenure_client::engine::StoreError;
-use tenure_core::time::Tick;
-use tenure_swap::{Clock, SystemClock, Timer};
+use tenure_swap::{Clock, Holders, SystemClock, Timer, Write, micros};
+use tokio::sync::Notify;
 
+use crate::batch::MAX_STEPS;
 use crate::connection::Connection;
 use crate::keys::Keys;
-use crate::messages::{
-    LEASE_GRANT, LeaseGrant, LeaseGrantResponse, Range, Step, TXN, Txn, TxnResponse,
+use crate::leases::{
+    Chosen, Grant, Kind, LOOK_AHEAD_INTERVAL, Lease, Leases, MAX_LOCKS_PER_LEASE, Missing, Needs,
+    Now,
 };
-use crate::store::MAX_STEPS;
-
-const SECOND: Duration = Duration::from_secs(1);
-/// The longest lease that etcd grants.
-const MAX_SECONDS: u64 = 9_000_000_000;
+use crate::messages::{
+    LEASE_GRANT, LEASE_TIME_TO_LIVE, LeaseGrant, LeaseGrantResponse, LeaseTimeToLive,
+    LeaseTimeToLiveResponse, Range, Step, TXN, Txn, TxnResponse,
+};
+use crate::record::Version;
 
 pub(crate) struct Timers {
     clock: SystemClock,
     keys: Keys,
-    /// The timers of this client, each with the earliest time at which it can end.
-    running: Vec<(Timer, Tick)>,
-}
-
-/// Returns how much longer than needed a timer runs. It can be used again for this long.
-pub(crate) fn slack(needed: Duration) -> Duration {
-    (needed / 5).clamp(SECOND, (needed / 1_000).max(10 * SECOND))
+    leases: Mutex<Leases>,
+    /// Wakes [`Timers::start_ahead`].
+    lock_is_held: Notify,
 }
 
 impl Timers {
-    pub(crate) fn new(clock: SystemClock, keys: Keys) -> Timers {
-        Timers {
+    pub(crate) fn new(clock: SystemClock, keys: Keys) -> Arc<Timers> {
+        Arc::new(Timers {
             clock,
             keys,
-            running: Vec::new(),
+            leases: Mutex::default(),
+            lock_is_held: Notify::new(),
+        })
+    }
+
+    pub(crate) fn leases(&self) -> MutexGuard<'_, Leases> {
+        self.leases.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn now(&self) -> Now {
+        Now {
+            tick: self.clock.now(),
+            wall_us: self.clock.wall_time(),
         }
     }
 
-    /// Forgets the timers, because etcd may have lost them.
-    pub(crate) fn clear(&mut self) {
-        self.running.clear();
-    }
-
-    /// Returns a timer that runs for at least `needed`, and not much longer than `slack` beyond that.
+    /// Returns a timer that runs for at least `needed`. The next write must include its key.
     pub(crate) async fn get(
-        &mut self,
+        &self,
         connection: &Connection,
         needed: Duration,
-        slack: Duration,
+        choose: fn(&mut Leases, Now, Duration) -> Result<&Lease, Grant>,
     ) -> Result<Timer, StoreError> {
-        let (now, started_at_us) = (self.clock.now(), self.clock.wall_time());
-        self.running.retain(|(_, end)| *end > now);
-        // An old timer is not reused near its end, because the clocks have drifted apart during all of its length.
-        let fits = |(timer, end): &&(Timer, Tick)| {
-            let age = Duration::from_micros(started_at_us.abs_diff(timer.started_at_us));
-            let length = Duration::from_micros(timer.length_us);
-            // The wall clock also counts a pause of a virtual machine.
-            let left = end.saturating_since(now).min(length.saturating_sub(age));
-            needed <= left && length <= needed + slack + SECOND
-        };
-        if let Some((timer, _)) = self.running.iter().filter(fits).min_by_key(|(_, end)| *end) {
-            return Ok(*timer);
+        let now = self.now();
+        loop {
+            let timer = choose(&mut self.leases(), now, needed).map(|lease| Timer {
+                id: lease.id,
+                started_at_us: lease.start.wall_us,
+                length_us: micros(lease.length),
+                scope: self.keys.scope(),
+            });
+            match timer {
+                Ok(timer) => return Ok(timer),
+                Err(grant) => self.start(connection, now, grant).await?,
+            }
         }
-        let seconds = ((needed + slack).as_millis().div_ceil(1_000) as u64).min(MAX_SECONDS);
-        let grant = LeaseGrant {
-            seconds: seconds.cast_signed(),
+    }
+
+    /// Returns the leases for each write, or `None` if its record must be read first.
+    pub(crate) async fn choose(
+        &self,
+        connection: &Connection,
+        writes: &[Write<'_, Version>],
+    ) -> Result<Vec<Option<Chosen>>, StoreError> {
+        let (now, mut all) = (self.now(), Vec::new());
+        self.leases().forget_old(now.tick);
+        while let rest @ [write, ..] = &writes[all.len()..] {
+            let needs = Needs {
+                lock: write.key,
+                mark: match write.holders {
+                    Holders::New { held_for, .. } => Some(held_for),
+                    Holders::Same | Holders::None => None,
+                },
+                record: write.bytes.as_ref().map(|_| write.keep_for),
+                record_lease: (write.version.seen_at > 0).then_some(write.version.lease),
+            };
+            let chosen = self.leases().choose(now, needs);
+            // The other writes probably lack the same, so one round trip serves all.
+            match chosen {
+                Ok(chosen) => all.push(Some(chosen)),
+                Err(Missing::Record) => all.push(None),
+                Err(Missing::Lease(grant)) => {
+                    let count = rest.len().div_ceil(MAX_LOCKS_PER_LEASE);
+                    try_join_all((0..count).map(|_| self.start(connection, now, grant))).await?;
+                }
+                Err(Missing::TimeLeft) => {
+                    let mut ids = BTreeSet::from_iter(rest.iter().map(|it| it.version.lease));
+                    ids.retain(|id| !self.leases().knows(*id));
+                    try_join_all(ids.into_iter().map(|id| self.ask(connection, now, id))).await?;
+                }
+            }
+        }
+        Ok(all)
+    }
+
+    /// Records a write that has succeeded.
+    pub(crate) fn handle_written(&self, write: &Write<'_, Version>, chosen: Chosen) {
+        match write.holders {
+            Holders::Same => {}
+            Holders::None => self.leases().handle_freed(write.key, chosen.record),
+            Holders::New { held_for, .. } => {
+                self.leases()
+                    .handle_held(self.clock.now(), write.key, held_for);
+                self.lock_is_held.notify_one();
+            }
+        }
+    }
+
+    /// Keeps starting the timers for the next renewals. If that fails, a renewal starts its own.
+    pub(crate) async fn start_ahead(self: Arc<Self>, connection: Connection) {
+        loop {
+            if !self.leases().expects_renewals() {
+                self.lock_is_held.notified().await;
+            }
+            self.clock.sleep(LOOK_AHEAD_INTERVAL).await;
+            let now = self.now();
+            let grants = self.leases().grants_ahead(now);
+            join_all(
+                grants
+                    .into_iter()
+                    .map(|it| self.start(&connection, now, it)),
+            )
+            .await;
+        }
+    }
+
+    async fn start(
+        &self,
+        connection: &Connection,
+        now: Now,
+        grant: Grant,
+    ) -> Result<(), StoreError> {
+        let seconds = grant.seconds;
+        let lease: LeaseGrantResponse =
+            connection.call(LEASE_GRANT, LeaseGrant { seconds }).await?;
+        self.leases().add(now, lease.id, grant);
+        Ok(())
+    }
+
+    async fn ask(&self, connection: &Connection, now: Now, id: u64) -> Result<(), StoreError> {
+        let question = LeaseTimeToLive { id, keys: false };
+        let lease: LeaseTimeToLiveResponse = connection.call(LEASE_TIME_TO_LIVE, question).await?;
+        // A member that has just lost its leadership says that the lease never ends.
+        let seconds = match (0..=lease.seconds_granted).contains(&lease.seconds_left) {
+            true => lease.seconds_left.cast_unsigned(),
+            false => 0,
         };
-        let lease: LeaseGrantResponse = connection.call(LEASE_GRANT, grant).await?;
-        let id = lease.id.cast_unsigned();
-        let put = Txn::of([Step::put(self.keys.timer(id), Vec::new(), id)]);
-        let _: TxnResponse = connection.call(TXN, put).await?;
-        let timer = Timer {
-            id,
-            started_at_us,
-            length_us: seconds * 1_000_000,
-            scope: self.keys.scope(),
-        };
-        self.running
-            .push((timer, now + Duration::from_secs(seconds)));
-        Ok(timer)
+        let kind = Kind::Found;
+        self.leases().add(now, id, Grant { kind, seconds });
+        Ok(())
     }
 
     /// Returns zero for each timer that has ended.

@@ -1,28 +1,49 @@
-//! Watches the record of a lock, and the keys of other programs that hold the lock.
+//! Watches the records of locks, and the keys of other programs that hold them.
+//!
+//! All watches share one stream. A connection has a limited number of streams, and each request
+//! needs one.
 
+use std::collections::HashMap;
 use std::pin::pin;
 use std::sync::mpsc::Sender;
 use std::time::Duration;
 
-use futures_util::StreamExt;
+use futures_util::future::{Either, select};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use tenure_client::engine::{Bytes, ChangeNotifier};
 use tenure_swap::{Change, Clock, Loaded, SystemClock};
-use tokio::task::JoinHandle;
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use crate::connection::Connection;
 use crate::keys::{Keys, range_end};
-use crate::messages::{WITHOUT_PUTS, WatchCreate, WatchRequest};
+use crate::messages::{WITHOUT_PUTS, WatchCancel, WatchCreate, WatchRequest, WatchResponse};
 use crate::record::{self, Version};
+use crate::task::Task;
 
-/// The pauses before a watch that has ended is started again. The pause doubles each time.
+/// The pauses before a stream that has ended is started again. The pause doubles each time.
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const MAX_PAUSE: Duration = Duration::from_secs(5);
 
-/// A running watch. Dropping it ends the watch.
-pub(crate) struct Watch(JoinHandle<()>);
+/// The key of a lock, and the revision after which to report its changes. `None` ends the watch.
+type Order = (Bytes, Option<i64>);
+
+/// The watches of a connection. Dropping this ends them.
+pub(crate) struct Watches {
+    orders: UnboundedSender<Order>,
+    _task: Task,
+}
+
+impl Watches {
+    pub(crate) fn add(&self, key: &[u8], after: i64) {
+        let _ = self.orders.send((key.into(), Some(after)));
+    }
+
+    pub(crate) fn remove(&self, key: &[u8]) {
+        let _ = self.orders.send((key.into(), None));
+    }
+}
 
 pub(crate) struct Watcher {
-    pub(crate) key: Bytes,
     pub(crate) keys: Keys,
     pub(crate) connection: Connection,
     pub(crate) clock: SystemClock,
@@ -30,84 +51,160 @@ pub(crate) struct Watcher {
     pub(crate) notifier: ChangeNotifier,
 }
 
-impl Watcher {
-    /// Reports all changes after this revision.
-    pub(crate) fn start(self, after: i64) -> Watch {
-        Watch(tokio::spawn(async move {
-            self.follow(after).await;
-            // A watch ends after a compaction, when the login has expired, and when the member or its leader is gone.
-            let mut pause = FIRST_PAUSE;
-            loop {
-                tokio::time::sleep(pause).await;
-                pause = MAX_PAUSE.min(2 * pause);
-                let revision = self.connection.revision(&self.keys.mark(&self.key)).await;
-                // If the member does not answer, the next command finds out, and makes the client choose another one.
-                self.report(None, false);
-                if let Ok(revision) = revision {
-                    let start = self.clock.now();
-                    self.follow(revision).await;
-                    if self.clock.now() > start + MAX_PAUSE {
-                        pause = FIRST_PAUSE;
-                    }
-                }
-            }
-        }))
-    }
+/// The watches on one stream.
+struct Subscriptions {
+    requests: UnboundedSender<WatchRequest>,
+    /// The watches of each lock: for its record, and for its contenders.
+    ids: HashMap<Bytes, [i64; 2]>,
+    watches: HashMap<i64, Watch>,
+    /// A gRPC proxy ignores the ids of a client, but it also counts from 0.
+    next_id: i64,
+}
 
-    async fn follow(&self, after: i64) {
-        let (record, mark) = (self.keys.record(&self.key), self.keys.mark(&self.key));
-        let contenders = self.keys.contenders(&self.key);
+struct Watch {
+    key: Bytes,
+    /// Changes up to this revision happened before the watch.
+    start: i64,
+}
+
+impl Subscriptions {
+    fn apply(&mut self, keys: &Keys, (key, after): Order) {
+        for watch_id in self.ids.remove(&key).into_iter().flatten() {
+            self.watches.remove(&watch_id);
+            let _ = self.requests.send(WatchRequest {
+                create: None,
+                cancel: Some(WatchCancel { watch_id }),
+            });
+        }
+        let Some(start) = after else { return };
         let of_record = WatchCreate {
-            key: record.clone(),
-            start_revision: after + 1,
+            key: keys.record(&key),
             ..WatchCreate::default()
         };
         let of_contenders = WatchCreate {
-            range_end: range_end(&contenders),
-            key: contenders,
-            start_revision: after + 1,
+            key: keys.contenders(&key),
+            range_end: range_end(&keys.contenders(&key)),
             filters: vec![WITHOUT_PUTS],
+            ..WatchCreate::default()
         };
-        let watches = [of_record, of_contenders].map(|create| WatchRequest { create });
-        let Ok(responses) = self.connection.watch(watches).await else {
-            return;
-        };
-        let (mut responses, mut created_at) = (pin!(responses), i64::MAX);
-        while let Some(Ok(response)) = responses.next().await {
-            if response.canceled {
-                return;
+        let ids = [of_record, of_contenders].map(|mut create| {
+            let (id, key) = (self.next_id, key.clone());
+            self.next_id += 1;
+            self.watches.insert(id, Watch { key, start });
+            (create.watch_id, create.start_revision) = (id, start + 1);
+            let _ = self.requests.send(WatchRequest {
+                create: Some(create),
+                cancel: None,
+            });
+            id
+        });
+        self.ids.insert(key, ids);
+    }
+}
+
+impl Watcher {
+    pub(crate) fn start(self) -> Watches {
+        let (orders, received) = unbounded_channel();
+        Watches {
+            orders,
+            _task: Task::spawn(self.run(received)),
+        }
+    }
+
+    async fn run(self, mut orders: UnboundedReceiver<Order>) -> Option<()> {
+        let (mut wanted, mut pause) = (HashMap::new(), FIRST_PAUSE);
+        loop {
+            if wanted.is_empty() {
+                let order = orders.recv().await?;
+                wanted.extend([order]);
             }
-            if response.created {
-                created_at = response.header.revision;
+            let start = self.clock.now();
+            wanted = self.follow(wanted, &mut orders).await;
+            if self.clock.now() > start + MAX_PAUSE {
+                pause = FIRST_PAUSE;
             }
-            for event in response.events {
-                if event.kv.key == record {
-                    let value = Some(&event.kv).filter(|_| !event.is_deletion);
-                    let revision = event.kv.mod_revision;
-                    self.report(
-                        Some(record::of_record(value, revision)),
-                        revision > created_at,
-                    );
-                } else if event.kv.key != mark {
-                    self.report(None, false);
+            // A stream ends after a compaction or a restore, when the login has expired, and when
+            // the member or its leader is gone.
+            while !wanted.is_empty() {
+                tokio::time::sleep(pause).await;
+                pause = MAX_PAUSE.min(2 * pause);
+                let revision = self.connection.revision(&self.keys.timer(0)).await;
+                wanted.extend(std::iter::from_fn(|| orders.try_recv().ok()));
+                wanted.retain(|_, after| after.is_some());
+                // If the member does not answer, the next command finds out, and makes the client
+                // choose another one.
+                wanted.keys().for_each(|key| self.report(key, None, false));
+                if let Ok(revision) = revision {
+                    wanted.values_mut().for_each(|it| *it = Some(revision));
+                    break;
                 }
             }
         }
     }
 
-    fn report(&self, loaded: Option<Loaded<Version>>, is_prompt: bool) {
+    /// Follows one stream until it ends, or one of its watches. Returns what it was watching.
+    async fn follow(
+        &self,
+        wanted: HashMap<Bytes, Option<i64>>,
+        orders: &mut UnboundedReceiver<Order>,
+    ) -> HashMap<Bytes, Option<i64>> {
+        let (requests, mut to_send) = unbounded_channel();
+        let mut subscriptions = Subscriptions {
+            requests,
+            ids: HashMap::new(),
+            watches: HashMap::new(),
+            next_id: 0,
+        };
+        for order in wanted {
+            subscriptions.apply(&self.keys, order);
+        }
+        let to_send = stream::poll_fn(move |context| to_send.poll_recv(context));
+        let mut responses = pin!(stream::once(self.connection.watch(to_send)).try_flatten());
+        loop {
+            match select(pin!(orders.recv()), responses.next()).await {
+                Either::Left((Some(order), _)) => subscriptions.apply(&self.keys, order),
+                Either::Right((Some(Ok(response)), _))
+                    if self.receive(&mut subscriptions, &response) => {}
+                _ => break,
+            }
+        }
+        let watches = subscriptions.watches.into_values();
+        watches.map(|it| (it.key, Some(it.start))).collect()
+    }
+
+    /// Reports the changes in a response. Returns whether all watches still work.
+    fn receive(&self, subscriptions: &mut Subscriptions, response: &WatchResponse) -> bool {
+        let Some(watch) = subscriptions.watches.get_mut(&response.watch_id) else {
+            // The refusal of a new watch has no id.
+            return !(response.created && response.canceled);
+        };
+        if response.created {
+            // After a restore, the watch would skip all changes up to its start.
+            if response.header.revision < watch.start {
+                return false;
+            }
+            watch.start = response.header.revision;
+        }
+        for event in &response.events {
+            if event.kv.key == self.keys.record(&watch.key) {
+                let value = Some(&event.kv).filter(|_| !event.is_deletion);
+                let revision = event.kv.mod_revision;
+                let loaded = record::of_record(value, revision);
+                self.report(&watch.key, Some(loaded), revision > watch.start);
+            } else if event.kv.key != self.keys.mark(&watch.key) {
+                self.report(&watch.key, None, false);
+            }
+        }
+        !response.canceled
+    }
+
+    fn report(&self, key: &Bytes, loaded: Option<Loaded<Version>>, is_prompt: bool) {
         let _ = self.changes.send(Change {
-            key: self.key.clone(),
+            key: key.clone(),
             loaded,
             received_at: self.clock.now(),
             is_prompt,
         });
         self.notifier.notify();
-    }
-}
-
-impl Drop for Watch {
-    fn drop(&mut self) {
-        self.0.abort();
     }
 }

@@ -4,14 +4,19 @@ use std::thread;
 use std::time::Duration;
 
 use tenure_blocking::Error;
-use tenure_support::Authority;
 use tenure_support::servers::etcd::Server;
+use tenure_support::{Authority, assert_in_time};
 
-use crate::{ENDLESS, connect, hold, is_refused, try_connect, watching};
+use crate::{ENDLESS, LONG, connect, hold, is_refused, leases, try_connect, watching};
 
 /// Starts a server on which the user `app` may use only the keys with the default prefix.
 fn server_with_users(flags: &[&str]) -> Server {
     let server = Server::start(&[&["--bcrypt-cost=4"], flags].concat());
+    enable_users(&server);
+    server
+}
+
+fn enable_users(server: &Server) {
     for command in [
         "user add root:unused",
         "user grant-role root root",
@@ -23,7 +28,6 @@ fn server_with_users(flags: &[&str]) -> Server {
     ] {
         server.ctl(&Vec::from_iter(command.split(' ')));
     }
-    server
 }
 
 fn url_of_app(server: &Server) -> String {
@@ -55,7 +59,45 @@ fn after_long_pause<T>(server: &Server, step: impl FnOnce() -> T) -> T {
 
 #[test]
 fn etcd_role_for_the_prefix_is_sufficient_and_necessary() {
-    let server = server_with_users(&[]);
+    check_role(server_with_users(&[]));
+}
+
+#[test]
+fn role_works_on_etcd_3_5_and_no_lease_gets_many_keys() {
+    let server = Server::start_3_5(&["--bcrypt-cost=4"]);
+    enable_users(&server);
+    let locks = connect(&url_of_app(&server));
+    let acquire = |number| {
+        let request = locks.lock(format!("many-{number}")).lease(ENDLESS);
+        request.fenced().wait(LONG).acquire().unwrap()
+    };
+    let held = Vec::from_iter((0..150).map(acquire));
+    let leases = leases(&server, &["--user=root:unused"]);
+    let most_keys = leases.iter().map(|(_, keys)| *keys).max().unwrap();
+    assert!((64..=65).contains(&most_keys), "{leases:?}");
+    for lock in held {
+        lock.release().unwrap();
+    }
+    check_role(server);
+}
+
+#[test]
+fn holder_and_waiter_log_in_when_etcd_begins_to_ask_for_it() {
+    for start in [Server::start, Server::start_3_5] {
+        let server = start(&["--bcrypt-cost=4"]);
+        let url = url_of_app(&server);
+        let lock = hold(&connect(&url), "job");
+        let waiter = watching(&server, connect(&url).lock("job"));
+        let idle = connect(&url);
+        enable_users(&server);
+        assert!(is_refused(&idle, "job"));
+        lock.renew_now().unwrap();
+        lock.release().unwrap();
+        waiter.lock().release().unwrap();
+    }
+}
+
+fn check_role(server: Server) {
     let url = url_of_app(&server);
     let (first, second) = (connect(&url), connect(&url));
     let lock = hold(&first, "job");
@@ -69,6 +111,11 @@ fn etcd_role_for_the_prefix_is_sufficient_and_necessary() {
     let _lock = waiter.lock();
     assert!(first.force_release("job").unwrap().is_some());
 
+    let error = error_of(&format!("{url}?prefix=other:"));
+    assert!(matches!(error, Error::Denied(_)), "{error}");
+
+    let read_only = "--user=root:unused role grant-permission locks --prefix=true read other:";
+    server.ctl(&Vec::from_iter(read_only.split(' ')));
     let error = error_of(&format!("{url}?prefix=other:"));
     assert!(matches!(error, Error::Denied(_)), "{error}");
 }
@@ -141,12 +188,11 @@ fn etcd_and_its_client_check_each_others_certificates() {
         let error = error_of(&url);
         assert!(error.to_string().contains("certificate"), "{url}: {error}");
     }
-    // The server may close the connection before its reason has arrived, so the text varies.
-    for url in [
-        trusting("ca"),
-        trusting("ca") + &identity("stranger"),
-        server.url(),
-    ] {
-        println!("{url}: {}", error_of(&url));
+    for url in [trusting("ca"), trusting("ca") + &identity("stranger")] {
+        let error = error_of(&url);
+        // The client waits only briefly for the reason.
+        assert_in_time!(matches!(error, Error::Denied(_)), "{url}: {error}");
+        assert!(error.to_string().contains("certificate"), "{url}: {error}");
     }
+    error_of(&server.url());
 }

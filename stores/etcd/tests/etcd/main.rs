@@ -3,8 +3,10 @@
 mod access;
 mod etcdctl;
 mod members;
+mod restore;
 mod storage;
 mod timers;
+mod watches;
 
 use tenure_blocking::{BlockingLocks, BlockingRequest, Config, Error, open_with};
 use tenure_support::clients::{ENDLESS, LONG, SHORT, Waiter, crash, hold, is_refused};
@@ -30,6 +32,18 @@ fn watching(server: &Server, request: BlockingRequest) -> Waiter {
     let waiter = Waiter::start(request);
     wait_until("the waiter watches", || watches() > before);
     waiter
+}
+
+/// Returns the length in seconds and the number of keys of each lease.
+fn leases(server: &Server, flags: &[&str]) -> Vec<(u64, usize)> {
+    let ctl = |args: &[&str]| server.ctl(&[args, flags].concat());
+    let describe = |id| {
+        let text = ctl(&["lease", "timetolive", "--keys", id]);
+        let seconds = text.split_once("TTL(")?.1.split_once('s')?.0;
+        Some((seconds.parse().unwrap(), text.matches("lock:").count()))
+    };
+    let ids = ctl(&["lease", "list"]);
+    ids.lines().skip(1).filter_map(describe).collect()
 }
 
 fn keys(server: &Server, prefix: &str) -> Vec<String> {

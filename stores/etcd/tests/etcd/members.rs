@@ -129,3 +129,17 @@ fn second_etcd_member_is_reached_although_each_attempt_ends_before_its_turn() {
     let locks = open_with(&config, tenure_etcd::open).unwrap();
     wait_until("the client is connected", || locks.ready().is_ok());
 }
+
+#[test]
+fn etcd_is_reached_behind_one_name_whose_first_connections_stay_silent() {
+    let server = Server::start(&[]);
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let balancer = Proxy::start(silent.local_addr().unwrap()).unwrap();
+    let timeouts = "connect_timeout=5m&reply_timeout=5m";
+    let url = format!("etcd://app:secret@{}?{timeouts}", balancer.addr());
+    let client = thread::spawn(move || connect(&url));
+    wait_until("four attempts are open", || balancer.open() >= 4);
+    balancer.redirect(server.address);
+    wait_until("the client is connected", || client.is_finished());
+    assert!(!is_refused(&client.join().unwrap(), "job"));
+}

@@ -1,12 +1,13 @@
-//! Timers, for clients whose clocks differ from those of etcd.
+//! Timers and other leases, also for clients whose clocks differ from those of etcd.
 
 use std::time::Duration;
 
 use tenure_blocking::{BlockingLocks, Config, open_with};
+use tenure_support::assert_in_time;
 use tenure_support::servers::etcd::Server;
 use tenure_swap::SystemClock;
 
-use crate::{ENDLESS, LONG, SHORT, connect, crash, hold, is_refused, keys, wait_until};
+use crate::{ENDLESS, LONG, SHORT, connect, crash, hold, is_refused, keys, leases, wait_until};
 
 fn connect_with_clock(url: &str, clock: &SystemClock) -> BlockingLocks {
     let open = |runtime, config: &Config| {
@@ -47,4 +48,70 @@ fn short_lease_does_not_use_the_end_of_a_long_timer() {
     wait_until("etcd frees the lock", || {
         keys(&server, "lock:short/").is_empty()
     });
+}
+
+const DAY: Duration = Duration::from_secs(86_400);
+
+fn long_leases(server: &Server) -> usize {
+    let leases = leases(server, &[]).into_iter();
+    leases.filter(|(length, _)| *length > DAY.as_secs()).count()
+}
+
+#[test]
+fn renewals_and_new_processes_keep_a_fenced_record_on_one_lease() {
+    let (server, clock) = (Server::start(&[]), SystemClock::default());
+    for _ in 0..3 {
+        let request = connect_with_clock(&server.url(), &clock).lock("job");
+        let lock = request
+            .fenced()
+            .lease(ENDLESS)
+            .wait(LONG)
+            .acquire()
+            .unwrap();
+        for _ in 0..3 {
+            clock.skip(Duration::from_secs(2));
+            lock.renew_now().unwrap();
+        }
+        lock.release().unwrap();
+    }
+    // A grant that has timed out leaves a lease behind.
+    let count = long_leases(&server);
+    assert_in_time!(count == 1, "{count} leases");
+}
+
+/// For this client, etcd keeps its leases for days too long, as it does with daily elections.
+#[test]
+fn overdue_lease_is_revoked_only_if_all_records_have_left_it() {
+    let (server, clock) = (Server::start(&[]), SystemClock::default());
+    let run = |locks: &BlockingLocks, name| {
+        let lock = locks.lock(name).fenced().wait(LONG).acquire();
+        lock.unwrap().release().unwrap();
+    };
+    let overdue = || keys(&server, "lock:%timer:overdue:");
+    run(&connect(&server.url()), "stays");
+    let locks = connect_with_clock(&server.url(), &clock);
+    run(&locks, "moves");
+    let left = overdue().pop().unwrap();
+    clock.skip(DAY / 2);
+    run(&locks, "moves");
+    clock.skip(2 * DAY);
+    run(&locks, "new");
+    wait_until("the lease is revoked", || !overdue().contains(&left));
+    for record in ["lock:stays%record", "lock:moves%record"] {
+        assert_eq!(keys(&server, record), [record]);
+    }
+}
+
+#[test]
+fn holder_starts_its_next_timer_before_the_renewal() {
+    let (server, clock) = (Server::start(&[]), SystemClock::default());
+    let grants = || server.metric("etcd_debugging_lease_granted_total");
+    let request = connect_with_clock(&server.url(), &clock).lock("job");
+    let lock = request.lease(ENDLESS / 5).wait(LONG).acquire().unwrap();
+    // The timer runs 10 s longer than the lease.
+    clock.skip(Duration::from_secs(11));
+    wait_until("a second timer runs", || grants() >= Some(2.0));
+    assert_in_time!(keys(&server, "lock:%timer:").len() == 1);
+    lock.renew_now().unwrap();
+    assert_in_time!(keys(&server, "lock:%timer:").len() == 2 && grants() == Some(2.0));
 }

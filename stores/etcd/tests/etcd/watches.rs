@@ -1,0 +1,24 @@
+//! Many watches on one connection.
+
+use tenure_support::servers::etcd::Server;
+
+use crate::{LONG, connect, hold, wait_until};
+
+#[test]
+fn watches_share_one_stream_and_end_one_by_one() {
+    let server = Server::start(&["--max-concurrent-streams=8"]);
+    let count = |what| server.metric(&format!("etcd_debugging_mvcc_{what}_total"));
+    let locks = connect(&server.url());
+    let mut held = Vec::from_iter((0..20).map(|number| hold(&locks, &number.to_string())));
+    wait_until("one stream has all watches", || {
+        (count("watcher"), count("watch_stream")) == (Some(40.0), Some(1.0))
+    });
+    let last = held.pop().unwrap();
+    for lock in held {
+        lock.renew_now().unwrap();
+        lock.release().unwrap();
+    }
+    wait_until("one lock is watched", || count("watcher") == Some(2.0));
+    connect(&server.url()).force_release("19").unwrap();
+    assert!(last.lost_timeout(LONG).is_some());
+}
