@@ -50,6 +50,7 @@ pub struct Config {
     wait_after_restart: Option<Duration>,
     keep_place_for: Option<Duration>,
     max_silence: Option<Duration>,
+    check_every: Option<Duration>,
     label: Option<String>,
     /// The settings for a Redis or Valkey server. Other stores use some of these settings too, such as the timeouts. The field
     /// `redis.names` is filled in only when a client is created, from `prefix` and `label`.
@@ -114,6 +115,7 @@ impl Config {
     /// | `wait_after_restart` | `30s`, `10m` | [`wait_after_restart`](Config::wait_after_restart) | Redis, Valkey |
     /// | `mode` | `session` | locks belong to a database session, and their names have no prefix unless you set one | databases |
     /// | `keep_place_for` | `30s`, `60m` | [`keep_place_for`](Config::keep_place_for) | databases |
+    /// | `check_every` | `2s` | [`check_every`](Config::check_every) | databases |
     /// | `max_silence` | `25s` | [`max_silence`](Config::max_silence) | SQL Server, Oracle |
     /// | `schema` | `jobs` | the schema of the tables | PostgreSQL |
     /// | `numeric_ids` | `true` | a session lock whose name is a number has that number as its id | PostgreSQL |
@@ -189,6 +191,7 @@ impl Config {
             config.plain_keys = true;
             config.keep_place_for = settings.duration("keep_place_for")?;
             config.max_silence = settings.duration("max_silence")?;
+            config.check_every = settings.duration("check_every")?;
         }
         if config.store_kind() == kinds::KUBERNETES {
             // The name of a Lease cannot contain a colon, and other programs find a Lease by its name.
@@ -243,6 +246,7 @@ impl Config {
             wait_after_restart: None,
             keep_place_for: None,
             max_silence: None,
+            check_every: None,
             label: None,
             sentinel_login: redis.connection.clone(),
             redis,
@@ -413,6 +417,18 @@ impl Config {
         self
     }
 
+    /// Sets how often a client with session locks asks whether its session is alive. Default: 50 ms
+    /// on MySQL, MariaDB and SQL Server, 100 ms on Oracle, and 500 ms on PostgreSQL.
+    ///
+    /// A longer time saves statements. But another client can then have a lock for that long before
+    /// its holder knows of the loss. Renewals check the session too.
+    ///
+    /// The time counts as at least 25 ms and at most a day. It has no effect on leases.
+    pub fn check_every(mut self, interval: Duration) -> Config {
+        self.check_every = Some(interval);
+        self
+    }
+
     pub(crate) fn session_timing(&self) -> SessionTiming {
         let clamp = |time: Duration| time.clamp(MIN_TIMEOUT, MAX_SESSION_TIME);
         SessionTiming {
@@ -420,6 +436,7 @@ impl Config {
             max_silence: self.max_silence.map_or(DEFAULT_MAX_SILENCE, clamp),
             reply_timeout: self.redis.reply_timeout,
             keep_place_for: self.keep_place_for.map(clamp),
+            check_every: self.check_every.map(clamp),
         }
     }
 

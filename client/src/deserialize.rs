@@ -50,7 +50,7 @@ fields! {
         prefix: Value<String>, label: Value<String>, client_name: Value<String>, share_table: Value<String>,
         connect_timeout: Value<Duration>, reply_timeout: Value<Duration>, max_reconnect_delay: Value<Duration>,
         max_poll_interval: Value<Duration>, wait_after_restart: Value<Duration>, defaults_for_locks: Value<LockOptions>,
-        keep_place_for: Value<Duration>, max_silence: Value<Duration>,
+        keep_place_for: Value<Duration>, max_silence: Value<Duration>, check_every: Value<Duration>,
     }
     flags { plain_keys, polling_only, no_table_creation, no_server_checks, strict_server, }
 }

@@ -460,6 +460,32 @@ fn limits_of_a_wait_follow_from_the_settings_however_long_it_has_lasted() {
     }
 }
 
+#[test]
+fn check_every_sets_how_often_the_server_is_asked() {
+    for (url, interval_ms, checks) in [
+        ("mysql://h/d?mode=session", 500, 3),
+        ("mysql://h/d?mode=session&check_every=100ms", 100, 15),
+        ("postgres://h/d?mode=session&check_every=1s", 500, 2),
+        ("sqlserver://u:p@h/d?check_every=10s", 500, 1),
+        ("oracle://u:p@h/d?check_every=10s", 500, 1),
+    ] {
+        let (server, config) = (Server::new(), Config::from_url(url).unwrap());
+        let engine = SessionLocks::with_config(FakeSession::new(&server), &config);
+        let mut process = Process::with_engine(&server, engine);
+        let held = process.acquire("a");
+        let interval = process.engine.polling_settings().interval_while_held;
+        assert_eq!(interval, interval_ms * MILLISECOND);
+        for _ in 0..1_500 / interval_ms {
+            server.advance(interval);
+            process.check_changes();
+        }
+        assert_eq!(server.state().statements_executed, 1 + checks, "{url}");
+        server.kill(1);
+        process.advance(LEASE / 5);
+        assert!(!process.holds(held));
+    }
+}
+
 /// Returns a process that has one lock in session 2, and one in session 3.
 fn process_with_two_sessions(server: &Server) -> (Process, [LeaseId; 2]) {
     let (mut process, first, grant) = process_in_queue(server);

@@ -500,15 +500,17 @@ impl<S: Session> OneSession<S> {
 
     /// Releases the locks whose leases have ended, and those that were granted to a wait for a key that is no longer awaited. Checks that
     /// the session is alive. Returns the keys in `polled` that are free, and the keys whose locks the session has lost.
+    /// After a reply, the session counts as alive for `pause`.
     pub(super) fn check(
         &mut self,
         polled: &[Bytes],
         is_awaited: impl Fn(&[u8]) -> bool,
+        pause: Duration,
         timeout: Duration,
     ) -> Result<Vec<Bytes>, StoreError> {
         let mut free = Vec::new();
         if self.is_open() {
-            match self.unlock_and_poll(polled, is_awaited, timeout) {
+            match self.unlock_and_poll(polled, is_awaited, pause, timeout) {
                 Ok(keys) => free = keys,
                 Err(error) => _ = self.handle_error(error),
             }
@@ -524,6 +526,7 @@ impl<S: Session> OneSession<S> {
         &mut self,
         polled: &[Bytes],
         is_awaited: impl Fn(&[u8]) -> bool,
+        pause: Duration,
         timeout: Duration,
     ) -> Result<Vec<Bytes>, StoreError> {
         let now = self.session.now();
@@ -553,6 +556,7 @@ impl<S: Session> OneSession<S> {
         let names = polled.iter().map(|key| self.session.name(key));
         let names: Vec<S::Name> = names.chain(held.clone()).collect();
         let owners = self.session.owners(&names, timeout)?;
+        self.proven_until = self.proven_until.max(now + pause);
         let lost = held.filter(|_| owners.last() != Some(&Owner::ThisSession));
         let lost = lost.and_then(|name| self.locked.remove(&name));
         let free = zip(polled, owners).filter(|(_, owner)| *owner == Owner::Nobody);

@@ -317,12 +317,13 @@ impl<S: Session> SessionLocks<S> {
             false => Some(self.main_session(timeout)?),
         };
         let timeouts = self.statement_timeouts(timeout);
+        let pause = self.timing.pause_after_check(S::CHECK_INTERVAL);
         let is_awaited = |key: &[u8]| self.awaited.contains_key(key);
         let sessions = zip(&mut self.sessions, timeouts).enumerate();
         let checks = sessions.filter_map(|(at, (session, timeout))| {
             let polled = if main == Some(at) { &polled[..] } else { &[] };
             let has_work = session.needs_check() || !polled.is_empty();
-            has_work.then_some(move || (at, session.check(polled, is_awaited, timeout)))
+            has_work.then_some(move || (at, session.check(polled, is_awaited, pause, timeout)))
         });
         let mut results: HashMap<_, _> = side_by_side(checks.collect()).into_iter().collect();
         for at in (0..self.sessions.len()).rev() {
@@ -472,14 +473,16 @@ impl<S: Session> Engine for SessionLocks<S> {
     fn polling_settings(&self) -> PollingSettings {
         let mut settings = PollingSettings {
             reports_all_changed_keys: true,
-            interval_while_held: S::CHECK_INTERVAL,
+            interval_while_held: self.timing.check_interval(S::CHECK_INTERVAL),
             poll_while_idle: self.sessions.len() > 1
                 || !self.waits.is_empty()
                 || self.sessions.iter().any(OneSession::needs_check),
             ..PollingSettings::default()
         };
         if !self.waits.is_empty() && self.awaited.keys().all(|key| self.is_in_queue(key)) {
-            settings.interval_while_waiting = S::CHECK_INTERVAL;
+            settings.interval_while_waiting = settings
+                .interval_while_waiting
+                .max(settings.interval_while_held);
         }
         settings
     }

@@ -15,6 +15,7 @@ pub struct SessionTiming {
     pub max_silence: Duration,
     pub(crate) reply_timeout: Duration,
     pub(crate) keep_place_for: Option<Duration>,
+    pub(crate) check_every: Option<Duration>,
 }
 
 /// How a wait in the server's queue has ended.
@@ -43,6 +44,18 @@ impl WaitEnd {
 }
 
 impl SessionTiming {
+    /// Returns how often the engine looks at its sessions. This is at least as often as the store's
+    /// `default`, because the engine also releases expired locks then.
+    pub(super) fn check_interval(&self, default: Duration) -> Duration {
+        self.check_every.unwrap_or(default).min(default)
+    }
+
+    /// Returns for how long after a successful check the following ones ask the server nothing.
+    pub(super) fn pause_after_check(&self, default: Duration) -> Duration {
+        let longer = self.check_every.filter(|interval| *interval > default);
+        longer.unwrap_or_default()
+    }
+
     /// Returns the limit of the next wait. `default` is the limit that the store prefers.
     pub(super) fn wait_limit(&self, default: Duration, time_left: Duration) -> Duration {
         self.keep_place_for.unwrap_or(default).min(time_left)

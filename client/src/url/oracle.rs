@@ -26,7 +26,7 @@ const TABLES: &[Table] = &[COMMON, TIMEOUTS, ORACLE_ONLY, POOLS];
 
 /// The keys of URLs, Easy Connect, descriptors and ADO.NET.
 const ORACLE_ONLY: Table = &[
-    ("mode keep_place_for max_silence", Own),
+    ("mode keep_place_for check_every max_silence", Own),
     ("user username user_id uid", Sets("user")),
     ("password pwd", Sets("password")),
     ("data_source dsn", Sets("data_source")),

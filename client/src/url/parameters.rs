@@ -192,7 +192,7 @@ const REDIS_ONLY: Table = &[
 ];
 
 const DATABASES: Table = &[
-    ("mode keep_place_for", Own),
+    ("mode keep_place_for check_every", Own),
     ("user username user_id uid", Sets("user")),
     ("password pwd psw", Sets("password")),
     ("dbname database db initial_catalog", Sets("database")),

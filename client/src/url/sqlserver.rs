@@ -18,7 +18,7 @@ const DEFAULT_PORT: u16 = 1433;
 const TABLES: &[Table] = &[COMMON, TIMEOUTS, SQLSERVER_ONLY, TLS, POOLS];
 
 const SQLSERVER_ONLY: Table = &[
-    ("mode keep_place_for max_silence", Own),
+    ("mode keep_place_for check_every max_silence", Own),
     ("user username user_id uid", Sets("user")),
     ("password pwd", Sets("password")),
     ("database database_name initial_catalog", Sets("database")),
