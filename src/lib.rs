@@ -111,6 +111,7 @@ pub use tenure_client::{
     RequestAll, Risk, RunError, ServerError, ServerInfo, ServerKind, StoreFault, StoreInfo,
     TryAcquire, UnsuitableServer, Wait, WaitLost, Warning, engine, fence, once,
 };
+pub use tenure_client::{HoldTimer, TransactionLockOptions};
 #[doc(inline)]
 #[cfg(feature = "etcd")]
 pub use tenure_etcd as etcd;

@@ -12,6 +12,7 @@ use crate::config::Config;
 pub use crate::engine::session_timing::SessionTiming;
 pub use crate::engine::virtual_time::open_in_virtual_time;
 use crate::runtime::traits::Endpoint;
+pub use crate::transaction::TransactionRequest;
 pub use crate::url::tls_mode::TlsMode;
 use crate::url::topology::Topology;
 use crate::url::{DatabaseUrl, StoreLocation};

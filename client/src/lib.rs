@@ -74,6 +74,7 @@ pub mod telemetry;
 #[cfg(feature = "tls")]
 mod tls;
 mod token;
+mod transaction;
 mod url;
 
 pub use api::drain::Drained;
@@ -107,6 +108,7 @@ pub use tenure_core::resp::ProtocolError;
 #[cfg(feature = "tls")]
 pub use tls::Tls;
 pub use token::OwnerToken;
+pub use transaction::{HoldTimer, TransactionLockOptions};
 pub use url::DatabaseUrl;
 
 #[doc(hidden)]

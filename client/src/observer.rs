@@ -2,6 +2,7 @@
 
 use std::any::Any;
 use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -106,6 +107,26 @@ pub(crate) struct LockDetails {
     pub(crate) has_time_limit: AtomicBool,
 }
 
+impl LockDetails {
+    /// Calls [`Observer::request_started`] on each observer, and keeps the results.
+    pub(crate) fn report_start(&mut self, name: &[u8], observers: &[Arc<dyn Observer>]) {
+        call_each(observers, |observer| {
+            let context = observer.request_started(&ObservedLock {
+                name,
+                details: self,
+            });
+            self.contexts.extend(context);
+        });
+    }
+}
+
+/// Calls each observer, and catches any panic.
+pub(crate) fn call_each(observers: &[Arc<dyn Observer>], mut call: impl FnMut(&dyn Observer)) {
+    for observer in observers {
+        let _ = catch_unwind(AssertUnwindSafe(|| call(&**observer)));
+    }
+}
+
 impl<'a> ObservedLock<'a> {
     /// The name of the lock. Do not use the name as a metric label: with names such as `order:42`, there would be a new time series for
     /// every order.
@@ -119,6 +140,7 @@ impl<'a> ObservedLock<'a> {
     }
 
     /// The kind of store: `redis` (also for Valkey), `sqlite`, `postgres`, `mysql` (also for MariaDB) or `memory`.
+    /// For a [transaction lock](crate::TransactionLockOptions), it ends in `_transaction`.
     pub fn store(&self) -> &'static str {
         self.details.store
     }
@@ -254,6 +276,7 @@ pub enum Event<'a> {
         held: Duration,
     },
     /// A [`Lock`](crate::Lock) was dropped, so the client releases the lock in the background.
+    /// A [`HoldTimer`](crate::HoldTimer) reports this event too.
     #[non_exhaustive]
     Dropped {
         /// The lock.

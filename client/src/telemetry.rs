@@ -34,6 +34,8 @@
 //! | `tenure.once.outcome` | `once.calls` | `ran`, `replayed`, `not_stored` (the work ran, and may run again), `failed` |
 //! | `tenure.lock.loss.cause` | `losses` | `expired`, `max_hold`, `time_limit`, `replaced`, `gone`, `forced`, `closed`, `clock_went_back`, `other` |
 //!
+//! For a [transaction lock](crate::TransactionLockOptions), `tenure.store` ends in `_transaction`.
+//!
 //! In Prometheus, the names of the labels have `_` instead of `.`.
 
 #[cfg(any(feature = "metrics", feature = "opentelemetry"))]

@@ -10,8 +10,9 @@ use metrics_exporter_prometheus::PrometheusBuilder;
 use opentelemetry::metrics::MeterProvider as _;
 use opentelemetry_sdk::metrics::SdkMeterProvider;
 use prometheus::{Registry, TextEncoder};
+use tenure_client::internal::TransactionRequest;
 use tenure_client::runtime::connect_with;
-use tenure_client::{Config, telemetry};
+use tenure_client::{Config, TransactionLockOptions, telemetry};
 use tenure_tokio::TokioRuntime;
 use tokio::io::DuplexStream;
 use tracing::{Instrument as _, Subscriber, info_span};
@@ -252,4 +253,60 @@ async fn an_outage_is_one_warning_and_shows_in_the_gauge() {
     let count = |level| records.iter().filter(|record| record.0 == level).count();
     assert!(count("WARN") == 1 && count("DEBUG") > 10, "{records:?}");
     assert_eq!(*gauge.0.lock().unwrap(), [0]);
+}
+
+#[test]
+fn each_request_for_a_transaction_lock_is_counted_once() {
+    let recorder = PrometheusBuilder::new().build_recorder();
+    let _recorder = metrics::set_default_local_recorder(&recorder);
+    let assert_metric = |name: &str, more: &str, value: u8| {
+        let labels = r#"tenure_store="sqlite_transaction",tenure_lock_name="order""#;
+        let (line, text) = (
+            format!("tenure_lock_{name}{{{labels}{more}}} {value}\n"),
+            recorder.handle().render(),
+        );
+        assert!(text.contains(&line), "{line} in {text}");
+    };
+    let start = |wait: Duration| {
+        let options = TransactionLockOptions::new()
+            .wait(wait)
+            .metric_name("order");
+        TransactionRequest::start(
+            "sqlite_transaction",
+            b"order:1",
+            &options.observe(telemetry::Metrics),
+        )
+    };
+    let [granted, refused, failed] = [Ok(true), Ok(false), Err("deadlock")];
+    let mut patient = start(Duration::MAX);
+    assert!(patient.next_wait_ms() < 32_767_000 && patient.handle(refused).unwrap().is_none());
+    assert_metric("pending", "", 1);
+    let timer = patient.handle(granted);
+    assert_metric("active", "", 1);
+    drop((timer, patient, start(Duration::MAX)));
+    for wait in [Duration::ZERO, Duration::from_micros(10)] {
+        let mut request = start(wait);
+        while request.handle(refused).unwrap().is_none() {}
+    }
+    start(Duration::MAX).handle(failed).unwrap_err();
+    for outcome in [
+        "acquired",
+        "cancelled",
+        "held",
+        "timed_out",
+        r#"failed",error_type="unavailable"#,
+    ] {
+        assert_metric(
+            "acquire_duration_seconds_count",
+            &format!(r#",tenure_lock_outcome="{outcome}""#),
+            1,
+        );
+    }
+    assert_metric(
+        "hold_duration_seconds_count",
+        r#",tenure_lock_outcome="released""#,
+        1,
+    );
+    assert_metric("pending", "", 0);
+    assert_metric("active", "", 0);
 }

@@ -1,6 +1,5 @@
 //! Events for the observers. The client queues events while its mutex is locked, and delivers them after it has unlocked the mutex.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +10,7 @@ use tenure_core::time::Tick;
 
 use crate::clock_comparison::ClockStep;
 use crate::error::{Error, Lost};
-use crate::observer::{Event, LockDetails, ObservedLock, Observer};
+use crate::observer::{Event, LockDetails, ObservedLock, Observer, call_each};
 use crate::once::outcome::Origin;
 use crate::shared_state::lock_state::LockState;
 
@@ -48,14 +47,7 @@ pub(crate) fn report_request_start(
     mut details: LockDetails,
     lock_state: &LockState,
 ) {
-    for observer in observers {
-        let lock = ObservedLock {
-            name: lock_state.name(),
-            details: &details,
-        };
-        let context = catch_unwind(AssertUnwindSafe(|| observer.request_started(&lock)));
-        details.contexts.extend(context.unwrap_or_default());
-    }
+    details.report_start(lock_state.name(), observers);
     lock_state.set_details(details);
 }
 
@@ -63,15 +55,12 @@ impl ObserverEvent {
     /// Delivers the event to each observer, and catches any panic. An uncaught panic would stop the driver, or abort the process if the
     /// thread is already panicking. Rust still prints the panic message.
     pub(crate) fn notify(&self, observers: &[Arc<dyn Observer>], store: &'static str) {
-        let call_each = |call: &dyn Fn(&dyn Observer)| {
-            for observer in observers {
-                let _ = catch_unwind(AssertUnwindSafe(|| call(&**observer)));
-            }
-        };
         let details;
         let event = match self {
             &ObserverEvent::ConnectionCount(change) => {
-                return call_each(&|observer| observer.connections_changed(store, change));
+                return call_each(observers, |observer| {
+                    observer.connections_changed(store, change)
+                });
             }
             &ObserverEvent::Connection {
                 ref event,
@@ -99,7 +88,7 @@ impl ObserverEvent {
                 change.to_event(ObservedLock { name, details }, *duration)
             }
         };
-        call_each(&|observer| observer.event(&event));
+        call_each(observers, |observer| observer.event(&event));
     }
 }
 

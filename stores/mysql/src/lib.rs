@@ -93,6 +93,7 @@ mod fair;
 mod key_row;
 mod link;
 mod long_key;
+pub mod named_lock;
 mod plain;
 mod reply;
 mod results;

@@ -63,7 +63,16 @@ pub(crate) struct SessionLockName {
 }
 
 impl SessionLockName {
-    fn literal(&self) -> String {
+    pub(crate) fn new(key: &[u8], ignores_case: bool) -> SessionLockName {
+        let mut text = lock_name(key);
+        // MySQL refuses characters such as emojis.
+        if ignores_case && text.contains(|char| char > '\u{ffff}') {
+            text = hash(key);
+        }
+        SessionLockName { text, ignores_case }
+    }
+
+    pub(crate) fn literal(&self) -> String {
         format!("_utf8mb4 {}", Hex(self.text.as_bytes()))
     }
 
@@ -186,12 +195,7 @@ impl Session for MySqlSession {
     }
 
     fn name(&self, key: &[u8]) -> SessionLockName {
-        let (mut text, ignores_case) = (lock_name(key), self.ignores_case);
-        // MySQL refuses characters such as emojis.
-        if ignores_case && text.contains(|char| char > '\u{ffff}') {
-            text = hash(key);
-        }
-        SessionLockName { text, ignores_case }
+        SessionLockName::new(key, self.ignores_case)
     }
 
     fn set_idle_timeout(&mut self, timeout: Option<Duration>) {

@@ -32,12 +32,14 @@
 //! # Cancellation
 //!
 //! If the future of [`lock`] is dropped, the server continues to wait, and the transaction may still get the lock. Roll it back. The server
-//! gives up after `innodb_lock_wait_timeout`, 50 s by default.
+//! gives up after `innodb_lock_wait_timeout`, 50 s by default. To set another limit, use [`lock_with`].
 
 use mysql_async::prelude::Queryable;
 use mysql_async::{Error, Transaction};
 use sha2::{Digest as _, Sha256};
+use tenure_client::internal::TransactionRequest;
 use tenure_client::once::{InTransaction, Keep, Once, Value};
+use tenure_client::{Attempt, HoldTimer, TransactionLockOptions};
 
 use crate::cluster::{Cluster, FIND_CLUSTER};
 use crate::results::in_transaction::{claim_sql, store_sql, undo_sql};
@@ -47,6 +49,12 @@ use crate::{connection, warning};
 /// Fails outside a transaction. After a deadlock, the server has ended the transaction, and a row lock would end with its own statement.
 pub(crate) const CHECK_TRANSACTION: &str =
     "savepoint tenure_open_transaction; release savepoint tenure_open_transaction";
+/// The kind of store that observers see.
+const STORE: &str = "mysql_transaction";
+/// The errors of `innodb_lock_wait_timeout`, `max_statement_time` and `max_execution_time`.
+const TIMEOUTS: [u16; 3] = [1205, 1969, 3024];
+/// Fails if a timeout has rolled the transaction back.
+const END_WAIT: &str = "release savepoint tenure_wait";
 /// The number of rows in the table.
 const SLOTS: u16 = 16_384;
 
@@ -71,6 +79,45 @@ pub async fn try_lock(
     warn_of_cluster(transaction).await?;
     let row: Option<u16> = transaction.query_first(try_lock_sql(name)).await?;
     Ok(row.is_some())
+}
+
+/// Locks a name like [`lock`], with a time limit and observers. After the limit, it returns
+/// [`Attempt::Held`], and the transaction can continue.
+///
+/// Needs MySQL 8 or MariaDB 10.6. The wait can be longer than `innodb_lock_wait_timeout`.
+///
+/// # Errors
+/// See [`lock`].
+pub async fn lock_with(
+    transaction: &mut Transaction<'_>,
+    name: impl AsRef<[u8]>,
+    options: &TransactionLockOptions,
+) -> Result<Attempt<HoldTimer>, Error> {
+    let mut call = TransactionRequest::start(STORE, name.as_ref(), options);
+    loop {
+        let locked = lock_within(transaction, name.as_ref(), call.next_wait_ms()).await;
+        if let Some(attempt) = call.handle(locked)? {
+            return Ok(attempt);
+        }
+    }
+}
+
+async fn lock_within(
+    transaction: &mut Transaction<'_>,
+    name: &[u8],
+    wait_ms: u32,
+) -> Result<bool, Error> {
+    let is_locked = try_lock(transaction, name).await?;
+    if is_locked || wait_ms == 0 {
+        return Ok(is_locked);
+    }
+    match execute(transaction, wait_sql(name, wait_ms)).await {
+        Err(Error::Server(error)) if TIMEOUTS.contains(&error.code) => {}
+        result => return result.map(|_| true),
+    }
+    execute(transaction, END_WAIT.to_owned()).await?;
+    // The server can grant the lock while it ends the statement.
+    try_lock(transaction, name).await
 }
 
 /// Runs `work` in this transaction, unless it has already succeeded under this name. Stores its result for `keep`, and returns it to every
@@ -162,6 +209,18 @@ fn lock_sql(name: impl AsRef<[u8]>) -> String {
     )
 }
 
+/// Returns the statements that wait for the row of a name. They change no setting of the session,
+/// because a cancelled call could not restore it. Each server ignores the comment for the other.
+fn wait_sql(name: &[u8], wait_ms: u32) -> String {
+    let (slot, lock, seconds) = (slot(name), lock_sql(name), f64::from(wait_ms) / 1e3);
+    format!(
+        "savepoint tenure_wait;
+        /*M! set statement max_statement_time = {seconds}, innodb_lock_wait_timeout = 86400 for */
+        select /*+ max_execution_time({wait_ms}) */ '' from tenure_transactions
+        where slot = {slot} for update; {lock}; {END_WAIT}"
+    )
+}
+
 fn try_lock_sql(name: impl AsRef<[u8]>) -> String {
     let slot = slot(name);
     format!(
@@ -189,11 +248,15 @@ fn slot(name: impl AsRef<[u8]>) -> u16 {
 /// ```
 #[cfg(feature = "sqlx")]
 pub mod sqlx {
+    use ::sqlx::mysql::MySqlDatabaseError;
     use ::sqlx::{AssertSqlSafe, Error, Executor as _, MySql, Row as _, Transaction};
+    use tenure_client::internal::TransactionRequest;
     use tenure_client::once::{InTransaction, Keep, Once, Value};
+    use tenure_client::{Attempt, HoldTimer, TransactionLockOptions};
 
     use super::{
-        Cluster, FIND_CLUSTER, claim_sql, lock_sql, store_sql, try_lock_sql, undo_sql, warning,
+        Cluster, END_WAIT, FIND_CLUSTER, STORE, TIMEOUTS, claim_sql, lock_sql, store_sql,
+        try_lock_sql, undo_sql, wait_sql, warning,
     };
 
     /// Locks a name until the transaction ends: see [`lock`](super::lock).
@@ -220,6 +283,46 @@ pub mod sqlx {
         warn_of_cluster(transaction).await?;
         let rows = transaction.fetch_all(AssertSqlSafe(try_lock_sql(name)));
         Ok(!rows.await?.is_empty())
+    }
+
+    /// Locks a name with a time limit and observers: see [`lock_with`](super::lock_with).
+    ///
+    /// # Errors
+    /// See [`lock`].
+    pub async fn lock_with(
+        transaction: &mut Transaction<'_, MySql>,
+        name: impl AsRef<[u8]>,
+        options: &TransactionLockOptions,
+    ) -> Result<Attempt<HoldTimer>, Error> {
+        let mut call = TransactionRequest::start(STORE, name.as_ref(), options);
+        loop {
+            let locked = lock_within(transaction, name.as_ref(), call.next_wait_ms()).await;
+            if let Some(attempt) = call.handle(locked)? {
+                return Ok(attempt);
+            }
+        }
+    }
+
+    async fn lock_within(
+        transaction: &mut Transaction<'_, MySql>,
+        name: &[u8],
+        wait_ms: u32,
+    ) -> Result<bool, Error> {
+        let is_locked = try_lock(transaction, name).await?;
+        if is_locked || wait_ms == 0 {
+            return Ok(is_locked);
+        }
+        match execute(transaction, wait_sql(name, wait_ms)).await {
+            Err(Error::Database(error)) if error.try_downcast_ref().is_some_and(is_timeout) => {}
+            result => return result.map(|_| true),
+        }
+        execute(transaction, END_WAIT.to_owned()).await?;
+        // The server can grant the lock while it ends the statement.
+        try_lock(transaction, name).await
+    }
+
+    fn is_timeout(error: &MySqlDatabaseError) -> bool {
+        TIMEOUTS.contains(&error.number())
     }
 
     /// Runs `work` exactly once, together with this transaction: see [`once`](super::once).

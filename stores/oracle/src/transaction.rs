@@ -17,9 +17,12 @@
 //!
 //! # Timeouts
 //!
-//! To limit a wait, use [`Connection::set_call_timeout`]. The server may grant the lock as the call times out, so roll back afterwards.
+//! To limit a wait, use [`lock_with`]. If [`Connection::set_call_timeout`] ends a wait instead, the
+//! server may still grant the lock, so roll back afterwards.
 
 use oracledb::{Connection, DB_TYPE_NUMBER, Error};
+use tenure_client::internal::TransactionRequest;
+use tenure_client::{Attempt, HoldTimer, TransactionLockOptions};
 
 use crate::name::CharacterSet;
 use crate::statements::TIMEOUT;
@@ -51,6 +54,28 @@ pub fn lock(connection: &Connection, name: impl AsRef<[u8]>) -> Result<(), Error
 /// The error of the statement.
 pub fn try_lock(connection: &Connection, name: impl AsRef<[u8]>) -> Result<bool, Error> {
     request(connection, name.as_ref(), 0)
+}
+
+/// Locks a name like [`lock`], with a time limit and observers. After the limit, it returns
+/// [`Attempt::Held`], and the transaction can continue.
+///
+/// The limit is rounded up to whole seconds.
+///
+/// # Errors
+/// See [`lock`].
+pub fn lock_with(
+    connection: &Connection,
+    name: impl AsRef<[u8]>,
+    options: &TransactionLockOptions,
+) -> Result<Attempt<HoldTimer>, Error> {
+    let mut call = TransactionRequest::start("oracle_transaction", name.as_ref(), options);
+    loop {
+        let seconds = call.next_wait_ms().div_ceil(1_000) as u16;
+        let locked = request(connection, name.as_ref(), seconds);
+        if let Some(attempt) = call.handle(locked)? {
+            return Ok(attempt);
+        }
+    }
 }
 
 fn request(connection: &Connection, key: &[u8], seconds: u16) -> Result<bool, Error> {

@@ -21,9 +21,11 @@
 //! # Cancellation
 //!
 //! If the future of [`lock`] is dropped, the server continues to wait, and the transaction may still get the lock. Roll it back. To limit
-//! the wait, set `lock_timeout` in the transaction.
+//! the wait, use [`lock_with`].
 
+use tenure_client::internal::TransactionRequest;
 use tenure_client::once::{InTransaction, Keep, Once, Value};
+use tenure_client::{Attempt, HoldTimer, TransactionLockOptions};
 use tokio_postgres::types::Type;
 use tokio_postgres::{Error, SimpleQueryMessage, Transaction};
 
@@ -31,6 +33,8 @@ use crate::message::hex;
 use crate::results::in_transaction::{claim_sql, store_sql, undo_sql};
 use crate::session::lock_id;
 
+/// The kind of store that observers see.
+const STORE: &str = "postgres_transaction";
 const LOCK: &str = "select pg_advisory_xact_lock($1)";
 const TRY_LOCK: &str = "select pg_try_advisory_xact_lock($1)";
 
@@ -71,6 +75,47 @@ pub async fn try_lock_by_id(transaction: &Transaction<'_>, id: i64) -> Result<bo
         .query_typed(TRY_LOCK, &[(&id, Type::INT8)])
         .await?;
     Ok(rows.first().is_some_and(|row| row.get(0)))
+}
+
+/// Locks a name like [`lock`], with a time limit and observers. After the limit, it returns
+/// [`Attempt::Held`], and the transaction can continue.
+///
+/// The wait uses PL/pgSQL. It ignores `lock_timeout`, but `statement_timeout` applies.
+///
+/// # Errors
+/// See [`lock`].
+pub async fn lock_with(
+    transaction: &Transaction<'_>,
+    name: impl AsRef<[u8]>,
+    options: &TransactionLockOptions,
+) -> Result<Attempt<HoldTimer>, Error> {
+    let mut call = TransactionRequest::start(STORE, name.as_ref(), options);
+    loop {
+        let locked = lock_within(transaction, lock_id(name.as_ref()), call.next_wait_ms()).await;
+        if let Some(attempt) = call.handle(locked)? {
+            return Ok(attempt);
+        }
+    }
+}
+
+async fn lock_within(transaction: &Transaction<'_>, id: i64, wait_ms: u32) -> Result<bool, Error> {
+    let is_locked = try_lock_by_id(transaction, id).await?;
+    if is_locked || wait_ms == 0 {
+        return Ok(is_locked);
+    }
+    execute(transaction, wait_sql(id, wait_ms)).await?;
+    try_lock_by_id(transaction, id).await
+}
+
+/// Returns a statement that waits for a lock. Its timeout does not abort the transaction.
+fn wait_sql(id: i64, wait_ms: u32) -> String {
+    format!(
+        "do $$ declare own_timeout text := current_setting('lock_timeout'); begin
+        perform set_config('lock_timeout', '{wait_ms}', true);
+        perform pg_advisory_xact_lock('{id}'::int8);
+        perform set_config('lock_timeout', own_timeout, true);
+        exception when lock_not_available then null; end $$"
+    )
 }
 
 /// Runs `work` in this transaction, unless it has already succeeded under this name. Stores its result for `keep`, and returns it to every
@@ -164,9 +209,11 @@ pub mod sqlx {
     use ::sqlx::{
         AssertSqlSafe, Error, Executor as _, Postgres, Row as _, Transaction, query, query_scalar,
     };
+    use tenure_client::internal::TransactionRequest;
     use tenure_client::once::{InTransaction, Keep, Once, Value};
+    use tenure_client::{Attempt, HoldTimer, TransactionLockOptions};
 
-    use super::{LOCK, TRY_LOCK, claim_sql, hex, store_sql, undo_sql};
+    use super::{LOCK, STORE, TRY_LOCK, claim_sql, hex, store_sql, undo_sql, wait_sql};
     use crate::session::lock_id;
 
     /// Locks a name until the transaction ends: see [`lock`](super::lock).
@@ -214,6 +261,38 @@ pub mod sqlx {
     ) -> Result<bool, Error> {
         let locked = query_scalar(TRY_LOCK).bind(id).persistent(false);
         locked.fetch_one(&mut **transaction).await
+    }
+
+    /// Locks a name with a time limit and observers: see [`lock_with`](super::lock_with).
+    ///
+    /// # Errors
+    /// See [`lock`].
+    pub async fn lock_with(
+        transaction: &mut Transaction<'_, Postgres>,
+        name: impl AsRef<[u8]>,
+        options: &TransactionLockOptions,
+    ) -> Result<Attempt<HoldTimer>, Error> {
+        let mut call = TransactionRequest::start(STORE, name.as_ref(), options);
+        loop {
+            let locked =
+                lock_within(transaction, lock_id(name.as_ref()), call.next_wait_ms()).await;
+            if let Some(attempt) = call.handle(locked)? {
+                return Ok(attempt);
+            }
+        }
+    }
+
+    async fn lock_within(
+        transaction: &mut Transaction<'_, Postgres>,
+        id: i64,
+        wait_ms: u32,
+    ) -> Result<bool, Error> {
+        let is_locked = try_lock_by_id(transaction, id).await?;
+        if is_locked || wait_ms == 0 {
+            return Ok(is_locked);
+        }
+        execute(transaction, wait_sql(id, wait_ms)).await?;
+        try_lock_by_id(transaction, id).await
     }
 
     /// Runs `work` exactly once, together with this transaction: see [`once`](super::once).

@@ -54,6 +54,7 @@ mod forks;
 mod results;
 mod store;
 mod table;
+pub mod transaction;
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -63,6 +64,9 @@ use tenure_client::{Config, Error, Locks, Reason};
 
 use clock::Uptime;
 use store::{Sqlite, WallClock};
+
+/// The driver, in the version that [`transaction`] uses.
+pub use rusqlite;
 
 /// Creates locks that are stored in the file that `config` names. The caller must run the returned driver.
 ///

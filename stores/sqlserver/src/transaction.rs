@@ -26,6 +26,8 @@ use std::fmt;
 use std::time::Duration;
 
 use futures_util::{AsyncRead, AsyncWrite};
+use tenure_client::internal::TransactionRequest;
+use tenure_client::{Attempt, HoldTimer, TransactionLockOptions};
 use tiberius::Client;
 
 use crate::applock::{Status, lock_name};
@@ -95,6 +97,29 @@ where
     S: AsyncRead + AsyncWrite + Unpin + Send,
 {
     request(transaction, &lock_name(name), 0).await
+}
+
+/// Locks a name like [`lock`], with a time limit and observers. After the limit, it returns
+/// [`Attempt::Held`], and the transaction can continue.
+///
+/// # Errors
+/// See [`lock`].
+pub async fn lock_with<S>(
+    transaction: &mut Client<S>,
+    name: impl AsRef<[u8]>,
+    options: &TransactionLockOptions,
+) -> Result<Attempt<HoldTimer>, Error>
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send,
+{
+    let mut call = TransactionRequest::start("sqlserver_transaction", name.as_ref(), options);
+    loop {
+        let wait_ms = WAIT.as_millis().min(call.next_wait_ms().into()) as i32;
+        let locked = request(transaction, &lock_name(name.as_ref()), wait_ms).await;
+        if let Some(attempt) = call.handle(locked)? {
+            return Ok(attempt);
+        }
+    }
 }
 
 async fn request<S>(client: &mut Client<S>, name: &str, timeout_ms: i32) -> Result<bool, Error>

@@ -5,8 +5,9 @@ use std::time::{Duration, Instant};
 
 use mysql_async::prelude::Queryable as _;
 use mysql_async::{Conn, IsolationLevel, Transaction, TxOpts};
+use tenure_client::TransactionLockOptions;
 use tenure_client::once::{Keep, Origin, Period};
-use tenure_mysql::transaction;
+use tenure_mysql::{named_lock, transaction};
 use tenure_support::assert_in_time;
 use tenure_support::servers::mysql::{Server, on_both, on_shared};
 use tenure_support::wait_until;
@@ -334,4 +335,103 @@ fn once_works_in_a_spawned_task_with_sqlx(server: &Server) {
         [None, Some(1), Some(1)]
     );
     assert_eq!(server.sql("select cast(id as char) from effects"), ["1"]);
+}
+
+#[test]
+fn timeout_keeps_the_transaction_with_its_locks() {
+    let limit = Duration::from_millis(100);
+    let [short, long] = [limit, Duration::MAX].map(|it| TransactionLockOptions::new().wait(it));
+    on_shared(|server| {
+        prepare(server);
+        Runtime::new().unwrap().block_on(async {
+            let (mut ours, mut theirs) = (connect(server).await, connect(server).await);
+            let mut first = ours.start_transaction(TxOpts::default()).await.unwrap();
+            let mut second = theirs.start_transaction(TxOpts::default()).await.unwrap();
+            transaction::lock(&mut first, "a").await.unwrap();
+            transaction::lock(&mut second, "kept").await.unwrap();
+            let begun = Instant::now();
+            let attempt = transaction::lock_with(&mut second, "a", &short)
+                .await
+                .unwrap();
+            assert!(attempt.acquired().is_none() && begun.elapsed() >= limit);
+            assert_in_time!(begun.elapsed() < Duration::from_secs(20));
+            assert!(!transaction::try_lock(&mut first, "kept").await.unwrap());
+            // The wait outlasts the limit of the session.
+            second
+                .query_drop("set innodb_lock_wait_timeout = 1")
+                .await
+                .unwrap();
+            let waiting = transaction::lock_with(&mut second, "a", &long);
+            let (attempt, ended) =
+                tokio::join!(waiting, first.query_drop("do sleep(2.2); commit; begin"));
+            assert!(ended.and(attempt).unwrap().acquired().is_some());
+            assert!(!transaction::try_lock(&mut first, "a").await.unwrap());
+        });
+    });
+}
+
+#[test]
+fn named_lock_outlasts_a_commit_and_excludes_session_locks() {
+    let options = TransactionLockOptions::new().wait(Duration::ZERO);
+    on_shared(|server| {
+        let config = tenure_client::Config::from_url(&(server.url() + "&mode=session")).unwrap();
+        let sessions = tenure_blocking::open_with(&config, tenure_mysql::open).unwrap();
+        let runtime = Runtime::new().unwrap();
+        let mut ours = runtime.block_on(connect(server));
+        for name in ["named:ü */ '", "named:😀", &"named".repeat(20)] {
+            runtime.block_on(async {
+                let mut transaction = ours.start_transaction(TxOpts::default()).await.unwrap();
+                let attempt = named_lock::lock_with(&mut transaction, name, &options).await;
+                assert!(attempt.unwrap().acquired().is_some());
+                transaction.commit().await.unwrap();
+            });
+            assert!(sessions.try_acquire(name).unwrap().acquired().is_none());
+            for was_held in [true, false] {
+                assert_eq!(
+                    runtime
+                        .block_on(named_lock::unlock(&mut ours, name))
+                        .unwrap(),
+                    was_held
+                );
+            }
+            let _lock = sessions.acquire(name).unwrap();
+            let attempt = runtime.block_on(named_lock::lock_with(&mut ours, name, &options));
+            assert!(attempt.unwrap().acquired().is_none());
+        }
+    });
+}
+
+#[cfg(feature = "sqlx")]
+#[test]
+fn timeouts_work_in_a_spawned_task_with_both_drivers() {
+    use sqlx::{Connection as _, MySqlConnection};
+
+    on_shared(|server| {
+        prepare(server);
+        let (url, runtime) = (server.url(), Runtime::new().unwrap());
+        let mut theirs = runtime.block_on(connect(server));
+        let options = TransactionLockOptions::new().wait(Duration::from_millis(100));
+        let task = runtime.spawn(async move {
+            let mut theirs = theirs.start_transaction(TxOpts::default()).await.unwrap();
+            let _row = transaction::lock_with(&mut theirs, "sqlx:taken", &options)
+                .await
+                .unwrap();
+            let _named = named_lock::lock_with(&mut theirs, "sqlx:taken", &options)
+                .await
+                .unwrap();
+            let mut ours = MySqlConnection::connect(&url).await.unwrap();
+            let mut ours = ours.begin().await.unwrap();
+            for (name, is_free) in [("sqlx:taken", false), ("sqlx:free", true)] {
+                let row = transaction::sqlx::lock_with(&mut ours, name, &options).await;
+                assert_eq!(row.unwrap().acquired().is_some(), is_free);
+                let named = named_lock::sqlx::lock_with(&mut ours, name, &options).await;
+                assert_eq!(named.unwrap().acquired().is_some(), is_free);
+                assert_eq!(
+                    named_lock::sqlx::unlock(&mut ours, name).await.unwrap(),
+                    is_free
+                );
+            }
+        });
+        runtime.block_on(task).unwrap();
+    });
 }

@@ -1,9 +1,11 @@
 //! Transaction locks.
 
 use std::thread;
+use std::time::{Duration, Instant};
 
 use oracledb::Connection;
-use tenure_oracle::transaction::{lock, try_lock};
+use tenure_client::TransactionLockOptions;
+use tenure_oracle::transaction::{lock, lock_with, try_lock};
 use tenure_support::servers::oracle::Oracle;
 
 use crate::{connect, connect_driver, is_free};
@@ -63,4 +65,25 @@ fn lock_waits_and_a_deadlock_is_an_error() {
         matches!(&errors[..], [error] if error.to_string().contains("ORA-20060")),
         "{errors:?}"
     );
+}
+
+#[test]
+fn transaction_continues_after_a_timeout() {
+    let (server, name) = (Oracle::start(), "timeout");
+    let limit = Duration::from_millis(100);
+    let [short, long] = [limit, Duration::MAX].map(|it| TransactionLockOptions::new().wait(it));
+    let [first, second] = [(); 2].map(|()| connect_driver(&server));
+    lock(&first, name).unwrap();
+    let begun = Instant::now();
+    let attempt = lock_with(&second, name, &short).unwrap();
+    assert!(attempt.acquired().is_none() && begun.elapsed() >= limit);
+    assert!(!server.is_stand_in() || server.count("requests") == 2);
+    first.commit().unwrap();
+    assert!(
+        lock_with(&second, name, &long)
+            .unwrap()
+            .acquired()
+            .is_some()
+    );
+    assert!(!try_lock(&first, name).unwrap());
 }

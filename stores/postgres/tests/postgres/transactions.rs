@@ -1,8 +1,9 @@
 //! Locks that belong to a transaction of the caller.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tenure_blocking::Attempt;
+use tenure_client::TransactionLockOptions;
 use tenure_client::once::{Keep, Origin, Period};
 use tenure_postgres::{lock_id, transaction};
 use tenure_support::servers::postgres::{Database, Server};
@@ -65,6 +66,42 @@ fn lock_is_released_when_its_transaction_ends() {
         // The statement of the .NET library also finds the lock taken.
         let sql = format!("SELECT pg_try_advisory_xact_lock({});", lock_id("a"));
         assert_eq!(tokio::task::block_in_place(|| admin.run(&sql)), ["f"]);
+    });
+}
+
+#[test]
+fn timeout_keeps_the_transaction_with_its_locks_and_settings() {
+    let database = Server::shared().database();
+    let admin = database.session();
+    let limit = Duration::from_millis(100);
+    let [short, long] = [limit, Duration::MAX].map(|it| TransactionLockOptions::new().wait(it));
+    admin.run(&format!("select pg_advisory_lock({})", lock_id("a")));
+    let runtime = Runtime::new().unwrap();
+    let [mut ours, mut theirs] = [(); 2].map(|()| runtime.block_on(connect(&database)));
+    let [ours, theirs] =
+        [&mut ours, &mut theirs].map(|it| runtime.block_on(it.transaction()).unwrap());
+    runtime.block_on(async {
+        ours.batch_execute("set local lock_timeout = '77s'")
+            .await
+            .unwrap();
+        transaction::lock(&ours, "kept").await.unwrap();
+        let begun = Instant::now();
+        let attempt = transaction::lock_with(&ours, "a", &short).await.unwrap();
+        assert!(attempt.acquired().is_none() && begun.elapsed() >= limit);
+    });
+    std::thread::scope(|scope| {
+        let waiting = scope.spawn(|| runtime.block_on(transaction::lock_with(&ours, "a", &long)));
+        let waiters = "select count(*) from pg_stat_activity where pg_backend_pid() = any(pg_blocking_pids(pid))";
+        wait_until("it waits", || admin.number(waiters) == 1);
+        admin.run("select pg_advisory_unlock_all()");
+        assert!(waiting.join().unwrap().unwrap().acquired().is_some());
+    });
+    runtime.block_on(async {
+        let setting = ours.query_one("show lock_timeout", &[]).await.unwrap();
+        assert_eq!(setting.get::<_, &str>(0), "77s");
+        for name in ["a", "kept"] {
+            assert!(!transaction::try_lock(&theirs, name).await.unwrap());
+        }
     });
 }
 
@@ -273,4 +310,24 @@ fn once_works_in_a_spawned_task_with_sqlx() {
         [None, Some(1), Some(1)]
     );
     assert_eq!(admin.run("select id from effects"), ["1"]);
+}
+
+#[cfg(feature = "sqlx")]
+#[test]
+fn timeout_works_in_a_spawned_task_with_sqlx() {
+    use sqlx::{Connection as _, PgConnection};
+
+    let database = Server::shared().database();
+    let (admin, url, runtime) = (database.session(), database.url(), Runtime::new().unwrap());
+    admin.run(&format!("select pg_advisory_lock({})", lock_id("taken")));
+    let options = TransactionLockOptions::new().wait(Duration::from_millis(100));
+    let task = runtime.spawn(async move {
+        let mut connection = PgConnection::connect(&url).await.unwrap();
+        let mut ours = connection.begin().await.unwrap();
+        for name in ["taken", "free"] {
+            let attempt = transaction::sqlx::lock_with(&mut ours, name, &options).await;
+            assert_eq!(attempt.unwrap().acquired().is_some(), name == "free");
+        }
+    });
+    runtime.block_on(task).unwrap();
 }

@@ -1,10 +1,10 @@
 //! Transaction locks, and locks that other programs take with their own SQL.
 
 use std::pin::pin;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use tenure_client::{Attempt, Config};
-use tenure_sqlserver::transaction::{Error, lock, lock_keeping_place, try_lock};
+use tenure_client::{Attempt, Config, TransactionLockOptions};
+use tenure_sqlserver::transaction::{Error, lock, lock_keeping_place, lock_with, try_lock};
 use tenure_support::servers::sqlserver::SqlServer;
 use tenure_support::wait_until;
 use tenure_tokio::TokioRuntime;
@@ -162,4 +162,19 @@ async fn wait_is_repeated_after_a_timeout_but_an_error_is_no_grant() {
     server.fail_next_lock(-1, None);
     lock(&mut client, "a").await.unwrap();
     assert!(is_taken(&connect(&server.url()), "a"));
+}
+
+#[tokio::test]
+async fn transaction_continues_after_a_timeout() {
+    let server = SqlServer::start();
+    let limit = Duration::from_millis(100);
+    let [short, long] = [limit, Duration::MAX].map(|it| TransactionLockOptions::new().wait(it));
+    let (mut first, mut second) = (begin(&server).await, begin(&server).await);
+    lock(&mut first, "timeout").await.unwrap();
+    let begun = Instant::now();
+    let attempt = lock_with(&mut second, "timeout", &short).await.unwrap();
+    assert!(attempt.acquired().is_none() && begun.elapsed() >= limit);
+    let (attempt, _) = tokio::join!(lock_with(&mut second, "timeout", &long), first.close());
+    assert!(attempt.unwrap().acquired().is_some());
+    assert!(is_taken(&connect(&server.url()), "timeout"));
 }

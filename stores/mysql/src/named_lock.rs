@@ -1,0 +1,138 @@
+//! `GET_LOCK` on your own connection. **A commit or a rollback does not release these locks.**
+//!
+//! ```no_run
+//! use std::time::Duration;
+//! use tenure_client::{Attempt, TransactionLockOptions};
+//! use tenure_mysql::named_lock;
+//!
+//! # async fn migrate(conn: &mut mysql_async::Conn) -> Result<(), mysql_async::Error> {
+//! let options = TransactionLockOptions::new().wait(Duration::from_secs(5));
+//! if let Attempt::Acquired(_timer) = named_lock::lock_with(conn, "schema", &options).await? {
+//!     // ... work on this connection, and commit ...
+//!     named_lock::unlock(conn, "schema").await?;
+//! }
+//! # Ok(()) }
+//! ```
+//!
+//! These locks exclude [session locks](crate#session-locks) and all locks of the .NET library
+//! DistributedLock, but not Tenure's [transaction locks](crate::transaction). They are valid on one
+//! server only, and not through a proxy that shares sessions. The functions check neither.
+//!
+//! A lock ends with [`unlock`] or with its connection. Nobody reports a loss, so do the work on the
+//! same connection. A connection that locks a name twice must unlock it twice.
+//!
+//! # Cancellation
+//!
+//! After an error or a dropped future, the connection may hold the lock. Close it, and do not
+//! return it to a pool.
+
+use std::io;
+
+use mysql_async::Error;
+use mysql_async::prelude::Queryable;
+use tenure_client::internal::TransactionRequest;
+use tenure_client::{Attempt, HoldTimer, TransactionLockOptions};
+
+use crate::session::SessionLockName;
+
+/// The kind of store that observers see.
+const STORE: &str = "mysql_named_lock";
+
+/// Locks a name until [`unlock`]. Returns [`Attempt::Held`] after the time limit, which is rounded
+/// up to whole seconds.
+///
+/// # Errors
+/// The error of the statement, such as a deadlock, or an error if the wait was killed.
+pub async fn lock_with(
+    connection: &mut impl Queryable,
+    name: impl AsRef<[u8]>,
+    options: &TransactionLockOptions,
+) -> Result<Attempt<HoldTimer>, Error> {
+    let mut call = TransactionRequest::start(STORE, name.as_ref(), options);
+    loop {
+        let locked = ask(connection, lock_sql(name.as_ref(), call.next_wait_ms())).await;
+        if let Some(attempt) = call.handle(locked)? {
+            return Ok(attempt);
+        }
+    }
+}
+
+/// Releases a name once. Returns `false` if this connection does not hold it.
+///
+/// # Errors
+/// The error of the statement. Close the connection then, because it may still hold the lock.
+pub async fn unlock(
+    connection: &mut impl Queryable,
+    name: impl AsRef<[u8]>,
+) -> Result<bool, Error> {
+    ask(connection, unlock_sql(name.as_ref())).await
+}
+
+async fn ask(connection: &mut impl Queryable, sql: String) -> Result<bool, Error> {
+    let reply: Option<Option<i64>> = connection.query_first(sql).await?;
+    Ok(is_success(reply.flatten())?)
+}
+
+fn lock_sql(name: &[u8], wait_ms: u32) -> String {
+    let (name, seconds) = (name_sql(name), wait_ms.div_ceil(1_000));
+    format!("select get_lock({name}, {seconds})")
+}
+
+fn unlock_sql(name: &[u8]) -> String {
+    format!("select release_lock({}) <=> 1", name_sql(name))
+}
+
+/// Returns an expression for the name that a session lock has. Only MariaDB reads the comment.
+fn name_sql(name: &[u8]) -> String {
+    let [mariadb, mysql] = [false, true].map(|it| SessionLockName::new(name, it).literal());
+    format!("coalesce(/*M! {mariadb}, */ {mysql})")
+}
+
+fn is_success(reply: Option<i64>) -> io::Result<bool> {
+    let text = "the server has interrupted the wait for the lock";
+    Ok(reply.ok_or_else(|| io::Error::new(io::ErrorKind::Interrupted, text))? == 1)
+}
+
+/// The same functions for connections of [sqlx](::sqlx).
+#[cfg(feature = "sqlx")]
+pub mod sqlx {
+    use ::sqlx::{AssertSqlSafe, Error, Executor as _, MySqlConnection, Row as _};
+    use tenure_client::internal::TransactionRequest;
+    use tenure_client::{Attempt, HoldTimer, TransactionLockOptions};
+
+    use super::{STORE, is_success, lock_sql, unlock_sql};
+
+    /// Locks a name with a time limit and observers: see [`lock_with`](super::lock_with).
+    ///
+    /// # Errors
+    /// The error of the statement, such as a deadlock, or an error if the wait was killed.
+    pub async fn lock_with(
+        connection: &mut MySqlConnection,
+        name: impl AsRef<[u8]>,
+        options: &TransactionLockOptions,
+    ) -> Result<Attempt<HoldTimer>, Error> {
+        let mut call = TransactionRequest::start(STORE, name.as_ref(), options);
+        loop {
+            let locked = ask(connection, lock_sql(name.as_ref(), call.next_wait_ms())).await;
+            if let Some(attempt) = call.handle(locked)? {
+                return Ok(attempt);
+            }
+        }
+    }
+
+    /// Releases a name once. Returns `false` if this connection does not hold it.
+    ///
+    /// # Errors
+    /// The error of the statement. Close the connection then, because it may still hold the lock.
+    pub async fn unlock(
+        connection: &mut MySqlConnection,
+        name: impl AsRef<[u8]>,
+    ) -> Result<bool, Error> {
+        ask(connection, unlock_sql(name.as_ref())).await
+    }
+
+    async fn ask(connection: &mut MySqlConnection, sql: String) -> Result<bool, Error> {
+        let row = connection.fetch_one(AssertSqlSafe(sql)).await?;
+        Ok(is_success(row.try_get_unchecked(0)?)?)
+    }
+}
