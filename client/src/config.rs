@@ -10,6 +10,8 @@ use tenure_core::driver::{Driver, Host};
 use tenure_core::names::{Names, escape, shorten_label};
 use tenure_core::redis::{NodeAddress, RedisClient, RedisConfig, Routing};
 
+use crate::credentials::provider::Provider;
+use crate::credentials::value::Credentials;
 use crate::engine::session_timing::SessionTiming;
 use crate::error::Error;
 use crate::observer::Observer;
@@ -57,6 +59,7 @@ pub struct Config {
     pub(crate) redis: RedisConfig,
     /// Only its user and password count.
     sentinel_login: ConnectionConfig,
+    pub(crate) provider: Option<Provider>,
     pub(crate) defaults: LockOptions,
     pub(crate) observers: Vec<Arc<dyn Observer>>,
 }
@@ -250,6 +253,7 @@ impl Config {
             label: None,
             sentinel_login: redis.connection.clone(),
             redis,
+            provider: None,
             defaults: LockOptions::new(),
             observers: Vec::new(),
         }
@@ -306,6 +310,56 @@ impl Config {
     /// messages. The escaped label must have at most 128 bytes. Default: host name and process ID.
     pub fn label(mut self, label: impl Into<String>) -> Config {
         self.label = Some(label.into());
+        self
+    }
+
+    /// Takes the login from `provider` instead of the URL, so that it can change while the client
+    /// runs. Sentinels keep the login of the URL.
+    ///
+    /// The client calls `provider` for each new connection, and before the last credentials
+    /// [end](Credentials::valid_for). On Redis and Valkey, open connections get new credentials
+    /// too. If a call is slow, fails or panics, the client goes on with the last credentials. A
+    /// call is cancelled after the [connect timeout](Config::connect_timeout), and the next one
+    /// gets twice the time, up to a minute.
+    ///
+    /// The future runs in the client's background task, so it must not block: see
+    /// [`blocking_credentials`](Config::blocking_credentials). Its errors appear in messages.
+    ///
+    /// ```
+    /// # use {std::time::Duration, tenure_client::{Config, Credentials}};
+    /// # async fn fetch_token() -> std::io::Result<String> { Ok(String::new()) }
+    /// let config = Config::from_url("redis://db1")?.credentials(|| async {
+    ///     let token = Credentials::token(fetch_token().await?);
+    ///     Ok(token.user("app").valid_for(Duration::from_secs(900)))
+    /// });
+    /// # Ok::<(), tenure_client::Error>(())
+    /// ```
+    pub fn credentials<P, F>(mut self, provider: P) -> Config
+    where
+        P: Fn() -> F + Send + Sync + 'static,
+        F: Future<Output = Result<Credentials, Box<dyn std::error::Error + Send + Sync>>>,
+        F: Send + 'static,
+    {
+        self.provider = Some(Provider::new(provider));
+        self
+    }
+
+    /// Like [`credentials`](Config::credentials), for a function that may block. Each call runs on
+    /// a thread of its own.
+    ///
+    /// ```
+    /// # use tenure_client::{Config, Credentials};
+    /// let config = Config::from_url("redis://db1")?.blocking_credentials(|| {
+    ///     Ok(Credentials::password(std::fs::read_to_string("/run/secrets/redis")?.trim_end()))
+    /// });
+    /// # Ok::<(), tenure_client::Error>(())
+    /// ```
+    pub fn blocking_credentials<P>(mut self, provider: P) -> Config
+    where
+        P: Fn() -> Result<Credentials, Box<dyn std::error::Error + Send + Sync>>,
+        P: Send + Sync + 'static,
+    {
+        self.provider = Some(Provider::blocking(provider));
         self
     }
 

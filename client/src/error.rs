@@ -246,6 +246,8 @@ impl fmt::Display for Reason {
                     Failure::Connection(
                         Store(_)
                         | Closed
+                        | ConnectionFault::LoginRefused
+                        | ConnectionFault::NoCredentials
                         | ConnectTimedOut
                         | Handshake(ServerError::ClusterDown)
                         | UnsuitableServer(DifferentClusters),

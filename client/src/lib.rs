@@ -48,6 +48,7 @@ mod clock_comparison;
 mod compat;
 mod config;
 mod connect;
+mod credentials;
 mod debug;
 #[cfg(feature = "serde")]
 mod deserialize;
@@ -87,6 +88,7 @@ pub use api::run::RunError;
 pub use capabilities::Capabilities;
 pub use clock_comparison::ClockStep;
 pub use config::Config;
+pub use credentials::value::Credentials;
 pub use error::{Error, Lost, Reason};
 #[doc(hidden)]
 pub use escape::Escaped;

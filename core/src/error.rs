@@ -162,6 +162,11 @@ pub enum ConnectionFault {
     UnsuitableServer(UnsuitableServer),
     /// A store that needs no connection, such as a file, returned an error.
     Store(StoreFault),
+    /// The server has refused a login after an earlier one had succeeded. This is temporary,
+    /// because the client and the server do not get a new password at the same instant.
+    LoginRefused,
+    /// The provider of credentials has failed, or has not answered in time.
+    NoCredentials,
 }
 
 /// An error from a store that needs no connection, such as a file.
@@ -328,6 +333,8 @@ impl fmt::Display for ConnectionFault {
             ConnectionFault::ReplyOverdue => {
                 "the server did not reply within the reply timeout"
             }
+            ConnectionFault::LoginRefused => "the login was refused",
+            ConnectionFault::NoCredentials => "cannot get credentials",
             ConnectionFault::BecameReplica => "the server has become a replica; reconnecting",
             ConnectionFault::Protocol(ProtocolError::TlsPeer) => {
                 "the server requires TLS; use a rediss:// URL, or the port without TLS"

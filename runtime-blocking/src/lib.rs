@@ -68,9 +68,9 @@ pub use socket::BlockingStream;
 #[cfg(feature = "tls")]
 pub use tenure_client::Tls;
 pub use tenure_client::{
-    Attempt, Capabilities, Cause, Config, ConfigError, Drained, Error, Event, Failure, Holder,
-    Inspection, Listed, LockOptions, Lost, Observer, OwnerToken, Reason, Released, Removed, Risk,
-    RunError, StoreInfo, Wait, Warning,
+    Attempt, Capabilities, Cause, Config, ConfigError, Credentials, Drained, Error, Event, Failure,
+    Holder, Inspection, Listed, LockOptions, Lost, Observer, OwnerToken, Reason, Released, Removed,
+    Risk, RunError, StoreInfo, Wait, Warning,
 };
 
 #[doc(hidden)]

@@ -1,0 +1,235 @@
+//! What the connections of one client know about their logins.
+//!
+//! Before it logs in, a connection [asks](Logins::ask) the provider, and [chooses](Logins::choose)
+//! a login. Then it reports whether the server has accepted it. Only [one task](Logins::task) calls
+//! the provider, so no connection depends on how long that takes.
+
+use std::collections::BTreeMap;
+use std::future::{Future, poll_fn};
+use std::mem::take;
+use std::pin::pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use tenure_core::time::Tick;
+
+use super::provider::Provider;
+use super::refusals::Refusals;
+use super::value::{Credentials, Login};
+use crate::runtime::traits::{Runtime, Timer};
+
+/// The bounds of the pause between two calls. It doubles until a login succeeds.
+const PAUSE: [Duration; 2] = [Duration::from_millis(10), Duration::from_secs(1)];
+/// The shortest time before a call that no connection has asked for.
+const MIN_REFRESH: Duration = Duration::from_millis(100);
+/// The time between calls while the provider has nothing better than expired credentials.
+const EXPIRED_REFRESH: Duration = Duration::from_secs(5);
+/// The time limit of a call doubles after each timeout, up to this or the connect timeout.
+const MAX_CALL_TIME: Duration = Duration::from_secs(60);
+/// The addresses of a cluster's nodes can change without end.
+const MAX_SERVERS: usize = 8_192;
+
+/// Why a connection must not log in now.
+#[derive(Clone, Debug)]
+pub(crate) enum NoLogin {
+    /// The provider has not returned any credentials yet.
+    Missing(String),
+    /// The server has refused the newest login with this message, and it is too early to repeat it.
+    Refused { text: String, is_temporary: bool },
+}
+
+#[derive(Clone)]
+pub(crate) struct Logins {
+    provider: Option<Provider>,
+    state: Arc<Mutex<State>>,
+}
+
+#[derive(Default)]
+struct State {
+    newest: Option<Login>,
+    /// Why the last call has failed.
+    error: Option<String>,
+    /// The number of calls that have ended.
+    answers: u64,
+    is_asked: bool,
+    pause: Duration,
+    has_logged_in: bool,
+    /// Each server has its own accounts, and gets a new password at its own time.
+    servers: BTreeMap<String, Refusals>,
+    task: Option<Waker>,
+    waiting: Vec<Waker>,
+}
+
+impl State {
+    fn server(&mut self, name: &str) -> &mut Refusals {
+        if self.servers.len() >= MAX_SERVERS && !self.servers.contains_key(name) {
+            self.servers.pop_first();
+        }
+        self.servers.entry(name.to_owned()).or_default()
+    }
+}
+
+impl Logins {
+    pub(crate) fn new(provider: Option<Provider>) -> Logins {
+        let state = Arc::new(Mutex::new(State {
+            newest: provider.is_none().then_some(Login(None)),
+            ..State::default()
+        }));
+        Logins { provider, state }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the last login from the provider. `None` before the first one.
+    pub(crate) fn newest(&self) -> Option<Login> {
+        self.lock().newest.clone()
+    }
+
+    /// Has the provider called, unless a call is running. Returns a ticket for `poll_answer`.
+    pub(crate) fn ask(&self) -> u64 {
+        let mut state = self.lock();
+        state.is_asked = true;
+        let (ticket, task) = (state.answers, state.task.take());
+        drop(state);
+        task.into_iter().for_each(Waker::wake);
+        ticket
+    }
+
+    /// Waits until a call has ended since `ticket` was issued. Returns a ticket for the next call.
+    pub(crate) fn poll_answer(&self, ticket: u64, cx: &mut Context<'_>) -> Poll<u64> {
+        let mut state = self.lock();
+        if self.provider.is_none() || state.answers > ticket {
+            return Poll::Ready(state.answers);
+        }
+        if !state.waiting.iter().any(|it| it.will_wake(cx.waker())) {
+            state.waiting.push(cx.waker().clone());
+        }
+        Poll::Pending
+    }
+
+    /// Returns the earliest time at which `login` may be sent to `server`.
+    pub(crate) fn allowed_at(&self, server: &str, login: &Login) -> Tick {
+        self.lock().server(server).allowed_at(login)
+    }
+
+    /// Returns the login to send to `server` now.
+    pub(crate) fn choose(&self, now: Tick, server: &str) -> Result<Login, NoLogin> {
+        let mut state = self.lock();
+        let (error, has_logged_in) = (state.error.clone(), state.has_logged_in);
+        let Some(newest) = state.newest.clone() else {
+            let text = error.unwrap_or_else(|| "the provider has not answered yet".to_owned());
+            return Err(NoLogin::Missing(text));
+        };
+        let server = state.server(server);
+        server.choose(now, &newest).ok_or_else(|| NoLogin::Refused {
+            text: match error {
+                Some(error) => format!("{}; no new credentials: {error}", server.text),
+                None => server.text.clone(),
+            },
+            is_temporary: has_logged_in && server.is_recent(now),
+        })
+    }
+
+    pub(crate) fn handle_accepted(&self, server: &str, login: &Login) {
+        let mut state = self.lock();
+        (state.has_logged_in, state.pause) = (true, Duration::ZERO);
+        let is_newest = state.newest.as_ref() == Some(login);
+        state.server(server).handle_accepted(login, is_newest);
+    }
+
+    /// Returns whether the refusal is temporary.
+    pub(crate) fn handle_refused(
+        &self,
+        now: Tick,
+        server: &str,
+        login: &Login,
+        text: &str,
+    ) -> bool {
+        let mut state = self.lock();
+        state.server(server).handle_refused(now, login, text);
+        state.has_logged_in && state.server(server).is_recent(now)
+    }
+
+    /// Takes the result of a call.
+    pub(crate) fn handle_answer(&self, answer: Result<Credentials, String>) {
+        let mut state = self.lock();
+        state.error = answer.as_ref().err().cloned();
+        if let Ok(credentials) = answer {
+            state.newest = Some(Login(Some(credentials)));
+        }
+        (state.answers, state.is_asked) = (state.answers + 1, false);
+        state.pause = (2 * state.pause).clamp(PAUSE[0], PAUSE[1]);
+        let waiting = take(&mut state.waiting);
+        drop(state);
+        waiting.into_iter().for_each(Waker::wake);
+    }
+
+    /// Returns the task that calls the provider, if there is one. It never ends. Poll it outside
+    /// the client's mutex.
+    pub(crate) fn task<R: Runtime>(
+        &self,
+        runtime: Arc<R>,
+        connect_timeout: Duration,
+    ) -> Option<BoxFuture<'static, ()>> {
+        let (provider, logins) = (self.provider.clone()?, self.clone());
+        Some(Box::pin(async move {
+            let (runtime, mut limit, mut ends_at) = (&*runtime, connect_timeout, None);
+            loop {
+                let asked = poll_fn(|cx| logins.poll_asked(cx));
+                until(runtime, refresh_at(runtime.now(), ends_at), asked).await;
+                let answer = until(runtime, runtime.now() + limit, provider.call()).await;
+                let answer = answer.unwrap_or_else(|| {
+                    let text = format!("the provider has not answered within {limit:?}");
+                    limit = (2 * limit).min(MAX_CALL_TIME).max(connect_timeout);
+                    Err(text)
+                });
+                if let Ok(credentials) = &answer {
+                    ends_at = credentials.valid_for.map(|time| runtime.now() + time);
+                }
+                logins.handle_answer(answer);
+                let pause = logins.lock().pause;
+                until(runtime, runtime.now() + pause, std::future::pending::<()>()).await;
+            }
+        }))
+    }
+
+    fn poll_asked(&self, cx: &mut Context<'_>) -> Poll<()> {
+        let mut state = self.lock();
+        state.task = Some(cx.waker().clone());
+        match state.is_asked {
+            true => Poll::Ready(()),
+            false => Poll::Pending,
+        }
+    }
+}
+
+/// Returns when to replace credentials that end at `ends_at`.
+fn refresh_at(now: Tick, ends_at: Option<Tick>) -> Tick {
+    match ends_at {
+        None | Some(Tick::MAX) => Tick::MAX,
+        Some(end) if end <= now => now + EXPIRED_REFRESH,
+        Some(end) => now + (end.saturating_since(now) / 2).max(MIN_REFRESH),
+    }
+}
+
+/// Runs `work`, at most until `deadline`.
+async fn until<R: Runtime, T>(
+    runtime: &R,
+    deadline: Tick,
+    work: impl Future<Output = T>,
+) -> Option<T> {
+    let (mut work, mut timer) = (pin!(work), pin!(runtime.timer()));
+    if deadline == Tick::MAX {
+        return Some(work.await);
+    }
+    timer.as_mut().set(deadline);
+    poll_fn(|cx| match work.as_mut().poll(cx) {
+        Poll::Ready(result) => Poll::Ready(Some(result)),
+        Poll::Pending => timer.as_mut().poll(cx).map(|()| None),
+    })
+    .await
+}
