@@ -101,9 +101,13 @@ impl DriverThread {
         lock(&self.connections)
     }
 
+    fn is_own_waker(&self, waker: &Waker) -> bool {
+        std::ptr::eq(waker.data().cast(), self)
+    }
+
     /// Records that a connection waits with this waker, which may not be the waker of the thread.
     pub(crate) fn note_waker(&self, waker: &Waker) {
-        if !std::ptr::eq(waker.data().cast(), self) {
+        if !self.is_own_waker(waker) {
             self.depends_on_events.store(true, Ordering::Relaxed);
         }
     }
@@ -280,7 +284,9 @@ impl Runtime for BlockingRuntime {
 
     fn timer(&self) -> BlockingTimer {
         let driver_thread = &self.0.driver_thread;
-        BlockingTimer(Alarm::new(driver_thread, driver_thread.new_token()))
+        // A connection without a socket passes the alarm on to a waker.
+        let receiver = Connection::new(driver_thread);
+        BlockingTimer(Alarm::new(driver_thread, receiver.token), receiver)
     }
 
     fn now(&self) -> Tick {
@@ -357,15 +363,19 @@ impl Drop for Alarm {
 
 /// A timer that wakes the driver's thread.
 #[derive(Debug)]
-pub struct BlockingTimer(Alarm);
+pub struct BlockingTimer(Alarm, Arc<Connection>);
 
 impl Timer for BlockingTimer {
     fn set(mut self: Pin<&mut Self>, deadline: Tick) {
         self.0.set(Some(deadline).filter(|at| *at != Tick::MAX));
     }
 
-    fn poll(mut self: Pin<&mut Self>, _cx: &mut Context<'_>) -> Poll<()> {
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         if !self.0.is_due() {
+            // The thread polls the driver after each alarm, but a task within it needs its waker.
+            if !self.1.driver_thread.is_own_waker(cx.waker()) {
+                self.1.set_waker(cx.waker());
+            }
             return Poll::Pending;
         }
         self.0.set(None);

@@ -89,6 +89,11 @@ impl Logins {
         self.lock().newest.clone()
     }
 
+    /// Returns why the last call of the provider has failed, if it has.
+    pub(crate) fn last_error(&self) -> Option<String> {
+        self.lock().error.clone()
+    }
+
     /// Has the provider called, unless a call is running. Returns a ticket for `poll_answer`.
     pub(crate) fn ask(&self) -> u64 {
         let mut state = self.lock();
@@ -132,6 +137,12 @@ impl Logins {
             },
             is_temporary: has_logged_in && server.is_recent(now),
         })
+    }
+
+    /// Returns whether a refusal by `server` would be temporary.
+    pub(crate) fn is_refusal_temporary(&self, now: Tick, server: &str) -> bool {
+        let mut state = self.lock();
+        state.has_logged_in && state.server(server).is_recent(now)
     }
 
     pub(crate) fn handle_accepted(&self, server: &str, login: &Login) {
@@ -229,7 +240,15 @@ async fn until<R: Runtime, T>(
     timer.as_mut().set(deadline);
     poll_fn(|cx| match work.as_mut().poll(cx) {
         Poll::Ready(result) => Poll::Ready(Some(result)),
-        Poll::Pending => timer.as_mut().poll(cx).map(|()| None),
+        Poll::Pending if runtime.now() >= deadline => Poll::Ready(None),
+        Poll::Pending => {
+            // A timer may fire too early, so only the clock decides.
+            if timer.as_mut().poll(cx).is_ready() {
+                timer.as_mut().set(deadline);
+                cx.waker().wake_by_ref();
+            }
+            Poll::Pending
+        }
     })
     .await
 }

@@ -10,7 +10,7 @@ use super::value::Login;
 const GRACE: Duration = Duration::from_secs(300);
 /// When a login is repeated, in seconds after its first refusal. That makes nine failures in the
 /// first hour. Most of them come early, while a lease can still be saved.
-const REPEATS: [u64; 9] = [1, 3, 8, 20, 60, 240, 900, 2_100, 3_660];
+const REPEATS: [u64; 9] = [1, 3, 8, 16, 60, 240, 900, 2_100, 3_660];
 /// The time between two later repeats.
 const LATE_PAUSE: Duration = Duration::from_secs(600);
 /// The bounds of the time for which a repeat keeps other connections from making one.
