@@ -592,6 +592,11 @@ impl Config {
                 "the step driver has no TLS; encrypt in its Host, and begin the URL with redis://",
             ));
         }
+        if self.provider.is_some() {
+            return Err(Error::invalid_input(
+                "the step driver calls no provider of credentials; use its set_credentials",
+            ));
+        }
         let driver = Driver::new(host, self.redis_config()?);
         Ok(match self.wait_after_restart {
             Some(longest_lease) => driver.with_wait_after_restart(longest_lease),

@@ -1,6 +1,7 @@
 //! The store for Redis and Valkey. Callers and the driver share one connection. Locks that replicas must confirm use a second connection,
 //! which is opened when it is first needed. With a cluster or sentinels, a set of [`nodes`] takes the place of each of the two.
 
+mod logins;
 mod nodes;
 
 use std::future::Future;
@@ -19,6 +20,7 @@ use tenure_core::time::Tick;
 use crate::api::locks::Locks;
 use crate::capabilities::Capabilities;
 use crate::config::Config;
+use crate::credentials::logins::Logins;
 use crate::error::{Error, TlsError};
 use crate::internal::AFTER_ADDRESS;
 use crate::open::open;
@@ -26,6 +28,7 @@ use crate::runtime::traits::{Endpoint, Runtime, Stream};
 use crate::shared_state::create_shared_state;
 use crate::shared_state::driver::Driver;
 use crate::shared_state::machine::{Machine, MachineEvent, ReceiveResult};
+use logins::ConnectionLogins;
 use nodes::Nodes;
 
 /// The maximum number of reads before the client checks its deadlines.
@@ -67,6 +70,8 @@ fn open_redis<R: Runtime, S: Stream>(
     let runtime = Arc::new(runtime);
     let second_runtime = second_runtime.unwrap_or_else(|| Arc::clone(&runtime));
     let cluster_nodes = Arc::default();
+    let (logins, of_sentinels) = (Logins::new(config.provider.clone()), Logins::new(None));
+    let provider_task = logins.task(Arc::clone(&runtime), redis.connect_timeout);
     let create_client = |runtime: Arc<R>, redis| {
         create_shared_state(Arc::clone(&runtime), config, |seed| Redis {
             redis: config.with_topology(RedisClient::new(redis, seed)),
@@ -75,6 +80,7 @@ fn open_redis<R: Runtime, S: Stream>(
                 runtime,
                 dial: Arc::clone(&dial),
             },
+            logins: ConnectionLogins::new(config, logins.clone(), of_sentinels.clone()),
             nodes: Nodes::new(),
             cluster_nodes: Arc::clone(&cluster_nodes),
             transport: Transport::Closed,
@@ -82,6 +88,7 @@ fn open_redis<R: Runtime, S: Stream>(
         })
     };
     let main_connection = create_client(runtime, redis)?;
+    main_connection.start_with(provider_task);
     let second_connection = create_client(second_runtime, config_for_replicas)?;
     open(
         config,
@@ -96,6 +103,7 @@ pub(crate) struct Redis<R, S> {
     redis: RedisClient,
     endpoint: Endpoint,
     dialler: Dialler<R, S>,
+    logins: ConnectionLogins,
     /// Empty unless the router has taken over. The transport is closed then.
     nodes: Nodes<R, S>,
     /// Shared by the two state machines of a client. The second one can start when the hosts of the URL are gone.
@@ -177,7 +185,10 @@ impl<R: Runtime, S: Stream> Redis<R, S> {
             .poll_connect(cx, || dial(runtime, &self.endpoint))
         {
             Poll::Pending => {}
-            Poll::Ready(Ok(())) => self.redis.handle_connected(runtime.now()),
+            Poll::Ready(Ok(())) => {
+                self.logins
+                    .handle_connected(runtime.now(), &mut self.redis, None, &self.endpoint)
+            }
             Poll::Ready(Err(error)) => self.handle_connect_failed(runtime.now(), &error),
         }
     }
@@ -348,7 +359,10 @@ impl<R: Runtime, S: Stream> Machine for Redis<R, S> {
         for _ in 0..MAX_READS_PER_ROUND {
             let Transport::Open(stream) = &mut self.transport else {
                 return match self.redis.is_routing() && received.received_at.is_none() {
-                    true => self.nodes.receive(cx, &mut self.redis, &self.dialler),
+                    true => {
+                        self.nodes
+                            .receive(cx, &mut self.redis, &self.dialler, &mut self.logins)
+                    }
                     false => received,
                 };
             };
@@ -402,6 +416,13 @@ impl<R: Runtime, S: Stream> Machine for Redis<R, S> {
     }
 
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.logins.needs_poll
+            && self
+                .logins
+                .poll(cx, &mut self.redis, &*self.dialler.runtime)
+        {
+            return Poll::Ready(());
+        }
         match &mut self.transport {
             // Return `Ready`, so that the driver runs another round and opens the connection.
             Transport::ConnectRequested => Poll::Ready(()),
@@ -434,5 +455,6 @@ impl<R: Runtime, S: Stream> Machine for Redis<R, S> {
         // Close gracefully, so that data that was already written still arrives.
         self.transport = Transport::Closed;
         self.nodes.shut_down();
+        self.logins.shut_down();
     }
 }

@@ -104,6 +104,11 @@ pub(crate) fn create_shared_state<M: Machine, R: Runtime>(
 }
 
 impl<M: Machine, R: Runtime> Shared<M, R> {
+    /// Gives a task to a driver that has not started yet.
+    pub(crate) fn start_with(&self, task: Option<handle::Task>) {
+        self.lock().new_tasks.extend(task);
+    }
+
     /// Runs `change` on the locked state, and sends the resulting commands immediately, if the socket accepts them.
     fn change_and_send<T>(&self, change: impl FnOnce(&mut ClientState<M, R>, Tick) -> T) -> T {
         self.change_and_run_jobs(|state, now| {

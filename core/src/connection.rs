@@ -52,12 +52,13 @@ use alloc::boxed::Box;
 use alloc::vec;
 use alloc::vec::Vec;
 use core::fmt;
+use core::time::Duration;
 
 use bytes::Buf as _;
 
 use crate::decimal;
 use crate::error::{ConnectionFault, ServerError};
-use crate::resp::{Arg, Buffer, Limits, Scanner, Value, read};
+use crate::resp::{Arg, Buffer, Limits, Scanner, Value, encode_to, read};
 use crate::time::Tick;
 pub(crate) use info::ServerMode;
 use info::server_info;
@@ -231,6 +232,39 @@ impl<T: Copy> Connection<T> {
         self.received.clear();
         self.bytes_to_skip = 0;
         self.info = ServerInfo::default();
+    }
+
+    // ---- logins ----
+
+    pub(crate) fn has_password(&self) -> bool {
+        self.config.password.is_some()
+    }
+
+    pub(crate) fn set_credentials(&mut self, user: Option<&str>, password: &str) {
+        (self.config.user, self.config.password) = (user.map(Into::into), Some(password.into()));
+    }
+
+    /// Logs in again. Call this only if the connection is ready.
+    pub(crate) fn submit_auth(&mut self, tag: T, timeout: Duration) {
+        if let Some(command) = self.config.command_of(ConnectionPhase::Auth) {
+            encode_to(&command, &mut self.requests.unsent);
+            self.requests.push(Some(tag), timeout, 1);
+        }
+    }
+
+    /// Returns the server's error if `fault` says that it has refused the password. Servers
+    /// without `HELLO` have no code for that.
+    pub(crate) fn refusal_of_login(&self, fault: ConnectionFault) -> Option<ServerError> {
+        use ConnectionPhase::{Auth, Hello};
+        match (self.phase, fault) {
+            (Hello | Auth, ConnectionFault::Handshake(error @ ServerError::WrongPass))
+            | (Auth, ConnectionFault::Handshake(error @ ServerError::Other)) => Some(error),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn take_fault_text(&mut self) -> Vec<u8> {
+        core::mem::take(&mut self.fault_text)
     }
 
     // ---- receiving ----

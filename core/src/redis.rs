@@ -60,6 +60,7 @@
 //! ```
 
 mod config;
+mod credentials;
 mod events;
 mod node;
 mod output;
@@ -86,6 +87,8 @@ use crate::leases::{LeaseTable, Op};
 use crate::queries::{Answer, QueryResult};
 use crate::time::{Deadline, DeadlineReason, Tick};
 pub use config::RedisConfig;
+#[doc(hidden)]
+pub use credentials::NodeLogin;
 pub use events::{ConnectionEvent, NoNotifications};
 use node::{ConnectionState, MAX_UNSENT_BYTES, Node, OnlyServer};
 pub use output::{NodeOutput, Output};

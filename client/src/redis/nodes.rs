@@ -11,6 +11,7 @@ use std::{io, mem};
 use tenure_core::redis::{NodeId, NodeInput, NodeOutput, Output, RedisClient};
 use tenure_core::time::Tick;
 
+use super::logins::ConnectionLogins;
 use super::{ConnectFailure, Dialler, MAX_READS_PER_ROUND, Transport};
 use crate::error::TlsError;
 use crate::runtime::traits::{Endpoint, Runtime, Stream};
@@ -161,6 +162,7 @@ impl<R: Runtime, S: Stream> Nodes<R, S> {
         cx: Option<&mut Context<'_>>,
         redis: &mut RedisClient,
         dialler: &Dialler<R, S>,
+        logins: &mut ConnectionLogins,
     ) -> ReceiveResult {
         let is_driver = cx.is_some();
         let ids = match cx {
@@ -180,7 +182,7 @@ impl<R: Runtime, S: Stream> Nodes<R, S> {
                 continue;
             };
             if is_driver {
-                socket.connect_and_flush(id, redis, dialler);
+                socket.connect_and_flush(id, redis, dialler, logins);
             }
             if socket.read(
                 id,
@@ -204,7 +206,13 @@ impl<R: Runtime, S: Stream> Nodes<R, S> {
 }
 
 impl<R: Runtime, S: Stream> Socket<R, S> {
-    fn connect_and_flush(&mut self, id: NodeId, redis: &mut RedisClient, dialler: &Dialler<R, S>) {
+    fn connect_and_flush(
+        &mut self,
+        id: NodeId,
+        redis: &mut RedisClient,
+        dialler: &Dialler<R, S>,
+        logins: &mut ConnectionLogins,
+    ) {
         let (Some(node), mut cx) = (redis.node(id), Context::from_waker(&self.waker)) else {
             return;
         };
@@ -213,7 +221,9 @@ impl<R: Runtime, S: Stream> Socket<R, S> {
             .transport
             .poll_connect(&mut cx, || (dialler.dial)(runtime, &self.endpoint))
         {
-            Poll::Ready(Ok(())) => node.handle_connected(runtime.now()),
+            Poll::Ready(Ok(())) => {
+                logins.handle_connected(runtime.now(), redis, Some(id), &self.endpoint)
+            }
             Poll::Ready(Err(error)) => self.handle_connect_failed(runtime.now(), node, &error),
             Poll::Pending => {
                 let Transport::Open(stream) = &mut self.transport else {

@@ -118,7 +118,7 @@ struct ConnectionDriver<M: Machine, R: Runtime> {
     /// Whether the driver has already yielded for the current batch of requests. It yields once before it sends a batch, so that other
     /// tasks can add their requests.
     has_yielded: bool,
-    /// The writes of `once` that have outlived their callers.
+    /// The writes of `once` that have outlived their callers, and the provider of credentials.
     tasks: FuturesUnordered<Task>,
 }
 

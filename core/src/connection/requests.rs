@@ -156,7 +156,7 @@ impl<T: Copy> Requests<T> {
 
     /// Adds a request whose bytes were just appended to `unsent`.
     #[cfg_attr(not(target_os = "none"), inline(always))]
-    fn push(&mut self, tag: Option<T>, timeout: Duration, remaining_replies: u8) {
+    pub(super) fn push(&mut self, tag: Option<T>, timeout: Duration, remaining_replies: u8) {
         self.queue.push_back(QueuedRequest {
             tag,
             end_position: self.first_unsent_offset + self.unsent.remaining() as u64,

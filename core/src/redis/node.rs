@@ -1,6 +1,7 @@
 //! The connection to one server: what the server supports, its checks, and when to connect again.
 
 mod checks;
+mod login;
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -106,6 +107,7 @@ pub(super) struct Node {
     pub(super) longest_replica_wait_ms: u32,
     /// The server has restarted, and gets no attempts before this time.
     pub(super) grants_from: Tick,
+    pub(super) login: login::LoginState,
     rng: Rng,
 }
 
@@ -126,6 +128,7 @@ impl Node {
             partial_reply: PartialReply::default(),
             longest_replica_wait_ms: 0,
             grants_from: Tick::ZERO,
+            login: login::LoginState::default(),
             rng: Rng::new(seed),
         }
     }
@@ -298,6 +301,7 @@ impl Node {
                             }
                             Err(fault_and_text) => self.pending_fault = Some(fault_and_text),
                         },
+                        RequestTag::Login => self.handle_auth_reply(error),
                         RequestTag::Router(_) => {}
                     }
                 }
@@ -444,6 +448,7 @@ impl Node {
         fault: ConnectionFault,
         reason_text: &[u8],
     ) -> Outage {
+        let fault = self.note_refusal(fault);
         let was_up = self.state == ConnectionState::Up;
         let failure = Failure::Connection(fault);
         self.connection.end(|request| {
@@ -460,7 +465,10 @@ impl Node {
                     let handle_no_reply = tables.query_hooks.handle_no_reply;
                     handle_no_reply(&mut tables.queries, step.id, maybe_executed, fault)
                 }
-                RequestTag::ServerCheck(_) | RequestTag::Uptime | RequestTag::Router(_) => {}
+                RequestTag::ServerCheck(_)
+                | RequestTag::Uptime
+                | RequestTag::Login
+                | RequestTag::Router(_) => {}
             }
         });
         self.server_checks.clear();

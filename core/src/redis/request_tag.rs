@@ -9,6 +9,8 @@ pub(super) enum RequestTag {
     Query(QueryExchange),
     ServerCheck(InfoSection),
     Uptime,
+    /// `AUTH` on an open connection.
+    Login,
     Router(Question),
 }
 

@@ -163,6 +163,15 @@ impl Router {
         }
     }
 
+    fn set_credentials(&mut self, tables: &Tables, user: Option<&str>, password: &str) {
+        for id in Vec::from_iter(self.members.iter().map(|(id, _)| id)) {
+            if self.node(id).connection.accepted_mode() != ServerMode::Sentinel {
+                self.node_mut(id).set_credentials(tables, user, password);
+                self.wake(id);
+            }
+        }
+    }
+
     pub(super) fn received(&mut self, now: Tick, tables: &mut Tables, id: NodeId, n: usize) {
         let Some(member) = self.members.wake(id) else {
             return;
@@ -260,7 +269,7 @@ impl Router {
             self.events.report(outage.event());
             self.discovery.doubt(now);
         }
-        let is_final = !fault.is_temporary() && !may_have_successor;
+        let is_final = !outage.fault.is_temporary() && !may_have_successor;
         for work in member.waiting.iter().filter(|_| is_final) {
             if let Work::Query(query) = work {
                 tables

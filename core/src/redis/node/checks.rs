@@ -23,6 +23,7 @@ impl Node {
         info: ServerInfo,
         tables: &Tables,
     ) -> Result<Option<ServerInfo>, ConnectionFault> {
+        self.login.answer = Some(Ok(()));
         match self.connection.accepted_mode() {
             ServerMode::Sentinel => return Ok(Some(info)),
             // With `replica-read-only no`, a replica would grant locks that its primary does not know.

@@ -18,6 +18,7 @@ pub(in crate::redis) struct RouterHooks {
     pub(in crate::redis) withdraw_query: fn(&mut Router, QueryId) -> bool,
     pub(in crate::redis) add_facts: fn(&Router, &mut StoreFacts),
     pub(in crate::redis) name_first_seed: fn(&Router, &mut Outage),
+    pub(in crate::redis) set_credentials: fn(&mut Router, &Tables, Option<&str>, &str),
 }
 
 pub(super) const HOOKS: RouterHooks = RouterHooks {
@@ -26,6 +27,7 @@ pub(super) const HOOKS: RouterHooks = RouterHooks {
     withdraw: Router::withdraw,
     withdraw_query: Router::withdraw_query,
     add_facts: Router::add_facts,
+    set_credentials: Router::set_credentials,
     name_first_seed: |router, outage| {
         if let Some(address) = router.first_seed() {
             outage.name_address(address, None);

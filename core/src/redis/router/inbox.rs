@@ -199,7 +199,7 @@ impl Interceptor for Inbox {
                 self.handle_answer(question, reply);
                 return false;
             }
-            RequestTag::ServerCheck(_) | RequestTag::Uptime => return true,
+            RequestTag::ServerCheck(_) | RequestTag::Uptime | RequestTag::Login => return true,
         };
         self.current.is_asking |= self.asking.remove(&request);
         if self.current.is_asking {

@@ -194,6 +194,52 @@ fn lock_survives_an_outage_and_is_released() {
     assert!(driver.is_idle() && driver.host_mut().token().is_none());
 }
 
+fn logins(driver: &Driver<Board>) -> Vec<&str> {
+    let commands = driver.host().server.log.iter().map(|(_, it)| it.as_str());
+    commands.filter(|it| it.contains("AUTH")).collect()
+}
+
+#[test]
+fn new_credentials_go_to_the_open_connection_and_to_the_next_one() {
+    let (mut driver, id) = holder(Options::NONE);
+    driver.set_credentials(None, "wrong");
+    assert!(matches!(
+        steps(&mut driver, 1_000)[..],
+        [Step::Connection(
+            crate::redis::ConnectionEvent::ConnectFailed {
+                fault: crate::error::ConnectionFault::LoginRefused,
+                ..
+            }
+        )]
+    ));
+    driver.set_credentials(Some("app"), "new");
+    steps(&mut driver, 60_000);
+    assert!(driver.is_held(id) && driver.host().aborts == 0);
+    for is_refusing in [true, false] {
+        driver.host_mut().is_refusing = is_refusing;
+        steps(&mut driver, 2_000);
+    }
+    assert_eq!(
+        logins(&driver),
+        ["AUTH wrong", "AUTH app new", "HELLO 3 AUTH app new"]
+    );
+}
+
+#[test]
+fn new_credentials_are_used_at_any_point_of_the_handshake() {
+    for step_count in 0..100 {
+        let mut driver = driver();
+        let id = request(&mut driver, Wait::Now, Options::NONE);
+        (0..step_count).for_each(|_| drop(driver.step()));
+        driver.set_credentials(Some("app"), "new");
+        steps(&mut driver, 1_000);
+        assert!(
+            driver.is_held(id) && logins(&driver).len() == 1,
+            "{step_count}"
+        );
+    }
+}
+
 #[test]
 fn clock_that_wraps_loses_the_lock_and_it_can_be_acquired_again() {
     let (mut driver, id) = holder(Options::NONE);

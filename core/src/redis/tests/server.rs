@@ -283,6 +283,8 @@ impl Server {
                 None => error_reply("ERR CLIENT CACHING can be called only with OPTIN"),
                 Some(error) => error_reply(error),
             },
+            "AUTH" if words[words.len() - 1] == "wrong" => error_reply("WRONGPASS no"),
+            "AUTH" => b"+OK\r\n".to_vec(),
             "HELLO" => match self.hello_reply {
                 None => error_reply("ERR unknown command 'HELLO'"),
                 Some((server, version)) => format!(
