@@ -419,7 +419,7 @@ impl Router {
         (discovery.answered_at, discovery.has_doubts) = (Some(now), false);
         discovery.asking_since = None;
         discovery.first_sources.clear();
-        let primaries = Vec::from_iter(BTreeSet::from_iter(self.slots.owners()));
+        let primaries = Vec::from_iter(self.slots.owners());
         if primaries != discovery.primaries.0 {
             discovery.primaries = (primaries, discovery.primaries.1 + 1);
         }
@@ -488,8 +488,8 @@ impl Router {
                 add("topology", "cluster".into());
                 let mut counts: BTreeMap<&NodeAddress, usize> =
                     cluster.nodes.iter().map(|address| (address, 0)).collect();
-                for member in self.slots.owners().filter_map(|id| self.members.get(id)) {
-                    *counts.entry(member.address()).or_default() += 1;
+                for &(id, count) in &self.slots.counts {
+                    counts.extend(self.members.get(id).map(|member| (member.address(), count)));
                 }
                 for (address, count) in counts {
                     add(&format!("node {address}"), format!("{count} slots"));

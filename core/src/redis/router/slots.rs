@@ -45,6 +45,8 @@ pub fn key_slot(key: &[u8]) -> u16 {
 pub(super) struct SlotMap {
     /// Empty until an owner is known.
     owners: Vec<Option<NodeId>>,
+    /// Each owner with the number of its slots, sorted.
+    pub(super) counts: Vec<(NodeId, usize)>,
     /// For each slot, whether it has left an owner since [`take_moved`](SlotMap::take_moved). Empty if none has.
     moved: Vec<bool>,
 }
@@ -58,9 +60,9 @@ impl SlotMap {
         *self.owners.get(usize::from(key_slot(key)))?
     }
 
-    /// Returns the owner of each slot that has one.
+    /// Returns each node that has a slot, sorted.
     pub(super) fn owners(&self) -> impl Iterator<Item = NodeId> {
-        self.owners.iter().flatten().copied()
+        self.counts.iter().map(|(id, _)| *id)
     }
 
     /// Sets the owner of a slot. Returns whether it has changed.
@@ -70,8 +72,25 @@ impl SlotMap {
         if old != owner {
             self.moved.resize(SLOT_COUNT, false);
             self.moved[slot] = true;
+            self.count_move(old, owner);
         }
         old != owner
+    }
+
+    fn count_move(&mut self, from: Option<NodeId>, to: Option<NodeId>) {
+        let counts = &mut self.counts;
+        if let Some(Ok(index)) = from.map(|id| counts.binary_search_by_key(&id, |it| it.0)) {
+            counts[index].1 -= 1;
+            if counts[index].1 == 0 {
+                counts.remove(index);
+            }
+        }
+        if let Some(id) = to {
+            match counts.binary_search_by_key(&id, |it| it.0) {
+                Ok(index) => counts[index].1 += 1,
+                Err(index) => counts.insert(index, (id, 1)),
+            }
+        }
     }
 
     /// Returns a function that says whether a key has got another owner since the last call. `None` if none has.
