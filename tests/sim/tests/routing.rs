@@ -2,6 +2,8 @@
 
 #[path = "routing/addresses.rs"]
 mod addresses;
+#[path = "routing/credentials.rs"]
+mod credentials;
 #[path = "routing/idle.rs"]
 mod idle;
 #[path = "routing/memory.rs"]

@@ -2,6 +2,7 @@
 //!
 //! A link in a comment leads to a fault that users of another client have reported, and that the test would find.
 
+mod credentials;
 mod failures;
 mod migrations;
 mod nodes;
