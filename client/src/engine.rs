@@ -50,9 +50,11 @@
 //! ```
 
 mod awaited_keys;
-mod client;
+pub(crate) mod client;
+mod denials;
 pub(crate) mod engine_trait;
 mod failed_writes;
+pub(crate) mod login_gate;
 mod one_session;
 mod pending;
 mod policy;

@@ -9,6 +9,8 @@ use tenure_core::redis::NodeAddress;
 
 pub use crate::api::work_scope::as_work_of;
 use crate::config::Config;
+pub use crate::engine::client::open_with_logins;
+pub use crate::engine::login_gate::{LoginAttempt, LoginGate};
 pub use crate::engine::session_timing::SessionTiming;
 pub use crate::engine::virtual_time::open_in_virtual_time;
 use crate::runtime::traits::Endpoint;

@@ -19,6 +19,7 @@ use tenure_core::time::Tick;
 use super::awaited_keys::AwaitedKeys;
 use super::engine_trait::{Engine, PollingSettings, StoreError};
 use super::failed_writes::FailedWrites;
+use super::login_gate::LoginGate;
 use super::pending::{Job, Try};
 use super::policy::{Policy, StoreKind};
 use super::queue::{FinishedJob, JobQueue, JobResult};
@@ -42,7 +43,20 @@ pub fn open_with<R: Runtime, E: Engine>(
     config: &Config,
     engine: E,
 ) -> Result<(Locks, Driver), Error> {
-    open_with_runner(runtime, config, engine, |jobs| jobs)
+    open_with_runner(runtime, config, engine, None, |jobs| jobs)
+}
+
+/// Like [`open_with`], for an engine whose connections pass `logins`.
+///
+/// # Errors
+/// Same as `open_with`.
+pub fn open_with_logins<R: Runtime, E: Engine>(
+    runtime: R,
+    config: &Config,
+    engine: E,
+    logins: LoginGate,
+) -> Result<(Locks, Driver), Error> {
+    open_with_runner(runtime, config, engine, Some(logins), |jobs| jobs)
 }
 
 /// Like [`open_with`]. `runner` says who executes the jobs of the queue.
@@ -50,6 +64,7 @@ pub(super) fn open_with_runner<R: Runtime, E: Engine>(
     runtime: R,
     config: &Config,
     engine: E,
+    logins: Option<LoginGate>,
     runner: impl FnOnce(Arc<JobQueue<E>>) -> Arc<dyn JobRunner>,
 ) -> Result<(Locks, Driver), Error> {
     #[cfg(feature = "tls")]
@@ -75,8 +90,13 @@ pub(super) fn open_with_runner<R: Runtime, E: Engine>(
     let has_rights_per_lock = engine.has_rights_per_lock();
     let jobs = JobQueue::new(engine, settings.names.clone(), now);
     let runner = runner(Arc::clone(&jobs));
+    let task = |gate: &LoginGate| {
+        gate.logins
+            .task(Arc::clone(&runtime), settings.connect_timeout)
+    };
+    let provider_task = logins.as_ref().and_then(task);
     let create_client = |seed| {
-        EngineClient::new(
+        let mut client = EngineClient::new(
             settings,
             seed,
             jobs,
@@ -84,9 +104,12 @@ pub(super) fn open_with_runner<R: Runtime, E: Engine>(
             capabilities,
             kind,
             has_rights_per_lock,
-        )
+        );
+        client.logins = logins;
+        client
     };
     let shared = create_shared_state(runtime, config, create_client)?;
+    shared.start_with(provider_task);
     open(config, capabilities, shared, None)
 }
 
@@ -116,6 +139,7 @@ pub(super) struct EngineClient<E: Engine> {
     awaited_keys: AwaitedKeys,
     has_rights_per_lock: bool,
     reported_risk: Option<Risk>,
+    logins: Option<LoginGate>,
 }
 
 impl<E: Engine> EngineClient<E> {
@@ -149,6 +173,7 @@ impl<E: Engine> EngineClient<E> {
             awaited_keys: AwaitedKeys::default(),
             has_rights_per_lock,
             reported_risk: None,
+            logins: None,
         }
     }
 
@@ -236,8 +261,21 @@ impl<E: Engine> EngineClient<E> {
         Some(last_checked_at + interval)
     }
 
+    /// Turns denials that a new login may mend into broken connections.
+    fn doubt_denials(&self, result: &mut JobResult) {
+        let would_log_in = !self.has_session_locks && !self.has_rights_per_lock;
+        let Some(logins) = self.logins.as_ref().filter(|_| would_log_in) else {
+            return;
+        };
+        for error in result.errors_mut() {
+            if error.fault == StoreFault::Denied && logins.handle_denial() {
+                error.fault = StoreFault::Io;
+            }
+        }
+    }
+
     /// Processes the result of a call to the store.
-    fn handle_finished_job(&mut self, now: Tick, job: FinishedJob) {
+    fn handle_finished_job(&mut self, now: Tick, mut job: FinishedJob) {
         self.polling_settings = job.polling_settings;
         let (clock_readings, sent_at) = (job.clock_readings, job.clock_readings.0);
         let margin = || self.leases.shortest_margin();
@@ -245,6 +283,18 @@ impl<E: Engine> EngineClient<E> {
             self.report(MachineEvent::ClockStepped(step));
             // The store's clock has jumped, so the stored expiry times are wrong. Renew every lock to correct them.
             self.leases.handle_connection_up(now);
+        }
+        self.doubt_denials(&mut job.result);
+        let failed_login = self.logins.as_ref().and_then(LoginGate::take_failure);
+        let login_fault = failed_login.as_ref().map(|(fault, _)| *fault);
+        let has_failed_to_open = matches!(job.result, JobResult::Opened(Err(_)));
+        // A store can do without a further connection, and then returns no error for it.
+        if let Some((fault, text)) = failed_login.filter(|_| !has_failed_to_open) {
+            let text = Some(text);
+            self.report(MachineEvent::Connection(ConnectionEvent::ConnectFailed {
+                fault,
+                text,
+            }));
         }
         match job.result {
             JobResult::Opened(Ok(risk)) => {
@@ -258,7 +308,14 @@ impl<E: Engine> EngineClient<E> {
                 self.leases.handle_connection_up(now);
                 self.queries.handle_connection_up();
             }
-            JobResult::Opened(Err(error)) => self.reopen(now, error),
+            JobResult::Opened(Err(error)) => {
+                let fault = login_fault.filter(|_| error.fault == StoreFault::Io);
+                self.reopen(
+                    now,
+                    fault.unwrap_or(ConnectionFault::Store(error.fault)),
+                    error,
+                );
+            }
             JobResult::ChangesChecked(changed) => {
                 self.last_checked_at = Some(now);
                 match changed {
@@ -412,14 +469,13 @@ impl<E: Engine> EngineClient<E> {
     /// Handles an error after which the connection is unusable, unless it is already closed.
     fn handle_broken_connection(&mut self, now: Tick, error: StoreError) {
         if self.policy.is_open() {
-            self.reopen(now, error);
+            self.reopen(now, ConnectionFault::Store(error.fault), error);
         }
     }
 
     /// Marks the store as closed after an error, and schedules the next attempt to open it.
-    fn reopen(&mut self, now: Tick, error: StoreError) {
-        let was_open = self.policy.is_open();
-        let (fault, text) = (ConnectionFault::Store(error.fault), error.text.as_bytes());
+    fn reopen(&mut self, now: Tick, fault: ConnectionFault, error: StoreError) {
+        let (was_open, text) = (self.policy.is_open(), error.text.as_bytes());
         let failure = Failure::Connection(fault);
         self.policy.handle_failure(now, &self.leases);
         for job in self.jobs.withdraw_requests() {

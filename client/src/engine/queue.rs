@@ -36,6 +36,26 @@ pub(super) enum JobResult {
     ResultsFinished(Vec<QueryId>, Result<Vec<Answer>, StoreError>),
 }
 
+impl JobResult {
+    /// Returns the errors of a call on an open store.
+    pub(super) fn errors_mut(&mut self) -> Vec<&mut StoreError> {
+        match self {
+            JobResult::ChangesChecked(Err(error)) | JobResult::ResultsFinished(_, Err(error)) => {
+                vec![error]
+            }
+            JobResult::Executed(all) => all
+                .iter_mut()
+                .filter_map(|it| it.1.as_mut().err())
+                .collect(),
+            JobResult::QueriesFinished(all) => all
+                .iter_mut()
+                .filter_map(|it| it.2.as_mut().err())
+                .collect(),
+            _ => Vec::new(),
+        }
+    }
+}
+
 /// The result of a call to the store, and the clock readings that were taken just before the call.
 pub(super) struct FinishedJob {
     pub(super) result: JobResult,

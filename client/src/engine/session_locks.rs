@@ -215,6 +215,8 @@ impl<S: Session> SessionLocks<S> {
             let session = match idle {
                 Some(at) => Some(self.sessions.remove(at)),
                 None if self.session_count() > MAX_EXTRA_SESSIONS => None,
+                // Logins at the same time would all count against an account with a new password.
+                None if self.waits.iter().any(|wait| !wait.is_in_queue) => None,
                 None => self.new_session(),
             };
             let Some(session) = session else { return };

@@ -25,7 +25,7 @@ pub fn open_in_virtual_time<R: Runtime, E: Engine, F: Future<Output = ()>, D: Fn
     mut duration_of_call: D,
 ) -> Result<(Locks, Driver, impl Future<Output = ()> + use<R, E, F, D>), Error> {
     let (task, mut queue) = (Arc::<Task>::default(), None);
-    let (locks, driver) = open_with_runner(runtime, config, engine, |jobs| {
+    let (locks, driver) = open_with_runner(runtime, config, engine, None, |jobs| {
         queue = Some(jobs);
         Arc::<Task>::clone(&task)
     })?;
