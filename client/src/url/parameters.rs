@@ -288,6 +288,7 @@ const POSTGRES_ONLY: Table = &[
 const MYSQL_ONLY: Table = &[
     ("socket unix_socket socket_path", Sets("socket")),
     ("connectTimeout", Timeout(1)),
+    ("cleartext_token", Choice("cleartext_token", BOOLEAN)),
     ("built_in_roots", Choice("built_in_roots", BOOLEAN)),
     (
         "enable_cleartext_plugin secure_auth tcp_keepalive tcp_nodelay client_found_rows compression",

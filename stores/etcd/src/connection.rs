@@ -2,11 +2,13 @@
 
 use std::iter;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::Stream;
 use prost::Message;
 use tenure_client::DatabaseUrl;
 use tenure_client::engine::StoreError;
+use tenure_client::internal::{LoginAttempt, LoginGate};
 use tenure_swap::{SystemClock, first_connection};
 use tokio::sync::Mutex;
 use tonic::client::Grpc;
@@ -32,14 +34,15 @@ pub(crate) struct Connection {
     pub(crate) member: usize,
     host: String,
     channel: Channel,
-    url: Arc<DatabaseUrl>,
+    logins: LoginGate,
     token: Arc<Mutex<Option<AsciiMetadataValue>>>,
 }
 
 impl Connection {
     /// Connects to the first member that can read `probe`, beginning with the member at this position.
     pub(crate) async fn open(
-        url: &Arc<DatabaseUrl>,
+        url: &DatabaseUrl,
+        logins: &LoginGate,
         clock: &SystemClock,
         first: usize,
         probe: &[u8],
@@ -48,18 +51,21 @@ impl Connection {
         let mut members = Vec::from_iter(iter::zip(list("host"), list("port")).enumerate());
         let count = members.len();
         members.rotate_left(first % count);
+        let (login, has_token) = (begin(logins).await?, AtomicBool::new(false));
         let spare_login = Mutex::new(());
         let connect = async |number: usize, member, host, dialer| {
-            let connection = Connection::to(url, member, host, dialer).await?;
+            let connection = Connection::to(logins, member, host, dialer).await?;
             // A password costs the server much time. So the spare attempts log in one at a time,
             // and only where a server answers.
             let mut _turn = None;
-            if number > 0 && url.setting("user").is_some() {
+            if number > 0 && login.user().is_some() {
                 let read = Range::of(probe.to_vec());
                 let _: Result<RangeResponse, _> = connection.send(RANGE, read, None).await;
                 _turn = Some(spare_login.lock().await);
             }
-            connection.log_in(None).await?;
+            let token = connection.authenticate(&login).await?;
+            has_token.fetch_or(token.is_some(), Ordering::Relaxed);
+            *connection.token.lock().await = token;
             connection.revision(probe).await.map(|_| connection)
         };
         let attempt = async |turn: usize, number: usize| {
@@ -80,11 +86,15 @@ impl Connection {
             attempts += 1;
             attempt(turn, attempts - 1)
         };
-        first_connection(clock, count, next).await
+        match first_connection(clock, count, next).await {
+            // The password is right, so a missing right must not delay the next login.
+            Err(error) if has_token.load(Ordering::Relaxed) => Err(error),
+            result => login.finish(result),
+        }
     }
 
     async fn to(
-        url: &Arc<DatabaseUrl>,
+        logins: &LoginGate,
         member: usize,
         host: &str,
         dialer: Dialer,
@@ -97,7 +107,7 @@ impl Connection {
             member,
             channel: channel.map_err(|error| error::of_connection(&error, host))?,
             host: host.to_owned(),
-            url: Arc::clone(url),
+            logins: logins.clone(),
             token: Arc::default(),
         })
     }
@@ -105,22 +115,37 @@ impl Connection {
     /// Gets a new token, unless another task has replaced the `expired` one.
     async fn log_in(&self, expired: Option<AsciiMetadataValue>) -> Result<(), StoreError> {
         let mut token = self.token.lock().await;
-        let Some(user) = self.url.setting("user").filter(|_| *token == expired) else {
-            return Ok(());
-        };
-        let login = Authenticate {
-            name: user.to_owned(),
-            password: self.url.password().unwrap_or_default().to_vec(),
-        };
-        *token = match self
-            .send::<_, AuthenticateResponse>(AUTHENTICATE, login, None)
-            .await
-        {
-            Ok(response) => response.token.parse().ok(),
-            Err(status) if status.message().contains("authentication is not enabled") => None,
-            Err(status) => return Err(self.explain(&status)),
-        };
+        if *token == expired {
+            let login = begin(&self.logins).await?;
+            // Without a user, the server is not asked, so it has accepted nothing.
+            if let Some(result) = self.authenticate(&login).await.transpose() {
+                *token = Some(login.finish(result)?);
+            } else {
+                *token = None;
+            }
+        }
         Ok(())
+    }
+
+    /// Returns a token, unless the client or the server works without passwords.
+    async fn authenticate(
+        &self,
+        login: &LoginAttempt,
+    ) -> Result<Option<AsciiMetadataValue>, StoreError> {
+        if login.user().is_none() && login.secret().is_none() {
+            return Ok(None);
+        }
+        let request = Authenticate {
+            name: login.required_user()?.to_owned(),
+            password: login.secret().unwrap_or_default().to_vec(),
+        };
+        let response: Result<AuthenticateResponse, _> =
+            self.send(AUTHENTICATE, request, None).await;
+        match response {
+            Ok(response) => Ok(response.token.parse().ok()),
+            Err(status) if status.message().contains("authentication is not enabled") => Ok(None),
+            Err(status) => Err(self.explain(&status)),
+        }
     }
 
     /// Reads a key, and returns the current revision of the cluster.
@@ -194,6 +219,10 @@ impl Connection {
     pub(crate) fn explain(&self, status: &Status) -> StoreError {
         error::of_status(status, &self.host)
     }
+}
+
+async fn begin(logins: &LoginGate) -> Result<LoginAttempt, StoreError> {
+    logins.begin_async(tokio::time::sleep).await
 }
 
 fn request<T>(message: T, token: Option<AsciiMetadataValue>) -> Request<T> {

@@ -30,8 +30,8 @@ mod task;
 mod timers;
 mod watch;
 
-use tenure_client::engine::{Engine, open_with};
-use tenure_client::internal::tls_mode;
+use tenure_client::engine::Engine;
+use tenure_client::internal::{LoginGate, open_with_logins, tls_mode};
 use tenure_client::runtime::{Driver, Runtime};
 use tenure_client::{Config, Error, Locks, Reason};
 use tenure_swap::{SwapEngine, SystemClock};
@@ -43,7 +43,8 @@ use tenure_swap::{SwapEngine, SystemClock};
 /// # Errors
 /// [`Error::Misconfigured`] if the settings name no etcd cluster, or if a prefix, label, timeout or default is invalid.
 pub fn open<B: Runtime>(runtime: B, config: &Config) -> Result<(Locks, Driver), Error> {
-    open_with(runtime, config, engine(config, SystemClock::default())?)
+    let (engine, logins) = create(config, SystemClock::default())?;
+    open_with_logins(runtime, config, engine, logins)
 }
 
 /// Creates the store itself, for tests that compare stores.
@@ -52,6 +53,10 @@ pub fn open<B: Runtime>(runtime: B, config: &Config) -> Result<(Locks, Driver), 
 /// Same as [`open`].
 #[doc(hidden)]
 pub fn engine(config: &Config, clock: SystemClock) -> Result<impl Engine + use<>, Error> {
+    Ok(create(config, clock)?.0)
+}
+
+fn create(config: &Config, clock: SystemClock) -> Result<(impl Engine + use<>, LoginGate), Error> {
     let refuse = |text: &str| Err(Error::Misconfigured(Reason::Input(text.into())));
     let Some(url) = config.database().filter(|url| url.kind() == "etcd") else {
         return refuse("these settings name no etcd cluster: use a URL such as etcd://a,b,c");
@@ -59,6 +64,7 @@ pub fn engine(config: &Config, clock: SystemClock) -> Result<impl Engine + use<>
     if tls_mode(url).uses_tls() && !cfg!(feature = "tls") {
         return refuse("the URL asks for TLS; enable the feature `tls`");
     }
-    let store = store::Etcd::new(url.clone(), keys::Keys::new(config)?, clock.clone());
-    Ok(SwapEngine::new(store, clock))
+    let (logins, keys) = (LoginGate::new(config, url), keys::Keys::new(config)?);
+    let store = store::Etcd::new(url.clone(), logins.clone(), keys, clock.clone());
+    Ok((SwapEngine::new(store, clock), logins))
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tenure_client::engine::{Bytes, ChangeNotifier, StoreError};
-use tenure_client::internal::tls_mode;
+use tenure_client::internal::{LoginGate, tls_mode};
 use tenure_client::{DatabaseUrl, StoreFault};
 use tenure_core::fence::DAY_US;
 use tenure_swap::{Change, Loaded, Server, SwapStore, Swapped, SystemClock, Timer, Write};
@@ -29,7 +29,8 @@ use crate::watch::{Watcher, Watches};
 const PAGE_SIZE: i64 = 2_000;
 
 pub(crate) struct Etcd {
-    url: Arc<DatabaseUrl>,
+    url: DatabaseUrl,
+    logins: LoginGate,
     keys: Keys,
     clock: SystemClock,
     timers: Arc<Timers>,
@@ -52,9 +53,10 @@ struct Session {
 }
 
 impl Etcd {
-    pub(crate) fn new(url: DatabaseUrl, keys: Keys, clock: SystemClock) -> Etcd {
+    pub(crate) fn new(url: DatabaseUrl, logins: LoginGate, keys: Keys, clock: SystemClock) -> Etcd {
         Etcd {
-            url: Arc::new(url),
+            url,
+            logins,
             timers: Timers::new(clock.clone(), keys.clone()),
             keys,
             clock,
@@ -230,7 +232,14 @@ impl Server for Etcd {
         let first = self.next_member;
         // A short timeout can end this call before a second member is tried.
         self.next_member += 1;
-        let opened = Connection::open(&self.url, &self.clock, first, &self.keys.timer(0)).await;
+        let opened = Connection::open(
+            &self.url,
+            &self.logins,
+            &self.clock,
+            first,
+            &self.keys.timer(0),
+        )
+        .await;
         self.session = opened.map_err(not_executed).map(|connection| {
             let watcher = Watcher {
                 keys: self.keys.clone(),

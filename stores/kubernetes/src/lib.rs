@@ -35,7 +35,8 @@ mod time;
 mod transport;
 mod watch;
 
-use tenure_client::engine::{Engine, open_with};
+use tenure_client::engine::Engine;
+use tenure_client::internal::{LoginGate, open_with_logins};
 use tenure_client::runtime::{Driver, Runtime};
 use tenure_client::{Config, Error, Locks, Reason};
 use tenure_swap::{SwapEngine, SystemClock};
@@ -50,7 +51,8 @@ pub use crate::names::name_of;
 /// # Errors
 /// [`Error::Misconfigured`] if the settings name another store, or if a prefix, label, timeout or default is invalid.
 pub fn open<B: Runtime>(runtime: B, config: &Config) -> Result<(Locks, Driver), Error> {
-    open_with(runtime, config, engine(config, SystemClock::default())?)
+    let (engine, logins) = create(config, SystemClock::default())?;
+    open_with_logins(runtime, config, engine, logins)
 }
 
 /// Creates the store itself, for tests that compare stores.
@@ -59,10 +61,15 @@ pub fn open<B: Runtime>(runtime: B, config: &Config) -> Result<(Locks, Driver), 
 /// Same as [`open`].
 #[doc(hidden)]
 pub fn engine(config: &Config, clock: SystemClock) -> Result<impl Engine + use<>, Error> {
+    Ok(create(config, clock)?.0)
+}
+
+fn create(config: &Config, clock: SystemClock) -> Result<(impl Engine + use<>, LoginGate), Error> {
     let Some(url) = config.database().filter(|url| url.kind() == "kubernetes") else {
         let text = "these settings name another store: use a URL such as kubernetes://NAMESPACE";
         return Err(Error::Misconfigured(Reason::Input(text.into())));
     };
-    let store = store::Kubernetes::new(url.clone(), clock.clone());
-    Ok(SwapEngine::new(store, clock))
+    let logins = LoginGate::new(config, url);
+    let store = store::Kubernetes::new(url.clone(), logins.clone(), clock.clone());
+    Ok((SwapEngine::new(store, clock), logins))
 }

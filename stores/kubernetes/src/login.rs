@@ -6,7 +6,9 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use kube_client::Config;
 use tenure_client::engine::StoreError;
+use tenure_client::internal::LoginGate;
 use tenure_client::{DatabaseUrl, StoreFault};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -21,6 +23,8 @@ const MIN_INTERVAL: Duration = Duration::from_secs(1);
 /// The credentials, which all connections of a client share.
 pub(crate) struct Login {
     url: DatabaseUrl,
+    /// Only for their provider. No account can be locked here, and `patience` judges refusals.
+    logins: LoginGate,
     state: watch::Sender<State>,
     pub(crate) patience: Mutex<Patience>,
 }
@@ -35,12 +39,22 @@ struct State {
 }
 
 impl Login {
-    pub(crate) fn new(url: DatabaseUrl) -> Arc<Login> {
+    pub(crate) fn new(url: DatabaseUrl, logins: LoginGate) -> Arc<Login> {
         Arc::new(Login {
             url,
+            logins,
             state: watch::Sender::new(State::default()),
             patience: Mutex::default(),
         })
+    }
+
+    /// A provider is asked for each connection. A plugin is not, because it can take long.
+    pub(crate) async fn for_new_connection(
+        self: &Arc<Login>,
+    ) -> Result<Arc<Transport>, StoreError> {
+        let newest = self.state.borrow().newest.clone();
+        self.get(newest.as_ref().filter(|_| self.logins.has_provider()))
+            .await
     }
 
     /// Returns the newest credentials. If there are none but `outdated`, fetches others first.
@@ -74,10 +88,26 @@ impl Login {
         Some(StoreError::new(StoreFault::Io, text))
     }
 
+    /// Replaces the login of the kubeconfig. The server would prefer a certificate to the token.
+    async fn with_provided_token(&self, mut config: Config) -> Result<Transport, StoreError> {
+        let provided = self.logins.begin_async(tokio::time::sleep).await?;
+        let token = String::from_utf8_lossy(provided.secret().unwrap_or_default());
+        let login = &mut config.auth_info;
+        (login.token, login.token_file) = (Some((*token).into()), None);
+        (login.username, login.password) = (None, None);
+        (login.exec, login.auth_provider) = (None, None);
+        (login.client_certificate, login.client_certificate_data) = (None, None);
+        (login.client_key, login.client_key_data) = (None, None);
+        Transport::new(config).await
+    }
+
     async fn fetch(self: Arc<Login>) {
         let earlier = self.state.borrow().newest.clone();
         let result = async {
             let config = kubeconfig::load(&self.url, earlier.as_ref().map(|it| &it.config)).await?;
+            if self.logins.has_provider() {
+                return self.with_provided_token(config).await.map(Arc::new);
+            }
             let name = config.auth_info.exec.as_ref().map(plugin::name);
             self.state
                 .send_modify(|state| state.running_plugin = name.map(str::to_owned));

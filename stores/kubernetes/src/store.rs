@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tenure_client::engine::{Bytes, ChangeNotifier, StoreError};
+use tenure_client::internal::LoginGate;
 use tenure_client::{DatabaseUrl, StoreFault};
 use tenure_core::time::Tick;
 use tenure_swap::{
@@ -44,13 +45,13 @@ pub(crate) struct Kubernetes {
 }
 
 impl Kubernetes {
-    pub(crate) fn new(url: DatabaseUrl, clock: SystemClock) -> Kubernetes {
+    pub(crate) fn new(url: DatabaseUrl, logins: LoginGate, clock: SystemClock) -> Kubernetes {
         let difference = url.setting("max_clock_difference");
         let difference_ms = difference.and_then(|ms| ms.parse::<u64>().ok());
         Kubernetes {
             allowance: Allowance(difference_ms.map(|ms| ms * 1_000)),
             id: clock.random() as u32,
-            login: Login::new(url),
+            login: Login::new(url, logins),
             refresh: None,
             api: Err(not_connected()),
             first_date: None,
@@ -62,7 +63,7 @@ impl Kubernetes {
     }
 
     async fn connect(&self) -> Result<Api, StoreError> {
-        let transport = &self.login.get(None).await?;
+        let transport = &self.login.for_new_connection().await?;
         let connect = |_| async move {
             let api = Api::new(&self.login, transport, &self.clock).await?;
             insist(&api, || api.probe()).await?;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mysql_async::Error::{Driver, Io};
 use mysql_async::{Conn, DriverError, Opts, OptsBuilder};
-use tenure_client::internal::{TlsMode, tls_mode};
+use tenure_client::internal::{LoginAttempt, LoginGate, TlsMode, tls_mode};
 use tenure_client::{DatabaseUrl, Error, Reason};
 
 use crate::error::{self, MySqlError};
@@ -18,6 +18,9 @@ const KEEPALIVE: Duration = Duration::from_secs(10);
 /// Where the database is.
 #[derive(Clone)]
 pub(crate) struct Address {
+    pub(crate) logins: LoginGate,
+    /// Whether a token may be sent as clear text inside TLS.
+    sends_clear_token: bool,
     plain: Opts,
     /// The same settings with TLS. `None` if it is not used.
     encrypted: Option<Opts>,
@@ -29,7 +32,7 @@ pub(crate) struct Address {
 }
 
 impl Address {
-    pub(crate) fn of(url: &DatabaseUrl) -> Result<Address, Error> {
+    pub(crate) fn of(url: &DatabaseUrl, logins: LoginGate) -> Result<Address, Error> {
         let input = |text: String| Error::Misconfigured(Reason::Input(text.into()));
         let host = url.setting("host").filter(|host| !host.is_empty());
         let host = host.ok_or_else(|| {
@@ -52,8 +55,6 @@ impl Address {
                     .unwrap_or_default(),
             )
             .socket(url.setting("socket"))
-            .user(url.setting("user"))
-            .pass(url.password().map(String::from_utf8_lossy))
             .db_name(url.setting("database"))
             .max_allowed_packet(Some(MAX_MESSAGE))
             .wait_timeout(Some(u32::MAX as usize))
@@ -63,6 +64,12 @@ impl Address {
             Some(_) => TlsMode::Off,
             None => tls_mode(url),
         };
+        let sends_clear_token = url.setting("cleartext_token") == Some("true");
+        if sends_clear_token && matches!(mode, TlsMode::Off | TlsMode::Prefer) {
+            return Err(input(
+                "cleartext_token=true needs TLS; connect to a host, and add tls=verify-full".into(),
+            ));
+        }
         let encrypted = match mode {
             TlsMode::Off => None,
             #[cfg(feature = "tls")]
@@ -84,6 +91,8 @@ impl Address {
             }
         };
         Ok(Address {
+            logins,
+            sends_clear_token,
             plain: plain.into(),
             encrypted,
             is_tls_optional: mode == TlsMode::Prefer,
@@ -91,12 +100,25 @@ impl Address {
         })
     }
 
+    fn with_login(&self, settings: &Opts, attempt: &LoginAttempt) -> OptsBuilder {
+        // The driver's own parameter also works without TLS, so it counts only for passwords.
+        let allows_clear_text =
+            self.sends_clear_token || settings.enable_cleartext_plugin() && !attempt.is_token();
+        OptsBuilder::from_opts(settings.clone())
+            .user(attempt.user())
+            .pass(attempt.secret().map(String::from_utf8_lossy))
+            .enable_cleartext_plugin(allows_clear_text)
+    }
+
     /// Logs in, and says how the connection is protected: `tls`, `none` or `socket`.
-    pub(crate) async fn log_in(&mut self) -> Result<(Conn, &'static str), MySqlError> {
+    pub(crate) async fn log_in(
+        &mut self,
+        attempt: &LoginAttempt,
+    ) -> Result<(Conn, &'static str), MySqlError> {
         // If this login fails, the next one tries TLS again.
         let mut lacks_tls = mem::take(&mut self.lacks_tls);
         if let Some(encrypted) = self.encrypted.as_ref().filter(|_| !lacks_tls) {
-            match Conn::new(encrypted.clone()).await {
+            match Conn::new(self.with_login(encrypted, attempt)).await {
                 Ok(conn) => return Ok((conn, "tls")),
                 Err(Driver(DriverError::NoClientSslFlagFromServer)) if self.is_tls_optional => {
                     lacks_tls = true
@@ -111,7 +133,7 @@ impl Address {
                 Err(error) => return Err(error::of(&error)),
             }
         }
-        let conn = Conn::new(self.plain.clone()).await;
+        let conn = Conn::new(self.with_login(&self.plain, attempt)).await;
         let conn = conn.map_err(|error| error::of(&error))?;
         self.lacks_tls = lacks_tls;
         Ok((conn, self.plain.socket().map_or("none", |_| "socket")))
@@ -120,6 +142,7 @@ impl Address {
     #[cfg(test)]
     pub(crate) fn parse(url: &str) -> Address {
         let config = tenure_client::Config::from_url(url).unwrap();
-        Address::of(config.database().unwrap()).unwrap()
+        let url = config.database().unwrap();
+        Address::of(url, LoginGate::new(&config, url)).unwrap()
     }
 }

@@ -76,6 +76,9 @@ impl MySqlConnection {
         server: &mut Address,
         timeout: Duration,
     ) -> Result<MySqlConnection, MySqlError> {
+        let started_at = Instant::now();
+        let attempt = server.logins.begin(timeout)?;
+        let left = timeout.saturating_sub(started_at.elapsed());
         let runtime = Builder::new_current_thread()
             .enable_all()
             .build()
@@ -83,7 +86,7 @@ impl MySqlConnection {
                 let text = format!("allow this process to open more files; {error}");
                 MySqlError::new(StoreFault::Io, text)
             })?;
-        let connect = async { time::timeout(timeout, server.log_in()).await };
+        let connect = async { time::timeout(left, server.log_in(&attempt)).await };
         let login = match drive(&runtime, connect) {
             Ok(login) => login,
             Err(_) => Err(error::connect_timed_out(timeout)),
@@ -102,9 +105,11 @@ impl MySqlConnection {
             announced_id: 0,
         };
         let (conn, encryption) = login.map_err(|error| MySqlError {
+            fault: attempt.handle_failure(error.fault, &error.text),
             maybe_executed: false,
             ..error
         })?;
+        attempt.handle_success();
         connection.announced_id = conn.id();
         (connection.session, connection.encryption) = (SessionState::Idle(conn), encryption);
         Ok(connection)

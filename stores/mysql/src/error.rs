@@ -77,7 +77,7 @@ pub(crate) fn of(error: &Error) -> MySqlError {
         ),
         Error::Driver(DriverError::CleartextPluginDisabled) => (
             StoreFault::Denied,
-            "add enable_cleartext_plugin=true and tls=verify-full to the URL: the server wants the password itself",
+            "add cleartext_token=true and tls=verify-full to the URL: the server wants the password itself",
         ),
         _ => (
             StoreFault::Io,

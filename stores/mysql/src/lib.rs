@@ -111,8 +111,8 @@ mod wait;
 mod warning;
 mod watch;
 
-use tenure_client::engine::{Engine, SessionLocks, open_with};
-use tenure_client::internal::reply_timeout;
+use tenure_client::engine::{Engine, SessionLocks};
+use tenure_client::internal::{LoginGate, open_with_logins, reply_timeout};
 use tenure_client::runtime::{Driver, Runtime};
 use tenure_client::{Config, DatabaseUrl, Error, Locks, Reason};
 
@@ -138,14 +138,14 @@ pub fn open<B: Runtime>(runtime: B, config: &Config) -> Result<(Locks, Driver), 
     let has_session_locks = config
         .database()
         .is_some_and(DatabaseUrl::has_session_locks);
-    match has_session_locks {
-        true => open_with(
-            runtime,
-            config,
-            SessionLocks::with_config(MySqlSession::new(address(config)?), config),
-        ),
-        false => open_with(runtime, config, engine(config)?),
+    let address = address(config)?;
+    let logins = address.logins.clone();
+    if has_session_locks {
+        let engine = SessionLocks::with_config(MySqlSession::new(address), config);
+        return open_with_logins(runtime, config, engine, logins);
     }
+    let engine = MySql::new(address, config.creates_tables(), reply_timeout(config));
+    open_with_logins(runtime, config, engine, logins)
 }
 
 /// Creates the store itself, for tests that compare stores.
@@ -168,5 +168,5 @@ fn address(config: &Config) -> Result<Address, Error> {
         let text = "these settings name no MySQL or MariaDB database: use a URL such as mysql://host/database";
         return Err(Error::Misconfigured(Reason::Input(text.into())));
     };
-    Address::of(url)
+    Address::of(url, LoginGate::new(config, url))
 }

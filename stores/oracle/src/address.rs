@@ -3,18 +3,30 @@
 use std::iter::zip;
 use std::sync::Arc;
 
-use tenure_client::internal::{SessionTiming, session_timing, tls_mode};
+use tenure_client::engine::StoreError;
+use tenure_client::internal::{LoginAttempt, LoginGate, SessionTiming, session_timing, tls_mode};
 use tenure_client::{Config, DatabaseUrl, Error, Reason};
 
 use crate::connection::AbandonedThreads;
 
 /// One host of the database.
 pub(crate) struct Address {
-    pub(crate) driver_config: oracledb::Config,
+    driver_config: oracledb::Config,
+    /// All hosts share them.
+    pub(crate) logins: LoginGate,
     pub(crate) host: String,
     pub(crate) has_tls: bool,
     pub(crate) timing: SessionTiming,
     pub(crate) abandoned_threads: AbandonedThreads,
+}
+
+impl Address {
+    /// Returns the driver's settings for one login.
+    pub(crate) fn settings(&self, attempt: &LoginAttempt) -> Result<oracledb::Config, StoreError> {
+        let password = String::from_utf8_lossy(attempt.secret().unwrap_or_default());
+        let settings = self.driver_config.clone();
+        Ok(settings.set_credentials(attempt.required_user()?, &password))
+    }
 }
 
 /// Returns the hosts that the settings name, in their order.
@@ -24,15 +36,14 @@ pub(crate) fn of(config: &Config) -> Result<Vec<Arc<Address>>, Error> {
     let url = url.ok_or_else(|| {
         invalid("these settings name no Oracle database: use a URL such as oracle://user:password@host/service")
     })?;
-    let (user, password) = (url.setting("user"), url.setting("password"));
-    let login = user.zip(password);
-    let Some((user, password)) = login.filter(|login| !login.0.is_empty() && !login.1.is_empty())
-    else {
+    let logins = LoginGate::new(config, url);
+    let lacks = |name| url.setting(name).is_none_or(str::is_empty);
+    if (lacks("user") || lacks("password")) && !logins.has_provider() {
         return Err(invalid(
             "add a user and a password in UTF-8 to the URL: the driver for Oracle has no other way to log in",
         ));
-    };
-    let mut common = oracledb::Config::default().set_credentials(user, password);
+    }
+    let mut common = oracledb::Config::default();
     if let Some(folder) = url.setting("wallet") {
         let password = url.setting("wallet_password").unwrap_or_default();
         common = common
@@ -47,6 +58,7 @@ pub(crate) fn of(config: &Config) -> Result<Vec<Arc<Address>>, Error> {
         Ok(Arc::new(Address {
             driver_config: driver_config.map_err(|_| invalid("check the host of the URL"))?,
             host: String::from(host),
+            logins: logins.clone(),
             has_tls,
             timing: session_timing(config),
             abandoned_threads: AbandonedThreads::default(),

@@ -7,6 +7,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use tenure_client::engine::StoreError;
+use tenure_client::internal::LoginAttempt;
 use tenure_client::{StoreFault, Tls};
 
 use crate::address::Address;
@@ -41,18 +42,22 @@ pub(crate) struct Connection {
 
 impl Connection {
     /// Starts to log in, for at most `timeout`. The first call waits for the login.
-    pub(crate) fn start(address: &Arc<Address>, timeout: Duration) -> Result<Self, StoreError> {
+    pub(crate) fn start(
+        address: &Arc<Address>,
+        attempt: LoginAttempt,
+        timeout: Duration,
+    ) -> Result<Self, StoreError> {
         address.abandoned_threads.check()?;
         if address.has_tls {
             Tls::install_provider_for_driver();
         }
-        let (config, host) = (address.driver_config.clone(), address.host.clone());
+        let (config, host) = (address.settings(&attempt)?, address.host.clone());
         let ((jobs, queue), (report, outcomes)) = (mpsc::channel(), mpsc::channel());
         let thread = thread::Builder::new().name("tenure-oracle".to_owned());
         let thread = thread.spawn(move || {
             let timeout = timeout_per_address((host, 0), timeout);
             let config = config.set_transport_connect_timeout(Some(timeout));
-            serve(config, &queue, &report);
+            serve(config, &attempt, &queue, &report);
         });
         Ok(Connection {
             address: Arc::clone(address),
@@ -138,10 +143,16 @@ fn timeout_per_address(host: impl ToSocketAddrs, timeout: Duration) -> Duration 
 }
 
 /// Logs in, runs the jobs, and logs out.
-fn serve(config: oracledb::Config, jobs: &Receiver<Job>, outcomes: &Sender<Outcome>) {
-    let connection = match oracledb::connect(config) {
+fn serve(
+    config: oracledb::Config,
+    attempt: &LoginAttempt,
+    jobs: &Receiver<Job>,
+    outcomes: &Sender<Outcome>,
+) {
+    // The server delays its refusals, so one must also count if its caller has given up.
+    let connection = match attempt.finish(oracledb::connect(config).map_err(error::of)) {
         Ok(connection) => connection,
-        Err(cause) => return drop(outcomes.send(Err(error::of(cause)))),
+        Err(error) => return drop(outcomes.send(Err(error))),
     };
     let _ = outcomes.send(Ok(()));
     let mut handles = Handles::default();

@@ -188,7 +188,9 @@ mod tests {
     use crate::session::tests::addresses;
 
     fn connect(server: &Oracle) -> Connection {
-        oracledb::connect(addresses(&server.url())[0].driver_config.clone()).unwrap()
+        let address = &addresses(&server.url())[0];
+        let attempt = address.logins.begin(Duration::ZERO).unwrap();
+        oracledb::connect(address.settings(&attempt).unwrap()).unwrap()
     }
 
     /// <https://grepora.com/2017/10/25/database-lock-performance-false-locks/>

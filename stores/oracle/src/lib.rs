@@ -70,7 +70,8 @@ mod session;
 mod statements;
 pub mod transaction;
 
-use tenure_client::engine::{SessionLocks, open_with};
+use tenure_client::engine::SessionLocks;
+use tenure_client::internal::open_with_logins;
 use tenure_client::runtime::{Driver, Runtime};
 use tenure_client::{Config, Error, Locks};
 
@@ -93,6 +94,8 @@ use session::OracleSession;
 /// # Errors
 /// [`Error::Misconfigured`] if the settings name no Oracle database, user or password, or if a prefix, label, timeout or default is invalid.
 pub fn open<B: Runtime>(runtime: B, config: &Config) -> Result<(Locks, Driver), Error> {
-    let session = OracleSession::new(address::of(config)?);
-    open_with(runtime, config, SessionLocks::with_config(session, config))
+    let addresses = address::of(config)?;
+    let logins = addresses[0].logins.clone();
+    let engine = SessionLocks::with_config(OracleSession::new(addresses), config);
+    open_with_logins(runtime, config, engine, logins)
 }

@@ -74,7 +74,10 @@ impl OracleSession {
         let limit = timeout.max(self.addresses[at].timing.connect_timeout);
         let mut connection = match self.logins.remove(&at) {
             Some(connection) => connection,
-            None => Connection::start(&self.addresses[at], limit)?,
+            None => {
+                let address = &self.addresses[at];
+                Connection::start(address, address.logins.begin(timeout)?, limit)?
+            }
         };
         let greeting = connection.call(deadline, limit, |connection, _| {
             Greeting::read(connection).map_err(error::of)

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
-use tenure_client::internal::{TlsMode, tls_mode};
+use tenure_client::internal::{LoginGate, TlsMode, tls_mode};
 use tenure_client::{DatabaseUrl, Error, Reason};
 use tokio_postgres::Config;
 use tokio_postgres::config::{ChannelBinding, SslMode, SslNegotiation, TargetSessionAttrs};
@@ -16,6 +16,7 @@ const KEEPALIVE: Duration = Duration::from_secs(10);
 #[derive(Clone)]
 pub(crate) struct Address {
     pub(crate) url: DatabaseUrl,
+    pub(crate) logins: LoginGate,
     pub(crate) hosts: Vec<Host>,
     /// The highest timeline that a primary among the hosts has reported. All sessions of a client share it.
     pub(crate) newest_timeline: Arc<AtomicU32>,
@@ -31,7 +32,7 @@ pub(crate) struct Host {
 }
 
 impl Address {
-    pub(crate) fn of(url: &DatabaseUrl) -> Result<Address, Error> {
+    pub(crate) fn of(url: &DatabaseUrl, logins: LoginGate) -> Result<Address, Error> {
         let common = common_settings(url)?;
         let list = |name| url.setting(name).unwrap_or_default().split(',');
         let addresses: Vec<&str> = list("hostaddr").filter(|item| !item.is_empty()).collect();
@@ -78,6 +79,7 @@ impl Address {
         }
         Ok(Address {
             url: url.clone(),
+            logins,
             hosts,
             newest_timeline: Arc::default(),
         })
@@ -111,9 +113,6 @@ fn common_settings(url: &DatabaseUrl) -> Result<Config, Error> {
     })?;
     if let Some(user) = url.setting("user") {
         config.user(user);
-    }
-    if let Some(password) = url.password() {
-        config.password(password);
     }
     if let Some(database) = url.setting("database") {
         config.dbname(database);

@@ -99,7 +99,8 @@ mod tls;
 pub mod transaction;
 mod waiting_requests;
 
-use tenure_client::engine::{Engine, SessionLocks, open_with};
+use tenure_client::engine::{Engine, SessionLocks};
+use tenure_client::internal::{LoginGate, open_with_logins};
 use tenure_client::runtime::{Driver, Runtime};
 use tenure_client::{Config, DatabaseUrl, Error, Locks, Reason};
 
@@ -123,14 +124,14 @@ pub fn open<B: Runtime>(runtime: B, config: &Config) -> Result<(Locks, Driver), 
     let has_session_locks = config
         .database()
         .is_some_and(DatabaseUrl::has_session_locks);
-    match has_session_locks {
-        true => open_with(
-            runtime,
-            config,
-            SessionLocks::with_config(PostgresSession::new(address(config)?), config),
-        ),
-        false => open_with(runtime, config, engine(config)?),
+    let address = address(config)?;
+    let logins = address.logins.clone();
+    if has_session_locks {
+        let engine = SessionLocks::with_config(PostgresSession::new(address), config);
+        return open_with_logins(runtime, config, engine, logins);
     }
+    let engine = Postgres::new(address, config.creates_tables());
+    open_with_logins(runtime, config, engine, logins)
 }
 
 /// Returns the id of the advisory lock that a client with these settings uses for a name. `None` unless the settings name session locks
@@ -166,5 +167,5 @@ fn address(config: &Config) -> Result<Address, Error> {
         let text = "these settings name no PostgreSQL database: use a URL such as postgres://host/database";
         return Err(Error::Misconfigured(Reason::Input(text.into())));
     };
-    Address::of(url)
+    Address::of(url, LoginGate::new(config, url))
 }

@@ -10,13 +10,14 @@ use std::time::{Duration, Instant};
 
 use tenure_client::StoreFault;
 use tenure_client::engine::Bytes;
-use tenure_client::internal::{HOST_IS_SECOND_PRIMARY, HOST_IS_UNREACHABLE};
+use tenure_client::internal::{HOST_IS_SECOND_PRIMARY, HOST_IS_UNREACHABLE, LoginAttempt};
 use tokio_postgres::{Client, SimpleQueryMessage};
 
 use crate::address::Address;
 use crate::connection::time_limited;
 use crate::error::{self, PostgresError};
 use crate::login::{Listener, Login};
+use crate::password_file;
 use crate::runtime::ConnectionRuntime;
 
 /// Selects nothing on a host that is read-only. The time of its start shows whether two hosts are the same server.
@@ -44,9 +45,38 @@ pub(crate) fn connect(
     listener: &Listener,
     timeout: Duration,
 ) -> Result<(Login, Survey), PostgresError> {
+    let (started_at, file) = (Instant::now(), address.url.setting("passfile"));
+    let hosts = address
+        .hosts
+        .iter()
+        .filter(|_| address.url.password().is_none());
+    let passwords = Vec::from_iter(hosts.map(|host| password_file::password(file, host)));
+    let attempt = address.logins.begin_with(timeout, passwords)?;
+    let timeout = timeout.saturating_sub(started_at.elapsed());
+    let mut result = ask_all_hosts(runtime, address, &attempt, listener, timeout);
+    match &mut result {
+        Ok(_) => attempt.handle_success(),
+        Err(error) => error.fault = attempt.handle_failure(error.fault, &error.text),
+    }
+    result
+}
+
+fn ask_all_hosts(
+    runtime: &ConnectionRuntime,
+    address: &Address,
+    attempt: &LoginAttempt,
+    listener: &Listener,
+    timeout: Duration,
+) -> Result<(Login, Survey), PostgresError> {
     let (started_at, count) = (Instant::now(), address.hosts.len());
     let (sender, receiver) = mpsc::channel();
     for (index, mut host) in address.hosts.iter().cloned().enumerate() {
+        if let Some(user) = attempt.user() {
+            host.config.user(user);
+        }
+        if let Some(password) = attempt.secret() {
+            host.config.password(password);
+        }
         if address.url.setting("target") == Some("primary") {
             // The name may have several addresses. One that is down must leave time for the others.
             host.config.connect_timeout(timeout / 2);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use socket2::{SockRef, TcpKeepalive};
 use tenure_client::engine::StoreError;
-use tenure_client::internal::{TlsMode, session_timing, tls_mode};
+use tenure_client::internal::{LoginAttempt, LoginGate, TlsMode, session_timing, tls_mode};
 use tenure_client::{Config, DatabaseUrl, Error, Reason, StoreFault, Tls};
 use tiberius::error::Error as DriverError;
 use tiberius::{AuthMethod, EncryptionLevel, SqlBrowser as _};
@@ -26,6 +26,7 @@ const KEEPALIVE_PROBES: u32 = 9;
 #[derive(Clone)]
 pub(crate) struct Address {
     url: DatabaseUrl,
+    pub(crate) logins: LoginGate,
     pub(crate) max_silence: Duration,
 }
 
@@ -46,7 +47,8 @@ impl Address {
         let url = url.ok_or_else(|| {
             invalid("these settings name no SQL Server: use a URL such as sqlserver://user:password@host/database")
         })?;
-        if url.setting("user").is_none_or(str::is_empty) {
+        let logins = LoginGate::new(config, url);
+        if url.setting("user").is_none_or(str::is_empty) && !logins.has_provider() {
             return Err(invalid(
                 "the URL names no user; add the user and the password of a SQL Server login",
             ));
@@ -58,12 +60,17 @@ impl Address {
         }
         Ok(Address {
             url: url.clone(),
+            logins,
             max_silence: session_timing(config).max_silence,
         })
     }
 
     /// Connects and logs in. Also returns whether the connection is encrypted.
-    pub(crate) async fn log_in(&self, has_logged_in: bool) -> Result<(Client, bool), StoreError> {
+    pub(crate) async fn log_in(
+        &self,
+        attempt: &LoginAttempt,
+        has_logged_in: bool,
+    ) -> Result<(Client, bool), StoreError> {
         let setting = |name| self.url.setting(name).unwrap_or_default();
         let mode = tls_mode(&self.url);
         let mut target = Target {
@@ -72,7 +79,8 @@ impl Address {
             is_encrypted: mode.uses_tls(),
         };
         for _ in 0..=MAX_REDIRECTS {
-            let settings = self.settings(&target)?;
+            let mut settings = self.settings(&target)?;
+            settings.authentication(authentication(attempt, &target)?);
             let stream = self.connect(&target).await?;
             match Client::connect(settings, stream.compat_write()).await {
                 Ok(client) => return Ok((client, target.is_encrypted)),
@@ -124,8 +132,6 @@ impl Address {
         let setting = |name| self.url.setting(name);
         let mut settings = tiberius::Config::new();
         settings.host(&target.server);
-        let [user, password] = ["user", "password"].map(|name| setting(name).unwrap_or_default());
-        settings.authentication(AuthMethod::sql_server(user, password));
         if let Some(database) = setting("database") {
             settings.database(database);
         }
@@ -155,6 +161,18 @@ impl Address {
             settings.client_certificate(chain, key);
         }
         Ok(settings)
+    }
+}
+
+fn authentication(attempt: &LoginAttempt, target: &Target) -> Result<AuthMethod, StoreError> {
+    let secret = String::from_utf8_lossy(attempt.secret().unwrap_or_default()).into_owned();
+    match attempt.is_token() {
+        false => Ok(AuthMethod::sql_server(attempt.required_user()?, secret)),
+        true if target.is_encrypted => Ok(AuthMethod::aad_token(secret)),
+        true => Err(StoreError::new(
+            StoreFault::WrongSettings,
+            "enable TLS on the server, and write tls=verify-full: an access token needs encryption",
+        )),
     }
 }
 

@@ -45,8 +45,12 @@ impl Connection {
         until: Instant,
     ) -> Result<Connection, StoreError> {
         let (runtime, started_at) = (OwnRuntime::new()?, Instant::now());
-        let login = runtime.run(until, server.log_in(has_logged_in));
-        let (client, is_encrypted) = login.ok_or_else(|| error::no_reply(started_at))??;
+        let attempt = server
+            .logins
+            .begin(until.saturating_duration_since(started_at))?;
+        let login = runtime.run(until, server.log_in(&attempt, has_logged_in));
+        let (client, is_encrypted) =
+            attempt.finish(login.ok_or_else(|| error::no_reply(started_at))?)?;
         Ok(Connection {
             state: State::Idle(Box::new(client)),
             runtime,

@@ -50,7 +50,8 @@ mod error;
 mod session;
 pub mod transaction;
 
-use tenure_client::engine::{SessionLocks, open_with};
+use tenure_client::engine::SessionLocks;
+use tenure_client::internal::open_with_logins;
 use tenure_client::runtime::{Driver, Runtime};
 use tenure_client::{Config, Error, Locks};
 
@@ -74,6 +75,8 @@ use session::SqlServerSession;
 /// [`Error::Misconfigured`] if the settings name no SQL Server or no user, if a file for TLS cannot be used, or if a prefix, label,
 /// timeout or default is invalid.
 pub fn open<B: Runtime>(runtime: B, config: &Config) -> Result<(Locks, Driver), Error> {
-    let session = SqlServerSession::new(Address::of(config)?);
-    open_with(runtime, config, SessionLocks::with_config(session, config))
+    let address = Address::of(config)?;
+    let logins = address.logins.clone();
+    let engine = SessionLocks::with_config(SqlServerSession::new(address), config);
+    open_with_logins(runtime, config, engine, logins)
 }

@@ -3,6 +3,7 @@
 use std::fs;
 
 use data_encoding::BASE64;
+use tenure_blocking::{Config, Credentials, open_with};
 use tenure_support::clients::{ENDLESS, LONG, hold, is_refused};
 use tenure_support::servers::kubernetes::Server;
 use tenure_support::wait_until;
@@ -296,6 +297,27 @@ fn certificate_that_is_no_longer_trusted_is_no_io_error() {
         !error.is_retryable() && text.contains("certificate") && !text.contains("I/O"),
         "{text}"
     );
+}
+
+#[test]
+fn provider_replaces_the_login_of_the_kubeconfig_and_a_revoked_token() {
+    let namespace = namespace();
+    namespace.kubectl(&["create", "secret", "generic", "old"]);
+    namespace.renew_token(&["--bound-object-kind=Secret", "--bound-object-name=old"]);
+    let (file, url) = (
+        namespace.token_file(),
+        url_with_login(&namespace, "token: wrong"),
+    );
+    let config = Config::from_url(&url).unwrap();
+    let config = config
+        .blocking_credentials(move || Ok(Credentials::token(fs::read_to_string(&file)?.trim())));
+    let locks = open_with(&config, tenure_kubernetes::open).unwrap();
+    let lock = hold(&locks, "job");
+    namespace.kubectl(&["delete", "secret", "old"]);
+    wait_until("the token is refused", || locks.inspect("job").is_err());
+    namespace.renew_token(&[]);
+    wait_until("the new token is used", || locks.inspect("job").is_ok());
+    assert!(lock.release().unwrap().confirmed);
 }
 
 fn is_denial(error: tenure_blocking::Error) -> bool {

@@ -10,4 +10,6 @@ mod shared;
 mod slow_replies;
 #[cfg(feature = "tls")]
 mod tls;
+#[cfg(feature = "tls")]
+mod tokens;
 mod transactions;
