@@ -241,6 +241,7 @@ fn stores(steps: &mut Steps, selected: Option<&[ServerVersion]>) {
         "stores on shared servers",
         "--test etcd --test mysql --test postgres -- --test-threads 8",
     );
+    tests.together(steps, "logins", "--test logins -- --test-threads 4");
     tests.together(steps, "Kubernetes", "--test kubernetes -- --test-threads 4");
     tests.apart(
         steps,

@@ -90,6 +90,7 @@ locks: dict[int, Lock] = defaultdict(Lock)
 sessions: set["Session"] = set()
 lock_ids, session_ids = itertools.count(1073741824), itertools.count(1)
 counts: dict[str, int] = defaultdict(int)
+passwords = {"tenure": "secret"}
 settings = {"database_role": "PRIMARY", "language": "AMERICAN_AMERICA.AL32UTF8"}
 current = threading.local()
 
@@ -111,7 +112,9 @@ class Session:
             sessions.add(self)
 
     def authenticate(self, user: str) -> str | None:
-        return "secret" if user.lower() == "tenure" else None
+        with mutex:
+            counts["logins"] += 1
+        return passwords.get(user.lower())
 
     def open_session(self, attributes: dict[str, str]) -> None:
         self.database = attributes.get("service_name", "FREE").upper()
@@ -330,6 +333,12 @@ class Control:
         """Sets `NAME=VALUE`: see the uses of `settings`."""
         name, _, value = setting.partition("=")
         settings[name] = value
+
+    def login(self, user_and_password: str) -> None:
+        """Replaces the only account. seerdb locks it after ten failures in a row."""
+        user, password = user_and_password.split()
+        passwords.clear()
+        passwords[user] = password
 
     def count(self, name: str) -> int:
         """Returns the number of sessions, of waiters, or an entry of `counts`."""

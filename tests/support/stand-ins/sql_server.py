@@ -26,7 +26,7 @@ from typing import Any
 
 from pysqlbridge import catalog, certificate, predicate, sql
 from pysqlbridge.tds import connection, token
-from pysqlbridge.tds.login import deobfuscate_password
+from pysqlbridge.tds.login import Login7, deobfuscate_password
 from pysqlbridge.tds.prelogin import Encryption
 from pysqlbridge.tds.result import QueryError
 from pysqlbridge.tds.tls import TlsError
@@ -35,6 +35,7 @@ from pysqlbridge.tds.tls import TlsError
 DATABASES = {"tenure": "READ_WRITE", "other": "READ_WRITE", "secondary": "READ_ONLY"}
 GRANTED, GRANTED_AFTER_WAIT, TIMED_OUT, DEADLOCK, INVALID = 0, 1, -1, -3, -999
 MAX_NAME_UNITS = 255
+MAX_FAILED_LOGINS = 10
 SPANS_STATEMENTS = re.compile(r'begin|;\s*else|--|/\*|["\[]', re.IGNORECASE)
 CALL = re.compile(
     r"\s*exec\s+(?:(@\w+)\s*=\s*)?(?:sys\.)?sp_(get|release)applock\s+(.*)",
@@ -101,6 +102,10 @@ sockets: set[socket.socket] = set()
 faults: list[tuple[int, int]] = []
 # The timeout of each call of sp_getapplock that has joined a queue.
 waits: list[int] = []
+# The only user and its password. The user of an access token is "token".
+account = ["tenure", "secret"]
+# How many logins of each user have failed in a row.
+failures: defaultdict[str, int] = defaultdict(int)
 current = threading.local()
 
 
@@ -141,8 +146,14 @@ class Session(connection.Connection):
         assert login is not None
         self._database = login.database or "tenure"
         self._state = connection.ConnectionState.FAILED
-        password = deobfuscate_password(login.password)
-        if (login.user_name, password) != ("tenure", "secret"):
+        user, password = login.user_name, deobfuscate_password(login.password)
+        if current.access_token:
+            user, password = "token", current.access_token
+        if failures[user] >= MAX_FAILED_LOGINS:
+            text = "The account is locked out."
+            self._send(responses, token.error_response(18486, text, server=""))
+        elif [user, password] != account:
+            failures[user] += 1
             text = f"Login failed for user '{login.user_name}'."
             self._send(responses, token.error_response(18456, text, server=""))
         elif self._database not in DATABASES:
@@ -152,6 +163,7 @@ class Session(connection.Connection):
             port = OPTIONS.redirect or self.client.getsockname()[1]
             self._send(responses, routing("localhost\\node", port) + token.done())
         else:
+            failures[user] = 0
             self._finish_login(responses)
         return True
 
@@ -298,6 +310,18 @@ def routing(host: str, port: int) -> bytes:
     return struct.pack("<BH", 0xE3, len(body)) + body
 
 
+def parse_login(payload: bytes, parse: Callable[..., Login7] = Login7.parse) -> Login7:
+    """Also reads the access token, if FEDAUTH is the first feature of LOGIN7."""
+    current.access_token = None
+    pointer, size = struct.unpack_from("<HH", payload, 56)
+    if size:
+        (at,) = struct.unpack_from("<I", payload, pointer)
+        if payload[at] == 2:
+            (size,) = struct.unpack_from("<I", payload, at + 6)
+            current.access_token = payload[at + 10 :][:size].decode("utf-16-le")
+    return parse(payload)
+
+
 def in_parts(parse: Callable[[str], Any]) -> Callable[..., Any]:
     """Parses each statement once, although batches come in many lengths."""
     cached = functools.lru_cache(4096)(parse)
@@ -351,6 +375,7 @@ def extend_interpreter() -> None:
     unbound = functools.lru_cache(4096)(catalog.unbound)
     catalog.unbound = lambda sql, known=(): unbound(sql, known=tuple(known))
     connection.server_context = functools.cache(certificate.server_context)
+    Login7.parse = parse_login  # type: ignore[method-assign]
     if OPTIONS.ciphers:
         connection.server_context(CERTIFICATE).set_ciphers(OPTIONS.ciphers)
     if OPTIONS.babelfish:
@@ -418,10 +443,16 @@ def fail(status_and_error: str) -> None:
     faults.append((status, error))
 
 
+def set_login(user_and_password: str) -> None:
+    account[:] = user_and_password.split()
+
+
 COMMANDS: dict[str, Callable[[str], object]] = {
     "end": lambda _: end_sessions(),
     "forget": forget,
     "fail": fail,
+    "login": set_login,
+    "failures": lambda user: failures[user],
     "waits": lambda _: waits,
     "connections": lambda _: len(sockets),
 }

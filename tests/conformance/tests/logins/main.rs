@@ -1,0 +1,329 @@
+//! Passwords, users and certificates that change while clients run.
+
+mod stores;
+
+use std::future::pending;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+use std::{fs, thread};
+
+use tenure_blocking::{BlockingLocks, Config, Credentials, Error, open_with};
+use tenure_client::ConnectionFault::LoginRefused;
+use tenure_support::clients::{ENDLESS, Waiter, hold};
+use tenure_support::servers::postgres::{new_folder, write_private};
+use tenure_support::servers::sqlserver::SqlServer;
+use tenure_support::{Authority, Cut, Observed, Proxy, Recorder, assert_in_time, wait_until};
+
+use stores::{Change, Store};
+
+/// How long after the server a file changes.
+const LATE: Duration = Duration::from_secs(2);
+
+fn connect(config: &Config) -> Result<BlockingLocks, Error> {
+    let open = match config.database().map(|url| url.kind()) {
+        Some("postgres") => tenure_postgres::open,
+        Some("mysql") => tenure_mysql::open,
+        Some("sqlserver") => tenure_sqlserver::open,
+        Some("oracle") => tenure_oracle::open,
+        Some(_) => tenure_etcd::open,
+        None => tenure_client::runtime::connect_with,
+    };
+    let locks = open_with(config, open)?;
+    locks.ready().map(|()| locks)
+}
+
+/// A client behind a relay of its own.
+struct Client {
+    locks: BlockingLocks,
+    proxy: Proxy,
+    events: Arc<Recorder>,
+}
+
+impl Client {
+    fn new(
+        store: &Store,
+        query: &str,
+        configure: impl FnOnce(Config) -> Config,
+    ) -> Result<Client, Error> {
+        let (proxy, events) = (
+            Proxy::start(store.address).unwrap(),
+            Arc::<Recorder>::default(),
+        );
+        let url = store.url.replace('@', &proxy.addr().to_string()) + query;
+        let config = Config::from_url(&url)?.connect_timeout(Duration::from_secs(15));
+        let config = config.max_poll_interval(Duration::from_secs(1));
+        let locks = connect(&configure(config.observe(Arc::clone(&events))))?;
+        Ok(Client {
+            locks,
+            proxy,
+            events,
+        })
+    }
+
+    /// The file contains a user, a space and a password.
+    fn with_file(store: &Store, file: &Path) -> Result<Client, Error> {
+        let file = file.to_owned();
+        Client::new(store, "", |config| {
+            config.blocking_credentials(move || {
+                let text = fs::read_to_string(&file)?;
+                let (user, password) = text.split_once(' ').ok_or("the file is empty")?;
+                Ok(Credentials::password(password).user(user))
+            })
+        })
+    }
+
+    fn refusals(&self) -> usize {
+        self.events
+            .count(|it| matches!(it, Observed::ConnectFailed(LoginRefused, _)))
+    }
+
+    fn wait_for_connection(&self) {
+        wait_until("the client has logged in", || {
+            self.locks.inspect("job").is_ok()
+        });
+    }
+}
+
+/// Cuts the connections, and calls `mend` late, when all clients have reported a refusal.
+fn cut_and_mend(clients: &[&Client], mend: impl FnOnce()) {
+    let cut_at = Instant::now();
+    let before = Vec::from_iter(clients.iter().map(|it| it.refusals()));
+    clients.iter().for_each(|it| it.proxy.cut(Cut::Reset));
+    for (client, before) in clients.iter().zip(before) {
+        wait_until("a refusal is reported", || client.refusals() > before);
+    }
+    thread::sleep(LATE.saturating_sub(cut_at.elapsed()));
+    mend();
+    clients.iter().for_each(|it| it.wait_for_connection());
+}
+
+fn live_through_rotations(mut store: Store) {
+    let folder = new_folder();
+    let file = folder.path().join("login");
+    (store.change)(Change::Create("user0", "secret0"));
+    fs::write(&file, "user0 wrong").unwrap();
+    let error = Client::with_file(&store, &file).err().unwrap();
+    assert!(matches!(error, Error::Denied(_)), "{error:?}");
+
+    fs::write(&file, "user0 secret0").unwrap();
+    let [holder, standby] = [(); 2].map(|()| Client::with_file(&store, &file).unwrap());
+    let lock = holder
+        .locks
+        .lock("job")
+        .lease(Duration::from_secs(90))
+        .acquire()
+        .unwrap();
+    let waiter = Waiter::start(standby.locks.lock("job"));
+    // A session lock ends with its connection, whatever the password is.
+    let has_leases = holder.locks.capabilities().survives_reconnect;
+    let clients = &[&standby, &holder][..=usize::from(has_leases)];
+    for round in 1..=10 {
+        let (user, password) = (format!("user{}", round / 2), format!("secret{round}"));
+        if round % 2 == 0 {
+            (store.change)(Change::Create(&user, &password));
+            (store.change)(Change::Drop(&format!("user{}", round / 2 - 1)));
+        } else {
+            (store.change)(Change::Password(&user, &password));
+        }
+        cut_and_mend(clients, || {
+            fs::write(&file, format!("{user} {password}")).unwrap()
+        });
+        lock.renew_now().unwrap();
+        assert!(waiter.is_waiting(), "round {round}: {:?}", waiter.lock());
+    }
+    assert!(lock.release().unwrap().confirmed);
+    drop(waiter.lock());
+}
+
+/// MariaDB and both stand-ins lock an account after ten failures in a row.
+#[test]
+fn a_holder_and_a_waiter_live_through_ten_rotations() {
+    let stores: [(_, fn() -> Store); 6] = [
+        ("Redis", stores::redis),
+        ("PostgreSQL", || stores::postgres(&[])),
+        ("MariaDB", || stores::mariadb(&[])),
+        ("etcd", stores::etcd),
+        ("SQL Server", stores::sqlserver),
+        ("Oracle", stores::oracle),
+    ];
+    let runs = stores.map(|(name, start)| {
+        let thread = thread::Builder::new().name(name.into());
+        thread
+            .spawn(move || live_through_rotations(start()))
+            .unwrap()
+    });
+    for result in runs.map(thread::JoinHandle::join) {
+        result.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+    }
+}
+
+#[test]
+fn dropped_user_is_replaced_on_a_connection_that_stays_open() {
+    for mut store in [stores::postgres(&[]), stores::etcd()] {
+        let folder = new_folder();
+        let file = folder.path().join("login");
+        (store.change)(Change::Create("first", "secret"));
+        fs::write(&file, "first secret").unwrap();
+        let [holder, standby] = [(); 2].map(|()| Client::with_file(&store, &file).unwrap());
+        let lock = hold(&holder.locks, "job");
+        let waiter = Waiter::start(standby.locks.lock("job"));
+        (store.change)(Change::Create("second", "secret"));
+        (store.change)(Change::Drop("first"));
+        wait_until("a refusal is reported", || standby.refusals() > 0);
+        fs::write(&file, "second secret").unwrap();
+        lock.release().unwrap();
+        drop(waiter.lock());
+    }
+}
+
+#[test]
+fn missing_right_is_final_with_a_provider_too() {
+    let (server, address) = stores::mariadb_server(&[]);
+    server.connect().ready().unwrap();
+    server.sql("grant select on tenure.* to app identified by 'secret'");
+    let config = Config::from_url(&format!("mysql://app@{address}/tenure")).unwrap();
+    let config = config.credentials(|| async { Ok(Credentials::password("secret")) });
+    let error = connect(&config).unwrap().try_acquire("job").unwrap_err();
+    assert!(matches!(error, Error::Denied(_)), "{error:?}");
+}
+
+#[test]
+fn new_user_cannot_select_another_database() {
+    let server = SqlServer::stand_in(&[]);
+    let config = Config::from_url(&format!("sqlserver://old@127.0.0.1:{}", server.port())).unwrap();
+    let config =
+        config.credentials(|| async { Ok(Credentials::password("secret").user("tenure")) });
+    let error = connect(&config).unwrap_err();
+    assert!(error.to_string().contains("name the database"), "{error:?}");
+}
+
+#[test]
+fn provider_that_fails_or_hangs_does_not_stop_renewals() {
+    for mut store in [stores::postgres(&[]), stores::etcd()] {
+        (store.change)(Change::Create("app", "secret"));
+        let calls = AtomicUsize::new(0);
+        let provider = move || {
+            let call = calls.fetch_add(1, Ordering::Relaxed);
+            async move {
+                match call {
+                    0 => Ok(Credentials::password("secret").user("app")),
+                    1 => Err("the vault is sealed".into()),
+                    _ => pending().await,
+                }
+            }
+        };
+        let client = Client::new(&store, "", |it| it.credentials(provider)).unwrap();
+        let (lock, started_at) = (hold(&client.locks, "job"), Instant::now());
+        for _ in 0..3 {
+            // This ends the token on etcd.
+            (store.change)(Change::Password("app", "secret"));
+            client.proxy.cut(Cut::Reset);
+            client.wait_for_connection();
+            lock.renew_now().unwrap();
+        }
+        assert_in_time!(started_at.elapsed() < Duration::from_secs(14));
+    }
+}
+
+#[test]
+fn sessions_of_waiters_report_an_old_password_and_rarely_repeat_it() {
+    let server = SqlServer::stand_in(&[]);
+    let (config, events) = (
+        Config::from_url(&server.url()).unwrap(),
+        Arc::<Recorder>::default(),
+    );
+    let other = connect(&config).unwrap();
+    let locks = connect(&config.observe(Arc::clone(&events))).unwrap();
+    let names = ["a", "b", "c", "d"];
+    let (own, taken) = (hold(&locks, "own"), names.map(|name| hold(&other, name)));
+    server.ask("login tenure changed");
+    let waiters = names.map(|name| Waiter::start(locks.lock(name).lease(ENDLESS)));
+    wait_until("seven sessions could not be opened", || {
+        events.count(|it| matches!(it, Observed::ConnectFailed(LoginRefused, _))) >= 7
+    });
+    let failures: u32 = server.ask("failures tenure").parse().unwrap();
+    assert!(failures <= 5, "{failures}");
+    drop(taken);
+    drop(waiters.map(Waiter::lock));
+    assert!(own.is_held());
+}
+
+#[test]
+fn changed_password_file_is_tried_at_once() {
+    let (mut store, folder) = (stores::postgres(&[]), new_folder());
+    let file = folder.path().join("pgpass");
+    (store.change)(Change::Create("app", "old"));
+    write_private(&file, "*:*:*:app:old");
+    let query = format!("?user=app&passfile={}", file.display());
+    let [holder, standby] = [(); 2].map(|()| Client::new(&store, &query, |it| it).unwrap());
+    let lock = hold(&holder.locks, "job");
+    let waiter = Waiter::start(standby.locks.lock("job"));
+    (store.change)(Change::Password("app", "new"));
+    standby.proxy.cut(Cut::Reset);
+    wait_until("the next repeat is 8 s away", || {
+        standby.proxy.counts().connections >= 5
+    });
+    write_private(&file, "*:*:*:app:new");
+    let changed_at = Instant::now();
+    lock.release().unwrap();
+    drop(waiter.lock());
+    assert_in_time!(changed_at.elapsed() < Duration::from_secs(6));
+}
+
+#[test]
+fn certificate_that_follows_its_key_ends_no_waiter() {
+    let (authority, folder) = (Authority::new().unwrap(), new_folder());
+    let [ca, cert, key] = stores::tls_files(&authority, folder.path());
+    let mut stores = [
+        stores::postgres(&[
+            "ssl=on",
+            &format!("ssl_ca_file={ca}"),
+            &format!("ssl_cert_file={cert}"),
+            &format!("ssl_key_file={key}"),
+        ]),
+        stores::mariadb(&[
+            &format!("--ssl-ca={ca}"),
+            &format!("--ssl-cert={cert}"),
+            &format!("--ssl-key={key}"),
+        ]),
+    ];
+    for store in &mut stores {
+        (store.change)(Change::Create("app", "secret"));
+        let [old, new] = [(); 2].map(|()| authority.client().unwrap());
+        let (cert, key) = old.write(folder.path(), "client").unwrap();
+        let query = format!(
+            "?user=app&password=secret&ca={ca}&cert={}&key={}",
+            cert.display(),
+            key.display()
+        );
+        let [holder, standby] = [(); 2].map(|()| Client::new(store, &query, |it| it).unwrap());
+        let lock = hold(&holder.locks, "job");
+        let waiter = Waiter::start(standby.locks.lock("job"));
+        fs::write(key, new.key).unwrap();
+        cut_and_mend(&[&holder, &standby], || {
+            fs::write(cert, new.certificate).unwrap()
+        });
+        assert!(lock.release().unwrap().confirmed);
+        drop(waiter.lock());
+    }
+}
+
+fn connect_with_token(url: &str, token: &'static str) -> Result<BlockingLocks, Error> {
+    connect(
+        &Config::from_url(url)?.credentials(move || async move { Ok(Credentials::token(token)) }),
+    )
+}
+
+#[test]
+fn sql_server_takes_an_access_token_only_over_tls() {
+    let server = SqlServer::stand_in(&[]);
+    server.ask("login token right");
+    let url = format!("sqlserver://127.0.0.1:{}/tenure", server.port());
+    drop(hold(&connect_with_token(&url, "right").unwrap(), "job"));
+    let error = connect_with_token(&url, "wrong").unwrap_err();
+    assert!(matches!(error, Error::Denied(_)), "{error:?}");
+    let error = connect_with_token(&format!("{url}?tls=off"), "right").unwrap_err();
+    assert!(matches!(error, Error::Misconfigured(_)), "{error:?}");
+}
