@@ -289,7 +289,7 @@ fn read_root_certificates(
 }
 
 fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let (text, file) = (read_file(file)?, file.display());
+    let (text, file) = (read_tls_file(file)?, file.display());
     match CertificateDer::pem_slice_iter(&text).collect::<Result<Vec<_>, _>>() {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
         // Do not include the parser's error, because it may contain parts of the file.
@@ -298,13 +298,19 @@ fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String
 }
 
 fn read_private_key(file: &Path) -> Result<PrivateKeyDer<'static>, String> {
-    let (text, file) = (read_file(file)?, file.display());
+    let (text, file) = (read_tls_file(file)?, file.display());
     let key = PrivateKeyDer::from_pem_slice(&text);
     key.map_err(|_| format!("{file} contains no unencrypted private key in PEM format"))
 }
 
-fn read_file(file: &Path) -> Result<Vec<u8>, String> {
-    fs::read(file).map_err(|error| format!("{} cannot be read: {error}", file.display()))
+/// Reads certificates or a key, without byte order marks. Joined files can have several marks.
+pub fn read_tls_file(file: &Path) -> Result<Vec<u8>, String> {
+    let bytes =
+        fs::read(file).map_err(|error| format!("{} cannot be read: {error}", file.display()))?;
+    Ok(match String::from_utf8(bytes) {
+        Ok(text) => text.replace('\u{feff}', "").into_bytes(),
+        Err(binary) => binary.into_bytes(),
+    })
 }
 
 #[cfg(test)]

@@ -68,12 +68,9 @@ struct Input<'a> {
 impl Url {
     pub(crate) fn parse(text: &str, environment: Environment<'_>) -> Result<Url, Error> {
         let parse = |text: &str| {
-            let (scheme, rest) = match text.split_once(':') {
-                _ if pairs::is_libpq(text) => ("postgres", text),
-                Some((first, rest)) if first.eq_ignore_ascii_case("jdbc") => {
-                    rest.split_once(':').unwrap_or_default()
-                }
-                parts => parts.unwrap_or_default(),
+            let (scheme, rest) = match pairs::is_libpq(text) {
+                true => ("postgres", text),
+                false => schemes::split(text),
             };
             let scheme = scheme.to_ascii_lowercase();
             let (store, scheme) = schemes::find(&scheme).ok_or_else(|| hints::explain(text))?;

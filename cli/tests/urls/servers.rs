@@ -63,6 +63,8 @@ impl Files {
             files.write(&format!("{name}.key"), &pair.key);
         }
         files.write("ca.pem", files.authority.pem());
+        files.write("marked.pem", &format!("\u{feff}{}", files.authority.pem()));
+        files.write("old-pgpass", "127.0.0.1:*:shop:app:hunter2 \n");
         files.write("pgpass", "127.0.0.1:*:shop:app:hunter2\n");
         files
     }

@@ -102,7 +102,7 @@ pub(super) struct Parts<'a> {
     scheme: &'a str,
     /// The user, the password, the hosts and the database, as they follow the `//` of a URL. Empty for a list of pairs.
     pub(super) address: &'a str,
-    pairs: Vec<Pair>,
+    pub(super) pairs: Vec<Pair>,
 }
 
 impl<'a> Parts<'a> {

@@ -19,15 +19,16 @@ pub(super) fn parse(input: &Input<'_>) -> Result<Url, String> {
             "write only the path of the file, without `Data Source=`; {SYNTAX}"
         ));
     }
-    let path = match path.strip_prefix("//") {
-        Some(local) if local.starts_with('/') => local,
-        Some(_) => {
-            return Err(format!(
-                "the URL of a file has no host; write sqlite:path, or three slashes before an absolute path; {SYNTAX}"
-            ));
-        }
-        None => path,
+    let settings = Settings::read(&pairs::of_query(query)?, parameters::SQLITE, true)?;
+    let uri = match settings.get("uri") {
+        _ if input.scheme == "file" => Some(path),
+        // SQLAlchemy writes three slashes before a URI.
+        Some("true") => path.trim_start_matches('/').strip_prefix("file:"),
+        _ => path.strip_prefix("file:"),
     };
+    let path = uri.map_or_else(|| path_of_url(path), path_of_uri).ok_or_else(|| {
+        format!("the URL of a file has no host; write sqlite:path, or three slashes before an absolute path; {SYNTAX}")
+    })?;
     let path = decode(path, "path")?;
     if path.is_empty() || path.ends_with('/') {
         return Err(format!("the URL names no file; {SYNTAX}"));
@@ -38,9 +39,33 @@ pub(super) fn parse(input: &Input<'_>) -> Result<Url, String> {
     if path.starts_with(':') {
         return Err("other processes cannot see an SQLite database in memory; for locks within this process, use `memory:`".into());
     }
+    if input.scheme == "file" && !path.starts_with('/') {
+        return Err("a relative path after `file:` is ambiguous, because Prisma can start it at the folder of its schema; write an absolute path, or sqlite:path for the current folder".into());
+    }
     let (path, table) = (path.into(), None);
     Ok(Url {
         location: StoreLocation::File { path, table },
-        settings: Settings::read(&pairs::of_query(query)?, parameters::SQLITE, true)?,
+        settings,
     })
+}
+
+/// Returns the path in what follows `sqlite:`, or `None` if it may begin with a host.
+///
+/// sqlx writes a relative path after two slashes. But `//var/app.db` more likely lacks a slash.
+fn path_of_url(text: &str) -> Option<&str> {
+    let Some(path) = text.strip_prefix("//") else {
+        return Some(text);
+    };
+    match path.split_once('/') {
+        Some((first, _)) => matches!(first, "" | "." | "..").then_some(path),
+        None => (!path.contains(['@', ':'])).then_some(path),
+    }
+}
+
+/// Returns the path in what follows `file:`, or `None` if it names another machine.
+fn path_of_uri(text: &str) -> Option<&str> {
+    match text.strip_prefix("//localhost").or(text.strip_prefix("//")) {
+        Some(path) => path.starts_with('/').then_some(path),
+        None => Some(text),
+    }
 }

@@ -48,8 +48,10 @@ pub(super) fn explain(text: &str) -> String {
             };
         }
         "ecto" => "write postgres:// or mysql:// instead",
-        "sqlsrv" | "azuresql" | "jtds" => "write sqlserver:// instead",
-        "tls" => "for Redis over TLS, write rediss:// instead",
+        "sqlsrv" | "pdo-sqlsrv" | "azuresql" | "jtds" => "write sqlserver:// instead",
+        "tcp" => "write the scheme of the server instead, such as redis://",
+        "pdo-sqlite" => "write sqlite: and the path of the file instead",
+        "tls" | "redis+ssl" | "redis+tls" => "for Redis over TLS, write rediss:// instead",
         "unix" => "for the socket of a Redis server, write redis+unix:///PATH instead",
         scheme if scheme.len() > 32 => return format!("the URL has no valid scheme; {allowed}"),
         scheme if scheme.contains("sentinel") => SENTINEL_SYNTAX,
@@ -66,7 +68,7 @@ fn missing_scheme(text: &str) -> Option<&'static str> {
     if text.contains("://") {
         return None;
     }
-    if text.contains("@tcp(") {
+    if text.contains("@tcp(") || text.contains("@unix(") {
         return Some("`mysql://`");
     }
     let has_key = |pairs: &[pairs::Pair], keys: &[&str]| {

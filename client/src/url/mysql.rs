@@ -1,15 +1,23 @@
 //! The connection strings of MySQL and MariaDB.
 
 use super::database::{self, Parts};
+use super::text::encode;
 use super::tls_mode::{self, TlsMode};
 use super::{Input, Url, kinds, parameters};
 
 const DEFAULT_PORT: u16 = 3306;
 
 pub(super) fn parse(input: &Input<'_>) -> Result<Url, String> {
-    let parts = Parts::split(input.scheme, input.rest)?;
+    // These words of JDBC say how to choose among hosts, and only one host is allowed.
+    let rest = match input.rest.split_once(':') {
+        Some(("sequential" | "failover" | "loadbalance" | "replication" | "aurora", rest)) => rest,
+        _ => input.rest,
+    };
+    let parts = Parts::split(input.scheme, rest)?;
     let mut settings = parts.settings(parameters::MYSQL)?;
-    let (login, address, name) = database::split_address(parts.address)?;
+    let with_socket = encode_socket(parts.address);
+    let (login, address, name) =
+        database::split_address(with_socket.as_deref().unwrap_or(parts.address))?;
     database::fill_login_and_database(&mut settings, login, name)?;
     // The driver for Go writes `tcp(host:port)`.
     let of_go = address
@@ -25,4 +33,11 @@ pub(super) fn parse(input: &Input<'_>) -> Result<Url, String> {
     tls_mode::resolve(&mut settings, TlsMode::Prefer)?;
     let place = database::store_hosts(&mut settings, &hosts, DEFAULT_PORT);
     parts.finish(kinds::MYSQL, parameters::MYSQL, settings, &place)
+}
+
+/// Turns the `unix(/path)` of the driver for Go into the host of a URL.
+fn encode_socket(address: &str) -> Option<String> {
+    let (login, rest) = address.rsplit_once('@').unwrap_or(("", address));
+    let (path, database) = rest.strip_prefix("unix(/")?.split_once(')')?;
+    Some(format!("{login}@%2F{}{database}", encode(path.as_bytes())))
 }

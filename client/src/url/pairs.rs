@@ -42,7 +42,10 @@ impl Pair {
     }
 
     pub(super) fn is_password(&self) -> bool {
-        self.name.to_ascii_lowercase().ends_with("password") || self.is("pwd") || self.is("psw")
+        self.name.to_ascii_lowercase().ends_with("password")
+            || self.is("pwd")
+            || self.is("psw")
+            || self.is("auth")
     }
 }
 

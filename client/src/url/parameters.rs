@@ -40,7 +40,7 @@ pub(super) const KUBERNETES: &[Table] = &[
     TIMEOUTS,
     &[("kubeconfig context max_clock_difference", Own)],
 ];
-pub(super) const SQLITE: &[Table] = &[COMMON, &[("table", Own)]];
+pub(super) const SQLITE: &[Table] = &[COMMON, SQLITE_ONLY, POOLS];
 pub(super) const OTHER_STORES: &[Table] = &[COMMON, TIMEOUTS];
 
 /// The keys by which a string of libpq is recognized.
@@ -95,7 +95,10 @@ pub(super) const TLS: Table = &[
     ),
     ("cert sslcert ssl_certfile ssl_certificate", Sets("cert")),
     ("key sslkey ssl_keyfile", Sets("key")),
-    ("server_name ssl_host", Sets("server_name")),
+    (
+        "server_name ssl_host tls_sni_servername",
+        Sets("server_name"),
+    ),
     ("sslmode", Choice("sslmode", SSL_MODES)),
     (
         "ssl use_ssl",
@@ -106,6 +109,10 @@ pub(super) const TLS: Table = &[
                 (FALSE, "off"),
                 ("require {} {\"rejectUnauthorized\":true}", "require"),
                 ("no-verify {\"rejectUnauthorized\":false}", "encrypt-only"),
+                ("disable", "off"),
+                ("prefer allow", "prefer"),
+                ("verify-ca", "verify-ca"),
+                ("verify-full", "verify-full"),
             ],
         ),
     ),
@@ -128,7 +135,7 @@ pub(super) const TLS: Table = &[
         Choice("verify_ca", BOOLEAN),
     ),
     (
-        "trust_server_certificate ssl_disable_verification",
+        "trust_server_certificate ssl_disable_verification skip_verify",
         Choice("verify_ca", INVERSE),
     ),
     (
@@ -148,14 +155,22 @@ pub(super) const TLS: Table = &[
     ("check_certificate_revocation", Allows(FALSE)),
     // The client speaks TLS 1.2 and 1.3.
     (
-        "ssl_protocols ssl_min_protocol_version",
-        Allows("tls12 tls12|tls13 tlsv1.2 tlsv1.1 tlsv1"),
+        "ssl_protocols ssl_min_protocol_version enabled_tls_protocols tls_versions",
+        Allows("tls12 tls12|tls13 tlsv1.2 tlsv1.2,tlsv1.3 tlsv1.3,tlsv1.2 tlsv1.1 tlsv1"),
     ),
     (
         "sslcrl sslcrldir",
         Refused(
             "Tenure reads no lists of revoked certificates, so remove it if you can do without",
         ),
+    ),
+    (
+        "ssl_capath",
+        Refused("set ca to one PEM file with the authorities instead"),
+    ),
+    (
+        "ssl_cipher ssl_ciphers",
+        Refused("Tenure always offers the ciphers of rustls, so remove it if these will do"),
     ),
     (
         "sslpassword certificate_file sslidentity",
@@ -169,9 +184,30 @@ const REDIS_ONLY: Table = &[
         Own,
     ),
     ("default_database", Sets("db")),
-    ("name", Sets("client_name")),
+    // Each of these has its own setting, so that two different numbers are noticed.
+    ("database", Sets("database")),
+    ("dbindex", Sets("dbindex")),
+    ("virtual_host", Sets("virtual_host")),
+    (
+        "key_prefix global_keyprefix namespace",
+        Refused(
+            "write prefix=.. instead, with all that comes before the name of a lock in its key",
+        ),
+    ),
+    (
+        "verify_peer",
+        Choice(
+            "sslmode",
+            &[
+                ("full", "verify-full"),
+                ("ca", "verify-ca"),
+                ("none", "encrypt-only"),
+            ],
+        ),
+    ),
+    ("name connection_name", Sets("client_name")),
     ("user username", Sets("user")),
-    ("password", Sets("password")),
+    ("password auth", Sets("password")),
     ("connectTimeout", Timeout(1)),
     ("socket_connect_timeout dial_timeout", Timeout(1_000)),
     ("addr node", List("hosts")),
@@ -182,11 +218,31 @@ const REDIS_ONLY: Table = &[
     ("service_name", Sets("service_name")),
     ("sentinel_master_id", Sets("sentinel_master_id")),
     ("sentinel_service_name", Sets("sentinel_service_name")),
+    ("redis_sentinel", Sets("redis_sentinel")),
     (
         "family protocol decode_responses encoding socket_timeout socket_keepalive read_timeout write_timeout retry_on_timeout \
          health_check_interval max_connections max_retries pool_size min_idle_conns abort_connect allow_admin async_timeout \
          sync_timeout response_timeout channel_prefix config_channel config_check_seconds connect_retry keep_alive resolve_dns \
-         tie_breaker version setlib max_redirects",
+         tie_breaker version setlib max_redirects timeout retry_on_error client_class class lazy \
+         persistent persistent_id tcp_keepalive retry_interval redis_cluster read_write_timeout \
+         library_name library_version min_retry_backoff max_retry_backoff dialer_retries \
+         dialer_retry_timeout pool_fifo pool_timeout max_idle_conns max_active_conns idle_timeout \
+         max_concurrent_dials conn_max_idle_time conn_max_lifetime conn_max_lifetime_jitter \
+         max_conn_age idle_check_frequency read_only route_by_latency route_randomly",
+        Ignored,
+    ),
+];
+
+/// Some values of `mode` and `vfs` name a database in memory, or turn off the locks of the file.
+const SQLITE_ONLY: Table = &[
+    ("table", Own),
+    ("uri", Choice("uri", BOOLEAN)),
+    ("mode", Allows("rwc rw")),
+    ("vfs", Allows("unix win32")),
+    ("immutable nolock memory", Allows(FALSE)),
+    (
+        "cache psow timeout busy_timeout journal journal_mode synchronous foreign_keys fk txlock \
+         pragma check_same_thread",
         Ignored,
     ),
 ];
@@ -208,7 +264,7 @@ pub(super) const POOLS: Table = &[(
      connection_reset no_reset_on_close conn_max_age checkout_timeout reaping_frequency reconnect auto_reconnect enlist \
      auto_enlist persist_security_info socket_timeout read_timeout write_timeout command_timeout default_command_timeout \
      cancellation_timeout keepalive tcp_keep_alive prepared_statements statement_cache_size encoding charset character_set \
-     timezone",
+     timezone statement_cache_capacity server_version persistent x_migrations_table",
     Ignored,
 )];
 
@@ -236,6 +292,10 @@ const POSTGRES_ONLY: Table = &[
             "sslnegotiation",
             &[("postgres", "postgres"), ("direct", "direct")],
         ),
+    ),
+    (
+        "direct_tls",
+        Choice("sslnegotiation", &[(TRUE, "direct"), (FALSE, "postgres")]),
     ),
     (
         "sslfactory",
@@ -269,7 +329,7 @@ const POSTGRES_ONLY: Table = &[
         Refused("write host=FOLDER with the folder of the socket instead"),
     ),
     (
-        "service",
+        "service servicefile",
         Refused("Tenure reads no service file, so write its settings into the URL"),
     ),
     (
@@ -280,7 +340,9 @@ const POSTGRES_ONLY: Table = &[
         "pgbouncer supa workaround client_encoding fallback_application_name keepalives_count load_balance_hosts sslcompression \
          pool_max_conns pool_min_conns pool_max_conn_lifetime pool_max_conn_idle_time default_query_exec_mode binary_parameters \
          prepare_threshold prepared_statement_cache_size rewrite_batched_inserts stringtype include_error_detail multiplexing \
-         max_auto_prepare auto_prepare_min_usages",
+         max_auto_prepare auto_prepare_min_usages max_cached_statement_lifetime \
+         max_cacheable_statement_size async_fallback krbsrvname gsslib statement_timeout \
+         query_timeout lock_timeout idle_in_transaction_session_timeout jit extra_float_digits",
         Ignored,
     ),
 ];
@@ -299,7 +361,8 @@ const MYSQL_ONLY: Table = &[
          max_allowed_packet wait_timeout prefer_socket timeout parse_time loc collation multi_statements interpolate_params \
          use_unicode character_encoding server_timezone allow_public_key_retrieval allow_user_variables allow_zero_datetime \
          convert_zero_datetime zero_date_time_behavior treat_tiny_as_boolean guid_format use_affected_rows allow_multi_queries \
-         cache_prep_stmts rewrite_batched_statements application_name",
+         cache_prep_stmts rewrite_batched_statements application_name create_database_if_not_exist \
+         use_legacy_datetime_code",
         Ignored,
     ),
 ];

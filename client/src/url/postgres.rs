@@ -1,6 +1,7 @@
 //! The connection strings of PostgreSQL, and the environment variables of libpq.
 
 use super::database::{self, Parts};
+use super::pairs::Pair;
 use super::settings::{Settings, choose, driver_timeout};
 use super::text::encode;
 use super::tls_mode::{self, TlsMode};
@@ -19,7 +20,8 @@ const ADDRESS_VARIABLES: [(&str, &str); 5] = [
 ];
 
 pub(super) fn parse(input: &Input<'_>) -> Result<Url, String> {
-    let parts = Parts::split(input.scheme, input.rest)?;
+    let mut parts = Parts::split(input.scheme, input.rest)?;
+    parts.pairs.iter_mut().for_each(translate_options);
     let mut settings = parts.settings(parameters::POSTGRES)?;
     let (login, in_address, name) = split_address(parts.address)?;
     database::fill_login_and_database(&mut settings, login, name)?;
@@ -56,6 +58,22 @@ pub(super) fn parse(input: &Input<'_>) -> Result<Url, String> {
     // With an `@` in the name of the database, what comes before it may be the end of a password.
     let place = name.rsplit_once('@').map_or(&*place, |(_, after)| after);
     parts.finish(kinds::POSTGRES, parameters::POSTGRES, settings, place)
+}
+
+/// Rewrites the forms of `options` that libpq does not have.
+fn translate_options(pair: &mut Pair) {
+    // sqlx writes `options[search_path]=jobs`.
+    let inner = pair.name.strip_prefix("options[");
+    if let Some(name) = inner.and_then(|name| name.strip_suffix(']')) {
+        pair.name = name.to_owned();
+    }
+    // Go and Java write a space as `+`. No setting begins with a `+`, so this start proves it.
+    match &mut pair.value {
+        Some(value) if pair.name == "options" && value.starts_with("-c+") => {
+            *value = value.replace('+', "%20");
+        }
+        _ => {}
+    }
 }
 
 /// Splits `login@hosts/database`. As in libpq, a password can contain a `/`. Unlike there, it can also contain an `@`.

@@ -30,6 +30,10 @@ pub(super) fn parse(input: &Input<'_>) -> Result<Url, String> {
         None => parse_options(input.scheme, input.rest)?,
     };
     database(settings.get("db"))?;
+    for name in ["database", "dbindex", "virtual_host"] {
+        let number = database(settings.get(name))?;
+        select_database(&mut settings, number)?;
+    }
     settings.check_text()?;
     // The server takes any password from a user who needs none.
     for (user, password) in [
@@ -87,6 +91,19 @@ fn database(text: Option<&str>) -> Result<Option<u32>, &'static str> {
         number(text).ok_or("the database of the URL must be a number from 0 to 999999999")
     });
     database.transpose()
+}
+
+/// Stores the number of the database, unless the URL has named another one.
+fn select_database(settings: &mut Settings, number: Option<u32>) -> Result<(), String> {
+    if let Some(number) = number {
+        if database(settings.get("db"))?.is_some_and(|other| other != number) {
+            return Err(
+                "the URL names two databases; keep the one that the other clients use".into(),
+            );
+        }
+        settings.set("db", number.to_string());
+    }
+    Ok(())
 }
 
 fn parse_url(scheme: &str, rest: &str) -> Result<(Address, Settings), String> {
@@ -153,12 +170,7 @@ fn parse_url(scheme: &str, rest: &str) -> Result<(Address, Settings), String> {
             "with `master_name`, the password before the `@` could be that of the sentinels or of the servers; {SENTINEL_SYNTAX}"
         ));
     }
-    if let Some(in_path) = database_in_path {
-        if database(settings.get("db"))?.is_some_and(|in_query| in_query != in_path) {
-            return Err("the URL names two databases, one in the path and another in `db`; remove one of them".into());
-        }
-        settings.set("db", in_path.to_string());
-    }
+    select_database(&mut settings, database_in_path)?;
     if !user.is_empty() {
         settings.fill("user", decode(user, "user")?);
     }

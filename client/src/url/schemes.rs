@@ -39,6 +39,8 @@ const REDIS: Store = Store {
     ],
     aliases: &[
         ("redis+socket", "redis+unix"),
+        ("redis-socket", "redis+unix"),
+        ("rediscache", "redis"),
         ("redis-cluster", "redis+cluster"),
         ("rediss-cluster", "rediss+cluster"),
         ("valkey-cluster", "valkey+cluster"),
@@ -60,6 +62,7 @@ const POSTGRES: Store = Store {
         ("postgres+", "postgres"),
         ("postgresql+", "postgresql"),
         ("pgsql", "postgres"),
+        ("pdo-pgsql", "postgres"),
         ("postgis", "postgres"),
     ],
     syntax: "postgres://HOST/DATABASE",
@@ -73,6 +76,8 @@ const MYSQL: Store = Store {
         ("mysql+", "mysql"),
         ("mariadb+", "mariadb"),
         ("mysql2", "mysql"),
+        ("mysqli", "mysql"),
+        ("pdo-mysql", "mysql"),
         ("trilogy", "mysql"),
     ],
     syntax: "mysql://HOST/DATABASE (also mariadb://)",
@@ -113,8 +118,8 @@ const KUBERNETES: Store = Store {
 
 const SQLITE: Store = Store {
     kind: kinds::SQLITE,
-    schemes: &["sqlite"],
-    aliases: &[],
+    schemes: &["sqlite", "file"],
+    aliases: &[("sqlite3", "sqlite")],
     syntax: "sqlite:PATH",
     parse: file::parse,
 };
@@ -144,6 +149,16 @@ const STORES: [&Store; 9] = [
     &SQLITE,
     &MEMORY,
 ];
+
+/// Splits a URL after its scheme, and drops what the drivers of Java write before the scheme.
+pub(super) fn split(url: &str) -> (&str, &str) {
+    let wrappers = ["jdbc:aws-wrapper:", "jdbc:", "r2dbc:pool:", "r2dbc:"];
+    let inner = wrappers.into_iter().find_map(|wrapper| {
+        let (start, rest) = url.split_at_checked(wrapper.len())?;
+        start.eq_ignore_ascii_case(wrapper).then_some(rest)
+    });
+    inner.unwrap_or(url).split_once(':').unwrap_or_default()
+}
 
 /// Returns the store of a scheme in lower case, and the own scheme that it stands for.
 pub(super) fn find(scheme: &str) -> Option<(&'static Store, &'static str)> {

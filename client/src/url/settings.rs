@@ -12,6 +12,9 @@ use crate::compat;
 /// The longest value that a timeout can have.
 pub(crate) const MAX_TIMEOUT: Duration = Duration::from_secs(300);
 
+/// The advice for an unknown parameter. Without it, the URL may name other locks.
+const IF_UNKNOWN: &str = "if it selects the server, the database, the schema, a prefix or TLS, write it in Tenure's way, and leave it out only otherwise";
+
 /// The decoded values, by the name of their setting.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct Settings {
@@ -37,7 +40,9 @@ impl Settings {
             };
             let value =
                 match is_strict || matches!(meaning, Meaning::Own | Meaning::Choice("tls", _)) {
-                    true if !seen.insert(name) && !matches!(meaning, Meaning::List(_)) => {
+                    true if !seen.insert(name)
+                        && !matches!(meaning, Meaning::List(_) | Meaning::Ignored) =>
+                    {
                         return Err(format!("the URL gives `{name}` twice"));
                     }
                     true => decode(value, name)?.into_bytes(),
@@ -205,7 +210,5 @@ fn unknown(pairs: &[Pair], index: usize, tables: &[Table]) -> String {
         true => format!("`{}`", pair.name),
         false => position.to_string(),
     };
-    format!(
-        "query parameter {shown} of the URL is not known; remove it if it only tunes another client; allowed are {allowed}"
-    )
+    format!("query parameter {shown} of the URL is not known; {IF_UNKNOWN}; allowed are {allowed}")
 }

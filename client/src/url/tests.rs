@@ -56,6 +56,7 @@ fn every_form_of_redis_url_is_parsed() {
             "db:7000",
             "user=none password=secret",
         ),
+        ("redis+socket:///r.sock?virtual_host=2", "/r.sock", "db=2"),
         ("redis://me:@db/4?db=4", "db:6379", "user=me password= db=4"),
         (
             "redis+unix://u:p@/run/a%20b.sock?db=3",
@@ -163,6 +164,17 @@ fn every_form_of_file_url_is_parsed() {
         ("sqlite:/var/lib/locks.db\n", "/var/lib/locks.db"),
         ("sqlite:///var/lib/locks.db?table=t", "/var/lib/locks.db"),
         ("jdbc:sqlite:50%25%3F.db", "50%?.db"),
+        ("jdbc:sqlite:file:app.db", "app.db"),
+        ("jdbc:sqlite:file:/a/app.db?cache=shared", "/a/app.db"),
+        ("sqlite:file://localhost/a/b%20c.db", "/a/b c.db"),
+        ("sqlite:///file:app.db?mode=rw&uri=true", "app.db"),
+        ("file:///a/app.db?_pragma=a(1)&_pragma=b(2)", "/a/app.db"),
+        ("sqlite:./file:app.db", "./file:app.db"),
+        ("sqlite:////a/app.db", "/a/app.db"),
+        ("sqlite:app.db?mode=rwc", "app.db"),
+        ("sqlite://app.db", "app.db"),
+        ("sqlite://../a/app.db", "../a/app.db"),
+        ("sqlite3:app.db?pool=5&timeout=5000", "app.db"),
     ] {
         assert_eq!(Config::from_url(url).unwrap().file(), Some(path.as_ref()));
     }
@@ -191,6 +203,15 @@ fn parameters_replace_the_parts_of_a_database_url() {
         (
             "postgres://me@x:a@b@h/db@1",
             "user=me@x password=a@b host=h database=db@1",
+        ),
+        (
+            "mysql://me@unix(/sql/a:b:c)/db",
+            "socket=/sql/a:b:c database=db",
+        ),
+        ("postgres://h?options[search_path]=a", "search_path=a"),
+        (
+            "postgres://h?options=-csearch_path=a+b",
+            "options=-csearch_path=a+b",
         ),
         ("mysql://me@tcp(h:1)/db/", "host=h port=1 database=db"),
         (
@@ -474,6 +495,24 @@ fn url_errors_explain_the_problem_without_showing_the_password() {
         ("sqlite://host/a", "three slashes"),
         ("sqlite::memory:", "`memory:`"),
         ("sqlite:~/x", "write the path of the home directory"),
+        ("jdbc:sqlite:file::memory:?cache=shared", "`memory:`"),
+        ("sqlite:file:a?mode=memory", "value of `mode`"),
+        ("sqlite:file:a?vfs=memdb", "value of `vfs`"),
+        ("sqlite:file:a?nolock=1", "value of `nolock`"),
+        ("sqlite:file://host/a", "has no host"),
+        ("sqlite://me:hunter2@h", "has no host"),
+        ("file:./app.db", "write an absolute path"),
+        ("redis://h?database=1&dbindex=2", "two databases"),
+        ("redis://h/1?virtual_host=2", "two databases"),
+        ("redis://h?keyPrefix=a", "write prefix="),
+        ("redis://h?auth=a&hunter=2", "part of the password"),
+        ("redis://h?password_command=hunter2", "is not known"),
+        ("postgres://h?options[role]=a", "if it selects the server"),
+        (
+            "postgres://h?ssl=verify-full&verify_ca=false",
+            "turns the check off",
+        ),
+        ("jdbc:mariadb:sequential://a,b/db", "only one host"),
         ("sqlite:a#b", "%23"),
         ("sqlite:%zz", "%25"),
         (

@@ -93,7 +93,7 @@ pub(super) fn resolve(settings: &mut Settings, default: TlsMode) -> Result<TlsMo
     let explicit = settings.get("tls").and_then(TlsMode::named);
     let mode = explicit.unwrap_or_else(|| requested(settings, default));
     let is_off = |name| settings.get(name) == Some("false");
-    let is_contradicted = match settings.get("sslmode") {
+    let is_contradicted = match settings.get("sslmode").or(settings.get("ssl")) {
         Some("verify-full") => is_off("verify_ca") || is_off("verify_identity"),
         Some("verify-ca") => is_off("verify_ca"),
         _ => false,

@@ -78,7 +78,7 @@ pub(super) fn split_fragment(url: &str) -> (&str, Option<&str>) {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:%".contains(&byte);
     let ends_with_password = |rest: &str| {
         let last = rest.rsplit_once(['?', '&']).unwrap_or_default().1;
-        last.to_ascii_lowercase().contains("password=")
+        last.to_ascii_lowercase().contains("password=") || last.starts_with("auth=")
     };
     match url.split_once('#') {
         Some((rest, name)) if name.bytes().all(is_plain) && !ends_with_password(rest) => {
@@ -115,6 +115,7 @@ pub(super) fn store_name(settings: &mut Settings, in_url: [Option<&str>; 2]) -> 
         "service_name",
         "sentinel_master_id",
         "sentinel_service_name",
+        "redis_sentinel",
     ];
     names.extend(
         parameters

@@ -1,6 +1,5 @@
 //! Finds the server and logs in.
 
-use std::fs;
 use std::time::Duration;
 
 use socket2::{SockRef, TcpKeepalive};
@@ -151,10 +150,12 @@ impl Address {
         match (tls_mode(&self.url), setting("ca")) {
             (TlsMode::Off | TlsMode::Prefer | TlsMode::EncryptOnly, _) => settings.trust_cert(),
             (TlsMode::VerifyChain | TlsMode::VerifyFull, Some(file)) => settings
-                .trust_cert_ca_bundle(fs::read(file).map_err(|error| {
-                    let text = format!("restore the file in ca: {file} cannot be read: {error}");
-                    StoreError::new(StoreFault::Io, text)
-                })?),
+                .trust_cert_ca_bundle(
+                    tenure_client::internal::read_tls_file(file.as_ref()).map_err(|error| {
+                        let text = format!("restore the file in ca: {error}");
+                        StoreError::new(StoreFault::Io, text)
+                    })?,
+                ),
             (TlsMode::VerifyChain | TlsMode::VerifyFull, None) => {}
         }
         if let Some((chain, key)) = setting("cert").zip(setting("key")) {

@@ -49,7 +49,7 @@ pub(super) fn translate(pairs: &mut Vec<Pair>, mut rest: &str) -> Result<(), Str
             _ if is_in(GROUPS) || is_in(IGNORED) => {}
             _ if parameters::find(&[ORACLE_ONLY], &key).is_none() && is_short_plain_word(&key) => {
                 return Err(format!(
-                    "the key `{key}` of the connect descriptor is not supported; remove it if you can do without"
+                    "the key `{key}` of the connect descriptor is not supported; remove it only if it selects neither the database nor the instance"
                 ));
             }
             _ if is_group => return Err(SYNTAX.into()),
