@@ -226,3 +226,7 @@ struct Http;
 #[cfg(all(doctest, feature = "macros", feature = "tokio"))]
 #[doc = include_str!("../docs/from-dotnet.md")]
 struct FromDotnet;
+
+#[cfg(doctest)]
+#[doc = include_str!("../docs/credentials.md")]
+struct Passwords;

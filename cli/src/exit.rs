@@ -1,5 +1,6 @@
 //! Defines the exit statuses of `tenure`, and ends the process.
 
+use std::sync::OnceLock;
 use std::{fmt, io};
 
 use rustix::io::Errno;
@@ -38,6 +39,18 @@ pub(crate) const TIME_LIMIT: u8 = 124;
 pub(crate) const CANNOT_RUN: u8 = 126;
 /// The command was not found.
 pub(crate) const NOT_FOUND: u8 = 127;
+
+/// The file or command that gives the login. A process uses only one store.
+static LOGIN_SOURCE: OnceLock<String> = OnceLock::new();
+
+/// Makes each error about denied access name `source`.
+pub(crate) fn set_login_source(source: String) {
+    let _ = LOGIN_SOURCE.set(source);
+}
+
+pub(crate) fn login_source() -> Option<&'static str> {
+    LOGIN_SOURCE.get().map(String::as_str)
+}
 
 /// How the `tenure` process ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -170,7 +183,10 @@ fn lacks_thread_for_lookup(text: &str) -> bool {
 
 impl From<Error> for ExitError {
     fn from(error: Error) -> ExitError {
-        let text = error.to_string();
+        let text = match (&error, login_source()) {
+            (Error::Denied(_), Some(source)) => format!("{error}; the login comes from {source}"),
+            _ => error.to_string(),
+        };
         let (status, reason) = match &error {
             _ if is_refusal_of_the_system(&error) => (OS_ERROR, "no-process"),
             Error::TimedOut { .. } => (REFUSED, "refused"),

@@ -1,21 +1,27 @@
 //! Finds the store in which the locks are kept, and connects to the store.
 
 mod default_file;
+mod password;
+mod password_command;
+mod reread;
+mod secret_text;
 mod setting;
 
 use std::fs::File;
 use std::io;
 use std::path::Path;
 use std::process;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use rustix::io::Errno;
 use rustix::system::uname;
 use tenure::blocking::{BlockingLocks, connect_config, connect_lazily};
 use tenure::{Config, Observer};
+use tenure_client::internal;
 
 use crate::exit::{self, ExitError};
 use crate::text::escape_unprintable;
+use password::PasswordSource;
 pub(crate) use setting::StoreArgs;
 use setting::{StoreSource, find_store_url};
 
@@ -24,6 +30,9 @@ pub(crate) struct SelectedStore {
     url: String,
     config: Config,
     source: StoreSource,
+    password_source: Option<PasswordSource>,
+    /// The URL with the newest login of the store file.
+    newest_url: Arc<Mutex<String>>,
 }
 
 /// The maximum length of a label after escaping, in bytes.
@@ -44,7 +53,7 @@ impl SelectedStore {
 
     fn select(args: &StoreArgs, creates_file: bool) -> Result<SelectedStore, ExitError> {
         check_open_file_limit()?;
-        match SelectedStore::from_args_or_settings(args)? {
+        let store = match SelectedStore::from_args_or_settings(args)? {
             Some(store) => Ok(store),
             None if cfg!(feature = "sqlite") => {
                 SelectedStore::new(default_file::url(creates_file)?, StoreSource::Default)
@@ -52,6 +61,46 @@ impl SelectedStore {
             None => Err(ExitError::usage(
                 "no store is configured; use --store URL or set TENURE_STORE, for example to redis://localhost/",
             )),
+        };
+        store?.with_changing_login(args)
+    }
+
+    /// Makes the clients follow the password file, the password command or the store file.
+    fn with_changing_login(mut self, args: &StoreArgs) -> Result<SelectedStore, ExitError> {
+        self.password_source = PasswordSource::find(args, &self.config)?;
+        match (&self.password_source, &self.source) {
+            (Some(source), _) => {
+                exit::set_login_source(source.to_string());
+                self.config = source.clone().apply(self.config)?;
+            }
+            // A pipe can be read only once.
+            (None, StoreSource::File(file))
+                if file.is_file() && internal::login_of_url(&self.config).is_some() =>
+            {
+                exit::set_login_source(format!("the URL in {}", self.source));
+                self.config =
+                    reread::follow_login(self.config, file.clone(), Arc::clone(&self.newest_url));
+            }
+            (None, _) => {}
+        }
+        Ok(self)
+    }
+
+    /// Keeps the store and its login from a job, unless `passes_store` is set.
+    pub(crate) fn set_variables(&self, job: &mut process::Command, passes_store: bool) {
+        for name in ["TENURE_STORE", "TENURE_STORE_FILE"]
+            .into_iter()
+            .chain(password::VARIABLES)
+        {
+            job.env_remove(name);
+        }
+        if passes_store {
+            let url = self
+                .newest_url
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner);
+            job.env("TENURE_STORE", &*url);
+            job.envs(self.password_source.iter().map(PasswordSource::variable));
         }
     }
 
@@ -67,15 +116,14 @@ impl SelectedStore {
 
     /// Returns a description for help texts: the store that `tenure` uses if `--store` is not given. Does not open the store.
     pub(crate) fn describe_for_help_text() -> String {
-        let description = SelectedStore::from_args_or_settings(&StoreArgs { store: None }).map(
-            |store| match store {
+        let description =
+            SelectedStore::from_args_or_settings(&StoreArgs::default()).map(|store| match store {
                 Some(store) => store.description(),
                 None => match default_file::path() {
                     Some(path) => format!("the file {} (default)", path.display()),
                     None => "none".to_owned(),
                 },
-            },
-        );
+            });
         // An error message has the form "problem; advice". Show only the problem, to keep the help text short.
         description.unwrap_or_else(|failure| {
             let text = failure.text.split(';').next();
@@ -101,6 +149,8 @@ impl SelectedStore {
             failure
         })?;
         Ok(SelectedStore {
+            password_source: None,
+            newest_url: Arc::new(Mutex::new(url.clone())),
             url,
             config,
             source,
@@ -137,7 +187,7 @@ impl SelectedStore {
         }
     }
 
-    /// Returns the URL, including its password. Pass this URL only to a command that is allowed to use the store.
+    /// Returns the URL, including its password.
     pub(crate) fn url(&self) -> &str {
         &self.url
     }
@@ -229,6 +279,7 @@ mod tests {
     fn store(url: &str) -> SelectedStore {
         let args = StoreArgs {
             store: Some(url.to_owned()),
+            ..StoreArgs::default()
         };
         SelectedStore::find(&args)
             .map_err(|error| error.text)
@@ -288,6 +339,7 @@ mod tests {
         ] {
             let args = StoreArgs {
                 store: Some(url.to_owned()),
+                ..StoreArgs::default()
             };
             let error = SelectedStore::find(&args).err().expect(url);
             assert_eq!(error.status, crate::exit::USAGE, "{url}");

@@ -43,6 +43,15 @@ pub fn connect_timeout(config: &Config) -> Duration {
     config.redis.connect_timeout
 }
 
+/// Returns the user and the password of the URL, if it has a password in UTF-8.
+pub fn login_of_url(config: &Config) -> Option<(Option<&str>, &str)> {
+    let redis = &config.redis.connection;
+    Some(match config.database() {
+        Some(url) => (url.setting("user"), url.setting("password")?),
+        None => (redis.user.as_deref(), redis.password.as_deref()?),
+    })
+}
+
 /// Returns the setting `reply_timeout`.
 pub fn reply_timeout(config: &Config) -> Duration {
     config.redis.reply_timeout

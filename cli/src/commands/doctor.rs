@@ -108,10 +108,10 @@ pub(crate) fn doctor(args: &DoctorArgs) -> Result<u8, ExitError> {
 /// Also returns an exit status if the store could not be examined.
 fn check_within_time_limit(args: &DoctorArgs) -> Result<(Vec<Check>, Option<u8>), ExitError> {
     let (report, (sender, result)) = (Report::default(), channel());
-    let (shared, store) = (report.clone(), args.store.store.clone());
+    let (shared, store) = (report.clone(), args.store.clone());
     thread::Builder::new()
         .name("tenure-doctor".to_owned())
-        .spawn(move || drop(sender.send(check_store(&StoreArgs { store }, &shared))))
+        .spawn(move || drop(sender.send(check_store(&store, &shared))))
         .map_err(ExitError::no_thread)?;
     let result = result.recv_timeout(args.time_limit);
     let mut checks = report.take();
@@ -194,6 +194,11 @@ fn check_from_connection_error(config: &Config, error: &Error) -> Check {
     let known = ADVICE_BY_TEXT.iter().find(|(part, _)| text.contains(part));
     if let Some((_, advice)) = known {
         return Check::fail("reach", text, *advice);
+    }
+    if let (Error::Denied(_), Some(source), false) =
+        (error, exit::login_source(), config.has_sentinels())
+    {
+        return Check::fail("reach", text, format!("check the user, and {source}"));
     }
     let advice = match error {
         Error::Denied(_) if config.has_sentinels() => {

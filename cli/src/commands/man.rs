@@ -66,11 +66,19 @@ const EXIT_STATUSES: [Definition; 14] = [
     ),
 ];
 
-const ENVIRONMENT: [Definition; 7] = [
+const ENVIRONMENT: [Definition; 9] = [
     ("TENURE_STORE", "URL of the store, unless --store is given."),
     (
         "TENURE_STORE_FILE",
         "A file with the URL of the store, if TENURE_STORE is not set.",
+    ),
+    (
+        "TENURE_PASSWORD_FILE",
+        "A file with the password of the store.",
+    ),
+    (
+        "TENURE_PASSWORD_COMMAND",
+        "A shell command that prints the password of the store.",
     ),
     (
         "TENURE_CONFIG_DIR",

@@ -181,7 +181,7 @@ fn acquire_and_run(
     store: &SelectedStore,
     (sender, inbox): (&Sender<RunEvent>, &Receiver<RunEvent>),
 ) -> Result<RunResult, ExitError> {
-    let store_observer = Arc::new(StoreObserver(sender.clone(), messages.clone()));
+    let store_observer = Arc::new(StoreObserver::new(sender.clone(), messages.clone()));
     let locks = store.connect_lazily(args.label.as_deref(), store_observer)?;
     let reply_timeout = internal::reply_timeout(store.config());
     let options = lock_options(args, locks.capabilities(), reply_timeout);

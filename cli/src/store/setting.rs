@@ -8,11 +8,12 @@ use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
+use super::secret_text;
 use crate::exit::ExitError;
 use crate::text::escape_unprintable;
 
-/// The option that selects the store.
-#[derive(Debug, clap::Args)]
+/// The options that select the store and its login.
+#[derive(Clone, Debug, Default, clap::Args)]
 pub(crate) struct StoreArgs {
     /// URL of the store [default: see below]
     ///
@@ -21,6 +22,18 @@ pub(crate) struct StoreArgs {
     /// see the command line with `ps`, so do not pass a URL with a password here.
     #[arg(long, value_name = "URL")]
     pub(crate) store: Option<String>,
+
+    /// Read the password of the store from this file
+    ///
+    /// Default: TENURE_PASSWORD_FILE. The file can change while tenure runs.
+    #[arg(hide_short_help = true, long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
+    pub(crate) password_file: Option<OsString>,
+
+    /// Get the password of the store from this shell command
+    ///
+    /// Default: TENURE_PASSWORD_COMMAND. It runs for each new connection, and every 5 minutes.
+    #[arg(hide_short_help = true, long, value_name = "COMMAND")]
+    pub(crate) password_command: Option<OsString>,
 }
 
 /// The setting that selects the store.
@@ -38,6 +51,8 @@ pub(super) enum StoreSource {
 
 /// The folder that contains the system-wide settings.
 const MACHINE_SETTINGS_FOLDER: &str = "/etc/tenure";
+/// The size limit of a store file, with its comments.
+const MAX_FILE_KIB: u64 = 1024;
 
 /// Returns the store's URL and the source of that URL. Returns `None` if no store is configured.
 pub(super) fn find_store_url(args: &StoreArgs) -> Result<Option<(String, StoreSource)>, ExitError> {
@@ -95,18 +110,16 @@ fn non_empty_variable(name: &str) -> Result<Option<OsString>, ExitError> {
 }
 
 /// Reads the URL from a file. Ignores blank lines and comments.
-fn read_url(path: &Path) -> Result<String, ExitError> {
+pub(super) fn read_url(path: &Path) -> Result<String, ExitError> {
     let readable_path = escape_unprintable(path.as_os_str().as_encoded_bytes());
-    let bytes = fs::read(path).map_err(|error| {
+    let bytes = fs::File::open(path).and_then(|file| secret_text::read(file, MAX_FILE_KIB));
+    let bytes = bytes.map_err(|error| {
         ExitError::usage(format!(
             "{readable_path} contains the URL of the store, but cannot be read: {error}; allow this user to read it, or use --store URL"
         ))
     })?;
-    let text = decode(&bytes);
-    let lines = text
-        .trim_start_matches('\u{feff}')
-        .split(['\n', '\r'])
-        .map(str::trim);
+    let text = secret_text::decode(&bytes);
+    let lines = text.split(['\n', '\r']).map(str::trim);
     let mut lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
     match (lines.next(), lines.next()) {
         (Some(url), None) if url.contains(char::REPLACEMENT_CHARACTER) => {
@@ -122,18 +135,6 @@ fn read_url(path: &Path) -> Result<String, ExitError> {
             "{readable_path} has more than one line; keep only the URL of the store, and comments that start with #"
         ))),
     }
-}
-
-/// Decodes UTF-8, or UTF-16 after a byte order mark, as Windows tools write it. Invalid bytes are replaced, because they do no harm in a
-/// comment.
-fn decode(bytes: &[u8]) -> String {
-    let unit = match bytes {
-        [0xff, 0xfe, ..] => u16::from_le_bytes,
-        [0xfe, 0xff, ..] => u16::from_be_bytes,
-        _ => return String::from_utf8_lossy(bytes).into_owned(),
-    };
-    let (pairs, _) = bytes.as_chunks();
-    String::from_utf16_lossy(&pairs.iter().copied().map(unit).collect::<Vec<_>>())
 }
 
 impl fmt::Display for StoreSource {

@@ -4,7 +4,7 @@ use std::process::{Command, Output};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::harness::{MarkerFiles, Run, Store, TIMEOUT, eventually, on_every_store};
+use crate::harness::{MarkerFiles, Redis, Run, Store, TIMEOUT, eventually, on_every_store};
 
 /// Returns whether this process is allowed to create a PID namespace. On CI, fails if this is not allowed.
 fn can_create_namespace() -> bool {
@@ -39,6 +39,33 @@ fn in_container(store: &dyn Store, script: &str) -> Command {
 
 fn output(store: &dyn Store, script: &str) -> Output {
     in_container(store, script).output().unwrap()
+}
+
+#[test]
+fn password_command_works_while_process_1_reaps_all_children() {
+    if !can_create_namespace() {
+        return;
+    }
+    let (redis, markers) = (Redis::start(), MarkerFiles::new());
+    let mut client = redis.0.client().unwrap();
+    for user in ["first", "second"] {
+        client
+            .ok(&["ACL", "SETUSER", user, "on", ">a", "~*", "+@all"])
+            .unwrap();
+    }
+    let runs = markers.path_string("runs");
+    let password_command = format!(
+        r#"user=first; test -e {runs} && user=second
+        printf '{{"username": "%s", "password": "a", "expires_in": 1}}' $user"#
+    );
+    let inner = in_container(&redis, &format!("touch {runs}; exec sleep 100"));
+    let mut command = Command::new("setsid");
+    command.arg(inner.get_program()).args(inner.get_args());
+    command.env("TENURE_STORE", redis.url());
+    command.env("TENURE_PASSWORD_COMMAND", password_command);
+    let _run = Run::start_session(command);
+    let mut connections = || client.ok(&["CLIENT", "LIST"]).unwrap().text();
+    assert!(eventually(TIMEOUT, || connections().contains(" user=second ")));
 }
 
 on_every_store! {

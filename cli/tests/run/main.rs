@@ -11,6 +11,7 @@ mod many_runs;
 mod nested;
 mod once;
 mod outages;
+mod passwords;
 mod recipes;
 mod secrets;
 mod signals;

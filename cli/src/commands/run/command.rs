@@ -39,8 +39,7 @@ pub(super) fn spawn(
     command
         .args(arguments)
         .env("TENURE_NAME", &args.name)
-        .env("TENURE_LEASE_MS", args.lease.as_millis().to_string())
-        .env_remove("TENURE_STORE_FILE");
+        .env("TENURE_LEASE_MS", args.lease.as_millis().to_string());
     match lock.fence() {
         Some(fence) => command.env("TENURE_FENCE", fence.to_string()),
         // Remove the variable, so that the command does not inherit the fencing token of an outer `tenure run`.
@@ -57,10 +56,7 @@ pub(super) fn spawn(
             args.holder_limit(),
         ),
     );
-    match args.pass_store {
-        true => command.env("TENURE_STORE", store.url()),
-        false => command.env_remove("TENURE_STORE"),
-    };
+    store.set_variables(&mut command, args.pass_store);
     if let Some(group) = group {
         command.process_group(group.as_raw_nonzero().get());
     }

@@ -1,17 +1,54 @@
 //! Observes the client's connection to the store.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::Sender;
 
-use tenure::{Error, Failure, Observer, Reason, Risk};
+use tenure::{ConnectionFault, Error, Failure, Observer, Reason, Risk};
 
 use super::RunEvent;
 use super::messages::Messages;
+use crate::exit;
 
 /// Sends a [`RunEvent::StoreProblem`] when the store cannot be reached, when a renewal fails, and when the store works again.
-pub(super) struct StoreObserver(pub(super) Sender<RunEvent>, pub(super) Messages);
+pub(super) struct StoreObserver {
+    sender: Sender<RunEvent>,
+    messages: Messages,
+    is_login_refused: AtomicBool,
+}
+
+impl StoreObserver {
+    pub(super) fn new(sender: Sender<RunEvent>, messages: Messages) -> StoreObserver {
+        StoreObserver {
+            sender,
+            messages,
+            is_login_refused: AtomicBool::new(false),
+        }
+    }
+
+    /// Reports the start and the end of refused logins, while there is time to save the lock.
+    fn report_login(&self, event: &tenure::Event<'_>) {
+        let was_refused = |is_refused| self.is_login_refused.swap(is_refused, Ordering::Relaxed);
+        match event {
+            tenure::Event::ConnectFailed {
+                fault: ConnectionFault::LoginRefused,
+                ..
+            } if !was_refused(true) => {
+                let source = exit::login_source().unwrap_or("the URL");
+                self.messages.print(&format!(
+                    "warning: the store refuses the login from {source}"
+                ));
+            }
+            tenure::Event::Connected(_) if was_refused(false) => {
+                self.messages.print("logged in again")
+            }
+            _ => {}
+        }
+    }
+}
 
 impl Observer for StoreObserver {
     fn event(&self, event: &tenure::Event<'_>) {
+        self.report_login(event);
         let store_problem = match event {
             tenure::Event::ConnectFailed { fault, text, .. } => {
                 let failure = Failure::Connection(*fault);
@@ -22,11 +59,11 @@ impl Observer for StoreObserver {
             tenure::Event::Connected(_) | tenure::Event::Renewed { .. } => None,
             // The other risks need a fault to do harm, so only `doctor` shows them.
             tenure::Event::Risk(risk @ Risk::LocalToNode) => {
-                return self.1.print(&format!("warning: {risk}"));
+                return self.messages.print(&format!("warning: {risk}"));
             }
             _ => return,
         };
         // Sending fails only after the end of the run, when nobody needs the event.
-        let _ = self.0.send(RunEvent::StoreProblem(store_problem));
+        let _ = self.sender.send(RunEvent::StoreProblem(store_problem));
     }
 }

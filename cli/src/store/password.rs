@@ -1,0 +1,142 @@
+//! Takes the login from a password file or a password command.
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::{self, PathBuf};
+use std::time::Duration;
+use std::{env, fmt};
+
+use serde_json::Value;
+use tenure::{Config, Credentials};
+use tenure_client::internal;
+
+use super::setting::StoreArgs;
+use super::{password_command, secret_text};
+use crate::exit::ExitError;
+use crate::text::escape_unprintable;
+
+const FILE_VARIABLE: &str = "TENURE_PASSWORD_FILE";
+pub(super) const VARIABLES: [&str; 2] = [FILE_VARIABLE, password_command::VARIABLE];
+
+/// The client reads a file again after half of this time.
+pub(super) const FILE_VALIDITY: Duration = Duration::from_secs(10);
+/// The same for a command. The tokens of AWS last 15 minutes.
+const COMMAND_VALIDITY: Duration = Duration::from_secs(600);
+/// The time that a command gets, unless the connect timeout is longer.
+const COMMAND_TIME: Duration = Duration::from_secs(30);
+const MAX_KIB: u64 = 64;
+
+/// Where the password comes from. A command can contain a secret, so it is never printed.
+#[derive(Clone)]
+pub(super) enum PasswordSource {
+    File(PathBuf),
+    Command(OsString),
+}
+
+impl PasswordSource {
+    /// Returns the source that the options name, or else the variables.
+    pub(super) fn find(args: &StoreArgs, config: &Config) -> Result<Option<Self>, ExitError> {
+        let has_login = !matches!(config.store_kind(), "sqlite" | "kubernetes");
+        let values = match [args.password_file.clone(), args.password_command.clone()] {
+            [None, None] if has_login => VARIABLES.map(env::var_os),
+            options => options,
+        };
+        Err(ExitError::usage(match values {
+            [None, None] => return Ok(None),
+            _ if !has_login => "this store takes no password; check which store is selected",
+            [Some(_), Some(_)] => "both a password file and a password command are set; keep one",
+            [Some(value), _] | [_, Some(value)] if value.is_empty() => {
+                "the password file or password command is set to an empty text; correct or unset it"
+            }
+            [Some(file), None] => {
+                let file = path::absolute(&file).unwrap_or_else(|_| file.into());
+                return Ok(Some(Self::File(file)));
+            }
+            [None, Some(command)] => return Ok(Some(Self::Command(command))),
+        }))
+    }
+
+    /// Makes the clients of `config` take their login from here. A wrong file fails at once.
+    pub(super) fn apply(self, config: Config) -> Result<Config, ExitError> {
+        let timeout = internal::connect_timeout(&config);
+        if let Self::File(path) = &self {
+            let first = self.read(timeout).map_err(ExitError::usage)?;
+            // A pipe can be read only once.
+            if !path.is_file() {
+                return Ok(config.blocking_credentials(move || Ok(first.clone())));
+            }
+        }
+        Ok(config.blocking_credentials(move || Ok(self.read(timeout)?)))
+    }
+
+    /// Returns the variable that gives this source to another `tenure`.
+    pub(super) fn variable(&self) -> (&'static str, OsString) {
+        match self {
+            Self::File(path) => (FILE_VARIABLE, path.into()),
+            Self::Command(command) => (password_command::VARIABLE, command.clone()),
+        }
+    }
+
+    fn read(&self, timeout: Duration) -> Result<Credentials, String> {
+        let (bytes, validity) = match self.clone() {
+            Self::File(path) => {
+                let read = move || secret_text::read(File::open(path)?, MAX_KIB);
+                (secret_text::within(timeout, read), FILE_VALIDITY)
+            }
+            Self::Command(command) => {
+                let limit = timeout.max(COMMAND_TIME);
+                (
+                    password_command::run(&command, MAX_KIB, limit),
+                    COMMAND_VALIDITY,
+                )
+            }
+        };
+        let bytes = bytes.map_err(|error| format!("{self}: {error}"))?;
+        parse(secret_text::decode(&bytes).trim(), validity).map_err(|why| format!("{self}: {why}"))
+    }
+}
+
+/// Parses a password on one line, or a JSON object.
+fn parse(text: &str, validity: Duration) -> Result<Credentials, &'static str> {
+    let after_brace = text.strip_prefix('{').map(str::trim_start);
+    Err(match text {
+        "" => "no password",
+        _ if text.contains(['\0', char::REPLACEMENT_CHARACTER]) => "not valid text; use UTF-8",
+        _ if after_brace.is_some_and(|rest| rest.starts_with('"')) => {
+            return parse_json(text, validity).ok_or(
+                "not valid JSON with a text in `password` or `token`, and optionally `username` and `expires_in`",
+            );
+        }
+        _ if text.contains(['\n', '\r']) => "more than one line; keep only the password",
+        _ => return Ok(Credentials::password(text).valid_for(validity)),
+    })
+}
+
+fn parse_json(text: &str, validity: Duration) -> Option<Credentials> {
+    let object: Value = serde_json::from_str(text).ok()?;
+    let mut credentials = match (object["password"].as_str(), object["token"].as_str()) {
+        (Some(password), None) => Credentials::password(password),
+        (None, Some(token)) => Credentials::token(token),
+        _ => return None,
+    };
+    if let Some(user) = object.get("username").or(object.get("user")) {
+        credentials = credentials.user(user.as_str()?);
+    }
+    Some(credentials.valid_for(match object.get("expires_in") {
+        Some(seconds) => Duration::from_secs(seconds.as_u64()?).min(validity),
+        None => validity,
+    }))
+}
+
+impl fmt::Display for PasswordSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::File(path) => {
+                let path = escape_unprintable(path.as_os_str().as_bytes());
+                write!(f, "the password file {path}")
+            }
+            Self::Command(_) => f.write_str("the password command"),
+        }
+    }
+}
