@@ -65,6 +65,7 @@ impl Files {
         files.write("ca.pem", files.authority.pem());
         files.write("marked.pem", &format!("\u{feff}{}", files.authority.pem()));
         files.write("old-pgpass", "127.0.0.1:*:shop:app:hunter2 \n");
+        files.write("password", "hunter2\n");
         files.write("pgpass", "127.0.0.1:*:shop:app:hunter2\n");
         files
     }

@@ -272,7 +272,7 @@ fn of_server(error: &DbError) -> PostgresError {
         }
         [b'2', b'8', ..] => (
             StoreFault::Denied,
-            "check the user and the password in the URL, and pg_hba.conf on the server",
+            "check the user and the password, and pg_hba.conf on the server",
         ),
         [b'3', b'D', ..] => (
             StoreFault::WrongSettings,

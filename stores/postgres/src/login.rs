@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, Receiver, Sender};
 
 use futures_util::future::BoxFuture;
-use tenure_client::DatabaseUrl;
 use tenure_client::engine::{Bytes, ChangeNotifier};
+use tenure_client::{DatabaseUrl, StoreFault};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_postgres::config::SslMode;
 use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
@@ -45,12 +45,30 @@ impl Login {
         host: &Host,
         listener: &Listener,
     ) -> Result<Login, PostgresError> {
-        let mut config = host.config.clone();
-        if config.get_password().is_none() {
-            if let Some(password) = password_file::password(url.setting("passfile"), host) {
+        let (mut config, file) = (host.config.clone(), url.setting("passfile"));
+        let uses_file = config.get_password().is_none();
+        if uses_file {
+            if let Some(password) = password_file::password(file, host) {
                 config.password(password);
             }
         }
+        let login = Login::open_with(config, url, host, listener).await;
+        login.map_err(|mut error| {
+            if uses_file && error.fault == StoreFault::Denied {
+                if let Some(about_file) = password_file::explain(file, host) {
+                    error.text = format!("{about_file}; {}", error.text);
+                }
+            }
+            error
+        })
+    }
+
+    async fn open_with(
+        mut config: Config,
+        #[cfg_attr(not(feature = "tls"), allow(unused_variables))] url: &DatabaseUrl,
+        host: &Host,
+        listener: &Listener,
+    ) -> Result<Login, PostgresError> {
         #[cfg(feature = "tls")]
         if config.get_ssl_mode() != SslMode::Disable {
             match crate::tls::Connector::new(url, &host.name) {

@@ -2,17 +2,32 @@
 
 use std::env;
 use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::address::Host;
 
 /// Returns the password for a host. `file` replaces `~/.pgpass`.
 pub(crate) fn password(file: Option<&str>, host: &Host) -> Option<String> {
-    let file = file.map(PathBuf::from).or_else(default_file)?;
+    read(&file.map(PathBuf::from).or_else(default_file)?, host).ok()
+}
+
+/// Says what the file has to do with a refused login. `None` if the user has no such file.
+pub(crate) fn explain(file: Option<&str>, host: &Host) -> Option<String> {
+    let file = file
+        .map(PathBuf::from)
+        .or_else(|| default_file().filter(|file| file.exists()))?;
+    Some(match read(&file, host) {
+        Ok(_) => format!("the password comes from {}", file.display()),
+        Err(why) => format!("{} gives no password: {why}", file.display()),
+    })
+}
+
+fn read(file: &Path, host: &Host) -> io::Result<String> {
     // As in libpq, a file that others can read is ignored.
     #[cfg(unix)]
-    if std::os::unix::fs::MetadataExt::mode(&fs::metadata(&file).ok()?) & 0o077 != 0 {
-        return None;
+    if std::os::unix::fs::MetadataExt::mode(&fs::metadata(file)?) & 0o077 != 0 {
+        return Err(io::Error::other("it needs mode 600"));
     }
     let own_name = env::var("USER").or_else(|_| env::var("LOGNAME")).ok();
     let user = host
@@ -24,9 +39,11 @@ pub(crate) fn password(file: Option<&str>, host: &Host) -> Option<String> {
         host.port.to_string(),
         host.config.get_dbname().unwrap_or(user),
     );
-    let text = String::from_utf8_lossy(&fs::read(file).ok()?).into_owned();
+    let text = String::from_utf8_lossy(&fs::read(file)?).into_owned();
     let find_for = |name| find(&text, [name, &port, database, user]);
-    find_for(&host.name).or_else(|| find_for("localhost").filter(|_| host.is_socket()))
+    find_for(&host.name)
+        .or_else(|| find_for("localhost").filter(|_| host.is_socket()))
+        .ok_or_else(|| io::Error::other("no line matches"))
 }
 
 fn default_file() -> Option<PathBuf> {
