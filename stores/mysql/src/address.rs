@@ -21,6 +21,8 @@ pub(crate) struct Address {
     pub(crate) logins: LoginGate,
     /// Whether a token may be sent as clear text inside TLS.
     sends_clear_token: bool,
+    #[cfg(feature = "tls")]
+    url: DatabaseUrl,
     plain: Opts,
     /// The same settings with TLS. `None` if it is not used.
     encrypted: Option<Opts>,
@@ -93,6 +95,8 @@ impl Address {
         Ok(Address {
             logins,
             sends_clear_token,
+            #[cfg(feature = "tls")]
+            url: url.clone(),
             plain: plain.into(),
             encrypted,
             is_tls_optional: mode == TlsMode::Prefer,
@@ -118,7 +122,10 @@ impl Address {
         // If this login fails, the next one tries TLS again.
         let mut lacks_tls = mem::take(&mut self.lacks_tls);
         if let Some(encrypted) = self.encrypted.as_ref().filter(|_| !lacks_tls) {
-            match Conn::new(self.with_login(encrypted, attempt)).await {
+            let settings = self.with_login(encrypted, attempt);
+            #[cfg(feature = "tls")]
+            let settings = settings.ssl_opts(crate::tls::reload(encrypted, &self.url)?);
+            match Conn::new(settings).await {
                 Ok(conn) => return Ok((conn, "tls")),
                 Err(Driver(DriverError::NoClientSslFlagFromServer)) if self.is_tls_optional => {
                     lacks_tls = true

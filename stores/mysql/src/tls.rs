@@ -1,12 +1,11 @@
 //! The driver's settings for TLS.
 
-use std::fs;
 use std::path::PathBuf;
 
 use mysql_async::{ClientIdentity, DriverError, Error, IoError, Opts, SslOpts};
 use rustls::RootCertStore;
 use tenure_client::engine::StoreError;
-use tenure_client::internal::TlsMode;
+use tenure_client::internal::{TlsMode, read_tls_file};
 use tenure_client::{DatabaseUrl, StoreFault, Tls};
 
 /// The driver skips the check of the name only if the error of that check contains this word, which rustls does not write. But rustls
@@ -22,16 +21,10 @@ pub(crate) fn settings(url: &DatabaseUrl, mode: TlsMode) -> Result<SslOpts, Stri
         TlsMode::VerifyChain => (true, true),
         TlsMode::VerifyFull => (true, false),
     };
-    // The driver reads the files for each connection. Report a wrong path at once.
-    for file in ["ca", "cert", "key"].into_iter().filter_map(file) {
-        fs::read(&file).map_err(|error| format!("{} cannot be read: {error}", file.display()))?;
-    }
     let authorities = match file("ca") {
-        Some(file) => vec![file.into()],
         None if checks_chain => system_authorities().map(Into::into).collect(),
-        None => Vec::new(),
+        _ => Vec::new(),
     };
-    let identity = file("cert").zip(file("key"));
     let name = match skips_only_name {
         true => Some(ANY_NAME),
         false => url.setting("server_name"),
@@ -39,15 +32,36 @@ pub(crate) fn settings(url: &DatabaseUrl, mode: TlsMode) -> Result<SslOpts, Stri
     // The driver needs some authority even if it checks nothing.
     let is_replaced =
         file("ca").is_some() || checks_chain && url.setting("built_in_roots") == Some("false");
-    Ok(SslOpts::default()
+    let settings = SslOpts::default()
         .with_root_certs(authorities)
         .with_disable_built_in_roots(is_replaced)
-        .with_client_identity(
-            identity.map(|(cert, key)| ClientIdentity::new(cert.into(), key.into())),
-        )
         .with_danger_tls_hostname_override(name.map(str::to_owned))
         .with_danger_skip_domain_validation(skips_only_name)
-        .with_danger_accept_invalid_certs(!checks_chain))
+        .with_danger_accept_invalid_certs(!checks_chain);
+    // Report a wrong path at once.
+    with_files(settings, url)
+}
+
+/// Returns the settings of `server` for a new connection.
+pub(crate) fn reload(server: &Opts, url: &DatabaseUrl) -> Result<SslOpts, StoreError> {
+    let settings = server.ssl_opts().cloned().unwrap_or_default();
+    with_files(settings, url).map_err(|text| StoreError::new(StoreFault::Io, text))
+}
+
+/// Adds what the files contain now. The driver would not skip a byte order mark.
+fn with_files(mut settings: SslOpts, url: &DatabaseUrl) -> Result<SslOpts, String> {
+    let read = |name| {
+        url.setting(name)
+            .map(|file| read_tls_file(file.as_ref()))
+            .transpose()
+    };
+    if let Some(authorities) = read("ca")? {
+        settings = settings.with_root_certs(vec![authorities.into()]);
+    }
+    let identity = read("cert")?.zip(read("key")?);
+    Ok(settings.with_client_identity(
+        identity.map(|(cert, key)| ClientIdentity::new(cert.into(), key.into())),
+    ))
 }
 
 /// Explains an error if it comes from rustls.
