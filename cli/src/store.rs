@@ -86,6 +86,12 @@ impl SelectedStore {
         Ok(self)
     }
 
+    /// Makes a refused login temporary for each later client, once one client has logged in.
+    pub(crate) fn with_inherited_logins(mut self) -> SelectedStore {
+        internal::inherit_logins(&mut self.config);
+        self
+    }
+
     /// Keeps the store and its login from a job, unless `passes_store` is set.
     pub(crate) fn set_variables(&self, job: &mut process::Command, passes_store: bool) {
         for name in ["TENURE_STORE", "TENURE_STORE_FILE"]

@@ -10,6 +10,7 @@ use tenure_core::driver::{Driver, Host};
 use tenure_core::names::{Names, escape, shorten_label};
 use tenure_core::redis::{NodeAddress, RedisClient, RedisConfig, Routing};
 
+use crate::credentials::logins::Succession;
 use crate::credentials::provider::Provider;
 use crate::credentials::value::Credentials;
 use crate::engine::session_timing::SessionTiming;
@@ -60,6 +61,7 @@ pub struct Config {
     /// Only its user and password count.
     sentinel_login: ConnectionConfig,
     pub(crate) provider: Option<Provider>,
+    pub(crate) succession: Option<Succession>,
     pub(crate) defaults: LockOptions,
     pub(crate) observers: Vec<Arc<dyn Observer>>,
 }
@@ -254,6 +256,7 @@ impl Config {
             sentinel_login: redis.connection.clone(),
             redis,
             provider: None,
+            succession: None,
             defaults: LockOptions::new(),
             observers: Vec::new(),
         }

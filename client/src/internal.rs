@@ -9,6 +9,7 @@ use tenure_core::redis::NodeAddress;
 
 pub use crate::api::work_scope::as_work_of;
 use crate::config::Config;
+use crate::credentials::logins::Succession;
 pub use crate::engine::client::open_with_logins;
 pub use crate::engine::login_gate::{LoginAttempt, LoginGate};
 pub use crate::engine::session_timing::SessionTiming;
@@ -50,6 +51,11 @@ pub fn login_of_url(config: &Config) -> Option<(Option<&str>, &str)> {
         Some(url) => (url.setting("user"), url.setting("password")?),
         None => (redis.user.as_deref(), redis.password.as_deref()?),
     })
+}
+
+/// Makes each client of `config` go on with the logins and refusals of the one before it.
+pub fn inherit_logins(config: &mut Config) {
+    config.succession = Some(Succession::default());
 }
 
 /// Returns the setting `reply_timeout`.

@@ -71,6 +71,7 @@ fn open_redis<R: Runtime, S: Stream>(
     let second_runtime = second_runtime.unwrap_or_else(|| Arc::clone(&runtime));
     let cluster_nodes = Arc::default();
     let (logins, of_sentinels) = (Logins::new(config.provider.clone()), Logins::new(None));
+    let logins = logins.inherit(config.succession.as_ref());
     let provider_task = logins.task(Arc::clone(&runtime), redis.connect_timeout);
     let create_client = |runtime: Arc<R>, redis| {
         create_shared_state(Arc::clone(&runtime), config, |seed| Redis {

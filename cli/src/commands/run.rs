@@ -133,7 +133,7 @@ fn run_with_lock(
     signals::spawn_signal_thread(Arc::clone(&signal_sender))
         .map_err(|error| process_or_thread_error(&error))?;
     let keep = once::keep(args)?;
-    let store = SelectedStore::find(&args.store)?;
+    let store = SelectedStore::find(&args.store)?.with_inherited_logins();
     if args.verbose {
         messages.print_verbose(&format!("using {}", store.description()));
         messages.print_verbose(&format!("locks: {}", store.config().describe()));

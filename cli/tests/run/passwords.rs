@@ -148,6 +148,18 @@ fn leader_whose_file_changes_after_its_lease_leads_again() {
 }
 
 #[test]
+fn leader_keeps_its_login_if_the_store_file_is_emptied() {
+    let scene = Scene::new();
+    scene.mount("store", &scene.url("app:s3cret0"));
+    let _leader = scene.lead("first", "2m");
+    scene.files.wait_for("terms");
+    scene.mount("store", "");
+    scene.wait_until(|| scene.logs().contains("keeping the last login"));
+    scene.redis.delete("a");
+    scene.wait_until(|| scene.files.read("terms").lines().count() == 2);
+}
+
+#[test]
 fn password_file_works_as_people_save_it_and_errors_name_it() {
     let scene = Scene::new();
     let file = scene.files.path_string("password");

@@ -18,6 +18,7 @@ use tenure_core::time::Tick;
 use super::provider::Provider;
 use super::refusals::Refusals;
 use super::value::{Credentials, Login};
+use crate::debug::opaque_debug;
 use crate::runtime::traits::{Runtime, Timer};
 
 /// The bounds of the pause between two calls. It doubles until a login succeeds.
@@ -45,6 +46,12 @@ pub(crate) struct Logins {
     provider: Option<Provider>,
     state: Arc<Mutex<State>>,
 }
+
+/// Links clients that replace each other, so that they count as one for refused logins.
+#[derive(Clone, Default)]
+pub(crate) struct Succession(Arc<Mutex<Option<Logins>>>);
+
+opaque_debug! { Succession }
 
 #[derive(Default)]
 struct State {
@@ -78,6 +85,19 @@ impl Logins {
             ..State::default()
         }));
         Logins { provider, state }
+    }
+
+    /// Goes on from what the last client in `succession` has learned, and takes its place.
+    pub(crate) fn inherit(self, succession: Option<&Succession>) -> Logins {
+        let last = succession.map(|it| it.0.lock().unwrap_or_else(PoisonError::into_inner));
+        if let Some(last) = last.and_then(|mut last| last.replace(self.clone())) {
+            let (last, mut state) = (last.lock(), self.lock());
+            (state.newest, state.has_logged_in) = (last.newest.clone(), last.has_logged_in);
+            for (name, refusals) in &last.servers {
+                *state.server(name) = refusals.on_new_clock();
+            }
+        }
+        self
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {

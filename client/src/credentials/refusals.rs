@@ -61,6 +61,22 @@ impl Refusals {
         Some(newest.clone())
     }
 
+    /// Returns a copy for a clock that starts now. No repeat comes earlier than it would have.
+    pub(super) fn on_new_clock(&self) -> Refusals {
+        let refused = self.refused.iter().map(|it| Refused {
+            login: it.login.clone(),
+            first_at: Tick::ZERO,
+            count: it.count,
+            repeat_at: Tick::ZERO + it.repeat_at.saturating_since(it.first_at),
+        });
+        Refusals {
+            accepted: self.accepted.clone(),
+            refused: refused.collect(),
+            since: self.since.map(|_| Tick::ZERO),
+            text: self.text.clone(),
+        }
+    }
+
     pub(super) fn is_recent(&self, now: Tick) -> bool {
         self.since.is_none_or(|since| now < since + GRACE)
     }

@@ -58,7 +58,7 @@ impl LoginGate {
     /// `url` is the database of `config`.
     pub fn new(config: &Config, url: &DatabaseUrl) -> LoginGate {
         LoginGate {
-            logins: Logins::new(config.provider.clone()),
+            logins: Logins::new(config.provider.clone()).inherit(config.succession.as_ref()),
             has_provider: config.provider.is_some(),
             url: Arc::new(url.clone()),
             created_at: Instant::now(),

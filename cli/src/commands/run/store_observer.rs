@@ -14,6 +14,8 @@ pub(super) struct StoreObserver {
     sender: Sender<RunEvent>,
     messages: Messages,
     is_login_refused: AtomicBool,
+    /// Set once for each connection. Before the first one, the request itself fails.
+    may_warn_of_source: AtomicBool,
 }
 
 impl StoreObserver {
@@ -22,10 +24,11 @@ impl StoreObserver {
             sender,
             messages,
             is_login_refused: AtomicBool::new(false),
+            may_warn_of_source: AtomicBool::new(false),
         }
     }
 
-    /// Reports the start and the end of refused logins, while there is time to save the lock.
+    /// Reports trouble with the login, while there is time to save the lock.
     fn report_login(&self, event: &tenure::Event<'_>) {
         let was_refused = |is_refused| self.is_login_refused.swap(is_refused, Ordering::Relaxed);
         match event {
@@ -38,8 +41,19 @@ impl StoreObserver {
                     "warning: the store refuses the login from {source}"
                 ));
             }
-            tenure::Event::Connected(_) if was_refused(false) => {
-                self.messages.print("logged in again")
+            tenure::Event::ConnectFailed {
+                fault: ConnectionFault::NoCredentials,
+                text: Some(text),
+                ..
+            } if self.may_warn_of_source.swap(false, Ordering::Relaxed) => {
+                self.messages
+                    .print(&format!("warning: keeping the last login: {text}"));
+            }
+            tenure::Event::Connected(_) => {
+                self.may_warn_of_source.store(true, Ordering::Relaxed);
+                if was_refused(false) {
+                    self.messages.print("logged in again");
+                }
             }
             _ => {}
         }
