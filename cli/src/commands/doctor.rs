@@ -183,6 +183,20 @@ const ADVICE_BY_TEXT: [(&str, &str); 5] = [
 fn check_from_connection_error(config: &Config, error: &Error) -> Check {
     let socket = connection::socket_path(config);
     let is_missing = socket.as_ref().is_some_and(|path| !path.exists());
+    let concerns_login = match error {
+        Error::Denied(_) => !config.has_sentinels(),
+        Error::Unavailable(Reason::Failure { failure, .. }) => {
+            *failure == Failure::Connection(ConnectionFault::NoCredentials)
+        }
+        _ => false,
+    };
+    if let Some(source) = exit::login_source().filter(|_| concerns_login) {
+        return Check::fail(
+            "reach",
+            error.to_string(),
+            format!("check the login from {source}"),
+        );
+    }
     if let Some((message, advice)) = message_and_advice(error) {
         let advice = match error {
             Error::Unavailable(_) if is_missing => SOCKET_ADVICE,
@@ -194,11 +208,6 @@ fn check_from_connection_error(config: &Config, error: &Error) -> Check {
     let known = ADVICE_BY_TEXT.iter().find(|(part, _)| text.contains(part));
     if let Some((_, advice)) = known {
         return Check::fail("reach", text, *advice);
-    }
-    if let (Error::Denied(_), Some(source), false) =
-        (error, exit::login_source(), config.has_sentinels())
-    {
-        return Check::fail("reach", text, format!("check the user, and {source}"));
     }
     let advice = match error {
         Error::Denied(_) if config.has_sentinels() => {

@@ -226,6 +226,21 @@ fn password_command_shows_no_secret_and_ends_with_tenure() {
     ] {
         scene.check(with(scene.run(&[]), command), status, text);
     }
+    for command in ["echo s3cret9", "false"] {
+        let mut doctor = std::process::Command::new(env!("CARGO_BIN_EXE_tenure"));
+        doctor.args([
+            "doctor",
+            "--store",
+            &scene.url("app:"),
+            "--password-command",
+            command,
+        ]);
+        let text = String::from_utf8(doctor.output().unwrap().stdout).unwrap();
+        assert!(
+            text.contains("check the login from the password command"),
+            "{text}"
+        );
+    }
     let nested = [
         "a",
         "--pass-store",
