@@ -175,7 +175,9 @@ impl LoginGate {
 
     /// Handles a denied command. Returns whether to repeat it after a new login.
     pub(super) fn handle_denial(&self) -> bool {
-        self.has_provider && self.state().denials.handle_denial(self.now())
+        // The driver for etcd connects again by itself, with the certificate that it has.
+        let can_change = self.has_provider || self.certificate_files().next().is_some();
+        can_change && self.state().denials.handle_denial(self.now())
     }
 
     fn now(&self) -> Tick {
