@@ -6,11 +6,11 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use tenure_client::Capabilities;
 use tenure_client::engine::{
     Action, Bytes, ChangeNotifier, Command, Engine, KeyInfo, PollingSettings, QueueInfo, Reply,
     ResultChange, StoreError,
 };
+use tenure_client::{Capabilities, StoreFault};
 
 use crate::address::Address;
 use crate::batch;
@@ -42,6 +42,8 @@ const KEEP_ALIVE_AFTER: Duration = Duration::from_millis(250);
 pub(crate) struct MySql {
     link: Link,
     watch: WatchedKeys,
+    /// The keys for which an attempt has had no reply, until they are granted or released.
+    unanswered: HashSet<Bytes>,
     /// When the client should check for changes again while a request waits.
     check_interval: Duration,
     /// Whether a signal must be freed before the next command.
@@ -60,12 +62,47 @@ impl MySql {
         MySql {
             link: Link::new(server, creates_tables, reply_timeout),
             watch: WatchedKeys::default(),
+            unanswered: HashSet::new(),
             check_interval: MIN_INTERVAL,
             has_urgent_signal: false,
             until_sweep: random as usize % SWEEP_EVERY,
             swept_at: None,
             lacks_results_since: None,
         }
+    }
+
+    /// Tests the connection before it repeats an unanswered attempt. The driver would also send it
+    /// on a closed connection, and a request fails after a few attempts without a reply.
+    fn test_and_execute(
+        &mut self,
+        commands: &[Command<'_>],
+        budget: Budget,
+    ) -> Vec<Result<Reply, StoreError>> {
+        let is_repeat = |it: &Command<'_>| {
+            matches!(it.action, Action::Acquire { .. }) && self.unanswered.contains(it.key)
+        };
+        if commands.iter().any(is_repeat)
+            && let Err(error) = self
+                .link
+                .query(budget, true, |it| it.query("do 0".to_owned()))
+        {
+            return vec![Err(StoreError::new(error.fault, error.text)); commands.len()];
+        }
+        let replies = self.execute_batch(commands, budget);
+        for (command, reply) in commands.iter().zip(&replies) {
+            match (command.action, reply) {
+                (Action::Acquire { .. }, Err(error))
+                    if error.maybe_executed && error.fault == StoreFault::Io =>
+                {
+                    self.unanswered.insert(command.key.into());
+                }
+                (Action::Release { .. }, _) | (_, Ok(Reply::Granted { .. })) => {
+                    self.unanswered.remove(command.key);
+                }
+                _ => {}
+            }
+        }
+        replies
     }
 
     /// Deletes old rows from time to time. This has its own connection, so that renewals do not wait for it.
@@ -230,7 +267,7 @@ impl Engine for MySql {
             .link
             .split(&commands, |command| 128 * command.key.len().max(128));
         batches
-            .flat_map(|batch| self.execute_batch(batch, budget))
+            .flat_map(|batch| self.test_and_execute(batch, budget))
             .collect()
     }
 
