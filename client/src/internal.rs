@@ -15,9 +15,9 @@ pub use crate::engine::login_gate::{LoginAttempt, LoginGate};
 pub use crate::engine::session_timing::SessionTiming;
 pub use crate::engine::virtual_time::open_in_virtual_time;
 use crate::runtime::traits::Endpoint;
-pub use crate::transaction::TransactionRequest;
 #[cfg(feature = "tls")]
 pub use crate::tls::read_tls_file;
+pub use crate::transaction::TransactionRequest;
 pub use crate::url::tls_mode::TlsMode;
 use crate::url::topology::Topology;
 use crate::url::{DatabaseUrl, StoreLocation};
