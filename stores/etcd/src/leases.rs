@@ -29,6 +29,8 @@ const MIN_HOLD_AHEAD: Duration = Duration::from_secs(10);
 const MAX_HOLD_AHEAD: Duration = Duration::from_secs(120);
 /// Each election restarts all leases. So a lease of this length may never end by itself.
 const LONG_LEASE: Duration = Duration::from_secs(3_600);
+/// A slow server raises the slack of a timer to at most this.
+const MAX_RAISED_SLACK: Duration = Duration::from_secs(5);
 /// How many leases of records a client remembers.
 const MAX_RECORD_LEASES: usize = 1_024;
 
@@ -114,11 +116,20 @@ pub(crate) struct Leases {
     known: Vec<Lease>,
     /// The length and the end of each hold.
     held: BTreeMap<Vec<u8>, (Duration, Tick)>,
+    /// How long etcd took for the last grant.
+    pub(crate) grant_time: Duration,
+    /// Lets a short timer outlast its grant and a conflict. It changes only before a grant, so
+    /// that the new timer fits.
+    least_slack: Duration,
 }
 
 /// Returns how much longer than needed a timer runs. It can be used again for this long.
 fn slack(needed: Duration) -> Duration {
     (needed / 5).clamp(SECOND, (needed / 1_000).max(10 * SECOND))
+}
+
+fn raised_slack(needed: Duration, least: Duration) -> Duration {
+    slack(needed).max(least.min(needed))
 }
 
 fn length_for_record(needed: Duration) -> Duration {
@@ -147,8 +158,14 @@ impl Lease {
     }
 
     /// The end of a long timer does not fit, because an election restarts all of its length.
-    fn fits_timer(&self, now: Now, later: Duration, needed: Duration) -> bool {
-        let most = needed + slack(needed) + SECOND;
+    fn fits_timer(
+        &self,
+        now: Now,
+        later: Duration,
+        needed: Duration,
+        least_slack: Duration,
+    ) -> bool {
+        let most = needed + raised_slack(needed, least_slack) + SECOND;
         self.kind == Kind::Timer
             && self.length <= most + slack(needed)
             && (needed..=most).contains(&self.left_after(now, later))
@@ -200,7 +217,7 @@ impl Leases {
         self.known.retain(|lease| {
             let age = now.saturating_since(lease.start.tick);
             let is_useful = match lease.kind {
-                Kind::Timer => age <= 2 * slack(lease.length) + SECOND,
+                Kind::Timer => age <= 2 * raised_slack(lease.length, self.least_slack) + SECOND,
                 Kind::Waiters => true,
                 _ if surplus == 0 => true,
                 _ => {
@@ -251,23 +268,27 @@ impl Leases {
     ) -> Result<&mut Lease, Grant> {
         let needed = needed.min(MAX_NEEDED);
         (self.known.iter_mut())
-            .filter(|it| it.fits_timer(now, Duration::ZERO, needed))
+            .filter(|it| it.fits_timer(now, Duration::ZERO, needed, self.least_slack))
             .filter(|it| lock.is_none_or(|lock| it.has_room_for(lock)))
             .min_by_key(|it| it.left(now))
-            .ok_or(Grant::new(Kind::Timer, needed + slack(needed)))
+            .ok_or_else(|| {
+                self.least_slack = (3 * self.grant_time).min(MAX_RAISED_SLACK);
+                Grant::new(Kind::Timer, needed + raised_slack(needed, self.least_slack))
+            })
     }
 
     /// Returns the leases for a write.
     pub(crate) fn choose(&mut self, now: Now, needs: Needs<'_>) -> Result<Chosen, Missing> {
-        let mut chosen = Chosen::default();
+        let (mut chosen, mut past_mark) = (Chosen::default(), Duration::ZERO);
         if let Some(needed) = needs.mark {
             let timer = self.shortest_timer(now, needed, Some(needs.lock));
-            chosen.mark = timer.map_err(Missing::Lease)?.attach(needs.lock);
+            let timer = timer.map_err(Missing::Lease)?;
+            (chosen.mark, past_mark) = (timer.attach(needs.lock), timer.left(now) + SECOND);
         }
         let Some(needed) = needs.record.map(|it| it.min(MAX_NEEDED)) else {
             return Ok(chosen);
         };
-        let length = length_for_record(needed);
+        let length = length_for_record(needed).max(past_mark);
         let missing = match needs.record_lease {
             None if length >= LONG_LEASE => Missing::Record,
             Some(id) if !self.knows(id) => Missing::TimeLeft,
@@ -276,6 +297,8 @@ impl Leases {
         let is_current = |it: &Lease| Some(it.id) == needs.record_lease;
         let lease = (self.known.iter_mut())
             .filter(|it| it.left(now) >= needed)
+            // A mark without its record would look like another program.
+            .filter(|it| it.id == chosen.mark || it.left(now) >= past_mark)
             .filter(|it| is_current(it) || it.length <= 2 * length && it.has_room_for(needs.lock))
             .min_by_key(|it| (!is_current(it), it.id != chosen.mark, it.left(now)));
         chosen.record = lease.ok_or(missing)?.attach(needs.lock);
@@ -331,8 +354,10 @@ impl Leases {
             (*longest, *count) = (*needed.max(longest), *count + 1);
         }
         let grants = holds.into_values().flat_map(|(needed, count)| {
-            let fitting =
-                |later| (self.known.iter()).filter(move |it| it.fits_timer(now, later, needed));
+            let least = self.least_slack;
+            let fitting = |later| {
+                (self.known.iter()).filter(move |it| it.fits_timer(now, later, needed, least))
+            };
             let horizon = slack(needed) * 2 / 3;
             let wanted = count.div_ceil(MAX_LOCKS_PER_LEASE);
             // The new timers take over when the first of the present ones becomes too short.

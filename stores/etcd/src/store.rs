@@ -1,9 +1,9 @@
 //! The store.
 
 use std::collections::BTreeSet;
-use std::iter;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
+use std::{iter, mem};
 
 use futures_util::future::join_all;
 use tenure_client::engine::{Bytes, ChangeNotifier, StoreError};
@@ -15,7 +15,7 @@ use tenure_swap::{Change, Loaded, Server, SwapStore, Swapped, SystemClock, Timer
 use crate::batch::{self, MAX_STEPS};
 use crate::connection::Connection;
 use crate::keys::{Keys, range_end};
-use crate::leases::{Leases, OwnKey};
+use crate::leases::{Chosen, Leases, OwnKey};
 use crate::messages::{
     RANGE, Range, RangeResponse, STATUS, StatusResponse, Step, TXN, Txn, TxnResponse,
 };
@@ -34,6 +34,8 @@ pub(crate) struct Etcd {
     keys: Keys,
     clock: SystemClock,
     timers: Arc<Timers>,
+    /// The leases for the next writes. If they were chosen again, they could seem too old by then.
+    prepared: Vec<Option<Chosen>>,
     /// The connection, or why there is none.
     session: Result<Session, StoreError>,
     /// The member that the next connection tries first.
@@ -61,6 +63,7 @@ impl Etcd {
             keys,
             clock,
             session: Err(not_connected()),
+            prepared: Vec::new(),
             next_member: 0,
             changes: mpsc::channel(),
         }
@@ -77,7 +80,7 @@ impl Etcd {
         writes: &[Write<'_, Version>],
     ) -> Result<Vec<Result<Swapped<Version>, StoreError>>, StoreError> {
         let (connection, keys) = (self.connection()?, &self.keys);
-        let leases = self.timers.choose(&connection, writes).await?;
+        let leases = mem::take(&mut self.prepared);
         let own_keys = self.timers.leases().missing_keys();
         let puts = Vec::from_iter(own_keys.iter().map(|&(id, key)| {
             let key = match key {
@@ -163,6 +166,13 @@ impl SwapStore for Etcd {
         };
         let reads = Vec::from_iter(keys.chunks(MAX_STEPS / 2).map(read));
         join_all(reads).await.concat()
+    }
+
+    async fn prepare(&mut self, writes: &[Write<'_, Version>]) -> Result<(), StoreError> {
+        let connection = self.connection()?;
+        let chosen = self.timers.choose(&connection, writes).await;
+        self.prepared = chosen.map_err(not_executed)?;
+        Ok(())
     }
 
     async fn swap(

@@ -150,10 +150,12 @@ impl Timers {
         now: Now,
         grant: Grant,
     ) -> Result<(), StoreError> {
-        let seconds = grant.seconds;
+        let (seconds, sent_at) = (grant.seconds, self.clock.now());
         let lease: LeaseGrantResponse =
             connection.call(LEASE_GRANT, LeaseGrant { seconds }).await?;
-        self.leases().add(now, lease.id, grant);
+        let mut leases = self.leases();
+        leases.grant_time = self.clock.now().saturating_since(sent_at);
+        leases.add(now, lease.id, grant);
         Ok(())
     }
 

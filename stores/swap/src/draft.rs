@@ -25,7 +25,7 @@ const DAY: Duration = Duration::from_micros(DAY_US);
 const MIN_TIME_SINCE_EPOCH: Duration = DAY.saturating_mul(365);
 
 /// Every write goes to all waiters. So a waiter keeps its place for one more waiter lease for each of this many waiters before it, and
-/// writes only when its last one has begun.
+/// writes only when its last one, or the last quarter of that time, has begun.
 const WAITERS_PER_EXTRA_LEASE: usize = 3;
 /// This limits how long dead waiters stay in the queue.
 const MAX_EXTRA_LEASES: usize = 11;
@@ -178,7 +178,9 @@ impl<'a, V: Clone> Draft<'a, V> {
         if self.known.foreign_holder(self.now).is_none() {
             let is_due = |token: &&[u8]| {
                 let entry = find(&self.known.stored.queue, token);
-                entry.is_none_or(|it| self.known.end(it).left(self.now) <= it.turn_length())
+                entry.is_none_or(|it| {
+                    self.known.end(it).left(self.now) <= it.turn_length().max(it.duration() / 4)
+                })
             };
             let restarted = [
                 granted_token.as_deref(),

@@ -90,6 +90,8 @@ pub struct SwapEngine<S: SwapStore> {
     records: Records<S, SystemClock>,
     clock: SystemClock,
     notifier: ChangeNotifier,
+    /// Set from a timeout until the next connection. Each further call would wait just as long.
+    silence: Option<StoreError>,
     /// The runtime, from its first use on. Its thread ends when the sender is dropped.
     runtime: Option<(Handle, oneshot::Sender<()>)>,
 }
@@ -101,6 +103,7 @@ impl<S: Server> SwapEngine<S> {
             records: Records::new(store, clock.clone()),
             clock,
             notifier: ChangeNotifier::new(|| ()),
+            silence: None,
             runtime: None,
         }
     }
@@ -127,15 +130,15 @@ impl<S: Server> SwapEngine<S> {
         timeout: Duration,
         work: impl AsyncFnOnce(&mut S) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
-        self.block_on(async |records| {
-            records.silence.clone().map_or(Ok(()), Err)?;
-            let result = tokio::time::timeout(timeout, work(&mut records.store)).await;
-            result.unwrap_or_else(|_| {
-                let cause = records.store.explain_timeout();
-                let error = cause.unwrap_or_else(|| timed_out(timeout));
-                Err(records.silence.insert(error).clone())
-            })
-        })?
+        self.silence.clone().map_or(Ok(()), Err)?;
+        let result = self.block_on(async |records| {
+            tokio::time::timeout(timeout, work(&mut records.store)).await
+        })?;
+        result.unwrap_or_else(|_| {
+            let cause = self.records.store.explain_timeout();
+            let error = cause.unwrap_or_else(|| timed_out(timeout));
+            Err(self.silence.insert(error).clone())
+        })
     }
 
     /// Runs the operations, and takes the expected part of each output.
@@ -146,7 +149,13 @@ impl<S: Server> SwapEngine<S> {
         take: fn(Output) -> Option<T>,
     ) -> impl Iterator<Item = Result<T, StoreError>> {
         let operations = Vec::from_iter(operations);
-        let outputs = self.block_on(async |records| records.run(&operations, timeout).await);
+        let outputs = match self.silence.clone() {
+            Some(error) => Err(error),
+            None => self.block_on(async |records| records.run(&operations, timeout).await),
+        };
+        if outputs.is_ok() && self.records.has_timed_out {
+            self.silence = Some(timed_out(timeout));
+        }
         let outputs = outputs.unwrap_or_else(|error| vec![Err(error); operations.len()]);
         // The client may not ask for changes for a while.
         if self.records.has_changes() {
@@ -192,6 +201,7 @@ fn bytes(output: Output) -> Option<Option<Bytes>> {
 
 impl<S: Server> Engine for SwapEngine<S> {
     fn open(&mut self, timeout: Duration) -> Result<(), StoreError> {
+        self.silence = None;
         self.records.handle_reconnect();
         let notifier = self.notifier.clone();
         self.call(timeout, async |store| store.open(notifier).await)

@@ -57,9 +57,23 @@ impl Place {
         }
     }
 
-    /// Returns when a third of the waiters ahead will be gone, if no watch will tell.
-    pub(crate) fn next_look(self) -> Option<Duration> {
+    /// Returns when a third of the waiters ahead will be gone, if no watch will tell. A turn takes
+    /// at least as long as a look, so a slow store gets fewer reads.
+    pub(crate) fn next_look(self, look_time: Duration) -> Option<Duration> {
         let pace = self.pace.filter(|_| !self.needs_watch())?;
-        Some(pace * self.ahead as u32 / 3)
+        Some(pace.max(look_time) * self.ahead as u32 / 3)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slow_store_gets_fewer_looks() {
+        let (now, ms) = (Moment::LONG_AGO, Duration::from_millis);
+        let place = Place::new(30, now, Some(Place::new(40, now, None)));
+        assert_eq!(place.next_look(ms(1)), Some(ms(80)));
+        assert_eq!(place.next_look(ms(100)), Some(ms(1_000)));
     }
 }

@@ -15,7 +15,8 @@ use crate::known::Known;
 use crate::store::{Clock, Holders, Loaded, SwapStore, Swapped, Write};
 use crate::time::{Moment, WallTime, micros};
 
-/// After its first conflict, a waiter pauses for at most this long. The limit doubles with each further conflict, up to five times.
+/// After its first conflict, a waiter pauses for at most this long, or as long as its round took.
+/// The limit doubles with each further conflict, up to five times.
 const FIRST_PAUSE: Duration = Duration::from_millis(4);
 /// A watch outlives its last use by this time, so that a lock in steady use keeps it.
 const WATCH_LINGER: Duration = Duration::from_secs(10);
@@ -40,8 +41,8 @@ pub struct Records<S: SwapStore, C> {
     holder_lacks_watch: bool,
     /// How long the last batch took.
     batch_time: Duration,
-    /// Set from a timeout until the next connection. Each further call would wait just as long.
-    pub(crate) silence: Option<StoreError>,
+    /// Whether the store has stopped replying in the last batch.
+    pub(crate) has_timed_out: bool,
 }
 
 /// The operations of a batch on one key. They share a write.
@@ -104,7 +105,7 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
             waiter_lacks_watch: false,
             holder_lacks_watch: false,
             batch_time: Duration::ZERO,
-            silence: None,
+            has_timed_out: false,
         }
     }
 
@@ -114,9 +115,6 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         operations: &[(&[u8], Operation<'_>)],
         timeout: Duration,
     ) -> Vec<Result<Output, StoreError>> {
-        if let Some(error) = &self.silence {
-            return vec![Err(error.clone()); operations.len()];
-        }
         self.receive_changes();
         self.forget_unused();
         let mut by_key: BTreeMap<&[u8], Vec<_>> = BTreeMap::new();
@@ -139,9 +137,7 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         let rounds = self.run_rounds(groups, &mut batch, &deadline);
         future::or(rounds, deadline.silence(&clock)).await;
         self.batch_time = self.now().saturating_since(deadline.started_at);
-        if batch.outputs.iter().any(Option::is_none) {
-            self.silence = Some(timed_out(timeout));
-        }
+        self.has_timed_out = batch.outputs.iter().any(Option::is_none);
         for ((key, operation), output) in iter::zip(operations, &mut batch.outputs) {
             self.collect_news(key);
             let is_watched = self.watched.contains_key(*key);
@@ -149,7 +145,7 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
                 self.waiter_lacks_watch |= known.awaited.is_some();
                 self.holder_lacks_watch |= known.is_fair && !known.own_holders.is_empty();
                 if let (Some(place), Some(Ok(output))) = (known.place, output) {
-                    hasten_next_attempt(operation, output, place.next_look());
+                    hasten_next_attempt(operation, output, place.next_look(self.batch_time));
                 }
             }
         }
@@ -170,11 +166,15 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         batch: &mut Batch,
         deadline: &Deadline,
     ) {
-        let mut conflicts = 0;
+        let (mut conflicts, mut has_paused) = (0, false);
         while !groups.is_empty() {
             let (mut to_read, mut to_write, mut writes) = (Vec::new(), Vec::new(), Vec::new());
             let (began_at, mut leaves_gap) = (self.now(), false);
             let (has_time, may_wait) = (deadline.allows_round(began_at), !batch.patience.is_zero());
+            // Others have probably written during the pause.
+            if mem::take(&mut has_paused) && has_time {
+                to_read = mem::take(&mut groups);
+            }
             for group in mem::take(&mut groups) {
                 match self.plan(&group, deadline, may_wait).await {
                     Ok(Plan::Finish(outputs)) => batch.finish(&group, outputs),
@@ -194,10 +194,7 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
             let mut may_pause = to_read.is_empty();
             let mut results = Vec::new();
             if !writes.is_empty() {
-                batch.is_writing = true;
-                results = self.store.swap(&writes).await;
-                batch.is_writing = false;
-                deadline.handle_reply(self.now());
+                results = self.swap(&writes, batch, deadline).await;
             }
             for ((mut group, mut known, outputs), result) in iter::zip(to_write, results) {
                 match result {
@@ -241,11 +238,31 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
             }
             // Holders try again at once. Waiters that only keep their places make room for them.
             if may_pause && !groups.is_empty() {
-                let pause = self.clock.random() % (micros(FIRST_PAUSE) << conflicts.min(5));
+                let round_time = self.now().saturating_since(began_at);
+                let limit = round_time.max(FIRST_PAUSE) * (1 << conflicts.min(5));
+                let limit = limit.min(batch.patience / 2).max(FIRST_PAUSE);
+                let pause = self.clock.random() % micros(limit);
                 self.clock.sleep(Duration::from_micros(pause)).await;
-                conflicts += 1;
+                (conflicts, has_paused) = (conflicts + 1, true);
             }
         }
+    }
+
+    async fn swap(
+        &mut self,
+        writes: &[Write<'_, S::Version>],
+        batch: &mut Batch,
+        deadline: &Deadline,
+    ) -> Vec<Result<Swapped<S::Version>, StoreError>> {
+        if let Err(error) = self.store.prepare(writes).await {
+            return writes.iter().map(|_| Err(error.clone())).collect();
+        }
+        deadline.handle_reply(self.now());
+        batch.is_writing = true;
+        let results = self.store.swap(writes).await;
+        batch.is_writing = false;
+        deadline.handle_reply(self.now());
+        results
     }
 
     /// Executes a group on a copy of its record.
@@ -386,7 +403,6 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
 
     /// Records that the store has a new connection, and so has lost its watches.
     pub fn handle_reconnect(&mut self) {
-        self.silence = None;
         self.watched.clear();
         self.waiter_lacks_watch = true;
     }

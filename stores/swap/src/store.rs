@@ -20,6 +20,15 @@ pub trait SwapStore: Send + 'static {
         keys: &[&[u8]],
     ) -> impl Future<Output = Vec<Result<Loaded<Self::Version>, StoreError>>> + Send;
 
+    /// Makes the requests that must precede these writes, so that they have their own timeout.
+    /// The engine calls this right before each [`swap`](SwapStore::swap). Default: does nothing.
+    fn prepare(
+        &mut self,
+        _writes: &[Write<'_, Self::Version>],
+    ) -> impl Future<Output = Result<(), StoreError>> + Send {
+        async { Ok(()) }
+    }
+
     /// Makes each write whose version is still current. The keys all differ. Returns one result for each write.
     fn swap(
         &mut self,

@@ -105,6 +105,7 @@ impl Model {
         client.handle_held(now.tick, lock, LEASE);
         assert!(self.leases[&timer].2 == Some(OwnKey::Timer));
         assert!(self.left(chosen.record) >= keep_for);
+        assert!(self.left(chosen.record) >= self.left(chosen.mark));
         for left in [self.left(timer), self.left(chosen.mark)] {
             assert!(left >= LEASE);
             assert!(self.has_daily_elections || left < LEASE + 8 * SECOND);
@@ -194,4 +195,28 @@ fn waiter_uses_one_timer_for_many_renewals_of_its_place() {
         etcd.advance(SECOND);
     }
     assert_eq!(etcd.grants, 20);
+}
+
+#[test]
+fn record_leaves_a_lease_that_ends_before_its_mark() {
+    let (mut etcd, mut client) = (Model::default(), Leases::default());
+    etcd.hold(&mut client, b"job", 2 * LEASE);
+    etcd.advance(etcd.left(etcd.locks[&b"job"[..]].record) - LEASE - 4 * SECOND);
+    etcd.hold(&mut client, b"job", LEASE);
+}
+
+#[test]
+fn timer_of_a_turn_outlasts_a_conflict_only_on_a_slow_server() {
+    let (mut etcd, mut client) = (Model::default(), Leases::default());
+    let turn = 5 * SECOND;
+    client.grant_time = SECOND;
+    let grant = client.timer(etcd.now(), turn).err().unwrap();
+    etcd.grant(&mut client, grant);
+    client.grant_time = Duration::ZERO;
+    for _ in 0..3 {
+        client.forget_old(etcd.now().tick);
+        assert!(etcd.left(client.timer(etcd.now(), turn).unwrap().id) >= turn);
+        etcd.advance(SECOND);
+    }
+    assert_eq!(client.timer(etcd.now(), turn).err().unwrap().seconds, 6);
 }

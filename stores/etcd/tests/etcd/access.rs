@@ -74,7 +74,9 @@ fn role_works_on_etcd_3_5_and_no_lease_gets_many_keys() {
     let held = Vec::from_iter((0..150).map(acquire));
     let leases = leases(&server, &["--user=root:unused"]);
     let most_keys = leases.iter().map(|(_, keys)| *keys).max().unwrap();
-    assert!((64..=65).contains(&most_keys), "{leases:?}");
+    assert!(most_keys <= 65, "{leases:?}");
+    // After a failed write, the client starts new leases before the old ones are full.
+    assert_in_time!(most_keys >= 64, "{leases:?}");
     for lock in held {
         lock.release().unwrap();
     }

@@ -249,7 +249,6 @@ fn rule_s27_renewal_restarts_the_lease_even_if_the_client_has_just_read_it() {
         assert!(holder.acquires().await);
         holder.records.store.link().loses_next_reply = true;
         assert!(holder.renew().await.unwrap_err().maybe_executed);
-        holder.records.handle_reconnect();
         assert!(!waiter.acquires().await);
         world.sleep(secs(10)).await;
         assert!(holder.renew().await.unwrap());

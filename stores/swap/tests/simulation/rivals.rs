@@ -172,3 +172,20 @@ fn moving_queue_has_few_watchers_and_does_not_wait_for_heartbeats() {
         );
     });
 }
+
+#[test]
+fn waiters_that_come_together_on_a_slow_store_have_few_conflicts() {
+    simulate(|world, server| async move {
+        assert!(Process::new(&server).acquires().await);
+        for _ in 0..30 {
+            let mut waiter = Process::new(&server);
+            waiter.records.store.link().delay = ms(25);
+            world.spawn(async move { assert!(!waiter.acquires_in_turn(secs(0)).await) });
+        }
+        world.sleep(secs(6)).await;
+        let state = server.state();
+        assert_eq!(state.revision, 31);
+        // If all tried again in each round, there would be 435.
+        assert!(state.conflicts < 435 / 2, "{}", state.conflicts);
+    });
+}

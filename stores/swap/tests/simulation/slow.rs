@@ -14,7 +14,7 @@ use tenure_sim::{Sim, World};
 use tenure_swap::{Clock, Operation, Output, Records, first_connection};
 
 use crate::store::{Connection, Server, SimClock};
-use crate::{LEASE, ms, secs};
+use crate::{LEASE, Process, ms, secs, simulate};
 
 /// An engine blocks. So the store has a world of its own, which runs ahead during each call.
 struct Store {
@@ -193,4 +193,42 @@ fn release_reaches_another_server_soon_after_the_reply_timeout() {
         assert!(world.now() < secs(7), "{:?}", world.now());
         assert_eq!(store.lock().unwrap().server.record_count(), 0);
     });
+}
+
+#[test]
+fn write_and_its_preparation_have_a_timeout_each() {
+    simulate(|_, server| async move {
+        let mut holder = Process::new(&server);
+        holder.records.store.link().prepare_time = secs(3);
+        holder.records.store.link().write_time = secs(3);
+        assert!(holder.acquires().await);
+    });
+}
+
+#[test]
+fn connecting_fails_only_when_no_attempt_is_open() {
+    // The times of the first attempt and of the others, and the only attempt that succeeds.
+    for (first_ms, other_ms, good) in [
+        (2_000, 0, Some(1)),
+        (900, 900, Some(2)),
+        (60_000, 0, Some(4)),
+        (900, 900, None),
+    ] {
+        simulate(|world, _| async move {
+            let (clock, mut count) = (&SimClock(world.client(), world.clone()), 0);
+            let result = first_connection(clock, 1, |_| {
+                count += 1;
+                assert!(count < 10);
+                let number = count;
+                async move {
+                    clock
+                        .sleep(ms(if number == 1 { first_ms } else { other_ms }))
+                        .await;
+                    let connection = good.filter(|good| *good == number);
+                    connection.ok_or(StoreError::new(StoreFault::Io, "refused"))
+                }
+            });
+            assert_eq!(result.await.ok(), good);
+        });
+    }
 }

@@ -37,6 +37,7 @@ pub(crate) struct State {
     /// Makes timers seem overdue earlier.
     pub(crate) clock_ahead: Duration,
     pub(crate) requests: u32,
+    pub(crate) conflicts: u32,
 }
 
 #[derive(Clone, Default)]
@@ -63,6 +64,8 @@ pub(crate) struct Link {
     pub(crate) write_time: Duration,
     /// How many requests make a timer.
     pub(crate) writes_per_timer: u32,
+    /// How long it takes to prepare writes.
+    pub(crate) prepare_time: Duration,
     /// Whether a conflict costs a second round trip.
     pub(crate) reads_after_conflict: bool,
     pub(crate) is_silent: bool,
@@ -86,6 +89,7 @@ impl Server {
 
     pub(crate) fn connect(&self, client: &Client) -> Records<Connection, SimClock> {
         let link = Arc::<Mutex<Link>>::default();
+        (self.state().watchers).retain(|(_, link)| Arc::strong_count(link) > 1);
         self.state().watchers.push((client.clone(), link.clone()));
         let server = self.clone();
         let clock = SimClock(client.clone(), self.world.clone());
@@ -152,6 +156,7 @@ impl Server {
             .cloned()
             .unwrap_or_default();
         if row.loaded.version != write.version {
+            self.state().conflicts += 1;
             return Swapped::Conflict(self.load(write.key));
         }
         let now = self.world.now();
@@ -242,6 +247,14 @@ impl SwapStore for Connection {
         let loaded = keys.iter().map(|key| Ok(self.server.load(key))).collect();
         self.travel().await;
         loaded
+    }
+
+    async fn prepare(&mut self, _: &[Write<'_, u64>]) -> Result<(), StoreError> {
+        let time = self.link().prepare_time;
+        if !time.is_zero() {
+            self.server.world.sleep(time).await;
+        }
+        Ok(())
     }
 
     async fn swap(&mut self, writes: &[Write<'_, u64>]) -> Vec<Result<Swapped<u64>, StoreError>> {
