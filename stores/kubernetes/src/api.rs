@@ -1,5 +1,6 @@
 //! Requests to the API server.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use futures_util::{Stream, stream};
@@ -47,6 +48,7 @@ pub(crate) struct Api {
     date: Arc<Mutex<Option<Date>>>,
     /// The only Leases that the account may read. Empty if it may read all.
     only_names: Arc<Mutex<Vec<String>>>,
+    refused_logins: Arc<AtomicUsize>,
 }
 
 /// A reply whose status is no error, or says that the Lease has changed or is missing.
@@ -78,6 +80,7 @@ impl Api {
             clock: clock.clone(),
             date: Arc::default(),
             only_names: Arc::default(),
+            refused_logins: Arc::default(),
         })
     }
 
@@ -130,6 +133,11 @@ impl Api {
             .filter(|&rule| has(&rule["resources"], "leases") && has(&rule["verbs"], "get"))
             .flat_map(|rule| items(&rule["resourceNames"]).filter_map(Value::as_str));
         Ok(names.map(str::to_owned).collect())
+    }
+
+    /// Returns how many calls have got the status 401.
+    pub(crate) fn refused_logins(&self) -> usize {
+        self.refused_logins.load(Ordering::Relaxed)
     }
 
     /// Asks whether the server is ready. By default, every account may do that.
@@ -244,6 +252,9 @@ impl Api {
             StatusCode::CONFLICT if object["kind"] == "Status" => Reply::Conflict,
             StatusCode::NOT_FOUND if object["details"]["kind"] == "leases" => Reply::Missing,
             status => {
+                if status == StatusCode::UNAUTHORIZED {
+                    self.refused_logins.fetch_add(1, Ordering::Relaxed);
+                }
                 let text = String::from_utf8_lossy(&bytes[..bytes.len().min(MAX_MESSAGE_LENGTH)]);
                 let message = object["message"].as_str().unwrap_or(text.trim());
                 return Err(error::of_status(status, message));

@@ -23,24 +23,29 @@ async fn attempt<T, F>(api: &Api, request: impl Fn() -> F) -> Result<T, (Cause, 
 where
     F: Future<Output = Result<T, StoreError>>,
 {
-    let transport = api.transport();
+    let (transport, refused_logins) = (api.transport(), api.refused_logins());
     let refusal = match request().await {
         Err(error) if is_refusal(&error) => error,
         result => return result.map_err(|error| (Cause::AsReported, error)),
     };
+    // A proxy may answer the question for readiness without a look at the credentials.
+    let needs_login = api.refused_logins() != refused_logins;
     let cause = match api.readiness().await {
         // It may have become ready just now.
-        Ok(StatusCode::OK) => Cause::AsReported,
-        Ok(status) if matches!(status.as_u16(), 403 | 429 | 500..) => {
-            return Err((Cause::NotReady, refusal));
+        Ok(StatusCode::OK) if !needs_login => Cause::AsReported,
+        Ok(status) if matches!(status.as_u16(), 403 | 429 | 500..) => match needs_login {
+            true => Cause::NotReady,
+            false => return Err((Cause::NotReady, refusal)),
+        },
+        Err(error) if error.fault.is_temporary() && !needs_login => {
+            return Err((Cause::AsReported, error));
         }
-        Err(error) if error.fault.is_temporary() => return Err((Cause::AsReported, error)),
-        _ => {
-            let result = api.log_in_again(&transport).await;
-            result.map_err(|error| (Cause::NoCredentials, error))?;
-            Cause::LoginRefused
-        }
+        _ => Cause::LoginRefused,
     };
+    if !matches!(cause, Cause::AsReported) {
+        let result = api.log_in_again(&transport).await;
+        result.map_err(|error| (Cause::NoCredentials, error))?;
+    }
     request().await.map_err(|error| (cause, error))
 }
 
