@@ -334,7 +334,7 @@ async fn longest_names_work(test: TestContext) -> Outcome {
     let fair = test.can(Need::Queues).then(|| test.options().fair());
     let shared = test.can(Need::Shared).then(|| test.options().shared());
     for (part, options) in [("l", None), ("%", None), ("{", fair), ("}%7B{ ", shared)] {
-        let options = options.unwrap_or_else(|| test.options());
+        let options = options.unwrap_or_else(|| test.options()).lease(LONG);
         let start = test.name(&part.repeat(length)[..length]);
         let [name, similar] = ["{", " "].map(|end| format!("{start}{end}"));
         let guard = client.acquire_free(&name, options.clone()).await?;
@@ -347,6 +347,8 @@ async fn longest_names_work(test: TestContext) -> Outcome {
         assert!(guard.release().await?.confirmed);
         if test.can(Need::Force) {
             assert!(client.force_release(&similar).await?.is_some());
+            // Without notifications, only a renewal finds the loss.
+            let _ = other.held().renew_now().await;
             other.held().lost().await;
         }
     }
