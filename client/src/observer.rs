@@ -5,7 +5,7 @@ use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use tenure_core::commands::Risk;
 use tenure_core::config::{LeaseConfig, Wait};
@@ -301,6 +301,8 @@ pub enum Event<'a> {
         origin: Option<Origin>,
         /// Why the record was not stored, if the origin is [`Origin::RanNotStored`].
         error: Option<&'a Error>,
+        /// When a periodic job last succeeded on any host, if this call knows it.
+        last_success: Option<SystemTime>,
     },
 }
 

@@ -21,6 +21,7 @@
 //! # Ok(()) }
 //! ```
 
+mod history;
 mod keep;
 pub(crate) mod outcome;
 #[cfg(feature = "calendar")]
@@ -28,6 +29,7 @@ mod period;
 mod plan;
 mod record;
 mod spawned;
+mod stored;
 #[cfg(feature = "system")]
 mod transaction;
 mod value;
@@ -40,7 +42,11 @@ use tenure_core::queries::{Answer, ResultChange};
 use crate::api::lock::Held;
 use crate::api::locks::{Locks, Request};
 use crate::api::queries::QueryFuture;
-use crate::error::{Error, Reason};
+use crate::error::Error;
+pub use history::Jobs;
+#[doc(hidden)]
+pub use history::runs::Attempts;
+pub use history::runs::{History, JobRun};
 pub use keep::Keep;
 pub use outcome::{NoResult, Once, Origin};
 #[cfg(feature = "calendar")]
@@ -51,16 +57,15 @@ pub use plan::{Claim, Plan};
 pub use record::Record;
 pub use record::{LastRun, MAX_RESULT_SIZE};
 pub use spawned::Spawning;
+#[doc(hidden)]
+pub use stored::NO_TABLE;
+use stored::{check_store, default_without_table};
 #[cfg(feature = "system")]
 #[doc(hidden)]
 pub use transaction::InTransaction;
 #[cfg(feature = "serde")]
 pub use value::Json;
 pub use value::Value;
-
-/// The start of a store's error if it has no table for results. Work must not run then, but there is no run to show or to forget.
-#[doc(hidden)]
-pub const NO_TABLE: &str = "run the SQL from `tenure schema`, which creates tenure_results";
 
 impl Locks {
     /// Runs `work` unless it has already succeeded under this name, and returns its result. See [`Request::once`].
@@ -85,7 +90,7 @@ impl Locks {
     /// # Errors
     /// Returns the errors of [`inspect`](Locks::inspect), and [`Error::Misconfigured`] if the store cannot keep results.
     pub async fn last_run(&self, name: impl AsRef<[u8]>) -> Result<Option<LastRun>, Error> {
-        plan::check_store(self.capabilities.once)?;
+        check_store(self.capabilities.once)?;
         let record = plan::read(&self.handle, name.as_ref()).await;
         let record = record.or_else(default_without_table)?;
         Ok(record.map(|record| record.run))
@@ -97,19 +102,10 @@ impl Locks {
     /// # Errors
     /// Returns the errors of [`force_release`](Locks::force_release), and [`Error::Misconfigured`] if the store cannot keep results.
     pub async fn forget(&self, name: impl AsRef<[u8]>) -> Result<bool, Error> {
-        plan::check_store(self.capabilities.once)?;
+        check_store(self.capabilities.once)?;
         let answer = QueryFuture::result(&self.handle, name.as_ref(), Some(ResultChange::forget()));
         let was_stored = answer.await.map(|it| it == Answer::ResultChanged(true));
         was_stored.or_else(default_without_table)
-    }
-}
-
-fn default_without_table<T: Default>(error: Error) -> Result<T, Error> {
-    match &error {
-        Error::Misconfigured(Reason::Failure {
-            text: Some(text), ..
-        }) if text.starts_with(NO_TABLE) => Ok(T::default()),
-        _ => Err(error),
     }
 }
 

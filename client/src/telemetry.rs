@@ -19,6 +19,7 @@
 //! | `tenure.lock.losses` | `tenure_lock_losses_total` | counter | the number of lost locks, with a label for the cause |
 //! | `tenure.lock.late_renewals` | `tenure_lock_late_renewals_total` | counter | the number of renewals that were confirmed so late that the next renewal was already due |
 //! | `tenure.once.calls` | `tenure_once_calls_total` | counter | the number of runs and replays of [`once`](crate::Request::once) |
+//! | `tenure.once.last_success.timestamp` | `tenure_once_last_success_timestamp_seconds` | gauge | the Unix time at which a periodic job last succeeded, on any host |
 //! | `tenure.connections` | `tenure_connections` | gauge | the number of connections to the store that are up: 0 during an outage. An idle client of a database notices an outage at its next request or [health check](crate::Locks::health) |
 //!
 //! Every metric has the label `tenure.store` (`redis`, `postgres`, `mysql`, `sqlite` or `memory`). If a lock has a

@@ -2,7 +2,7 @@
 
 use tenure_client::Error;
 use tenure_client::internal::as_work_of;
-use tenure_client::once::{Claim, Keep, LastRun, Once, Plan, Value};
+use tenure_client::once::{Claim, History, Jobs, Keep, LastRun, Once, Plan, Value};
 
 use crate::lock::BlockingHeld;
 use crate::locks::{BlockingLocks, BlockingRequest};
@@ -29,6 +29,26 @@ impl BlockingLocks {
         let (locks, client) = self.parts();
         client.check_may_wait()?;
         client.wait_for(locks.last_run(name))
+    }
+
+    /// Returns the last success and the last failure of a periodic job.
+    ///
+    /// # Errors
+    /// Same as [`tenure_client::Locks::history`], and [`Error::Forked`].
+    pub fn history(&self, name: impl AsRef<[u8]>) -> Result<History, Error> {
+        let (locks, client) = self.parts();
+        client.check_may_wait()?;
+        client.wait_for_steps(locks.history(name))
+    }
+
+    /// Returns the names of the periodic jobs that have run lately.
+    ///
+    /// # Errors
+    /// Same as [`tenure_client::Locks::jobs`], and [`Error::Forked`].
+    pub fn jobs(&self) -> Result<Jobs, Error> {
+        let (locks, client) = self.parts();
+        client.check_may_wait()?;
+        client.wait_for_steps(locks.jobs())
     }
 
     /// Removes the record of `once` under this name, so that the work runs again. Returns whether there was one.
@@ -71,6 +91,7 @@ impl BlockingRequest {
             Claim::Done(record) => return Ok(record.replay()?),
             Claim::Granted(lock) => lock,
         };
+        client.wait_for_steps(plan.announce(&lock));
         let result = as_work_of(&lock, || {
             work(BlockingHeld::new(lock.held(), client.clone()))
         });

@@ -27,7 +27,7 @@ pub struct Inspection {
     /// The holder's [label](crate::Config::label), with special characters escaped. By default, the label consists of the host name and the
     /// process ID. `None` if another program wrote the key, because Tenure never shows the content of such a key.
     pub label: Option<Box<str>>,
-    /// When the holder requested the lock, according to the holder's own clock. Use this time only for display, because that clock can
+    /// When the holder got the lock, according to the holder's own clock. Use this time only for display, because that clock can
     /// differ from yours.
     pub since: Option<SystemTime>,
     /// The remaining lease time. The next renewal extends it. `None` if the key does not expire.
@@ -43,7 +43,7 @@ pub struct Inspection {
     /// If the lock is [shared](crate::LockOptions::shared): the labels of all holders except the one in `label`. On Redis and Valkey, the
     /// client reads at most 100 holders.
     pub others: Vec<Box<str>>,
-    /// The time at which each holder in [`others`](Inspection::others) requested the lock, by that holder's own clock. Both vectors have
+    /// The time at which each holder in [`others`](Inspection::others) got the lock, by that holder's own clock. Both vectors have
     /// the same order.
     pub others_since: Vec<Option<SystemTime>>,
     /// The labels of the clients in the lock's queue, the next one first. Only requests for a [fair](crate::LockOptions::fair) or shared
@@ -102,7 +102,7 @@ pub struct Listed {
 pub struct Removed {
     /// The label of the holder. See [`Inspection::label`].
     pub label: Option<Box<str>>,
-    /// The time at which the holder requested the lock. See [`Inspection::since`].
+    /// The time at which the holder got the lock. See [`Inspection::since`].
     pub since: Option<SystemTime>,
     /// Contains a warning if the key was written by a program that does not use Tenure. That program is not told that it has lost the lock.
     pub warning: Option<Warning>,

@@ -5,25 +5,27 @@
 
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 use std::task::Poll;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use tenure_core::config::Wait;
 use tenure_core::error::Failure;
 use tenure_core::names::Token;
-use tenure_core::queries::{Answer, ResultChange};
+use tenure_core::queries::ResultChange;
 use tenure_core::store::Bytes;
 
+use super::history::recorder::{self, Recorder};
+use super::history::runs::Attempts;
 use super::keep::Keep;
 use super::outcome::{Once, Origin};
-use super::record::{Record, Terms};
+use super::record::{LastRun, Record, Terms};
+use super::stored::{check_store, read_bytes};
 use super::value::Value;
 use super::write::{Purpose, Write, Writing, sleep};
 use crate::api::lock::{Held, Lock};
 use crate::api::locks::{Request, Timeout};
-use crate::api::queries::QueryFuture;
 use crate::error::Error;
 use crate::shared_state::handle::Handle;
 use crate::shared_state::observer_events::LockChange;
@@ -35,6 +37,8 @@ const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(1);
 const READ_INTERVALS: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(1)];
 /// How long a caller waits for a write. The client goes on writing afterwards.
 const WAIT_FOR_WRITE: Duration = Duration::from_secs(10);
+/// The same for a write to the history.
+const WAIT_FOR_HISTORY: Duration = Duration::from_secs(5);
 /// With this many results that are not stored yet, no more work begins. Each keeps a lock.
 const MAX_UNSTORED_RESULTS: usize = 4_096;
 
@@ -47,6 +51,10 @@ pub struct Plan {
     token: Bytes,
     /// The record of an earlier period, which the record of a start has replaced.
     replaced: Option<Bytes>,
+    /// The run whose record this call has found.
+    found: Option<LastRun>,
+    /// Set once a periodic job has begun.
+    recorder: OnceLock<Box<Recorder>>,
 }
 
 /// What a caller finds.
@@ -77,6 +85,8 @@ impl Plan {
             terms,
             token: Bytes::default(),
             replaced: None,
+            found: None,
+            recorder: OnceLock::new(),
         })
     }
 
@@ -94,9 +104,10 @@ impl Plan {
         };
         let lock = match found {
             Claim::Granted(lock) => lock,
-            done => {
+            Claim::Done(record) => {
+                self.found = Some(record.run.clone());
                 self.report(Some(Origin::Stored));
-                return Ok(done);
+                return Ok(Claim::Done(record));
             }
         };
         let record = self.begin(&lock).await.transpose();
@@ -177,6 +188,7 @@ impl Plan {
             .ok_or_else(|| held.check().err().unwrap_or(Error::NotHeld))?;
         self.token = token.as_str().into();
         let record = read(&held.handle, held.name()).await?;
+        self.found = record.as_ref().map(|record| record.run.clone());
         if record
             .as_ref()
             .is_some_and(|record| self.terms.is_met_by(record))
@@ -211,6 +223,54 @@ impl Plan {
         held.check().map(|()| None)
     }
 
+    /// Returns the runs that have begun in the period of this call, on any host.
+    ///
+    /// # Errors
+    /// If the store fails.
+    pub async fn attempts(&self) -> Result<Attempts, Error> {
+        recorder::attempts(&self.request, &self.terms).await
+    }
+
+    /// Adds the start of a periodic job to its history. Call this right before the work. It takes
+    /// at most a tenth of the time that the work is sure to have.
+    pub async fn announce(&self, held: &Held) {
+        if self.is_periodic() {
+            let (found, now_ms) = (self.found.clone(), self.unix_ms());
+            let recorder = Recorder::new(&self.request, &self.terms, &self.token, found, now_ms);
+            let mut writing = self.recorder.get_or_init(|| recorder.into()).begin();
+            let time_limit = self.request.options.time_limit.unwrap_or(Duration::MAX);
+            let share = held.remaining().min(time_limit) / 10;
+            writing.wait(share.min(WAIT_FOR_HISTORY)).await;
+        }
+    }
+
+    /// Adds the end of an announced run to its history. Call this after the write of its result.
+    ///
+    /// # Errors
+    /// If the history is incomplete. That changes nothing for the job.
+    pub async fn announce_end(
+        &self,
+        has_succeeded: bool,
+        exit_status: Option<u8>,
+    ) -> Result<(), Error> {
+        match self.write_end(has_succeeded, exit_status) {
+            Some(mut writing) => or_no_reply(writing.wait(WAIT_FOR_HISTORY).await),
+            None => Ok(()),
+        }
+    }
+
+    fn write_end(&self, has_succeeded: bool, exit_status: Option<u8>) -> Option<Writing> {
+        Some(
+            self.recorder
+                .get()?
+                .end(has_succeeded, exit_status, self.unix_ms()),
+        )
+    }
+
+    fn is_periodic(&self) -> bool {
+        self.terms.period_start_ms != 0
+    }
+
     /// Makes running work count as interrupted unless it ends, as if it had `at_most_once`.
     pub async fn record_start(&mut self, held: &Held) {
         if !std::mem::replace(&mut self.request.options.is_at_most_once, true) {
@@ -236,6 +296,7 @@ impl Plan {
         async move {
             let ended = lock
                 .run_until_lost(pin!(async {
+                    self.announce(&lock).await;
                     undoing.into_iter().for_each(|mut it| it.tie_to_caller());
                     work(lock.held()).await
                 }))
@@ -243,6 +304,8 @@ impl Plan {
             match ended {
                 Ok(result) => self.conclude(lock, result).await,
                 Err(lost) => {
+                    // The driver finishes this write.
+                    drop(self.write_end(false, None));
                     self.report(None);
                     Err(Error::Lost(lock.release_within_timeout().await.unwrap_or(lost)).into())
                 }
@@ -266,6 +329,7 @@ impl Plan {
                 Origin::RanNotStored
             }
         };
+        let _ = self.announce_end(result.is_ok(), None).await;
         // Once the record is stored, no caller waits for the release.
         if origin != Origin::Ran {
             lock.release_within_timeout().await;
@@ -284,7 +348,14 @@ impl Plan {
 
     /// Like [`succeed`](Plan::succeed), for a process that exits next: it waits until the write
     /// ends or is refused, and nothing goes on afterwards. Calls `on_delay` if that takes long.
-    pub async fn succeed_before_exit(&self, held: &Held, on_delay: impl FnOnce()) -> Origin {
+    ///
+    /// # Errors
+    /// Why the store has not confirmed the record.
+    pub async fn succeed_before_exit(
+        &self,
+        held: &Held,
+        on_delay: impl FnOnce(),
+    ) -> Result<(), Error> {
         let mut writing = self.write(held, Purpose::Success, Some(self.success(&())));
         writing.tie_to_caller();
         let mut written = writing.wait(WAIT_FOR_WRITE).await;
@@ -292,7 +363,9 @@ impl Plan {
             on_delay();
             written = writing.wait(self.terms.keep).await;
         }
-        self.report_write(or_no_reply(written))
+        let written = or_no_reply(written);
+        self.report_write(written.clone());
+        written
     }
 
     /// Lets work that has failed run again. The lock stays held.
@@ -311,10 +384,20 @@ impl Plan {
 
     fn report_with_error(&self, origin: Option<Origin>, error: Option<Error>) {
         if let Ok(store) = self.request.handle.store() {
+            let last_success = match origin {
+                Some(Origin::Ran | Origin::RanNotStored) => {
+                    UNIX_EPOCH.checked_add(Duration::from_millis(store.unix_ms()))
+                }
+                _ => self
+                    .found
+                    .as_ref()
+                    .and_then(|run| run.at.filter(|_| run.succeeded)),
+            };
+            let last_success = last_success.filter(|_| self.is_periodic());
             store.report_once(
                 &self.request.name,
                 self.request.options.metric_name,
-                LockChange::Once(origin, error),
+                LockChange::Once(origin, Box::new((error, last_success))),
             );
         }
     }
@@ -378,18 +461,6 @@ fn or_no_reply(written: Option<Result<(), Error>>) -> Result<(), Error> {
     written.unwrap_or_else(|| Err(Error::from_failure(Failure::NoReply, None)))
 }
 
-pub(super) fn check_store(can_store_results: bool) -> Result<(), Error> {
-    match can_store_results {
-        true => Ok(()),
-        false => Err(Error::invalid_input(
-            "this store cannot keep results, which `once` needs; session locks never can, so use leases",
-        )),
-    }
-}
-
 pub(super) async fn read(handle: &Arc<Handle>, name: &[u8]) -> Result<Option<Record>, Error> {
-    Ok(match QueryFuture::result(handle, name, None).await? {
-        Answer::StoredResult(bytes) => bytes.map(Record::parse),
-        _ => None,
-    })
+    Ok(read_bytes(handle, name).await?.map(Record::parse))
 }

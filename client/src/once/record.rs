@@ -115,7 +115,7 @@ impl fmt::Debug for Record {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Terms {
     /// The start of the call's period, as Unix time in milliseconds. 0 without a period.
-    period_start_ms: u64,
+    pub(super) period_start_ms: u64,
     pub(super) keep: Duration,
 }
 

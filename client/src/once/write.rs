@@ -31,6 +31,8 @@ pub(super) enum Purpose {
     Undo,
     /// The work has succeeded. Without this write, it runs again.
     Success,
+    /// A run has begun or ended. Without this write, only its history is incomplete.
+    History,
 }
 
 /// A change of the record under a lock.
@@ -135,6 +137,19 @@ impl Write {
 }
 
 impl Writing {
+    /// Wraps writes that take their own locks.
+    pub(super) fn of(
+        handle: &Arc<Handle>,
+        writes: impl Future<Output = Result<(), Error>> + Send + Sync + 'static,
+    ) -> Writing {
+        Writing {
+            attempts: Some(Box::pin(writes)),
+            refusal: Arc::default(),
+            handle: Arc::clone(handle),
+            outlives_caller: true,
+        }
+    }
+
     /// Waits until the write ends or is refused. Returns `None` after `limit`.
     pub(super) async fn wait(&mut self, limit: Duration) -> Option<Result<(), Error>> {
         let mut timeout = Timeout::new(&self.handle, limit);

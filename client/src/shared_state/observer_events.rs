@@ -1,7 +1,7 @@
 //! Events for the observers. The client queues events while its mutex is locked, and delivers them after it has unlocked the mutex.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use tenure_core::config::Timing;
 use tenure_core::leases::{EventKind, Holder};
@@ -38,7 +38,7 @@ pub(crate) enum LockChange {
     Released { confirmed: bool },
     Dropped,
     Abandoned,
-    Once(Option<Origin>, Option<Error>),
+    Once(Option<Origin>, Box<(Option<Error>, Option<SystemTime>)>),
 }
 
 /// Calls [`Observer::request_started`] on each observer, and attaches the results to `lock_state`. Catches any panic.
@@ -150,10 +150,11 @@ impl LockChange {
             },
             LockChange::Dropped => Event::Dropped { lock, held },
             LockChange::Abandoned => Event::Abandoned { lock, held },
-            LockChange::Once(origin, ref error) => Event::Once {
+            LockChange::Once(origin, ref details) => Event::Once {
                 lock,
                 origin,
-                error: error.as_ref(),
+                error: details.0.as_ref(),
+                last_success: details.1,
             },
         }
     }

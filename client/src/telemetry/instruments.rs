@@ -1,6 +1,6 @@
 //! Converts events to metrics, for any metrics library.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use tenure_core::lease::Cause;
 
@@ -10,7 +10,7 @@ use crate::once::outcome::Origin;
 
 /// Records values in the counters, gauges and histograms of a metrics library.
 pub(super) trait Instruments {
-    /// Adds a value to a gauge or a counter, or records a duration in seconds.
+    /// Adds a value to a gauge or a counter, or records a duration or a time in seconds.
     fn write(&self, metric: Metric, value: f64, labels: impl Iterator<Item = Label>);
 }
 
@@ -25,6 +25,7 @@ pub(super) enum Metric {
     LateRenewals,
     Connections,
     OnceCalls,
+    LastSuccess,
 }
 
 /// A metric label: `([OpenTelemetry name, Prometheus name], value)`.
@@ -73,7 +74,14 @@ pub(super) fn record(instruments: &impl Instruments, event: &Event<'_>) {
         Event::Released { held, .. } | Event::Dropped { held, .. } => {
             record_hold_end("released", held)
         }
-        Event::Once { origin, .. } => {
+        Event::Once {
+            origin,
+            last_success,
+            ..
+        } => {
+            if let Some(Ok(time)) = last_success.map(|at| at.duration_since(UNIX_EPOCH)) {
+                write(Metric::LastSuccess, time.as_secs_f64(), &[]);
+            }
             let outcome = match origin {
                 Some(Origin::Ran) => "ran",
                 Some(Origin::Stored) => "replayed",

@@ -53,6 +53,9 @@ impl Instruments for Metrics {
             Metric::HeldLocks => gauge!("tenure_lock_active", labels).increment(value),
             Metric::Connections => gauge!("tenure_connections", labels).increment(value),
             Metric::OnceCalls => counter!("tenure_once_calls_total", labels).increment(1),
+            Metric::LastSuccess => {
+                gauge!("tenure_once_last_success_timestamp_seconds", labels).set(value);
+            }
             Metric::Losses => counter!("tenure_lock_losses_total", labels).increment(1),
             Metric::LateRenewals => {
                 counter!("tenure_lock_late_renewals_total", labels).increment(1);

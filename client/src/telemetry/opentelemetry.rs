@@ -1,7 +1,7 @@
 //! The observer for OpenTelemetry.
 
 use opentelemetry::KeyValue;
-use opentelemetry::metrics::{Counter, Histogram, Meter, UpDownCounter};
+use opentelemetry::metrics::{Counter, Gauge, Histogram, Meter, UpDownCounter};
 
 use super::instruments::{
     Instruments, Label, Metric, record, record_connections, record_request_start,
@@ -29,6 +29,7 @@ pub struct OpenTelemetry {
     held_locks: UpDownCounter<i64>,
     connections: UpDownCounter<i64>,
     once_calls: Counter<u64>,
+    last_success: Gauge<f64>,
     losses: Counter<u64>,
     late_renewals: Counter<u64>,
 }
@@ -77,6 +78,11 @@ impl OpenTelemetry {
                 "{call}",
                 "Calls of once that ran their work or got a stored result",
             ),
+            last_success: meter
+                .f64_gauge("tenure.once.last_success.timestamp")
+                .with_unit("s")
+                .with_description("When a periodic job last succeeded, as Unix time")
+                .build(),
             losses: counter("tenure.lock.losses", "{loss}", "Locks that were lost"),
             late_renewals: counter(
                 "tenure.lock.late_renewals",
@@ -113,6 +119,7 @@ impl Instruments for OpenTelemetry {
             Metric::HeldLocks => self.held_locks.add(value as i64, &labels),
             Metric::Connections => self.connections.add(value as i64, &labels),
             Metric::OnceCalls => self.once_calls.add(1, &labels),
+            Metric::LastSuccess => self.last_success.record(value, &labels),
             Metric::Losses => self.losses.add(1, &labels),
             Metric::LateRenewals => self.late_renewals.add(1, &labels),
         }

@@ -8,9 +8,9 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::time::Instant;
 
 use signal_hook::consts::{SIGCHLD, SIGCONT, SIGTSTP};
-use tenure::LockOptions;
 use tenure::blocking::{BlockingLock, BlockingLocks};
-use tenure::once::{Keep, LastRun, Origin, Period, Plan};
+use tenure::once::{Keep, LastRun, Period, Plan};
+use tenure::{Error, LockOptions};
 
 use super::args::RunArgs;
 use super::events::EventLog;
@@ -128,13 +128,17 @@ impl<'a> OnceRun<'a> {
                 "`{name}` has succeeded; keeping the lock until the store confirms the record"
             ));
         };
-        let origin = self
+        let written = self
             .main_thread
             .wait_for(self.patience, self.plan.succeed_before_exit(lock, on_delay));
-        let is_confirmed = origin == Ok(Origin::Ran);
+        let is_confirmed = written == Ok(Ok(()));
         if !is_confirmed {
+            let advice = match written {
+                Ok(Err(error @ (Error::Denied(_) | Error::Misconfigured(_)))) => error.to_string(),
+                _ => "check the store with tenure doctor".to_owned(),
+            };
             messages.print_even_if_quiet(&format!(
-                "warning: `{name}` has succeeded, but the store did not confirm the record, so later runs may not know; check the store with tenure doctor"
+                "warning: `{name}` has succeeded, but the store did not confirm the record, so later runs may not know; {advice}"
             ));
         } else if is_late {
             messages.print(&format!("the success of `{name}` is recorded"));
@@ -142,6 +146,25 @@ impl<'a> OnceRun<'a> {
         event_log.report("recorded", |object| {
             object.boolean("confirmed", is_confirmed)
         });
+    }
+
+    /// Adds the start of the command to the history of its job.
+    pub(super) fn announce(&self, lock: &BlockingLock) {
+        let _ = self
+            .main_thread
+            .wait_for(self.patience.shortened(), self.plan.announce(lock));
+    }
+
+    /// Adds the end of the command to the history of its job.
+    pub(super) fn announce_end(&self, status: u8, messages: &Messages) {
+        let writing = self
+            .plan
+            .announce_end(status == exit::SUCCESS, Some(status));
+        if let Ok(Err(error)) = self.main_thread.wait_for(self.patience, writing) {
+            messages.print(&format!(
+                "warning: the history or the list of jobs may lack this run: {error}"
+            ));
+        }
     }
 
     /// Allows another run, because the command has failed by itself or was never started.

@@ -106,8 +106,12 @@ impl Supervisor<'_> {
     /// # Errors
     /// Fails if the command cannot be started. After an error, the locks are already released, but the caller must still close the client.
     pub(super) fn run(self, store: &SelectedStore) -> Result<RunResult, ExitError> {
+        if let Some(once) = &self.once {
+            once.announce(&self.lock);
+        }
         let finished = self.run_with_guard_process(store);
         self.record_outcome(finished.as_ref().ok());
+        self.announce_end(finished.as_ref());
         match finished {
             Ok(finished) => Ok(self.release_locks(finished)),
             Err(failure) => {
@@ -133,6 +137,18 @@ impl Supervisor<'_> {
             // A shell reports a child that a signal has ended with a status above 128.
             ProcessExit::Status(..=128) if !finished.shutdown_requested => once.fail(&self.lock),
             _ => {}
+        }
+    }
+
+    fn announce_end(&self, finished: Result<&FinishedCommand, &ExitError>) {
+        let status = match finished {
+            Ok(finished) if finished.reached_time_limit => exit::TIME_LIMIT,
+            Ok(finished) if !finished.lost_lock_names.is_empty() => exit::LOST,
+            Ok(finished) => finished.process_exit.status(),
+            Err(failure) => failure.status,
+        };
+        if let Some(once) = &self.once {
+            once.announce_end(status, self.messages);
         }
     }
 

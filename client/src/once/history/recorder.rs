@@ -1,0 +1,132 @@
+//! Writes the start and the end of a run to the history of its job.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tenure_core::queries::ResultChange;
+use tenure_core::store::Bytes;
+
+use super::index::{self, Index};
+use super::runs::{self, Attempts, Entry, Runs};
+use crate::api::locks::Request;
+use crate::error::Error;
+use crate::once::record::{LastRun, Terms};
+use crate::once::stored::read_bytes;
+use crate::once::write::{Purpose, Write, Writing};
+use crate::options::LockOptions;
+use crate::shared_state::handle::Handle;
+
+/// How much longer than a result the history is kept.
+const EXTRA_KEEP: Duration = Duration::from_secs(14 * 86_400);
+/// The lease of a helper lock.
+const LEASE: Duration = Duration::from_secs(10);
+/// How long a write waits for its helper lock. It outlasts a writer that has died.
+const WAIT: Duration = Duration::from_secs(15);
+
+/// One run of a periodic job.
+#[derive(Clone, Debug)]
+pub(in crate::once) struct Recorder {
+    job: Request,
+    entry: Entry,
+    /// The record that the run has found.
+    earlier: Option<LastRun>,
+    keep: Duration,
+}
+
+impl Recorder {
+    pub(in crate::once) fn new(
+        job: &Request,
+        terms: &Terms,
+        token: &[u8],
+        earlier: Option<LastRun>,
+        now_ms: u64,
+    ) -> Recorder {
+        Recorder {
+            job: job.clone(),
+            entry: Entry::new(token, terms.period_start_ms, now_ms),
+            earlier,
+            keep: terms.keep + EXTRA_KEEP,
+        }
+    }
+
+    pub(in crate::once) fn begin(&self) -> Writing {
+        let (entry, earlier) = (self.entry.clone(), self.earlier.clone());
+        self.write(move |runs| {
+            if let Some(earlier) = &earlier {
+                runs.add_record(earlier);
+            }
+            runs.begin(entry);
+        })
+    }
+
+    pub(in crate::once) fn end(
+        &self,
+        has_succeeded: bool,
+        exit_status: Option<u8>,
+        now_ms: u64,
+    ) -> Writing {
+        let entry = self.entry.clone().ended(now_ms, exit_status);
+        self.write(move |runs| runs.end(entry, has_succeeded))
+    }
+
+    fn write(&self, change: impl FnOnce(&mut Runs) + Send + Sync + 'static) -> Writing {
+        let (Request { handle, name, .. }, keep) = (self.job.clone(), self.keep);
+        Writing::of(&self.job.handle, async move {
+            update(&handle, runs::lock_name(&name), |stored| {
+                let mut runs = Runs::parse(stored.as_deref()).unwrap_or_default();
+                change(&mut runs);
+                Some((runs.to_bytes(), keep))
+            })
+            .await?;
+            list(&handle, &name, keep).await
+        })
+    }
+}
+
+pub(in crate::once) async fn attempts(job: &Request, terms: &Terms) -> Result<Attempts, Error> {
+    let stored = read_bytes(&job.handle, &runs::lock_name(&job.name)).await?;
+    let runs = Runs::parse(stored.as_deref()).unwrap_or_default();
+    Ok(runs.attempts(terms.period_start_ms))
+}
+
+/// Keeps a job in the list of jobs.
+async fn list(handle: &Arc<Handle>, job: &[u8], keep: Duration) -> Result<(), Error> {
+    let (part, now_ms) = (index::lock_name(job), handle.store()?.unix_ms());
+    let add = |stored: Option<Bytes>| {
+        let index = Index::parse(stored.as_deref(), now_ms).unwrap_or_default();
+        index.add(job, keep, now_ms)
+    };
+    match add(read_bytes(handle, &part).await?) {
+        Some(_) => update(handle, part, add).await,
+        None => Ok(()),
+    }
+}
+
+/// Changes the result of a helper lock, under that lock.
+async fn update(
+    handle: &Arc<Handle>,
+    name: Vec<u8>,
+    change: impl FnOnce(Option<Bytes>) -> Option<(Bytes, Duration)>,
+) -> Result<(), Error> {
+    let request = Request {
+        handle: Arc::clone(handle),
+        name: name.into(),
+        options: LockOptions::new().lease(LEASE).wait(WAIT),
+        can_store_results: true,
+    };
+    let request = request.while_draining().metric_name("tenure-history");
+    let lock = request.acquire().await?;
+    if let Some(value) = change(read_bytes(handle, lock.name()).await?) {
+        let token = lock.token().ok_or(Error::NotHeld)?;
+        let write = Write {
+            held: lock.held(),
+            change: ResultChange::by_holder(token.as_str().into(), Some(value)),
+            purpose: Purpose::History,
+            has_replicas: false,
+            useless_at: handle.now() + LEASE,
+        };
+        write.prepare().wait(LEASE).await.transpose()?;
+    }
+    lock.release_within_timeout().await;
+    Ok(())
+}
