@@ -14,6 +14,8 @@ pub use crate::engine::client::open_with_logins;
 pub use crate::engine::login_gate::{LoginAttempt, LoginGate};
 pub use crate::engine::session_timing::SessionTiming;
 pub use crate::engine::virtual_time::open_in_virtual_time;
+#[cfg(feature = "calendar")]
+pub use crate::once::span::Span;
 use crate::runtime::traits::Endpoint;
 #[cfg(feature = "tls")]
 pub use crate::tls::read_tls_file;

@@ -16,7 +16,7 @@ use tenure_core::redis::NoNotifications;
 
 use crate::clock_comparison::ClockStep;
 use crate::error::{Error, Lost};
-use crate::once::outcome::Origin;
+use crate::once::outcome::{Origin, PeriodMismatch};
 
 /// Receives the events of a client, for example to write logs or metrics.
 ///
@@ -304,6 +304,15 @@ pub enum Event<'a> {
         /// When a periodic job last succeeded on any host, if this call knows it.
         last_success: Option<SystemTime>,
     },
+    /// A call of [`once`](crate::Request::once) has found a run that does not fit its period.
+    /// Reported once for each call.
+    #[non_exhaustive]
+    PeriodMismatch {
+        /// The lock. It has no [context](ObservedLock::context).
+        lock: ObservedLock<'a>,
+        /// What does not fit.
+        mismatch: PeriodMismatch,
+    },
 }
 
 impl<'a> Event<'a> {
@@ -324,6 +333,7 @@ impl<'a> Event<'a> {
             | Event::RenewalFailed { lock, .. }
             | Event::Lost { lock, .. }
             | Event::Released { lock, .. }
+            | Event::PeriodMismatch { lock, .. }
             | Event::Dropped { lock, .. }
             | Event::Once { lock, .. }
             | Event::Abandoned { lock, .. } => Some(*lock),

@@ -28,6 +28,8 @@ pub(crate) mod outcome;
 mod period;
 mod plan;
 mod record;
+#[cfg(feature = "calendar")]
+pub(crate) mod span;
 mod spawned;
 mod stored;
 #[cfg(feature = "system")]
@@ -48,7 +50,7 @@ pub use history::Jobs;
 pub use history::runs::Attempts;
 pub use history::runs::{History, JobRun};
 pub use keep::Keep;
-pub use outcome::{NoResult, Once, Origin};
+pub use outcome::{NoResult, Once, Origin, PeriodMismatch};
 #[cfg(feature = "calendar")]
 pub use period::Period;
 #[doc(hidden)]

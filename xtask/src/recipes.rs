@@ -29,7 +29,17 @@ pub(crate) fn check(root: &Path) -> Result<(), String> {
     for page in PAGES {
         check_blocks(&read(root, page)?, &folder).map_err(|error| format!("{page}: {error}"))?;
     }
-    Ok(())
+    compare_periods_with_systemd(root)
+}
+
+fn compare_periods_with_systemd(root: &Path) -> Result<(), String> {
+    let arguments = "test -p tenure-sim --test periods -- --ignored --nocapture";
+    let mut cargo = Command::new("cargo");
+    match cargo.args(arguments.split(' ')).current_dir(root).status() {
+        Ok(status) if status.success() => Ok(()),
+        Ok(_) => Err("the comparison with systemd-analyze calendar has failed".into()),
+        Err(error) => Err(format!("cannot run cargo: {error}")),
+    }
 }
 
 fn check_blocks(page: &str, folder: &Path) -> io::Result<()> {

@@ -103,11 +103,19 @@ const ENVIRONMENT: [Definition; 9] = [
 ];
 
 /// The environment variables that `tenure run` sets for the command.
-const VARIABLES_SET_FOR_COMMAND: [Definition; 5] = [
+const VARIABLES_SET_FOR_COMMAND: [Definition; 7] = [
     ("TENURE_NAME", "Set for the command: the name of the lock."),
     (
         "TENURE_LEASE_MS",
         "Set for the command: the lease in milliseconds.",
+    ),
+    (
+        "TENURE_PERIOD_START",
+        "Set for the command with --once-per: the start of its period, such as 2027-01-04T02:30:00+01:00.",
+    ),
+    (
+        "TENURE_PERIOD_END",
+        "Set for the command with --once-per: the end of its period.",
     ),
     (
         "TENURE_FENCE",

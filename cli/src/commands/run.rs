@@ -202,6 +202,11 @@ fn acquire_and_run(
         )
     });
     let mut once = once.transpose()?;
+    if args.verbose
+        && let Some(period) = once.as_ref().and_then(OnceRun::period)
+    {
+        messages.print_verbose(&format!("period: {period}"));
+    }
     let acquire = || waiting::acquire_all(args, options, &locks, sender, inbox, messages);
     let wait_result = match &mut once {
         Some(once) => once.claim(acquire)?,

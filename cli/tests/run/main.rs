@@ -12,6 +12,7 @@ mod nested;
 mod once;
 mod outages;
 mod passwords;
+mod periods;
 mod recipes;
 mod secrets;
 mod signals;

@@ -18,7 +18,7 @@ fn tenure(store: &dyn Store, words: &str, line: Option<&str>) -> Tenure {
 }
 
 /// Returns the exit status, the standard output and the standard error.
-fn parts(output: Output) -> (i32, String, String) {
+pub(crate) fn parts(output: Output) -> (i32, String, String) {
     let text = |bytes| String::from_utf8(bytes).unwrap();
     (
         output.status.code().unwrap(),
@@ -125,7 +125,7 @@ fn run_that_is_refused_reads_the_record_again() {
     assert_eq!(run.wait_for_all().code(), Some(0));
 }
 
-fn set_record(store: &Redis, record: &str) {
+pub(crate) fn set_record(store: &Redis, record: &str) {
     let key = format!("lock:{{{}}}:result", key_of("a"));
     store.0.client().unwrap().set(&key, record, None).unwrap();
 }
@@ -197,7 +197,7 @@ fn options_that_do_not_fit_are_refused() {
         ("run a --at-most-once", "needs --once"),
         ("run a --once 1h --time-zone UTC", "only to --once-per"),
         ("run a --once 0", "how long"),
-        ("run a --once-per 30s", "m, h, d or w"),
+        ("run a --once-per 30s", "m (minutes), h (hours), d (days)"),
         (
             "run a --once-per 1d --time-zone Berlin",
             "`Berlin` in --time-zone",

@@ -1,6 +1,8 @@
 //! [`Keep`]: how long a run counts.
 
 use std::time::Duration;
+#[cfg(feature = "calendar")]
+use std::time::SystemTime;
 
 #[cfg(feature = "calendar")]
 use super::period::Period;
@@ -14,6 +16,17 @@ pub(super) enum KeepKind {
     For(Duration),
     #[cfg(feature = "calendar")]
     Period(Period),
+    #[cfg(feature = "calendar")]
+    PeriodAt(Period, SystemTime),
+}
+
+#[cfg(feature = "calendar")]
+impl Keep {
+    /// Chooses the period that contains `time`, whenever the call is made.
+    #[doc(hidden)]
+    pub fn period_at(period: Period, time: SystemTime) -> Keep {
+        Keep(KeepKind::PeriodAt(period, time))
+    }
 }
 
 impl From<Duration> for Keep {

@@ -38,6 +38,26 @@ pub enum NoResult {
     Interrupted,
 }
 
+/// Why a stored run does not fit the period of a call. See
+/// [`Event::PeriodMismatch`](crate::Event::PeriodMismatch).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum PeriodMismatch {
+    /// The run had another period or time zone.
+    Calendar,
+    /// The run is from the future, and keeps the work from running.
+    Clock,
+}
+
+impl fmt::Display for PeriodMismatch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            PeriodMismatch::Calendar => "the last run had another period or time zone; give all hosts the same ones",
+            PeriodMismatch::Clock => "the last run is from the future, and blocks the job; check the clocks, and forget the run with tenure release --force",
+        })
+    }
+}
+
 impl<T> Deref for Once<T> {
     type Target = T;
 

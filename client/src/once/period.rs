@@ -1,17 +1,18 @@
-//! [`Period`]: the days, hours or weeks of the calendar in a time zone.
+//! [`Period`]: the days, months or scheduled times of the calendar in a time zone.
 
+mod cron;
+pub(super) mod rule;
+
+use std::ops::Range;
 use std::str::FromStr;
-use std::time::Duration;
+use std::time::SystemTime;
 
 use jiff::Timestamp;
-use jiff::tz::{Offset, TimeZone};
+use jiff::tz::TimeZone;
 
 use crate::error::Error;
+use rule::{DAY, HOUR, Rule};
 
-const HOUR: i64 = 3_600;
-const DAY: i64 = 24 * HOUR;
-/// 5 January 1970 was a Monday.
-const FIRST_MONDAY: i64 = 4 * DAY;
 const MAX_LENGTH: i64 = 366 * DAY;
 
 /// A period of the calendar, for work that runs [once](crate::Request::once) in each. Needs the feature `calendar`.
@@ -20,7 +21,12 @@ const MAX_LENGTH: i64 = 366 * DAY;
 /// ends. Periods of up to an hour always have their full length. Several units count from the start of 1970: `6h` begins at 0, 6, 12 and 18
 /// o'clock. The default time zone is UTC.
 ///
-/// A call belongs to the period in which it begins, by the clock of its host. The clocks of the hosts may differ by up to an hour.
+/// A call belongs to the period in which it begins, by the clock of its host. Clocks that differ
+/// by up to an hour cause no second run. If a job or its retries start near the boundary, give its
+/// schedule to [`cron`](Period::cron).
+///
+/// All hosts need the same period and time zone. Observers are told of a
+/// [`PeriodMismatch`](super::PeriodMismatch).
 ///
 /// ```
 /// # use tenure_client as tenure;
@@ -36,9 +42,8 @@ const MAX_LENGTH: i64 = 366 * DAY;
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Period {
-    /// The length on the wall clock.
-    seconds: i64,
-    zone: TimeZone,
+    pub(super) rule: Rule,
+    pub(super) zone: TimeZone,
 }
 
 impl Period {
@@ -62,9 +67,32 @@ impl Period {
         Period::new(count, 7 * DAY)
     }
 
+    /// Returns a period of this many months, at most 12. Three months are a quarter of the year.
+    pub fn months(count: u32) -> Period {
+        Period::in_utc(Rule::Months(count.into()))
+    }
+
+    /// Returns a period that lasts from one time of a cron expression to the next. The expression
+    /// has the five fields of a crontab, such as `30 2 * * *`, or is a name such as `@daily`.
+    ///
+    /// A time that summer time skips counts when the clocks change, and a repeated time counts only
+    /// the first time. A call up to 30 s before a scheduled time belongs to the period that begins
+    /// then. This allowance is at most a sixth of the period that ends.
+    ///
+    /// # Errors
+    /// [`Error::Misconfigured`] with the name of the field, if the expression is wrong or never
+    /// matches.
+    pub fn cron(expression: &str) -> Result<Period, Error> {
+        Ok(Period::in_utc(Rule::Cron(cron::parse(expression)?.into())))
+    }
+
     fn new(count: u32, unit: i64) -> Period {
+        Period::in_utc(Rule::Seconds(i64::from(count) * unit))
+    }
+
+    fn in_utc(rule: Rule) -> Period {
         Period {
-            seconds: i64::from(count) * unit,
+            rule,
             zone: TimeZone::UTC,
         }
     }
@@ -85,62 +113,64 @@ impl Period {
         Ok(self)
     }
 
+    /// Returns the start and the end of the period that contains `time`, without the allowance for
+    /// an [early start](Period::cron).
+    ///
+    /// # Errors
+    /// [`Error::Misconfigured`] if the length is not valid, or `time` is thousands of years away.
+    pub fn around(&self, time: SystemTime) -> Result<Range<SystemTime>, Error> {
+        let time = Timestamp::try_from(time).map_err(|_| wrong_clock())?;
+        let seconds = self.seconds_around(time.as_nanosecond().div_euclid(1_000_000_000) as i64)?;
+        let time = |second| SystemTime::try_from(Timestamp::from_second(second).ok()?).ok();
+        let (start, end) = time(seconds.start)
+            .zip(time(seconds.end))
+            .ok_or_else(wrong_clock)?;
+        Ok(start..end)
+    }
+
+    /// Like `around`, in seconds of Unix time.
+    pub(super) fn seconds_around(&self, time: i64) -> Result<Range<i64>, Error> {
+        self.check()?;
+        self.rule.around(time, &self.zone).ok_or_else(wrong_clock)
+    }
+
     fn check(&self) -> Result<(), Error> {
-        match (1..=MAX_LENGTH).contains(&self.seconds) {
-            true => Ok(()),
-            false => Err(Error::invalid_input(
-                "a period must be between 1 minute and 366 days",
+        match self.rule {
+            Rule::Seconds(1..=MAX_LENGTH) | Rule::Months(1..=12) | Rule::Cron(_) => Ok(()),
+            _ => Err(Error::invalid_input(
+                "a period must be between 1 minute and 366 days, or 12 months",
             )),
         }
     }
-
-    /// Returns the start of the period that contains `now_ms`, both as Unix time in milliseconds, and how long to keep its run.
-    pub(super) fn start_and_keep(&self, now_ms: u64) -> Result<(u64, Duration), Error> {
-        self.check()?;
-        let now = (now_ms / 1_000) as i64;
-        let start = self.start(now).map_err(|error| {
-            Error::invalid_input(format!("the clock of this host is wrong: {error}"))
-        })?;
-        // The record outlives its period, for hosts whose clocks are behind, and for the extra hour of a day.
-        let keep = start + self.seconds - now + self.seconds.clamp(2 * HOUR, DAY);
-        Ok((
-            start.max(0) as u64 * 1_000,
-            Duration::from_secs(keep.max(HOUR) as u64),
-        ))
-    }
-
-    /// Both times are Unix time in seconds.
-    fn start(&self, now: i64) -> Result<i64, jiff::Error> {
-        let offset = self.zone.to_offset(Timestamp::from_second(now)?);
-        let on_the_wall = now + i64::from(offset.seconds());
-        let anchor = if self.seconds % (7 * DAY) == 0 {
-            FIRST_MONDAY
-        } else {
-            0
-        };
-        let elapsed = (on_the_wall - anchor).rem_euclid(self.seconds);
-        if self.seconds <= HOUR {
-            return Ok(now - elapsed);
-        }
-        // If the start occurs twice, this is the first time. If the clocks skip it, the period begins when they do.
-        let start = Offset::UTC.to_datetime(Timestamp::from_second(on_the_wall - elapsed)?);
-        Ok(self.zone.to_timestamp(start)?.as_second())
-    }
 }
 
-/// Parses a whole number with the unit `m`, `h`, `d` or `w`, such as `1d`.
+fn wrong_clock() -> Error {
+    Error::invalid_input("the time is outside the calendar; check the clock of this host")
+}
+
+/// Parses a whole number with the unit `m`, `h`, `d`, `w` or `mo`, such as `1d`, or a
+/// [cron expression](Period::cron).
 impl FromStr for Period {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Period, Error> {
-        let units = [("m", 60), ("h", HOUR), ("d", DAY), ("w", 7 * DAY)];
-        let parse =
-            |(unit, seconds)| Some(Period::new(text.strip_suffix(unit)?.parse().ok()?, seconds));
-        let period = units.into_iter().find_map(parse).ok_or_else(|| {
-            Error::invalid_input(
-                "a period is a whole number with the unit m, h, d or w, such as 15m or 1d",
-            )
-        })?;
+        // Two words, such as `1 day`, are meant as a length.
+        if text.contains(['@', '*']) || text.split_whitespace().count() > 2 {
+            return Period::cron(text);
+        }
+        let count = text.trim_end_matches(char::is_alphabetic);
+        let period = match (count.parse(), &text[count.len()..]) {
+            (Ok(count), "m") => Period::minutes(count),
+            (Ok(count), "h") => Period::hours(count),
+            (Ok(count), "d") => Period::days(count),
+            (Ok(count), "w") => Period::weeks(count),
+            (Ok(count), "mo") => Period::months(count),
+            _ => {
+                return Err(Error::invalid_input(
+                    "a period is a whole number with the unit m (minutes), h (hours), d (days), w (weeks) or mo (months), or a cron expression such as '30 2 * * *'",
+                ));
+            }
+        };
         period.check().map(|()| period)
     }
 }
@@ -208,7 +238,7 @@ mod tests {
                 .in_time_zone(zone)
                 .unwrap();
             assert_eq!(
-                period.start(second(now)).unwrap(),
+                period.seconds_around(second(now)).unwrap().start,
                 second(start),
                 "{period:?} at {now}"
             );
@@ -220,7 +250,7 @@ mod tests {
         for text in ["", "1", "d", "0d", "1.5h", "30s", "-1d", "367d", "1 d"] {
             assert!(text.parse::<Period>().is_err(), "{text}");
         }
-        assert!(Period::days(0).start_and_keep(0).is_err());
+        assert!(Period::days(0).seconds_around(0).is_err());
         let error = Period::days(1).in_time_zone("Europe/Berlinn").unwrap_err();
         assert!(error.to_string().contains("`Europe/Berlinn`"));
     }

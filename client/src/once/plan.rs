@@ -21,6 +21,8 @@ use super::history::runs::Attempts;
 use super::keep::Keep;
 use super::outcome::{Once, Origin};
 use super::record::{LastRun, Record, Terms};
+#[cfg(feature = "calendar")]
+use super::span::Span;
 use super::stored::{check_store, read_bytes};
 use super::value::Value;
 use super::write::{Purpose, Write, Writing, sleep};
@@ -55,6 +57,9 @@ pub struct Plan {
     found: Option<LastRun>,
     /// Set once a periodic job has begun.
     recorder: OnceLock<Box<Recorder>>,
+    /// Whether the observers know that a record does not fit the period.
+    #[cfg(feature = "calendar")]
+    has_warned: std::sync::atomic::AtomicBool,
 }
 
 /// What a caller finds.
@@ -87,6 +92,8 @@ impl Plan {
             replaced: None,
             found: None,
             recorder: OnceLock::new(),
+            #[cfg(feature = "calendar")]
+            has_warned: false.into(),
         })
     }
 
@@ -116,6 +123,12 @@ impl Plan {
         };
         lock.release_unused();
         record.map(Claim::Done)
+    }
+
+    /// Returns the period to which the call belongs.
+    #[cfg(feature = "calendar")]
+    pub fn period(&self) -> Option<&Span> {
+        self.terms.span.as_ref()
     }
 
     async fn find_or_acquire(&self) -> Result<Claim, Error> {
@@ -166,8 +179,21 @@ impl Plan {
         }
     }
 
+    async fn read(&self) -> Result<Option<Record>, Error> {
+        let record = read(&self.request.handle, &self.request.name).await?;
+        #[cfg(feature = "calendar")]
+        if let (Some(record), Ok(store)) = (&record, self.request.handle.store()) {
+            let mismatch = self.terms.mismatch(record, store.unix_ms());
+            if let Some(why) = mismatch.filter(|_| !self.has_warned.swap(true, Ordering::Relaxed)) {
+                let Request { name, options, .. } = &self.request;
+                store.report_once(name, options.metric_name, LockChange::PeriodMismatch(why));
+            }
+        }
+        Ok(record)
+    }
+
     async fn find(&self) -> Result<Option<Record>, Error> {
-        match read(&self.request.handle, &self.request.name).await {
+        match self.read().await {
             Ok(record) => {
                 Ok(record.filter(|record| record.run.succeeded && self.terms.is_met_by(record)))
             }
@@ -187,7 +213,7 @@ impl Plan {
             .token()
             .ok_or_else(|| held.check().err().unwrap_or(Error::NotHeld))?;
         self.token = token.as_str().into();
-        let record = read(&held.handle, held.name()).await?;
+        let record = self.read().await?;
         self.found = record.as_ref().map(|record| record.run.clone());
         if record
             .as_ref()

@@ -7,7 +7,11 @@ use tenure_core::names::escape_text;
 use tenure_core::store::Bytes;
 
 use super::keep::{Keep, KeepKind};
+#[cfg(feature = "calendar")]
+use super::outcome::PeriodMismatch;
 use super::outcome::{NoResult, Once, Origin};
+#[cfg(feature = "calendar")]
+use super::span::{Span, StoredTimes};
 use super::value::Value;
 use crate::error::Error;
 
@@ -105,6 +109,22 @@ fn parse(record: &[u8]) -> Option<(LastRun, Option<NoResult>)> {
     Some((run, no_result))
 }
 
+#[cfg(feature = "calendar")]
+fn stored_times(run: &LastRun) -> Option<StoredTimes> {
+    Some(StoredTimes {
+        period_start: unix_seconds(run.period_start?),
+        at: unix_seconds(run.at?),
+        kept_until: unix_seconds(run.kept_until?),
+    })
+}
+
+#[cfg(feature = "calendar")]
+fn unix_seconds(time: SystemTime) -> i64 {
+    time.duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_secs() as i64
+}
+
 impl fmt::Debug for Record {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.run.fmt(f)
@@ -112,35 +132,64 @@ impl fmt::Debug for Record {
 }
 
 /// Which earlier runs count for one call, and how long its own run is kept.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Terms {
     /// The start of the call's period, as Unix time in milliseconds. 0 without a period.
     pub(super) period_start_ms: u64,
     pub(super) keep: Duration,
+    #[cfg(feature = "calendar")]
+    pub(super) span: Option<Span>,
 }
 
 impl Terms {
     /// Returns the terms of a call that is made at this Unix time in milliseconds.
     #[cfg_attr(not(feature = "calendar"), expect(unused_variables))]
     pub(super) fn new(keep: &Keep, now_ms: u64) -> Result<Terms, Error> {
-        let (period_start_ms, keep) = match &keep.0 {
-            KeepKind::For(time) => (0, MAX_KEEP.min(*time)),
-            #[cfg(feature = "calendar")]
-            KeepKind::Period(period) => period.start_and_keep(now_ms)?,
-        };
-        match keep.is_zero() {
-            true => Err(Error::invalid_input(
+        match &keep.0 {
+            KeepKind::For(time) if time.is_zero() => Err(Error::invalid_input(
                 "the time to keep a result must not be zero",
             )),
-            false => Ok(Terms {
-                period_start_ms,
-                keep,
+            KeepKind::For(time) => Ok(Terms {
+                period_start_ms: 0,
+                keep: MAX_KEEP.min(*time),
+                #[cfg(feature = "calendar")]
+                span: None,
             }),
+            #[cfg(feature = "calendar")]
+            KeepKind::Period(period) => {
+                Span::of_call(period, (now_ms / 1_000) as i64).map(Terms::of)
+            }
+            #[cfg(feature = "calendar")]
+            KeepKind::PeriodAt(period, time) => {
+                Span::around(period, unix_seconds(*time)).map(Terms::of)
+            }
         }
+    }
+
+    #[cfg(feature = "calendar")]
+    fn of(span: Span) -> Terms {
+        Terms {
+            period_start_ms: span.start_ms(),
+            keep: Duration::from_secs(span.keep()),
+            span: Some(span),
+        }
+    }
+
+    /// Returns why this record does not fit the period of the call, if it does not.
+    #[cfg(feature = "calendar")]
+    pub(super) fn mismatch(&self, record: &Record, now_ms: u64) -> Option<PeriodMismatch> {
+        let span = self.span.as_ref()?;
+        span.mismatch(&stored_times(&record.run)?, (now_ms / 1_000) as i64)
     }
 
     /// Returns whether this record keeps the work from running. A run for a later period does too: the clock of this host is behind.
     pub(super) fn is_met_by(&self, record: &Record) -> bool {
+        #[cfg(feature = "calendar")]
+        if let (Some(span), Some(run)) = (&self.span, stored_times(&record.run)) {
+            if span.is_met_by_foreign(&run) {
+                return true;
+            }
+        }
         let start = UNIX_EPOCH + Duration::from_millis(self.period_start_ms);
         record.run.at.is_none() || record.run.period_start.unwrap_or(UNIX_EPOCH) >= start
     }
@@ -198,7 +247,7 @@ mod tests {
     fn record_of_an_unknown_format_is_an_error_and_never_allows_a_run() {
         let terms = Terms {
             period_start_ms: 5,
-            keep: MAX_KEEP,
+            ..Terms::new(&MAX_KEEP.into(), 0).unwrap()
         };
         for bytes in [
             "",

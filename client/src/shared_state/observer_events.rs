@@ -11,7 +11,7 @@ use tenure_core::time::Tick;
 use crate::clock_comparison::ClockStep;
 use crate::error::{Error, Lost};
 use crate::observer::{Event, LockDetails, ObservedLock, Observer, call_each};
-use crate::once::outcome::Origin;
+use crate::once::outcome::{Origin, PeriodMismatch};
 use crate::shared_state::lock_state::LockState;
 
 /// One queued event.
@@ -32,10 +32,17 @@ pub(crate) enum LockChange {
     HeldByOther(Holder),
     Failed(Error),
     Cancelled,
-    Renewed { delay: Duration, interval: Duration },
+    Renewed {
+        delay: Duration,
+        interval: Duration,
+    },
     RenewalFailed(Error),
     Lost(Lost),
-    Released { confirmed: bool },
+    Released {
+        confirmed: bool,
+    },
+    #[cfg_attr(not(feature = "calendar"), expect(dead_code))]
+    PeriodMismatch(PeriodMismatch),
     Dropped,
     Abandoned,
     Once(Option<Origin>, Box<(Option<Error>, Option<SystemTime>)>),
@@ -148,6 +155,7 @@ impl LockChange {
                 confirmed,
                 held,
             },
+            LockChange::PeriodMismatch(mismatch) => Event::PeriodMismatch { lock, mismatch },
             LockChange::Dropped => Event::Dropped { lock, held },
             LockChange::Abandoned => Event::Abandoned { lock, held },
             LockChange::Once(origin, ref details) => Event::Once {

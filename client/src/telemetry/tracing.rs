@@ -87,6 +87,7 @@ impl Observer for Tracing {
             }
             Event::Once { lock, origin, .. } => debug!(parent: None, %lock, ?origin, "once"),
             Event::Dropped { lock, held } => debug!(parent: None, %lock, ?held, "released"),
+            Event::PeriodMismatch { lock, mismatch } => warn!(parent: None, %lock, "{mismatch}"),
             Event::Abandoned { lock, held } => debug!(parent: None, %lock, ?held, "abandoned"),
             // Only connections to Redis and Valkey have a protocol version. For other stores, there is nothing to log.
             Event::Connected(server) if server.protocol == 0 => {}

@@ -106,9 +106,11 @@ pub(crate) struct RunArgs {
     #[arg(hide_short_help = true, long, value_name = "DURATION", value_parser = parse_once)]
     pub(crate) once: Option<Duration>,
 
-    /// Succeed once per 1h, 1d, 1w (see also --once)
+    /// Succeed once per 1h, 1d, 1mo or '30 2 * * *'
     ///
     /// After a success, runs are skipped until the next period of the calendar begins. Days begin at midnight, and weeks on Monday.
+    /// With a cron expression or @daily, a period lasts from one scheduled time to the next. See
+    /// also --once.
     #[arg(long, value_name = "PERIOD", conflicts_with = "once", value_parser = parse_period)]
     pub(crate) once_per: Option<Period>,
 
@@ -267,9 +269,11 @@ fn parse_once(text: &str) -> Result<Duration, String> {
     time.ok_or_else(|| "say how long to remember a success, such as 30d".to_owned())
 }
 
-fn parse_period(text: &str) -> Result<Period, &'static str> {
-    text.parse()
-        .map_err(|_| "a whole number and the unit m, h, d or w, from 1m to 366d")
+fn parse_period(text: &str) -> Result<Period, String> {
+    text.parse().map_err(|error| match error {
+        tenure::Error::Misconfigured(reason) => reason.to_string(),
+        error => error.to_string(),
+    })
 }
 
 /// Returns an error message if the user gave `tenure lead` an option that only `tenure run` supports.

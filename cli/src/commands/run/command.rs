@@ -8,6 +8,7 @@ use std::process::Command;
 use rustix::io::Errno;
 use rustix::process::{Pid, WaitOptions, WaitStatus, getpid, wait, waitpid};
 use tenure::blocking::BlockingLock;
+use tenure_client::internal::Span;
 
 use super::args::RunArgs;
 use crate::exit::{CANNOT_RUN, ExitError, NOT_FOUND, OS_ERROR, ProcessExit};
@@ -31,6 +32,7 @@ pub(super) fn spawn(
     extra_locks: &[BlockingLock],
     store: &SelectedStore,
     group: Option<Pid>,
+    period: Option<&Span>,
 ) -> Result<Pid, ExitError> {
     // The command-line parser ensures that there is a command.
     let words = args.program_and_arguments();
@@ -45,6 +47,15 @@ pub(super) fn spawn(
         // Remove the variable, so that the command does not inherit the fencing token of an outer `tenure run`.
         None => command.env_remove("TENURE_FENCE"),
     };
+    for (variable, time) in [
+        ("TENURE_PERIOD_START", period.map(Span::start_text)),
+        ("TENURE_PERIOD_END", period.map(Span::end_text)),
+    ] {
+        match time {
+            Some(time) => command.env(variable, time),
+            None => command.env_remove(variable),
+        };
+    }
     match lock.token() {
         Some(token) => command.env("TENURE_TOKEN", token.as_str()),
         None => command.env_remove("TENURE_TOKEN"),

@@ -11,6 +11,7 @@ use signal_hook::consts::{SIGCHLD, SIGCONT, SIGTSTP};
 use tenure::blocking::{BlockingLock, BlockingLocks};
 use tenure::once::{Keep, LastRun, Period, Plan};
 use tenure::{Error, LockOptions};
+use tenure_client::internal::Span;
 
 use super::args::RunArgs;
 use super::events::EventLog;
@@ -102,6 +103,10 @@ impl<'a> OnceRun<'a> {
             refused @ WaitResult::Refused(..) => self.find().unwrap_or(refused),
             result => result,
         })
+    }
+
+    pub(super) fn period(&self) -> Option<&Span> {
+        self.plan.period()
     }
 
     /// Returns `None` if no success was found.

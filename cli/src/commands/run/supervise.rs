@@ -226,6 +226,7 @@ impl Supervisor<'_> {
             &self.extra_locks,
             store,
             command_group,
+            self.once.as_ref().and_then(OnceRun::period),
         )?;
         // The guard process kills the command if `tenure` dies. If the command runs in another process group, as with --foreground, the
         // guard process needs the command's process ID. Such a command keeps running if `tenure` is killed before it has sent the ID.

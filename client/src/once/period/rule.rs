@@ -1,0 +1,105 @@
+//! Where periods begin and end. Times are Unix time in seconds, and `None` means that a time is
+//! outside the calendar.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use croner::Cron;
+use jiff::Timestamp;
+use jiff::civil::{Date, DateTime};
+use jiff::tz::{Offset, TimeZone};
+
+pub(in crate::once) const HOUR: i64 = 3_600;
+pub(in crate::once) const DAY: i64 = 24 * HOUR;
+/// 5 January 1970 was a Monday.
+const FIRST_MONDAY: i64 = 4 * DAY;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(in crate::once) enum Rule {
+    /// The length on the wall clock.
+    Seconds(i64),
+    Months(i64),
+    Cron(Arc<Cron>),
+}
+
+impl Rule {
+    /// Returns the period that contains `time`.
+    pub(in crate::once) fn around(&self, time: i64, zone: &TimeZone) -> Option<Range<i64>> {
+        let offset = i64::from(zone.to_offset(Timestamp::from_second(time).ok()?).seconds());
+        let mut wall = self.on_the_wall(time + offset)?;
+        if let Rule::Seconds(..=HOUR) = self {
+            return Some(wall.start - offset..wall.end - offset);
+        }
+        // After a change of the clocks, the wall clock can show a time of another period.
+        loop {
+            let period = self.resolve(wall.start, zone)?..self.resolve(wall.end, zone)?;
+            wall = match time {
+                _ if time < period.start => self.on_the_wall(wall.start - 1)?,
+                _ if time >= period.end => self.on_the_wall(wall.end)?,
+                _ => return Some(period),
+            };
+        }
+    }
+
+    /// Returns the period that begins at `start`, if one does.
+    pub(in crate::once) fn beginning_at(&self, start: i64, zone: &TimeZone) -> Option<Range<i64>> {
+        let around = |time| self.around(time, zone).filter(|it| it.start == start);
+        around(start).or_else(|| match self {
+            // Two short periods overlap if the clocks change by a part of their length.
+            Rule::Seconds(length @ ..=HOUR) => around(start + length - 1),
+            _ => None,
+        })
+    }
+
+    /// Like `around`, for a clock that never changes.
+    fn on_the_wall(&self, wall: i64) -> Option<Range<i64>> {
+        match self {
+            Rule::Seconds(length) => {
+                let is_weeks = length % (7 * DAY) == 0;
+                let anchor = if is_weeks { FIRST_MONDAY } else { 0 };
+                let start = wall - (wall - anchor).rem_euclid(*length);
+                Some(start..start + length)
+            }
+            Rule::Months(count) => {
+                let date = to_civil(wall)?;
+                let month = (i64::from(date.year()) - 1970) * 12 + i64::from(date.month()) - 1;
+                let first = month - month.rem_euclid(*count);
+                Some(start_of_month(first)?..start_of_month(first + count)?)
+            }
+            Rule::Cron(cron) => {
+                let time = to_civil(wall)?;
+                let start = cron.find_previous_occurrence(&time, true).ok()?;
+                let end = cron.find_next_occurrence(&time, false).ok()?;
+                Some(from_civil(start)?..from_civil(end)?)
+            }
+        }
+    }
+
+    /// Returns when the wall clock first shows this time.
+    fn resolve(&self, wall: i64, zone: &TimeZone) -> Option<i64> {
+        let wall = to_civil(wall)?;
+        let time = zone.to_timestamp(wall).ok()?;
+        // A skipped time has moved by the length of the gap. Released clients store that start,
+        // but cron starts the job as soon as the clocks have changed.
+        if matches!(self, Rule::Cron(_)) && zone.to_datetime(time) != wall {
+            let after = Timestamp::from_second(time.as_second() + 1).ok()?;
+            return Some(zone.preceding(after).next()?.timestamp().as_second());
+        }
+        Some(time.as_second())
+    }
+}
+
+/// January 1970 is month 0.
+fn start_of_month(month: i64) -> Option<i64> {
+    let year = i16::try_from(1970 + month.div_euclid(12)).ok()?;
+    let date = Date::new(year, month.rem_euclid(12) as i8 + 1, 1).ok()?;
+    from_civil(date.at(0, 0, 0, 0))
+}
+
+fn to_civil(wall: i64) -> Option<DateTime> {
+    Some(Offset::UTC.to_datetime(Timestamp::from_second(wall).ok()?))
+}
+
+fn from_civil(time: DateTime) -> Option<i64> {
+    Some(TimeZone::UTC.to_timestamp(time).ok()?.as_second())
+}
