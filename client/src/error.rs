@@ -139,7 +139,7 @@ impl Error {
             Connection(Protocol(_) | UnexpectedReply) => Error::Protocol(reason),
             Server(WrongPass | NoAuth | NoPerm | Denied)
             | Connection(Handshake(WrongPass | NoAuth | NoPerm | Denied))
-            | Connection(Store(StoreFault::Denied))
+            | Connection(Store(StoreFault::Denied | StoreFault::ResultsDenied))
             | Failure::Replicas(ReplicasFault::NotPermitted) => Error::Denied(reason),
             Server(ServerError::Other) if is_script_denied => Error::Denied(reason),
             Failure::TooManyUnanswered => Error::Unavailable(reason),

@@ -187,6 +187,8 @@ pub enum StoreFault {
     Unsupported,
     /// The settings do not fit the store. For example, the database does not exist, or the server's certificate is not trusted.
     WrongSettings,
+    /// This process has no permission to use stored results, but can still use locks.
+    ResultsDenied,
 }
 
 /// Why a server is not safe for locks.
@@ -373,6 +375,7 @@ impl fmt::Display for StoreFault {
             StoreFault::Full => "the quota is used up, or the disk is full",
             StoreFault::Io => "I/O error",
             StoreFault::Denied => "the user has no permission to use the store",
+            StoreFault::ResultsDenied => "the user has no permission to use stored results",
             StoreFault::Unusable => "the store cannot be used",
             StoreFault::WrongSettings => "the settings do not fit the store",
             StoreFault::Unsupported => "the store does not support this operation",

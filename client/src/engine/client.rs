@@ -461,7 +461,7 @@ impl<E: Engine> EngineClient<E> {
             StoreFault::Denied if self.has_rights_per_lock => {
                 self.leases.handle_connection_down(now)
             }
-            StoreFault::Unsupported => {}
+            StoreFault::Unsupported | StoreFault::ResultsDenied => {}
             _ => self.handle_broken_connection(now, error),
         }
     }

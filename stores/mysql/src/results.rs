@@ -148,19 +148,19 @@ pub(crate) fn is_missing(error: &MySqlError) -> bool {
 
 /// Keeps a problem with this table from ending the connection, because locks still work.
 ///
-/// The server does not tell a user without privileges whether the table exists. For a read, it then counts as missing.
+/// The server does not tell a user without privileges whether the table exists.
 pub(crate) fn explain(error: MySqlError, is_read: bool) -> MySqlError {
     if error::is_lock_timeout(&error) || error::is_time_limit(&error) && !is_read {
         let text = "end the transaction or the backup that has locked tenure_results, tenure_locks or a row of them".to_owned();
         return MySqlError { text, ..error };
     }
-    let is_denied = error.fault == StoreFault::Denied && error.names_table("tenure_results");
-    let text = if is_missing(&error) || is_denied && is_read {
-        format!("{}, and grant what it shows", tenure_client::once::NO_TABLE)
-    } else if is_denied {
-        "grant this user select, insert, update and delete on tenure_results, as `tenure schema` shows".to_owned()
+    if is_missing(&error) {
+        let text = format!("{}, and grant what it shows", tenure_client::once::NO_TABLE);
+        MySqlError::new(StoreFault::Unsupported, text)
+    } else if error.fault == StoreFault::Denied && error.names_table("tenure_results") {
+        let text = "grant this user select, insert, update and delete on tenure_results, and create it if it is missing, as `tenure schema` shows";
+        MySqlError::new(StoreFault::ResultsDenied, text)
     } else {
-        return error;
-    };
-    MySqlError::new(StoreFault::Unsupported, text)
+        error
+    }
 }

@@ -98,7 +98,7 @@ pub(crate) fn no_table() -> PostgresError {
 pub(crate) fn explain(error: PostgresError) -> PostgresError {
     let advice = "grant this user select, insert, update and delete on tenure_results, as `tenure schema` shows";
     match error.cause {
-        Cause::ResultsDenied => PostgresError::new(StoreFault::Unsupported, advice),
+        Cause::ResultsDenied => PostgresError::new(StoreFault::ResultsDenied, advice),
         Cause::Locked => PostgresError::new(
             StoreFault::Busy,
             "end the transaction that has locked tenure_results, tenure_locks or a row of them",

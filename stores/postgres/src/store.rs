@@ -174,7 +174,10 @@ impl Postgres {
         if self.connection.is_ok()
             && !matches!(
                 error.fault,
-                StoreFault::Busy | StoreFault::Full | StoreFault::Unsupported
+                StoreFault::Busy
+                    | StoreFault::Full
+                    | StoreFault::Unsupported
+                    | StoreFault::ResultsDenied
             )
         {
             self.connection = Err(error.clone());

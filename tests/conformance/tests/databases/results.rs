@@ -45,18 +45,27 @@ fn once_works_on_the_tables_of_an_earlier_version_or_says_what_to_do() {
         let held = guest.lock("held").lease(10 * LONG).acquire().unwrap();
         // The connection must last.
         proxy.refuse(true);
-        let refuses = |locks: &BlockingLocks| {
+        let refuses = |locks: &BlockingLocks, is_denied: bool| {
             let error = once(locks, "a", "1").unwrap_err();
-            assert!(matches!(error, Error::Misconfigured(_)), "{error:?}");
+            match is_denied {
+                true => {
+                    assert!(matches!(error, Error::Denied(_)), "{error:?}");
+                    assert!(matches!(locks.history("a"), Err(Error::Denied(_))));
+                }
+                false => {
+                    assert!(matches!(error, Error::Misconfigured(_)), "{error:?}");
+                    assert_eq!(locks.last_run("a"), Ok(None));
+                }
+            }
             assert!(error.to_string().contains("`tenure schema`"), "{error}");
         };
-        refuses(&reader);
-        refuses(&guest);
-        assert_eq!(guest.last_run("a"), Ok(None));
+        refuses(&reader, false);
+        // Only PostgreSQL tells a user without privileges that the table is missing.
+        refuses(&guest, kind != Database::PostgreSql);
 
         let owner = connect(database);
         assert_eq!(once(&owner, "a", "1"), Ok(("1".into(), Origin::Ran)));
-        refuses(&guest);
+        refuses(&guest, true);
         grant("tenure_results");
         for locks in [&guest, &reader] {
             assert_eq!(once(locks, "a", "2"), Ok(("1".into(), Origin::Stored)));
