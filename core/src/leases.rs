@@ -48,6 +48,7 @@ mod requests;
 mod rotation;
 #[cfg(test)]
 mod tests;
+mod token_parts;
 mod types;
 mod update_table;
 
@@ -62,6 +63,7 @@ use crate::error::Failure;
 use crate::lease::{KeyLoss, Lease, LeaseOp, OpKind, Outcome, Seq, State};
 use crate::names::{Names, Token};
 use crate::rng::Rng;
+use crate::store::TokenParts;
 use crate::time::{Deadline, Tick};
 #[cfg(not(target_os = "none"))]
 use cell::{CachedSettings, LeaseCell};
@@ -69,7 +71,6 @@ pub use event::{ErrorReport, EventKind, Holder, LockEvent};
 use heap::DeadlineHeap;
 use index::KeyIndex;
 use queue::QueuePosition;
-use rotation::TokenRotationSecrets;
 pub use types::{LeaseId, LeaseRequest, Op, Options};
 
 /// A microcontroller has few leases, and keeps their full form. So a renewal allocates nothing, and
@@ -107,18 +108,19 @@ struct LeaseExtras {
     options: Options,
     /// The fencing token of the grant.
     fence: Option<u64>,
-    /// The time of the request, which determines its place in the queue of a fair lock.
-    requested_at: Tick,
-    rotation: TokenRotationSecrets,
+    /// The tokens that do not have the time and the secret of the request. The newest is last.
+    tokens: Vec<TokenParts>,
+    /// The random bytes for the next token rotation.
+    next_secret: Option<[u8; 16]>,
 }
 
 impl LeaseExtras {
-    fn new(options: Options, requested_at: Tick) -> Box<LeaseExtras> {
+    fn new(options: Options) -> Box<LeaseExtras> {
         Box::new(LeaseExtras {
             options,
             fence: None,
-            requested_at,
-            rotation: TokenRotationSecrets::default(),
+            tokens: Vec::new(),
+            next_secret: None,
         })
     }
 }
@@ -130,6 +132,8 @@ struct Slot {
     key: Vec<u8>,
     secret: [u8; 16],
     requested_at_ms: u64,
+    /// The time of the request, which determines its place in the queue of a fair lock.
+    requested_at: Tick,
     /// The position in the local queue, or `None` if the request is not in that queue.
     place: Option<QueuePosition>,
     generation: u32,
@@ -379,7 +383,7 @@ impl LeaseTable {
         let slot = self.slot_mut(id)?;
         slot.in_op_queue = false;
         let op = slot.lease.poll_op()?;
-        slot.save_token_rotation_secret(op.kind);
+        slot.prepare_token(op.kind, now);
         Some(slot.op(id, op, now))
     }
 

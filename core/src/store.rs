@@ -144,14 +144,22 @@ pub struct Waiter {
     pub sharing: Sharing,
 }
 
+/// What differs between the tokens of one request.
+#[derive(Clone, Copy)]
+pub(crate) struct TokenParts {
+    pub(crate) attempt: u32,
+    pub(crate) time_ms: u64,
+    pub(crate) secret: [u8; 16],
+}
+
 /// Creates the tokens of one request.
 #[derive(Clone, Copy)]
 pub struct TokenFactory<'a> {
     pub(crate) names: &'a Names,
     pub(crate) requested_at_ms: u64,
     pub(crate) secret: &'a [u8; 16],
-    /// With token rotation, each renewal writes a new token. Each entry is the attempt number and the random part of one such token.
-    pub(crate) rotated_token_secrets: &'a [(u32, [u8; 16])],
+    /// The tokens that do not have the time and the secret of the request. The newest is last.
+    pub(crate) parts: &'a [TokenParts],
     /// The number of the newest attempt.
     pub(crate) newest_attempt: u32,
     pub(crate) is_fenced: bool,
@@ -240,7 +248,7 @@ impl<'a> TokenFactory<'a> {
             names,
             requested_at_ms: 0,
             secret,
-            rotated_token_secrets: &[],
+            parts: &[],
             newest_attempt,
             is_fenced: false,
         }
@@ -256,43 +264,68 @@ impl<'a> TokenFactory<'a> {
     /// Like [`token`](Self::token), but writes the token in place, which saves a copy.
     #[cfg_attr(not(target_os = "none"), inline(always))]
     pub(crate) fn write_token(&self, token: &mut Token, attempt: u32) {
-        let mut rotated_token_secrets = self.rotated_token_secrets.iter();
-        let secret = rotated_token_secrets.find(|(rotated_attempt, _)| *rotated_attempt == attempt);
-        let secret = secret.map_or(self.secret, |(_, secret)| secret);
+        let (time_ms, secret) = self.time_and_secret(attempt);
         let kind = match self.is_fenced {
             true => TokenKind::Fenced,
             false => TokenKind::Unfenced,
         };
-        token.write(
-            kind,
-            self.names.label(),
-            self.requested_at_ms,
-            secret,
-            attempt,
-        );
+        token.write(kind, self.names.label(), time_ms, secret, attempt);
     }
 
     /// Returns the token that identifies this request in the queue. When the request's turn comes, the store reserves the lock by writing
     /// this token to the key.
     pub fn waiter_token(&self) -> Token {
-        self.token_without_attempt(TokenKind::Reserved)
+        self.token_without_attempt(TokenKind::Reserved, self.requested_at_ms)
     }
 
     /// Returns the placeholder, which keeps the key taken until the minimum hold time ends.
     pub fn placeholder(&self) -> Token {
-        self.token_without_attempt(TokenKind::MinHoldPlaceholder)
+        self.token_without_attempt(TokenKind::MinHoldPlaceholder, self.newest_time_ms())
     }
 
     /// Returns the number of the attempt that wrote `token`, or `None` if the token belongs to another request.
     pub fn own_attempt_number(&self, token: &[u8]) -> Option<u32> {
-        let attempt = Token::parse(token)?.attempt;
-        let is_own = attempt <= self.newest_attempt && self.token(attempt).as_bytes() == token;
-        is_own.then_some(attempt)
+        self.recognize(token).map(|(parts, _)| parts.attempt)
     }
 
-    fn token_without_attempt(&self, kind: TokenKind) -> Token {
-        let label = self.names.label();
-        Token::with_kind(kind, label, self.requested_at_ms, self.secret, 0)
+    /// Returns the parts of a token of this request, and whether the request has forgotten them.
+    /// That happens if a command is executed again after it was refused.
+    pub(crate) fn recognize(&self, token: &[u8]) -> Option<(TokenParts, bool)> {
+        let parsed = Token::parse(token)?;
+        let (attempt, time_ms) = (parsed.attempt, parsed.requested_at_ms.unwrap_or(0));
+        let (known_ms, &secret) = self.time_and_secret(attempt);
+        let is_forgotten = known_ms == self.requested_at_ms
+            && known_ms < time_ms
+            && time_ms <= self.newest_time_ms();
+        let parts = [TokenParts {
+            attempt,
+            time_ms,
+            secret,
+        }];
+        let tokens = TokenFactory {
+            parts: &parts,
+            ..*self
+        };
+        let is_own = attempt <= self.newest_attempt && tokens.token(attempt).as_bytes() == token;
+        (is_own && (time_ms == known_ms || is_forgotten)).then_some((parts[0], is_forgotten))
+    }
+
+    #[cfg_attr(not(target_os = "none"), inline(always))]
+    fn time_and_secret(&self, attempt: u32) -> (u64, &[u8; 16]) {
+        match self.parts.iter().find(|parts| parts.attempt == attempt) {
+            Some(parts) => (parts.time_ms, &parts.secret),
+            None => (self.requested_at_ms, self.secret),
+        }
+    }
+
+    fn newest_time_ms(&self) -> u64 {
+        self.parts
+            .last()
+            .map_or(self.requested_at_ms, |parts| parts.time_ms)
+    }
+
+    fn token_without_attempt(&self, kind: TokenKind, time_ms: u64) -> Token {
+        Token::with_kind(kind, self.names.label(), time_ms, self.secret, 0)
     }
 }
 
@@ -358,7 +391,7 @@ pub struct OwnedCommand {
 struct OwnedTokenFactory {
     requested_at_ms: u64,
     secret: [u8; 16],
-    rotated_token_secrets: Box<[(u32, [u8; 16])]>,
+    parts: Box<[TokenParts]>,
     newest_attempt: u32,
     is_fenced: bool,
 }
@@ -453,7 +486,7 @@ impl TokenFactory<'_> {
         OwnedTokenFactory {
             requested_at_ms: self.requested_at_ms,
             secret: *self.secret,
-            rotated_token_secrets: self.rotated_token_secrets.into(),
+            parts: self.parts.into(),
             newest_attempt: self.newest_attempt,
             is_fenced: self.is_fenced,
         }
@@ -466,7 +499,7 @@ impl OwnedTokenFactory {
             names,
             requested_at_ms: self.requested_at_ms,
             secret: &self.secret,
-            rotated_token_secrets: &self.rotated_token_secrets,
+            parts: &self.parts,
             newest_attempt: self.newest_attempt,
             is_fenced: self.is_fenced,
         }

@@ -49,6 +49,12 @@ impl Lease {
         core::iter::once(confirmed).chain(unanswered_rotations.copied())
     }
 
+    /// Returns whether a later command can need the token of this attempt.
+    #[cfg(feature = "alloc")]
+    pub(crate) fn may_have_token(&self, attempt: u32) -> bool {
+        attempt == self.confirmed_attempt || self.attempts_to_clean_up.contains(attempt)
+    }
+
     /// Returns the attempt number of the oldest token rotation that got no reply. A token rotation is a renewal that writes a new token.
     /// The server may have executed that renewal, so the key may contain the new token.
     pub fn oldest_unanswered_token_rotation(&self) -> Option<u32> {

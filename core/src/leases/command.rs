@@ -2,7 +2,7 @@
 
 use core::time::Duration;
 
-use super::{Holder, LeaseExtras, LeaseId, LeaseTable, Op, Options, Slot};
+use super::{Holder, LeaseId, LeaseTable, Op, Slot};
 use crate::error::Failure;
 use crate::lease::{Lease, OpKind, Outcome, Seq, State};
 use crate::names::{ALL_HOLDERS, Token, TokenKind, escape_text, force_released_by};
@@ -72,11 +72,8 @@ impl LeaseTable {
     /// Makes the request fair, so that it joins the store's queue. Call this if the request wants exclusive access, but other clients hold
     /// the lock in shared mode. Without a place in the queue, the request could wait forever while new holders keep arriving.
     pub(crate) fn make_fair(&mut self, id: LeaseId) {
-        let requested_at = self.now;
         if let Some(slot) = self.slot_mut(id) {
             slot.lease.make_fair();
-            let no_extras = || LeaseExtras::new(Options::NONE, requested_at);
-            slot.extras.get_or_insert_with(no_extras);
         }
     }
 
@@ -231,11 +228,14 @@ impl LeaseTable {
 
     /// Returns the number of the attempt that wrote `token`. If the token belongs to another request, remembers that holder instead.
     pub(crate) fn identify_holder(&mut self, id: LeaseId, token: &[u8]) -> Option<u32> {
-        let own_attempt = self.tokens(id)?.own_attempt_number(token);
-        if own_attempt.is_none() {
+        let Some((parts, is_forgotten)) = self.tokens(id)?.recognize(token) else {
             self.remember_holder(id, token);
+            return None;
+        };
+        if is_forgotten {
+            self.slots[id.index()].restore_token(parts);
         }
-        own_attempt
+        Some(parts.attempt)
     }
 
     #[cfg_attr(not(target_os = "none"), inline(always))]
@@ -245,7 +245,7 @@ impl LeaseTable {
             names: &self.names,
             requested_at_ms: slot.requested_at_ms,
             secret: &slot.secret,
-            rotated_token_secrets: extras.map_or(&[], |extras| &extras.rotation.secrets),
+            parts: extras.map_or(&[], |extras| &extras.tokens),
             newest_attempt: slot.lease.attempt(),
             is_fenced: slot.options().fence_above.is_some(),
         }
@@ -344,7 +344,7 @@ impl Slot {
     fn waiter(&self, now: Tick) -> Option<Waiter> {
         Some(Waiter {
             lease: self.lease.waiter_lease()?,
-            waited: now.saturating_since(self.extras.as_ref()?.requested_at),
+            waited: now.saturating_since(self.requested_at),
             sharing: self.options().sharing,
         })
     }

@@ -135,6 +135,7 @@ impl LeaseTable {
                 key: Vec::new(),
                 secret: [0; 16],
                 requested_at_ms: 0,
+                requested_at: self.now,
                 place: None,
                 generation: 1,
                 state: State::Done,
@@ -151,7 +152,8 @@ impl LeaseTable {
         *slot.lease = lease;
         (slot.secret, slot.requested_at_ms) = (request.secret, request.requested_at_ms);
         (slot.state, slot.in_op_queue) = (State::Queued, false);
-        slot.extras = (options != Options::NONE).then(|| LeaseExtras::new(options, self.now));
+        slot.extras = (options != Options::NONE).then(|| LeaseExtras::new(options));
+        slot.requested_at = self.now;
         self.leases_with_token_rotation += usize::from(options.rotate_token);
         Ok(index)
     }

@@ -1,18 +1,7 @@
 //! Stores the random bytes for token rotation, where every renewal writes a new token.
 
-use alloc::vec::Vec;
-
-use super::{LeaseId, LeaseTable, Slot};
-use crate::lease::{Lease, OpKind};
-
-/// The random bytes of one lock's tokens. Used only if every renewal writes a new token.
-#[derive(Clone, Default)]
-pub(super) struct TokenRotationSecrets {
-    /// The random bytes of the next token.
-    next_secret: Option<[u8; 16]>,
-    /// The attempt number and the random bytes of each token that may be in the key.
-    pub(super) secrets: Vec<(u32, [u8; 16])>,
-}
+use super::{LeaseId, LeaseTable};
+use crate::lease::Lease;
 
 impl LeaseTable {
     /// Returns whether a queued renewal needs random bytes for a new token. If so, call
@@ -82,25 +71,10 @@ impl LeaseTable {
                     // Each lease needs different random bytes for its new token, but `random` is the same for all leases. So XOR `random`
                     // with this lease's own random bytes, `slot.secret`.
                     let secret = core::array::from_fn(|index| random[index] ^ slot.secret[index]);
-                    extras.rotation.next_secret = Some(secret);
+                    extras.next_secret = Some(secret);
                 }
                 _ => slot.lease.renew_with_same_token(),
             }
-        }
-    }
-}
-
-impl Slot {
-    /// Stores the random part of the new token that a renewal writes. Does nothing for other operations. Call this when the driver fetches
-    /// an operation to send.
-    #[cfg_attr(not(target_os = "none"), inline(always))]
-    pub(super) fn save_token_rotation_secret(&mut self, kind: OpKind) {
-        if let (OpKind::RotateToken { attempt, .. }, Some(extras)) = (kind, &mut self.extras) {
-            let (lease, rotation) = (&*self.lease, &mut extras.rotation);
-            let is_own = |attempt| lease.own_token_attempt_numbers().any(|own| own == attempt);
-            rotation.secrets.retain(|(attempt, _)| is_own(*attempt));
-            let secret = rotation.next_secret.take().unwrap_or(self.secret);
-            rotation.secrets.push((attempt, secret));
         }
     }
 }

@@ -453,3 +453,37 @@ proptest! {
         prop_assert!(leases.is_empty(), "{:?}", leases);
     }
 }
+
+#[test]
+fn token_has_the_time_of_its_attempt_and_is_recognized_after_a_refusal() {
+    let mut leases = leases();
+    let id = acquire(&mut leases, START, b"a", Wait::Forever);
+    leases.slots[id.index()].requested_at_ms = 7;
+    let tokens = [1, 2, 3].map(|attempt| {
+        let now = START + MS * 1_000 * attempt;
+        leases.handle_timeout(now);
+        let op = leases.poll_op(now).unwrap();
+        let refused = Outcome::Refused {
+            own_attempt: None,
+            remaining: None,
+            will_notify: false,
+        };
+        leases.handle_outcome(now, id, op.seq, refused);
+        leases.tokens(id).unwrap().token(attempt)
+    });
+    assert!(tokens[2].as_bytes().starts_with(b"tn1:p:3007:"));
+    assert_eq!(
+        leases.slots[id.index()]
+            .extras
+            .as_ref()
+            .unwrap()
+            .tokens
+            .len(),
+        1
+    );
+    assert_eq!(leases.identify_holder(id, tokens[0].as_bytes()), Some(1));
+    assert_eq!(
+        leases.tokens(id).unwrap().token(1).as_bytes(),
+        tokens[0].as_bytes()
+    );
+}

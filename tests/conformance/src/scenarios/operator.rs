@@ -1,15 +1,19 @@
 //! The commands for operators: `inspect`, `list`, `force_release` and `release_by_token`.
 
-use tenure_client::{Cause, Error, Warning};
+use std::time::Duration;
+
+use tenure_client::{Cause, Error, LockOptions, Warning};
 use tenure_support::assert_in_time;
 
 use super::scenarios;
 use crate::backend::NetworkFault;
+use crate::test_client::TestClient;
 use crate::test_context::{LONG, SOON};
 use crate::{Need, Outcome, TestContext};
 
 scenarios! {
     inspect_shows_the_holder_the_start_and_the_remaining_time: [];
+    held_since_does_not_include_the_wait: [];
     inspect_warns_about_keys_that_tenure_did_not_write: [Keys];
     list_returns_all_locks_with_a_prefix: [List];
     list_omits_keys_without_a_valid_lock_name: [Keys, List];
@@ -362,5 +366,51 @@ async fn rule_s17_closed_client_refuses_inspect_and_force_release(test: TestCont
     client.close().await;
     assert_eq!(querying.await, Err(Error::Closed));
     assert_eq!(client.force_release(&name).await, Err(Error::Closed));
+    Ok(())
+}
+
+async fn held_since_does_not_include_the_wait(test: TestContext) -> Outcome {
+    let (a, b) = (test.client("a").await?, test.client("b").await?);
+    let plain = test.options().lease(LONG).wait(LONG);
+    let check = |name, holder, options| check_held_since(&test, name, [holder, &b], options);
+    tokio::try_join!(
+        check("plain", &a, plain.clone()),
+        check("local", &b, plain.clone())
+    )?;
+    if !test.can(Need::Session) {
+        tokio::try_join!(
+            check("fair", &a, plain.clone().fair()),
+            check("shared", &a, plain.limit(1))
+        )?;
+    }
+    Ok(())
+}
+
+async fn check_held_since(
+    test: &TestContext,
+    name: &str,
+    [holder, b]: [&TestClient; 2],
+    options: LockOptions,
+) -> Outcome {
+    const HOLD: Duration = Duration::from_millis(400);
+    let name = test.name(name);
+    let first = holder.acquire(&name, options.clone()).await?;
+    let before = holder
+        .inspect(&name)
+        .await?
+        .and_then(|it| it.since)
+        .ok_or("no time")?;
+    let (second, released) = tokio::join!(b.acquire(&name, options), async {
+        test.sleep(HOLD).await;
+        first.release().await
+    });
+    let (second, _) = (second?, released?);
+    let since = b
+        .inspect(&name)
+        .await?
+        .and_then(|it| it.since)
+        .ok_or("no time")?;
+    assert_in_time!(since >= before + HOLD / 2, "{name}: {before:?}, {since:?}");
+    assert!(second.release().await?.confirmed);
     Ok(())
 }

@@ -299,8 +299,12 @@ fn is_helper(helper: &[u8], key: &[u8], suffix: &str) -> bool {
     [b"lock:{", key, b"}:", suffix.as_bytes()].concat() == helper
 }
 
-/// Returns a token without its attempt number. This part is the same for all attempts of a request.
+/// Returns the label and the random part of a token. They are the same for all attempts of a request.
 pub(crate) fn secret(token: &[u8]) -> &[u8] {
+    let token = token
+        .splitn(4, |byte| *byte == b':')
+        .nth(3)
+        .unwrap_or(token);
     let end = token.iter().rposition(|byte| *byte == b'.');
     &token[..end.unwrap_or(token.len())]
 }
