@@ -13,6 +13,8 @@ use tenure_client::internal::{
 };
 
 pub(crate) const SUCCESS: u8 = 0;
+/// The job has not succeeded within `--done-within`.
+pub(crate) const NOT_DONE: u8 = 1;
 /// A bad option, URL, duration or name, or a URL that does not fit its server.
 pub(crate) const USAGE: u8 = 64;
 /// An earlier run with `--at-most-once` was interrupted, so the command was not run.

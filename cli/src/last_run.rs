@@ -1,5 +1,7 @@
 //! Reads and formats the run that the store remembers for `--once` and `--once-per`.
 
+use std::time::SystemTime;
+
 use serde_json::{Map, Value};
 use tenure::Error;
 use tenure::blocking::BlockingLocks;
@@ -8,36 +10,47 @@ use tenure::once::LastRun;
 use crate::output::{Timestamp, format_duration};
 use crate::text::{readable_label, unescaped_label};
 
-/// Returns the remembered run. A store that keeps no runs has none, and neither has a user who may not read them.
+/// Returns the remembered run. A store that keeps no runs has none.
 pub(crate) fn read(locks: &BlockingLocks, name: &[u8]) -> Result<Option<LastRun>, Error> {
-    match locks.last_run(name) {
-        Err(Error::Denied(_) | Error::Misconfigured(_)) => Ok(None),
-        result => result,
+    match locks.capabilities().once {
+        true => locks.last_run(name),
+        false => Ok(None),
+    }
+}
+
+/// Returns text such as `3 min ago`.
+pub(crate) fn ago(time: SystemTime) -> String {
+    match time.elapsed() {
+        Ok(age) => format!("{} ago", format_duration(age)),
+        Err(ahead) => format!("{} in the future", format_duration(ahead.duration())),
     }
 }
 
 /// Returns text such as `on web-1:47 at 2026-11-30T02:00:04Z (3 min ago)`.
 pub(crate) fn who_and_when(run: &LastRun) -> String {
-    let when = run.at.map(|at| {
-        let ago = format_duration(at.elapsed().unwrap_or_default());
-        format!(" at {} ({ago} ago)", Timestamp(at))
-    });
+    let when = run
+        .at
+        .map(|at| format!(" at {} ({})", Timestamp(at), ago(at)));
     let who = readable_label(run.label.as_deref());
     format!("on {who}{}", when.unwrap_or_default())
 }
 
 /// Returns the lines that follow those about the lock.
 pub(crate) fn details(run: &LastRun) -> String {
-    let mut text = match run.succeeded {
+    let text = match run.succeeded {
         true => format!("Done:    {}\n", who_and_when(run)),
         false => format!("Began:   {}, and has not finished\n", who_and_when(run)),
     };
-    if let Some(start) = run.period_start {
-        text += &format!("Period:  from {}\n", Timestamp(start));
-    } else if let Some(end) = run.kept_until {
-        text += &format!("Kept:    until {}\n", Timestamp(end));
+    text + &validity(run)
+}
+
+/// Returns the line that says for how long the run counts.
+pub(crate) fn validity(run: &LastRun) -> String {
+    match (run.period_start, run.kept_until) {
+        (Some(start), _) => format!("Period:  from {}\n", Timestamp(start)),
+        (None, Some(end)) => format!("Kept:    until {}\n", Timestamp(end)),
+        (None, None) => String::new(),
     }
-    text
 }
 
 /// Returns the known times, with their names in JSON.

@@ -14,6 +14,7 @@ mod duration;
 mod exit;
 mod inherited_locks;
 mod interrupt;
+mod job_history;
 mod last_run;
 mod lock_status;
 mod output;

@@ -12,6 +12,9 @@ use unicode_width::UnicodeWidthStr as _;
 use crate::exit::{CANNOT_WRITE, ExitError, ProcessExit};
 use crate::text::{cut_to_width, pad_to_width};
 
+/// A column shrinks no further than this, which is the width of a fence.
+const MIN_SHRUNK_WIDTH: usize = 16;
+
 /// The option that turns colours on or off.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(crate) struct ColorArgs {
@@ -136,7 +139,8 @@ impl TextTable {
         self.rows.push((style, cells));
     }
 
-    /// Returns the lines of the table. If `max_width` is set, longer lines are cut.
+    /// Returns the lines of the table. If `max_width` is set, the widest columns shrink first, and
+    /// lines that are still longer are cut.
     pub(crate) fn render(&self, colored: bool, max_width: Option<usize>) -> String {
         let mut widths: Vec<usize> = Vec::new();
         for (_, cells) in &self.rows {
@@ -145,11 +149,18 @@ impl TextTable {
                 *width = cell.width().max(*width);
             }
         }
+        let needed: usize = widths.iter().filter(|it| **it > 0).map(|it| it + 2).sum();
+        for _ in max_width.unwrap_or(usize::MAX)..needed.saturating_sub(2) {
+            match widths.iter_mut().max() {
+                Some(widest) if *widest > MIN_SHRUNK_WIDTH => *widest -= 1,
+                _ => break,
+            }
+        }
         let mut text = String::new();
         for (style, cells) in &self.rows {
             let cells = cells.iter().zip(&widths);
             let line: Vec<String> = cells
-                .map(|(cell, width)| pad_to_width(cell, *width))
+                .map(|(cell, width)| pad_to_width(&shorten(cell, *width), *width))
                 .collect();
             let line = line.join("  ");
             let line = cut_to_width(&line, max_width.unwrap_or(usize::MAX));
@@ -158,6 +169,16 @@ impl TextTable {
         }
         text
     }
+}
+
+/// Leaves out the middle of a cell that is too wide, because names and labels differ at both ends.
+fn shorten(cell: &str, width: usize) -> String {
+    if cell.width() <= width {
+        return cell.to_owned();
+    }
+    let reversed = |text: &str| String::from_iter(text.chars().rev());
+    let end = reversed(&cut_to_width(&reversed(cell), width / 2 - 1));
+    format!("{}..{end}", cut_to_width(cell, width.div_ceil(2) - 1))
 }
 
 #[cfg(test)]
@@ -178,6 +199,20 @@ mod tests {
             Some("\x1b[1mNAME  HOLDER\x1b[0m")
         );
         assert_eq!(table.render(false, Some(8)), "NAME  HO\na     we\n");
+    }
+
+    #[test]
+    fn long_names_leave_room_for_the_times() {
+        let mut table = TextTable::default();
+        let (name, pod) = (
+            "billing:invoices:nightly:eu-central-1",
+            "billing-worker-7d9c6b5f4d-x2x9q:1",
+        );
+        table.add_row(Style::Plain, [name, pod, "3 min", "27 s", ""]);
+        assert_eq!(
+            table.render(false, Some(51)),
+            "billing:..entral-1  billing-..-x2x9q:1  3 min  27 s\n"
+        );
     }
 
     #[test]

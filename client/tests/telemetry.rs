@@ -11,8 +11,9 @@ use opentelemetry::metrics::MeterProvider as _;
 use opentelemetry_sdk::metrics::SdkMeterProvider;
 use prometheus::{Registry, TextEncoder};
 use tenure_client::internal::TransactionRequest;
+use tenure_client::once::Period;
 use tenure_client::runtime::connect_with;
-use tenure_client::{Config, TransactionLockOptions, telemetry};
+use tenure_client::{Config, Error, TransactionLockOptions, telemetry};
 use tenure_tokio::TokioRuntime;
 use tokio::io::DuplexStream;
 use tracing::{Instrument as _, Subscriber, info_span};
@@ -52,6 +53,12 @@ async fn record_every_metric(config: &Config) {
     let waiting = request("order:4").acquire();
     tokio::time::timeout(wait, waiting).await.unwrap_err();
     lock_renewed_late.release().await.unwrap();
+    // The second call finds the success of the first, as another replica would.
+    for name in ["runner", "replica"] {
+        let job = locks.lock("job").metric_name(name);
+        let once = job.once(Period::days(364), async |_| Ok::<_, Error>(()));
+        once.await.unwrap();
+    }
     let leader = locks
         .lock("scheduler")
         .lead(pending::<()>(), |_| pending::<()>());
@@ -108,6 +115,11 @@ async fn both_metrics_libraries_export_what_the_dashboard_reads() {
     );
     for text in [&opentelemetry_export, &metrics_export] {
         assert!(!text.contains("order:1"), "{text}");
+        let gauges = text
+            .lines()
+            .filter(|line| line.starts_with("tenure_once_last_success_timestamp_seconds{"));
+        let times = gauges.map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap());
+        assert_eq!(times.filter(|time| *time > 1e9).count(), 2, "{text}");
         // The leader has its name, and loses nothing when it steps down.
         assert!(
             text.contains("tenure_lock_name=\"scheduler\"") && !text.contains("closed"),

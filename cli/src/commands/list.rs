@@ -5,8 +5,11 @@ use std::os::unix::ffi::OsStrExt as _;
 
 use serde_json::{Value, json};
 use tenure::Listed;
+use tenure::blocking::BlockingLocks;
+use tenure::once::History;
 
 use crate::exit::{self, ExitError};
+use crate::job_history;
 use crate::lock_status::{Availability, HEADINGS, LockStatus};
 use crate::print::{ColorArgs, Style, TextTable, print, print_json};
 use crate::store::{SelectedStore, StoreArgs};
@@ -24,6 +27,10 @@ pub(crate) struct ListArgs {
     #[command(flatten)]
     store: StoreArgs,
 
+    /// List periodic jobs, with their last success and failure
+    #[arg(long)]
+    jobs: bool,
+
     /// Maximum number of names
     #[arg(long, value_name = "N", default_value_t = 1000)]
     limit: usize,
@@ -38,6 +45,9 @@ pub(crate) struct ListArgs {
 
 pub(crate) fn list(args: &ListArgs) -> Result<u8, ExitError> {
     let locks = SelectedStore::find_without_creating(&args.store)?.connect()?;
+    if args.jobs {
+        return list_jobs(args, &locks);
+    }
     let listed = locks.list_up_to(args.limit, args.prefix.as_bytes())?;
     if args.json {
         let locks_json = statuses(&listed).map(|status| Value::Object(status.json()));
@@ -51,6 +61,41 @@ pub(crate) fn list(args: &ListArgs) -> Result<u8, ExitError> {
     }
     if listed.more {
         eprintln!("tenure: more locks are held; raise --limit to see them");
+    }
+    Ok(exit::SUCCESS)
+}
+
+fn list_jobs(args: &ListArgs, locks: &BlockingLocks) -> Result<u8, ExitError> {
+    let listed = locks.jobs().map_err(job_history::read_error)?;
+    let mut names = listed
+        .names
+        .iter()
+        .filter(|name| name.starts_with(args.prefix.as_bytes()));
+    let (mut jobs, mut table) = (Vec::new(), TextTable::default());
+    table.add_row(Style::Bold, job_history::HEADINGS);
+    for name in names.by_ref().take(args.limit) {
+        let history = locks.history(name).map_err(job_history::read_error)?;
+        if history != History::default() {
+            table.add_row(Style::Plain, job_history::table_row(name, &history));
+            let mut job = job_history::json(&history);
+            job.insert("name".into(), String::from_utf8_lossy(name).into());
+            job.insert("state".into(), job_history::latest(&history).0.into());
+            jobs.push(job);
+        }
+    }
+    let is_cut = names.next().is_some();
+    if args.json {
+        print_json(&json!({"jobs": jobs, "more": is_cut || listed.more}))?;
+        return Ok(exit::SUCCESS);
+    }
+    match jobs.is_empty() {
+        true => eprintln!("tenure: no periodic jobs have run lately"),
+        false => print(&table.render(args.color.is_enabled(), None))?,
+    }
+    if is_cut {
+        eprintln!("tenure: there are more jobs; raise --limit to see them");
+    } else if listed.more {
+        eprintln!("tenure: the list in the store is full; use tenure status for missing jobs");
     }
     Ok(exit::SUCCESS)
 }

@@ -8,7 +8,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use serde_json::{Value, json};
 use tenure::blocking::BlockingLocks;
 use tenure::once::LastRun;
-use tenure::{OwnerToken, Removed};
+use tenure::{Error, OwnerToken, Removed};
 
 use crate::exit::{self, ExitError};
 use crate::last_run;
@@ -48,6 +48,10 @@ pub(crate) struct ReleaseArgs {
     #[arg(long)]
     force: bool,
 
+    /// With --force: do not forget the run
+    #[arg(long, conflicts_with_all = ["token_env", "token_stdin"])]
+    keep_run: bool,
+
     /// Print one JSON object
     #[arg(long)]
     json: bool,
@@ -76,7 +80,7 @@ pub(crate) fn release(args: &ReleaseArgs) -> Result<u8, ExitError> {
     let name = args.name.as_bytes();
     let (result, forgotten) = match token {
         Some(token) => (release_by_token(&locks, name, &token)?, None),
-        None => release_by_force(&locks, name)?,
+        None => release_by_force(&locks, name, args.keep_run)?,
     };
     match args.json {
         true => print_json(&result.json(name, forgotten.as_ref()))?,
@@ -111,6 +115,7 @@ fn release_by_token(
 fn release_by_force(
     locks: &BlockingLocks,
     name: &[u8],
+    keeps_run: bool,
 ) -> Result<(ReleaseResult, Option<LastRun>), ExitError> {
     let inspection = locks.inspect(name)?;
     let status = LockStatus {
@@ -119,7 +124,13 @@ fn release_by_force(
     };
     let is_free = status.state() == Availability::Free;
     // A problem with the record must not keep the lock taken, so it is reported last.
-    let run = last_run::read(locks, name);
+    let run = match (!keeps_run).then(|| last_run::read(locks, name)) {
+        Some(Err(error @ (Error::Denied(_) | Error::Misconfigured(_)))) => {
+            eprintln!("tenure: warning: cannot read the last run, so it is not forgotten: {error}");
+            Ok(None)
+        }
+        run => run.unwrap_or(Ok(None)),
+    };
     let run_details = run.iter().flatten().map(last_run::details).next();
     if is_free && run_details.is_none() {
         return Ok((ReleaseResult::AlreadyFree, run?));

@@ -2,14 +2,22 @@
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt as _;
+use std::time::Duration;
 
 use serde_json::Value;
+use tenure::Error;
+use tenure::blocking::BlockingLocks;
+use tenure::once::{History, LastRun};
 
+use crate::duration::parse_duration;
 use crate::exit::{self, ExitError};
+use crate::job_history;
 use crate::last_run;
 use crate::lock_status::{Availability, LockStatus};
+use crate::output::format_duration;
 use crate::print::{print, print_json};
 use crate::store::{SelectedStore, StoreArgs};
+use crate::text::escape_unprintable;
 
 /// Show who holds a lock, when it expires, and who waits for it
 #[derive(Debug, clap::Args)]
@@ -17,7 +25,7 @@ use crate::store::{SelectedStore, StoreArgs};
 #[command(max_term_width = 80)]
 #[command(
     after_help = "The state may have changed by the time you read it. Exit status: 0, held or \
-        free; 69 store unavailable, 77 access denied, 64 usage error."
+        free; 1 not done within the time; 69 store unavailable, 77 access denied, 64 usage error."
 )]
 pub(crate) struct StatusArgs {
     /// Name of the lock
@@ -25,6 +33,10 @@ pub(crate) struct StatusArgs {
 
     #[command(flatten)]
     store: StoreArgs,
+
+    /// Fail unless the job has succeeded in this time
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    done_within: Option<Duration>,
 
     /// Print one JSON object
     #[arg(long)]
@@ -40,10 +52,12 @@ pub(crate) fn status(args: &StatusArgs) -> Result<u8, ExitError> {
         name,
         inspection: inspection.as_ref(),
     };
-    let run = last_run::read(&locks, name).unwrap_or_else(|error| {
-        eprintln!("tenure: warning: cannot read the last run: {error}");
-        None
-    });
+    let (run, history, error) = match read_runs(&locks, name) {
+        Ok((run, history)) => (run, history, None),
+        // "free" alone would look like a job that has never run.
+        Err(error) if inspection.is_none() => return Err(job_history::read_error(error)),
+        Err(error) => (None, History::default(), Some(error)),
+    };
     #[cfg(feature = "postgres")]
     let id = tenure::postgres::session_lock_id(store.config(), name);
     #[cfg(not(feature = "postgres"))]
@@ -53,17 +67,37 @@ pub(crate) fn status(args: &StatusArgs) -> Result<u8, ExitError> {
         // A string, because many programs read JSON numbers with only 53 bits.
         fields.extend(id.map(|id| ("id".to_owned(), id.to_string().into())));
         fields.extend(run.map(|run| ("last_run".to_owned(), last_run::json(&run))));
+        fields.extend(job_history::json(&history));
         print_json(&Value::Object(fields))?;
     } else {
         let id = id.map(|id| format!("Id:      {id}\n")).unwrap_or_default();
-        let run = run.as_ref().map(last_run::details).unwrap_or_default();
+        let mut runs = job_history::details(&history);
+        runs.extend(run.map(|run| match run.succeeded {
+            true => last_run::validity(&run),
+            false => last_run::details(&run),
+        }));
         print(&format!(
-            "{}{id}{run}{}",
+            "{}{id}{runs}{}",
             status.details(),
             advice(&status, locks.capabilities().force_release)
         ))?;
     }
-    Ok(exit::SUCCESS)
+    match (error, args.done_within) {
+        (Some(error), _) => Err(job_history::read_error(error)),
+        (None, Some(limit)) if !job_history::is_done_within(&history, limit) => {
+            let (name, limit) = (escape_unprintable(name), format_duration(limit));
+            let text = format!("`{name}` has not succeeded within {limit}");
+            Err(ExitError::new(exit::NOT_DONE, "not-done", text))
+        }
+        _ => Ok(exit::SUCCESS),
+    }
+}
+
+fn read_runs(locks: &BlockingLocks, name: &[u8]) -> Result<(Option<LastRun>, History), Error> {
+    match locks.capabilities().once {
+        true => Ok((locks.last_run(name)?, locks.history(name)?)),
+        false => Ok((None, History::default())),
+    }
 }
 
 /// Returns advice for a user who needs this lock, or an empty string if the lock is free.

@@ -4,6 +4,7 @@ mod container;
 mod events;
 mod guard_process;
 mod harness;
+mod history;
 mod lead;
 mod loss;
 mod machine_settings;

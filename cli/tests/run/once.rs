@@ -10,7 +10,7 @@ use crate::harness::{MarkerFiles, Redis, Store, TIMEOUT, Tenure, eventually, on_
 use crate::statuses::start_holder;
 
 /// Runs `tenure` with these words, and then `-c` with the line, if there is one.
-fn tenure(store: &dyn Store, words: &str, line: Option<&str>) -> Tenure {
+pub(crate) fn tenure(store: &dyn Store, words: &str, line: Option<&str>) -> Tenure {
     let mut arguments = Vec::from_iter(words.split(' '));
     arguments.extend(line.into_iter().flat_map(|line| ["-c", line]));
     let tenure = Tenure::without_store(&arguments).env("SHELL", "/bin/sh");
@@ -28,13 +28,13 @@ pub(crate) fn parts(output: Output) -> (i32, String, String) {
 }
 
 /// Returns the exit status, and whether the command ran.
-fn run(store: &dyn Store, options: &str) -> (i32, bool) {
+pub(crate) fn run(store: &dyn Store, options: &str) -> (i32, bool) {
     let (status, out, _) =
         parts(tenure(store, &format!("run {options}"), Some("echo ran")).output());
     (status, out == "ran\n")
 }
 
-fn json(store: &dyn Store, words: &str) -> Value {
+pub(crate) fn json(store: &dyn Store, words: &str) -> Value {
     let (status, out, err) = parts(tenure(store, &format!("{words} --json"), None).output());
     assert_eq!(status, 0, "{err}");
     serde_json::from_str(&out).unwrap()
@@ -173,15 +173,33 @@ fn success_that_cannot_be_recorded_is_a_warning() {
     let (status, out, err) = parts(tenure(&store, "run a --once 1h -q", Some("echo ran")).output());
     assert_eq!((status, &*out), (0, "ran\n"));
     assert!(err.contains("did not confirm the record"), "{err}");
+    assert!(err.contains("permission"), "{err}");
     assert_eq!(run(&store, "a --once 1h --at-most-once"), (77, false));
 }
 
 #[test]
 fn user_who_cannot_read_records_can_still_see_and_release_locks() {
-    let store = Redis::with_arguments(&["--user", "default", "on", "nopass", "~lock:a", "+@all"]);
-    for words in ["status a", "release a --force"] {
-        let (status, _, err) = parts(tenure(&store, words, None).output());
-        assert_eq!((status, &*err), (0, ""));
+    let store = Redis::with_arguments(&[
+        "--user",
+        "default",
+        "on",
+        "nopass",
+        "~lock:a",
+        "~*:forced",
+        "+@all",
+    ]);
+    let (status, out, _) = parts(tenure(&store, "status a", None).output());
+    assert_eq!((status, &*out), (77, ""));
+    let _holder = start_holder(&store, "a");
+    for (words, expected, text) in [
+        ("status a", 77, "State:   held"),
+        ("release a --force", 0, "released"),
+    ] {
+        let (status, out, err) = parts(tenure(&store, words, None).output());
+        assert!(
+            status == expected && out.contains(text) && err.contains("cannot read"),
+            "{out}{err}"
+        );
     }
     assert_eq!(run(&store, "a --once 1h"), (77, false));
 }

@@ -70,6 +70,7 @@ pub(crate) struct RunArgs {
 
     /// How long to wait, or `forever`
     #[arg(short, long, value_name = "DURATION", default_value = "0", value_parser = parse_wait)]
+    #[arg(alias = "timeout")]
     pub(crate) wait: WaitLimit,
 
     /// As --wait 0, which is the default
@@ -224,7 +225,11 @@ impl RunArgs {
         let Some(line) = &self.shell_line else {
             return self.command.clone();
         };
-        let shell = std::env::var_os("SHELL").filter(|shell| !shell.is_empty());
+        // The shell of a service account only refuses logins.
+        let shell = std::env::var_os("SHELL").filter(|shell| {
+            let name = std::path::Path::new(shell).file_name();
+            name.is_some_and(|name| !matches!(name.to_str(), Some("false" | "true" | "nologin")))
+        });
         vec![
             shell.unwrap_or_else(|| "/bin/sh".into()),
             "-c".into(),

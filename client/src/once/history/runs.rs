@@ -53,8 +53,6 @@ impl JobRun {
 pub struct Attempts {
     /// How many there are.
     pub count: u32,
-    /// When the last one ended, or else when it began, as Unix time in milliseconds.
-    pub last_ms: u64,
 }
 
 /// A run as it is stored.
@@ -212,11 +210,9 @@ impl Runs {
         let entries = self
             .entries()
             .filter(|it| it.run.period_start == time(period_start_ms));
-        let last = entries.max_by_key(|entry| entry.number);
-        last.map_or_else(Attempts::default, |last| Attempts {
-            count: last.number,
-            last_ms: unix_ms(last.run.ended_at.or(last.run.began_at)),
-        })
+        Attempts {
+            count: entries.map(|entry| entry.number).max().unwrap_or(0),
+        }
     }
 
     fn next_number(&self, entry: &Entry) -> u32 {

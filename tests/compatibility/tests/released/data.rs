@@ -63,6 +63,18 @@ const READ_FORMAT_3: &str = r#"
     exits 65 new run begun --once 1h --at-most-once -- true
     new run later --once 1h -- true
     old run later --once 1h -- false
+    # A daily job, in a zone in which it is about noon.
+    daily="--once-per 1d --wait 1m --time-zone $(printf Etc/GMT%+d $(($(date -u +%-H) - 12)))"
+    exits 3 new run daily $daily -- sh -c 'exit 3'
+    old run daily $daily -- touch retried
+    test -e retried
+    new run daily $daily -- false
+    new status daily --done-within 1h --json >status
+    grep -q '"exit_status":3' status
+    old release daily --force >&2
+    new run daily $daily -- rm retried
+    test ! -e retried
+    old run daily $daily -- false
 "#;
 
 /// What each of the [`RELEASES`] writes and how it is read, and the names of its locks.

@@ -4,8 +4,9 @@ use std::future::pending;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use tenure_client::once::{Claim, MAX_RESULT_SIZE, NoResult, Origin, Plan, Value};
+use tenure_client::once::{Claim, MAX_RESULT_SIZE, NoResult, Origin, Period, Plan, Value};
 use tenure_client::{Error, Locks};
+use tenure_support::assert_in_time;
 use tokio::sync::Notify;
 
 use super::scenarios;
@@ -23,6 +24,7 @@ scenarios! {
     at_most_once_runs_again_only_after_its_own_error: [Once];
     result_is_stored_although_the_reply_is_lost: [Once, Link, OneRequest];
     result_is_stored_after_the_server_has_refused_writes_for_a_while: [Once, Server, Redis];
+    periodic_job_is_listed_with_its_last_success_and_failure: [Once];
     session_locks_refuse_once: [Session];
 }
 
@@ -263,5 +265,48 @@ async fn session_locks_refuse_once(test: TestContext) -> Outcome {
     assert!(
         matches!(&refused, Err(error @ Error::Misconfigured(_)) if error.to_string().contains("leases"))
     );
+    Ok(())
+}
+
+async fn periodic_job_is_listed_with_its_last_success_and_failure(test: TestContext) -> Outcome {
+    let (a, b) = (test.client("a").await?, test.client("b").await?);
+    let (a, b, period) = (a.locks(), b.locks(), || Period::days(364));
+    // The longest name leaves no room for a suffix.
+    let (name, payment) = (format!("{:x<1024}", test.name("job")), test.name("payment"));
+    let request = |locks: &Locks| locks.lock(&name).lease(2 * LONG).wait(LONG);
+    offer(&a, &payment, 1_u32).await?;
+
+    let mut plan = Plan::new(request(&a), period().into())?;
+    let Claim::Granted(lock) = plan.claim().await? else {
+        return Err("the job is done".into());
+    };
+    plan.announce(&lock).await;
+    let running = b.history(&name).await?.running;
+    assert_in_time!(running.is_some(), "the start is not recorded");
+    // The run ends without a word, as if it was killed.
+    lock.release().await?;
+    assert_eq!(b.history(&name).await?.last_failure, running);
+
+    for (locks, result) in [(&a, Err(Error::NotHeld)), (&b, Ok(()))] {
+        let once = request(locks)
+            .once(period(), async |_| result.clone())
+            .await;
+        if once != Err(Error::NotHeld) {
+            assert_eq!(once?.origin, Origin::Ran);
+        }
+    }
+    let history = b.history(&name).await?;
+    for (run, label) in [(history.last_failure, "a"), (history.last_success, "b")] {
+        let run = run.ok_or("a run is missing")?;
+        assert_in_time!(run.duration().is_some(), "the end is not recorded");
+        assert_eq!(&*run.label, label);
+    }
+    assert_eq!(plan.attempts().await?.count, 3);
+    let jobs = b.jobs().await?.names;
+    assert_in_time!(
+        jobs.contains(&name.as_bytes().into()),
+        "the job is not listed"
+    );
+    assert!(!jobs.contains(&payment.as_bytes().into()));
     Ok(())
 }

@@ -1,0 +1,84 @@
+//! Tests of what `status`, `list --jobs` and `release` do with the runs of periodic jobs.
+
+use crate::harness::{Redis, on_every_store};
+use crate::once::{json, parts, run, set_record, tenure};
+use crate::statuses::start_holder;
+
+const JOB: &str = "run a --once-per 52w --lease 1h";
+
+on_every_store! {
+    fn status_and_list_show_failed_killed_and_successful_runs(store) {
+        let check = |limit| tenure(store, &format!("status a --done-within {limit}"), None).code();
+        assert_eq!(run(store, "payment --once 1h"), (0, true));
+        for (line, status) in [("exit 3", 3), ("kill -9 $$", 137)] {
+            assert_eq!(tenure(store, JOB, Some(line)).code(), Some(status));
+            let failure = &json(store, "status a")["last_failure"];
+            assert!(failure["exit_status"] == status && failure["duration_ms"].is_u64(), "{failure}");
+        }
+        assert_eq!(json(store, "list --jobs")["jobs"][0]["state"], "failed");
+        assert_eq!(check("26h"), Some(1));
+
+        assert_eq!(tenure(store, &format!("{JOB} --label killed"), Some("kill -9 $PPID")).code(), None);
+        assert_eq!(json(store, "list --jobs")["jobs"][0]["state"], "running");
+        json(store, "release a --force");
+        let text = || parts(tenure(store, "status a", None).output()).1;
+        assert!(text().contains("Failed:  on killed@"));
+
+        assert_eq!(tenure(store, &format!("{JOB} --label good"), Some("true")).code(), Some(0));
+        let text = text();
+        for part in ["was killed", "Done:    on good@", ", took ", "exit status 0"] {
+            assert!(text.contains(part), "{text}");
+        }
+        assert_eq!([check("26h"), check("1ms")], [Some(0), Some(1)]);
+        let table = parts(tenure(store, "list --jobs", None).output()).1;
+        assert!(table.lines().count() == 2 && table.contains("\na     done "), "{table}");
+        assert!(json(store, "list --jobs b")["jobs"][0].is_null());
+    }
+
+    fn lock_can_be_forced_free_without_forgetting_the_success(store) {
+        assert_eq!(run(store, "a --once-per 52w"), (0, true));
+        let _holder = start_holder(store, "a");
+        assert_eq!(json(store, "release a --force --keep-run")["freed"], true);
+        assert_eq!(run(store, "a --once-per 52w"), (0, false));
+    }
+}
+
+#[test]
+fn history_needs_only_the_rights_of_once_and_the_job_does_not_need_the_history() {
+    for (keys, warns) in [("~lock:*", false), ("~lock:a ~lock:{lock:a}:*", true)] {
+        let user = format!(
+            "--user default on nopass {keys} +ping +info +set +delex +eval +evalsha +get +pexpire +del"
+        );
+        let store = Redis::with_arguments(&Vec::from_iter(user.split(' ')));
+        let (status, out, err) = parts(tenure(&store, JOB, Some("echo ran")).output());
+        assert_eq!(
+            (status, &*out, err.contains("history")),
+            (0, "ran\n", warns),
+            "{err}"
+        );
+        assert_eq!(run(&store, "a --once-per 52w"), (0, false));
+    }
+}
+
+#[test]
+fn damaged_record_is_an_error_and_one_from_the_future_is_no_recent_success() {
+    let store = Redis::start();
+    set_record(&store, "damaged");
+    let (status, out, err) = parts(tenure(&store, "status a", None).output());
+    assert!(
+        status == 69 && out.is_empty() && err.contains("unknown format"),
+        "{err}"
+    );
+    set_record(&store, "tr1:d:9000000000000:9000000000001:0:other\n");
+    let (status, out, _) = parts(tenure(&store, "status a --done-within 1h", None).output());
+    assert!(status == 1 && out.contains("in the future"), "{out}");
+}
+
+#[test]
+fn flock_line_of_a_service_account_runs() {
+    let store = Redis::start();
+    for shell in ["/bin/false", "/usr/sbin/nologin"] {
+        let run = tenure(&store, "run a --timeout 60", Some("echo ran")).env("SHELL", shell);
+        assert_eq!(parts(run.output()).1, "ran\n");
+    }
+}
