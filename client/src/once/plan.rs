@@ -293,8 +293,14 @@ impl Plan {
         )
     }
 
+    #[cfg(feature = "calendar")]
     fn is_periodic(&self) -> bool {
-        self.terms.period_start_ms != 0
+        self.period().is_some()
+    }
+
+    #[cfg(not(feature = "calendar"))]
+    fn is_periodic(&self) -> bool {
+        false
     }
 
     /// Makes running work count as interrupted unless it ends, as if it had `at_most_once`.

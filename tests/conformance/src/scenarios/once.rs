@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 use super::scenarios;
 use crate::backend::{NetworkFault, ServerEvent};
 use crate::test_context::{LEASE, LONG, SOON};
-use crate::{Outcome, TestContext};
+use crate::{Need, Outcome, TestContext};
 
 scenarios! {
     once_rule_1_concurrent_callers_share_one_run: [Once];
@@ -296,7 +296,9 @@ async fn periodic_job_is_listed_with_its_last_success_and_failure(test: TestCont
         }
     }
     let history = b.history(&name).await?;
-    for (run, label) in [(history.last_failure, "a"), (history.last_success, "b")] {
+    // In memory, all clients are one.
+    let second = if test.can(Need::Outsider) { "b" } else { "a" };
+    for (run, label) in [(history.last_failure, "a"), (history.last_success, second)] {
         let run = run.ok_or("a run is missing")?;
         assert_in_time!(run.duration().is_some(), "the end is not recorded");
         assert_eq!(&*run.label, label);
