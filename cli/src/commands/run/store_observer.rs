@@ -79,7 +79,7 @@ impl Observer for StoreObserver {
             tenure::Event::PeriodMismatch { lock, mismatch, .. } => {
                 let name = escape_unprintable(lock.name());
                 return self
-                    .1
+                    .messages
                     .print_even_if_quiet(&format!("warning: `{name}`: {mismatch}"));
             }
             _ => return,
