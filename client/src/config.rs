@@ -348,7 +348,7 @@ impl Config {
     }
 
     /// Like [`credentials`](Config::credentials), for a function that may block. Each call runs on
-    /// a thread of its own.
+    /// a thread of its own, and gets at least a minute.
     ///
     /// ```
     /// # use tenure_client::{Config, Credentials};

@@ -23,7 +23,7 @@ pub use crate::transaction::TransactionRequest;
 pub use crate::url::tls_mode::TlsMode;
 use crate::url::topology::Topology;
 use crate::url::{DatabaseUrl, StoreLocation};
-use crate::{Credentials, ObservedLock, Wait};
+use crate::{ObservedLock, Wait};
 
 /// Returns the settings from which the timeouts of sessions follow.
 pub fn session_timing(config: &Config) -> SessionTiming {
@@ -33,12 +33,6 @@ pub fn session_timing(config: &Config) -> SessionTiming {
 /// Returns how the URL asks to protect the connection.
 pub fn tls_mode(url: &DatabaseUrl) -> TlsMode {
     TlsMode::of(&url.settings)
-}
-
-/// Returns the user, the password or token, and whether it is a token.
-pub fn credentials_parts(credentials: &Credentials) -> (Option<&str>, &str, bool) {
-    let user = credentials.user.as_deref();
-    (user, &credentials.secret, credentials.is_token)
 }
 
 /// Returns the setting `connect_timeout`.

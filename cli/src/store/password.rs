@@ -38,8 +38,11 @@ impl PasswordSource {
     /// Returns the source that the options name, or else the variables.
     pub(super) fn find(args: &StoreArgs, config: &Config) -> Result<Option<Self>, ExitError> {
         let has_login = !matches!(config.store_kind(), "sqlite" | "kubernetes");
+        // The variables are meant for another store than one that comes with its own password.
+        let has_own = args.store.is_some()
+            && internal::login_of_url(config).is_some_and(|(_, password)| !password.is_empty());
         let values = match [args.password_file.clone(), args.password_command.clone()] {
-            [None, None] if has_login => VARIABLES.map(env::var_os),
+            [None, None] if has_login && !has_own => VARIABLES.map(env::var_os),
             options => options,
         };
         Err(ExitError::usage(match values {

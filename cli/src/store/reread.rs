@@ -25,6 +25,9 @@ pub(super) fn follow_login(
         }
         let url = read_url(&file).map_err(|error| error.text)?;
         let now = Config::from_url(&url).map_err(|error| format!("{source}: {error}"))?;
+        if server(&now) != server(&first) {
+            return Err(format!("{source} names another server; restart to use it").into());
+        }
         let login = login(&now, &first)
             .ok_or_else(|| format!("{source} has no password for this store"))?;
         if now.describe() == first.describe() {
@@ -32,6 +35,14 @@ pub(super) fn follow_login(
         }
         Ok(login)
     })
+}
+
+/// Describes where a password for `config` is meant to go.
+fn server(config: &Config) -> (Option<String>, Option<&str>) {
+    match config.database() {
+        Some(url) => (Some(url.to_string()), url.setting("hostaddr")),
+        None => (config.describe_servers(), None),
+    }
 }
 
 /// Returns the login of `now`, for a client that has started with `first`.

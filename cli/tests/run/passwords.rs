@@ -117,7 +117,7 @@ fn leader_and_standby_live_through_rotations_in_the_store_file() {
         }
         url = scene.url(&format!("{user}:{password}"));
         if round == 2 {
-            url += "-elsewhere?prefix=other:";
+            url += "?prefix=other:";
         }
         scene.mount("store", &url);
         for (log, length) in earlier {
@@ -305,4 +305,18 @@ fn recipes_follow_a_rotation_with_imitations_of_vault_and_aws() {
         scene.mount("password", &token);
         scene.wait_until(|| scene.command("CLIENT LIST").contains(" user=app "));
     }
+}
+
+#[test]
+fn password_for_another_server_is_not_used() {
+    let scene = Scene::new();
+    let url = scene.url("app:s3cret0");
+    let run = scene.run(&["--store", &url]);
+    scene.check(run.env("TENURE_PASSWORD_COMMAND", "echo s3cret9"), 0, "");
+    scene.mount("store", &url);
+    let _leader = scene.lead("second", "2m");
+    scene.files.wait_for("terms");
+    scene.mount("store", &(scene.url("app:s3cret1") + "-elsewhere"));
+    scene.wait_until(|| scene.logs().contains("keeping the last login"));
+    assert!(!scene.command("INFO errorstats").contains("WRONGPASS"));
 }

@@ -32,6 +32,10 @@ const MAX_CALL_TIME: Duration = Duration::from_secs(60);
 /// The addresses of a cluster's nodes can change without end.
 const MAX_SERVERS: usize = 8_192;
 
+/// Why a login with another user is not used.
+pub(crate) const USER_IS_FIXED: &str =
+    "name the database in the URL; another user could get another one, with other locks";
+
 /// Why a connection must not log in now.
 #[derive(Clone, Debug)]
 pub(crate) enum NoLogin {
@@ -44,6 +48,8 @@ pub(crate) enum NoLogin {
 #[derive(Clone)]
 pub(crate) struct Logins {
     provider: Option<Provider>,
+    /// The user of the URL, if it selects the locks. Empty if the URL has none.
+    pub(crate) fixed_user: Option<Arc<str>>,
     state: Arc<Mutex<State>>,
 }
 
@@ -58,6 +64,7 @@ struct State {
     newest: Option<Login>,
     /// Why the last call has failed.
     error: Option<String>,
+    unreported_error: Option<String>,
     /// The number of calls that have ended.
     answers: u64,
     is_asked: bool,
@@ -84,7 +91,11 @@ impl Logins {
             newest: provider.is_none().then_some(Login(None)),
             ..State::default()
         }));
-        Logins { provider, state }
+        Logins {
+            provider,
+            fixed_user: None,
+            state,
+        }
     }
 
     /// Goes on from what the last client in `succession` has learned, and takes its place.
@@ -112,6 +123,17 @@ impl Logins {
     /// Returns why the last call of the provider has failed, if it has.
     pub(crate) fn last_error(&self) -> Option<String> {
         self.lock().error.clone()
+    }
+
+    /// Like `last_error`, but returns each error only once.
+    pub(crate) fn take_error(&self) -> Option<String> {
+        self.provider.as_ref()?;
+        self.lock().unreported_error.take()
+    }
+
+    pub(crate) fn changes_fixed_user(&self, user: Option<&str>) -> bool {
+        user.zip(self.fixed_user.as_deref())
+            .is_some_and(|(user, fixed)| user != fixed)
     }
 
     /// Has the provider called, unless a call is running. Returns a ticket for `poll_answer`.
@@ -172,23 +194,33 @@ impl Logins {
         state.server(server).handle_accepted(login, is_newest);
     }
 
-    /// Returns whether the refusal is temporary.
+    /// Returns whether the refusal is temporary. `may_lock` means that it may lock an account.
     pub(crate) fn handle_refused(
         &self,
         now: Tick,
         server: &str,
         login: &Login,
         text: &str,
+        may_lock: bool,
     ) -> bool {
         let mut state = self.lock();
-        state.server(server).handle_refused(now, login, text);
+        state
+            .server(server)
+            .handle_refused(now, login, text, may_lock);
         state.has_logged_in && state.server(server).is_recent(now)
     }
 
     /// Takes the result of a call.
     pub(crate) fn handle_answer(&self, answer: Result<Credentials, String>) {
         let mut state = self.lock();
+        let answer = match answer {
+            Ok(new) if state.has_logged_in && self.changes_fixed_user(new.user.as_deref()) => {
+                Err(USER_IS_FIXED.to_owned())
+            }
+            answer => answer,
+        };
         state.error = answer.as_ref().err().cloned();
+        state.unreported_error = answer.as_ref().err().cloned();
         if let Ok(credentials) = answer {
             state.newest = Some(Login(Some(credentials)));
         }
@@ -209,6 +241,10 @@ impl Logins {
         let (provider, logins) = (self.provider.clone()?, self.clone());
         Some(Box::pin(async move {
             let (runtime, mut limit, mut ends_at) = (&*runtime, connect_timeout, None);
+            if !provider.can_be_cancelled {
+                // The next call would only run beside this one.
+                limit = limit.max(MAX_CALL_TIME);
+            }
             loop {
                 let asked = poll_fn(|cx| logins.poll_asked(cx));
                 until(runtime, refresh_at(runtime.now(), ends_at), asked).await;

@@ -20,7 +20,10 @@ const PANICKED: &str = "the provider has panicked";
 pub(crate) type Answer = Result<Credentials, Box<dyn std::error::Error + Send + Sync>>;
 
 #[derive(Clone)]
-pub(crate) struct Provider(Arc<dyn Fn() -> BoxFuture<'static, Answer> + Send + Sync>);
+pub(crate) struct Provider {
+    provide: Arc<dyn Fn() -> BoxFuture<'static, Answer> + Send + Sync>,
+    pub(super) can_be_cancelled: bool,
+}
 
 opaque_debug! { Provider }
 
@@ -28,12 +31,15 @@ impl Provider {
     pub(crate) fn new<F: Future<Output = Answer> + Send + 'static>(
         provide: impl Fn() -> F + Send + Sync + 'static,
     ) -> Provider {
-        Provider(Arc::new(move || Box::pin(provide())))
+        Provider {
+            provide: Arc::new(move || Box::pin(provide())),
+            can_be_cancelled: true,
+        }
     }
 
     pub(crate) fn blocking(provide: impl Fn() -> Answer + Send + Sync + 'static) -> Provider {
         let provide = Arc::new(provide);
-        Provider::new(move || {
+        let provider = Provider::new(move || {
             let has_room = Arc::strong_count(&provide) <= MAX_THREADS;
             let provide = Arc::clone(&provide);
             async move {
@@ -45,12 +51,16 @@ impl Provider {
                 thread.spawn(move || drop(sender.send(provide())))?;
                 answer.await.map_err(|_| PANICKED)?
             }
-        })
+        });
+        Provider {
+            can_be_cancelled: false,
+            ..provider
+        }
     }
 
     /// Calls the function. A panic becomes an error.
     pub(crate) async fn call(&self) -> Result<Credentials, String> {
-        let mut call = pin!(async { (self.0)().await.map_err(|error| error.to_string()) });
+        let mut call = pin!(async { (self.provide)().await.map_err(|error| error.to_string()) });
         poll_fn(|cx| {
             catch_unwind(AssertUnwindSafe(|| call.as_mut().poll(cx)))
                 .unwrap_or_else(|_| Poll::Ready(Err(PANICKED.to_owned())))

@@ -9,10 +9,13 @@ use super::value::Login;
 /// For how long refusals are temporary. Kubernetes can take two minutes to update a mounted secret.
 const GRACE: Duration = Duration::from_secs(300);
 /// When a login is repeated, in seconds after its first refusal. That makes nine failures in the
-/// first hour. Most of them come early, while a lease can still be saved.
-const REPEATS: [u64; 9] = [1, 3, 8, 16, 60, 240, 900, 2_100, 3_660];
+/// first hour. Most of them come early, while a lease can still be saved. One comes just
+/// before the end of `GRACE`.
+const REPEATS: [u64; 9] = [1, 3, 8, 16, 60, 290, 900, 2_100, 3_660];
 /// The time between two later repeats.
 const LATE_PAUSE: Duration = Duration::from_secs(600);
+/// The longest pause after a refusal that can lock no account.
+const SHORT_PAUSE: Duration = Duration::from_secs(10);
 /// The bounds of the time for which a repeat keeps other connections from making one.
 const TURN: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(30)];
 /// A provider may alternate between a few logins, or return a new one each time.
@@ -32,13 +35,21 @@ pub(super) struct Refusals {
 struct Refused {
     login: Login,
     first_at: Tick,
+    /// The number of refusals that may count against the account.
     count: usize,
     repeat_at: Tick,
 }
 
 impl Refused {
     fn end_of_turn(&self, now: Tick) -> Tick {
-        now + (now.saturating_since(self.first_at) / 4).clamp(TURN[0], TURN[1])
+        now + self.cap((now.saturating_since(self.first_at) / 4).clamp(TURN[0], TURN[1]))
+    }
+
+    fn cap(&self, pause: Duration) -> Duration {
+        match self.count {
+            0 => pause.min(SHORT_PAUSE),
+            _ => pause,
+        }
     }
 }
 
@@ -67,7 +78,7 @@ impl Refusals {
             login: it.login.clone(),
             first_at: Tick::ZERO,
             count: it.count,
-            repeat_at: Tick::ZERO + it.repeat_at.saturating_since(it.first_at),
+            repeat_at: Tick::ZERO + it.cap(it.repeat_at.saturating_since(it.first_at)),
         });
         Refusals {
             accepted: self.accepted.clone(),
@@ -87,7 +98,7 @@ impl Refusals {
         (self.accepted, self.since) = (Some(login.clone()), None);
     }
 
-    pub(super) fn handle_refused(&mut self, now: Tick, login: &Login, text: &str) {
+    pub(super) fn handle_refused(&mut self, now: Tick, login: &Login, text: &str, may_lock: bool) {
         if self.accepted.take_if(|it| it == login).is_some() {
             // The server has changed, so it may now know a login that came too early.
             self.refused.iter_mut().for_each(|it| it.repeat_at = now);
@@ -105,13 +116,43 @@ impl Refusals {
                 repeat_at: now,
             },
         };
-        refused.repeat_at = match REPEATS.get(refused.count) {
-            Some(&seconds) => refused.first_at + Duration::from_secs(seconds),
-            None => now + LATE_PAUSE,
+        if may_lock {
+            if refused.count == 0 {
+                refused.first_at = now;
+            }
+            refused.repeat_at = match REPEATS.get(refused.count) {
+                Some(&seconds) => refused.first_at + Duration::from_secs(seconds),
+                None => now + LATE_PAUSE,
+            }
+            .max(refused.end_of_turn(now));
+            refused.count += 1;
+        } else {
+            let times = REPEATS.map(|seconds| refused.first_at + Duration::from_secs(seconds));
+            let next = times.into_iter().find(|&at| at > now);
+            refused.repeat_at = next.unwrap_or(Tick::MAX).min(now + SHORT_PAUSE);
         }
-        .max(refused.end_of_turn(now));
-        refused.count += 1;
         self.refused.insert(0, refused);
         self.refused.truncate(MAX_REMEMBERED);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn password_that_may_lock_an_account_is_sent_nine_times_in_an_hour() {
+        // A firewall can refuse the client for a long time before the server sees the password.
+        for start in [0, 7_206] {
+            let (mut refusals, mut sent) = (Refusals::default(), Vec::new());
+            for second in 0..start + 3_600_u64 {
+                let now = Tick::ZERO + Duration::from_secs(second);
+                if let Some(login) = refusals.choose(now, &Login(None)) {
+                    refusals.handle_refused(now, &login, "", second >= start);
+                    sent.extend(second.checked_sub(start));
+                }
+            }
+            assert_eq!(sent, [0, 1, 3, 8, 16, 60, 290, 900, 2_100]);
+        }
     }
 }

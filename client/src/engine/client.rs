@@ -288,6 +288,11 @@ impl<E: Engine> EngineClient<E> {
         let failed_login = self.logins.as_ref().and_then(LoginGate::take_failure);
         let login_fault = failed_login.as_ref().map(|(fault, _)| *fault);
         let has_failed_to_open = matches!(job.result, JobResult::Opened(Err(_)));
+        let failed_provider = || {
+            let text = self.logins.as_ref()?.logins.take_error()?;
+            Some((ConnectionFault::NoCredentials, text.into()))
+        };
+        let failed_login = failed_login.or_else(failed_provider);
         // A store can do without a further connection, and then returns no error for it.
         if let Some((fault, text)) = failed_login.filter(|_| !has_failed_to_open) {
             let text = Some(text);

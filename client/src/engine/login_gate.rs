@@ -5,6 +5,7 @@ use std::future::poll_fn;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::{Path, PathBuf};
 use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::task::{Context, Wake, Waker};
 use std::time::{Duration, Instant};
@@ -16,16 +17,17 @@ use tenure_core::time::Tick;
 use super::denials::Denials;
 use super::engine_trait::StoreError;
 use crate::config::Config;
-use crate::credentials::logins::{Logins, NoLogin};
+use crate::credentials::logins::{Logins, NoLogin, USER_IS_FIXED};
 use crate::credentials::value::Login;
 use crate::debug::opaque_debug;
 use crate::url::{DatabaseUrl, kinds};
 
 /// After this time without an answer of the provider, a connection uses the last credentials.
 const BRIEF_WAIT: Duration = Duration::from_millis(100);
-/// The name under which the policy records failures of TLS. They lock no account, so they are
-/// recorded apart, and delay no login.
-const TLS: &str = "tls";
+/// The time between two calls of the provider while no server answers.
+const OUTAGE_PAUSE: Duration = Duration::from_secs(30);
+/// The name under which the policy records the failures that must delay no login.
+const APART: &str = "apart";
 
 /// The logins of one client. Pass it to [`open_with_logins`](crate::internal::open_with_logins).
 #[derive(Clone)]
@@ -41,6 +43,8 @@ pub struct LoginGate {
 struct State {
     unreported: Option<(ConnectionFault, Box<str>)>,
     denials: Denials,
+    /// When the provider was asked, unless a server has judged a login since.
+    asked_at: Option<Tick>,
 }
 
 /// The permission to log in once.
@@ -49,6 +53,7 @@ pub struct LoginAttempt {
     login: Login,
     /// A hash of the files. The policy takes it for a server, so changed files are tried at once.
     files: String,
+    may_lock: AtomicBool,
 }
 
 opaque_debug! { LoginGate }
@@ -57,8 +62,14 @@ opaque_debug! { LoginAttempt }
 impl LoginGate {
     /// `url` is the database of `config`.
     pub fn new(config: &Config, url: &DatabaseUrl) -> LoginGate {
+        let mut logins = Logins::new(config.provider.clone());
+        if [kinds::POSTGRES, kinds::SQLSERVER].contains(&url.kind())
+            && url.setting("database").is_none()
+        {
+            logins.fixed_user = Some(url.setting("user").unwrap_or_default().into());
+        }
         LoginGate {
-            logins: Logins::new(config.provider.clone()).inherit(config.succession.as_ref()),
+            logins: logins.inherit(config.succession.as_ref()),
             has_provider: config.provider.is_some(),
             url: Arc::new(url.clone()),
             created_at: Instant::now(),
@@ -88,7 +99,7 @@ impl LoginGate {
         timeout: Duration,
         passwords: impl Hash,
     ) -> Result<LoginAttempt, StoreError> {
-        let (ticket, (sender, woken)) = (self.logins.ask(), mpsc::channel());
+        let (ticket, (sender, woken)) = (self.ask(), mpsc::channel());
         let waker = Waker::from(Arc::new(Signal(sender)));
         let cx = &mut Context::from_waker(&waker);
         if self.logins.poll_answer(ticket, cx).is_pending() {
@@ -106,7 +117,7 @@ impl LoginGate {
         &self,
         sleep: impl FnOnce(Duration) -> F,
     ) -> Result<LoginAttempt, StoreError> {
-        let ticket = self.logins.ask();
+        let ticket = self.ask();
         let answer = poll_fn(|cx| self.logins.poll_answer(ticket, cx));
         if self.logins.newest().is_some() {
             select(answer, pin!(sleep(BRIEF_WAIT))).await;
@@ -114,6 +125,19 @@ impl LoginGate {
             answer.await;
         }
         self.choose(())
+    }
+
+    /// Has the provider called, but rarely during an outage. Returns a ticket for its answer.
+    fn ask(&self) -> u64 {
+        // Kubernetes does not tell the gate what its server has answered.
+        let may_skip = self.url.kind() != kinds::KUBERNETES && self.logins.newest().is_some();
+        let (now, asked_at) = (self.now(), self.state().asked_at);
+        if may_skip && asked_at.is_some_and(|at| now < at + OUTAGE_PAUSE) {
+            // Any earlier answer will do.
+            return 0;
+        }
+        self.state().asked_at = Some(now);
+        self.logins.ask()
     }
 
     fn choose(&self, passwords: impl Hash) -> Result<LoginAttempt, StoreError> {
@@ -141,12 +165,10 @@ impl LoginGate {
             gate: self.clone(),
             login,
             files,
+            may_lock: AtomicBool::new(self.url.kind() != kinds::ETCD),
         };
-        let user_selects_database = [kinds::POSTGRES, kinds::SQLSERVER].contains(&self.url.kind())
-            && self.url.setting("database").is_none();
-        if user_selects_database && attempt.user() != self.url.setting("user") {
-            let text = "name the database in the URL; another user could get another one, with other locks";
-            return Err(StoreError::new(StoreFault::WrongSettings, text));
+        if self.logins.changes_fixed_user(attempt.user()) {
+            return Err(StoreError::new(StoreFault::WrongSettings, USER_IS_FIXED));
         }
         Ok(attempt)
     }
@@ -164,7 +186,8 @@ impl LoginGate {
             true => (ConnectionFault::LoginRefused, StoreFault::Io),
             false => (ConnectionFault::Store(fault), fault),
         };
-        self.state().unreported = Some((reported, text.into()));
+        let mut state = self.state();
+        (state.unreported, state.asked_at) = (Some((reported, text.into())), None);
         fault
     }
 
@@ -221,8 +244,27 @@ impl LoginAttempt {
     pub fn handle_success(&self) {
         let gate = &self.gate;
         gate.logins.handle_accepted(&self.files, &self.login);
-        gate.logins.handle_accepted(TLS, &Login(None));
-        gate.state().denials.handle_login(gate.now(), self.user());
+        gate.logins.handle_accepted(APART, &Login(None));
+        self.handle_right_password();
+    }
+
+    /// Records that the password is right. Returns whether the user may still get more rights.
+    pub fn handle_right_password(&self) -> bool {
+        let (now, mut state) = (self.gate.now(), self.gate.state());
+        state.asked_at = None;
+        state.denials.handle_login(now, self.user());
+        state.denials.is_user_new(now)
+    }
+
+    /// Notes that the coming refusal is not about the password, so the login is repeated soon.
+    pub fn rule_out_lockout(&self) {
+        self.may_lock.store(false, Ordering::Relaxed);
+    }
+
+    /// Reports a refusal by one host, without keeping the login from the others.
+    #[must_use]
+    pub fn handle_partial_refusal(&self, text: &str) -> StoreFault {
+        self.record(APART, &Login(None), StoreFault::Denied, text)
     }
 
     /// Records why the client has not got in. Returns the fault for the store's error.
@@ -233,11 +275,18 @@ impl LoginAttempt {
             StoreFault::Denied => (&*self.files, &self.login),
             // A certificate and its key are not replaced at the same instant.
             StoreFault::WrongSettings if gate.certificate_files().next().is_some() => {
-                (TLS, &Login(None))
+                (APART, &Login(None))
             }
             _ => return fault,
         };
-        let is_temporary = gate.logins.handle_refused(gate.now(), name, login, text);
+        self.record(name, login, fault, text)
+    }
+
+    fn record(&self, name: &str, login: &Login, fault: StoreFault, text: &str) -> StoreFault {
+        let (gate, may_lock) = (&self.gate, self.may_lock.load(Ordering::Relaxed));
+        let is_temporary = gate
+            .logins
+            .handle_refused(gate.now(), name, login, text, may_lock);
         gate.report(fault, text, is_temporary)
     }
 

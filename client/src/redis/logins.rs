@@ -239,7 +239,8 @@ impl Link {
                 Some(login.clone())
             }
             Some(Err(text)) => {
-                self.logins.handle_refused(now, &self.server, login, &text);
+                self.logins
+                    .handle_refused(now, &self.server, login, &text, false);
                 None
             }
         });

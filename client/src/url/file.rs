@@ -19,13 +19,19 @@ pub(super) fn parse(input: &Input<'_>) -> Result<Url, String> {
             "write only the path of the file, without `Data Source=`; {SYNTAX}"
         ));
     }
-    let settings = Settings::read(&pairs::of_query(query)?, parameters::SQLITE, true)?;
+    let pairs = pairs::of_query(query)?;
+    let settings = Settings::read(&pairs, parameters::SQLITE, true)?;
     let uri = match settings.get("uri") {
         _ if input.scheme == "file" => Some(path),
         // SQLAlchemy writes three slashes before a URI.
         Some("true") => path.trim_start_matches('/').strip_prefix("file:"),
         _ => path.strip_prefix("file:"),
     };
+    let is_of_framework =
+        input.scheme == "sqlite3" || pairs.iter().any(|it| it.name == "check_same_thread");
+    if is_of_framework && uri.is_none() && path.starts_with("///") && !path.starts_with("////") {
+        return Err("three slashes mean a relative path in SQLAlchemy and Doctrine; write sqlite:path for a relative path, or sqlite:/path for an absolute one".into());
+    }
     let path = uri.map_or_else(|| path_of_url(path), path_of_uri).ok_or_else(|| {
         format!("the URL of a file has no host; write sqlite:path, or three slashes before an absolute path; {SYNTAX}")
     })?;

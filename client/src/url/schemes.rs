@@ -119,7 +119,7 @@ const KUBERNETES: Store = Store {
 const SQLITE: Store = Store {
     kind: kinds::SQLITE,
     schemes: &["sqlite", "file"],
-    aliases: &[("sqlite3", "sqlite")],
+    aliases: &[("sqlite3", "sqlite3")],
     syntax: "sqlite:PATH",
     parse: file::parse,
 };

@@ -246,9 +246,9 @@ fn agree<T: PartialEq>(
     what: &str,
 ) -> Result<Option<T>, String> {
     match (first, second) {
-        (Some(first), Some(second)) if first != second => {
-            Err(format!("the URL names two {what}; remove one of them"))
-        }
+        (Some(first), Some(second)) if first != second => Err(format!(
+            "the URL names two {what}; keep the one that the other clients use"
+        )),
         (first, second) => Ok(first.or(second)),
     }
 }

@@ -173,6 +173,7 @@ fn every_form_of_file_url_is_parsed() {
         ("sqlite:////a/app.db", "/a/app.db"),
         ("sqlite:app.db?mode=rwc", "app.db"),
         ("sqlite://app.db", "app.db"),
+        ("sqlite3:////a.db?check_same_thread=false", "/a.db"),
         ("sqlite://../a/app.db", "../a/app.db"),
         ("sqlite3:app.db?pool=5&timeout=5000", "app.db"),
     ] {
@@ -456,6 +457,8 @@ fn url_errors_explain_the_problem_without_showing_the_password() {
         ("postgres://h?mode=sesion", "mode=lease (the default)"),
         ("postgres://h?numeric_ids=true", "needs mode=session"),
         ("postgres://h?schema=a&search_path=b", "both a schema"),
+        ("sqlite3:///app.db", "three slashes"),
+        ("sqlite:///app.db?check_same_thread=false", "three slashes"),
         ("postgres://a:1,b:2/db?host=c", "numbers of hosts and ports"),
         ("postgres://h/db?prefix=a: &mode=session", "space"),
         ("postgres://h/d\u{200b}b", "U+200B"),

@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::Stream;
 use prost::Message;
-use tenure_client::DatabaseUrl;
 use tenure_client::engine::StoreError;
 use tenure_client::internal::{LoginAttempt, LoginGate};
+use tenure_client::{DatabaseUrl, StoreFault};
 use tenure_swap::{SystemClock, first_connection};
 use tokio::sync::Mutex;
 use tonic::client::Grpc;
@@ -88,7 +88,12 @@ impl Connection {
         };
         match first_connection(clock, count, next).await {
             // The password is right, so a missing right must not delay the next login.
-            Err(error) if has_token.load(Ordering::Relaxed) => Err(error),
+            Err(mut error) if has_token.load(Ordering::Relaxed) => {
+                if error.fault == StoreFault::Denied && login.handle_right_password() {
+                    error.fault = StoreFault::Io;
+                }
+                Err(error)
+            }
             result => login.finish(result),
         }
     }

@@ -104,6 +104,9 @@ impl MySqlConnection {
             interrupt: None,
             announced_id: 0,
         };
+        if login.as_ref().is_err_and(MySqlError::is_not_admitted) {
+            attempt.rule_out_lockout();
+        }
         let (conn, encryption) = login.map_err(|error| MySqlError {
             fault: attempt.handle_failure(error.fault, &error.text),
             maybe_executed: false,

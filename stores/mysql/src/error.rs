@@ -31,6 +31,11 @@ impl MySqlError {
             .is_some_and(|error| error.message.contains(table))
     }
 
+    /// Returns whether the server keeps out this host or this user, whatever the password is.
+    pub(crate) fn is_not_admitted(&self) -> bool {
+        matches!(self.code(), Some(1044 | 1130))
+    }
+
     fn code(&self) -> Option<u16> {
         self.server.as_ref().map(|error| error.code)
     }
@@ -101,7 +106,7 @@ fn of_server(error: &ServerError) -> MySqlError {
         1290 | 1792 | 1836 => (StoreFault::Io, READ_ONLY),
         1044 | 1045 | 1698 => (
             StoreFault::Denied,
-            "check the user, the password and the database in the URL, and whether the user needs TLS or a client certificate",
+            "check the user, the password and the database, and whether the user needs TLS or a client certificate",
         ),
         1130 => (
             StoreFault::Denied,

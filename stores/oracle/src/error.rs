@@ -52,7 +52,7 @@ fn of_server(code: usize, text: &str) -> (StoreFault, &'static str) {
             Denied,
             "ask an administrator to run: grant execute on sys.dbms_lock to USER",
         ),
-        1005 | 1017 => (Denied, "check the user and the password in the URL"),
+        1005 | 1017 => (Denied, "check the user and the password"),
         1045 => (Denied, "grant this user create session"),
         28000 => (Denied, "unlock the account of this user"),
         28001 => (Denied, "set a new password: the old one has expired"),

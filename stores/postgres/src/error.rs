@@ -30,6 +30,10 @@ pub(crate) enum Cause {
     ResultsDenied,
     /// A row or a table stayed locked.
     Locked,
+    /// `pg_hba.conf` or a missing privilege keeps the user out, whatever the password is.
+    NotAdmitted,
+    /// One host has refused the login, but another one may soon be the primary.
+    PartialRefusal,
     Other,
 }
 
@@ -292,6 +296,10 @@ fn of_server(error: &DbError) -> PostgresError {
     let cause = match fault {
         _ if is_incomplete => Cause::IncompleteTables,
         StoreFault::Denied if message.contains("tenure_results") => Cause::ResultsDenied,
+        // The code of `pg_hba.conf` also stands for a wrong password in LDAP, which has lockouts.
+        StoreFault::Denied if meaning == "42501" || message.contains("pg_hba.conf") => {
+            Cause::NotAdmitted
+        }
         _ => Cause::Other,
     };
     let ended = matches!(

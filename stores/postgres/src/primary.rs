@@ -15,7 +15,7 @@ use tokio_postgres::{Client, SimpleQueryMessage};
 
 use crate::address::Address;
 use crate::connection::time_limited;
-use crate::error::{self, PostgresError};
+use crate::error::{self, Cause, PostgresError};
 use crate::login::{Listener, Login};
 use crate::password_file;
 use crate::runtime::ConnectionRuntime;
@@ -56,7 +56,15 @@ pub(crate) fn connect(
     let mut result = ask_all_hosts(runtime, address, &attempt, listener, timeout);
     match &mut result {
         Ok(_) => attempt.handle_success(),
-        Err(error) => error.fault = attempt.handle_failure(error.fault, &error.text),
+        Err(error) if error.cause == Cause::PartialRefusal => {
+            error.fault = attempt.handle_partial_refusal(&error.text);
+        }
+        Err(error) => {
+            if error.cause == Cause::NotAdmitted {
+                attempt.rule_out_lockout();
+            }
+            error.fault = attempt.handle_failure(error.fault, &error.text);
+        }
     }
     result
 }
@@ -153,7 +161,12 @@ fn choose(
     let chosen = match &answers[best] {
         Ok(chosen) => chosen,
         Err(error) if answers.len() == 1 || !error.fault.is_temporary() => {
-            return Err(error.clone());
+            let mut error = error.clone();
+            let mut errors = answers.iter().filter_map(|answer| answer.as_ref().err());
+            if error.fault == StoreFault::Denied && errors.any(|it| it.fault.is_temporary()) {
+                error.cause = Cause::PartialRefusal;
+            }
+            return Err(error);
         }
         Err(error) => {
             let errors = answers.iter().filter_map(|answer| answer.as_ref().err());

@@ -42,6 +42,12 @@ const CURRENT: &str = "select name, '\"' || replace(name, '\"', '\"\"') || '\"',
     (select nspname from pg_class c join pg_namespace n on n.oid = relnamespace where c.oid = to_regclass('tenure_locks')),
     current_schema(), '')::text as name) s";
 
+/// Returns the schema of the tables, in quotes.
+pub(crate) fn current(table: &PostgresTable<'_>) -> Result<Option<String>, PostgresError> {
+    let rows = table.connection.query(table.timeout, CURRENT, Vec::new())?;
+    Ok(rows.first().map(|row| row.get(1)))
+}
+
 /// Makes the session use this search path.
 pub(crate) fn select(table: &PostgresTable<'_>, path: &str) -> Result<(), PostgresError> {
     let (sql, path): (_, Param) = (

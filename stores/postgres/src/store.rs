@@ -46,6 +46,8 @@ pub(crate) struct Postgres {
     is_pooled: bool,
     /// Whether this client has ever seen all tables.
     had_tables: bool,
+    /// Where the first user has found the tables. A later user can have another search path.
+    first_schema: Option<String>,
     /// Since when the tables have been missing or incomplete.
     incomplete_since: Option<Instant>,
     listener: Listener,
@@ -70,6 +72,7 @@ impl Postgres {
             connection: Err(error::closed()),
             is_pooled: false,
             had_tables: false,
+            first_schema: None,
             incomplete_since: None,
             listener: Listener {
                 awaited: Arc::default(),
@@ -111,10 +114,10 @@ impl Postgres {
             return Err(error::read_only());
         }
         self.is_pooled = connection.is_pooled(greeting.process);
-        let path = self.address.search_path();
-        if let Some(path) = path.filter(|_| self.is_pooled) {
+        let (first, path) = (self.first_schema.as_deref(), self.address.search_path());
+        if let Some(path) = first.or(path).filter(|_| self.is_pooled) {
             schema::check_behind_pooler(&table, path)?;
-        } else if let Some(path) = self.address.url.setting("search_path") {
+        } else if let Some(path) = first.or(self.address.url.setting("search_path")) {
             schema::select(&table, path)?;
             greeting = table.greet()?;
         }
@@ -139,6 +142,9 @@ impl Postgres {
                 false => error,
             })?;
             greeting.has_results_table = true;
+        }
+        if first.is_none() && !self.lacks_table && self.address.logins.has_provider() {
+            self.first_schema = schema::current(&table)?;
         }
         // Only a new client adds the table at once. If it vanishes later, a restore may be running.
         let has_results_table = greeting.has_results_table

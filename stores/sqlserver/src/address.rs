@@ -89,7 +89,13 @@ impl Address {
                 Err(error) if error::lacks_tls(&error) && mode == TlsMode::Prefer => {
                     target.is_encrypted = false;
                 }
-                Err(error) => return Err(error::of_login(&error, has_logged_in)),
+                Err(error) => {
+                    if matches!(&error, DriverError::Server(it) if error::FIREWALL.contains(&it.code()))
+                    {
+                        attempt.rule_out_lockout();
+                    }
+                    return Err(error::of_login(&error, has_logged_in));
+                }
             }
         }
         let text = format!(

@@ -12,6 +12,8 @@ use crate::applock::Status;
 const REACHABLE: &str = "check that the server is running and can be reached";
 const NO_DATABASE: &str =
     "check the name of the database in the URL, that it is online, and that this user may use it";
+/// The codes with which Azure refuses a machine.
+pub(crate) const FIREWALL: [u32; 3] = [40615, 40914, 47073];
 /// From this severity on, the server ends the session.
 const FATAL_SEVERITY: u8 = 20;
 
@@ -93,11 +95,11 @@ fn of_server(error: &TokenError) -> StoreError {
     let (fault, advice) = match error.code() {
         18456 => (
             Denied,
-            "check the user, the password and the database in the URL, and that the server allows SQL Server logins",
+            "check the user, the password and the database, and that the server allows SQL Server logins",
         ),
         18470 | 18486 => (Denied, "enable or unlock the login of this user"),
         18487 | 18488 => (Denied, "set a new password for this user"),
-        40615 | 40914 | 47073 => (
+        code if FIREWALL.contains(&code) => (
             Denied,
             "let this machine through the firewall of the server",
         ),

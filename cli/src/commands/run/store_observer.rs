@@ -56,6 +56,8 @@ impl StoreObserver {
                     self.messages.print("logged in again");
                 }
             }
+            // No event ends a refusal on a connection that stays open.
+            tenure::Event::Disconnected(_) => self.is_login_refused.store(false, Ordering::Relaxed),
             _ => {}
         }
     }

@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use tenure_blocking::{BlockingLocks, Config, Credentials, Error, open_with};
-use tenure_client::ConnectionFault::LoginRefused;
+use tenure_client::ConnectionFault::{LoginRefused, NoCredentials};
 use tenure_support::clients::{ENDLESS, Waiter, hold};
-use tenure_support::servers::postgres::{new_folder, write_private};
+use tenure_support::servers::postgres::{self, new_folder, write_private};
 use tenure_support::servers::sqlserver::SqlServer;
 use tenure_support::{Authority, Cut, Observed, Proxy, Recorder, assert_in_time, wait_until};
 
@@ -326,4 +326,73 @@ fn sql_server_takes_an_access_token_only_over_tls() {
     assert!(matches!(error, Error::Denied(_)), "{error:?}");
     let error = connect_with_token(&format!("{url}?tls=off"), "right").unwrap_err();
     assert!(matches!(error, Error::Misconfigured(_)), "{error:?}");
+}
+
+#[test]
+fn later_user_that_could_select_another_database_is_reported_and_not_used() {
+    let (mut store, folder) = (stores::postgres(&[]), new_folder());
+    let file = folder.path().join("login");
+    // Each server has a database with this name.
+    (store.change)(Change::Create("template1", "secret"));
+    store.url = "postgres://@?user=template1&mode=session";
+    fs::write(&file, "template1 secret").unwrap();
+    let client = Client::with_file(&store, &file).unwrap();
+    fs::write(&file, "other secret").unwrap();
+    client.proxy.cut(Cut::Reset);
+    wait_until("the new user is reported", || {
+        client.wait_for_connection();
+        client
+            .events
+            .count(|it| matches!(it, Observed::ConnectFailed(NoCredentials, _)))
+            > 0
+    });
+    client.proxy.cut(Cut::Reset);
+    client.wait_for_connection();
+}
+
+#[test]
+fn new_user_keeps_the_schema_and_may_get_its_rights_late() {
+    let (address, folder) = (tenure_support::free_address(), new_folder());
+    let port = format!("port={}", address.port());
+    let (file, rules) = (folder.path().join("login"), folder.path().join("rules"));
+    fs::write(&rules, "local all all trust\nhost all all all trust").unwrap();
+    let rules = format!("hba_file={}", rules.display());
+    let server = postgres::Server::start(&["listen_addresses=127.0.0.1", &port, &rules]);
+    let admin = server.session("tenure", "postgres");
+    admin.run("create user b; create schema authorization b; set role b");
+    admin.run(tenure_postgres::CREATE_TABLES);
+    admin.run("reset role");
+    admin.run(tenure_postgres::CREATE_TABLES);
+    let store = Store {
+        url: "postgres://@/postgres",
+        address,
+        change: Box::new(|_| ()),
+    };
+    fs::write(&file, "tenure secret").unwrap();
+    let [holder, standby] = [(); 2].map(|()| Client::with_file(&store, &file).unwrap());
+    let lock = hold(&holder.locks, "job");
+    let waiter = Waiter::start(standby.locks.lock("job"));
+    fs::write(&file, "b secret").unwrap();
+    standby.proxy.cut(Cut::Reset);
+    thread::sleep(2 * LATE);
+    admin.run("grant all on all tables in schema public to b");
+    standby.wait_for_connection();
+    assert!(waiter.is_waiting(), "{:?}", waiter.lock());
+    lock.release().unwrap();
+    drop(waiter.lock());
+}
+
+#[test]
+fn refusal_by_one_host_delays_no_login_while_another_is_down() {
+    let mut store = stores::postgres(&[]);
+    (store.change)(Change::Create("app", "old"));
+    store.url = format!("postgres://@,{}/postgres", tenure_support::free_address()).leak();
+    let client = Client::new(&store, "?user=app&password=old", |it| it).unwrap();
+    let _lock = hold(&client.locks, "job");
+    (store.change)(Change::Password("app", "new"));
+    client.proxy.cut(Cut::Reset);
+    wait_until("the hosts are asked again and again", || {
+        client.proxy.counts().connections >= 8
+    });
+    assert!(client.refusals() > 0);
 }

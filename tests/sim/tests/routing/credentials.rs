@@ -195,7 +195,7 @@ fn holder_and_waiter_live_through_rotations_whichever_side_is_late() {
 }
 
 #[test]
-fn refusal_is_temporary_for_a_while_and_an_hour_has_fewer_than_ten_failures() {
+fn refusal_is_temporary_for_a_while_and_the_login_is_repeated_every_ten_seconds() {
     for config in CONFIGS {
         everywhere(|it| async move {
             let (locks, _lock) = it.hold(config(&it)).await;
@@ -211,20 +211,11 @@ fn refusal_is_temporary_for_a_while_and_an_hour_has_fewer_than_ten_failures() {
                 matches!(waiter.take(), Some(Err(Error::Denied(_)))),
                 "{it:?}"
             );
-            while it.world.now() < secs(3_600) {
-                let result = locks.try_acquire("other").await;
-                assert!(matches!(result, Err(Error::Denied(_))), "{it:?} {result:?}");
-                // A router asks for a new map all the time, which is slow to simulate.
-                if it.url != SERVER {
-                    it.client.pause();
-                }
-                it.world.sleep(secs(240)).await;
-                it.client.resume();
-                it.world.sleep(secs(10)).await;
-            }
-            assert_eq!(it.failures(), 9, "{it:?}");
+            let result = locks.try_acquire("other").await;
+            assert!(matches!(result, Err(Error::Denied(_))), "{it:?} {result:?}");
+            assert!(it.failures() < 45, "{it:?}");
             it.require("first");
-            it.world.sleep(secs(120)).await;
+            it.world.sleep(secs(12)).await;
             assert!(locks.acquire("other").await.is_ok(), "{it:?}");
         });
     }
@@ -272,7 +263,7 @@ fn node_that_refuses_does_not_keep_the_login_from_other_nodes() {
             Waiter::start(&it.world, locks.lock(format!("n{round}")));
             it.world.sleep(secs(20)).await;
         }
-        assert!(lock.is_held() && it.failures() < 10, "{it:?}");
+        assert!(lock.is_held() && it.failures() < 50, "{it:?}");
     });
 }
 
