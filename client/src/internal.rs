@@ -15,7 +15,11 @@ pub use crate::engine::login_gate::{LoginAttempt, LoginGate};
 pub use crate::engine::session_timing::SessionTiming;
 pub use crate::engine::virtual_time::open_in_virtual_time;
 #[cfg(feature = "calendar")]
+pub use crate::once::scheduler::{Admission, Scheduler, admit};
+#[cfg(feature = "calendar")]
 pub use crate::once::span::Span;
+#[cfg(feature = "calendar")]
+pub use crate::once::timetable::{Clocks, NotDue, Step, Timetable};
 use crate::runtime::traits::Endpoint;
 #[cfg(feature = "tls")]
 pub use crate::tls::read_tls_file;

@@ -29,9 +29,15 @@ mod period;
 mod plan;
 mod record;
 #[cfg(feature = "calendar")]
+mod schedule;
+#[cfg(feature = "calendar")]
+pub(crate) mod scheduler;
+#[cfg(feature = "calendar")]
 pub(crate) mod span;
 mod spawned;
 mod stored;
+#[cfg(feature = "calendar")]
+pub(crate) mod timetable;
 #[cfg(feature = "system")]
 mod transaction;
 mod value;
@@ -58,6 +64,8 @@ pub use plan::{Claim, Plan};
 #[doc(hidden)]
 pub use record::Record;
 pub use record::{LastRun, MAX_RESULT_SIZE};
+#[cfg(feature = "calendar")]
+pub use schedule::{Schedule, ScheduledRun};
 pub use spawned::Spawning;
 #[doc(hidden)]
 pub use stored::NO_TABLE;

@@ -56,6 +56,8 @@ mod once;
 mod parker;
 #[cfg(unix)]
 mod reader;
+#[cfg(feature = "calendar")]
+mod schedule;
 mod socket;
 #[cfg(unix)]
 mod wake_flag;

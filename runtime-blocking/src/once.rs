@@ -1,9 +1,12 @@
 //! Work that runs once: `BlockingRequest::once`.
 
-use tenure_client::Error;
+use std::sync::Arc;
+
 use tenure_client::internal::as_work_of;
 use tenure_client::once::{Claim, History, Jobs, Keep, LastRun, Once, Plan, Value};
+use tenure_client::{Error, Lock};
 
+use crate::client::SharedClient;
 use crate::lock::BlockingHeld;
 use crate::locks::{BlockingLocks, BlockingRequest};
 
@@ -91,10 +94,20 @@ impl BlockingRequest {
             Claim::Done(record) => return Ok(record.replay()?),
             Claim::Granted(lock) => lock,
         };
-        client.wait_for_steps(plan.announce(&lock));
-        let result = as_work_of(&lock, || {
-            work(BlockingHeld::new(lock.held(), client.clone()))
-        });
-        client.wait_for_steps(plan.conclude(lock, result))
+        run_claimed(&client, &plan, lock, work)
     }
+}
+
+/// Runs the work under the lock that its plan has claimed, and records how it has ended.
+pub(crate) fn run_claimed<T: Value, E>(
+    client: &Arc<SharedClient>,
+    plan: &Plan,
+    lock: Lock,
+    work: impl FnOnce(BlockingHeld) -> Result<T, E>,
+) -> Result<Once<T>, E> {
+    client.wait_for_steps(plan.announce(&lock));
+    let result = as_work_of(&lock, || {
+        work(BlockingHeld::new(lock.held(), client.clone()))
+    });
+    client.wait_for_steps(plan.conclude(lock, result))
 }

@@ -369,6 +369,8 @@ fn histories(steps: &mut Steps, _: Option<&[ServerVersion]>) {
             let line = format!("{} {arguments}", program("torture"));
             steps.run(&format!("new histories of the {level}"), &[], &line);
         }
+        let line = "cargo test --release -p tenure-sim --test schedule -- --ignored --nocapture";
+        steps.run("a year of scheduled jobs", &[], line);
     }
 }
 

@@ -175,9 +175,7 @@ impl Request {
     pub async fn next_term<S: Future>(&self, mut stop: Pin<&mut S>) -> Result<Option<Lock>, Error> {
         let mut request = self.clone().fenced().wait(Wait::Forever);
         request.options.on_drain = OnDrain::StepDown;
-        request.options.metric_name.get_or_insert_with(|| {
-            intern(&String::from_utf8_lossy(&self.name), MAX_METRIC_NAMES).unwrap_or("leader")
-        });
+        let request = request.named_in_metrics("leader");
         loop {
             let mut acquiring = request.clone().acquire();
             let acquired = poll_fn(|cx| match stop.as_mut().poll(cx) {
@@ -194,7 +192,15 @@ impl Request {
         }
     }
 
-    fn is_draining(&self) -> bool {
+    /// Makes the lock's name the default metric name, or `fallback` if there are too many names.
+    pub(crate) fn named_in_metrics(mut self, fallback: &'static str) -> Request {
+        self.options.metric_name.get_or_insert_with(|| {
+            intern(&String::from_utf8_lossy(&self.name), MAX_METRIC_NAMES).unwrap_or(fallback)
+        });
+        self
+    }
+
+    pub(crate) fn is_draining(&self) -> bool {
         self.handle.store().is_ok_and(|store| store.is_draining())
     }
 }

@@ -102,20 +102,9 @@ impl Plan {
     /// # Errors
     /// The errors of [`Request::acquire`].
     pub async fn claim(&mut self) -> Result<Claim, Error> {
-        let found = match self.find_or_acquire().await {
-            // The holder may be a waiter that only reads the record.
-            Err(error @ (Error::TimedOut { .. } | Error::QueueFull)) => {
-                Claim::Done(self.find_quickly().await?.ok_or(error)?)
-            }
-            found => found?,
-        };
-        let lock = match found {
+        let lock = match self.wait_for_turn().await? {
             Claim::Granted(lock) => lock,
-            Claim::Done(record) => {
-                self.found = Some(record.run.clone());
-                self.report(Some(Origin::Stored));
-                return Ok(Claim::Done(record));
-            }
+            done => return Ok(done),
         };
         let record = self.begin(&lock).await.transpose();
         let Some(record) = record else {
@@ -142,6 +131,22 @@ impl Plan {
             Poll::Pending => finding.as_mut().poll(cx).map_ok(Claim::Done),
         })
         .await
+    }
+
+    /// The first half of [`claim`](Plan::claim): waits for the record of a success, or for the lock.
+    pub(super) async fn wait_for_turn(&mut self) -> Result<Claim, Error> {
+        let found = match self.find_or_acquire().await {
+            // The holder may be a waiter that only reads the record.
+            Err(error @ (Error::TimedOut { .. } | Error::QueueFull)) => {
+                Claim::Done(self.find_quickly().await?.ok_or(error)?)
+            }
+            found => found?,
+        };
+        if let Claim::Done(record) = &found {
+            self.found = Some(record.run.clone());
+            self.report(Some(Origin::Stored));
+        }
+        Ok(found)
     }
 
     /// Returns the record of a success that counts for this call. Returns `None` if there is none, or if the store is slow or away.
@@ -207,6 +212,14 @@ impl Plan {
     /// # Errors
     /// If the store fails or the lock is lost. The work must not run then.
     pub async fn begin(&mut self, held: &Held) -> Result<Option<Record>, Error> {
+        match self.find_under(held).await? {
+            None => self.start(held).await.map(|()| None),
+            record => Ok(record),
+        }
+    }
+
+    /// The first half of [`begin`](Plan::begin), which only reads.
+    pub(super) async fn find_under(&mut self, held: &Held) -> Result<Option<Record>, Error> {
         // A lock that waits for replicas has its own connection.
         self.request.handle = Arc::clone(&held.handle);
         let token = held
@@ -222,12 +235,19 @@ impl Plan {
             self.report(Some(Origin::Stored));
             return Ok(record);
         }
+        self.replaced = record
+            .filter(|_| self.request.options.is_at_most_once)
+            .map(|record| record.bytes);
+        Ok(None)
+    }
+
+    /// The second half of [`begin`](Plan::begin), after which the work has to run.
+    pub(super) async fn start(&self, held: &Held) -> Result<(), Error> {
         if held.handle.client.unstored_results.load(Ordering::SeqCst) >= MAX_UNSTORED_RESULTS {
             let text = "too many results wait to be stored; check the store with tenure doctor";
             return Err(Error::from_failure(Failure::NoReply, Some(text.into())));
         }
         if self.request.options.is_at_most_once {
-            self.replaced = record.map(|record| record.bytes);
             let start = self.terms.start(self.label(), self.unix_ms());
             let limit = match self.request.options.wait {
                 Wait::For(limit) => limit.max(WAIT_FOR_WRITE),
@@ -244,9 +264,9 @@ impl Plan {
                 return Err(error);
             }
             undoing.tie_to_caller();
-            return Ok(None);
+            return Ok(());
         }
-        held.check().map(|()| None)
+        held.check()
     }
 
     /// Returns the runs that have begun in the period of this call, on any host.

@@ -250,6 +250,8 @@ impl<M: Machine, R: Runtime> ClientState<M, R> {
 
     pub(super) fn drain(&mut self, now: Tick) {
         self.is_draining = true;
+        // The loop of a scheduled job may be asleep.
+        self.wake_watchers();
         let ending = self
             .locks
             .iter()

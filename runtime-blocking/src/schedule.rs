@@ -1,0 +1,36 @@
+//! Scheduled jobs: `BlockingRequest::schedule`.
+
+use tenure_client::Error;
+use tenure_client::internal::Scheduler;
+use tenure_client::once::{Schedule, ScheduledRun};
+
+use crate::lock::BlockingHeld;
+use crate::locks::BlockingRequest;
+use crate::once::run_claimed;
+use crate::parker;
+
+impl BlockingRequest {
+    /// Runs `work` on this thread on a schedule, until another thread
+    /// [drains](crate::BlockingLocks::drain) the client. Call this in every replica: each period has
+    /// one success. [`tenure_client::Request::schedule`] has the rules. Needs the feature `calendar`.
+    ///
+    /// A thread cannot be cancelled, so `work` has to check its lock, as in
+    /// [`run`](BlockingRequest::run). Otherwise it can overlap with a retry after a loss.
+    ///
+    /// # Errors
+    /// Same as [`tenure_client::Request::schedule`].
+    pub fn schedule<E>(
+        self,
+        schedule: impl Into<Schedule>,
+        mut work: impl FnMut(BlockingHeld, ScheduledRun) -> Result<(), E>,
+    ) -> Result<(), Error> {
+        let (request, client) = self.into_parts();
+        client.check_may_wait()?;
+        let mut scheduler = Scheduler::new(request, schedule.into())?;
+        while let Some((plan, lock, run)) = parker::wait(scheduler.next_run())? {
+            let result = run_claimed(&client, &plan, lock, |held| work(held, run));
+            scheduler.end_run(result.is_ok())?;
+        }
+        Ok(())
+    }
+}
