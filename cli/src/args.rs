@@ -12,7 +12,7 @@ use crate::commands::list::ListArgs;
 use crate::commands::man::ManArgs;
 use crate::commands::release::ReleaseArgs;
 use crate::commands::run::args::{
-    RunArgs, error_for_once_options, error_for_unsupported_lead_option,
+    RunArgs, ScheduleArgs, error_for_once_options, error_for_unsupported_lead_option, for_schedule,
 };
 use crate::commands::schema::SchemaArgs;
 use crate::commands::status::StatusArgs;
@@ -23,6 +23,7 @@ use crate::commands::watch::WatchArgs;
 #[derive(Debug, Parser)]
 #[command(name = "tenure", version, max_term_width = 80)]
 #[command(before_help = "Example: tenure run nightly-report --wait 30s -- ./report.sh")]
+#[command(help_template = "{before-help}{about}\n{usage-heading} {usage}\n\n{all-args}")]
 pub(crate) struct Args {
     #[command(subcommand)]
     pub(crate) subcommand: Subcommand,
@@ -48,6 +49,20 @@ pub(crate) enum Subcommand {
     #[command(mut_arg("time_zone", |arg| arg.hide(true)), mut_arg("at_most_once", |arg| arg.hide(true)))]
     #[command(mut_arg("min_hold", |arg| arg.hide_short_help(false)))]
     Lead(Box<RunArgs>),
+    /// Run a command once in each period, on one of several hosts
+    #[command(
+        before_help = "Example: tenure schedule report --once-per '30 2 * * *' -- ./report.sh"
+    )]
+    #[command(
+        override_usage = "tenure schedule NAME --once-per PERIOD [OPTIONS] [--] COMMAND [ARGS]..."
+    )]
+    #[command(
+        after_help = "Runs until TERM or INT. Exit status: that of the command or the signal; 77 \
+            access denied, 64 usage error. All options: tenure help schedule",
+        after_long_help = None::<&str>
+    )]
+    #[command(mut_args(for_schedule))]
+    Schedule(Box<ScheduleArgs>),
     Status(StatusArgs),
     List(ListArgs),
     Release(ReleaseArgs),
@@ -117,11 +132,11 @@ impl Args {
     }
 }
 
-/// Returns whether `run` or `lead` has no lock name before the first `--`. Without this check, `tenure run -- make test` would run the
+/// Returns whether a subcommand has no lock name before the first `--`. Without this check, `tenure run -- make test` would run the
 /// command `test` under the lock `make`.
 fn is_lock_name_missing(arguments: &[OsString]) -> bool {
     let first_dashes = arguments.iter().position(|argument| argument == "--");
-    let (Some(dashes_at), true) = (first_dashes, is_run_or_lead(arguments)) else {
+    let (Some(dashes_at), true) = (first_dashes, takes_a_command(arguments)) else {
         return false;
     };
     let Err(error) = Args::parse_arguments(&arguments[..dashes_at]) else {
@@ -132,19 +147,19 @@ fn is_lock_name_missing(arguments: &[OsString]) -> bool {
         && matches!(missing_arguments, Some(ContextValue::Strings(args)) if args.iter().any(|arg| arg == "<NAME>"))
 }
 
-fn is_run_or_lead(arguments: &[OsString]) -> bool {
+fn takes_a_command(arguments: &[OsString]) -> bool {
     arguments
         .get(1)
-        .is_some_and(|subcommand| subcommand == "run" || subcommand == "lead")
+        .is_some_and(|subcommand| matches!(subcommand.to_str(), Some("run" | "lead" | "schedule")))
 }
 
-/// Returns an error saying that `tenure run` or `tenure lead` needs a lock name.
+/// Returns an error saying that the subcommand needs a lock name.
 fn missing_name_error(subcommand: &OsStr) -> clap::Error {
     let subcommand = subcommand.to_string_lossy();
     let mut tenure = Args::definition();
     let definition = tenure
         .find_subcommand_mut(&*subcommand)
-        .expect("`run` or `lead`");
+        .expect("a known subcommand");
     let text = format!("the name of the lock comes first: tenure {subcommand} NAME -- COMMAND");
     definition.error(ErrorKind::MissingRequiredArgument, text)
 }
@@ -193,6 +208,10 @@ mod tests {
         ];
         let mut checked_commands = 0;
         for line in pages.iter().flat_map(|page| page.lines()) {
+            // The recipe tests run the lines with a cron expression, which is several words here.
+            if line.contains("*'") || line.contains("*\"") {
+                continue;
+            }
             let line = line.replace([',', '[', ']', '"', '`', '(', ')'], " ");
             let words: Vec<&str> = line.split_whitespace().collect();
             let Some(program_at) = words

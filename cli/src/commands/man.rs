@@ -98,7 +98,7 @@ const ENVIRONMENT: [Definition; 9] = [
     ),
     (
         "SHELL",
-        "The shell for the option -c of run and lead. Default: /bin/sh.",
+        "The shell for the option -c of run, lead and schedule. Default: /bin/sh.",
     ),
 ];
 
@@ -185,7 +185,7 @@ pub(crate) fn man(args: &ManArgs, mut tenure: Command) -> Result<u8, ExitError> 
 }
 
 fn render_page(command: Command) -> std::io::Result<String> {
-    let is_run_or_lead = matches!(command.get_name(), "run" | "lead");
+    let takes_a_command = matches!(command.get_name(), "run" | "lead" | "schedule");
     let command_name = command.get_name().to_owned();
     let is_main_page = command.has_subcommands();
     let has_store_option = command.get_arguments().any(|arg| arg.get_id() == "store");
@@ -211,7 +211,7 @@ fn render_page(command: Command) -> std::io::Result<String> {
     }
     let mut last_sections = Roff::new();
     last_sections.control("SH", ["EXIT STATUS"]);
-    match (is_run_or_lead || is_main_page, exit_statuses) {
+    match (takes_a_command || is_main_page, exit_statuses) {
         (true, _) => {
             last_sections.text([roman("The exit status of the command, or:")]);
             add_entries(&mut last_sections, &EXIT_STATUSES);
@@ -222,7 +222,7 @@ fn render_page(command: Command) -> std::io::Result<String> {
     if has_store_option || is_main_page {
         last_sections.control("SH", ["ENVIRONMENT"]);
         add_entries(&mut last_sections, &ENVIRONMENT);
-        if is_run_or_lead {
+        if takes_a_command {
             add_entries(&mut last_sections, &VARIABLES_SET_FOR_COMMAND);
         }
         last_sections.control("SH", ["FILES"]);

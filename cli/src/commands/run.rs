@@ -1,4 +1,4 @@
-//! `tenure run` and `tenure lead`: run a command under a lock.
+//! `tenure run`, `tenure lead` and `tenure schedule`: run a command under a lock.
 //!
 //! The main thread handles all [`RunEvent`]s, which arrive on one channel: signals, replies of the store, and the loss of a lock.
 
@@ -13,6 +13,7 @@ mod overdue;
 mod patience;
 mod refusal;
 mod release;
+mod schedule;
 mod signals;
 mod store_observer;
 mod supervise;
@@ -36,11 +37,12 @@ use tenure_client::internal;
 use crate::exit::{self, ExitError, ProcessExit};
 use crate::store::SelectedStore;
 use crate::text::escape_unprintable;
-use args::RunArgs;
+use args::{RunArgs, ScheduleArgs};
 use events::EventLog;
 use messages::Messages;
 use once::OnceRun;
 use patience::Patience;
+use schedule::ScheduledJob;
 use store_observer::StoreObserver;
 use supervise::Supervisor;
 use waiting::{UnusedLocks, WaitResult};
@@ -101,13 +103,14 @@ struct RunResult {
 /// How long to wait until messages and events are written. Without a timeout, a program that reads them slowly could block `tenure`.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(crate) fn run(args: &RunArgs) -> ProcessExit {
+pub(crate) fn run(args: &RunArgs, schedule: Option<&ScheduleArgs>) -> ProcessExit {
     let messages = Messages::start(args);
     let result = EventLog::open(args).map(|event_log| {
-        let result = run_with_lock(args, &messages, &event_log).unwrap_or_else(|failure| {
-            messages.print_failure(&failure);
-            failure.into()
-        });
+        let result =
+            run_with_lock(args, schedule, &messages, &event_log).unwrap_or_else(|failure| {
+                messages.print_failure(&failure);
+                failure.into()
+            });
         event_log.report_exit(&result);
         if let Err(error) = event_log.flush() {
             messages.print_even_if_quiet(&format!("some events were not written: {error}"));
@@ -122,9 +125,11 @@ pub(crate) fn run(args: &RunArgs) -> ProcessExit {
     result.process_exit
 }
 
-/// Acquires the lock and runs the command. `tenure lead` starts over whenever it loses the lock.
+/// Acquires the lock and runs the command. `tenure lead` starts over whenever it loses the lock,
+/// and `tenure schedule` whenever a run is due.
 fn run_with_lock(
     args: &RunArgs,
+    schedule: Option<&ScheduleArgs>,
     messages: &Messages,
     event_log: &EventLog,
 ) -> Result<RunResult, ExitError> {
@@ -132,31 +137,50 @@ fn run_with_lock(
     let signal_sender = Arc::new(Mutex::new(sender.clone()));
     signals::spawn_signal_thread(Arc::clone(&signal_sender))
         .map_err(|error| process_or_thread_error(&error))?;
-    let keep = once::keep(args)?;
+    let period = once::period(args)?;
+    let mut keep = period.clone().map(Keep::from).or(args.once.map(Keep::from));
+    let job = schedule
+        .zip(period)
+        .map(|(args, period)| ScheduledJob::new(args, period, messages));
+    let mut job = job.transpose()?;
     let store = SelectedStore::find(&args.store)?.with_inherited_logins();
     if args.verbose {
         messages.print_verbose(&format!("using {}", store.description()));
         messages.print_verbose(&format!("locks: {}", store.config().describe()));
     }
     loop {
+        if let Some(job) = &mut job {
+            match job.wait(&inbox)? {
+                Ok(period) => keep = Some(period),
+                Err(signal) => return Ok(RunResult::from_signal(signal)),
+            }
+        }
         let result = acquire_and_run(
             args,
             keep.clone(),
+            job.as_mut(),
             messages,
             event_log,
             &store,
             (&sender, &inbox),
-        )?;
-        if !(args.is_leader_mode && result.should_lead_again) {
-            return Ok(result);
+        );
+        if let Some(job) = &mut job {
+            if let Some(result) = job.conclude(result)? {
+                return Ok(result);
+            }
+        } else {
+            let result = result?;
+            if !(args.is_leader_mode && result.should_lead_again) {
+                return Ok(result);
+            }
+            let name = escape_unprintable(args.name.as_bytes());
+            messages.print(&format!("waiting to lead `{name}` again"));
         }
-        let name = escape_unprintable(args.name.as_bytes());
-        messages.print(&format!("waiting to lead `{name}` again"));
         (sender, inbox) = replace_event_channel(&signal_sender, &inbox);
     }
 }
 
-/// Replaces the event channel before `tenure lead` waits for the lock again. Threads from the previous run keep the old channel, so their
+/// Replaces the event channel before `tenure` waits for the lock again. Threads from the previous run keep the old channel, so their
 /// late events cannot affect the next run. Unhandled signals are moved to the new channel.
 fn replace_event_channel(
     signal_sender: &Mutex<Sender<RunEvent>>,
@@ -176,6 +200,7 @@ fn replace_event_channel(
 fn acquire_and_run(
     args: &RunArgs,
     keep: Option<Keep>,
+    mut job: Option<&mut ScheduledJob<'_>>,
     messages: &Messages,
     event_log: &EventLog,
     store: &SelectedStore,
@@ -209,8 +234,12 @@ fn acquire_and_run(
     }
     let acquire = || waiting::acquire_all(args, options, &locks, sender, inbox, messages);
     let wait_result = match &mut once {
-        Some(once) => once.claim(acquire)?,
+        Some(once) => once.claim(job.as_deref_mut(), acquire)?,
         None => acquire()?,
+    };
+    let wait_result = match job {
+        Some(job) => job.end_request(wait_result),
+        None => wait_result,
     };
     // With several locks or with `--once`, a run can have acquired a lock that it does not use.
     let if_unused = match args.also.is_empty() && once.is_none() {
@@ -256,6 +285,7 @@ fn acquire_and_run(
             once::report_skip(args, &run, messages, event_log),
             if_unused,
         ),
+        WaitResult::NotDue => (Ok(RunResult::SKIPPED), if_unused),
         WaitResult::Failed(error) => (Err(error.into()), if_unused),
         WaitResult::Interrupted(signal) => {
             (Ok(RunResult::from_signal(signal)), patience.shortened())
@@ -342,6 +372,12 @@ fn process_or_thread_error(error: &std::io::Error) -> ExitError {
 }
 
 impl RunResult {
+    const SKIPPED: RunResult = RunResult {
+        process_exit: ProcessExit::Status(exit::SUCCESS),
+        reason: "skipped",
+        should_lead_again: false,
+    };
+
     fn from_signal(signal: i32) -> RunResult {
         RunResult {
             process_exit: ProcessExit::Signal(signal),

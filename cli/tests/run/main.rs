@@ -1,4 +1,4 @@
-//! Tests of `tenure run` and `tenure lead`, on real stores.
+//! Tests of `tenure run`, `tenure lead` and `tenure schedule`, on real stores.
 
 mod container;
 mod events;
@@ -15,6 +15,7 @@ mod outages;
 mod passwords;
 mod periods;
 mod recipes;
+mod schedule;
 mod secrets;
 mod signals;
 mod statuses;

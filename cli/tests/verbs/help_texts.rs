@@ -4,10 +4,11 @@ use crate::harness::{output_of, tenure};
 use crate::snapshots;
 
 /// All subcommands. The empty string stands for `tenure` itself.
-const SUBCOMMANDS: [&str; 13] = [
+const SUBCOMMANDS: [&str; 14] = [
     "",
     "run",
     "lead",
+    "schedule",
     "status",
     "list",
     "release",

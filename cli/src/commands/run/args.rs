@@ -1,4 +1,4 @@
-//! The arguments of `tenure run` and `tenure lead`.
+//! The arguments of `tenure run`, `tenure lead` and `tenure schedule`.
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
@@ -199,6 +199,53 @@ pub(crate) struct RunArgs {
     pub(crate) verbose: bool,
 }
 
+// The help text is in `Subcommand`, where it replaces that of `RunArgs`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct ScheduleArgs {
+    #[command(flatten)]
+    pub(crate) run: RunArgs,
+
+    /// Runs per period, on all hosts
+    #[arg(long, value_name = "N", default_value_t = 5)]
+    pub(crate) attempts: u32,
+
+    /// First pause; it doubles
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_duration)]
+    pub(crate) retry_after: Duration,
+
+    /// Skip a period if its first run would be later
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    pub(crate) start_within: Option<Duration>,
+}
+
+/// The options of `tenure run` for the wait and the exit status, which a loop does not have.
+const NOT_IN_A_LOOP: [&str; 7] = [
+    "wait",
+    "no_wait",
+    "wait_overdue",
+    "max_waiters",
+    "stale_after",
+    "conflict_exit_code",
+    "lost_exit_code",
+];
+
+/// Adapts an option of `tenure run` to `tenure schedule`.
+pub(crate) fn for_schedule(arg: clap::Arg) -> clap::Arg {
+    match arg.get_id().as_str() {
+        "once_per" => arg.required(true),
+        "wait" => arg.default_value("forever").hide(true),
+        // The children of a killed command would overlap with its retry.
+        "end_group" => arg.default_value("true").hide(true),
+        "once" | "shared" | "limit" | "min_hold" => arg.hide(true),
+        "fair" | "fenced" | "on_lost" | "lease" => arg.hide_short_help(true),
+        "time_zone" => arg
+            .hide_short_help(false)
+            .help("Such as Europe/Berlin [default: this host's]"),
+        id if NOT_IN_A_LOOP.contains(&id) => arg.hide(true),
+        _ => arg,
+    }
+}
+
 /// What to do with the command when its lock is lost.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum OnLost {
@@ -300,13 +347,17 @@ pub(crate) fn error_for_unsupported_lead_option(matches: &ArgMatches) -> Option<
 
 /// Returns an error message if `--once`, `--once-per` or one of their options does not fit the rest of the command line.
 pub(crate) fn error_for_once_options(matches: &ArgMatches) -> Option<&'static str> {
-    let (subcommand @ ("run" | "lead"), matches) = matches.subcommand()? else {
+    let (subcommand @ ("run" | "lead" | "schedule"), matches) = matches.subcommand()? else {
         return None;
     };
     let is_given = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
     let is_once = is_given("once") || is_given("once_per");
     Some(if is_once && subcommand == "lead" {
         "a leader runs again and again; for --once or --once-per, use tenure run"
+    } else if subcommand == "schedule" && is_given("once") {
+        "a schedule needs --once-per; for --once, use tenure run"
+    } else if subcommand == "schedule" && NOT_IN_A_LOOP.into_iter().any(is_given) {
+        "tenure schedule always waits and goes on; for --wait, --max-waiters, --stale-after or exit codes, use tenure run"
     } else if is_once && (is_given("shared") || is_given("limit")) {
         "--once and --once-per need the lock for themselves; remove --shared and --limit"
     } else if is_once && is_given("min_hold") {

@@ -19,9 +19,10 @@ use super::messages::Messages;
 use super::patience::Patience;
 use super::refusal::print_refusal;
 use super::release::release_all_without_min_hold;
+use super::schedule::ScheduledJob;
 use super::waiting::WaitResult;
 use super::{RunEvent, RunResult};
-use crate::exit::{self, ExitError, ProcessExit};
+use crate::exit::{self, ExitError};
 use crate::last_run;
 use crate::text::{escape_unprintable, unescaped_label};
 
@@ -37,10 +38,10 @@ struct MainThread<'a>(&'a Sender<RunEvent>, &'a Receiver<RunEvent>);
 
 struct ChannelWaker(Sender<RunEvent>);
 
-/// Returns how long a success counts, or `None` if it is not remembered.
-pub(super) fn keep(args: &RunArgs) -> Result<Option<Keep>, ExitError> {
+/// Returns the period of `--once-per` in its time zone.
+pub(super) fn period(args: &RunArgs) -> Result<Option<Period>, ExitError> {
     let Some(period) = &args.once_per else {
-        return Ok(args.once.map(Keep::from));
+        return Ok(None);
     };
     let in_zone = |name| Period::in_time_zone(period.clone(), name);
     let unknown = |name: &[u8], source| {
@@ -57,7 +58,7 @@ pub(super) fn keep(args: &RunArgs) -> Result<Option<Keep>, ExitError> {
         (None | Some("local"), None) => in_zone("local").unwrap_or_else(|_| period.clone()),
         (Some(name), _) => in_zone(name).map_err(|_| unknown(name.as_bytes(), "--time-zone"))?,
     };
-    Ok(Some(period.into()))
+    Ok(Some(period))
 }
 
 impl<'a> OnceRun<'a> {
@@ -80,6 +81,7 @@ impl<'a> OnceRun<'a> {
     /// Calls `acquire`, unless the work is done. Grants the locks only if the command has to run.
     pub(super) fn claim(
         &mut self,
+        job: Option<&mut ScheduledJob<'_>>,
         acquire: impl FnOnce() -> Result<WaitResult, ExitError>,
     ) -> Result<WaitResult, ExitError> {
         if let Some(result) = self.find() {
@@ -87,12 +89,16 @@ impl<'a> OnceRun<'a> {
         }
         Ok(match acquire()? {
             WaitResult::Granted(lock, extra_locks) => {
-                let result = match self
-                    .main_thread
-                    .wait_for(self.patience, self.plan.begin(&lock))
-                {
+                let beginning = async {
+                    if let Some(job) = job {
+                        return job.admit(&mut self.plan, &lock).await;
+                    }
+                    let record = self.plan.begin(&lock).await?;
+                    Ok(record.map(|record| WaitResult::AlreadyRan(record.run)))
+                };
+                let result = match self.main_thread.wait_for(self.patience, beginning) {
                     Ok(Ok(None)) => return Ok(WaitResult::Granted(lock, extra_locks)),
-                    Ok(Ok(Some(record))) => WaitResult::AlreadyRan(record.run),
+                    Ok(Ok(Some(result))) => result,
                     Ok(Err(error)) => WaitResult::Failed(error),
                     Err(signal) => WaitResult::Interrupted(signal),
                 };
@@ -208,11 +214,7 @@ pub(super) fn report_skip(
         messages,
         &format!("`{name}` already ran {who_and_when}"),
     );
-    Ok(RunResult {
-        process_exit: ProcessExit::Status(exit::SUCCESS),
-        reason: "skipped",
-        should_lead_again: false,
-    })
+    Ok(RunResult::SKIPPED)
 }
 
 impl MainThread<'_> {

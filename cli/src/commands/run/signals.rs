@@ -3,7 +3,7 @@
 use std::fs;
 use std::io;
 use std::sync::mpsc::Sender;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::thread;
 
 use nix::sys::signal::{SigSet, Signal as NixSignal};
@@ -17,6 +17,13 @@ use crate::interrupt::with_signals_blocked;
 
 /// The signals that `tenure` forwards to the command. If no command is running, these signals end or suspend `tenure` itself.
 const FORWARDED_SIGNALS: [i32; 7] = [SIGTERM, SIGINT, SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2, SIGTSTP];
+
+static SHUTDOWN: OnceLock<i32> = OnceLock::new();
+
+/// Returns the first TERM or INT that has arrived, even if its event was handled long ago.
+pub(super) fn received_shutdown() -> Option<i32> {
+    SHUTDOWN.get().copied()
+}
 
 /// Starts a thread that sends an event for every signal.
 ///
@@ -39,6 +46,9 @@ pub(super) fn spawn_signal_thread(sender: Arc<Mutex<Sender<RunEvent>>>) -> io::R
         .name("tenure-signals".to_owned())
         .spawn(move || {
             for signal in signals.forever() {
+                if matches!(signal, SIGTERM | SIGINT) {
+                    let _ = SHUTDOWN.set(signal);
+                }
                 let sender = sender.lock().unwrap_or_else(PoisonError::into_inner);
                 if sender.send(RunEvent::Signal(signal)).is_err() {
                     return;

@@ -31,6 +31,8 @@ pub(super) enum WaitResult {
     Refused(OsString, Refusal),
     /// `--once` or `--once-per` has found this earlier run.
     AlreadyRan(LastRun),
+    /// `tenure schedule` does not run the command now.
+    NotDue,
     Failed(Error),
     /// This process was started by another `tenure run` that holds the same lock, so waiting would deadlock.
     HeldByParentProcess(OsString),
@@ -173,7 +175,7 @@ fn wait_for_attempts(
 }
 
 /// Handles a signal that arrives during the wait. Fails if the signal ends the wait.
-fn handle_signal(signal: i32) -> Result<(), WaitResult> {
+pub(super) fn handle_signal(signal: i32) -> Result<(), WaitResult> {
     match signal {
         // Suspend this process only if a shell can resume it.
         SIGTSTP if shell_can_resume_this_process() => drop(emulate_default_handler(SIGTSTP)),

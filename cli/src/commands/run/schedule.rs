@@ -1,0 +1,159 @@
+//! `tenure schedule`: takes the steps of a [`Timetable`] between the runs of the command.
+
+use std::os::unix::ffi::OsStrExt as _;
+use std::sync::mpsc::Receiver;
+use std::time::{Instant, SystemTime};
+
+use rustix::process::getpid;
+use tenure::once::{Keep, Period, Plan, Schedule};
+use tenure::{Error, Held};
+use tenure_client::internal::{Admission, Clocks, NotDue, Step, Timetable, admit};
+
+use super::args::ScheduleArgs;
+use super::messages::Messages;
+use super::waiting::{WaitResult, handle_signal};
+use super::{RunEvent, RunResult, command, signals};
+use crate::exit::{self, ExitError, ProcessExit};
+use crate::output::{Timestamp, format_duration};
+use crate::text::escape_unprintable;
+
+/// The state of `tenure schedule` that outlasts a run.
+pub(super) struct ScheduledJob<'a> {
+    timetable: Timetable,
+    name: String,
+    messages: &'a Messages,
+    started_at: Instant,
+    /// Whether the current request has led to a run.
+    is_admitted: bool,
+    /// The error of the previous request, so that an outage is reported once.
+    last_error: Option<Error>,
+}
+
+impl<'a> ScheduledJob<'a> {
+    pub(super) fn new(
+        args: &ScheduleArgs,
+        period: Period,
+        messages: &'a Messages,
+    ) -> Result<ScheduledJob<'a>, ExitError> {
+        let mut schedule = Schedule::new(period)
+            .attempts(args.attempts)
+            .retry_after(args.retry_after);
+        if let Some(limit) = args.start_within {
+            schedule = schedule.start_within(limit);
+        }
+        Ok(ScheduledJob {
+            timetable: Timetable::new(schedule)?,
+            name: escape_unprintable(args.run.name.as_bytes()),
+            messages,
+            started_at: Instant::now(),
+            is_admitted: false,
+            last_error: None,
+        })
+    }
+
+    /// Waits until it is time for a request. Returns its period, or the signal that ends the wait.
+    pub(super) fn wait(&mut self, inbox: &Receiver<RunEvent>) -> Result<Result<Keep, i32>, Error> {
+        loop {
+            let time = match self.timetable.step(clocks(self.started_at))? {
+                Step::Request(keep) => return Ok(Ok(keep)),
+                Step::Sleep(time) => time,
+            };
+            if let Ok(RunEvent::Signal(signal)) = inbox.recv_timeout(time)
+                && handle_signal(signal).is_err()
+            {
+                return Ok(Err(signal));
+            }
+            // As PID 1, this process inherits orphans between the runs too.
+            while command::next_change(getpid()).is_some() {}
+        }
+    }
+
+    /// Decides under the lock. Returns `None` if the command runs.
+    pub(super) async fn admit(
+        &mut self,
+        plan: &mut Plan,
+        held: &Held,
+    ) -> Result<Option<WaitResult>, Error> {
+        let now = || clocks(self.started_at);
+        Ok(match admit(&mut self.timetable, plan, held, now).await? {
+            Admission::Run(_) => None,
+            Admission::Done(record) => Some(WaitResult::AlreadyRan(record.run)),
+            Admission::NotDue(not_due) => {
+                self.report("has not succeeded in this period", not_due);
+                Some(WaitResult::NotDue)
+            }
+        })
+    }
+
+    /// Notes how a request has ended, and absorbs the errors that waiting can fix.
+    pub(super) fn end_request(&mut self, result: WaitResult) -> WaitResult {
+        self.is_admitted = matches!(result, WaitResult::Granted(..));
+        let last_error = self.last_error.take();
+        match result {
+            WaitResult::Failed(error) if error.is_retryable() => {
+                if last_error.as_ref() != Some(&error) {
+                    let text = format!("waiting for `{}`: {error}", self.name);
+                    self.messages.print(&text);
+                }
+                self.last_error = Some(error);
+                return WaitResult::NotDue;
+            }
+            WaitResult::AlreadyRan(_) => self.timetable.finish_period(),
+            _ => {}
+        }
+        result
+    }
+
+    /// Notes the result of a request and of its run. Returns how `tenure` ends, if it does.
+    pub(super) fn conclude(
+        &mut self,
+        result: Result<RunResult, ExitError>,
+    ) -> Result<Option<RunResult>, ExitError> {
+        let shutdown = signals::received_shutdown().map(RunResult::from_signal);
+        let result = match result {
+            // This only concerns one period.
+            Err(failure) if failure.status == exit::INTERRUPTED => {
+                self.messages.print_failure(&failure);
+                return Ok(shutdown);
+            }
+            result => result?,
+        };
+        let has_succeeded = result.process_exit == ProcessExit::Status(exit::SUCCESS);
+        if !self.is_admitted {
+            return Ok(if has_succeeded {
+                shutdown
+            } else {
+                Some(result)
+            });
+        }
+        if shutdown.is_some() || matches!(result.process_exit, ProcessExit::KeyboardSignal(_)) {
+            return Ok(Some(result));
+        }
+        let next = self
+            .timetable
+            .end_run(clocks(self.started_at), has_succeeded);
+        let status = result.process_exit.status();
+        self.report(&format!("has ended with status {status}"), next);
+        Ok(None)
+    }
+
+    fn report(&self, what: &str, not_due: NotDue) {
+        let end = Timestamp(self.timetable.period_end());
+        let sequel = match not_due {
+            NotDue::Done => format!("the next period begins at {end}"),
+            NotDue::PeriodOver => "the period is over".to_owned(),
+            NotDue::TooLate => format!("too late for --start-within, so waiting until {end}"),
+            NotDue::Pause(time) => format!("trying again in {}", format_duration(time)),
+            NotDue::GivenUp(count) => format!("giving up after attempt {count}, until {end}"),
+        };
+        let text = format!("`{}` {what}; {sequel}", self.name);
+        self.messages.print(&text);
+    }
+}
+
+fn clocks(started_at: Instant) -> Clocks {
+    Clocks {
+        wall: SystemTime::now(),
+        steady: started_at.elapsed(),
+    }
+}

@@ -1,0 +1,126 @@
+//! Tests of `tenure schedule`. The simulator tests its decisions about time.
+
+use std::time::UNIX_EPOCH;
+
+use rustix::process::Signal;
+use tenure_support::wait_until;
+
+use crate::harness::{MarkerFiles, Redis, Run, Store, Tenure, ending_signal, on_every_store};
+
+/// Starts a replica of a daily job, in the middle of a period. Its messages go to the file `log`.
+fn replica(store: &dyn Store, files: &MarkerFiles, log: &str, options: &str, job: &str) -> Run {
+    if !files.has("period") {
+        let hour = (UNIX_EPOCH.elapsed().unwrap().as_secs() / 3_600 + 12) % 24;
+        files.write("period", &format!("0 {hour} * * *"));
+    }
+    let (period, folder) = (files.read("period"), files.path_string(""));
+    let script = format!("cd {folder}; echo $TENURE_PERIOD_START >>runs; {job}");
+    let mut arguments = vec!["schedule", "a", "--once-per", &period, "--retry-after=1s"];
+    arguments.extend(options.split_whitespace().chain(["sh", "-c", &script]));
+    let tenure = Tenure::without_store(&arguments).env("TENURE_STORE", store.url());
+    tenure.env("TZ", "UTC").start_with_stderr(&files.path(log))
+}
+
+fn wait_for_message(files: &MarkerFiles, log: &str, text: &str) {
+    wait_until(text, || files.read(log).contains(text));
+}
+
+/// Checks that the loop still runs, and ends it.
+fn stop(replica: Run) {
+    replica.signal(Signal::TERM);
+    assert_eq!(ending_signal(replica.wait_for_all()), Some(15));
+}
+
+on_every_store! {
+    fn failed_and_killed_commands_are_retried_until_one_succeeds(store) {
+        let files = MarkerFiles::new();
+        // The child of the killed shell must not outlive its run.
+        let job = "case $(($(wc -l <runs))) in 1) exit 3;; 2) sleep 100 & kill -9 $$;; esac";
+        let replicas = ["a", "b"].map(|log| replica(store, &files, log, "--grace=1s", job));
+        wait_until("one replica has succeeded, and the other knows", || {
+            let logs = files.read("a") + &files.read("b");
+            logs.contains("status 0; the next period") && logs.contains("already ran")
+        });
+        replicas.into_iter().for_each(stop);
+        let runs = files.read("runs");
+        assert!(runs.contains(":00:00"), "{runs}");
+        assert_eq!(runs, runs.split_inclusive('\n').next().unwrap().repeat(3));
+    }
+}
+
+#[test]
+fn limit_counts_the_run_of_a_killed_replica_and_outlasts_a_restart() {
+    let (store, files) = (&Redis::start(), MarkerFiles::new());
+    let killed = replica(store, &files, "a", "", "touch began; exec sleep 100");
+    files.wait_for("began");
+    killed.signal(Signal::KILL);
+    killed.wait_for_all();
+    store.delete("a");
+    for log in ["b", "c"] {
+        let next = replica(store, &files, log, "--attempts=2", "exit 3");
+        wait_for_message(&files, log, "giving up after attempt 2");
+        stop(next);
+    }
+    assert_eq!(files.read("runs").lines().count(), 2);
+}
+
+#[test]
+fn sigterm_ends_the_command_and_the_loop_and_at_most_once_then_skips_the_period() {
+    let (store, files) = (&Redis::start(), MarkerFiles::new());
+    let first = replica(
+        store,
+        &files,
+        "a",
+        "--at-most-once",
+        ": >began; exec sleep 100",
+    );
+    files.wait_for("began");
+    stop(first);
+    assert_eq!(store.remaining_lease("a"), None);
+    let second = replica(store, &files, "b", "--at-most-once", "");
+    wait_for_message(&files, "b", "was interrupted");
+    stop(second);
+    assert_eq!(files.read("runs").lines().count(), 1);
+}
+
+#[test]
+fn late_start_is_skipped_on_request() {
+    let (store, files) = (&Redis::start(), MarkerFiles::new());
+    let late = replica(store, &files, "a", "--start-within=1h", "");
+    wait_for_message(&files, "a", "too late");
+    stop(late);
+    assert!(!files.has("runs"));
+}
+
+#[test]
+fn loop_waits_for_a_store_that_is_away() {
+    let (store, files) = (&Redis::start(), MarkerFiles::new());
+    store.freeze();
+    let waiting = replica(store, &files, "a", "--attempts=1", "");
+    wait_for_message(&files, "a", "waiting for `a`: ");
+    store.thaw();
+    wait_for_message(&files, "a", "status 0");
+    stop(waiting);
+}
+
+#[test]
+fn mistakes_end_the_loop_at_once() {
+    let store = Redis::start();
+    for (line, status, advice) in [
+        ("a true", 64, "--once-per"),
+        ("--once-per=1d -- make all", 64, "name of the lock"),
+        ("a --once-per=1d --wait=1s true", 64, "--wait"),
+        ("a --once-per=1d --lost-exit-code=0 true", 64, "tenure run"),
+        ("a --once-per=1d --shared true", 64, "--shared"),
+        ("a --once-per=1d --attempts=0 true", 64, "1 attempt"),
+        ("a --once-per=1d --start-within=0 true", 64, "1 s"),
+        ("a --once-per=1d /no/such/command", 127, "not found"),
+    ] {
+        let arguments = Vec::from_iter(["schedule"].into_iter().chain(line.split(' ')));
+        let tenure = Tenure::without_store(&arguments).env("TENURE_STORE", store.url());
+        let output = tenure.output();
+        let text = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(output.status.code(), Some(status), "{line}: {text}");
+        assert!(text.contains(advice), "{line}: {text}");
+    }
+}
