@@ -9,9 +9,10 @@ use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::process::Command;
 use std::time::UNIX_EPOCH;
 
-use rustix::process::{getgid, getuid};
+use rustix::process::{Signal, getgid, getuid};
+use tenure_support::wait_until;
 
-use crate::harness::{MarkerFiles, Redis, Store as _};
+use crate::harness::{MarkerFiles, Redis, Run, Store as _, ending_signal};
 
 const PAGES: &str = concat!(
     include_str!("../../../docs/recipes.md"),
@@ -108,18 +109,48 @@ impl Host {
         counts[0]
     }
 
+    /// Checks that a recipe with `tenure schedule` runs its job, and goes on until TERM.
+    fn assert_loop_runs_its_job(&self, recipe: &str) {
+        let recipe = with_relative_paths(recipe.trim());
+        self.add_program(recipe.rsplit(' ').next().unwrap(), "#!/bin/sh\necho ran\n");
+        let mut command = Command::new("setsid");
+        command
+            .args(["sh", "-c", &format!("exec ./{recipe} >log 2>&1 </dev/null")])
+            .current_dir(self.files.path(""))
+            .env_remove("TENURE_STORE_FILE")
+            .env("TENURE_STORE", self.store.url());
+        let replica = Run::start_session(command);
+        wait_until("the job has succeeded", || {
+            let log = self.files.read("log");
+            log.contains("ran\n") && log.contains("status 0")
+        });
+        replica.signal(Signal::TERM);
+        // The next period may just have begun, and its job may have ended first.
+        let status = replica.wait_for_all();
+        assert!(ending_signal(status) == Some(15) || status.success());
+    }
+
+    /// Checks that an alert sends its request only once the job `report` has succeeded.
+    fn assert_pings_after_success(&self, recipe: &str) {
+        self.add_program("curl", "#!/bin/sh\necho ping\n");
+        for (job, expected) in [("false", ""), ("true", "ping\n")] {
+            let script = format!("tenure run report --once-per 1d {job}; ({recipe}) 2>err; true");
+            assert_eq!(self.shell(&script), expected);
+        }
+    }
+
     /// Checks that a recipe with `--once-per` repeats a job that has failed, and then no more.
     fn assert_succeeds_once(&self, recipe: &str) {
-        // Every period begins at a quarter of an hour. If one does so during an attempt, the job may run twice.
-        let quarter = || UNIX_EPOCH.elapsed().unwrap().as_secs() / 900;
+        // Periods change only at full and half minutes. Across one, the job may run twice.
+        let half_minute = || UNIX_EPOCH.elapsed().unwrap().as_secs() / 30;
         let failing = with_relative_paths(recipe);
         loop {
-            let started_in = quarter();
+            let started_in = half_minute();
             self.store.0.client().unwrap().ok(&["FLUSHALL"]).unwrap();
             self.add_program(failing.rsplit(' ').next().unwrap(), "#!/bin/sh\nexit 3\n");
             assert_eq!(self.shell(&format!("{failing}; echo $?")), "3\n");
             let runs = self.count_runs(recipe, 3);
-            if quarter() == started_in {
+            if runs == 1 || half_minute() == started_in {
                 return assert_eq!(runs, 1, "{recipe}");
             }
         }
@@ -156,6 +187,8 @@ fn shell_recipes_run_their_jobs() {
         } else if block.contains("\"$0\"") {
             host.add_program("script", &format!("{block}echo \"$TENURE_NAME\" \"$@\"\n"));
             assert_eq!(host.shell("./script argument"), "tidy-up argument\n");
+        } else if block.starts_with("tenure schedule") {
+            host.assert_loop_runs_its_job(block);
         } else if !block.contains("psql -") && !block.contains("mysql -") {
             assert_eq!(host.count_runs(block, 1), 1, "{block}");
         }
@@ -180,6 +213,7 @@ fn crontab_recipes_run_their_jobs() {
         let command = line.splitn(6, ' ').last().unwrap();
         match command.contains("--once-per") {
             true => host.assert_succeeds_once(command),
+            false if command.contains("--done-within") => host.assert_pings_after_success(command),
             false => assert_eq!(host.count_runs(command, 3), 3, "{line}"),
         }
     }
@@ -211,7 +245,11 @@ fn kubernetes_recipes_run_their_jobs() {
     for manifest in blocks("yaml") {
         let (_, rest) = manifest.split_once("  command: ").unwrap();
         let words: Vec<String> = serde_json::from_str(rest.lines().next().unwrap()).unwrap();
-        match words.join(" ") {
+        let quoted = words.into_iter().map(|word| match word.contains(' ') {
+            true => format!("'{word}'"),
+            false => word,
+        });
+        match Vec::from_iter(quoted).join(" ") {
             job if manifest.contains("CronJob") => host.assert_succeeds_once(&job),
             leader => assert_eq!(host.count_runs(&leader, 2), 2),
         }
