@@ -73,8 +73,16 @@ fn list_jobs(args: &ListArgs, locks: &BlockingLocks) -> Result<u8, ExitError> {
         .filter(|name| name.starts_with(args.prefix.as_bytes()));
     let (mut jobs, mut table) = (Vec::new(), TextTable::default());
     table.add_row(Style::Bold, job_history::HEADINGS);
+    let mut result = Ok(exit::SUCCESS);
     for name in names.by_ref().take(args.limit) {
-        let history = locks.history(name).map_err(job_history::read_error)?;
+        let history = match locks.history(name) {
+            // One bad record does not hide the other jobs.
+            Err(error) if !error.is_retryable() => {
+                result = Err(job_history::read_error(error));
+                continue;
+            }
+            history => history.map_err(job_history::read_error)?,
+        };
         if history != History::default() {
             table.add_row(Style::Plain, job_history::table_row(name, &history));
             let mut job = job_history::json(&history);
@@ -86,7 +94,7 @@ fn list_jobs(args: &ListArgs, locks: &BlockingLocks) -> Result<u8, ExitError> {
     let is_cut = names.next().is_some();
     if args.json {
         print_json(&json!({"jobs": jobs, "more": is_cut || listed.more}))?;
-        return Ok(exit::SUCCESS);
+        return result;
     }
     match jobs.is_empty() {
         true => eprintln!("tenure: no periodic jobs have run lately"),
@@ -97,7 +105,7 @@ fn list_jobs(args: &ListArgs, locks: &BlockingLocks) -> Result<u8, ExitError> {
     } else if listed.more {
         eprintln!("tenure: the list in the store is full; use tenure status for missing jobs");
     }
-    Ok(exit::SUCCESS)
+    result
 }
 
 /// Returns a table of locks and their holders, or an empty string if no lock is held. If `max_width` is set, longer lines are cut.

@@ -52,7 +52,7 @@ pub(crate) fn status(args: &StatusArgs) -> Result<u8, ExitError> {
         name,
         inspection: inspection.as_ref(),
     };
-    let (run, history, error) = match read_runs(&locks, name) {
+    let (run, history, error) = match read_runs(&locks, args) {
         Ok((run, history)) => (run, history, None),
         // "free" alone would look like a job that has never run.
         Err(error) if inspection.is_none() => return Err(job_history::read_error(error)),
@@ -72,10 +72,12 @@ pub(crate) fn status(args: &StatusArgs) -> Result<u8, ExitError> {
     } else {
         let id = id.map(|id| format!("Id:      {id}\n")).unwrap_or_default();
         let mut runs = job_history::details(&history);
-        runs.extend(run.map(|run| match run.succeeded {
-            true => last_run::validity(&run),
-            false => last_run::details(&run),
-        }));
+        runs.extend(run.map(
+            |run| match run.succeeded && history.last_success.is_some() {
+                true => last_run::validity(&run),
+                false => last_run::details(&run),
+            },
+        ));
         print(&format!(
             "{}{id}{runs}{}",
             status.details(),
@@ -93,10 +95,21 @@ pub(crate) fn status(args: &StatusArgs) -> Result<u8, ExitError> {
     }
 }
 
-fn read_runs(locks: &BlockingLocks, name: &[u8]) -> Result<(Option<LastRun>, History), Error> {
-    match locks.capabilities().once {
-        true => Ok((locks.last_run(name)?, locks.history(name)?)),
-        false => Ok((None, History::default())),
+fn read_runs(
+    locks: &BlockingLocks,
+    args: &StatusArgs,
+) -> Result<(Option<LastRun>, History), Error> {
+    if !locks.capabilities().once {
+        return Ok((None, History::default()));
+    }
+    let run = locks.last_run(args.name.as_bytes())?;
+    match locks.history(args.name.as_bytes()) {
+        // Rights for a single name can be older than the history.
+        Err(error @ Error::Denied(_)) if args.done_within.is_none() => {
+            eprintln!("tenure: cannot read the history, so failures are not shown: {error}");
+            Ok((run, History::default()))
+        }
+        history => Ok((run, history?)),
     }
 }
 

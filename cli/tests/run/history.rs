@@ -47,7 +47,7 @@ on_every_store! {
 fn history_needs_only_the_rights_of_once_and_the_job_does_not_need_the_history() {
     for (keys, warns) in [("~lock:*", false), ("~lock:a ~lock:{lock:a}:*", true)] {
         let user = format!(
-            "--user default on nopass {keys} +ping +info +set +delex +eval +evalsha +get +pexpire +del"
+            "--user default on nopass {keys} +ping +info +set +delex +eval +evalsha +get +pexpire +del +getrange +pttl"
         );
         let store = Redis::with_arguments(&Vec::from_iter(user.split(' ')));
         let (status, out, err) = parts(tenure(&store, JOB, Some("echo ran")).output());
@@ -57,6 +57,8 @@ fn history_needs_only_the_rights_of_once_and_the_job_does_not_need_the_history()
             "{err}"
         );
         assert_eq!(run(&store, "a --once-per 52w"), (0, false));
+        let (status, out, err) = parts(tenure(&store, "status a", None).output());
+        assert!(status == 0 && out.contains("Done:"), "{out}{err}");
     }
 }
 

@@ -144,11 +144,14 @@ impl Scheduler {
 
     async fn claim(&mut self, keep: Keep) -> Result<Option<(Plan, Lock, ScheduledRun)>, Error> {
         let mut plan = Plan::new(self.request.clone(), keep)?;
-        let Claim::Granted(lock) = plan.wait_for_turn().await? else {
-            self.timetable.finish_period();
-            return Ok(None);
-        };
         let store = self.request.handle.store()?;
+        let lock = match plan.wait_for_turn().await? {
+            Claim::Granted(lock) => lock,
+            Claim::Done(record) => {
+                self.timetable.handle_record(clocks(store), &record.run);
+                return Ok(None);
+            }
+        };
         match admit(&mut self.timetable, &mut plan, &lock, || clocks(store)).await {
             Ok(Admission::Run(run)) => Ok(Some((plan, lock, run))),
             refused => {
@@ -181,7 +184,7 @@ pub async fn admit(
     clocks: impl FnOnce() -> Clocks,
 ) -> Result<Admission, Error> {
     if let Some(record) = plan.find_under(held).await? {
-        timetable.finish_period();
+        timetable.handle_record(clocks(), &record.run);
         return Ok(Admission::Done(record));
     }
     let attempts = match plan.attempts().await {

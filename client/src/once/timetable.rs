@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::keep::Keep;
+use super::record::LastRun;
 use super::schedule::{Schedule, ScheduledRun};
 use crate::error::Error;
 
@@ -14,6 +15,8 @@ use crate::error::Error;
 const MAX_SLEEP: Duration = Duration::from_secs(60);
 /// The shortest time between two requests for the same period.
 const MIN_PAUSE: Duration = Duration::from_secs(1);
+/// How soon a loop notices that a record was removed. Each look repeats a warning.
+const RECHECK_AFTER: Duration = Duration::from_secs(300);
 /// Pauses stop doubling here.
 const LONG_PAUSE: Duration = Duration::from_secs(3_600);
 
@@ -133,8 +136,17 @@ impl Timetable {
         self.pause_or_give_up(now)
     }
 
+    /// Notes a record that keeps the job from running. An operator may remove that of an
+    /// interrupted run, or one from the future, so the loop asks again.
+    pub fn handle_record(&mut self, now: Clocks, run: &LastRun) {
+        match run.succeeded && run.at.is_some_and(|at| at < self.period.end) {
+            true => self.finish_period(),
+            false => self.request_at = now.steady + RECHECK_AFTER,
+        }
+    }
+
     /// Makes no more requests in this period.
-    pub fn finish_period(&mut self) {
+    fn finish_period(&mut self) {
         self.request_at = Duration::MAX;
     }
 

@@ -165,6 +165,20 @@ fn at_most_once_retries_a_failure_but_not_a_crash() {
 }
 
 #[test]
+fn loop_notices_that_an_interrupted_run_was_forgotten() {
+    let mut service = Service::new(hourly(), |_| (10, true));
+    service.options = LockOptions::new().at_most_once();
+    service.three_replicas();
+    service.run_until(5);
+    service.crash();
+    service.run_until(100);
+    let (operator, locks) = boot(&service.sim.world(), 0);
+    operator.spawn(async move { assert!(locks.forget("job").await.unwrap()) });
+    service.run_until(1_000);
+    service.assert_starts(5, &[(0, 0, 1), (360, 0, 2)]);
+}
+
+#[test]
 fn time_limit_ends_a_run_but_not_the_loop() {
     let mut service = Service::new(hourly(), |index| ([DAY, 1][index], true));
     service.options = LockOptions::new().time_limit(secs(100));
@@ -246,8 +260,11 @@ fn loop_recovers_from_a_clock_that_was_a_year_ahead() {
     service.run_until(100);
     host.set_wall_clock(secs(NEW_YEAR + 100));
     service.run_until(4 * HOUR + 100);
-    // The record from the future lasts three hours.
-    service.assert_starts(1, &[(0, 365 * 24, 1), (4 * HOUR, 4, 1)]);
+    // The record from the future lasts three hours, and the loop looks every five minutes.
+    service.assert_starts(
+        1,
+        &[(0, 365 * 24, 1), (3 * HOUR + 300, 3, 1), (4 * HOUR, 4, 1)],
+    );
 }
 
 #[test]

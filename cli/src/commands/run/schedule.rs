@@ -98,7 +98,9 @@ impl<'a> ScheduledJob<'a> {
                 self.last_error = Some(error);
                 return WaitResult::NotDue;
             }
-            WaitResult::AlreadyRan(_) => self.timetable.finish_period(),
+            WaitResult::AlreadyRan(ref run) => {
+                self.timetable.handle_record(clocks(self.started_at), run)
+            }
             _ => {}
         }
         result
@@ -114,6 +116,13 @@ impl<'a> ScheduledJob<'a> {
             // This only concerns one period.
             Err(failure) if failure.status == exit::INTERRUPTED => {
                 self.messages.print_failure(&failure);
+                return Ok(shutdown);
+            }
+            // The system may have enough memory or processes for the next attempt.
+            Err(failure) if self.is_admitted && failure.status == exit::OS_ERROR => {
+                self.messages.print_failure(&failure);
+                let next = self.timetable.end_run(clocks(self.started_at), false);
+                self.report("could not be started", next);
                 return Ok(shutdown);
             }
             result => result?,

@@ -93,8 +93,10 @@ pub(in crate::once) async fn attempts(job: &Request, terms: &Terms) -> Result<At
 async fn list(handle: &Arc<Handle>, job: &[u8], keep: Duration) -> Result<(), Error> {
     let (part, now_ms) = (index::lock_name(job), handle.store()?.unix_ms());
     let add = |stored: Option<Bytes>| {
-        let index = Index::parse(stored.as_deref(), now_ms).unwrap_or_default();
-        index.add(job, keep, now_ms)
+        // A wrong clock must not remove other jobs, so expired ones stay while there is room.
+        let whole = Index::parse(stored.as_deref(), 0).filter(|index| !index.is_full());
+        let index = whole.or_else(|| Index::parse(stored.as_deref(), now_ms));
+        index.unwrap_or_default().add(job, keep, now_ms)
     };
     match add(read_bytes(handle, &part).await?) {
         Some(_) => update(handle, part, add).await,
