@@ -143,7 +143,7 @@ mod tests {
     #[test]
     fn password_that_may_lock_an_account_is_sent_nine_times_in_an_hour() {
         // A firewall can refuse the client for a long time before the server sees the password.
-        for start in [0, 7_206] {
+        for start in [0, 7_200] {
             let (mut refusals, mut sent) = (Refusals::default(), Vec::new());
             for second in 0..start + 3_600_u64 {
                 let now = Tick::ZERO + Duration::from_secs(second);

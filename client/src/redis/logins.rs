@@ -191,7 +191,12 @@ impl Link {
                 let has_answer = self.logins.poll_answer(ticket, cx).is_ready();
                 // Stop before the attempt times out, so that the error names the right cause.
                 let tenth = until.saturating_since(since) / 10;
-                let (earliest, latest) = (since + PATIENCE.min(tenth), until - tenth);
+                let latest = until - tenth;
+                // A final refusal ends all requests, so it must not come from outdated credentials.
+                let earliest = match self.logins.is_refusal_temporary(now, &self.server) {
+                    true => since + PATIENCE.min(tenth),
+                    false => latest,
+                };
                 if !has_answer && now < earliest {
                     return Progress::WaitsUntil(earliest);
                 }
