@@ -234,7 +234,11 @@ fn acquire_and_run(
     }
     let acquire = || waiting::acquire_all(args, options, &locks, sender, inbox, messages);
     let wait_result = match &mut once {
-        Some(once) => once.claim(job.as_deref_mut(), acquire)?,
+        Some(once) => {
+            let result = once.claim(job.as_deref_mut(), acquire)?;
+            once.warn_of_mismatch(args, messages);
+            result
+        }
         None => acquire()?,
     };
     let wait_result = match job {

@@ -19,6 +19,8 @@ use tenure_core::store::Bytes;
 use super::history::recorder::{self, Recorder};
 use super::history::runs::Attempts;
 use super::keep::Keep;
+#[cfg(feature = "calendar")]
+use super::outcome::PeriodMismatch;
 use super::outcome::{Once, Origin};
 use super::record::{LastRun, Record, Terms};
 #[cfg(feature = "calendar")]
@@ -57,9 +59,9 @@ pub struct Plan {
     found: Option<LastRun>,
     /// Set once a periodic job has begun.
     recorder: OnceLock<Box<Recorder>>,
-    /// Whether the observers know that a record does not fit the period.
+    /// Why a record does not fit the period. The observers are told once.
     #[cfg(feature = "calendar")]
-    has_warned: std::sync::atomic::AtomicBool,
+    mismatch: OnceLock<PeriodMismatch>,
 }
 
 /// What a caller finds.
@@ -93,7 +95,7 @@ impl Plan {
             found: None,
             recorder: OnceLock::new(),
             #[cfg(feature = "calendar")]
-            has_warned: false.into(),
+            mismatch: OnceLock::new(),
         })
     }
 
@@ -118,6 +120,12 @@ impl Plan {
     #[cfg(feature = "calendar")]
     pub fn period(&self) -> Option<&Span> {
         self.terms.span.as_ref()
+    }
+
+    /// Returns why a record that was read does not fit the period, if it does not.
+    #[cfg(feature = "calendar")]
+    pub fn mismatch(&self) -> Option<PeriodMismatch> {
+        self.mismatch.get().copied()
     }
 
     async fn find_or_acquire(&self) -> Result<Claim, Error> {
@@ -189,7 +197,7 @@ impl Plan {
         #[cfg(feature = "calendar")]
         if let (Some(record), Ok(store)) = (&record, self.request.handle.store()) {
             let mismatch = self.terms.mismatch(record, store.unix_ms());
-            if let Some(why) = mismatch.filter(|_| !self.has_warned.swap(true, Ordering::Relaxed)) {
+            if let Some(why) = mismatch.filter(|why| self.mismatch.set(*why).is_ok()) {
                 let Request { name, options, .. } = &self.request;
                 store.report_once(name, options.metric_name, LockChange::PeriodMismatch(why));
             }

@@ -111,6 +111,14 @@ impl<'a> OnceRun<'a> {
         })
     }
 
+    /// An observer could get this event too late, because a skipped run exits at once.
+    pub(super) fn warn_of_mismatch(&self, args: &RunArgs, messages: &Messages) {
+        if let Some(mismatch) = self.plan.mismatch() {
+            let name = escape_unprintable(args.name.as_bytes());
+            messages.print_even_if_quiet(&format!("warning: `{name}`: {mismatch}"));
+        }
+    }
+
     pub(super) fn period(&self) -> Option<&Span> {
         self.plan.period()
     }

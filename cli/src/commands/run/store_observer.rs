@@ -8,7 +8,6 @@ use tenure::{ConnectionFault, Error, Failure, Observer, Reason, Risk};
 use super::RunEvent;
 use super::messages::Messages;
 use crate::exit;
-use crate::text::escape_unprintable;
 
 /// Sends a [`RunEvent::StoreProblem`] when the store cannot be reached, when a renewal fails, and when the store works again.
 pub(super) struct StoreObserver {
@@ -77,12 +76,6 @@ impl Observer for StoreObserver {
             // The other risks need a fault to do harm, so only `doctor` shows them.
             tenure::Event::Risk(risk @ Risk::LocalToNode) => {
                 return self.messages.print(&format!("warning: {risk}"));
-            }
-            tenure::Event::PeriodMismatch { lock, mismatch, .. } => {
-                let name = escape_unprintable(lock.name());
-                return self
-                    .messages
-                    .print_even_if_quiet(&format!("warning: `{name}`: {mismatch}"));
             }
             _ => return,
         };
