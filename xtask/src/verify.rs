@@ -35,7 +35,7 @@ enum When {
 type Part = fn(&mut Steps, Option<&[ServerVersion]>);
 
 /// The parts, in order.
-const PARTS: [(&str, When, Part); 22] = [
+const PARTS: [(&str, When, Part); 23] = [
     ("lint", When::Always, lint),
     ("stores", When::Always, stores),
     ("rough", When::Always, rough),
@@ -56,6 +56,7 @@ const PARTS: [(&str, When, Part); 22] = [
     ("browser", When::Turn(4), browser),
     ("small", When::Turn(4), small),
     ("doctests", When::OutsideCi, doctests),
+    ("year", When::OutsideCi, year),
     ("balancer", When::OutsideCi, balancer),
     ("databases", When::Never, all_on_databases),
 ];
@@ -369,9 +370,13 @@ fn histories(steps: &mut Steps, _: Option<&[ServerVersion]>) {
             let line = format!("{} {arguments}", program("torture"));
             steps.run(&format!("new histories of the {level}"), &[], &line);
         }
-        let line = "cargo test --release -p tenure-sim --test schedule -- --ignored --nocapture";
-        steps.run("a year of scheduled jobs", &[], line);
     }
+}
+
+/// `cargo xtask test` simulates only the days around the changes of summer time.
+fn year(steps: &mut Steps, _: Option<&[ServerVersion]>) {
+    let line = "cargo test --release -p tenure-sim --test schedule -- --ignored --nocapture";
+    steps.run("a year of scheduled jobs", &[], line);
 }
 
 fn fuzz(steps: &mut Steps, _: Option<&[ServerVersion]>) {

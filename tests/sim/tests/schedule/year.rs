@@ -217,7 +217,7 @@ fn jobs_have_one_success_in_each_period_around_both_changes_of_summer_time() {
 }
 
 #[test]
-#[ignore = "slow without optimization: `cargo xtask verify histories`"]
+#[ignore = "slow without optimization: `cargo xtask verify year`"]
 fn jobs_have_one_success_in_each_period_of_a_year() {
     simulate(0..365);
 }
