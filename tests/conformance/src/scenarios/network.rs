@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tenure_client::{Cause, ConnectionFault, Error, Failure as ClientFailure, Reason};
 use tenure_support::assert_in_time;
+use tenure_support::wait::out_of_time;
 
 use super::scenarios;
 use crate::backend::NetworkFault;
@@ -431,6 +432,10 @@ async fn assert_unavailable(
                 failure: ClientFailure::Connection(fault),
                 ..
             })) if is_expected(fault) || matches!(fault, ConnectionFault::Store(_)) => {}
+            Err(Error::Unavailable(Reason::Failure {
+                failure: ClientFailure::Connection(ConnectionFault::Closed),
+                ..
+            })) => return Err(out_of_time("no attempt has ended since the test's own cut")),
             other => return Err(format!("{other:?}").into()),
         }
     }

@@ -89,7 +89,11 @@ async fn rule_s9_flushing_the_server_wakes_a_waiter(test: TestContext) -> Outcom
     };
     let (guard, flushed) = tokio::join!(client.acquire(&name, long_lease(&test)), flushing);
     flushed?;
-    assert!(guard?.release().await?.confirmed);
+    match guard?.release().await {
+        // The flush ends all sessions in turn, so it can reach the waiter's after the grant.
+        Err(tenure_client::Error::Lost(_)) if test.can(crate::Need::Session) => {}
+        released => assert!(released?.confirmed),
+    }
     Ok(())
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use tenure_client::once::{Claim, MAX_RESULT_SIZE, NoResult, Origin, Period, Plan, Value};
 use tenure_client::{Error, Locks};
 use tenure_support::assert_in_time;
+use tenure_support::wait::out_of_time;
 use tokio::sync::Notify;
 
 use super::scenarios;
@@ -226,11 +227,18 @@ async fn result_is_stored_although_the_reply_is_lost(test: TestContext) -> Outco
         Ok::<u32, Error>(1)
     });
     let cutting = async {
-        while b.locks().last_run(&name).await?.is_none() {
+        let give_up_at = test.now() + LONG / 4;
+        let mut outcome = Ok(());
+        while outcome.is_ok() && b.locks().last_run(&name).await?.is_none() {
             test.sleep(SOON / 10).await;
+            // If a check for changes came first, the write waits behind its held reply.
+            if test.now() > give_up_at {
+                outcome = Err(out_of_time("the write was not sent"));
+            }
         }
         a.inject_fault(NetworkFault::Cut)?;
-        a.inject_fault(NetworkFault::HoldReplies(false))
+        a.inject_fault(NetworkFault::HoldReplies(false))?;
+        outcome
     };
     let (first, cut) = test
         .within(LONG, async { tokio::join!(first, cutting) })
