@@ -286,7 +286,7 @@ impl Runtime for BlockingRuntime {
         let driver_thread = &self.0.driver_thread;
         // A connection without a socket passes the alarm on to a waker.
         let receiver = Connection::new(driver_thread);
-        BlockingTimer(Alarm::new(driver_thread, receiver.token), receiver)
+        BlockingTimer((Alarm::new(driver_thread, receiver.token), receiver))
     }
 
     fn now(&self) -> Tick {
@@ -363,22 +363,24 @@ impl Drop for Alarm {
 
 /// A timer that wakes the driver's thread.
 #[derive(Debug)]
-pub struct BlockingTimer(Alarm, Arc<Connection>);
+pub struct BlockingTimer((Alarm, Arc<Connection>));
 
 impl Timer for BlockingTimer {
     fn set(mut self: Pin<&mut Self>, deadline: Tick) {
-        self.0.set(Some(deadline).filter(|at| *at != Tick::MAX));
+        let (alarm, _) = &mut self.0;
+        alarm.set(Some(deadline).filter(|at| *at != Tick::MAX));
     }
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        if !self.0.is_due() {
+        let (alarm, receiver) = &mut self.0;
+        if !alarm.is_due() {
             // The thread polls the driver after each alarm, but a task within it needs its waker.
-            if !self.1.driver_thread.is_own_waker(cx.waker()) {
-                self.1.set_waker(cx.waker());
+            if !receiver.driver_thread.is_own_waker(cx.waker()) {
+                receiver.set_waker(cx.waker());
             }
             return Poll::Pending;
         }
-        self.0.set(None);
+        alarm.set(None);
         Poll::Ready(())
     }
 }

@@ -57,11 +57,11 @@ pub struct Plan {
     replaced: Option<Bytes>,
     /// The run whose record this call has found.
     found: Option<LastRun>,
-    /// Set once a periodic job has begun.
-    recorder: OnceLock<Box<Recorder>>,
+    /// Set once a periodic job has begun. The boxes keep the auto trait `Freeze`.
+    recorder: Box<OnceLock<Recorder>>,
     /// Why a record does not fit the period. The observers are told once.
     #[cfg(feature = "calendar")]
-    mismatch: OnceLock<PeriodMismatch>,
+    mismatch: Box<OnceLock<PeriodMismatch>>,
 }
 
 /// What a caller finds.
@@ -93,9 +93,9 @@ impl Plan {
             token: Bytes::default(),
             replaced: None,
             found: None,
-            recorder: OnceLock::new(),
+            recorder: Box::default(),
             #[cfg(feature = "calendar")]
-            mismatch: OnceLock::new(),
+            mismatch: Box::default(),
         })
     }
 
@@ -291,7 +291,7 @@ impl Plan {
         if self.is_periodic() {
             let (found, now_ms) = (self.found.clone(), self.unix_ms());
             let recorder = Recorder::new(&self.request, &self.terms, &self.token, found, now_ms);
-            let mut writing = self.recorder.get_or_init(|| recorder.into()).begin();
+            let mut writing = self.recorder.get_or_init(|| recorder).begin();
             let time_limit = self.request.options.time_limit.unwrap_or(Duration::MAX);
             let share = held.remaining().min(time_limit) / 10;
             writing.wait(share.min(WAIT_FOR_HISTORY)).await;
