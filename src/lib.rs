@@ -17,6 +17,7 @@
 //! - [`connect`] connects to the store that a URL names, such as a Redis server, and returns [`Locks`].
 //! - [`memory`] creates locks in the memory of this process, for tests.
 //! - [`Config`] has the settings of a client, for [`connect_config`] and [`connect_lazily`]. [`Tls`] has those for encryption.
+//! - [`Config::credentials`] provides a password or token that changes.
 //! - [`blocking`] has locks for threads, and [`smol`] has locks for the runtime smol.
 //!
 //! # Acquire and hold locks
@@ -26,6 +27,7 @@
 //! - [`LockSet`] holds several locks, which were acquired all or none. [`RequestAll`] requests them.
 //! - [`#[locked]`](locked) runs a whole function under a lock.
 //! - [`once`](mod@once) runs work once, and stores its result. [`#[once]`](macro@once) does this for a whole function.
+//! - [`Request::lead`] elects a leader, and [`Request::schedule`] runs a job in each period.
 //! - [`fence`] protects data from a process that writes after it has lost its lock.
 //!
 //! # Handle errors
@@ -40,13 +42,14 @@
 //! - [`Locks::health`] checks the connection, and [`Locks::drain`] shuts down after the holders have finished.
 //! - [`telemetry`] writes metrics and traces. [`Observer`] receives every [`Event`], for logs and metrics of your own.
 //! - [`Locks::inspect`] and [`Locks::list`] show who holds which lock. They return an [`Inspection`] and [`Listed`] locks.
+//! - [`Locks::history`] has the last success and the last failure of a periodic job.
 //! - [`Locks::force_release`] releases a lock that another process holds. [`Locks::store_info`] shows what the server reports about itself.
 //!
 //! # Use your own store or runtime
 //!
 //! - [`engine`] connects another database or service that can store locks.
 //! - [`runtime`] runs a client on another async runtime or executor. [`connect_over`] uses a connection that you open.
-//! - [`mysql`], [`oracle`], [`postgres`], [`sqlite`] and [`sqlserver`] are the stores for these databases. All but `sqlite` also have locks
+//! - [`mysql`], [`oracle`], [`postgres`], [`sqlite`] and [`sqlserver`] are the stores for these databases. They also have locks
 //!   that belong to a transaction. [`etcd`] and [`kubernetes`] are the stores that forget no lock in a failover.
 //!
 //! # Features
@@ -60,7 +63,7 @@
 //! | `sqlx` | locks that belong to a transaction of sqlx, together with `postgres` or `mysql` |
 //! | `tls` | encrypted connections, such as `rediss://` |
 //! | `serde` | [`Config`] and [`LockOptions`] can be read with serde, and [`once::Json`] stores any result |
-//! | `calendar` | [`once::Period`], for work that runs once in each day or hour |
+//! | `calendar` | [`once::Period`] and [`once::Schedule`], for days, months and cron expressions |
 //! | `macros` | the attributes [`#[locked]`](locked) and [`#[once]`](macro@once) |
 //! | `tracing`, `metrics`, `opentelemetry` | an observer in [`telemetry`] |
 //!

@@ -18,7 +18,7 @@
 //! # Ok(()) }
 //! ```
 //!
-//! The store has all features of the Redis store: fencing tokens, fair locks, minimum hold times, inspection and forced release. To
+//! The store has fencing tokens, fair and shared locks, minimum hold times, `once`, inspection and forced release. To
 //! acquire, renew or release a lock takes one round trip. Commands that are due at the same time share that round trip.
 //!
 //! # Server

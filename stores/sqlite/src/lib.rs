@@ -17,6 +17,7 @@
 //! ```
 //!
 //! Most programs use `tenure::connect("sqlite:path")` instead, with the feature `sqlite` of the crate `tenure`.
+//! The module [`transaction`] has locks that belong to a transaction on your own connection.
 //!
 //! # The file
 //!

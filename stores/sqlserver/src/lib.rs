@@ -32,7 +32,7 @@
 //!
 //! # Loss
 //!
-//! When the connection ends, all its locks are lost. The client checks the connection every 50 ms, and then reports the loss. Another
+//! When the connection ends, all its locks are lost. By default, the client notices and reports that within 50 ms. Another
 //! client may already have acquired the locks by then. Each renewal also asks the server whether the session still holds its lock.
 //!
 //! The server ends the session of an unreachable client after about 35 s. So after 15 s without a reply, the client ends the session
