@@ -203,8 +203,11 @@ impl<S: Server> Engine for SwapEngine<S> {
     fn open(&mut self, timeout: Duration) -> Result<(), StoreError> {
         self.silence = None;
         self.records.handle_reconnect();
-        let notifier = self.notifier.clone();
-        self.call(timeout, async |store| store.open(notifier).await)
+        let (notifier, began_at) = (self.notifier.clone(), self.clock.now());
+        self.call(timeout, async |store| store.open(notifier).await)?;
+        // Connecting takes about two round trips.
+        self.records.request_time = self.clock.now().saturating_since(began_at) / 2;
+        Ok(())
     }
 
     fn max_batch_size(&self) -> usize {

@@ -14,7 +14,8 @@ use crate::format::Entry;
 use crate::known::Known;
 use crate::time::{WallTime, micros};
 
-const LONGEST_GAP: Duration = Duration::from_millis(1_500);
+/// The length of a gap, unless the lease is short. A long gap is three of them.
+const GAP: Duration = Duration::from_millis(1_500);
 /// A renewal is late by this many lengths of a gap when the first gap begins. One would be too few:
 /// a holder that has waited for another one would be late itself.
 const FIRST_GAP: u64 = 2;
@@ -22,20 +23,37 @@ const FIRST_GAP: u64 = 2;
 /// How often a client looks whether the holder has renewed.
 pub(crate) const LOOK_INTERVAL: Duration = Duration::from_millis(150);
 
-/// Returns whether this client should not write now. With a lease of 30 s, the gaps begin 9, 12
-/// and 18 s after the last renewal.
-pub(crate) fn is_gap<V>(known: &Known<V>, now: WallTime) -> bool {
+/// Returns whether a client whose requests take this long needs long gaps.
+pub(crate) fn is_far(request_time: Duration) -> bool {
+    4 * request_time > GAP
+}
+
+/// Returns for how long in all a batch with this [`patience`] waits before it writes.
+///
+/// With a lease of 30 s, the gaps begin 9, 12 and 18 s after the last renewal. A holder that is far
+/// away gets long ones instead, after 9 and 15 s.
+pub(crate) fn wait_limit<V>(known: &Known<V>, now: WallTime, patience: Duration) -> Duration {
     let holders = known.stored.holders.iter();
     let mut late = holders.filter_map(|holder| Some((holder, lateness(holder, now)?)));
+    let mut far = late.clone().filter(|(holder, _)| holder.is_far);
     let is_own = |(holder, _): (&Entry, u64)| known.own_holders.contains(&holder.value);
-    !late.clone().any(is_own) && late.any(|(_, gaps)| gaps.is_power_of_two())
+    if patience == GAP
+        && !far.clone().any(is_own)
+        && far.any(|(_, gaps)| matches!(gaps, 2..5 | 6..9))
+    {
+        3 * patience
+    } else if !late.clone().any(is_own) && late.any(|(_, gaps)| gaps.is_power_of_two()) {
+        patience
+    } else {
+        Duration::ZERO
+    }
 }
 
 /// If a holder with the default timing is late and has not given up, returns by how many gaps.
 fn lateness(holder: &Entry, now: WallTime) -> Option<u64> {
     let age = now.saturating_since(WallTime::from_micros(holder.started_at_us?));
     let lease = holder.duration();
-    let gap = LONGEST_GAP.min(lease / 20);
+    let gap = GAP.min(lease / 20);
     let gaps = micros(age.checked_sub(lease / 5)?).checked_div(micros(gap))?;
     (gaps >= FIRST_GAP && age < lease / 3 * 2).then_some(gaps)
 }
@@ -43,13 +61,13 @@ fn lateness(holder: &Entry, now: WallTime) -> Option<u64> {
 /// Returns how long an operation can wait without a risk to its own lease or place.
 pub(crate) fn patience(operation: &Operation<'_>) -> Duration {
     let Operation::Execute(command) = operation else {
-        return LONGEST_GAP;
+        return GAP;
     };
     let waiter = match command.action {
         Action::Acquire { queue, .. } => queue.and_then(|queue| queue.waiter),
-        Action::Release { .. } => return LONGEST_GAP,
+        Action::Release { .. } => return GAP,
         _ => None,
     };
     let for_place = waiter.map_or(Duration::MAX, |waiter| waiter.lease / 3);
-    LONGEST_GAP.min(command.ttl / 10).min(for_place)
+    GAP.min(command.ttl / 10).min(for_place)
 }

@@ -41,6 +41,8 @@ pub struct Records<S: SwapStore, C> {
     holder_lacks_watch: bool,
     /// How long the last batch took.
     batch_time: Duration,
+    /// How long the last write took. Before the first one, this is an estimate.
+    pub(crate) request_time: Duration,
     /// Whether the store has stopped replying in the last batch.
     pub(crate) has_timed_out: bool,
 }
@@ -62,8 +64,8 @@ enum Plan<'a, V> {
     /// the operations follow in the next round.
     Write(Write<'a, V>, Box<Known<V>>, Option<Outputs>),
     Read,
-    /// Leave a [gap](gaps), and read again.
-    Wait,
+    /// Leave a [gap](gaps) of at most this length, and read again.
+    Wait(Duration),
     Finish(Outputs),
 }
 
@@ -72,8 +74,9 @@ struct Batch {
     outputs: Vec<Option<Result<Output, StoreError>>>,
     /// Whether writes are on their way.
     is_writing: bool,
-    /// How much longer the batch may wait for the renewals of others.
+    /// How long the batch can wait for the renewals of others, and how long it has waited.
     patience: Duration,
+    waited: Duration,
 }
 
 impl Batch {
@@ -105,6 +108,7 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
             waiter_lacks_watch: false,
             holder_lacks_watch: false,
             batch_time: Duration::ZERO,
+            request_time: Duration::ZERO,
             has_timed_out: false,
         }
     }
@@ -131,6 +135,7 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
             is_writing: false,
             patience: (operations.iter().map(|(_, it)| gaps::patience(it)))
                 .fold(timeout / 3, Duration::min),
+            waited: Duration::ZERO,
         };
         let (groups, clock) = (groups.collect(), self.clock.clone());
         let deadline = Deadline::new(self.now(), timeout);
@@ -169,14 +174,14 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         let (mut conflicts, mut has_paused) = (0, false);
         while !groups.is_empty() {
             let (mut to_read, mut to_write, mut writes) = (Vec::new(), Vec::new(), Vec::new());
-            let (began_at, mut leaves_gap) = (self.now(), false);
-            let (has_time, may_wait) = (deadline.allows_round(began_at), !batch.patience.is_zero());
+            let (began_at, mut gap) = (self.now(), None);
+            let has_time = deadline.allows_round(began_at);
             // Others have probably written during the pause.
             if mem::take(&mut has_paused) && has_time {
                 to_read = mem::take(&mut groups);
             }
             for group in mem::take(&mut groups) {
-                match self.plan(&group, deadline, may_wait).await {
+                match self.plan(&group, deadline, batch).await {
                     Ok(Plan::Finish(outputs)) => batch.finish(&group, outputs),
                     Ok(_) if !has_time => batch.fail(&group, contended()),
                     Ok(Plan::Write(write, known, outputs)) => {
@@ -184,8 +189,8 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
                         to_write.push((group, *known, outputs));
                     }
                     Ok(Plan::Read) => to_read.push(group),
-                    Ok(Plan::Wait) => {
-                        leaves_gap = true;
+                    Ok(Plan::Wait(limit)) => {
+                        gap = Some(limit.min(gap.unwrap_or(gaps::LOOK_INTERVAL)));
                         to_read.push(group);
                     }
                     Err(error) => batch.fail(&group, error),
@@ -217,10 +222,8 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
                     Err(error) => batch.fail(&group, error),
                 }
             }
-            if leaves_gap {
-                self.clock
-                    .sleep(gaps::LOOK_INTERVAL.min(batch.patience))
-                    .await;
+            if let Some(gap) = gap {
+                self.clock.sleep(gap).await;
             }
             if !to_read.is_empty() {
                 let keys = Vec::from_iter(to_read.iter().map(|group| group.key));
@@ -229,9 +232,8 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
                 }
                 deadline.handle_reply(self.now());
             }
-            if leaves_gap {
-                let waited = self.now().saturating_since(began_at);
-                batch.patience = batch.patience.saturating_sub(waited);
+            if gap.is_some() {
+                batch.waited += self.now().saturating_since(began_at);
             }
             if let Err(error) = self.ask_timers(&groups).await {
                 return (groups.iter()).for_each(|group| batch.fail(group, error.clone()));
@@ -240,7 +242,8 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
             if may_pause && !groups.is_empty() {
                 let round_time = self.now().saturating_since(began_at);
                 let limit = round_time.max(FIRST_PAUSE) * (1 << conflicts.min(5));
-                let limit = limit.min(batch.patience / 2).max(FIRST_PAUSE);
+                let patience = batch.patience.saturating_sub(batch.waited);
+                let limit = limit.min(patience / 2).max(FIRST_PAUSE);
                 let pause = self.clock.random() % micros(limit);
                 self.clock.sleep(Duration::from_micros(pause)).await;
                 (conflicts, has_paused) = (conflicts + 1, true);
@@ -259,7 +262,9 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         }
         deadline.handle_reply(self.now());
         batch.is_writing = true;
+        let sent_at = self.now();
         let results = self.store.swap(writes).await;
+        self.request_time = self.now().saturating_since(sent_at);
         batch.is_writing = false;
         deadline.handle_reply(self.now());
         results
@@ -270,7 +275,7 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         &mut self,
         group: &Group<'a>,
         deadline: &Deadline,
-        may_wait: bool,
+        batch: &Batch,
     ) -> Result<Plan<'a, S::Version>, StoreError> {
         let wall_time = WallTime::from_micros(self.store.wall_time());
         let (now, clock) = (self.now(), &self.clock);
@@ -292,9 +297,10 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
             *old = draft.known;
             return Ok(Plan::Finish(outputs));
         }
-        if may_wait && gaps::is_gap(old, wall_time) {
+        let wait_limit = gaps::wait_limit(old, wall_time, batch.patience);
+        if batch.waited < wait_limit {
             return Ok(if group.is_current {
-                Plan::Wait
+                Plan::Wait(wait_limit - batch.waited)
             } else {
                 Plan::Read
             });
@@ -319,6 +325,7 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         }
         for entry in known.stored.entries_mut() {
             if entry.timer.is_none() {
+                entry.is_far = entry.started_at_us.is_some() && gaps::is_far(self.request_time);
                 entry.timer = Some(self.store.timer(entry.duration()).await?);
                 deadline.handle_reply(clock.now().into());
             }

@@ -30,16 +30,18 @@ fn assert_lock_is_kept<F: Future<Output = ()> + Send + 'static>(
     rivals: u32,
     rival: fn(Server) -> F,
 ) {
-    for round_trip in [20, 200, 400].map(ms) {
+    for round_trip in [20, 200, 400, 800, 1_500].map(ms) {
         simulate(|world, server| async move {
             let mut holder = process(&server, sharing);
             holder.records.store.link().delay = round_trip / 2;
             assert!(holder.acquires_in_turn(secs(0)).await);
+            // A real client has learned its distance while it connected.
+            let mut renewed_at = world.now();
+            assert!(holder.renew().await.unwrap());
             for _ in 0..rivals {
                 world.spawn(rival(server.clone()));
             }
-            let mut renewed_at = Duration::ZERO;
-            while world.now() < 2 * LEASE {
+            while world.now() < 4 * LEASE {
                 let due_in = (renewed_at + LEASE / 5).saturating_sub(world.now());
                 world.sleep(due_in.max(ms(100))).await;
                 let (began, result) = (world.now(), holder.renew().await);
@@ -95,22 +97,25 @@ fn renewal_wins_against_fair_waiters_that_keep_giving_up() {
 }
 
 #[test]
-fn dead_reader_delays_the_others_three_times() {
-    simulate(|world, server| async move {
-        let [mut dead, mut reader] = [(); 2].map(|()| process(&server, Sharing::Unlimited));
-        assert!(dead.acquires_in_turn(secs(0)).await);
-        let mut delays = Vec::new();
-        while world.now() < LEASE {
-            let began = world.now();
-            assert!(reader.acquires_in_turn(secs(0)).await);
-            reader.release().await;
-            delays.extend(Some(world.now() - began).filter(|delay| *delay > ms(100)));
-        }
-        assert!(
-            delays.len() == 3 && delays.iter().all(|it| *it < secs(2)),
-            "{delays:?}"
-        );
-    });
+fn dead_reader_delays_the_others_a_few_times() {
+    for (delay, count, longest) in [(ms(0), 3, secs(2)), (ms(500), 2, secs(5))] {
+        simulate(|world, server| async move {
+            let [mut dead, mut reader] = [(); 2].map(|()| process(&server, Sharing::Unlimited));
+            dead.records.store.link().delay = delay;
+            assert!(dead.acquires_in_turn(secs(0)).await && dead.renew().await.unwrap());
+            let mut delays = Vec::new();
+            while world.now() < LEASE {
+                let began = world.now();
+                assert!(reader.acquires_in_turn(secs(0)).await);
+                reader.release().await;
+                delays.extend(Some(world.now() - began).filter(|delay| *delay > ms(100)));
+            }
+            assert!(
+                delays.len() == count && delays.iter().all(|it| *it < longest),
+                "{delays:?}"
+            );
+        });
+    }
 }
 
 /// Lets waiters join behind a holder. Each one that is served adds for how long it has watched.
