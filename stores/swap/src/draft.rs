@@ -2,7 +2,8 @@
 //!
 //! [`Record`] needs end times. So each operation converts the durations to end times, and afterwards converts new end times back.
 
-use std::collections::BTreeMap;
+use std::collections::VecDeque;
+use std::mem;
 use std::time::Duration;
 
 use tenure_client::StoreFault;
@@ -100,15 +101,14 @@ impl<'a, V: Clone> Draft<'a, V> {
 
     pub(crate) fn apply(&mut self, operation: Operation<'_>) -> Result<Output, StoreError> {
         let (before, time) = (self.record(), self.wall_time.as_micros());
-        let mut record = before.clone();
         Ok(match operation {
             Operation::Execute(command) => Output::Reply(self.execute(&before, command)),
             Operation::Inspect => {
-                let mut info = record.inspect(time);
+                let mut info = before.inspect(time);
                 if self.known.is_overdue(self.now) {
                     info.remaining = info.remaining.and(Some(Duration::ZERO));
                 }
-                Output::Info(info, record.inspect_queue(time))
+                Output::Info(info, before.inspect_queue(time))
             }
             Operation::ForceRelease { .. } if self.known.foreign_holder(self.now).is_some() => {
                 let text = "stop the program that holds this lock; it is not Tenure, and would not notice a forced release";
@@ -118,6 +118,7 @@ impl<'a, V: Clone> Draft<'a, V> {
                 released_by,
                 expected_token,
             } => {
+                let mut record = before.clone();
                 let removed = record.force_release(time, released_by, expected_token);
                 self.store(&before, record, &[]);
                 Output::Bytes(removed)
@@ -125,7 +126,7 @@ impl<'a, V: Clone> Draft<'a, V> {
             Operation::ReadResult => Output::Bytes(self.result().map(Bytes::from)),
             Operation::ChangeResult(ResultChange { token, value, .. }) => {
                 let is_changed = match token {
-                    Some(token) => record.is_exclusive_holder(token),
+                    Some(token) => before.is_exclusive_holder(token),
                     None => self.result().is_some(),
                 };
                 if is_changed {
@@ -154,7 +155,7 @@ impl<'a, V: Clone> Draft<'a, V> {
                     waiter.waited = Duration::ZERO;
                 }
                 _ => {
-                    self.known.joined_at.remove(&token);
+                    self.known.joined_at.remove(&*token);
                     waiter.waited += self.delay;
                 }
             }
@@ -223,7 +224,7 @@ impl<'a, V: Clone> Draft<'a, V> {
         // The stored order counts. So each waiter has joined before the one behind it.
         let mut least_age = Duration::ZERO;
         let mut queue = Vec::from_iter(stored.queue.iter().rev().map(|entry| {
-            let joined_at = known.joined_at.get(&entry.value);
+            let joined_at = known.joined_at.get(&*entry.value);
             let own_age = joined_at.map_or(Duration::ZERO, |at| self.now.saturating_since(*at));
             let age = own_age.min(MIN_TIME_SINCE_EPOCH / 2).max(least_age);
             least_age = age + Duration::from_micros(1);
@@ -268,7 +269,7 @@ impl<'a, V: Clone> Draft<'a, V> {
         if after == *before && !tokens.any(|token| is_restarted(token)) {
             return;
         }
-        let (old, time) = (self.known.stored.clone(), self.wall_time);
+        let (old, time) = (mem::take(&mut self.known.stored), self.wall_time);
         let time_until = |end| WallTime::from_micros(end).saturating_since(time);
         let mut stored = Stored {
             result: old.result,
@@ -285,14 +286,13 @@ impl<'a, V: Clone> Draft<'a, V> {
             stored.holders.push(entry);
         }
         after.queue.sort_by_key(|waiter| waiter.joined_at);
-        let old_queue = BTreeMap::from_iter(old.queue.iter().map(|it| (&it.value[..], it)));
+        // The order hardly changes, so each search ends near the front.
+        let mut old_queue = VecDeque::from(old.queue);
         for (place, waiter) in after.queue.iter().enumerate() {
-            let old = old_queue
-                .get(&*waiter.token)
-                .copied()
-                .filter(|_| !is_restarted(&waiter.token));
-            let entry = old
-                .cloned()
+            let index = old_queue.iter().position(|it| *it.value == *waiter.token);
+            let entry = index
+                .and_then(|index| old_queue.remove(index))
+                .filter(|_| !is_restarted(&waiter.token))
                 .unwrap_or_else(|| self.new_waiter(waiter, place));
             stored.queue.push(entry);
         }
@@ -322,7 +322,7 @@ impl<'a, V: Clone> Draft<'a, V> {
         let waited = self
             .wall_time
             .saturating_since(WallTime::from_micros(waiter.joined_at));
-        let joined_at = self.known.joined_at.entry(waiter.token.to_vec());
+        let joined_at = self.known.joined_at.entry(waiter.token[..].into());
         let joined_at = *joined_at.or_insert(self.now - waited);
         let extra_leases = (place / WAITERS_PER_EXTRA_LEASE).min(MAX_EXTRA_LEASES) as u32;
         let duration = waiter.lease * (1 + extra_leases);

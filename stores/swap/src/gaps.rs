@@ -39,7 +39,7 @@ pub(crate) fn wait_limit<V>(known: &Known<V>, now: WallTime, patience: Duration)
     let is_own = |(holder, _): (&Entry, u64)| known.own_holders.contains(&holder.value);
     if patience == GAP
         && !far.clone().any(is_own)
-        && far.any(|(_, gaps)| matches!(gaps, 2..5 | 6..9))
+        && far.any(|(_, gaps)| matches!(gaps, 2..=4 | 6..=8))
     {
         3 * patience
     } else if !late.clone().any(is_own) && late.any(|(_, gaps)| gaps.is_power_of_two()) {

@@ -1,7 +1,8 @@
 //! What one client knows about the record of a lock: its last state, when its entries end, and whether a request must hear of a change.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tenure_client::engine::StoreError;
@@ -29,7 +30,7 @@ pub(crate) struct Known<V> {
     /// The end of each entry, by its write id.
     pub(crate) ends: BTreeMap<u64, End>,
     /// When each waiter began to wait. If that is uncertain, this is the earliest possible time, so that nobody overtakes the waiter.
-    pub(crate) joined_at: BTreeMap<Vec<u8>, Moment>,
+    pub(crate) joined_at: BTreeMap<Arc<[u8]>, Moment>,
     /// When this state was last known to be current.
     pub(crate) confirmed_at: Option<Moment>,
     /// The tokens of this client among the holders.
@@ -119,9 +120,10 @@ impl<V> Known<V> {
         }
         let written_at = if is_prompt { now } else { previous_look };
         for waiter in &self.stored.queue {
-            let joined_at = written_at - waiter.waited();
-            let known = self.joined_at.entry(waiter.value.clone());
-            known.or_insert(joined_at.max(Moment::LONG_AGO));
+            if !self.joined_at.contains_key(&*waiter.value) {
+                let joined_at = (written_at - waiter.waited()).max(Moment::LONG_AGO);
+                self.joined_at.insert(waiter.value[..].into(), joined_at);
+            }
         }
         self.has_news |= self.forget_removed_entries();
         Ok(())
@@ -136,12 +138,14 @@ impl<V> Known<V> {
     /// Forgets the entries that are no longer in the record. Returns whether a holder or a waiter of this client was among them.
     pub(crate) fn forget_removed_entries(&mut self) -> bool {
         let Stored { holders, queue, .. } = &self.stored;
-        let (mut ends, mut joined_at) = (mem::take(&mut self.ends), mem::take(&mut self.joined_at));
         let entries = self.stored.entries().chain(&self.foreign);
-        self.ends = (entries.filter_map(|entry| ends.remove_entry(&entry.write_id))).collect();
-        self.joined_at = (queue.iter())
-            .filter_map(|waiter| joined_at.remove_entry(&waiter.value))
-            .collect();
+        let write_ids = Vec::from_iter(entries.map(|entry| entry.write_id));
+        if self.ends.len() > write_ids.len() {
+            let write_ids = BTreeSet::from_iter(write_ids);
+            self.ends.retain(|id, _| write_ids.contains(id));
+            let waiters = BTreeSet::from_iter(queue.iter().map(|waiter| &waiter.value[..]));
+            self.joined_at.retain(|token, _| waiters.contains(&**token));
+        }
         let own_count = self.own_holders.len() + self.own_waiters.len();
         // A waiter whose turn has come is among the holders.
         let has_turn = |token: &Vec<u8>| find(holders, token).is_some();
@@ -232,9 +236,13 @@ impl<V> Known<V> {
             .confirmed_at
             .is_some_and(|at| now < at + SHORT_HOLD.max(3 * batch_time));
         let is_short_hold = is_new && !self.is_fair && self.awaited.is_none();
+        self.is_in_use(now) && !is_short_hold && !self.is_far_back()
+    }
+
+    /// Returns whether this client only waits, and so far back in the queue that it does not watch.
+    pub(crate) fn is_far_back(&self) -> bool {
         let only_waits = self.own_holders.is_empty() && !self.own_waiters.is_empty();
-        let is_far_back = only_waits && self.place.is_some_and(|place| !place.needs_watch());
-        self.is_in_use(now) && !is_short_hold && !(is_far_back && self.is_fair)
+        only_waits && self.is_fair && self.place.is_some_and(|place| !place.needs_watch())
     }
 
     /// Returns once whether the requests of this client must look at the lock again.

@@ -281,6 +281,10 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         let (now, clock) = (self.now(), &self.clock);
         let random = || clock.random();
         let old = self.known.entry(group.key.to_vec()).or_default();
+        // What it knows is probably out of date, and a long record is costly to send in vain.
+        if old.is_far_back() && !group.is_current {
+            return Ok(Plan::Read);
+        }
         let mut draft = Draft::new(
             old.clone(),
             now,

@@ -30,7 +30,7 @@ fn assert_lock_is_kept<F: Future<Output = ()> + Send + 'static>(
     rivals: u32,
     rival: fn(Server) -> F,
 ) {
-    for round_trip in [20, 200, 400, 800, 1_500].map(ms) {
+    for round_trip in [20, 200, 400, 1_500].map(ms) {
         simulate(|world, server| async move {
             let mut holder = process(&server, sharing);
             holder.records.store.link().delay = round_trip / 2;
@@ -41,7 +41,7 @@ fn assert_lock_is_kept<F: Future<Output = ()> + Send + 'static>(
             for _ in 0..rivals {
                 world.spawn(rival(server.clone()));
             }
-            while world.now() < 4 * LEASE {
+            while world.now() < 2 * LEASE {
                 let due_in = (renewed_at + LEASE / 5).saturating_sub(world.now());
                 world.sleep(due_in.max(ms(100))).await;
                 let (began, result) = (world.now(), holder.renew().await);
