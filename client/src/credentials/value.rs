@@ -74,6 +74,13 @@ impl fmt::Debug for Credentials {
 #[derive(Clone, Debug)]
 pub(crate) struct Login(pub(crate) Option<Credentials>);
 
+impl Login {
+    /// Returns the user, unless it is left to the URL.
+    pub(crate) fn user(&self) -> Option<&str> {
+        self.0.as_ref()?.user.as_deref()
+    }
+}
+
 impl PartialEq for Login {
     fn eq(&self, other: &Login) -> bool {
         match (&self.0, &other.0) {

@@ -215,8 +215,7 @@ impl LoginGate {
 impl LoginAttempt {
     /// Returns the user.
     pub fn user(&self) -> Option<&str> {
-        let provided = self.login.0.as_ref().and_then(|it| it.user.as_deref());
-        provided.or(self.gate.url.setting("user"))
+        self.login.user().or(self.gate.url.setting("user"))
     }
 
     /// Returns the user, for a store that has no default.

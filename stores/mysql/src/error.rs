@@ -33,7 +33,7 @@ impl MySqlError {
 
     /// Returns whether the server keeps out this host or this user, whatever the password is.
     pub(crate) fn is_not_admitted(&self) -> bool {
-        matches!(self.code(), Some(1044 | 1130))
+        matches!(self.code(), Some(1044 | 1130 | 3118 | 4151))
     }
 
     fn code(&self) -> Option<u16> {

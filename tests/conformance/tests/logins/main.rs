@@ -244,7 +244,7 @@ fn sessions_of_waiters_report_an_old_password_and_rarely_repeat_it() {
         events.count(|it| matches!(it, Observed::ConnectFailed(LoginRefused, _))) >= 7
     });
     let failures: u32 = server.ask("failures tenure").parse().unwrap();
-    assert!(failures <= 5, "{failures}");
+    assert!(failures <= 3, "{failures}");
     drop(taken);
     drop(waiters.map(Waiter::lock));
     assert!(own.is_held());
@@ -261,9 +261,10 @@ fn changed_password_file_is_tried_at_once() {
     let lock = hold(&holder.locks, "job");
     let waiter = Waiter::start(standby.locks.lock("job"));
     (store.change)(Change::Password("app", "new"));
+    let before = standby.proxy.counts().connections;
     standby.proxy.cut(Cut::Reset);
-    wait_until("the next repeat is 8 s away", || {
-        standby.proxy.counts().connections >= 5
+    wait_until("the next repeat is minutes away", || {
+        standby.proxy.counts().connections >= before + 2
     });
     write_private(&file, "*:*:*:app:new");
     let changed_at = Instant::now();
