@@ -188,8 +188,22 @@ impl Logins {
     }
 
     pub(crate) fn handle_accepted(&self, server: &str, login: &Login) {
+        self.handle_known(server, login);
         let mut state = self.lock();
         (state.has_logged_in, state.pause) = (true, Duration::ZERO);
+    }
+
+    /// Makes the next refusal of each server count as its first since a success.
+    pub(crate) fn reset_grace(&self) {
+        self.lock()
+            .servers
+            .values_mut()
+            .for_each(Refusals::reset_grace);
+    }
+
+    /// Records that `server` knows `login`, even if the client has no use for that server now.
+    pub(crate) fn handle_known(&self, server: &str, login: &Login) {
+        let mut state = self.lock();
         let is_newest = state.newest.as_ref() == Some(login);
         state.server(server).handle_accepted(login, is_newest);
     }

@@ -82,6 +82,7 @@ impl Refusals {
     pub(super) fn choose(&mut self, now: Tick, newest: &Login) -> Option<Login> {
         if let Some(refused) = self.refused.iter_mut().find(|it| it.login == *newest) {
             if now < refused.repeat_at {
+                self.start_grace(now);
                 return self.accepted.clone();
             }
             refused.repeat_at = refused.end_of_turn(now);
@@ -106,6 +107,16 @@ impl Refusals {
         }
     }
 
+    fn start_grace(&mut self, now: Tick) {
+        if self.accepted.is_none() {
+            self.since.get_or_insert(now);
+        }
+    }
+
+    pub(super) fn reset_grace(&mut self) {
+        self.since = None;
+    }
+
     pub(super) fn is_recent(&self, now: Tick) -> bool {
         self.since.is_none_or(|since| now < since + GRACE)
     }
@@ -124,9 +135,7 @@ impl Refusals {
                 (it.first_at, it.repeat_at) = (now, now);
             }
         }
-        if self.accepted.is_none() {
-            self.since.get_or_insert(now);
-        }
+        self.start_grace(now);
         text.clone_into(&mut self.text);
         let mut refused = match self.refused.iter().position(|it| it.login == *login) {
             Some(index) => self.refused.remove(index),

@@ -51,8 +51,8 @@ struct State {
 pub struct LoginAttempt {
     gate: LoginGate,
     login: Login,
-    /// A hash of the files. The policy takes it for a server, so changed files are tried at once.
-    files: String,
+    /// A hash of the host and the files, so changed files are tried at once.
+    server: String,
     may_lock: AtomicBool,
 }
 
@@ -87,18 +87,22 @@ impl LoginGate {
     /// # Errors
     /// Fails if there are none, or if it is too early to repeat refused ones.
     pub fn begin(&self, timeout: Duration) -> Result<LoginAttempt, StoreError> {
-        self.begin_with(timeout, ())
+        self.wait_for_provider(timeout);
+        self.choose(())
     }
 
-    /// Like [`begin`](Self::begin), for a store that has read `passwords` from a file of its own.
-    ///
-    /// # Errors
-    /// Same as `begin`.
-    pub fn begin_with(
+    /// Like [`begin`](Self::begin), for a store that asks several hosts at once. A refusal delays
+    /// only its own host. Each item names a host, and any password that the store has read for it.
+    pub fn begin_on_each(
         &self,
         timeout: Duration,
-        passwords: impl Hash,
-    ) -> Result<LoginAttempt, StoreError> {
+        hosts: impl Iterator<Item = impl Hash>,
+    ) -> Vec<Result<LoginAttempt, StoreError>> {
+        self.wait_for_provider(timeout);
+        hosts.map(|host| self.choose(host)).collect()
+    }
+
+    fn wait_for_provider(&self, timeout: Duration) {
         let (ticket, (sender, woken)) = (self.ask(), mpsc::channel());
         let waker = Waker::from(Arc::new(Signal(sender)));
         let cx = &mut Context::from_waker(&waker);
@@ -106,7 +110,6 @@ impl LoginGate {
             let brief = self.logins.newest().map(|_| BRIEF_WAIT.min(timeout / 8));
             let _ = woken.recv_timeout(brief.unwrap_or(timeout));
         }
-        self.choose(passwords)
     }
 
     /// Like [`begin`](Self::begin), but does not block.
@@ -140,16 +143,16 @@ impl LoginGate {
         self.logins.ask()
     }
 
-    fn choose(&self, passwords: impl Hash) -> Result<LoginAttempt, StoreError> {
+    fn choose(&self, host: impl Hash) -> Result<LoginAttempt, StoreError> {
         let mut hasher = DefaultHasher::new();
-        passwords.hash(&mut hasher);
+        host.hash(&mut hasher);
         for file in self.certificate_files() {
             fs::read(file).ok().hash(&mut hasher);
         }
-        let files = hasher.finish().to_string();
+        let server = hasher.finish().to_string();
         let login = self
             .logins
-            .choose(self.now(), &files)
+            .choose(self.now(), &server)
             .map_err(|why| match why {
                 NoLogin::Missing(text) => {
                     let text = format!("check the source of the credentials; {text}");
@@ -164,7 +167,7 @@ impl LoginGate {
         let attempt = LoginAttempt {
             gate: self.clone(),
             login,
-            files,
+            server,
             may_lock: AtomicBool::new(self.url.kind() != kinds::ETCD),
         };
         if self.logins.changes_fixed_user(attempt.user()) {
@@ -192,7 +195,7 @@ impl LoginGate {
     }
 
     /// Returns why a login has failed since the last call, on whichever connection.
-    pub(super) fn take_failure(&self) -> Option<(ConnectionFault, Box<str>)> {
+    pub fn take_failure(&self) -> Option<(ConnectionFault, Box<str>)> {
         self.state().unreported.take()
     }
 
@@ -242,8 +245,8 @@ impl LoginAttempt {
     /// Records that the server has let the client in.
     pub fn handle_success(&self) {
         let gate = &self.gate;
-        gate.logins.handle_accepted(&self.files, &self.login);
-        gate.logins.handle_accepted(APART, &Login(None));
+        gate.logins.handle_accepted(&self.server, &self.login);
+        gate.logins.reset_grace();
         self.handle_right_password();
     }
 
@@ -260,10 +263,9 @@ impl LoginAttempt {
         self.may_lock.store(false, Ordering::Relaxed);
     }
 
-    /// Reports a refusal by one host, without keeping the login from the others.
-    #[must_use]
-    pub fn handle_partial_refusal(&self, text: &str) -> StoreFault {
-        self.record(APART, &Login(None), StoreFault::Denied, text)
+    /// Records that a host has let the client in, which the client may not use.
+    pub fn handle_known_login(&self) {
+        self.gate.logins.handle_known(&self.server, &self.login);
     }
 
     /// Records why the client has not got in. Returns the fault for the store's error.
@@ -271,18 +273,14 @@ impl LoginAttempt {
     pub fn handle_failure(&self, fault: StoreFault, text: &str) -> StoreFault {
         let gate = &self.gate;
         let (name, login) = match fault {
-            StoreFault::Denied => (&*self.files, &self.login),
+            StoreFault::Denied => (&*self.server, &self.login),
             // A certificate and its key are not replaced at the same instant.
             StoreFault::WrongSettings if gate.certificate_files().next().is_some() => {
                 (APART, &Login(None))
             }
             _ => return fault,
         };
-        self.record(name, login, fault, text)
-    }
-
-    fn record(&self, name: &str, login: &Login, fault: StoreFault, text: &str) -> StoreFault {
-        let (gate, may_lock) = (&self.gate, self.may_lock.load(Ordering::Relaxed));
+        let may_lock = self.may_lock.load(Ordering::Relaxed);
         let is_temporary = gate
             .logins
             .handle_refused(gate.now(), name, login, text, may_lock);

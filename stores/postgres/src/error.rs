@@ -32,8 +32,8 @@ pub(crate) enum Cause {
     Locked,
     /// `pg_hba.conf` or a missing privilege keeps the user out, whatever the password is.
     NotAdmitted,
-    /// One host has refused the login, but another one may soon be the primary.
-    PartialRefusal,
+    /// The login is refused or missing, even if that counts as temporary.
+    NoLogin,
     Other,
 }
 

@@ -9,7 +9,7 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use tenure_client::StoreFault;
-use tenure_client::engine::Bytes;
+use tenure_client::engine::{Bytes, StoreError};
 use tenure_client::internal::{HOST_IS_SECOND_PRIMARY, HOST_IS_UNREACHABLE, LoginAttempt};
 use tokio_postgres::{Client, SimpleQueryMessage};
 
@@ -46,39 +46,60 @@ pub(crate) fn connect(
     timeout: Duration,
 ) -> Result<(Login, Survey), PostgresError> {
     let (started_at, file) = (Instant::now(), address.url.setting("passfile"));
-    let hosts = address
-        .hosts
-        .iter()
-        .filter(|_| address.url.password().is_none());
-    let passwords = Vec::from_iter(hosts.map(|host| password_file::password(file, host)));
-    let attempt = address.logins.begin_with(timeout, passwords)?;
+    let uses_file = address.url.password().is_none();
+    let hosts = address.hosts.iter();
+    let passwords = hosts.map(|host| uses_file.then(|| password_file::password(file, host)));
+    let attempts = address.logins.begin_on_each(timeout, passwords.enumerate());
     let timeout = timeout.saturating_sub(started_at.elapsed());
-    let mut result = ask_all_hosts(runtime, address, &attempt, listener, timeout);
-    match &mut result {
-        Ok(_) => attempt.handle_success(),
-        Err(error) if error.cause == Cause::PartialRefusal => {
-            error.fault = attempt.handle_partial_refusal(&error.text);
-        }
-        Err(error) => {
-            if error.cause == Cause::NotAdmitted {
-                attempt.rule_out_lockout();
+    let mut answers = ask_all_hosts(runtime, address, &attempts, listener, timeout);
+    for (attempt, answer) in attempts.iter().zip(&mut answers) {
+        match (attempt, answer) {
+            (Ok(attempt), Err(error)) if *error != error::read_only() => {
+                record_failure(attempt, error)
             }
-            error.fault = attempt.handle_failure(error.fault, &error.text);
+            (Ok(attempt), _) => attempt.handle_known_login(),
+            (Err(error), answer) => {
+                let cause = Cause::NoLogin;
+                *answer = Err(PostgresError {
+                    cause,
+                    ..error.clone().into()
+                });
+            }
         }
     }
-    result
+    let (best, survey) = choose(address, &answers)?;
+    attempts[best].iter().for_each(LoginAttempt::handle_success);
+    if answers.iter().any(Result::is_err) {
+        // The client is connected, so only the survey shows a refusal by another host.
+        address.logins.take_failure();
+    }
+    Ok((answers.swap_remove(best)?.login, survey))
+}
+
+/// Tells the gate about `error`, which may become temporary.
+fn record_failure(attempt: &LoginAttempt, error: &mut PostgresError) {
+    if error.cause == Cause::NotAdmitted {
+        attempt.rule_out_lockout();
+    }
+    let fault = attempt.handle_failure(error.fault, &error.text);
+    if fault != error.fault {
+        (error.fault, error.cause) = (fault, Cause::NoLogin);
+    }
 }
 
 fn ask_all_hosts(
     runtime: &ConnectionRuntime,
     address: &Address,
-    attempt: &LoginAttempt,
+    attempts: &[Result<LoginAttempt, StoreError>],
     listener: &Listener,
     timeout: Duration,
-) -> Result<(Login, Survey), PostgresError> {
+) -> Vec<Result<Primary, PostgresError>> {
     let (started_at, count) = (Instant::now(), address.hosts.len());
     let (sender, receiver) = mpsc::channel();
     for (index, mut host) in address.hosts.iter().cloned().enumerate() {
+        let Ok(attempt) = &attempts[index] else {
+            continue;
+        };
         if let Some(user) = attempt.user() {
             host.config.user(user);
         }
@@ -116,7 +137,7 @@ fn ask_all_hosts(
         }
         answers[index] = answer;
     }
-    choose(address, answers)
+    answers
 }
 
 async fn examine(login: Login) -> Result<Primary, PostgresError> {
@@ -147,27 +168,21 @@ async fn value(client: &Client, sql: &str) -> Result<Option<String>, PostgresErr
         }))
 }
 
-/// Returns the primary with the highest timeline. Fails if two servers have it.
+/// Returns the index of the primary with the highest timeline. Fails if two servers have it.
 fn choose(
     address: &Address,
-    mut answers: Vec<Result<Primary, PostgresError>>,
-) -> Result<(Login, Survey), PostgresError> {
+    answers: &[Result<Primary, PostgresError>],
+) -> Result<(usize, Survey), PostgresError> {
     // Without a primary, an error that no retry can mend says the most.
     let rank = |index: &usize| match &answers[*index] {
         Ok(primary) => (0, Reverse(primary.timeline)),
-        Err(error) => (1 + u8::from(error.fault.is_temporary()), Reverse(0)),
+        Err(error) if !error.fault.is_temporary() => (1, Reverse(0)),
+        Err(error) => (2 + u8::from(is_outage(error)), Reverse(0)),
     };
     let best = (0..answers.len()).min_by_key(rank).unwrap_or(0);
     let chosen = match &answers[best] {
         Ok(chosen) => chosen,
-        Err(error) if answers.len() == 1 || !error.fault.is_temporary() => {
-            let mut error = error.clone();
-            let mut errors = answers.iter().filter_map(|answer| answer.as_ref().err());
-            if error.fault == StoreFault::Denied && errors.any(|it| it.fault.is_temporary()) {
-                error.cause = Cause::PartialRefusal;
-            }
-            return Err(error);
-        }
+        Err(error) if answers.len() == 1 || !is_outage(error) => return Err(error.clone()),
         Err(error) => {
             let errors = answers.iter().filter_map(|answer| answer.as_ref().err());
             let states = address.hosts.iter().zip(errors);
@@ -206,12 +221,16 @@ fn choose(
         Ok(primary) => format!("{HOST_IS_SECOND_PRIMARY}, timeline {}", primary.timeline),
         Err(error) => state_after(error),
     };
-    let facts = address.hosts.iter().zip(&answers).map(|(host, answer)| {
+    let facts = address.hosts.iter().zip(answers).map(|(host, answer)| {
         let name = format!("host {}:{}", host.name, host.port);
         (name.into_bytes().into(), state(answer).into_bytes().into())
     });
     let survey = facts.filter(|_| answers.len() > 1).collect();
-    Ok((answers.swap_remove(best)?.login, survey))
+    Ok((best, survey))
+}
+
+fn is_outage(error: &PostgresError) -> bool {
+    error.fault.is_temporary() && error.cause != Cause::NoLogin
 }
 
 /// Describes a host that has not answered as a primary.

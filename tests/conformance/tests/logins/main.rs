@@ -384,16 +384,29 @@ fn new_user_keeps_the_schema_and_may_get_its_rights_late() {
 }
 
 #[test]
-fn refusal_by_one_host_delays_no_login_while_another_is_down() {
-    let mut store = stores::postgres(&[]);
+fn refusal_by_one_host_delays_only_the_logins_to_that_host() {
+    let [mut store, mut other] = [(); 2].map(|()| stores::postgres(&[]));
     (store.change)(Change::Create("app", "old"));
-    store.url = format!("postgres://@,{}/postgres", tenure_support::free_address()).leak();
+    (other.change)(Change::Create("app", "another"));
+    let refusing = Proxy::start(other.address).unwrap();
+    let down = tenure_support::free_address();
+    store.url = format!("postgres://{down},{},@/postgres", refusing.addr()).leak();
     let client = Client::new(&store, "?user=app&password=old", |it| it).unwrap();
     let _lock = hold(&client.locks, "job");
+    for _ in 0..5 {
+        client.proxy.cut(Cut::Reset);
+        client.wait_for_connection();
+    }
+    assert_eq!(client.refusals(), 0);
+    // The client does not wait for a refusal that comes a second after the primary's answer.
+    assert_in_time!(refusing.counts().connections <= 4);
+
     (store.change)(Change::Password("app", "new"));
+    let before = client.proxy.counts().connections;
     client.proxy.cut(Cut::Reset);
-    wait_until("the hosts are asked again and again", || {
-        client.proxy.counts().connections >= 8
+    wait_until("the client has tried again and again", || {
+        client.refusals() >= 6
     });
-    assert!(client.refusals() > 0);
+    let sent = client.proxy.counts().connections - before;
+    assert!(sent <= 3, "{sent}");
 }
