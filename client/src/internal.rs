@@ -27,7 +27,7 @@ pub use crate::transaction::TransactionRequest;
 pub use crate::url::tls_mode::TlsMode;
 use crate::url::topology::Topology;
 use crate::url::{DatabaseUrl, StoreLocation};
-use crate::{ObservedLock, Wait};
+use crate::{Credentials, ObservedLock, Wait};
 
 /// Returns the settings from which the timeouts of sessions follow.
 pub fn session_timing(config: &Config) -> SessionTiming {
@@ -51,6 +51,14 @@ pub fn login_of_url(config: &Config) -> Option<(Option<&str>, &str)> {
         Some(url) => (url.setting("user"), url.setting("password")?),
         None => (redis.user.as_deref(), redis.password.as_deref()?),
     })
+}
+
+/// Returns credentials that a store treats like the password of its URL.
+pub fn password_from_url(password: &str) -> Credentials {
+    Credentials {
+        is_from_url: true,
+        ..Credentials::password(password)
+    }
 }
 
 /// Makes each client of `config` go on with the logins and refusals of the one before it.

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use tenure::{Config, Credentials};
-use tenure_client::internal::login_of_url;
+use tenure_client::internal::{login_of_url, password_from_url};
 
 use super::password::FILE_VALIDITY;
 use super::setting::{StoreSource, read_url};
@@ -48,7 +48,7 @@ fn server(config: &Config) -> (Option<String>, Option<&str>) {
 /// Returns the login of `now`, for a client that has started with `first`.
 fn login(now: &Config, first: &Config) -> Option<Credentials> {
     let (user, password) = login_of_url(now).filter(|_| now.store_kind() == first.store_kind())?;
-    let credentials = Credentials::password(password).valid_for(FILE_VALIDITY);
+    let credentials = password_from_url(password).valid_for(FILE_VALIDITY);
     Some(match (user, login_of_url(first)) {
         (Some(user), _) => credentials.user(user),
         (None, Some((Some(_), _))) if now.endpoint().is_some() => credentials.user("default"),

@@ -18,6 +18,8 @@ pub struct Credentials {
     pub(crate) user: Option<Arc<str>>,
     pub(crate) secret: Arc<str>,
     pub(crate) is_token: bool,
+    /// Whether the secret is the password of a URL that has been read again.
+    pub(crate) is_from_url: bool,
     pub(crate) valid_for: Option<Duration>,
 }
 
@@ -28,6 +30,7 @@ impl Credentials {
             user: None,
             secret: password.into().into(),
             is_token: false,
+            is_from_url: false,
             valid_for: None,
         }
     }

@@ -237,6 +237,11 @@ impl LoginAttempt {
         provided.or(self.gate.url.password())
     }
 
+    /// Returns whether the secret is the password of a URL.
+    pub fn is_from_url(&self) -> bool {
+        self.login.0.as_ref().is_none_or(|it| it.is_from_url)
+    }
+
     /// Returns whether the secret is a token.
     pub fn is_token(&self) -> bool {
         self.login.0.as_ref().is_some_and(|it| it.is_token)

@@ -105,9 +105,10 @@ impl Address {
     }
 
     fn with_login(&self, settings: &Opts, attempt: &LoginAttempt) -> OptsBuilder {
-        // The driver's own parameter also works without TLS, so it counts only for passwords.
+        // Any secret from a provider can be a token, so only that of a URL may go without TLS.
+        let may_send = attempt.is_from_url() || settings.ssl_opts().is_some();
         let allows_clear_text =
-            self.sends_clear_token || settings.enable_cleartext_plugin() && !attempt.is_token();
+            self.sends_clear_token || settings.enable_cleartext_plugin() && may_send;
         OptsBuilder::from_opts(settings.clone())
             .user(attempt.user())
             .pass(attempt.secret().map(String::from_utf8_lossy))

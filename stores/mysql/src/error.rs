@@ -82,7 +82,7 @@ pub(crate) fn of(error: &Error) -> MySqlError {
         ),
         Error::Driver(DriverError::CleartextPluginDisabled) => (
             StoreFault::Denied,
-            "add cleartext_token=true and tls=verify-full to the URL: the server wants the password itself",
+            "add cleartext_token=true and tls=verify-full to the URL: the server wants the password itself, and one from outside the URL needs TLS",
         ),
         _ => (
             StoreFault::Io,

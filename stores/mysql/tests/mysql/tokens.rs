@@ -9,6 +9,7 @@ use rustls::pki_types::PrivateKeyDer;
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use tenure_blocking::{Config, Credentials, Error, open_with};
 use tenure_client::Tls;
+use tenure_client::internal::password_from_url;
 use tenure_support::wait::LONG;
 
 /// Offers protocol 4.1, TLS and plugins.
@@ -49,15 +50,19 @@ fn serve(mut socket: TcpStream) -> io::Result<Vec<u8>> {
     Ok(receive(&mut stream).unwrap_or_default())
 }
 
-fn is_sent(credentials: Credentials, query: &str) -> Result<bool, Error> {
+fn is_sent(credentials: Option<Credentials>, query: &str) -> Result<bool, Error> {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("mysql://app@{}/db?{query}", listener.local_addr().unwrap());
-    let config = Config::from_url(&url)?.connect_timeout(LONG);
-    let config = config.blocking_credentials(move || Ok(credentials.clone()));
+    let mut config = Config::from_url(&url)?.connect_timeout(LONG);
+    if let Some(credentials) = credentials {
+        config = config.blocking_credentials(move || Ok(credentials.clone()));
+    }
     let locks = open_with(&config, tenure_mysql::open)?;
     let server = thread::spawn(move || serve(listener.accept()?.0));
-    locks.ready().unwrap_err();
-    Ok(server.join().unwrap().unwrap().starts_with(b"s3cret"))
+    let error = locks.ready().unwrap_err().to_string();
+    let is_sent = server.join().unwrap().unwrap().starts_with(b"s3cret");
+    assert!(is_sent || error.contains("needs TLS"), "{error}");
+    Ok(is_sent)
 }
 
 #[test]
@@ -66,15 +71,23 @@ fn token_is_clear_text_only_on_request_and_only_inside_tls() {
         ("cleartext_token=true&tls=encrypt-only", Some(true)),
         ("tls=encrypt-only", Some(false)),
         ("enable_cleartext_plugin=true&tls=off", Some(false)),
+        ("enable_cleartext_plugin=true&tls=encrypt-only", Some(true)),
         ("cleartext_token=true&tls=off", None),
         ("cleartext_token=true", None),
     ] {
-        assert_eq!(
-            is_sent(Credentials::token("s3cret"), query).ok(),
-            expected,
-            "{query}"
-        );
+        for secret in [
+            Credentials::token("s3cret"),
+            Credentials::password("s3cret"),
+        ] {
+            assert_eq!(is_sent(Some(secret), query).ok(), expected, "{query}");
+        }
     }
-    let query = "enable_cleartext_plugin=true&tls=off";
-    assert_eq!(is_sent(Credentials::password("s3cret"), query), Ok(true));
+}
+
+#[test]
+fn password_of_a_url_is_clear_text_on_request_without_tls() {
+    let query = "enable_cleartext_plugin=true&tls=off&password=";
+    assert_eq!(is_sent(None, &format!("{query}s3cret")), Ok(true));
+    let rotated = Some(password_from_url("s3cret"));
+    assert_eq!(is_sent(rotated, &format!("{query}old")), Ok(true));
 }
