@@ -129,7 +129,7 @@ pub(super) fn read_url(path: &Path) -> Result<String, ExitError> {
         }
         (Some(url), None) => Ok(url.to_owned()),
         (None, _) => Err(ExitError::usage(format!(
-            "{readable_path} contains no URL; write the URL of the store into the file, or remove the file"
+            "{readable_path} contains no URL; write the URL of the store into the file"
         ))),
         _ => Err(ExitError::usage(format!(
             "{readable_path} has more than one line; keep only the URL of the store, and comments that start with #"

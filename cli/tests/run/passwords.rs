@@ -160,6 +160,22 @@ fn leader_keeps_its_login_if_the_store_file_is_emptied() {
 }
 
 #[test]
+fn standby_reports_no_outage_if_the_store_file_is_emptied() {
+    let scene = Scene::new();
+    scene.mount("store", &scene.url("app:s3cret0"));
+    scene.command("SET lock:a other PX 600000");
+    let _standby = scene.lead("first", "2m");
+    scene.wait_until(|| scene.logs().contains("is held"));
+    scene.mount("store", "");
+    scene.wait_until(|| scene.logs().contains("keeping the last login"));
+    scene.redis.delete("a");
+    scene.files.wait_for("terms");
+    for text in ["cannot get credentials", "remove the file"] {
+        assert!(!scene.logs().contains(text), "{}", scene.logs());
+    }
+}
+
+#[test]
 fn password_file_works_as_people_save_it_and_errors_name_it() {
     let scene = Scene::new();
     let file = scene.files.path_string("password");

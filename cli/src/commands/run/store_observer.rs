@@ -14,6 +14,7 @@ pub(super) struct StoreObserver {
     sender: Sender<RunEvent>,
     messages: Messages,
     is_login_refused: AtomicBool,
+    has_connected: AtomicBool,
     /// Set once for each connection. Before the first one, the request itself fails.
     may_warn_of_source: AtomicBool,
 }
@@ -24,6 +25,7 @@ impl StoreObserver {
             sender,
             messages,
             is_login_refused: AtomicBool::new(false),
+            has_connected: AtomicBool::new(false),
             may_warn_of_source: AtomicBool::new(false),
         }
     }
@@ -50,6 +52,7 @@ impl StoreObserver {
                     .print(&format!("warning: keeping the last login: {text}"));
             }
             tenure::Event::Connected(_) => {
+                self.has_connected.store(true, Ordering::Relaxed);
                 self.may_warn_of_source.store(true, Ordering::Relaxed);
                 if was_refused(false) {
                     self.messages.print("logged in again");
@@ -66,6 +69,11 @@ impl Observer for StoreObserver {
     fn event(&self, event: &tenure::Event<'_>) {
         self.report_login(event);
         let store_problem = match event {
+            // The client goes on with its last login.
+            tenure::Event::ConnectFailed {
+                fault: ConnectionFault::NoCredentials,
+                ..
+            } if self.has_connected.load(Ordering::Relaxed) => return,
             tenure::Event::ConnectFailed { fault, text, .. } => {
                 let failure = Failure::Connection(*fault);
                 let text = text.map(Into::into);
