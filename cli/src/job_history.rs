@@ -86,12 +86,14 @@ pub(crate) fn table_row(name: &[u8], history: &History) -> [String; 5] {
 /// Returns the state of the job, and its latest run.
 pub(crate) fn latest(history: &History) -> (&'static str, Option<&JobRun>) {
     let (success, failure) = (history.last_success.as_ref(), history.last_failure.as_ref());
-    // The clocks of two hosts can differ, so a period with a success counts as done.
+    // The clocks of two hosts can differ, so their times do not order the runs.
     let period = |run: Option<&JobRun>| run.map(|run| run.period_start);
     let is_from_the_future = !is_done_within(history, Duration::MAX);
     match &history.running {
         Some(run) => ("running", Some(run)),
-        None if period(failure) > period(success) => ("failed", failure),
+        None if history.has_rerun_failed || period(failure) > period(success) => {
+            ("failed", failure)
+        }
         None if failure.is_some() && is_from_the_future => ("failed", failure),
         None => ("done", success),
     }

@@ -38,6 +38,7 @@ pub(crate) fn who_and_when(run: &LastRun) -> String {
 /// Returns the lines that follow those about the lock.
 pub(crate) fn details(run: &LastRun) -> String {
     let text = match run.succeeded {
+        _ if run.at.is_none() => "Record:  a history, or of an unknown format\n".to_owned(),
         true => format!("Done:    {}\n", who_and_when(run)),
         false => format!("Began:   {}, and has not finished\n", who_and_when(run)),
     };

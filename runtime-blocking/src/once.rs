@@ -94,20 +94,29 @@ impl BlockingRequest {
             Claim::Done(record) => return Ok(record.replay()?),
             Claim::Granted(lock) => lock,
         };
-        run_claimed(&client, &plan, lock, work)
+        run_claimed(&client, &plan, lock, work)?
     }
 }
 
-/// Runs the work under the lock that its plan has claimed, and records how it has ended.
+/// Runs the work under the lock that its plan has claimed, and records how it has ended. The outer
+/// error says why the work has not begun.
 pub(crate) fn run_claimed<T: Value, E>(
     client: &Arc<SharedClient>,
     plan: &Plan,
     lock: Lock,
     work: impl FnOnce(BlockingHeld) -> Result<T, E>,
-) -> Result<Once<T>, E> {
+) -> Result<Result<Once<T>, E>, Error> {
     client.wait_for_steps(plan.announce(&lock));
+    if let Err(error) = lock.check() {
+        client.wait_for_steps(async {
+            plan.withdraw(&lock).await;
+            let _ = plan.announce_end(false, None).await;
+            lock.release_unused();
+        });
+        return Err(error);
+    }
     let result = as_work_of(&lock, || {
         work(BlockingHeld::new(lock.held(), client.clone()))
     });
-    client.wait_for_steps(plan.conclude(lock, result))
+    Ok(client.wait_for_steps(plan.conclude(lock, result)))
 }

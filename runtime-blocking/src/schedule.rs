@@ -29,7 +29,7 @@ impl BlockingRequest {
         let mut scheduler = Scheduler::new(request, schedule.into())?;
         while let Some((plan, lock, run)) = parker::wait(scheduler.next_run())? {
             let result = run_claimed(&client, &plan, lock, |held| work(held, run));
-            scheduler.end_run(result.is_ok())?;
+            scheduler.end_run(matches!(result, Ok(Ok(_))))?;
         }
         Ok(())
     }

@@ -2,17 +2,21 @@
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt as _;
+use std::{panic, thread};
 
 use serde_json::{Value, json};
-use tenure::Listed;
 use tenure::blocking::BlockingLocks;
 use tenure::once::History;
+use tenure::{Error, Listed};
 
 use crate::exit::{self, ExitError};
 use crate::job_history;
 use crate::lock_status::{Availability, HEADINGS, LockStatus};
 use crate::print::{ColorArgs, Style, TextTable, print, print_json};
 use crate::store::{SelectedStore, StoreArgs};
+
+/// How many histories are read at the same time.
+const CONCURRENT_READS: usize = 16;
 
 /// List the locks that are held, and their holders
 #[derive(Debug, clap::Args)]
@@ -74,8 +78,12 @@ fn list_jobs(args: &ListArgs, locks: &BlockingLocks) -> Result<u8, ExitError> {
     let (mut jobs, mut table) = (Vec::new(), TextTable::default());
     table.add_row(Style::Bold, job_history::HEADINGS);
     let mut result = Ok(exit::SUCCESS);
-    for name in names.by_ref().take(args.limit) {
-        let history = match locks.history(name) {
+    let shown = Vec::from_iter(names.by_ref().take(args.limit).map(|name| &**name));
+    let histories = shown
+        .chunks(CONCURRENT_READS)
+        .flat_map(|names| read_histories(locks, names));
+    for (name, history) in shown.iter().zip(histories) {
+        let history = match history {
             // One bad record does not hide the other jobs.
             Err(error) if !error.is_retryable() => {
                 result = Err(job_history::read_error(error));
@@ -106,6 +114,24 @@ fn list_jobs(args: &ListArgs, locks: &BlockingLocks) -> Result<u8, ExitError> {
         eprintln!("tenure: the list in the store is full; use tenure status for missing jobs");
     }
     result
+}
+
+/// Reads each history on its own thread, or on this one if the system refuses a thread.
+fn read_histories(locks: &BlockingLocks, names: &[&[u8]]) -> Vec<Result<History, Error>> {
+    thread::scope(|scope| {
+        let readers =
+            Vec::from_iter(names.iter().map(|name| {
+                thread::Builder::new().spawn_scoped(scope, move || locks.history(name))
+            }));
+        let results = readers
+            .into_iter()
+            .zip(names)
+            .map(|(reader, name)| match reader {
+                Ok(reader) => reader.join().unwrap_or_else(|it| panic::resume_unwind(it)),
+                Err(_) => locks.history(name),
+            });
+        results.collect()
+    })
 }
 
 /// Returns a table of locks and their holders, or an empty string if no lock is held. If `max_width` is set, longer lines are cut.

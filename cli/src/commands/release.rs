@@ -203,8 +203,12 @@ impl ReleaseResult {
             ReleaseResult::AlreadyFree => format!("`{name}` is free\n"),
             ReleaseResult::NotReleased(_) => format!("`{name}` was not released\n"),
         };
-        match forgotten.map(last_run::who_and_when) {
-            Some(run) => format!("{text}`{name}`: forgot the run {run}\n"),
+        match forgotten {
+            Some(LastRun { at: None, .. }) => format!("{text}`{name}`: removed its record\n"),
+            Some(run) => format!(
+                "{text}`{name}`: forgot the run {}\n",
+                last_run::who_and_when(run)
+            ),
             None => text,
         }
     }

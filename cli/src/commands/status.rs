@@ -88,7 +88,10 @@ pub(crate) fn status(args: &StatusArgs) -> Result<u8, ExitError> {
         (Some(error), _) => Err(job_history::read_error(error)),
         (None, Some(limit)) if !job_history::is_done_within(&history, limit) => {
             let (name, limit) = (escape_unprintable(name), format_duration(limit));
-            let text = format!("`{name}` has not succeeded within {limit}");
+            let mut text = format!("`{name}` has not succeeded within {limit}");
+            if history == History::default() {
+                text += "; only runs with --once or --once-per are recorded";
+            }
             Err(ExitError::new(exit::NOT_DONE, "not-done", text))
         }
         _ => Ok(exit::SUCCESS),

@@ -84,3 +84,35 @@ fn flock_line_of_a_service_account_runs() {
         assert_eq!(parts(run.output()).1, "ran\n");
     }
 }
+
+#[test]
+fn slow_history_does_not_use_up_the_time_limit() {
+    let store = Redis::start();
+    let _holder = start_holder(&store, "a:tenure-history");
+    let options = "a --once-per 52w --at-most-once --lease 1h --time-limit 4900ms";
+    assert_eq!(run(&store, options), (0, true));
+}
+
+#[test]
+fn failed_rerun_is_listed_until_the_history_is_removed() {
+    let store = Redis::start();
+    let output = |words| parts(tenure(&store, words, None).output());
+    assert_eq!(run(&store, "b --once-per 52w"), (0, true));
+    assert_eq!(tenure(&store, JOB, Some("true")).code(), Some(0));
+    json(&store, "release a --force");
+    assert_eq!(tenure(&store, JOB, Some("exit 3")).code(), Some(3));
+    let jobs = &json(&store, "list --jobs")["jobs"];
+    assert_eq!([&jobs[0]["state"], &jobs[1]["state"]], ["failed", "done"]);
+    assert_eq!(output("status a --done-within 1h").0, 0);
+
+    let (_, out, err) = output("release a:tenure-history --force");
+    assert!(
+        out.contains("removed its record") && !err.contains("unknown holder"),
+        "{out}{err}"
+    );
+    let (status, _, err) = output("status a --done-within 1h");
+    assert!(
+        status == 1 && err.contains("only runs with --once"),
+        "{err}"
+    );
+}

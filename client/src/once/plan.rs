@@ -291,10 +291,11 @@ impl Plan {
         if self.is_periodic() {
             let (found, now_ms) = (self.found.clone(), self.unix_ms());
             let recorder = Recorder::new(&self.request, &self.terms, &self.token, found, now_ms);
-            let mut writing = self.recorder.get_or_init(|| recorder).begin();
+            let recorder = self.recorder.get_or_init(|| recorder);
             let time_limit = self.request.options.time_limit.unwrap_or(Duration::MAX);
             let share = held.remaining().min(time_limit) / 10;
-            writing.wait(share.min(WAIT_FOR_HISTORY)).await;
+            recorder.begin().wait(share.min(WAIT_FOR_HISTORY)).await;
+            recorder.note_start_of_work(self.unix_ms());
         }
     }
 
@@ -431,7 +432,16 @@ impl Plan {
     /// Lets work that has failed run again. The lock stays held.
     pub async fn fail(&self, held: &Held) {
         // After a loss, the error may only say that the work has stopped halfway.
-        if self.request.options.is_at_most_once && held.is_held() {
+        match held.is_held() {
+            true => self.withdraw(held).await,
+            false => self.report(None),
+        }
+    }
+
+    /// Lets work that has never begun run later. That is safe after a loss too, and works for as
+    /// long as the store has the token.
+    pub async fn withdraw(&self, held: &Held) {
+        if self.request.options.is_at_most_once {
             self.undo_start(held).wait(WAIT_FOR_WRITE).await;
         }
         self.report(None);

@@ -71,6 +71,11 @@ impl<'a> OnceRun<'a> {
         (sender, inbox): (&'a Sender<RunEvent>, &'a Receiver<RunEvent>),
     ) -> Result<OnceRun<'a>, ExitError> {
         let request = locks.clone().into_async().lock(args.name.as_bytes());
+        // The plan must know the limit, so that the history does not use it up.
+        let options = match args.time_limit {
+            Some(limit) => options.time_limit(limit),
+            None => options,
+        };
         Ok(OnceRun {
             plan: Plan::new(request.options(options), keep)?,
             patience,
@@ -186,7 +191,14 @@ impl<'a> OnceRun<'a> {
         }
     }
 
-    /// Allows another run, because the command has failed by itself or was never started.
+    /// Allows another run, because the command was never started.
+    pub(super) fn withdraw(&self, lock: &BlockingLock) {
+        let _ = self
+            .main_thread
+            .wait_for(self.patience, self.plan.withdraw(lock));
+    }
+
+    /// Allows another run, because the command has failed by itself.
     pub(super) fn fail(&self, lock: &BlockingLock) {
         let _ = self
             .main_thread

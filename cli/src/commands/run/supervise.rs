@@ -127,7 +127,7 @@ impl Supervisor<'_> {
             return;
         };
         let Some(finished) = finished.filter(|finished| finished.was_started) else {
-            return once.fail(&self.lock);
+            return once.withdraw(&self.lock);
         };
         match finished.process_exit {
             _ if !finished.lost_lock_names.is_empty() => {}

@@ -1,6 +1,6 @@
 //! Writes the start and the end of a run to the history of its job.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tenure_core::queries::ResultChange;
@@ -28,6 +28,8 @@ const WAIT: Duration = Duration::from_secs(15);
 pub(in crate::once) struct Recorder {
     job: Request,
     entry: Entry,
+    /// When the wait for the write of the start has ended.
+    work_began_ms: OnceLock<u64>,
     /// The record that the run has found.
     earlier: Option<LastRun>,
     keep: Duration,
@@ -44,6 +46,7 @@ impl Recorder {
         Recorder {
             job: job.clone(),
             entry: Entry::new(token, terms.period_start_ms, now_ms),
+            work_began_ms: OnceLock::new(),
             earlier,
             keep: terms.keep + EXTRA_KEEP,
         }
@@ -59,13 +62,22 @@ impl Recorder {
         })
     }
 
+    pub(in crate::once) fn note_start_of_work(&self, now_ms: u64) {
+        let _ = self.work_began_ms.set(now_ms);
+    }
+
     pub(in crate::once) fn end(
         &self,
         has_succeeded: bool,
         exit_status: Option<u8>,
         now_ms: u64,
     ) -> Writing {
-        let entry = self.entry.clone().ended(now_ms, exit_status);
+        let began_ms = self.work_began_ms.get().copied().unwrap_or(now_ms);
+        let entry = self
+            .entry
+            .clone()
+            .began(began_ms)
+            .ended(now_ms, exit_status);
         self.write(move |runs| runs.end(entry, has_succeeded))
     }
 

@@ -23,6 +23,9 @@ pub struct History {
     pub last_failure: Option<JobRun>,
     /// The run that holds the lock now.
     pub running: Option<JobRun>,
+    /// Whether the failure came after the success in the same period, whatever the clocks say.
+    #[doc(hidden)]
+    pub has_rerun_failed: bool,
 }
 
 /// One run of a job. The times are by the clock of its host.
@@ -80,6 +83,11 @@ impl Entry {
                 ..JobRun::default()
             },
         }
+    }
+
+    pub(super) fn began(mut self, at_ms: u64) -> Entry {
+        self.run.began_at = time(at_ms);
+        self
     }
 
     pub(super) fn ended(mut self, now_ms: u64, exit_status: Option<u8>) -> Entry {
@@ -231,7 +239,13 @@ impl Runs {
 
 impl From<Runs> for History {
     fn from(runs: Runs) -> History {
+        let both = runs.success.as_ref().zip(runs.failure.as_ref());
         History {
+            // A success that is known only from its result has the number 0.
+            has_rerun_failed: both.is_some_and(|(success, failure)| {
+                success.run.period_start == failure.run.period_start
+                    && (1..failure.number).contains(&success.number)
+            }),
             last_success: runs.success.map(|entry| entry.run),
             last_failure: runs.failure.map(|entry| entry.run),
             running: runs.open.map(|entry| entry.run),
