@@ -10,7 +10,7 @@ use std::mem::take;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use tenure_core::time::Tick;
@@ -50,12 +50,14 @@ pub(crate) struct Logins {
     provider: Option<Provider>,
     /// The user of the URL, if it selects the locks. Empty if the URL has none.
     pub(crate) fixed_user: Option<Arc<str>>,
+    /// When the clock of this client began, on that of the first client in its succession.
+    offset: Duration,
     state: Arc<Mutex<State>>,
 }
 
 /// Links clients that replace each other, so that they count as one for refused logins.
 #[derive(Clone, Default)]
-pub(crate) struct Succession(Arc<Mutex<Option<Logins>>>);
+pub(crate) struct Succession(Arc<Mutex<Option<(Instant, Logins)>>>);
 
 opaque_debug! { Succession }
 
@@ -94,21 +96,30 @@ impl Logins {
         Logins {
             provider,
             fixed_user: None,
+            offset: Duration::ZERO,
             state,
         }
     }
 
     /// Goes on from what the last client in `succession` has learned, and takes its place.
-    pub(crate) fn inherit(self, succession: Option<&Succession>) -> Logins {
-        let last = succession.map(|it| it.0.lock().unwrap_or_else(PoisonError::into_inner));
-        if let Some(last) = last.and_then(|mut last| last.replace(self.clone())) {
-            let (last, mut state) = (last.lock(), self.lock());
-            (state.newest, state.has_logged_in) = (last.newest.clone(), last.has_logged_in);
-            for (name, refusals) in &last.servers {
-                *state.server(name) = refusals.on_new_clock();
-            }
+    pub(crate) fn inherit(mut self, succession: Option<&Succession>) -> Logins {
+        let Some(Succession(slot)) = succession else {
+            return self;
+        };
+        let mut slot = slot.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((created_at, last)) = slot.take() {
+            self.follow(&last, created_at.elapsed());
         }
+        *slot = Some((Instant::now(), self.clone()));
         self
+    }
+
+    fn follow(&mut self, last: &Logins, age_of_last: Duration) {
+        self.offset = last.offset + age_of_last;
+        let (last, mut state) = (last.lock(), self.lock());
+        (state.newest, state.has_logged_in) = (last.newest.clone(), last.has_logged_in);
+        state.servers = last.servers.clone();
+        state.servers.values_mut().for_each(Refusals::reset_grace);
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -160,12 +171,13 @@ impl Logins {
 
     /// Returns the earliest time at which `login` may be sent to `server`.
     pub(crate) fn allowed_at(&self, server: &str, login: &Login) -> Tick {
-        self.lock().server(server).allowed_at(login)
+        let at = self.lock().server(server).allowed_at(login);
+        Tick::ZERO + at.saturating_since(Tick::ZERO + self.offset)
     }
 
     /// Returns the login to send to `server` now.
     pub(crate) fn choose(&self, now: Tick, server: &str) -> Result<Login, NoLogin> {
-        let mut state = self.lock();
+        let (now, mut state) = (now + self.offset, self.lock());
         let (error, has_logged_in) = (state.error.clone(), state.has_logged_in);
         let Some(newest) = state.newest.clone() else {
             let text = error.unwrap_or_else(|| "the provider has not answered yet".to_owned());
@@ -183,7 +195,7 @@ impl Logins {
 
     /// Returns whether a refusal by `server` would be temporary.
     pub(crate) fn is_refusal_temporary(&self, now: Tick, server: &str) -> bool {
-        let mut state = self.lock();
+        let (now, mut state) = (now + self.offset, self.lock());
         state.has_logged_in && state.server(server).is_recent(now)
     }
 
@@ -194,11 +206,12 @@ impl Logins {
     }
 
     /// Makes the next refusal of each server count as its first since a success.
-    pub(crate) fn reset_grace(&self) {
-        self.lock()
-            .servers
-            .values_mut()
-            .for_each(Refusals::reset_grace);
+    pub(crate) fn handle_connected(&self) {
+        (self.lock().servers.values_mut()).for_each(Refusals::handle_connected);
+    }
+
+    pub(crate) fn handle_no_primary(&self) {
+        (self.lock().servers.values_mut()).for_each(Refusals::handle_no_primary);
     }
 
     /// Records that `server` knows `login`, even if the client has no use for that server now.
@@ -217,7 +230,7 @@ impl Logins {
         text: &str,
         may_lock: bool,
     ) -> bool {
-        let mut state = self.lock();
+        let (now, mut state) = (now + self.offset, self.lock());
         state
             .server(server)
             .handle_refused(now, login, text, may_lock);
@@ -321,4 +334,36 @@ async fn until<R: Runtime, T>(
         }
     })
     .await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clients_that_live_shorter_than_a_pause_still_repeat_a_password() {
+        let (mut last, mut sent) = (Logins::new(None), Vec::new());
+        for minute in 0..62 {
+            let mut logins = Logins::new(None);
+            logins.follow(&last, Duration::from_secs(60));
+            if let Ok(login) = logins.choose(Tick::ZERO, "") {
+                logins.handle_refused(Tick::ZERO, "", &login, "", true);
+                sent.push(minute);
+            }
+            last = logins;
+        }
+        assert_eq!(sent, [0, 1, 5, 25, 61]);
+    }
+
+    #[test]
+    fn standby_that_has_refused_gets_one_repeat_when_the_primary_fails() {
+        let (logins, now) = (Logins::new(None), Tick::ZERO);
+        logins.handle_refused(now, "standby", &Login(None), "", true);
+        logins.handle_connected();
+        assert!(logins.choose(now, "standby").is_err());
+        for is_repeated in [true, false] {
+            logins.handle_no_primary();
+            assert_eq!(logins.choose(now, "standby").is_ok(), is_repeated);
+        }
+    }
 }

@@ -1,5 +1,6 @@
 //! The policy for the logins that one server has refused. It does no I/O.
 
+use std::mem::take;
 use std::time::Duration;
 
 use tenure_core::time::Tick;
@@ -17,6 +18,8 @@ const LATE_PAUSE: Duration = Duration::from_secs(1_200);
 const WINDOW: Duration = Duration::from_secs(3_660);
 /// No login is repeated while its account has this many failures. So two clients stay below ten.
 const MAX_FAILURES: usize = 4;
+/// A server has hardly changed between two refusals that are this close.
+const JUST_NOW: Duration = Duration::from_secs(1);
 /// Like `REPEATS`, after a refusal that can lock no account.
 const QUICK_REPEATS: [u64; 4] = [1, 3, 8, 16];
 /// The longest pause after a refusal that can lock no account.
@@ -26,17 +29,20 @@ const TURN: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(30)
 /// A provider may alternate between a few logins, or return a new one each time.
 const MAX_REMEMBERED: usize = 8;
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Refusals {
     /// The last login that was accepted, unless it has been refused since.
     accepted: Option<Login>,
     refused: Vec<Refused>,
     /// The first refusal since the last success.
     since: Option<Tick>,
+    /// Whether the client has done without this server since its refusal.
+    is_passed_over: bool,
     /// The message of the last refusal.
     pub(super) text: String,
 }
 
+#[derive(Clone)]
 struct Refused {
     login: Login,
     first_at: Tick,
@@ -47,10 +53,6 @@ struct Refused {
 }
 
 impl Refused {
-    fn last_at(&self) -> Tick {
-        self.failures.first().copied().unwrap_or(self.first_at)
-    }
-
     fn next_of(&self, repeats: &[u64], now: Tick) -> Option<Tick> {
         let mut times = repeats
             .iter()
@@ -90,23 +92,6 @@ impl Refusals {
         Some(newest.clone())
     }
 
-    /// Returns a copy for a clock that starts now. No repeat comes earlier than it would have.
-    pub(super) fn on_new_clock(&self) -> Refusals {
-        let refused = self.refused.iter().map(|it| Refused {
-            login: it.login.clone(),
-            first_at: Tick::ZERO,
-            failures: vec![Tick::ZERO; it.failures.len()],
-            was_accepted: it.was_accepted,
-            repeat_at: Tick::ZERO + it.cap(it.repeat_at.saturating_since(it.last_at())),
-        });
-        Refusals {
-            accepted: self.accepted.clone(),
-            refused: refused.collect(),
-            since: self.since.map(|_| Tick::ZERO),
-            text: self.text.clone(),
-        }
-    }
-
     fn start_grace(&mut self, now: Tick) {
         if self.accepted.is_none() {
             self.since.get_or_insert(now);
@@ -115,6 +100,18 @@ impl Refusals {
 
     pub(super) fn reset_grace(&mut self) {
         self.since = None;
+    }
+
+    /// Records a login to any server of the client.
+    pub(super) fn handle_connected(&mut self) {
+        (self.since, self.is_passed_over) = (None, self.accepted.is_none());
+    }
+
+    /// A standby that was late with a password may now be the primary, so it gets one repeat.
+    pub(super) fn handle_no_primary(&mut self) {
+        if take(&mut self.is_passed_over) {
+            (self.refused.iter_mut()).for_each(|it| it.repeat_at = Tick::ZERO);
+        }
     }
 
     pub(super) fn is_recent(&self, now: Tick) -> bool {
@@ -132,7 +129,9 @@ impl Refusals {
         if was_accepted {
             // The server has changed, so it may now know a login that came too early.
             for it in &mut self.refused {
-                (it.first_at, it.repeat_at) = (now, now);
+                let has_just_failed = it.failures.first().is_some_and(|&at| now < at + JUST_NOW);
+                let pause = if has_just_failed { REPEATS[0] } else { 0 };
+                (it.first_at, it.repeat_at) = (now, now + Duration::from_secs(pause));
             }
         }
         self.start_grace(now);
@@ -273,6 +272,7 @@ mod tests {
             ("a:old", 2, 5),
             ("a:old", 120, 290),
             ("a:new", 2, 5),
+            ("a:new", 120, 290),
             ("b:new", 2, 5),
             ("b:new", 120, 290),
         ] {

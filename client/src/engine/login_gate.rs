@@ -102,6 +102,11 @@ impl LoginGate {
         hosts.map(|host| self.choose(host)).collect()
     }
 
+    /// Records that no host can be used. The next connection also asks those that had refused.
+    pub fn handle_no_primary(&self) {
+        self.logins.handle_no_primary();
+    }
+
     fn wait_for_provider(&self, timeout: Duration) {
         let (ticket, (sender, woken)) = (self.ask(), mpsc::channel());
         let waker = Waker::from(Arc::new(Signal(sender)));
@@ -251,7 +256,7 @@ impl LoginAttempt {
     pub fn handle_success(&self) {
         let gate = &self.gate;
         gate.logins.handle_accepted(&self.server, &self.login);
-        gate.logins.reset_grace();
+        gate.logins.handle_connected();
         self.handle_right_password();
     }
 

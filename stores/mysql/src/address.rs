@@ -106,7 +106,8 @@ impl Address {
 
     fn with_login(&self, settings: &Opts, attempt: &LoginAttempt) -> OptsBuilder {
         // Any secret from a provider can be a token, so only that of a URL may go without TLS.
-        let may_send = attempt.is_from_url() || settings.ssl_opts().is_some();
+        let needs_tls = self.encrypted.is_some() && !self.is_tls_optional;
+        let may_send = attempt.is_from_url() || needs_tls;
         let allows_clear_text =
             self.sends_clear_token || settings.enable_cleartext_plugin() && may_send;
         OptsBuilder::from_opts(settings.clone())

@@ -300,6 +300,7 @@ fn of_server(error: &DbError) -> PostgresError {
         StoreFault::Denied if meaning == "42501" || message.contains("pg_hba.conf") => {
             Cause::NotAdmitted
         }
+        StoreFault::Denied if message.contains("not permitted to log in") => Cause::NotAdmitted,
         _ => Cause::Other,
     };
     let ended = matches!(

@@ -67,9 +67,11 @@ pub(crate) fn connect(
             }
         }
     }
-    let (best, survey) = choose(address, &answers)?;
+    let (best, survey) =
+        choose(address, &answers).inspect_err(|_| address.logins.handle_no_primary())?;
     attempts[best].iter().for_each(LoginAttempt::handle_success);
-    if answers.iter().any(Result::is_err) {
+    let mut errors = answers.iter().filter_map(|answer| answer.as_ref().err());
+    if errors.any(|it| it.cause == Cause::NoLogin || it.fault == StoreFault::Denied) {
         // The client is connected, so only the survey shows a refusal by another host.
         address.logins.take_failure();
     }

@@ -72,6 +72,7 @@ fn token_is_clear_text_only_on_request_and_only_inside_tls() {
         ("tls=encrypt-only", Some(false)),
         ("enable_cleartext_plugin=true&tls=off", Some(false)),
         ("enable_cleartext_plugin=true&tls=encrypt-only", Some(true)),
+        ("enable_cleartext_plugin=true", Some(false)),
         ("cleartext_token=true&tls=off", None),
         ("cleartext_token=true", None),
     ] {

@@ -239,10 +239,14 @@ fn sessions_of_waiters_report_an_old_password_and_rarely_repeat_it() {
     let names = ["a", "b", "c", "d"];
     let (own, taken) = (hold(&locks, "own"), names.map(|name| hold(&other, name)));
     server.ask("login tenure changed");
-    let waiters = names.map(|name| Waiter::start(locks.lock(name).lease(ENDLESS)));
-    wait_until("seven sessions could not be opened", || {
-        events.count(|it| matches!(it, Observed::ConnectFailed(LoginRefused, _))) >= 7
+    let refusals = || events.count(|it| matches!(it, Observed::ConnectFailed(LoginRefused, _)));
+    let waiters = names.map(|name| {
+        let waiter = Waiter::start(locks.lock(name).lease(ENDLESS));
+        // Logins that begin before the first refusal cannot know of it.
+        wait_until("a session could not be opened", || refusals() > 0);
+        waiter
     });
+    wait_until("seven sessions could not be opened", || refusals() >= 7);
     let failures: u32 = server.ask("failures tenure").parse().unwrap();
     assert!(failures <= 3, "{failures}");
     drop(taken);
