@@ -138,10 +138,10 @@ impl<V> Known<V> {
     /// Forgets the entries that are no longer in the record. Returns whether a holder or a waiter of this client was among them.
     pub(crate) fn forget_removed_entries(&mut self) -> bool {
         let Stored { holders, queue, .. } = &self.stored;
-        let entries = self.stored.entries().chain(&self.foreign);
-        let write_ids = Vec::from_iter(entries.map(|entry| entry.write_id));
-        if self.ends.len() > write_ids.len() {
-            let write_ids = BTreeSet::from_iter(write_ids);
+        let entries = || self.stored.entries().chain(&self.foreign);
+        // Each entry has an end. So without a surplus of ends, nothing was removed.
+        if self.ends.len() > entries().count() {
+            let write_ids = BTreeSet::from_iter(entries().map(|entry| entry.write_id));
             self.ends.retain(|id, _| write_ids.contains(id));
             let waiters = BTreeSet::from_iter(queue.iter().map(|waiter| &waiter.value[..]));
             self.joined_at.retain(|token, _| waiters.contains(&**token));
