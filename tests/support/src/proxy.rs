@@ -347,6 +347,11 @@ fn accept(shared: &Arc<Shared>, listener: &TcpListener) {
             continue;
         };
         let mut state = shared.lock();
+        // A refusal may have begun meanwhile, and the cut that followed it has missed this link.
+        if state.refuse || client.is_from(&state.shut_out) {
+            client.kill(Cut::Reset);
+            continue;
+        }
         state.counts.connections += 1;
         let link = Link {
             client: Arc::downgrade(&client),
