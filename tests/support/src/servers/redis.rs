@@ -310,6 +310,12 @@ impl Setup {
             .into_iter()
             .flat_map(|(name, value)| [name.to_owned(), value]),
         );
+        // The default for the cluster bus is among the ports that outgoing connections take.
+        let has = |flag| self.arguments.iter().any(|it| it == flag);
+        if has("--cluster-enabled") && !has("--cluster-port") {
+            let bus_port = free_address().port().to_string();
+            arguments.extend(["--cluster-port".to_owned(), bus_port]);
+        }
         arguments.extend(self.arguments.iter().cloned());
         let mut launch = Launch::new(program, folder);
         launch.command.args(arguments).env("LC_ALL", "C");
