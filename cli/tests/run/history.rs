@@ -1,5 +1,7 @@
 //! Tests of what `status`, `list --jobs` and `release` do with the runs of periodic jobs.
 
+use tenure_support::ServerVersion;
+
 use crate::harness::{Redis, on_every_store};
 use crate::once::{json, parts, run, set_record, tenure};
 use crate::statuses::start_holder;
@@ -45,9 +47,14 @@ on_every_store! {
 
 #[test]
 fn history_needs_only_the_rights_of_once_and_the_job_does_not_need_the_history() {
+    let release = match ServerVersion::selected().last() {
+        Some(ServerVersion::Redis86) => "+delex",
+        Some(ServerVersion::Valkey91) => "+delifeq",
+        _ => "+del",
+    };
     for (keys, warns) in [("~lock:*", false), ("~lock:a ~lock:{lock:a}:*", true)] {
         let user = format!(
-            "--user default on nopass {keys} +ping +info +set +delex +eval +evalsha +get +pexpire +del +getrange +pttl"
+            "--user default on nopass {keys} +ping +info +set {release} +eval +evalsha +get +pexpire +del +getrange +pttl"
         );
         let store = Redis::with_arguments(&Vec::from_iter(user.split(' ')));
         let (status, out, err) = parts(tenure(&store, JOB, Some("echo ran")).output());

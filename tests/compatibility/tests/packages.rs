@@ -98,6 +98,13 @@ fn program_and_command_from_a_git_url_take_a_lock() {
     let url = format!("file://{}", repository().display());
     let tenure = format!("tenure = {{ git = {url:?}, features = ['sqlite'] }}\n");
     check_program(outside.path(), &(tenure + TOKIO));
+    // `cargo install --git` would take the builds of an earlier commit for current ones.
+    let builds = fs::read_dir(work_folder().join("target/debug/.fingerprint")).unwrap();
+    for build in builds.map(Result::unwrap) {
+        if build.file_name().to_string_lossy().starts_with("tenure") {
+            fs::remove_dir_all(build.path()).unwrap();
+        }
+    }
     check_command(outside.path(), &["--git", &url, "tenure-cli"]);
 }
 
