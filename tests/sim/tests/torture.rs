@@ -10,7 +10,8 @@ use tenure_sim::{Client, ServerHandle, ServerModel, Sim, core_level, history};
 #[test]
 fn random_histories_violate_no_guarantee() {
     let mut injected = BTreeSet::new();
-    for seed in 0..400 {
+    // In the last history, a release overtakes a renewal that a full socket has taken only in part.
+    for seed in (0..400).chain([1_798_467_773_002_551]) {
         let report = history::run(seed, false);
         assert!(
             report.violations.is_empty(),

@@ -45,8 +45,8 @@ pub(super) struct PendingCleanUp {
 struct SentToken {
     request: u64,
     client: usize,
-    /// A clean-up for this token was sent.
-    cleared: bool,
+    /// The stamp of the first clean-up for this token.
+    cleared_stamp: Option<u64>,
 }
 
 /// A write of a request.
@@ -302,12 +302,13 @@ fn check_write(
         .or_insert_with(|| SentToken {
             request: ms,
             client: command.client,
-            cleared: false,
+            cleared_stamp: None,
         });
     if known.request != ms {
         return Err("S5c a token is written with two lease lengths".to_owned());
     }
-    if known.cleared && !cloned {
+    // A command that has begun must be completed, even after a clean-up on another connection.
+    if known.cleared_stamp.is_some_and(|it| it < command.stamp) && !cloned {
         return Err("S5b a token is written again after its clean-up was sent".to_owned());
     }
     let Traffic {
@@ -376,7 +377,7 @@ fn check_released_token(
     if known.client != command.client {
         return Err("S3 the command has a token of another client".to_owned());
     }
-    known.cleared = true;
+    known.cleared_stamp = Some(command.stamp.min(known.cleared_stamp.unwrap_or(u64::MAX)));
     let request = &ledger.requests[&known.request];
     if request.cloned {
         return Ok(());
@@ -473,7 +474,7 @@ fn token_left_on_server(ledger: &Ledger, ms: u64, now: Tick) -> Option<(u64, Vec
     // The server has the token of the last successful write.
     let write = writes.iter().rev().find(|write| write.succeeded)?;
     let is_on_server = now < write.at + request.spec.lease
-        && !ledger.traffic.tokens[&write.token].cleared
+        && ledger.traffic.tokens[&write.token].cleared_stamp.is_none()
         && !ledger.promoted_since(write.at)
         && !ledger.broken_since(&request.key, request.client, write.at);
     (is_on_server && !write.lacked_memory).then(|| (ms, write.token.clone()))
