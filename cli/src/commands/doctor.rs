@@ -241,7 +241,9 @@ fn message_and_advice(error: &Error) -> Option<(&str, &str)> {
     else {
         return None;
     };
-    let (advice, after_advice) = text.split_once("; ")?;
+    let Some((advice, after_advice)) = text.split_once("; ") else {
+        return matches!(error, Error::Denied(_)).then_some(("a permission is missing", text));
+    };
     let message = after_advice
         .split_once(" says: ")
         .map_or(after_advice, |(_, message)| message);

@@ -85,7 +85,10 @@ fn doctor_prints_which_database_privileges_to_grant() {
     assert_eq!(status, 0, "{out}");
     assert!(!out.contains("refused"), "{out}");
     administrator.run("revoke delete on tenure_locks from app");
+    administrator.run("revoke all on tenure_results from app");
     let (_, out) = doctor();
+    let advice = "-> grant this user select, insert, update and delete on tenure_results";
+    assert!(out.contains(advice), "{out}");
     assert!(out.contains("warn  clean-up"), "{out}");
 }
 
