@@ -29,9 +29,10 @@ impl Deadline {
             .fetch_max(micros(elapsed), Ordering::Relaxed);
     }
 
-    /// Returns whether there is time for another round of requests.
-    pub(crate) fn allows_round(&self, now: Moment) -> bool {
-        now.saturating_since(self.started_at) <= self.timeout
+    /// Returns whether there is time for another round of requests. A gap can take most of the
+    /// timeout, so only half of the time that the batch has `waited` in gaps counts.
+    pub(crate) fn allows_round(&self, now: Moment, waited: Duration) -> bool {
+        now.saturating_since(self.started_at) <= self.timeout + waited / 2
     }
 
     /// Waits until the connection counts as dead.

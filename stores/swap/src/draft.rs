@@ -16,6 +16,7 @@ use tenure_core::fence::DAY_US;
 use tenure_core::record::{HolderEntry, QueueEntry, Record};
 
 use crate::format::{Entry, Stored, find};
+use crate::gaps;
 use crate::known::{End, Known};
 use crate::store::{Holders, Write};
 use crate::time::{Moment, WallTime, micros};
@@ -269,6 +270,7 @@ impl<'a, V: Clone> Draft<'a, V> {
         if after == *before && !tokens.any(|token| is_restarted(token)) {
             return;
         }
+        let gap_time = gaps::time_to_outlast(&self.known, self.real_wall_time);
         let (old, time) = (mem::take(&mut self.known.stored), self.wall_time);
         let time_until = |end| WallTime::from_micros(end).saturating_since(time);
         let mut stored = Stored {
@@ -293,7 +295,7 @@ impl<'a, V: Clone> Draft<'a, V> {
             let entry = index
                 .and_then(|index| old_queue.remove(index))
                 .filter(|_| !is_restarted(&waiter.token))
-                .unwrap_or_else(|| self.new_waiter(waiter, place));
+                .unwrap_or_else(|| self.new_waiter(waiter, place, gap_time));
             stored.queue.push(entry);
         }
         stored.marker = match after.force_release_marker {
@@ -318,17 +320,17 @@ impl<'a, V: Clone> Draft<'a, V> {
         entry
     }
 
-    fn new_waiter(&mut self, waiter: &QueueEntry, place: usize) -> Entry {
+    fn new_waiter(&mut self, waiter: &QueueEntry, place: usize, gap_time: Duration) -> Entry {
         let waited = self
             .wall_time
             .saturating_since(WallTime::from_micros(waiter.joined_at));
         let joined_at = self.known.joined_at.entry(waiter.token[..].into());
         let joined_at = *joined_at.or_insert(self.now - waited);
         let extra_leases = (place / WAITERS_PER_EXTRA_LEASE).min(MAX_EXTRA_LEASES) as u32;
-        let duration = waiter.lease * (1 + extra_leases);
+        let duration = waiter.lease + gap_time.max(waiter.lease * extra_leases);
         Entry {
             waited_us: micros(self.now.saturating_since(joined_at)),
-            turn_us: (extra_leases > 0).then_some(micros(waiter.lease)),
+            turn_us: (duration > waiter.lease).then_some(micros(waiter.lease)),
             ..self.new_entry(&waiter.token, duration, waiter.sharing)
         }
     }

@@ -38,6 +38,11 @@ pub trait Server: SwapStore {
     /// Drops the connection and its watches, and opens a new one. The store calls `notifier` for each change that it collects.
     fn open(&mut self, notifier: ChangeNotifier) -> impl Future<Output = Result<(), StoreError>>;
 
+    /// Waits for the removal of old data, if `open` has started that in the background.
+    fn wait_for_sweep(&mut self) -> impl Future<Output = ()> {
+        async {}
+    }
+
     /// Returns why `open` has timed out, if the cause is not the server.
     fn explain_timeout(&self) -> Option<StoreError> {
         None
@@ -203,10 +208,14 @@ impl<S: Server> Engine for SwapEngine<S> {
     fn open(&mut self, timeout: Duration) -> Result<(), StoreError> {
         self.silence = None;
         self.records.handle_reconnect();
-        let (notifier, began_at) = (self.notifier.clone(), self.clock.now());
+        let (notifier, is_first) = (self.notifier.clone(), self.runtime.is_none());
         self.call(timeout, async |store| store.open(notifier).await)?;
-        // Connecting takes about two round trips.
-        self.records.request_time = self.clock.now().saturating_since(began_at) / 2;
+        // No lock is held yet. A short job would end before the sweep, however often it runs.
+        if is_first {
+            self.block_on(async |records| {
+                let _ = tokio::time::timeout(timeout / 10, records.store.wait_for_sweep()).await;
+            })?;
+        }
         Ok(())
     }
 

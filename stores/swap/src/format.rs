@@ -57,9 +57,6 @@ pub(crate) struct Entry {
     /// a gap. Older clients drop it.
     #[prost(uint64, optional, tag = "8")]
     pub(crate) started_at_us: Option<u64>,
-    /// Whether a holder needs long gaps. Older clients drop this too.
-    #[prost(bool, tag = "9")]
-    pub(crate) is_far: bool,
 }
 
 /// A timer of the store. Only the store knows what the numbers mean.

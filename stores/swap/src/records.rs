@@ -41,8 +41,6 @@ pub struct Records<S: SwapStore, C> {
     holder_lacks_watch: bool,
     /// How long the last batch took.
     batch_time: Duration,
-    /// How long the last write took. Before the first one, this is an estimate.
-    pub(crate) request_time: Duration,
     /// Whether the store has stopped replying in the last batch.
     pub(crate) has_timed_out: bool,
 }
@@ -64,8 +62,8 @@ enum Plan<'a, V> {
     /// the operations follow in the next round.
     Write(Write<'a, V>, Box<Known<V>>, Option<Outputs>),
     Read,
-    /// Leave a [gap](gaps) of at most this length, and read again.
-    Wait(Duration),
+    /// Leave a [gap](gaps), and read again.
+    Wait,
     Finish(Outputs),
 }
 
@@ -74,8 +72,10 @@ struct Batch {
     outputs: Vec<Option<Result<Output, StoreError>>>,
     /// Whether writes are on their way.
     is_writing: bool,
-    /// How long the batch can wait for the renewals of others, and how long it has waited.
+    /// The longest pause between two rounds.
     patience: Duration,
+    /// How long the batch can wait for the renewals of others, and how long it has waited.
+    wait_limit: Duration,
     waited: Duration,
 }
 
@@ -108,7 +108,6 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
             waiter_lacks_watch: false,
             holder_lacks_watch: false,
             batch_time: Duration::ZERO,
-            request_time: Duration::ZERO,
             has_timed_out: false,
         }
     }
@@ -135,6 +134,7 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
             is_writing: false,
             patience: (operations.iter().map(|(_, it)| gaps::patience(it)))
                 .fold(timeout / 3, Duration::min),
+            wait_limit: gaps::wait_limit(timeout),
             waited: Duration::ZERO,
         };
         let (groups, clock) = (groups.collect(), self.clock.clone());
@@ -174,8 +174,8 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         let (mut conflicts, mut has_paused) = (0, false);
         while !groups.is_empty() {
             let (mut to_read, mut to_write, mut writes) = (Vec::new(), Vec::new(), Vec::new());
-            let (began_at, mut gap) = (self.now(), None);
-            let has_time = deadline.allows_round(began_at);
+            let (began_at, mut is_gap) = (self.now(), false);
+            let has_time = deadline.allows_round(began_at, batch.waited);
             // Others have probably written during the pause.
             if mem::take(&mut has_paused) && has_time {
                 to_read = mem::take(&mut groups);
@@ -189,8 +189,8 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
                         to_write.push((group, *known, outputs));
                     }
                     Ok(Plan::Read) => to_read.push(group),
-                    Ok(Plan::Wait(limit)) => {
-                        gap = Some(limit.min(gap.unwrap_or(gaps::LOOK_INTERVAL)));
+                    Ok(Plan::Wait) => {
+                        is_gap = true;
                         to_read.push(group);
                     }
                     Err(error) => batch.fail(&group, error),
@@ -222,8 +222,9 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
                     Err(error) => batch.fail(&group, error),
                 }
             }
-            if let Some(gap) = gap {
-                self.clock.sleep(gap).await;
+            if is_gap {
+                let pause = gaps::LOOK_INTERVAL.min(batch.patience);
+                self.clock.sleep(pause).await;
             }
             if !to_read.is_empty() {
                 let keys = Vec::from_iter(to_read.iter().map(|group| group.key));
@@ -232,8 +233,12 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
                 }
                 deadline.handle_reply(self.now());
             }
-            if gap.is_some() {
-                batch.waited += self.now().saturating_since(began_at);
+            if is_gap {
+                let now = self.now();
+                batch.waited += now.saturating_since(began_at);
+                if self.known.values().any(|it| gaps::is_urgent(it, now)) {
+                    batch.wait_limit = Duration::ZERO;
+                }
             }
             if let Err(error) = self.ask_timers(&groups).await {
                 return (groups.iter()).for_each(|group| batch.fail(group, error.clone()));
@@ -262,9 +267,7 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         }
         deadline.handle_reply(self.now());
         batch.is_writing = true;
-        let sent_at = self.now();
         let results = self.store.swap(writes).await;
-        self.request_time = self.now().saturating_since(sent_at);
         batch.is_writing = false;
         deadline.handle_reply(self.now());
         results
@@ -301,10 +304,12 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
             *old = draft.known;
             return Ok(Plan::Finish(outputs));
         }
-        let wait_limit = gaps::wait_limit(old, wall_time, batch.patience);
-        if batch.waited < wait_limit {
+        if batch.waited < batch.wait_limit
+            && let Some(gap) = gaps::current(old, wall_time)
+            && !(group.operations.iter()).any(|(_, it)| gaps::cannot_wait(old, it, gap))
+        {
             return Ok(if group.is_current {
-                Plan::Wait(wait_limit - batch.waited)
+                Plan::Wait
             } else {
                 Plan::Read
             });
@@ -329,7 +334,6 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         }
         for entry in known.stored.entries_mut() {
             if entry.timer.is_none() {
-                entry.is_far = entry.started_at_us.is_some() && gaps::is_far(self.request_time);
                 entry.timer = Some(self.store.timer(entry.duration()).await?);
                 deadline.handle_reply(clock.now().into());
             }

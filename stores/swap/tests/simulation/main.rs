@@ -39,6 +39,7 @@ fn simulate<F: Future<Output = ()> + Send + 'static>(test: impl FnOnce(World, Se
 /// A process with one request.
 struct Process {
     records: Records<Connection, SimClock>,
+    key: &'static [u8],
     names: Names,
     secret: [u8; 16],
     lease: Duration,
@@ -50,6 +51,7 @@ impl Process {
     fn new(server: &Server) -> Process {
         Process {
             records: server.connect(&server.world.client()),
+            key: KEY,
             names: Names::new("", "test").unwrap(),
             secret: std::array::from_fn(|_| server.world.below(256) as u8),
             lease: LEASE,
@@ -60,7 +62,7 @@ impl Process {
 
     async fn run(&mut self, operation: Operation<'_>) -> Result<Output, StoreError> {
         self.records
-            .run(&[(KEY, operation)], secs(5))
+            .run(&[(self.key, operation)], secs(5))
             .await
             .remove(0)
     }
@@ -69,7 +71,7 @@ impl Process {
         let (names, secret) = (self.names.clone(), self.secret);
         let is_attempt = matches!(action, Action::Acquire { .. });
         let command = Command {
-            key: KEY,
+            key: self.key,
             tokens: TokenFactory::new(&names, &secret, 1),
             ttl: self.lease,
             fence: (self.is_fenced && is_attempt).then_some(0),
@@ -158,6 +160,13 @@ impl Process {
     async fn remaining(&mut self) -> Duration {
         match self.run(Operation::Inspect).await {
             Ok(Output::Info(key, _)) => key.remaining.unwrap(),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    async fn waiters(&mut self) -> usize {
+        match self.run(Operation::Inspect).await {
+            Ok(Output::Info(_, queue)) => queue.waiters.len(),
             other => panic!("{other:?}"),
         }
     }

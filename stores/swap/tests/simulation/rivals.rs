@@ -14,7 +14,7 @@ const WAITER_LEASE: Duration = secs(5);
 /// The usual time between two attempts of a fair waiter.
 const HEARTBEAT: Duration = ms(1_500);
 
-fn process(server: &Server, sharing: Sharing) -> Process {
+pub(crate) fn process(server: &Server, sharing: Sharing) -> Process {
     let process = Process {
         sharing,
         ..Process::new(server)
@@ -24,7 +24,7 @@ fn process(server: &Server, sharing: Sharing) -> Process {
     process
 }
 
-/// Renews with the default timing, far from the store, while the rivals are near it.
+/// Renews with the default timing, suddenly far from the store, while the rivals are near it.
 fn assert_lock_is_kept<F: Future<Output = ()> + Send + 'static>(
     sharing: Sharing,
     rivals: u32,
@@ -33,11 +33,9 @@ fn assert_lock_is_kept<F: Future<Output = ()> + Send + 'static>(
     for round_trip in [20, 200, 400, 1_500].map(ms) {
         simulate(|world, server| async move {
             let mut holder = process(&server, sharing);
-            holder.records.store.link().delay = round_trip / 2;
-            assert!(holder.acquires_in_turn(secs(0)).await);
-            // A real client has learned its distance while it connected.
             let mut renewed_at = world.now();
-            assert!(holder.renew().await.unwrap());
+            assert!(holder.acquires_in_turn(secs(0)).await);
+            holder.records.store.link().delay = round_trip / 2;
             for _ in 0..rivals {
                 world.spawn(rival(server.clone()));
             }
@@ -97,25 +95,74 @@ fn renewal_wins_against_fair_waiters_that_keep_giving_up() {
 }
 
 #[test]
-fn dead_reader_delays_the_others_a_few_times() {
-    for (delay, count, longest) in [(ms(0), 3, secs(2)), (ms(500), 2, secs(5))] {
-        simulate(|world, server| async move {
-            let [mut dead, mut reader] = [(); 2].map(|()| process(&server, Sharing::Unlimited));
-            dead.records.store.link().delay = delay;
-            assert!(dead.acquires_in_turn(secs(0)).await && dead.renew().await.unwrap());
-            let mut delays = Vec::new();
-            while world.now() < LEASE {
-                let began = world.now();
-                assert!(reader.acquires_in_turn(secs(0)).await);
-                reader.release().await;
-                delays.extend(Some(world.now() - began).filter(|delay| *delay > ms(100)));
-            }
-            assert!(
-                delays.len() == count && delays.iter().all(|it| *it < longest),
-                "{delays:?}"
-            );
-        });
-    }
+fn renewal_wins_against_fair_waiters_with_short_leases() {
+    assert_lock_is_kept(Sharing::Exclusive, 20, |server| async move {
+        let mut waiter = process(&server, Sharing::Exclusive);
+        waiter.lease = secs(1);
+        loop {
+            assert!(!waiter.acquires_in_turn(secs(0)).await);
+            server.world.sleep(ms(300)).await;
+        }
+    });
+}
+
+#[test]
+fn dead_reader_delays_the_others_twice() {
+    simulate(|world, server| async move {
+        let [mut dead, mut reader] = [(); 2].map(|()| process(&server, Sharing::Unlimited));
+        assert!(dead.acquires_in_turn(secs(0)).await);
+        let mut delays = Vec::new();
+        while world.now() < LEASE {
+            let began = world.now();
+            assert!(reader.acquires_in_turn(secs(0)).await);
+            reader.release().await;
+            delays.extend(Some(world.now() - began).filter(|delay| *delay > ms(100)));
+        }
+        assert!(
+            delays.len() == 2 && delays.iter().all(|it| *it < secs(5)),
+            "{delays:?}"
+        );
+    });
+}
+
+#[test]
+fn dead_holder_costs_no_waiter_its_place() {
+    simulate(|world, server| async move {
+        assert!(Process::new(&server).acquires().await);
+        for lease in [secs(1), WAITER_LEASE, secs(10)].repeat(4) {
+            let (mut waiter, clock) = (process(&server, Sharing::Exclusive), world.clone());
+            waiter.lease = lease;
+            world.spawn(async move {
+                while !waiter.acquires_in_turn(secs(0)).await {
+                    clock.sleep(lease * 3 / 10).await;
+                }
+            });
+            world.sleep(ms(130)).await;
+        }
+        let mut observer = Process::new(&server);
+        while world.now() < LEASE - secs(1) {
+            assert_eq!(observer.waiters().await, 12, "{:?}", world.now());
+            world.sleep(ms(50)).await;
+        }
+    });
+}
+
+#[test]
+fn gap_costs_no_place_in_the_queue_of_another_lock() {
+    simulate(|world, server| async move {
+        let [mut dead, mut client] = [(); 2].map(|()| process(&server, Sharing::Unlimited));
+        let mut holder = Process::new(&server);
+        (holder.key, holder.lease) = (b"other", secs(3_600));
+        assert!(dead.acquires_in_turn(secs(0)).await && holder.acquires().await);
+        world.sleep(secs(9) - HEARTBEAT).await;
+        (client.key, client.lease) = (holder.key, WAITER_LEASE);
+        assert!(!client.acquires_in_turn(secs(0)).await);
+        assert_eq!(holder.waiters().await, 1);
+        world.sleep(HEARTBEAT + ms(200)).await;
+        (client.key, client.lease) = (dead.key, LEASE);
+        assert!(client.acquires_in_turn(secs(0)).await);
+        assert_eq!(holder.waiters().await, 1);
+    });
 }
 
 /// Lets waiters join behind a holder. Each one that is served adds for how long it has watched.

@@ -9,10 +9,12 @@ use std::time::Duration;
 
 use tenure_client::engine::{Bytes, Command, Engine, KeyInfo, Reply, StoreError};
 use tenure_client::internal::open_in_virtual_time;
-use tenure_client::{Config, Locks, StoreFault};
+use tenure_client::{Attempt, Capabilities, Config, Locks, StoreFault};
+use tenure_core::config::Sharing;
 use tenure_sim::{Sim, World};
 use tenure_swap::{Clock, Operation, Output, Records, first_connection};
 
+use crate::rivals::process;
 use crate::store::{Connection, Server, SimClock};
 use crate::{LEASE, Process, ms, secs, simulate};
 
@@ -105,6 +107,10 @@ impl Engine for SimEngine {
         unreachable!("these tests make no queries")
     }
 
+    fn capabilities(&self) -> Capabilities {
+        Capabilities::LEASES
+    }
+
     fn unix_time_us(&self) -> u64 {
         self.1.now().as_micros() as u64
     }
@@ -163,6 +169,66 @@ fn slow_store_costs_neither_the_lock_nor_the_connection() {
             );
             assert_eq!(store.lock().unwrap().connections, 1);
         });
+    }
+}
+
+/// Returns a new process that has a share of the client's lock `job`.
+async fn reader(server: Server, lease: Duration) -> Process {
+    let mut reader = process(&server, Sharing::Unlimited);
+    (reader.key, reader.lease) = (b"lock:job", lease);
+    assert!(reader.acquires_in_turn(secs(0)).await);
+    reader
+}
+
+#[test]
+fn sudden_delay_beside_busy_readers_costs_no_lock() {
+    for rival_lease in [1, 3, 6, 10, 30].map(secs) {
+        for (round_trip, reads_after_conflict) in [(1_500, false), (1_000, true), (1_500, true)] {
+            with_client(|world, locks, store| async move {
+                let lock = locks.lock("job").shared().acquire().await.unwrap();
+                let server = store.lock().unwrap().server.clone();
+                for server in vec![server; 3] {
+                    server.world.clone().spawn(async move {
+                        loop {
+                            reader(server.clone(), rival_lease).await.release().await;
+                            server.world.sleep(server.world.up_to(ms(600))).await;
+                        }
+                    });
+                }
+                {
+                    let store = store.lock().unwrap();
+                    let mut link = store.records.store.link();
+                    link.delay = ms(round_trip / 2);
+                    link.reads_after_conflict = reads_after_conflict;
+                }
+                world.sleep(4 * LEASE).await;
+                assert!(
+                    lock.is_held(),
+                    "{rival_lease:?} {round_trip} {reads_after_conflict}"
+                );
+            });
+        }
+    }
+}
+
+#[test]
+fn dead_reader_fails_no_single_attempt_and_costs_no_lock() {
+    for (lease_s, round_trip) in [(1, 2), (5, 200), (30, 2), (30, 200), (30, 600)] {
+        for (start, hold) in [(8_000, 1_100), (9_100, 0), (3_100, 30_000), (9_100, 30_000)] {
+            with_client(|world, locks, store| async move {
+                let case = format!("{lease_s} {round_trip} {start} {hold}");
+                let server = store.lock().unwrap().server.clone();
+                (server.world.clone()).spawn(async move { drop(reader(server, LEASE).await) });
+                store.lock().unwrap().records.store.link().delay = ms(round_trip / 2);
+                world.sleep(ms(start)).await;
+                let request = locks.lock("job").shared().lease(secs(lease_s));
+                let Attempt::Acquired(lock) = request.try_acquire().await.expect(&case) else {
+                    panic!("refused: {case}");
+                };
+                world.sleep(ms(hold)).await;
+                assert!(lock.release().await.expect(&case).confirmed, "{case}");
+            });
+        }
     }
 }
 
