@@ -40,13 +40,14 @@ pub(crate) struct Connection {
 
 impl Connection {
     /// Connects to the first member that can read `probe`, beginning with the member at this position.
+    /// Also returns whether that read has found a key.
     pub(crate) async fn open(
         url: &DatabaseUrl,
         logins: &LoginGate,
         clock: &SystemClock,
         first: usize,
-        probe: &[u8],
-    ) -> Result<Connection, StoreError> {
+        probe: &Range,
+    ) -> Result<(Connection, bool), StoreError> {
         let list = |name| url.setting(name).unwrap_or_default().split(',');
         let mut members = Vec::from_iter(iter::zip(list("host"), list("port")).enumerate());
         let count = members.len();
@@ -59,14 +60,14 @@ impl Connection {
             // and only where a server answers.
             let mut _turn = None;
             if number > 0 && login.user().is_some() {
-                let read = Range::of(probe.to_vec());
-                let _: Result<RangeResponse, _> = connection.send(RANGE, read, None).await;
+                let _: Result<RangeResponse, _> = connection.send(RANGE, probe.clone(), None).await;
                 _turn = Some(spare_login.lock().await);
             }
             let token = connection.authenticate(&login).await?;
             has_token.fetch_or(token.is_some(), Ordering::Relaxed);
             *connection.token.lock().await = token;
-            connection.revision(probe).await.map(|_| connection)
+            let found: RangeResponse = connection.call(RANGE, probe.clone()).await?;
+            Ok::<_, StoreError>((connection, !found.kvs.is_empty()))
         };
         let attempt = async |turn: usize, number: usize| {
             let (member, (host, port)) = members[turn];

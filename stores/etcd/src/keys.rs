@@ -5,6 +5,9 @@
 //! | `KEY%record` | the record of the lock |
 //! | `KEY/tenure` | nothing. This *mark* exists while Tenure holds the lock. `etcdctl lock KEY` waits for all older keys below `KEY/` |
 //! | `PREFIX%timer:ID` | nothing. It exists while a timer runs |
+//! | `PREFIX%timer:overdue` | the seconds on the stopwatch |
+//! | `PREFIX%timer:overdue-lap` | nothing. It exists while a lap of the stopwatch runs |
+//! | `PREFIX%timer:overdue-timed:SECONDS:ID` | the revision from which a lease is timed |
 //! | `PREFIX%timer:overdue:TIME:ID` | nothing. It says when a long lease should be gone |
 //!
 //! In a name, `%` is always followed by two hexadecimal digits, so these keys cannot collide.
@@ -47,6 +50,24 @@ impl Keys {
     pub(crate) fn overdue(&self, at_us: u64, id: u64) -> Vec<u8> {
         let name = format!("%timer:overdue:{at_us:016x}:{id:x}");
         [&self.prefix, name.as_bytes()].concat()
+    }
+
+    /// The first of the keys for sweeps. Those of [`overdue`](Keys::overdue) are the last.
+    pub(crate) fn stopwatch(&self) -> Vec<u8> {
+        [&self.prefix[..], b"%timer:overdue"].concat()
+    }
+
+    pub(crate) fn lap(&self) -> Vec<u8> {
+        [&self.prefix[..], b"%timer:overdue-lap"].concat()
+    }
+
+    pub(crate) fn all_timed(&self) -> Vec<u8> {
+        [&self.prefix[..], b"%timer:overdue-timed:"].concat()
+    }
+
+    /// These keys are in the order of their ends on the stopwatch.
+    pub(crate) fn timed(&self, seconds: u64, id: u64) -> Vec<u8> {
+        [self.all_timed(), format!("{seconds:016x}:{id:x}").into()].concat()
     }
 
     /// Tells apart the prefixes with which one key can begin.

@@ -11,7 +11,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::iter;
 use std::time::Duration;
 
-use tenure_core::fence::DAY_US;
 use tenure_core::time::Tick;
 use tenure_swap::micros;
 
@@ -29,6 +28,8 @@ const MIN_HOLD_AHEAD: Duration = Duration::from_secs(10);
 const MAX_HOLD_AHEAD: Duration = Duration::from_secs(120);
 /// Each election restarts all leases. So a lease of this length may never end by itself.
 const LONG_LEASE: Duration = Duration::from_secs(3_600);
+/// A lease is overdue this long after its end, so that a usual error of a clock starts no sweep.
+const OVERDUE_AFTER: Duration = Duration::from_secs(600);
 /// A slow server raises the slack of a timer to at most this.
 const MAX_RAISED_SLACK: Duration = Duration::from_secs(5);
 /// How many leases of records a client remembers.
@@ -88,11 +89,11 @@ pub(crate) enum Missing {
     Record,
 }
 
-/// The key that stands for a lease itself. It is written together with the first use of the lease.
+/// A key that stands for a lease itself. It is written together with the first use of the lease.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OwnKey {
     Timer,
-    /// From this Unix time on, any client may revoke the lease if it has no other key.
+    /// From this Unix time on, a sweep looks after the lease.
     Overdue {
         at_us: u64,
     },
@@ -106,8 +107,9 @@ pub(crate) struct Lease {
     kind: Kind,
     /// The locks that may have keys on the lease.
     locks: BTreeSet<Vec<u8>>,
-    needs_key: bool,
-    has_key: bool,
+    needs_timer_key: bool,
+    has_timer_key: bool,
+    lacks_overdue_key: bool,
 }
 
 /// The leases that a client knows, oldest first, and the locks that it may renew.
@@ -185,8 +187,12 @@ impl Lease {
         matches!(self.kind, Kind::Timer | Kind::Waiters)
     }
 
-    fn lacks_key(&self) -> bool {
-        self.needs_key && !self.has_key
+    fn missing_keys(&self) -> impl Iterator<Item = (u64, OwnKey)> {
+        let timer = (self.needs_timer_key && !self.has_timer_key).then_some(OwnKey::Timer);
+        let overdue = self.lacks_overdue_key.then(|| OwnKey::Overdue {
+            at_us: self.start.wall_us + micros(self.length + OVERDUE_AFTER),
+        });
+        timer.into_iter().chain(overdue).map(|key| (self.id, key))
     }
 }
 
@@ -200,8 +206,9 @@ impl Leases {
             length,
             kind: grant.kind,
             locks: BTreeSet::new(),
-            needs_key: grant.kind == Kind::Records && length >= LONG_LEASE,
-            has_key: false,
+            needs_timer_key: false,
+            has_timer_key: false,
+            lacks_overdue_key: grant.kind != Kind::Found && length >= LONG_LEASE,
         });
     }
 
@@ -225,7 +232,7 @@ impl Leases {
                     false
                 }
             };
-            age < lease.length && (is_useful || lease.lacks_key())
+            age < lease.length && (is_useful || lease.missing_keys().next().is_some())
         });
     }
 
@@ -236,15 +243,15 @@ impl Leases {
 
     /// The next use of a timer writes its key again, because the cluster may have been restored.
     pub(crate) fn handle_reconnect(&mut self) {
-        for lease in self.known.iter_mut().filter(|it| it.is_timer()) {
-            (lease.needs_key, lease.has_key) = (false, false);
+        for lease in &mut self.known {
+            (lease.needs_timer_key, lease.has_timer_key) = (false, false);
         }
     }
 
     /// Returns the lease of a timer that runs for at least `needed`.
     pub(crate) fn timer(&mut self, now: Now, needed: Duration) -> Result<&Lease, Grant> {
         let lease = self.shortest_timer(now, needed, None)?;
-        lease.needs_key = true;
+        lease.needs_timer_key = true;
         Ok(lease)
     }
 
@@ -256,7 +263,7 @@ impl Leases {
         };
         let lease = self.known.iter_mut().find(fits);
         let lease = lease.ok_or(Grant::new(Kind::Waiters, length))?;
-        lease.needs_key = true;
+        lease.needs_timer_key = true;
         Ok(lease)
     }
 
@@ -307,20 +314,15 @@ impl Leases {
 
     /// Returns the keys that must be written with the next writes, or before them.
     pub(crate) fn missing_keys(&self) -> Vec<(u64, OwnKey)> {
-        let key = |lease: &Lease| match lease.kind {
-            Kind::Timer | Kind::Waiters => OwnKey::Timer,
-            // The wall clocks of the clients agree within a day.
-            Kind::Records | Kind::Found => OwnKey::Overdue {
-                at_us: lease.start.wall_us + micros(lease.length) + DAY_US,
-            },
-        };
-        let leases = self.known.iter().filter(|lease| lease.lacks_key());
-        leases.map(|lease| (lease.id, key(lease))).collect()
+        self.known.iter().flat_map(Lease::missing_keys).collect()
     }
 
-    pub(crate) fn handle_key_written(&mut self, id: u64) {
+    pub(crate) fn handle_key_written(&mut self, id: u64, key: OwnKey) {
         for lease in self.known.iter_mut().filter(|lease| lease.id == id) {
-            lease.has_key = true;
+            match key {
+                OwnKey::Timer => lease.has_timer_key = true,
+                OwnKey::Overdue { .. } => lease.lacks_overdue_key = false,
+            }
         }
     }
 

@@ -24,6 +24,7 @@ mod keys;
 mod leases;
 mod messages;
 mod record;
+mod stopwatch;
 mod store;
 mod sweep;
 mod task;

@@ -1,5 +1,7 @@
 //! The parts of etcd's gRPC messages that the store uses. Declaring them here saves users the program `protoc`.
 
+use std::str::FromStr;
+
 use prost::Message;
 
 /// Declares messages. Each field is `name: type = number (encoding)`.
@@ -144,11 +146,11 @@ pub(crate) const STATUS: &str = "/etcdserverpb.Maintenance/Status";
 
 /// Values of [`Range::sort_order`] and [`Range::sort_target`].
 pub(crate) const ASCENDING: i32 = 1;
-pub(crate) const DESCENDING: i32 = 2;
 pub(crate) const BY_CREATION: i32 = 2;
 /// Values of [`Compare::result`] and [`Compare::target`].
 pub(crate) const EQUAL: i32 = 0;
 pub(crate) const GREATER: i32 = 1;
+pub(crate) const LESS: i32 = 2;
 pub(crate) const CREATE_REVISION: i32 = 1;
 pub(crate) const MOD_REVISION: i32 = 2;
 pub(crate) const VALUE: i32 = 3;
@@ -164,7 +166,33 @@ impl Range {
     }
 }
 
+impl KeyValue {
+    pub(crate) fn number<T: FromStr>(&self) -> Option<T> {
+        str::from_utf8(&self.value).ok()?.parse().ok()
+    }
+}
+
+impl Compare {
+    /// Compares the revision at which a key was last written. That is 0 if it does not exist.
+    pub(crate) fn written(key: Vec<u8>, result: i32, revision: i64) -> Compare {
+        Compare {
+            result,
+            target: MOD_REVISION,
+            key,
+            mod_revision: Some(revision),
+            ..Compare::default()
+        }
+    }
+}
+
 impl Txn {
+    pub(crate) fn when(condition: Compare, steps: impl IntoIterator<Item = Step>) -> Txn {
+        Txn {
+            compare: vec![condition],
+            ..Txn::of(steps)
+        }
+    }
+
     /// Returns a transaction without conditions.
     pub(crate) fn of(steps: impl IntoIterator<Item = Step>) -> Txn {
         Txn {

@@ -10,8 +10,8 @@ use tenure_swap::{Foreign, Holders, Loaded, Occupant, Write};
 use crate::keys::{Keys, range_end};
 use crate::leases::Chosen;
 use crate::messages::{
-    ASCENDING, BY_CREATION, CREATE_REVISION, Compare, EQUAL, GREATER, KeyValue, MOD_REVISION,
-    Range, Step, StepResponse, Txn, VALUE,
+    ASCENDING, BY_CREATION, CREATE_REVISION, Compare, EQUAL, GREATER, KeyValue, Range, Step,
+    StepResponse, Txn, VALUE,
 };
 
 /// The state of a lock in etcd.
@@ -115,13 +115,11 @@ pub(crate) fn of_record(record: Option<&KeyValue>, revision: i64) -> Loaded<Vers
 /// Makes the write, or else reads. The two keys disappear with these leases.
 pub(crate) fn swap(keys: &Keys, write: &Write<'_, Version>, leases: Chosen) -> Txn {
     let (record, mark) = (keys.record(write.key), keys.mark(write.key));
-    let mut compare = vec![Compare {
-        result: EQUAL,
-        target: MOD_REVISION,
-        key: record.clone(),
-        mod_revision: Some(write.version.mod_revision),
-        ..Compare::default()
-    }];
+    let mut compare = vec![Compare::written(
+        record.clone(),
+        EQUAL,
+        write.version.mod_revision,
+    )];
     compare.extend(write.version.value.as_ref().map(|value| Compare {
         result: EQUAL,
         target: VALUE,

@@ -11,6 +11,7 @@ use tenure_client::internal::{LoginGate, tls_mode};
 use tenure_client::{DatabaseUrl, StoreFault};
 use tenure_core::fence::DAY_US;
 use tenure_swap::{Change, Loaded, Server, SwapStore, Swapped, SystemClock, Timer, Write};
+use tokio::sync::oneshot;
 
 use crate::batch::{self, MAX_STEPS};
 use crate::connection::Connection;
@@ -20,7 +21,7 @@ use crate::messages::{
     RANGE, Range, RangeResponse, STATUS, StatusResponse, Step, TXN, Txn, TxnResponse,
 };
 use crate::record::{self, Version};
-use crate::sweep::sweep;
+use crate::sweep::{self, Sweeper};
 use crate::task::Task;
 use crate::timers::Timers;
 use crate::watch::{Watcher, Watches};
@@ -51,7 +52,8 @@ struct Session {
     connection: Connection,
     watches: Watches,
     _timers_ahead: Task,
-    sweep: Option<Task>,
+    _sweeps: Task,
+    first_sweep: Option<oneshot::Receiver<()>>,
 }
 
 impl Etcd {
@@ -89,20 +91,14 @@ impl Etcd {
             };
             Step::put(key, Vec::new(), Some(id))
         }));
-        if let Ok(session) = &mut self.session
-            && own_keys.iter().any(|(_, key)| *key != OwnKey::Timer)
-        {
-            let sweep = sweep(connection.clone(), keys.clone(), self.clock.wall_time());
-            session.sweep = Some(Task::spawn(sweep));
-        }
         let swaps = Vec::from_iter(iter::zip(writes, &leases).map(|(it, leases)| match leases {
             Some(leases) => record::swap(keys, it, *leases),
             None => Txn::of(record::read(keys, it.key)),
         }));
         let responses = batch::execute(&connection, &puts, swaps).await?;
         if responses.iter().any(Result::is_ok) {
-            for (id, _) in own_keys {
-                self.timers.leases().handle_key_written(id);
+            for (id, key) in own_keys {
+                self.timers.leases().handle_key_written(id, key);
             }
         }
         let results = iter::zip(writes, leases).zip(responses);
@@ -247,27 +243,44 @@ impl Server for Etcd {
             &self.logins,
             &self.clock,
             first,
-            &self.keys.timer(0),
+            &sweep::probe(&self.keys, &self.clock),
         )
         .await;
-        self.session = opened.map_err(not_executed).map(|connection| {
-            let watcher = Watcher {
-                keys: self.keys.clone(),
-                connection: connection.clone(),
-                clock: self.clock.clone(),
-                changes: self.changes.0.clone(),
-                notifier,
-            };
-            let timers = Arc::clone(&self.timers);
-            Session {
-                watches: watcher.start(),
-                _timers_ahead: Task::spawn(timers.start_ahead(connection.clone())),
-                sweep: None,
-                connection,
-            }
-        });
+        self.session = opened
+            .map_err(not_executed)
+            .map(|(connection, must_sweep)| {
+                let watcher = Watcher {
+                    keys: self.keys.clone(),
+                    connection: connection.clone(),
+                    clock: self.clock.clone(),
+                    changes: self.changes.0.clone(),
+                    notifier,
+                };
+                let sweeper = Sweeper {
+                    etcd: connection.clone(),
+                    keys: self.keys.clone(),
+                    clock: self.clock.clone(),
+                };
+                let (done, first_sweep) = must_sweep.then(oneshot::channel).unzip();
+                let timers = Arc::clone(&self.timers);
+                Session {
+                    watches: watcher.start(),
+                    _timers_ahead: Task::spawn(timers.start_ahead(connection.clone())),
+                    _sweeps: Task::spawn(sweeper.run(done)),
+                    first_sweep,
+                    connection,
+                }
+            });
         self.next_member = self.connection()?.member + 1;
         Ok(())
+    }
+
+    async fn wait_for_sweep(&mut self) {
+        if let Ok(session) = &mut self.session
+            && let Some(done) = session.first_sweep.take()
+        {
+            let _ = done.await;
+        }
     }
 
     async fn list(&mut self, start: &[u8]) -> Result<Vec<Bytes>, StoreError> {

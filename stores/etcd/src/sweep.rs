@@ -1,42 +1,129 @@
-//! Revokes long leases that all records have left. Each election restarts the leases, so with one
-//! election a day, they would never end.
+//! Ends long leases. Each election restarts all leases, so with one a day, they would never end.
+//!
+//! The wall clock only says which leases are overdue. From then on, the [stopwatch] times them.
+//! No client relies on a key for longer than the length of its lease. So a key can go once it has
+//! not been written for that long.
 
-use futures_util::future::try_join_all;
+use std::time::Duration;
+
+use futures_util::future::join_all;
 use tenure_client::engine::StoreError;
+use tenure_swap::{Clock, SystemClock};
+use tokio::sync::oneshot;
 
+use crate::batch;
 use crate::connection::Connection;
 use crate::keys::Keys;
 use crate::messages::{
-    DESCENDING, LEASE_REVOKE, LEASE_TIME_TO_LIVE, LeaseRevoke, LeaseTimeToLive,
-    LeaseTimeToLiveResponse, RANGE, Range, RangeResponse,
+    Compare, EQUAL, KeyValue, LEASE_REVOKE, LEASE_TIME_TO_LIVE, LESS, LeaseRevoke, LeaseTimeToLive,
+    LeaseTimeToLiveResponse, RANGE, Range, RangeResponse, Step, TXN, Txn, TxnResponse,
 };
+use crate::stopwatch::{self, Reading};
 
-/// A sweep follows each new long lease, so a few are enough to keep up.
-const MAX_LEASES: i64 = 16;
+const INTERVAL: Duration = Duration::from_secs(600);
+/// Each of these leases takes a stream, and renewals need some too.
+const LEASES_AT_ONCE: i64 = 16;
 
-pub(crate) async fn sweep(
-    connection: Connection,
-    keys: Keys,
-    wall_time_us: u64,
-) -> Result<(), StoreError> {
-    // The oldest leases are those that earlier sweeps had to leave.
-    let newest = Range {
-        range_end: keys.overdue(wall_time_us, 0),
-        limit: MAX_LEASES,
-        sort_order: DESCENDING,
-        ..Range::of(keys.overdue(0, 0))
-    };
-    let overdue: RangeResponse = connection.call(RANGE, newest).await?;
-    let ids = Vec::from_iter(overdue.kvs.iter().map(|key| key.lease));
-    let revocations = ids.into_iter().map(|id| revoke_if_unused(&connection, id));
-    try_join_all(revocations).await.map(drop)
+pub(crate) struct Sweeper {
+    pub(crate) etcd: Connection,
+    pub(crate) keys: Keys,
+    pub(crate) clock: SystemClock,
 }
 
-async fn revoke_if_unused(connection: &Connection, id: u64) -> Result<(), StoreError> {
-    let question = LeaseTimeToLive { id, keys: true };
-    let lease: LeaseTimeToLiveResponse = connection.call(LEASE_TIME_TO_LIVE, question).await?;
-    match lease.keys.len() {
-        1 => connection.call(LEASE_REVOKE, LeaseRevoke { id }).await,
-        _ => Ok(()),
+/// Returns a read that finds a key if a sweep is needed.
+pub(crate) fn probe(keys: &Keys, clock: &SystemClock) -> Range {
+    Range {
+        range_end: keys.overdue(clock.wall_time(), 0),
+        limit: 1,
+        ..Range::of(keys.stopwatch())
+    }
+}
+
+impl Sweeper {
+    /// Sweeps from time to time, and at once if somebody waits for the `first` sweep. What fails is
+    /// left to the next one.
+    pub(crate) async fn run(self, first: Option<oneshot::Sender<()>>) {
+        if let Some(_until_done) = first {
+            let _ = self.sweep().await;
+        }
+        loop {
+            self.clock.sleep(INTERVAL).await;
+            let found = self.etcd.call(RANGE, probe(&self.keys, &self.clock)).await;
+            if found.is_ok_and(|it: RangeResponse| !it.kvs.is_empty()) {
+                let _ = self.sweep().await;
+            }
+        }
+    }
+
+    async fn sweep(&self) -> Result<(), StoreError> {
+        let Sweeper { etcd, keys, clock } = self;
+        let Some(now) = stopwatch::read(etcd, keys).await? else {
+            return Ok(());
+        };
+        for (start, range_end) in [
+            (keys.all_timed(), keys.timed(now.seconds, u64::MAX)),
+            (keys.overdue(0, 0), keys.overdue(clock.wall_time(), 0)),
+        ] {
+            let mut page = Range {
+                range_end,
+                limit: LEASES_AT_ONCE,
+                ..Range::of(start)
+            };
+            loop {
+                let found: RangeResponse = etcd.call(RANGE, page.clone()).await?;
+                // The reading says nothing about newer keys.
+                let older = (found.kvs.iter()).filter(|key| key.mod_revision <= now.revision);
+                let visits = Vec::from_iter(older.map(|key| self.visit(key, now)));
+                join_all(visits).await;
+                match found.kvs.last() {
+                    Some(last) if found.more => page.key = [&last.key[..], &[0]].concat(),
+                    _ => break,
+                }
+            }
+        }
+        stopwatch::remove_if_unused(etcd, keys, now).await
+    }
+
+    /// Ends the lease for which `own` stands, or else times it from `now`.
+    async fn visit(&self, own: &KeyValue, now: Reading) -> Result<(), StoreError> {
+        let (etcd, id) = (&self.etcd, own.lease);
+        let question = LeaseTimeToLive { id, keys: true };
+        let mut lease: LeaseTimeToLiveResponse = etcd.call(LEASE_TIME_TO_LIVE, question).await?;
+        if !lease.keys.contains(&own.key) {
+            return Ok(());
+        }
+        lease.keys.retain(|key| *key != own.key);
+        if let Some(timed_from) = own.number()
+            && self.delete_unchanged(lease.keys, timed_from).await?
+        {
+            return etcd.call(LEASE_REVOKE, LeaseRevoke { id }).await;
+        }
+        let end = now.seconds.saturating_add_signed(lease.seconds_granted);
+        let timed_from = now.revision.to_string().into();
+        let start = Txn::when(
+            Compare::written(own.key.clone(), EQUAL, own.mod_revision),
+            [
+                Step::delete(own.key.clone()),
+                Step::put(self.keys.timed(end, id), timed_from, Some(id)),
+            ],
+        );
+        etcd.call::<_, TxnResponse>(TXN, start).await.map(drop)
+    }
+
+    /// Deletes the keys that were not written after this revision. Returns whether all are gone.
+    async fn delete_unchanged(
+        &self,
+        keys: Vec<Vec<u8>>,
+        revision: i64,
+    ) -> Result<bool, StoreError> {
+        let delete = |key: Vec<u8>| {
+            let is_unchanged = Compare::written(key.clone(), LESS, revision.saturating_add(1));
+            Txn::when(is_unchanged, [Step::delete(key)])
+        };
+        let deletions = keys.into_iter().map(delete).collect();
+        let mut responses = batch::execute(&self.etcd, &[], deletions)
+            .await?
+            .into_iter();
+        responses.try_fold(true, |all, response| Ok(response?.succeeded && all))
     }
 }

@@ -1,5 +1,7 @@
 //! Clients on a model of etcd's leases, in virtual time.
 
+use tenure_core::fence::DAY_US;
+
 use super::*;
 
 const LEASE: Duration = Duration::from_secs(30);
@@ -9,9 +11,8 @@ const WEEK: Duration = DAY.saturating_mul(7);
 #[derive(Default)]
 struct Model {
     time: Duration,
-    has_daily_elections: bool,
-    /// The length, the end and the own key of each lease.
-    leases: BTreeMap<u64, (Duration, Duration, Option<OwnKey>)>,
+    /// The end and the own key of each lease.
+    leases: BTreeMap<u64, (Duration, Option<OwnKey>)>,
     locks: BTreeMap<Vec<u8>, Chosen>,
     grants: u64,
     most_leases: usize,
@@ -26,28 +27,23 @@ impl Model {
     }
 
     fn advance(&mut self, span: Duration) {
-        let day = micros(self.time) / DAY_US;
         self.time += span;
-        if self.has_daily_elections && micros(self.time) / DAY_US > day {
-            self.expire();
-            (self.leases.values_mut()).for_each(|(length, end, _)| *end = self.time + *length);
-        }
     }
 
     fn expire(&mut self) {
-        self.leases.retain(|_, (_, end, _)| *end > self.time);
+        self.leases.retain(|_, (end, _)| *end > self.time);
         (self.locks).retain(|_, lock| self.leases.contains_key(&lock.record));
     }
 
     fn left(&self, id: u64) -> Duration {
-        self.leases[&id].1.saturating_sub(self.time)
+        self.leases[&id].0.saturating_sub(self.time)
     }
 
     fn grant(&mut self, client: &mut Leases, grant: Grant) {
         self.expire();
         self.grants += 1;
         let length = Duration::from_secs(grant.seconds);
-        (self.leases).insert(self.grants, (length, self.time + length, None));
+        (self.leases).insert(self.grants, (self.time + length, None));
         self.most_leases = self.most_leases.max(self.leases.len());
         client.add(self.now(), self.grants, grant);
     }
@@ -93,22 +89,16 @@ impl Model {
         };
         self.locks.insert(lock.to_vec(), chosen);
         for (id, key) in client.missing_keys() {
-            self.leases.get_mut(&id).unwrap().2 = Some(key);
-            client.handle_key_written(id);
-            if key != OwnKey::Timer {
-                self.leases.retain(|id, (.., key)| {
-                    !matches!(key, Some(OwnKey::Overdue { at_us }) if *at_us < now.wall_us)
-                        || self.locks.values().any(|lock| lock.record == *id)
-                });
-            }
+            self.leases.get_mut(&id).unwrap().1 = Some(key);
+            client.handle_key_written(id, key);
         }
         client.handle_held(now.tick, lock, LEASE);
-        assert!(self.leases[&timer].2 == Some(OwnKey::Timer));
+        assert!(self.leases[&timer].1 == Some(OwnKey::Timer));
         assert!(self.left(chosen.record) >= keep_for);
         assert!(self.left(chosen.record) >= self.left(chosen.mark));
         for left in [self.left(timer), self.left(chosen.mark)] {
             assert!(left >= LEASE);
-            assert!(self.has_daily_elections || left < LEASE + 8 * SECOND);
+            assert!(left < LEASE + 8 * SECOND);
         }
         round_trips
     }
@@ -129,17 +119,12 @@ fn leader_has_few_leases_for_a_week_and_renews_in_one_round_trip() {
 
 #[test]
 fn fenced_process_in_each_minute_of_a_week_leaves_few_leases() {
-    for (has_daily_elections, limit) in [(false, 8), (true, 14)] {
-        let mut etcd = Model {
-            has_daily_elections,
-            ..Model::default()
-        };
-        while etcd.time < WEEK {
-            etcd.hold(&mut Leases::default(), b"job", DAY);
-            etcd.advance(60 * SECOND);
-        }
-        assert!(etcd.most_leases <= limit, "{}", etcd.most_leases);
+    let mut etcd = Model::default();
+    while etcd.time < WEEK {
+        etcd.hold(&mut Leases::default(), b"job", DAY);
+        etcd.advance(60 * SECOND);
     }
+    assert!(etcd.most_leases <= 8, "{}", etcd.most_leases);
 }
 
 #[test]

@@ -5,6 +5,7 @@ mod etcdctl;
 mod members;
 mod restore;
 mod storage;
+mod sweep;
 mod timers;
 mod watches;
 

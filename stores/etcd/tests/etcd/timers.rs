@@ -9,7 +9,7 @@ use tenure_swap::SystemClock;
 
 use crate::{ENDLESS, LONG, SHORT, connect, crash, hold, is_refused, keys, leases, wait_until};
 
-fn connect_with_clock(url: &str, clock: &SystemClock) -> BlockingLocks {
+pub(crate) fn connect_with_clock(url: &str, clock: &SystemClock) -> BlockingLocks {
     let open = |runtime, config: &Config| {
         let engine = tenure_etcd::engine(config, clock.clone())?;
         tenure_client::engine::open_with(runtime, config, engine)
@@ -50,9 +50,9 @@ fn short_lease_does_not_use_the_end_of_a_long_timer() {
     });
 }
 
-const DAY: Duration = Duration::from_secs(86_400);
+pub(crate) const DAY: Duration = Duration::from_secs(86_400);
 
-fn long_leases(server: &Server) -> usize {
+pub(crate) fn long_leases(server: &Server) -> usize {
     let leases = leases(server, &[]).into_iter();
     leases.filter(|(length, _)| *length > DAY.as_secs()).count()
 }
@@ -77,29 +77,6 @@ fn renewals_and_new_processes_keep_a_fenced_record_on_one_lease() {
     // A grant that has timed out leaves a lease behind.
     let count = long_leases(&server);
     assert_in_time!(count == 1, "{count} leases");
-}
-
-/// For this client, etcd keeps its leases for days too long, as it does with daily elections.
-#[test]
-fn overdue_lease_is_revoked_only_if_all_records_have_left_it() {
-    let (server, clock) = (Server::start(&[]), SystemClock::default());
-    let run = |locks: &BlockingLocks, name| {
-        let lock = locks.lock(name).fenced().wait(LONG).acquire();
-        lock.unwrap().release().unwrap();
-    };
-    let overdue = || keys(&server, "lock:%timer:overdue:");
-    run(&connect(&server.url()), "stays");
-    let locks = connect_with_clock(&server.url(), &clock);
-    run(&locks, "moves");
-    let left = overdue().pop().unwrap();
-    clock.skip(DAY / 2);
-    run(&locks, "moves");
-    clock.skip(2 * DAY);
-    run(&locks, "new");
-    wait_until("the lease is revoked", || !overdue().contains(&left));
-    for record in ["lock:stays%record", "lock:moves%record"] {
-        assert_eq!(keys(&server, record), [record]);
-    }
 }
 
 #[test]
