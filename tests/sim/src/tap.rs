@@ -77,7 +77,8 @@ impl CommandStream {
             let Some((words, len)) = Server::parse(&self.tail[taken..]) else {
                 break;
             };
-            self.first_byte = None;
+            // `ASKING` and the next command are one request, which counts from its first byte.
+            self.first_byte = (words == [b"ASKING"]).then_some(first_byte);
             // Commands of one write keep their order.
             stamp += 1;
             taken += len;
