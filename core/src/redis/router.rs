@@ -224,6 +224,9 @@ impl Router {
         text: &[u8],
     ) {
         self.handle_fault_without_discovery(now, tables, id, fault, text);
+        if fault == ConnectionFault::ReplyOverdue && self.is_cluster() {
+            self.check_idle_connections(now);
+        }
         if let Some(outage) = self
             .members
             .get(id)

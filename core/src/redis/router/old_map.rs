@@ -2,6 +2,7 @@
 //! client does not notice one.
 
 use alloc::collections::VecDeque;
+use alloc::vec::Vec;
 use core::mem;
 use core::time::Duration;
 
@@ -67,6 +68,19 @@ impl Router {
             member.inquiry = Inquiry::Due;
         }
         Some(new)
+    }
+
+    /// Asks for the map on each idle connection. Whatever has silenced one connection, such as a
+    /// firewall, may have silenced these too, and a single attempt should not have to find that out.
+    pub(super) fn check_idle_connections(&mut self, now: Tick) {
+        let idle = self.members.iter().filter(|(_, member)| {
+            member.node.is_up()
+                && matches!(member.inquiry, Inquiry::None)
+                && member.received_at.is_some_and(|at| now >= at + MAX_SILENCE)
+        });
+        for id in Vec::from_iter(idle.map(|(id, _)| id)) {
+            self.members.ask(id);
+        }
     }
 
     fn is_silent(&self, now: Tick, member: &Member) -> bool {

@@ -74,6 +74,24 @@ fn single_attempt_fails_soon_if_its_node_has_no_successor() {
 }
 
 #[test]
+fn silent_connection_makes_the_client_check_its_idle_ones() {
+    on_cluster(|world, cluster| async move {
+        let (nodes, (locks, seen)) = (cluster.nodes(), observe(&world, CLUSTER).await);
+        pair(&world, &locks, &name_on(&cluster, &nodes[2])).await;
+        let _lock = locks.acquire(name_on(&cluster, &nodes[1])).await.unwrap();
+        nodes[1].freeze();
+        world.sleep(secs(1)).await;
+        let counts = || [0, 2].map(|index| nodes[index].executed_count());
+        let before = counts();
+        while seen().1 {
+            world.sleep(ms(1)).await;
+        }
+        world.sleep(AT_ONCE).await;
+        assert!(counts()[0] > before[0] && counts()[1] > before[1]);
+    });
+}
+
+#[test]
 fn only_a_new_request_after_a_silence_costs_a_map() {
     on_cluster(|world, cluster| async move {
         let (_, locks) = connect(&world, CLUSTER).await;
