@@ -46,7 +46,7 @@ pub(super) struct Policy {
     connection: Connection,
     /// How many times in a row the store could not be opened or used.
     failures: u32,
-    /// The `give_up_after` of the locks that are renewed, and until when such a lock may be held.
+    /// The longest call that each renewed lock allows, and until when such a lock may be held.
     /// A search of the lease table for each command would be too slow.
     renewed: BTreeMap<Duration, Tick>,
 }
@@ -101,15 +101,19 @@ impl Policy {
     /// Records a grant or a renewal. Call this before the table learns of it.
     pub(super) fn handle_grant(&mut self, now: Tick, timing: &Timing, leases: &LeaseTable) {
         let span = timing.give_up_after();
+        // With the default timing, these two limits are the same.
+        let time_to_renew = span.saturating_sub(timing.renew_every().unwrap_or_default());
+        let longest_call = (span / 5 * 2).min(time_to_renew / 7 * 4);
         if !leases.holds_any_lock() {
             self.renewed.clear();
         }
         // Forget ended spans only when the map would grow.
-        if !self.renewed.contains_key(&span) {
+        if !self.renewed.contains_key(&longest_call) {
             self.renewed.retain(|_, until| *until > now);
         }
         if timing.renew_every().is_some() && self.kind != StoreKind::Session {
-            self.renewed.insert(span, now + span);
+            let until = self.renewed.entry(longest_call).or_insert(now);
+            *until = (now + span).max(*until);
         }
     }
 
@@ -127,7 +131,7 @@ impl Policy {
     pub(super) fn call_timeout(&self, now: Tick, leases: &LeaseTable) -> Duration {
         let shortest = self.renewed.iter().find(|(_, until)| **until > now);
         match shortest.filter(|_| leases.holds_any_lock()) {
-            Some((give_up_after, _)) => self.reply_timeout.min(*give_up_after / 5 * 2),
+            Some((longest_call, _)) => self.reply_timeout.min(*longest_call),
             None => self.reply_timeout,
         }
     }

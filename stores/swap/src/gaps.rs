@@ -91,8 +91,14 @@ pub(crate) fn is_urgent<V>(known: &Known<V>, now: Moment) -> bool {
         |entry, span| known.is_running(entry, now) && !known.is_running(entry, now + span);
     let mut holders = (known.own_holders.iter()).filter_map(|it| find(&known.stored.holders, it));
     let mut waiters = (known.own_waiters.iter()).filter_map(|it| find(&known.stored.queue, it));
-    holders.any(|it| ends_within(it, it.duration() / 2))
+    holders.any(|it| ends_within(it, (it.duration() / 2).min(10 * STEP)))
         || waiters.any(|it| ends_within(it, it.turn_length() / 3))
+}
+
+/// Returns whether a turn of this client could end soon, if it has not looked for this long.
+pub(crate) fn may_miss_turn<V>(known: &Known<V>, now: Moment, time: Duration) -> bool {
+    let mut waiters = (known.own_waiters.iter()).filter_map(|it| find(&known.stored.queue, it));
+    waiters.any(|it| known.is_running(it, now) && time > it.turn_length() / 2)
 }
 
 /// Returns whether the operation claims a turn or releases a lease that may not outlast the gap.

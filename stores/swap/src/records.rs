@@ -236,7 +236,12 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
             if is_gap {
                 let now = self.now();
                 batch.waited += now.saturating_since(began_at);
-                if self.known.values().any(|it| gaps::is_urgent(it, now)) {
+                let is_urgent = self.known.iter().any(|(key, known)| {
+                    gaps::is_urgent(known, now)
+                        || gaps::may_miss_turn(known, now, batch.waited)
+                            && groups.iter().all(|group| group.key != *key)
+                });
+                if is_urgent {
                     batch.wait_limit = Duration::ZERO;
                 }
             }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tenure_client::engine::{Bytes, Command, Engine, KeyInfo, Reply, StoreError};
 use tenure_client::internal::open_in_virtual_time;
-use tenure_client::{Attempt, Capabilities, Config, Locks, StoreFault};
+use tenure_client::{Attempt, Capabilities, Config, LockOptions, Locks, StoreFault};
 use tenure_core::config::Sharing;
 use tenure_sim::{Sim, World};
 use tenure_swap::{Clock, Operation, Output, Records, first_connection};
@@ -230,6 +230,21 @@ fn dead_reader_fails_no_single_attempt_and_costs_no_lock() {
             });
         }
     }
+}
+
+#[test]
+fn gap_costs_no_other_lock_that_has_little_time_for_its_renewal() {
+    with_client(|world, locks, store| async move {
+        let options = LockOptions::new().lease(2 * LEASE).renew_every(secs(10));
+        let request = locks.lock("other").options(options.give_up_after(secs(13)));
+        let other = request.acquire().await.unwrap();
+        let server = store.lock().unwrap().server.clone();
+        (server.world.clone()).spawn(async move { drop(reader(server, LEASE).await) });
+        world.sleep(ms(9_200)).await;
+        let _lock = locks.lock("job").shared().acquire().await.unwrap();
+        world.sleep(LEASE).await;
+        assert!(other.is_held());
+    });
 }
 
 #[test]
