@@ -24,6 +24,16 @@ pub(crate) struct Reading {
     /// All later seconds are counted after this revision.
     pub(crate) revision: i64,
     lap: u64,
+    stored_at: i64,
+}
+
+impl Reading {
+    /// Adds the condition that this is still the latest reading.
+    pub(crate) fn guard(self, keys: &Keys, mut txn: Txn) -> Txn {
+        let is_latest = Compare::written(keys.stopwatch(), EQUAL, self.stored_at);
+        txn.compare.push(is_latest);
+        txn
+    }
 }
 
 /// Starts or advances the stopwatch. Returns `None` if another client has just done so.
@@ -56,14 +66,18 @@ pub(crate) async fn read(etcd: &Connection, keys: &Keys) -> Result<Option<Readin
             Step::put(keys.lap(), Vec::new(), Some(lap)),
         ],
     );
-    let TxnResponse { succeeded, .. } = etcd.call(TXN, next).await?;
+    let TxnResponse {
+        succeeded, header, ..
+    } = etcd.call(TXN, next).await?;
     if let Some(id) = if succeeded { old_lap } else { Some(lap) } {
-        let () = etcd.call(LEASE_REVOKE, LeaseRevoke { id }).await?;
+        // It may just have ended by itself.
+        let _: Result<(), _> = etcd.call(LEASE_REVOKE, LeaseRevoke { id }).await;
     }
     Ok(succeeded.then_some(Reading {
         seconds,
         revision: found.header.revision,
         lap,
+        stored_at: header.revision,
     }))
 }
 
@@ -78,6 +92,7 @@ pub(crate) async fn remove_if_unused(
         ..Compare::written(keys.all_timed(), EQUAL, 0)
     };
     let removal = Txn::when(is_unused, [keys.stopwatch(), keys.lap()].map(Step::delete));
+    let removal = reading.guard(keys, removal);
     match etcd.call::<_, TxnResponse>(TXN, removal).await?.succeeded {
         true => {
             etcd.call(LEASE_REVOKE, LeaseRevoke { id: reading.lap })

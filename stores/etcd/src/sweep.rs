@@ -92,7 +92,9 @@ impl Sweeper {
         if !lease.keys.contains(&own.key) {
             return Ok(());
         }
-        lease.keys.retain(|key| *key != own.key);
+        // After a lost reply, two keys can stand for one lease.
+        let of_sweeps = self.keys.stopwatch();
+        lease.keys.retain(|key| !key.starts_with(&of_sweeps));
         if let Some(timed_from) = own.number()
             && self.delete_unchanged(lease.keys, timed_from).await?
         {
@@ -107,6 +109,7 @@ impl Sweeper {
                 Step::put(self.keys.timed(end, id), timed_from, Some(id)),
             ],
         );
+        let start = now.guard(&self.keys, start);
         etcd.call::<_, TxnResponse>(TXN, start).await.map(drop)
     }
 

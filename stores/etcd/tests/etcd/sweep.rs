@@ -9,8 +9,8 @@ use tenure_support::assert_in_time;
 use tenure_support::servers::etcd::Server;
 use tenure_swap::SystemClock;
 
-use crate::timers::{DAY, connect_with_clock, long_leases};
-use crate::{LONG, crash, is_refused, keys};
+use crate::timers::{DAY, connect_with_clock};
+use crate::{LONG, crash, is_refused, keys, leases};
 
 struct Days {
     server: Server,
@@ -37,7 +37,13 @@ impl Days {
     fn pass_halves(&self, count: usize) {
         for _ in 0..count {
             self.clock.skip(DAY / 2);
-            self.server.ctl(&["del", "lock:%timer:overdue-lap"]);
+            let lap = self
+                .server
+                .ctl(&["get", "lock:%timer:overdue-lap", "-w", "fields"]);
+            if let Some(id) = lap.lines().find_map(|it| it.strip_prefix("\"Lease\" : ")) {
+                let id = format!("{:x}", id.parse::<u64>().unwrap());
+                self.server.ctl(&["lease", "revoke", &id]);
+            }
             thread::scope(|scope| {
                 for _ in 0..3 {
                     scope.spawn(|| self.process());
@@ -77,7 +83,8 @@ fn week_of_new_names_and_results_stays_bounded_and_leaves_nothing() {
             assert_eq!(keys(&days.server, start), [""; 0]);
         }
         // A grant that has timed out leaves a lease behind.
-        assert_in_time!(long_leases(&days.server) == 0);
+        let left = leases(&days.server, &[]);
+        assert_in_time!(left.iter().all(|(seconds, _)| *seconds < 3_600), "{left:?}");
     }
 }
 
