@@ -225,7 +225,7 @@ impl Router {
     ) {
         self.handle_fault_without_discovery(now, tables, id, fault, text);
         if fault == ConnectionFault::ReplyOverdue && self.is_cluster() {
-            self.check_idle_connections(now);
+            self.check_idle_connections(now, tables);
         }
         if let Some(outage) = self
             .members

@@ -72,11 +72,13 @@ impl Router {
 
     /// Asks for the map on each idle connection. Whatever has silenced one connection, such as a
     /// firewall, may have silenced these too, and a single attempt should not have to find that out.
-    pub(super) fn check_idle_connections(&mut self, now: Tick) {
+    pub(super) fn check_idle_connections(&mut self, now: Tick, tables: &Tables) {
+        // The silence has lasted for a reply timeout. A node that has spoken since is not affected.
+        let timeout = (tables.config.reply_timeout).min(tables.leases.shortest_reply_timeout());
         let idle = self.members.iter().filter(|(_, member)| {
             member.node.is_up()
                 && matches!(member.inquiry, Inquiry::None)
-                && member.received_at.is_some_and(|at| now >= at + MAX_SILENCE)
+                && member.received_at.is_some_and(|at| now >= at + timeout / 2)
         });
         for id in Vec::from_iter(idle.map(|(id, _)| id)) {
             self.members.ask(id);
