@@ -130,3 +130,48 @@ impl Sweeper {
         responses.try_fold(true, |all, response| Ok(response?.succeeded && all))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Instant;
+
+    use tenure_client::Config;
+    use tenure_client::engine::ChangeNotifier;
+    use tenure_client::internal::LoginGate;
+    use tenure_support::clients::LONG;
+    use tenure_support::servers::etcd::Server;
+    use tenure_swap::Server as _;
+    use tokio::time;
+
+    use super::*;
+    use crate::store::Etcd;
+
+    /// The store runs on the runtime of this test, which can skip the pauses.
+    #[tokio::test]
+    async fn connected_client_keeps_finding_overdue_leases() {
+        let server = Server::start(&[]);
+        let config = Config::from_url(&server.url()).unwrap();
+        let (url, keys) = (config.database().unwrap(), Keys::new(&config).unwrap());
+        let logins = LoginGate::new(&config, url);
+        let mut etcd = Etcd::new(url.clone(), logins, keys.clone(), SystemClock::default());
+        etcd.open(ChangeNotifier::new(|| ())).await.unwrap();
+        let text = |key| String::from_utf8(key).unwrap();
+        for _ in 0..2 {
+            // No time passes for etcd, so the test ends the lap of the stopwatch.
+            server.ctl(&["del", &text(keys.lap())]);
+            let granted = server.ctl(&["lease", "grant", "86400"]);
+            let lease = granted.split(' ').nth(1).unwrap();
+            let overdue = keys.overdue(1, u64::from_str_radix(lease, 16).unwrap());
+            server.ctl(&["put", "--lease", lease, &text(overdue), ""]);
+            let timed = ["lease", "timetolive", "--keys", lease];
+            let start = Instant::now();
+            while !server.ctl(&timed).contains(&text(keys.all_timed())) {
+                assert!(start.elapsed() < LONG, "no sweep times the lease");
+                time::pause();
+                time::advance(INTERVAL).await;
+                time::resume();
+                time::sleep(Duration::from_millis(50)).await;
+            }
+        }
+    }
+}
