@@ -23,7 +23,8 @@ use crate::names::PROBE;
 use crate::time::{Date, Local};
 use crate::transport::Transport;
 
-/// How many requests run at once. The server allows 100 on a connection.
+/// How many reads or writes run at once. Each write can take a read along, and the server allows
+/// 100 requests on a connection.
 pub(crate) const MAX_REQUESTS: usize = 32;
 /// How many Leases a page has at most.
 const PAGE_SIZE: &str = "200";

@@ -19,6 +19,7 @@
 
 mod api;
 mod certificate;
+mod conflicts;
 mod error;
 mod facts;
 mod kubeconfig;
@@ -34,6 +35,7 @@ mod sweep;
 mod time;
 mod transport;
 mod watch;
+mod write;
 
 use tenure_client::engine::Engine;
 use tenure_client::internal::{LoginGate, open_with_logins};

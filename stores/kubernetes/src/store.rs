@@ -1,7 +1,7 @@
 //! The store. Each lock is one Lease, and each write has the Lease's `uid` and `resourceVersion` as its conditions.
 
 use std::pin::pin;
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -14,6 +14,7 @@ use tenure_swap::{
 };
 
 use crate::api::{Api, MAX_REQUESTS, locked};
+use crate::conflicts::Conflicts;
 use crate::lease::{Lease, Writer};
 use crate::login::Login;
 use crate::names::name_of;
@@ -21,6 +22,7 @@ use crate::refresh::Refresh;
 use crate::refusal::insist;
 use crate::time::{self, Allowance, Date};
 use crate::watch::Watch;
+use crate::write::swap_one;
 use crate::{facts, sweep};
 
 /// The wall times of two clients also differ by the rounding of `Date`, and by the time that it takes to arrive.
@@ -40,6 +42,7 @@ pub(crate) struct Kubernetes {
     /// The header from which `renewTime` is counted.
     first_date: Option<Date>,
     next_sweep: Tick,
+    conflicts: Mutex<Conflicts>,
     watch: Option<Watch>,
     changes: (mpsc::Sender<Change<Lease>>, mpsc::Receiver<Change<Lease>>),
 }
@@ -56,6 +59,7 @@ impl Kubernetes {
             api: Err(not_connected()),
             first_date: None,
             next_sweep: clock.now(),
+            conflicts: Mutex::default(),
             clock,
             watch: None,
             changes: mpsc::channel(),
@@ -126,55 +130,6 @@ async fn read_one(api: &Api, name: &str) -> Result<Loaded<Lease>, StoreError> {
     }
 }
 
-async fn swap_one(
-    api: &Api,
-    writer: &Writer,
-    write: &Write<'_, Lease>,
-) -> Result<Swapped<Lease>, StoreError> {
-    let refusal = match try_write(api, writer, write).await {
-        Ok(Some(version)) => {
-            let revision = version.revision();
-            return Ok(Swapped::Done { version, revision });
-        }
-        Ok(None) => None,
-        // The server checks the right to create, and the quota, before it looks for the Lease.
-        Err(error)
-            if !write.version.exists()
-                && matches!(error.fault, StoreFault::Denied | StoreFault::Full) =>
-        {
-            Some(error)
-        }
-        Err(error) => return Err(error),
-    };
-    let lease = api.get(&name_of(write.key)).await?;
-    match refusal {
-        Some(error) if !lease.exists() => Err(error),
-        _ => Ok(Swapped::Conflict(lease.loaded())),
-    }
-}
-
-/// Returns the new state of the Lease, or `None` after a conflict.
-async fn try_write(
-    api: &Api,
-    writer: &Writer,
-    write: &Write<'_, Lease>,
-) -> Result<Option<Lease>, StoreError> {
-    let old = &write.version;
-    let (names, name) = (api.only_names(), name_of(write.key));
-    // The right to create covers all names. But this account could neither renew nor release others.
-    if !old.exists() && !names.is_empty() && !names.contains(&name) {
-        api.get(&name).await?;
-    }
-    if write.bytes.is_none() && old.is_disposable() {
-        match api.delete(old).await {
-            // Without the right to delete, the Lease stays with no holder.
-            Err(error) if error.fault == StoreFault::Denied => {}
-            result => return Ok(result?.then(Lease::default)),
-        }
-    }
-    api.write(&Lease::after(write, writer), !old.exists()).await
-}
-
 /// Runs the requests concurrently, and returns their results in order.
 async fn run_all<T>(requests: Vec<impl Future<Output = T>>) -> Vec<T> {
     stream::iter(requests)
@@ -198,12 +153,9 @@ impl SwapStore for Kubernetes {
     ) -> Vec<Result<Swapped<Lease>, StoreError>> {
         match self.prepare_writes().await {
             Ok((api, writer)) => {
-                run_all(Vec::from_iter(
-                    writes
-                        .iter()
-                        .map(|it| insist(&api, || swap_one(&api, &writer, it))),
-                ))
-                .await
+                let swap = |write| swap_one(&api, &writer, &self.conflicts, write);
+                let swaps = writes.iter().map(|it| insist(&api, move || swap(it)));
+                run_all(Vec::from_iter(swaps)).await
             }
             Err(error) => Vec::from_iter(writes.iter().map(|_| Err(error.clone()))),
         }

@@ -169,7 +169,7 @@ pub enum Swapped<V> {
         /// As in [`Loaded::revision`].
         revision: u64,
     },
-    /// Nothing was written, because the record has changed. This is its current state.
+    /// Nothing was written, because the record has changed. This is its state during the call.
     Conflict(Loaded<V>),
 }
 

@@ -168,6 +168,37 @@ fn lock_and_label_both_stay_after_a_lost_reply_and_a_conflict() {
     assert_eq!(namespace.field("job", ".metadata.labels.team"), "billing");
 }
 
+/// A gap for a renewal has no time for a write, a read and another write.
+#[test]
+fn after_a_slow_conflict_the_read_does_not_wait_for_the_write() {
+    let namespace = Server::start(&[]).namespace("get,create,update");
+    let proxy = Proxy::start(namespace.server.address()).unwrap();
+    let locks = connect(&namespace.url_through(proxy.addr()));
+    let lock = hold(&locks, "job");
+    let count = |code: u16, verb: &str| {
+        let metrics = namespace.server.kubectl(&["get", "--raw=/metrics"]);
+        let name = format!("apiserver_request_total{{code=\"{code}");
+        let is_count = |line: &&str| {
+            [&name, "\"leases\"", verb]
+                .iter()
+                .all(|it| line.contains(it))
+        };
+        metrics.lines().find(is_count).map(str::to_owned)
+    };
+    proxy.delay(Side::ToClient, Duration::from_millis(400));
+    for (code, verb) in [(409, "PUT"), (200, "GET")] {
+        proxy.hold(Side::ToClient);
+        namespace.kubectl(&["label", "lease", "job", &format!("{verb}=set")]);
+        let before = count(code, verb);
+        thread::scope(|scope| {
+            scope.spawn(|| wait_until("the lock is renewed", || lock.renew_now().is_ok()));
+            wait_until(verb, || count(code, verb) != before);
+            proxy.release(Side::ToClient);
+        });
+    }
+    assert_eq!(namespace.field("job", ".metadata.labels.GET"), "set");
+}
+
 #[test]
 fn one_attempt_to_connect_gets_past_silent_and_dead_servers_behind_a_balancer() {
     let namespace = namespace();

@@ -119,7 +119,14 @@ impl Engine for SimEngine {
 fn with_client<F: Future<Output = ()> + Send + 'static>(
     test: impl FnOnce(World, Locks, Arc<Mutex<Store>>) -> F,
 ) {
-    let sim = Sim::new(1);
+    with_seeded_client(1, test);
+}
+
+fn with_seeded_client<F: Future<Output = ()> + Send + 'static>(
+    seed: u64,
+    test: impl FnOnce(World, Locks, Arc<Mutex<Store>>) -> F,
+) {
+    let sim = Sim::new(seed);
     let (server, client) = (Server::new(&sim.world()), sim.world().client());
     let store = Arc::new(Mutex::new(Store {
         records: server.connect(&client),
@@ -130,7 +137,7 @@ fn with_client<F: Future<Output = ()> + Send + 'static>(
         connections: 0,
         duration_of_call: Duration::ZERO,
     }));
-    let mut sim = Sim::new(2);
+    let mut sim = Sim::new(seed + 1);
     let (world, process, shared) = (sim.world(), sim.world().client(), store.clone());
     let duration = move || world.sleep(take(&mut shared.lock().unwrap().duration_of_call));
     let config = Config::for_store("swap", "swap://").unwrap();
@@ -182,9 +189,11 @@ async fn reader(server: Server, lease: Duration) -> Process {
 
 #[test]
 fn sudden_delay_beside_busy_readers_costs_no_lock() {
-    for rival_lease in [1, 3, 6, 10, 30].map(secs) {
-        for (round_trip, reads_after_conflict) in [(1_500, false), (1_000, true), (1_500, true)] {
-            with_client(|world, locks, store| async move {
+    for (round_trip, reads_after_conflict, seeds) in
+        [(1_500, false, 5), (1_000, true, 5), (1_500, true, 30)]
+    {
+        for (seed, rival_lease) in (0..seeds).zip([1, 3, 6, 10, 30].map(secs).into_iter().cycle()) {
+            with_seeded_client(seed, |world, locks, store| async move {
                 let lock = locks.lock("job").shared().acquire().await.unwrap();
                 let server = store.lock().unwrap().server.clone();
                 for server in vec![server; 3] {
@@ -198,14 +207,13 @@ fn sudden_delay_beside_busy_readers_costs_no_lock() {
                 {
                     let store = store.lock().unwrap();
                     let mut link = store.records.store.link();
-                    link.delay = ms(round_trip / 2);
+                    // The later seeds also shift the requests against the gaps.
+                    let shift = world.up_to(ms(50)) * u32::from(seed >= 5);
+                    link.delay = ms(round_trip / 2) - shift;
                     link.reads_after_conflict = reads_after_conflict;
                 }
                 world.sleep(4 * LEASE).await;
-                assert!(
-                    lock.is_held(),
-                    "{rival_lease:?} {round_trip} {reads_after_conflict}"
-                );
+                assert!(lock.is_held(), "{seed} {round_trip} {reads_after_conflict}");
             });
         }
     }

@@ -66,8 +66,10 @@ pub(crate) struct Link {
     pub(crate) writes_per_timer: u32,
     /// How long it takes to prepare writes.
     pub(crate) prepare_time: Duration,
-    /// Whether a conflict costs a second round trip.
+    /// Whether a conflict costs a second round trip, as on Kubernetes.
     pub(crate) reads_after_conflict: bool,
+    /// After a slow conflict, that read travels with the write until this time.
+    reads_early_until: Duration,
     pub(crate) is_silent: bool,
 }
 
@@ -258,6 +260,11 @@ impl SwapStore for Connection {
     }
 
     async fn swap(&mut self, writes: &[Write<'_, u64>]) -> Vec<Result<Swapped<u64>, StoreError>> {
+        let sent_at = self.server.world.now();
+        let reads_early = {
+            let link = self.link();
+            sent_at < link.reads_early_until && link.write_time <= 2 * link.delay
+        };
         self.travel().await;
         self.server.state().requests += 1;
         let world = self.server.world.clone();
@@ -298,7 +305,12 @@ impl SwapStore for Connection {
         let mut replies = std::mem::take(&mut *replies.lock().unwrap());
         for (key, reply) in keys.into_iter().zip(&mut replies) {
             if matches!(reply, Ok(Swapped::Conflict(_))) && self.link().reads_after_conflict {
-                *reply = self.read(&[key]).await.remove(0).map(Swapped::Conflict);
+                if world.now() >= sent_at + ms(250) {
+                    self.link().reads_early_until = world.now() + secs(30);
+                }
+                if !reads_early {
+                    *reply = self.read(&[key]).await.remove(0).map(Swapped::Conflict);
+                }
             }
         }
         replies

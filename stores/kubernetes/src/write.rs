@@ -1,0 +1,83 @@
+//! Writes one Lease, and reads it if it has changed.
+
+use std::pin::pin;
+use std::sync::Mutex;
+
+use futures_util::future::{Either, OptionFuture, ready, select};
+use tenure_client::StoreFault;
+use tenure_client::engine::StoreError;
+use tenure_swap::{Swapped, Write};
+
+use crate::api::{Api, locked};
+use crate::conflicts::{Conflicts, is_fresh};
+use crate::lease::{Lease, Writer};
+use crate::names::name_of;
+
+pub(crate) async fn swap_one(
+    api: &Api,
+    writer: &Writer,
+    conflicts: &Mutex<Conflicts>,
+    write: &Write<'_, Lease>,
+) -> Result<Swapped<Lease>, StoreError> {
+    let (name, sent_at) = (name_of(write.key), api.now().tick);
+    let reads_early = locked(conflicts).needs_early_read(write.key, sent_at);
+    let early_read = pin!(OptionFuture::from(reads_early.then(|| api.get(&name))));
+    let attempt = pin!(try_write(api, writer, write));
+    // A write that succeeds does not wait for the read.
+    let (result, early_read) = match select(attempt, early_read).await {
+        Either::Left((result, read)) => (result, Either::Left(read)),
+        Either::Right((lease, attempt)) => {
+            let read_at = api.now().tick;
+            let result = attempt.await;
+            let lease = lease.filter(|_| is_fresh(sent_at, read_at, api.now().tick));
+            (result, Either::Right(ready(lease)))
+        }
+    };
+    let refusal = match result {
+        Ok(Some(version)) => {
+            let revision = version.revision();
+            return Ok(Swapped::Done { version, revision });
+        }
+        Ok(None) => None,
+        // The server checks the right to create, and the quota, before it looks for the Lease.
+        Err(error)
+            if !write.version.exists()
+                && matches!(error.fault, StoreFault::Denied | StoreFault::Full) =>
+        {
+            Some(error)
+        }
+        Err(error) => return Err(error),
+    };
+    locked(conflicts).handle_conflict(write.key, sent_at, api.now().tick);
+    let lease = match early_read.await {
+        // The read can have come before the rival's write.
+        Some(Ok(lease)) if lease.object() != write.version.object() => lease,
+        _ => api.get(&name).await?,
+    };
+    match refusal {
+        Some(error) if !lease.exists() => Err(error),
+        _ => Ok(Swapped::Conflict(lease.loaded())),
+    }
+}
+
+/// Returns the new state of the Lease, or `None` after a conflict.
+async fn try_write(
+    api: &Api,
+    writer: &Writer,
+    write: &Write<'_, Lease>,
+) -> Result<Option<Lease>, StoreError> {
+    let old = &write.version;
+    let (names, name) = (api.only_names(), name_of(write.key));
+    // The right to create covers all names. But this account could neither renew nor release others.
+    if !old.exists() && !names.is_empty() && !names.contains(&name) {
+        api.get(&name).await?;
+    }
+    if write.bytes.is_none() && old.is_disposable() {
+        match api.delete(old).await {
+            // Without the right to delete, the Lease stays with no holder.
+            Err(error) if error.fault == StoreFault::Denied => {}
+            result => return Ok(result?.then(Lease::default)),
+        }
+    }
+    api.write(&Lease::after(write, writer), !old.exists()).await
+}
