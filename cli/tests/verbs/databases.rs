@@ -78,6 +78,9 @@ fn doctor_prints_which_database_privileges_to_grant() {
     assert_eq!(status, 0, "{out}");
     assert!(out.contains(&format!("warn  fair           {refused} tenure_queue")));
     assert!(out.contains(advice), "{out}");
+    // That refusal spoils no other check.
+    assert!(out.contains("ok    wake-ups"), "{out}");
+    assert!(out.contains("delete on tenure_results"), "{out}");
     // The `grant` statement in the comment of the schema gives the user all permissions that `doctor` checks.
     let grant = sql.lines().find_map(|line| line.strip_prefix("--   "));
     administrator.run(grant.unwrap());
@@ -90,6 +93,13 @@ fn doctor_prints_which_database_privileges_to_grant() {
     let advice = "-> grant this user select, insert, update and delete on tenure_results";
     assert!(out.contains(advice), "{out}");
     assert!(out.contains("warn  clean-up"), "{out}");
+    // Only the release of this lock updates its row, and now fails.
+    administrator.run(
+        "create function refuse() returns trigger language plpgsql as 'begin raise disk_full; end'",
+    );
+    administrator.run("create trigger refuse before update on tenure_locks for each row when (old.key like '%at-least') execute function refuse()");
+    let (_, out) = doctor();
+    assert!(out.contains("warn  at-least       not confirmed"), "{out}");
 }
 
 fn lead_and_wait_for_several_session_locks(url: &str) {

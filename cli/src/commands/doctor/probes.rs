@@ -21,6 +21,7 @@ use crate::exit::ExitError;
 pub(super) struct Probe<'a> {
     locks: &'a BlockingLocks,
     server: ServerInfo,
+    is_redis: bool,
     /// The random name of the lock that the checks acquire.
     name: String,
 }
@@ -41,12 +42,13 @@ const SHORT_LEASE_REPLY_TIMEOUT: Duration = Duration::from_millis(93);
 const NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl<'a> Probe<'a> {
-    pub(super) fn new(locks: &'a BlockingLocks, server: ServerInfo) -> Probe<'a> {
+    pub(super) fn new(locks: &'a BlockingLocks, server: ServerInfo, config: &Config) -> Probe<'a> {
         let random = RandomState::new().build_hasher().finish();
         let name = format!("{NAME_PREFIX}:{random:016x}");
         Probe {
             locks,
             server,
+            is_redis: config.store_kind() == "redis",
             name,
         }
     }
@@ -106,9 +108,13 @@ impl<'a> Probe<'a> {
                 }
             }
         }
-        checks.extend(self.check_optional_features());
-        checks.push(self.check_once(config));
-        checks.push(check_notifications(config, self));
+        let wake_ups = check_notifications(config, self);
+        let [inspect, fences, at_least, list, force_release] = self.check_optional_features();
+        let once = self.check_once(config);
+        // These run last. If a database refuses them, it also refuses their repeated clean-ups, which fail the client's other requests.
+        let [fair, shared] = self.check_queues();
+        checks.extend([inspect, fences, fair, shared, at_least]);
+        checks.extend([list, force_release, once, wake_ups]);
     }
 
     /// Checks that a second client, with its own connection, is refused the lock.
@@ -161,7 +167,11 @@ impl<'a> Probe<'a> {
             Ok(true) => Check::ok("release", "allowed"),
             Ok(false) => {
                 let text = "not confirmed: locks stay taken until their lease expires";
-                Check::fail("release", text, permission_advice(permissions))
+                Check::fail(
+                    "release",
+                    text,
+                    self.redis_advice(&permission_advice(permissions)),
+                )
             }
             Err(error) => Check::fail("release", message(&error), advice_for(&error, permissions))
                 .caused_by(&error),
@@ -170,48 +180,53 @@ impl<'a> Probe<'a> {
     }
 
     /// Checks the optional features. The ACL permissions that are listed below must match `docs/permissions.md`.
-    fn check_optional_features(&self) -> [Check; 7] {
+    fn check_optional_features(&self) -> [Check; 5] {
         let name = &self.name;
-        // Check this before `fair`. If a database refuses that request, its clean-up could share a message with this release, and fail it.
-        let at_least = check_optional_feature("at-least", "+eval +evalsha +get +set", || {
-            // Release the lock before its minimum hold time ends. Only such an early release tests all the permissions listed above.
-            let options = LockOptions::new().min_hold(LEASE).lease(LEASE);
-            let request = self.locks.lock(format!("{name}:at-least"));
-            release(request.options(options).wait(LEASE).acquire()?)
-        });
         [
-            check_optional_feature("inspect", "+getrange +pttl", || {
+            self.check_feature("inspect", "+getrange +pttl", || {
                 self.locks.inspect(name).map(|_| true)
             }),
             // The server keeps a fence counter for each lock name for one day. Use a fixed name, so that all runs of `tenure doctor` share
             // one counter.
-            check_optional_feature("fences", "+eval +evalsha +get +time +set", || {
+            self.check_feature("fences", "+eval +evalsha +get +time +set", || {
                 let request = self.locks.lock(NAME_PREFIX).lease(LEASE).fenced();
                 release(request.wait(LEASE).acquire()?)
             }),
-            check_optional_feature(
-                "fair",
-                "+eval +evalsha +get +set +del +time +pttl +zrange +zrangebyscore +zscore +zadd +zrem +pexpireat",
-                || release(self.request().fair().acquire()?),
-            ),
-            check_optional_feature(
-                "shared",
-                "+type +zcard +zremrangebyscore +zrank, and those of fair",
-                || {
-                    let request = self.locks.lock(format!("{name}:shared")).shared();
-                    release(request.lease(LEASE).wait(LEASE).acquire()?)
-                },
-            ),
-            at_least,
-            check_optional_feature("list", "+scan +getrange +pttl", || {
+            self.check_feature("at-least", "+eval +evalsha +get +set", || {
+                // Release the lock before its minimum hold time ends. Only such an early release tests all the permissions listed above.
+                let options = LockOptions::new().min_hold(LEASE).lease(LEASE);
+                let request = self.locks.lock(format!("{name}:at-least"));
+                release(request.options(options).wait(LEASE).acquire()?)
+            }),
+            self.check_feature("list", "+scan +getrange +pttl", || {
                 self.locks.list(name).map(|_| true)
             }),
-            check_optional_feature(
+            self.check_feature(
                 "force-release",
                 "+eval +evalsha +get +pttl +del +set",
                 || {
                     let _lock = self.request().acquire()?;
                     self.locks.force_release(name).map(|_| true)
+                },
+            ),
+        ]
+    }
+
+    /// Checks the optional features that use the queue of a lock.
+    fn check_queues(&self) -> [Check; 2] {
+        let name = &self.name;
+        [
+            self.check_feature(
+                "fair",
+                "+eval +evalsha +get +set +del +time +pttl +zrange +zrangebyscore +zscore +zadd +zrem +pexpireat",
+                || release(self.request().fair().acquire()?),
+            ),
+            self.check_feature(
+                "shared",
+                "+type +zcard +zremrangebyscore +zrank, and those of fair",
+                || {
+                    let request = self.locks.lock(format!("{name}:shared")).shared();
+                    release(request.lease(LEASE).wait(LEASE).acquire()?)
                 },
             ),
         ]
@@ -248,7 +263,35 @@ impl<'a> Probe<'a> {
                 "the table for results is missing, or this user may not use it",
                 "run the SQL from `tenure schema`, and grant the permissions that it names",
             ),
-            result => check_optional_feature("once", "+eval +evalsha +get +set +del", || result),
+            result => self.check_feature("once", "+eval +evalsha +get +set +del", || result),
+        }
+    }
+
+    /// Checks an optional feature. `operation` uses the feature once, and returns `true` if the server confirms success.
+    fn check_feature(
+        &self,
+        name: &'static str,
+        permissions: &str,
+        operation: impl FnOnce() -> Result<bool, Error>,
+    ) -> Check {
+        match operation() {
+            Ok(true) => Check::ok(name, "allowed"),
+            Ok(false) => Check::warn(
+                name,
+                "not confirmed",
+                self.redis_advice(&permission_advice(permissions)),
+            ),
+            Err(error) if is_unsupported(&error) => Check::ok(name, NOT_SUPPORTED),
+            Err(error) => Check::warn(name, message(&error), advice_for(&error, permissions))
+                .caused_by(&error),
+        }
+    }
+
+    /// Returns `advice` on Redis and Valkey, and general advice on the other stores.
+    fn redis_advice(&self, advice: &str) -> String {
+        match self.is_redis {
+            true => advice.to_owned(),
+            false => "check the load of the store and the permissions of this user, and run tenure doctor again".to_owned(),
         }
     }
 
@@ -299,6 +342,7 @@ fn check_notifications(config: &Config, probe: &Probe<'_>) -> Check {
         Ok::<Duration, Error>(acquired_at.saturating_duration_since(released_at))
     })();
     let fix = "allow +client|tracking +client|caching +get +pttl, and connect without a proxy, which may not support RESP3";
+    let fix = &*probe.redis_advice(fix);
     let notification_problem = match &notification_delay {
         Ok(_) => reports.notification_problem(),
         Err(_) => reports.wait_for_notification_problem(),
@@ -316,22 +360,6 @@ fn check_notifications(config: &Config, probe: &Probe<'_>) -> Check {
             let fix = message_and_advice(&error).map_or(fix, |(_, advice)| advice);
             Check::warn("wake-ups", format!("not checked: {}", message(&error)), fix)
                 .caused_by(&error)
-        }
-    }
-}
-
-/// Checks an optional feature. `operation` uses the feature once, and returns `true` if the server confirms success.
-fn check_optional_feature(
-    name: &'static str,
-    permissions: &str,
-    operation: impl FnOnce() -> Result<bool, Error>,
-) -> Check {
-    match operation() {
-        Ok(true) => Check::ok(name, "allowed"),
-        Ok(false) => Check::warn(name, "not confirmed", permission_advice(permissions)),
-        Err(error) if is_unsupported(&error) => Check::ok(name, NOT_SUPPORTED),
-        Err(error) => {
-            Check::warn(name, message(&error), advice_for(&error, permissions)).caused_by(&error)
         }
     }
 }

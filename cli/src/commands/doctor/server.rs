@@ -81,7 +81,7 @@ impl CheckedStore {
         if let Some(check) = info.and_then(kubernetes::check_names) {
             return checks.push(check);
         }
-        let probe = Probe::new(&self.locks, self.server());
+        let probe = Probe::new(&self.locks, self.server(), &self.config);
         checks.extend(probe.measure_round_trips());
         probe.check_operations(&self.config, checks);
     }
