@@ -1,7 +1,7 @@
 //! Tests of the `Engine` trait: which thread executes the commands of a store, in which order, and what each store error means.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::{Duration, Instant};
 
 use tenure_client::engine::{
@@ -37,6 +37,8 @@ struct StoreState {
     next_error: Option<StoreError>,
     /// Whether the next command panics.
     panics_next: bool,
+    /// Whether the next reading of the clock panics.
+    clock_panics_next: bool,
     change_notifier: Option<ChangeNotifier>,
     /// The keys that other clients have changed.
     changed: Vec<Bytes>,
@@ -47,7 +49,8 @@ struct StoreState {
 
 impl TestStore {
     fn state(&self) -> MutexGuard<'_, StoreState> {
-        self.0.0.lock().unwrap()
+        // A failed assertion must not make the store panic too.
+        self.0.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Blocks the execution of all commands, or allows it again.
@@ -238,6 +241,8 @@ impl Engine for TestStore {
     }
 
     fn unix_time_us(&self) -> u64 {
+        let panics = std::mem::take(&mut self.state().clock_panics_next);
+        assert!(!panics, "on purpose");
         0
     }
 }
@@ -548,6 +553,25 @@ async fn rule_s7_reconnect_may_take_half_of_the_time_until_a_lock_is_lost() -> R
     let limit = store.state().open_limit;
     assert!((130..=200).contains(&limit.as_secs()), "{limit:?}");
     Ok(())
+}
+
+#[test]
+fn runtime_shuts_down_after_the_store_has_panicked_outside_a_command() {
+    let store = TestStore::default();
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    let runtime = builder.enable_all().build().unwrap();
+    runtime.block_on(async {
+        let locks = store.connect().await.unwrap();
+        store.state().clock_panics_next = true;
+        tokio::spawn(locks.acquire("a"));
+        store.wait_until(|state| !state.clock_panics_next).await;
+    });
+    let (sender, has_ended) = mpsc::channel();
+    std::thread::spawn(move || {
+        drop(runtime);
+        sender.send(())
+    });
+    assert_eq!(has_ended.recv_timeout(MAX_WAIT), Ok(()));
 }
 
 #[tokio::test]

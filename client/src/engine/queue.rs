@@ -216,7 +216,8 @@ impl<E: Engine> JobQueue<E> {
         let mut engine = match self.engine.try_lock() {
             Ok(engine) => engine,
             Err(TryLockError::WouldBlock) if !wait => return None,
-            Err(_) => lock(&self.engine),
+            Err(TryLockError::WouldBlock) => lock(&self.engine),
+            Err(TryLockError::Poisoned(error)) => error.into_inner(),
         };
         let engine = engine.as_mut()?;
         let max_size = engine.max_batch_size().max(1);
