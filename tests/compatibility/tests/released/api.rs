@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::LazyLock;
 
 use public_api::PublicItem;
 use public_api::tokens::Token;
@@ -117,7 +118,9 @@ fn document(mut cargo: Command, folder: &Path) {
 
 /// Describes the changes that can break a program. The text is empty if there are none.
 fn breaks(released: &Path, current: &Path) -> String {
-    let mut check = Command::new(semver_checks());
+    // Two installations at once would take the program from each other.
+    static PROGRAM: LazyLock<PathBuf> = LazyLock::new(semver_checks);
+    let mut check = Command::new(&*PROGRAM);
     check.args(["semver-checks", "--release-type=minor"]);
     check.arg("--baseline-rustdoc").arg(released);
     check.arg("--current-rustdoc").arg(current);
