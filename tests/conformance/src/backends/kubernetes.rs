@@ -1,7 +1,7 @@
 //! An API server of Kubernetes behind a proxy. Scenarios act as another program with `kubectl`.
 
 use std::sync::{Arc, Mutex, Weak};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use tenure_client::{Config, Error};
 use tenure_kubernetes::name_of;
@@ -57,12 +57,22 @@ impl Backend for InKubernetes {
         Ok((runtime.open(&config)?, Box::new(proxy)))
     }
 
-    /// The name of the holder takes the place of the token.
+    /// The name of the holder takes the place of the token. Kubernetes lets nothing expire, so a Lease counts as gone once a sweep
+    /// may delete it.
     fn read_key(&self, key: &str) -> Result<Option<Key>, Failure> {
-        let holder = self
-            .namespace
-            .field(&name_of(key.as_bytes()), ".spec.holderIdentity");
-        Ok((!holder.is_empty()).then(|| (holder.into(), None)))
+        let now = UNIX_EPOCH.elapsed()?.as_secs();
+        let format = "-ojsonpath={.spec.holderIdentity}|{.metadata.annotations.tenure/holder}|{.metadata.labels.tenure/keep-until}";
+        let name = name_of(key.as_bytes());
+        let get = ["get", "lease", &name, "--ignore-not-found", format];
+        let fields = self.namespace.kubectl(&get);
+        if fields.is_empty() {
+            return Ok(None);
+        }
+        let [holder, own_holder, keep_until] = Vec::from_iter(fields.split('|'))[..] else {
+            return Err(format!("unexpected fields: {fields}").into());
+        };
+        let is_gone = holder.is_empty() || holder == own_holder && keep_until.parse::<u64>()? < now;
+        Ok((!is_gone).then(|| (holder.into(), None)))
     }
 
     fn delete(&self, key: &str) -> Result<bool, Failure> {
