@@ -131,6 +131,10 @@ impl Error {
         // different messages.
         let is_script_denied = text_contains("ACL failure in script")
             || text_contains("user executing the script can");
+        let failure = match failure {
+            Connection(fault) => Connection(as_reported(fault)),
+            failure => failure,
+        };
         let reason = Reason::Failure { failure, text };
         match failure {
             Failure::Closed => Error::Closed,
@@ -146,6 +150,14 @@ impl Error {
             _ if failure.is_temporary() => Error::Unavailable(reason),
             _ => Error::Misconfigured(reason),
         }
+    }
+}
+
+/// Hides a distinction that only the client needs. Programs match such errors as `Unusable`.
+pub(crate) fn as_reported(fault: ConnectionFault) -> ConnectionFault {
+    match fault {
+        ConnectionFault::Store(StoreFault::Unknown) => ConnectionFault::Store(StoreFault::Unusable),
+        fault => fault,
     }
 }
 

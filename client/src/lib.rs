@@ -64,6 +64,7 @@ mod observer;
 pub mod once;
 mod open;
 mod options;
+mod patience;
 mod process;
 mod redis;
 pub mod runtime;

@@ -228,6 +228,17 @@ pub enum Event<'a> {
         /// The time since the request started.
         waited: Duration,
     },
+    /// A waiter has met an error that [it outlasts](crate::Request::acquire). It has left the queue,
+    /// and asks again in 2 s.
+    #[non_exhaustive]
+    WaitInterrupted {
+        /// The lock.
+        lock: ObservedLock<'a>,
+        /// The error.
+        error: &'a Error,
+        /// Whether this error was already reported since the store last said that the lock is taken.
+        is_repeat: bool,
+    },
     /// The caller dropped the future of a request.
     #[non_exhaustive]
     Cancelled {
@@ -328,6 +339,7 @@ impl<'a> Event<'a> {
             Event::Acquired { lock, .. }
             | Event::HeldByOther { lock, .. }
             | Event::Failed { lock, .. }
+            | Event::WaitInterrupted { lock, .. }
             | Event::Cancelled { lock, .. }
             | Event::Renewed { lock, .. }
             | Event::RenewalFailed { lock, .. }

@@ -11,6 +11,7 @@ mod callers;
 mod client_state;
 pub(crate) mod driver;
 pub(crate) mod handle;
+mod interrupted_waits;
 pub(crate) mod lock_state;
 pub(crate) mod machine;
 pub(crate) mod observer_events;

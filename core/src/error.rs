@@ -189,6 +189,10 @@ pub enum StoreFault {
     WrongSettings,
     /// This process has no permission to use stored results, but can still use locks.
     ResultsDenied,
+    /// The store has returned an error that the engine does not know, such as that of a proxy whose
+    /// server is away. A waiter outlasts it. Callers and observers see it as
+    /// [`Unusable`](StoreFault::Unusable).
+    Unknown,
 }
 
 /// Why a server is not safe for locks.
@@ -376,7 +380,7 @@ impl fmt::Display for StoreFault {
             StoreFault::Io => "I/O error",
             StoreFault::Denied => "the user has no permission to use the store",
             StoreFault::ResultsDenied => "the user has no permission to use stored results",
-            StoreFault::Unusable => "the store cannot be used",
+            StoreFault::Unusable | StoreFault::Unknown => "the store cannot be used",
             StoreFault::WrongSettings => "the settings do not fit the store",
             StoreFault::Unsupported => "the store does not support this operation",
         })

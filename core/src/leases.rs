@@ -39,6 +39,7 @@ mod cell;
 mod changes;
 mod clock;
 mod command;
+pub(crate) mod ended_wait;
 mod event;
 mod heap;
 mod index;
@@ -95,6 +96,8 @@ struct LastSeen {
     is_token_unchanged: bool,
     /// The time at which the holder's lease ends.
     lease_end: Option<Tick>,
+    /// When the lock was last known to be taken.
+    taken_at: Option<Tick>,
 }
 
 /// The data for options that most requests do not use, such as fencing, sharing and token rotation.
@@ -409,6 +412,11 @@ impl LeaseTable {
     pub fn handle_outcome(&mut self, now: Tick, id: LeaseId, seq: Seq, outcome: Outcome) {
         if let Outcome::Granted { sent_at } = outcome {
             return self.handle_grant(now, (id, seq), sent_at, None, false);
+        }
+        if let (Outcome::Refused { .. }, Some(slot)) = (outcome, self.slot_mut(id)) {
+            if !slot.lease.is_single_attempt() {
+                slot.last_seen.get_or_insert_default().taken_at = Some(now);
+            }
         }
         self.mark_notification_handled(now, id, Some(outcome));
         let wake_up = self.waiter_to_wake_after(id, outcome);

@@ -73,6 +73,9 @@ mod decimal;
 pub mod driver;
 pub mod error;
 pub mod fence;
+#[cfg(feature = "alloc")]
+#[doc(hidden)]
+pub mod internal;
 pub mod lease;
 #[cfg(feature = "alloc")]
 pub mod leases;

@@ -141,7 +141,7 @@ impl OutcomeTable {
              describe their further cases themselves.\n\n\
              The column *wait* says how each event affects a request that is allowed to wait for its lock:\n\n\
              - *within wait*: the request keeps trying until its `wait` time has passed.\n\
-             - *ends*: the request fails at once, because waiting cannot help.\n\
+             - *ends*: the request fails at once. If it has already found the lock taken, it [outlasts most such errors](errors.md#errors-during-a-wait).\n\
              - *n/a*: the event does not affect a waiting request.\n\n\
              In the column *tests*, a name with underscores is a test function: `git grep \"fn NAME\"` finds \
              its file. Most of these tests\nrun on [every store](runtimes.md) where the tested event can happen. A name with \

@@ -21,3 +21,4 @@ mod signals;
 mod statuses;
 mod terminal;
 mod time_limit;
+mod waiters;

@@ -415,6 +415,10 @@ impl Request {
     /// unavailable. Permanent errors are returned at once: [`Error::Denied`], [`Error::Misconfigured`], [`Error::Protocol`],
     /// [`Error::Closed`] and [`Error::Forked`].
     ///
+    /// A request that has found the lock taken outlasts the first three, for five minutes after the last such answer. It
+    /// [reports](crate::Event::WaitInterrupted) the error, leaves the queue, and asks again every 2 s. It then ends with the lock or with
+    /// that error, never with `TimedOut`. Errors about the lock itself stay final: its key's type, its stored format, its fence and replicas.
+    ///
     /// The request also ends early with [`Error::Unavailable`] if too many attempts get no reply, and with [`Error::QueueFull`] if
     /// [`max_waiters`](Request::max_waiters) is reached.
     pub fn acquire(self) -> Acquire {

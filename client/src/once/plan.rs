@@ -31,6 +31,7 @@ use super::write::{Purpose, Write, Writing, sleep};
 use crate::api::lock::{Held, Lock};
 use crate::api::locks::{Request, Timeout};
 use crate::error::Error;
+use crate::patience::PAUSE;
 use crate::shared_state::handle::Handle;
 use crate::shared_state::observer_events::LockChange;
 
@@ -136,7 +137,7 @@ impl Plan {
             (self.request.clone().acquire(), pin!(self.find_repeatedly()));
         poll_fn(|cx| match Pin::new(&mut acquiring).poll(cx) {
             Poll::Ready(lock) => Poll::Ready(lock.map(Claim::Granted)),
-            Poll::Pending => finding.as_mut().poll(cx).map_ok(Claim::Done),
+            Poll::Pending => finding.as_mut().poll(cx).map(|it| Ok(Claim::Done(it))),
         })
         .await
     }
@@ -181,14 +182,17 @@ impl Plan {
         .await
     }
 
-    async fn find_repeatedly(&self) -> Result<Record, Error> {
+    async fn find_repeatedly(&self) -> Record {
         let [mut interval, max_interval] = READ_INTERVALS;
         loop {
             sleep(&self.request.handle, interval).await;
-            if let Some(record) = self.find().await? {
-                return Ok(record);
-            }
-            interval = max_interval.min(2 * interval);
+            interval = match self.find().await {
+                Ok(Some(record)) => return record,
+                Ok(None) => max_interval.min(2 * interval),
+                // The request for the lock decides whether the wait ends. If the error lasts, the
+                // read under the lock reports it.
+                Err(_) => PAUSE,
+            };
         }
     }
 

@@ -9,7 +9,7 @@ use smallvec::SmallVec;
 use tenure_core::config::{LeaseConfig, Timing};
 use tenure_core::error::Failure;
 use tenure_core::lease::Cause;
-use tenure_core::leases::{EventKind, LeaseRequest, LockEvent};
+use tenure_core::leases::{EventKind, LeaseId, LeaseRequest, LockEvent};
 use tenure_core::queries::{Answer, QueryId, QueryResult};
 use tenure_core::redis::ConnectionEvent;
 use tenure_core::time::Tick;
@@ -19,6 +19,7 @@ use crate::options::{LockOptions, OnDrain};
 use crate::runtime::traits::Runtime;
 use crate::shared_state::blocking_reader::{SocketReadPermit, SocketReaderSelector};
 use crate::shared_state::handle::Task;
+use crate::shared_state::interrupted_waits::InterruptedWait;
 use crate::shared_state::lock_state::{EndAction, LockState, PhaseBeforeRelease};
 use crate::shared_state::machine::{Machine, MachineEvent};
 use crate::shared_state::observer_events::{LockChange, ObserverEvent};
@@ -42,9 +43,11 @@ const MAX_CONNECT_ERRORS: usize = 64;
 
 pub(super) struct ClientState<M, R> {
     pub(super) machine: M,
-    runtime: Arc<R>,
+    pub(super) runtime: Arc<R>,
     /// The state of each lock. A lock has the same index here as in the `LeaseTable`.
     locks: Vec<Option<Arc<LockState>>>,
+    /// The waiters that pause after an error, in the order in which they are due. They are not in `locks`.
+    pub(super) interrupted_waits: VecDeque<InterruptedWait>,
     /// The queries whose callers have not taken the result yet.
     pub(super) queries: BTreeMap<QueryId, PendingQuery>,
     /// The wakers to call after the client's mutex is unlocked.
@@ -116,6 +119,7 @@ impl<M: Machine, R: Runtime> ClientState<M, R> {
             machine,
             runtime,
             locks: Vec::new(),
+            interrupted_waits: VecDeque::new(),
             queries: BTreeMap::new(),
             wakers: Wakers::new(),
             ended_locks: SmallVec::new(),
@@ -182,6 +186,14 @@ impl<M: Machine, R: Runtime> ClientState<M, R> {
             requested_at_ms,
         };
         let id = self.machine.acquire(now, &request)?;
+        lock_state.set_start_time(now);
+        self.register(id, lock_state);
+        Ok(())
+    }
+
+    /// Makes `lock_state` the recipient of the events of a lease.
+    #[inline(always)]
+    pub(super) fn register(&mut self, id: LeaseId, lock_state: &Arc<LockState>) {
         let index = id.index();
         if self.locks.len() <= index {
             // Grow in small steps. With thousands of locks, doubling the capacity would waste memory.
@@ -189,14 +201,13 @@ impl<M: Machine, R: Runtime> ClientState<M, R> {
             self.locks.reserve_exact(new_len - self.locks.len());
             self.locks.resize(new_len, None);
         }
-        lock_state.set_id(id, now);
+        lock_state.set_id(id);
         self.locks[index] = Some(Arc::clone(lock_state));
-        Ok(())
     }
 
     /// Returns the random bytes for a request's token. To save system calls, this method generates the bytes for several requests of a
     /// batch at once.
-    fn new_secret(&mut self) -> Result<[u8; 16], Error> {
+    pub(super) fn new_secret(&mut self) -> Result<[u8; 16], Error> {
         if let Some(secret) = self.spare_secrets.pop() {
             return Ok(secret);
         }
@@ -227,7 +238,10 @@ impl<M: Machine, R: Runtime> ClientState<M, R> {
             // the guard, so that the client removes the key in the background.
             EndAction::Release | EndAction::Drop => leases.drop_guard(now, id),
             EndAction::Abandon => leases.abandon(now, id),
-            EndAction::Cancel => leases.cancel(now, id),
+            EndAction::Cancel => {
+                leases.cancel(now, id);
+                (self.interrupted_waits).retain(|it| !Arc::ptr_eq(&it.lock_state, lock_state));
+            }
         }
         // Remove the `LockState` if the caller needs no more events. This is the case if the caller has dropped the guard or future, or was
         // already told that the lock is lost.
@@ -252,6 +266,7 @@ impl<M: Machine, R: Runtime> ClientState<M, R> {
         self.is_draining = true;
         // The loop of a scheduled job may be asleep.
         self.wake_watchers();
+        self.close_waits(now, LockState::ends_on_drain);
         let ending = self
             .locks
             .iter()
@@ -264,7 +279,7 @@ impl<M: Machine, R: Runtime> ClientState<M, R> {
 
     pub(super) fn drain_result(&self) -> Option<bool> {
         let is_idle = self.locks.iter().flatten().all(|lock| lock.is_releasing());
-        is_idle.then_some(!self.has_lost_lock_in_drain)
+        (is_idle && self.interrupted_waits.is_empty()).then_some(!self.has_lost_lock_in_drain)
     }
 
     /// Closes the client. Returns `false` if it was closed already.
@@ -272,6 +287,7 @@ impl<M: Machine, R: Runtime> ClientState<M, R> {
         let was_open = !self.machine.leases().is_closed();
         if was_open {
             self.machine.close(now);
+            self.close_waits(now, |_| true);
         }
         was_open
     }
@@ -417,6 +433,15 @@ impl<M: Machine, R: Runtime> ClientState<M, R> {
         let Some(lock_state) = slot.and_then(|slot| slot.take_if(is_recipient)) else {
             return;
         };
+        let kind = match kind {
+            EventKind::Failed(_) | EventKind::TimedOut(_) => {
+                let Some(kind) = self.end_or_interrupt(now, id, &lock_state, kind) else {
+                    return;
+                };
+                kind
+            }
+            kind => kind,
+        };
         let was_valid_until = lock_state.valid_until();
         let (began_at, has_ended) = lock_state.handle_event(&kind, now, &mut self.wakers);
         if self.is_observed {
@@ -530,7 +555,7 @@ impl<M: Machine, R: Runtime> ClientState<M, R> {
     }
 
     /// Makes sure that the driver's timer fires no later than `deadline`.
-    fn wake_driver_by(&mut self, deadline: Tick) {
+    pub(super) fn wake_driver_by(&mut self, deadline: Tick) {
         if deadline < self.timer_deadline {
             self.requested_wake_time = self.requested_wake_time.min(deadline);
             self.wake_driver_if(true);

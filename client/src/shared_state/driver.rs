@@ -188,6 +188,9 @@ fn run_event_loop<M: Machine, R: Runtime>(
         }
         state.machine.handle_timeout(now);
         state.flush(now);
+        if state.next_resumption() <= now {
+            state.resume_waits(now);
+        }
         if state.has_ended() {
             state.driver_ended = true;
             state.machine.shut_down();
@@ -198,6 +201,7 @@ fn run_event_loop<M: Machine, R: Runtime>(
         }
         let requested_wake_time = replace(&mut state.requested_wake_time, Tick::MAX);
         let due = state.machine.deadline(now).min(requested_wake_time);
+        let due = due.min(state.next_resumption());
         let mut due = due.min(state.watchers.take_due_wakers(now, &mut state.wakers));
         if state.machine.leases().holds_any_lock() {
             due = due.min(now + CLOCK_CHECK_INTERVAL);

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
 use tenure_core::lease::{Cause, Loss};
-use tenure_core::leases::{EventKind, Holder, LeaseId};
+use tenure_core::leases::{ErrorReport, EventKind, Holder, LeaseId};
 use tenure_core::time::Tick;
 
 use crate::error::{Error, Lost};
@@ -57,6 +57,15 @@ struct LockExtras {
     keeper_count: usize,
     /// How the guard has ended while the lock was kept.
     postponed_end: Option<EndAction>,
+    outlasted: Option<Box<Outlasted>>,
+}
+
+/// The last error after which a waiter has gone on.
+#[derive(PartialEq)]
+pub(super) struct Outlasted {
+    pub(super) error: ErrorReport,
+    /// When the lock was last known to be taken before that error.
+    pub(super) taken_at: Tick,
 }
 
 impl MutableLockState {
@@ -160,10 +169,21 @@ impl LockState {
         }
     }
 
-    /// Records the ID that the `LeaseTable` has assigned to this request. Also records `now` as the start time of the request.
-    pub(crate) fn set_id(&self, id: LeaseId, now: Tick) {
-        self.inner().began_at = now;
+    /// Records the ID that the `LeaseTable` has assigned to this request.
+    pub(crate) fn set_id(&self, id: LeaseId) {
         self.id.store(id.to_bits(), Ordering::Release);
+    }
+
+    pub(crate) fn set_start_time(&self, now: Tick) {
+        self.inner().began_at = now;
+    }
+
+    pub(super) fn set_outlasted(&self, outlasted: Outlasted) {
+        self.inner().extras().outlasted = Some(Box::new(outlasted));
+    }
+
+    pub(super) fn take_outlasted(&self) -> Option<Outlasted> {
+        self.inner().extras.as_mut()?.outlasted.take().map(|it| *it)
     }
 
     /// Updates the state after an event, and adds the wakers of the affected futures to `wakers`. The store must unlock its mutexes before

@@ -9,7 +9,7 @@ use tenure_core::redis::ConnectionEvent;
 use tenure_core::time::Tick;
 
 use crate::clock_comparison::ClockStep;
-use crate::error::{Error, Lost};
+use crate::error::{Error, Lost, as_reported};
 use crate::observer::{Event, LockDetails, ObservedLock, Observer, call_each};
 use crate::once::outcome::{Origin, PeriodMismatch};
 use crate::shared_state::lock_state::LockState;
@@ -31,6 +31,10 @@ pub(crate) enum LockChange {
     Acquired,
     HeldByOther(Holder),
     Failed(Error),
+    WaitInterrupted {
+        error: Error,
+        is_repeat: bool,
+    },
     Cancelled,
     Renewed {
         delay: Duration,
@@ -74,11 +78,11 @@ impl ObserverEvent {
                 is_repeat,
             } => match event {
                 ConnectionEvent::Up(info) => Event::Connected(info),
-                ConnectionEvent::Down(fault) => Event::Disconnected(*fault),
+                ConnectionEvent::Down(fault) => Event::Disconnected(as_reported(*fault)),
                 &ConnectionEvent::ConnectFailed { fault, ref text } => {
                     let text = text.as_deref();
                     Event::ConnectFailed {
-                        fault,
+                        fault: as_reported(fault),
                         text,
                         is_repeat,
                     }
@@ -141,6 +145,14 @@ impl LockChange {
                 lock,
                 error,
                 waited,
+            },
+            LockChange::WaitInterrupted {
+                ref error,
+                is_repeat,
+            } => Event::WaitInterrupted {
+                lock,
+                error,
+                is_repeat,
             },
             LockChange::Cancelled => Event::Cancelled { lock, waited },
             LockChange::Renewed { delay, interval } => Event::Renewed {

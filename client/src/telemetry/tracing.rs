@@ -62,6 +62,12 @@ impl Observer for Tracing {
             Event::ConnectFailed { fault, text, .. } if is_repeat => {
                 debug!(parent: None, %fault, text, "still cannot connect to the lock server");
             }
+            Event::WaitInterrupted {
+                is_repeat: true, ..
+            } => {}
+            Event::WaitInterrupted { lock, error, .. } => {
+                warn!(parent: None, %lock, %error, "still waiting after an error");
+            }
             Event::Renewed {
                 lock,
                 delay,

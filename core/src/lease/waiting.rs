@@ -132,6 +132,14 @@ impl Lease {
         Some(wait.end().unwrap_or(Tick::MAX))
     }
 
+    /// Returns the end of the wait, even if the request has ended before it. Returns `None` after a
+    /// grant, and for a single attempt.
+    #[cfg(feature = "alloc")]
+    pub(crate) fn planned_wait_end(&self) -> Option<Tick> {
+        let wait = self.waiting().filter(|wait| !wait.is_single_attempt())?;
+        Some(wait.end().unwrap_or(Tick::MAX))
+    }
+
     /// Tells this request what another request in the same process has learned about the lock. This matters when the wait runs out. If
     /// this request knows by then that the lock is taken, it reports a timeout. Otherwise, it reports an error.
     ///

@@ -153,6 +153,7 @@ impl LeaseTable {
         (slot.secret, slot.requested_at_ms) = (request.secret, request.requested_at_ms);
         (slot.state, slot.in_op_queue) = (State::Queued, false);
         slot.extras = (options != Options::NONE).then(|| LeaseExtras::new(options));
+        slot.last_seen = None;
         slot.requested_at = self.now;
         self.leases_with_token_rotation += usize::from(options.rotate_token);
         Ok(index)

@@ -70,7 +70,10 @@ impl LeaseTable {
             // Invalidate the old `LeaseId`, because another request can now reuse this slot.
             slot.generation = slot.generation.wrapping_add(1);
             self.leases_with_token_rotation -= usize::from(slot.lease.rotates_tokens());
-            (slot.last_seen, slot.extras) = (None, None);
+            // `EndedWait` reads these after the end of a wait.
+            if slot.lease.planned_wait_end().is_none() {
+                (slot.last_seen, slot.extras) = (None, None);
+            }
             self.free_slots.push(index);
         }
         if let Some(other) = other_changed_lease {
@@ -122,7 +125,11 @@ impl LeaseTable {
                 ..holder()
             }),
             LeaseEvent::TimedOut => EventKind::TimedOut(self.last_known_holder(now, index)),
-            LeaseEvent::Failed(failure) => EventKind::Failed(error_report(failure)),
+            LeaseEvent::Failed(failure) => {
+                let report = error_report(failure);
+                self.inherit_taken_at(now, index);
+                EventKind::Failed(report)
+            }
             LeaseEvent::Renewed { valid_until } => EventKind::Renewed { valid_until },
             LeaseEvent::RenewalFailed(failure) => EventKind::RenewalFailed(error_report(failure)),
             LeaseEvent::Lost(mut lost) => {
@@ -161,6 +168,7 @@ impl LeaseTable {
         let (mut failure, mut last_seen) = (None, Box::<LastSeen>::default());
         if is_local_holder {
             last_seen.holder = Holder::labelled(self.names.label(), None);
+            last_seen.taken_at = Some(now);
         } else {
             *last_seen = source.last_seen.as_deref().cloned().unwrap_or_default();
             // Copy the error only if it is a temporary server or connection error. Other errors may be caused by the options of request

@@ -436,6 +436,13 @@ impl Observer for ClientObserver {
         if let Event::NoNotifications(why) = event {
             self.checker.handle_no_notifications(&self.client, why);
         }
+        if let Event::WaitInterrupted { lock, .. } = event {
+            self.checker.process_tap();
+            self.checker
+                .lock()
+                .ledger
+                .interrupted(self.client.id(), lock.name());
+        }
         let (ends, holds) = match event {
             Event::Acquired { .. } => (1, 1),
             Event::HeldByOther { .. } | Event::Failed { .. } | Event::Cancelled { .. } => (1, 0),

@@ -10,6 +10,8 @@ mod idle;
 mod memory;
 #[path = "routing/seeds.rs"]
 mod seeds;
+#[path = "routing/waiters.rs"]
+mod waiters;
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -171,7 +173,7 @@ fn rule_s22_permanent_error_of_a_node_ends_only_its_own_requests() {
         world.sleep(secs(1)).await;
         nodes[0].password("changed");
         client.cut(&nodes[0]);
-        world.sleep(secs(2)).await;
+        world.sleep(secs(302)).await;
         assert!(matches!(waiters[0].take(), Some(Err(Error::Denied(_)))));
         assert!(waiters[1].take().is_none());
     });

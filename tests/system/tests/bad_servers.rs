@@ -104,8 +104,9 @@ fn check_identified_on_reconnect(
     let proxy = Proxy::start(server.addr())?;
     let tenure = connect(&proxy.url())?;
     let held = tenure.hold(NAME, LEASE)?;
-    let waiting = tenure.spawn(tenure.locks().acquire("taken"));
-    let queued = tenure.spawn(tenure.locks().acquire("taken"));
+    // A waiter outlasts the error, but its time limit ends it with the error too.
+    let wait = || tenure.spawn(tenure.locks().lock("taken").wait(LEASE / 2).acquire());
+    let (waiting, queued) = (wait(), wait());
     let attempts = |command: &ReceivedCommand| command.is("SET") && command.arg(1) == "lock:taken";
     assert!(server.wait_for(2, LONG, attempts));
 

@@ -8,6 +8,7 @@ use tenure::{ConnectionFault, Error, Failure, Observer, Reason, Risk};
 use super::RunEvent;
 use super::messages::Messages;
 use crate::exit;
+use crate::text::escape_unprintable;
 
 /// Sends a [`RunEvent::StoreProblem`] when the store cannot be reached, when a renewal fails, and when the store works again.
 pub(super) struct StoreObserver {
@@ -81,6 +82,17 @@ impl Observer for StoreObserver {
             }
             tenure::Event::RenewalFailed { error, .. } => Some(Error::clone(error)),
             tenure::Event::Connected(_) | tenure::Event::Renewed { .. } => None,
+            tenure::Event::WaitInterrupted {
+                lock,
+                error,
+                is_repeat: false,
+                ..
+            } => {
+                let name = escape_unprintable(lock.name());
+                return self
+                    .messages
+                    .print(&format!("still waiting for `{name}`: {error}"));
+            }
             // The other risks need a fault to do harm, so only `doctor` shows them.
             tenure::Event::Risk(risk @ Risk::LocalToNode) => {
                 return self.messages.print(&format!("warning: {risk}"));

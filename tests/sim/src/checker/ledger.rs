@@ -63,6 +63,8 @@ pub(super) struct LedgerRequest {
     pub(super) guard_token: Option<Vec<u8>>,
     /// The process was cloned, so two processes may send commands for this request.
     pub(super) cloned: bool,
+    /// After an error, the waiter may begin again, with a new secret.
+    pub(super) may_restart: bool,
 }
 
 impl LedgerRequest {
@@ -136,6 +138,7 @@ impl Ledger {
             granted: None,
             guard_token: None,
             cloned: false,
+            may_restart: false,
         };
         self.requests.insert(id, request);
         (id, spec, timing)
@@ -147,6 +150,14 @@ impl Ledger {
             request.ended_stamp = Some(stamp);
         }
         self.expect_clean_up(id, now);
+    }
+
+    /// Records that an error has interrupted a wait of this client for this name.
+    pub(super) fn interrupted(&mut self, client: usize, name: &[u8]) {
+        let requests = self.requests.values_mut();
+        requests
+            .filter(|it| it.client == client && it.name.as_bytes() == name && it.granted.is_none())
+            .for_each(|it| it.may_restart = true);
     }
 
     /// Records that a loss was reported. The guard still exists.

@@ -272,6 +272,13 @@ fn check_sent(ledger: &mut Ledger, command: &SentCommand) -> Result<(), String> 
     }
 }
 
+fn is_attempt(command: &SentCommand) -> bool {
+    matches!(
+        LockCommand::parse(&command.words),
+        LockCommand::Acquire { .. } | LockCommand::AcquireFair { .. }
+    )
+}
+
 /// Checks a command that writes `token` to a free key, or in place of another token of the client.
 fn check_write(
     ledger: &mut Ledger,
@@ -311,9 +318,17 @@ fn check_write(
     if known.cleared_stamp.is_some_and(|it| it < command.stamp) && !cloned {
         return Err("S5b a token is written again after its clean-up was sent".to_owned());
     }
+    let may_restart = request.may_restart && request.granted.is_none();
     let Traffic {
-        secrets, randoms, ..
+        secrets,
+        randoms,
+        writes,
+        ..
     } = &mut ledger.traffic;
+    if may_restart && !randoms.contains_key(random(secret(token))) && is_attempt(command) {
+        secrets.remove(&ms);
+        writes.remove(&ms);
+    }
     let (own, attempts) = secrets.entry(ms).or_insert_with(|| {
         randoms.insert(random(secret(token)).to_vec(), ms);
         (secret(token).to_vec(), 0)
@@ -324,12 +339,7 @@ fn check_write(
         return Err("S5 a request with two secrets".to_owned());
     }
     let renews = matches!(LockCommand::parse(&command.words), LockCommand::Swap { old, new, .. } if old == new);
-    let parsed = LockCommand::parse(&command.words);
-    let acquires = matches!(
-        parsed,
-        LockCommand::Acquire { .. } | LockCommand::AcquireFair { .. }
-    );
-    if acquires {
+    if is_attempt(command) {
         *attempts += 1;
         if !first && !cloned {
             return Err("S5 two attempts have the same token".to_owned());

@@ -1,0 +1,30 @@
+//! For how long a client repeats what a store has refused after it had worked. Performs no I/O.
+//!
+//! The client cannot tell a lasting error from a proxy whose server restarts, or from a right that
+//! comes late. So it does not guess: it repeats, rarely and for a limited time.
+
+use std::time::Duration;
+
+use tenure_core::error::{ConnectionFault, Failure, ServerError, StoreFault};
+use tenure_core::time::Tick;
+
+/// For how long an error may last. Kubernetes can take two minutes to update a mounted secret.
+pub(crate) const GRACE: Duration = Duration::from_secs(300);
+/// The time between two repeats.
+pub(crate) const PAUSE: Duration = Duration::from_secs(2);
+
+/// Returns whether a waiter asks again after `failure`. The lock was last known to be taken at
+/// `taken_at`, and the wait lasts until `end`.
+pub(crate) fn outlasts(failure: Failure, now: Tick, taken_at: Tick, end: Tick) -> bool {
+    let is_about_access = match failure {
+        // An outage ends no wait before its time.
+        _ if failure.is_temporary() => false,
+        Failure::Server(ServerError::WrongType) => false,
+        Failure::Connection(ConnectionFault::Store(
+            StoreFault::Unusable | StoreFault::Unsupported,
+        )) => false,
+        Failure::Server(_) | Failure::Connection(_) => true,
+        _ => false,
+    };
+    is_about_access && now + PAUSE < end.min(taken_at + GRACE)
+}
