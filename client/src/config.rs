@@ -12,6 +12,7 @@ use tenure_core::redis::{NodeAddress, RedisClient, RedisConfig, Routing};
 
 use crate::credentials::logins::Succession;
 use crate::credentials::provider::Provider;
+use crate::credentials::refusals::Schedule;
 use crate::credentials::value::Credentials;
 use crate::engine::session_timing::SessionTiming;
 use crate::error::Error;
@@ -62,6 +63,7 @@ pub struct Config {
     sentinel_login: ConnectionConfig,
     pub(crate) provider: Option<Provider>,
     pub(crate) succession: Option<Succession>,
+    pub(crate) login_retry: Option<Schedule>,
     pub(crate) defaults: LockOptions,
     pub(crate) observers: Vec<Arc<dyn Observer>>,
 }
@@ -110,6 +112,7 @@ impl Config {
     /// | `connect_timeout` | `250ms`, `5s`, `15` | [`connect_timeout`](Config::connect_timeout) | servers |
     /// | `max_reconnect_delay` | `250ms`, `5s`, `1m` | [`max_reconnect_delay`](Config::max_reconnect_delay) | servers |
     /// | `polling_only` | `true` | [`polling_only`](Config::polling_only) | servers |
+    /// | `login_retry` | `quick`, `slow` | whether a refused login is repeated every 2 s, or rarely | servers, except Kubernetes |
     /// | `tls` | `verify-full`, `verify-chain`, `encrypt-only` | encrypts, and says what is checked | servers |
     /// | `ca` | `/etc/db/ca.pem` | the certificate authorities to trust, instead of those of the system | servers |
     /// | `cert`, `key` | `/etc/db/me.pem` | the client certificate and its key, if the server requires one | servers |
@@ -207,6 +210,12 @@ impl Config {
         if settings.flag("polling_only")? == Some(true) {
             config = config.polling_only();
         }
+        config.login_retry = match settings.get("login_retry") {
+            None => None,
+            Some("quick") => Some(Schedule::Quick),
+            Some("slow") => Some(Schedule::Slow),
+            Some(_) => return Err("`login_retry` in the URL must be quick or slow".to_owned()),
+        };
         if let Some(name) = settings.get("client_name") {
             config = config.client_name(name);
         }
@@ -257,6 +266,7 @@ impl Config {
             redis,
             provider: None,
             succession: None,
+            login_retry: None,
             defaults: LockOptions::new(),
             observers: Vec::new(),
         }

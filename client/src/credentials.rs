@@ -2,5 +2,5 @@
 
 pub(crate) mod logins;
 pub(crate) mod provider;
-mod refusals;
+pub(crate) mod refusals;
 pub(crate) mod value;

@@ -51,7 +51,6 @@
 
 mod awaited_keys;
 pub(crate) mod client;
-mod denials;
 pub(crate) mod engine_trait;
 mod failed_writes;
 pub(crate) mod login_gate;

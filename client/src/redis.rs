@@ -70,7 +70,8 @@ fn open_redis<R: Runtime, S: Stream>(
     let runtime = Arc::new(runtime);
     let second_runtime = second_runtime.unwrap_or_else(|| Arc::clone(&runtime));
     let cluster_nodes = Arc::default();
-    let (logins, of_sentinels) = (Logins::new(config.provider.clone()), Logins::new(None));
+    let of_sentinels = Logins::new(None, config.login_retry);
+    let logins = Logins::new(config.provider.clone(), config.login_retry);
     let logins = logins.inherit(config.succession.as_ref());
     let provider_task = logins.task(Arc::clone(&runtime), redis.connect_timeout);
     let create_client = |runtime: Arc<R>, redis| {

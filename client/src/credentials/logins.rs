@@ -13,16 +13,20 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
+use tenure_core::error::StoreFault;
 use tenure_core::time::Tick;
 
 use super::provider::Provider;
-use super::refusals::Refusals;
+use super::refusals::{Refusal, Refusals, Schedule};
 use super::value::{Credentials, Login};
 use crate::debug::opaque_debug;
+use crate::patience;
 use crate::runtime::traits::{Runtime, Timer};
 
 /// The bounds of the pause between two calls. It doubles until a login succeeds.
 const PAUSE: [Duration; 2] = [Duration::from_millis(10), Duration::from_secs(1)];
+/// How long a connection waits for the provider if it expects nothing new. A file takes less.
+const BRIEF_WAIT: Duration = Duration::from_millis(20);
 /// The shortest time before a call that no connection has asked for.
 const MIN_REFRESH: Duration = Duration::from_millis(100);
 /// The time between calls while the provider has nothing better than expired credentials.
@@ -41,8 +45,11 @@ pub(crate) const USER_IS_FIXED: &str =
 pub(crate) enum NoLogin {
     /// The provider has not returned any credentials yet.
     Missing(String),
-    /// The server has refused the newest login with this message, and it is too early to repeat it.
-    Refused { text: String, is_temporary: bool },
+    /// The server has refused the newest login, and it is too early to repeat it.
+    Refused {
+        refusal: Refusal,
+        is_temporary: bool,
+    },
 }
 
 #[derive(Clone)]
@@ -50,6 +57,8 @@ pub(crate) struct Logins {
     provider: Option<Provider>,
     /// The user of the URL, if it selects the locks. Empty if the URL has none.
     pub(crate) fixed_user: Option<Arc<str>>,
+    /// The schedule that the URL selects for all refusals of access.
+    schedule: Option<Schedule>,
     /// When the clock of this client began, on that of the first client in its succession.
     offset: Duration,
     state: Arc<Mutex<State>>,
@@ -70,6 +79,8 @@ struct State {
     /// The number of calls that have ended.
     answers: u64,
     is_asked: bool,
+    /// Whether the last call had only just ended when the next one was asked for.
+    is_fresh: bool,
     pause: Duration,
     has_logged_in: bool,
     /// Each server has its own accounts, and gets a new password at its own time.
@@ -88,7 +99,7 @@ impl State {
 }
 
 impl Logins {
-    pub(crate) fn new(provider: Option<Provider>) -> Logins {
+    pub(crate) fn new(provider: Option<Provider>, schedule: Option<Schedule>) -> Logins {
         let state = Arc::new(Mutex::new(State {
             newest: provider.is_none().then_some(Login(None)),
             ..State::default()
@@ -96,6 +107,7 @@ impl Logins {
         Logins {
             provider,
             fixed_user: None,
+            schedule,
             offset: Duration::ZERO,
             state,
         }
@@ -169,14 +181,32 @@ impl Logins {
         Poll::Pending
     }
 
+    /// Returns how long a connection that has this `timeout` waits for the answer of the provider.
+    ///
+    /// An outdated password can lock the account, so it waits long. But a provider that is down
+    /// must not delay every connection, and one that has just answered has no news.
+    pub(crate) fn time_for_answer(&self, timeout: Duration) -> Duration {
+        let state = self.lock();
+        match state.newest {
+            None => timeout,
+            Some(_) if state.error.is_some() || state.is_fresh => BRIEF_WAIT.min(timeout / 8),
+            Some(_) => timeout / 2,
+        }
+    }
+
     /// Returns the earliest time at which `login` may be sent to `server`.
-    pub(crate) fn allowed_at(&self, server: &str, login: &Login) -> Tick {
-        let at = self.lock().server(server).allowed_at(login);
+    pub(crate) fn allowed_at(&self, server: &str, login: &Login, timeout: Duration) -> Tick {
+        let at = self.lock().server(server).allowed_at(login, timeout);
         Tick::ZERO + at.saturating_since(Tick::ZERO + self.offset)
     }
 
-    /// Returns the login to send to `server` now.
-    pub(crate) fn choose(&self, now: Tick, server: &str) -> Result<Login, NoLogin> {
+    /// Returns the login to send to `server` now, on a connection that has this `timeout`.
+    pub(crate) fn choose(
+        &self,
+        now: Tick,
+        server: &str,
+        timeout: Duration,
+    ) -> Result<Login, NoLogin> {
         let (now, mut state) = (now + self.offset, self.lock());
         let (error, has_logged_in) = (state.error.clone(), state.has_logged_in);
         let Some(newest) = state.newest.clone() else {
@@ -184,13 +214,19 @@ impl Logins {
             return Err(NoLogin::Missing(text));
         };
         let server = state.server(server);
-        server.choose(now, &newest).ok_or_else(|| NoLogin::Refused {
-            text: match error {
-                Some(error) => format!("{}; no new credentials: {error}", server.text),
-                None => server.text.clone(),
-            },
-            is_temporary: has_logged_in && server.is_recent(now),
+        server.choose(now, &newest, timeout).map_err(|mut refusal| {
+            if let Some(error) = error {
+                refusal.text += &format!("; no new credentials: {error}");
+            }
+            NoLogin::Refused {
+                refusal,
+                is_temporary: has_logged_in && server.is_recent(now),
+            }
         })
+    }
+
+    pub(crate) fn has_logged_in(&self) -> bool {
+        self.lock().has_logged_in
     }
 
     /// Returns whether a refusal by `server` would be temporary.
@@ -207,11 +243,17 @@ impl Logins {
 
     /// Makes the next refusal of each server count as its first since a success.
     pub(crate) fn handle_connected(&self) {
-        (self.lock().servers.values_mut()).for_each(Refusals::handle_connected);
+        let mut state = self.lock();
+        state.has_logged_in = true;
+        state.servers.values_mut().for_each(Refusals::reset_grace);
     }
 
-    pub(crate) fn handle_no_primary(&self) {
-        (self.lock().servers.values_mut()).for_each(Refusals::handle_no_primary);
+    /// Records a refusal that delays no login. Returns whether the refusals have begun recently.
+    pub(crate) fn handle_refused_request(&self, now: Tick) -> bool {
+        let mut state = self.lock();
+        let server = state.server("");
+        server.start_grace(now + self.offset);
+        server.is_recent(now + self.offset)
     }
 
     /// Records that `server` knows `login`, even if the client has no use for that server now.
@@ -221,20 +263,21 @@ impl Logins {
         state.server(server).handle_accepted(login, is_newest);
     }
 
-    /// Returns whether the refusal is temporary. `may_lock` means that it may lock an account.
+    /// Returns whether the refusal is temporary. The URL can overrule `schedule`.
     pub(crate) fn handle_refused(
         &self,
         now: Tick,
         server: &str,
         login: &Login,
-        text: &str,
-        may_lock: bool,
+        refusal: Refusal,
+        schedule: Schedule,
     ) -> bool {
-        let (now, mut state) = (now + self.offset, self.lock());
-        state
-            .server(server)
-            .handle_refused(now, login, text, may_lock);
-        state.has_logged_in && state.server(server).is_recent(now)
+        let selected = self
+            .schedule
+            .filter(|_| refusal.fault == StoreFault::Denied);
+        let schedule = selected.unwrap_or(schedule);
+        (self.lock().server(server)).handle_refused(now + self.offset, login, refusal, schedule);
+        self.is_refusal_temporary(now, server)
     }
 
     /// Takes the result of a call.
@@ -252,6 +295,7 @@ impl Logins {
             state.newest = Some(Login(Some(credentials)));
         }
         (state.answers, state.is_asked) = (state.answers + 1, false);
+        state.is_fresh = true;
         state.pause = (2 * state.pause).clamp(PAUSE[0], PAUSE[1]);
         let waiting = take(&mut state.waiting);
         drop(state);
@@ -272,9 +316,17 @@ impl Logins {
                 // The next call would only run beside this one.
                 limit = limit.max(MAX_CALL_TIME);
             }
+            let mut fresh_until = Tick::ZERO;
             loop {
-                let asked = poll_fn(|cx| logins.poll_asked(cx));
-                until(runtime, refresh_at(runtime.now(), ends_at), asked).await;
+                let asked = || poll_fn(|cx| logins.poll_asked(cx));
+                let refresh_at = refresh_at(runtime.now(), ends_at);
+                if until(runtime, fresh_until.min(refresh_at), asked())
+                    .await
+                    .is_none()
+                {
+                    logins.lock().is_fresh = false;
+                    until(runtime, refresh_at, asked()).await;
+                }
                 let answer = until(runtime, runtime.now() + limit, provider.call()).await;
                 let answer = answer.unwrap_or_else(|| {
                     let text = format!("the provider has not answered within {limit:?}");
@@ -284,6 +336,7 @@ impl Logins {
                 if let Ok(credentials) = &answer {
                     ends_at = credentials.valid_for.map(|time| runtime.now() + time);
                 }
+                fresh_until = runtime.now() + patience::PAUSE;
                 logins.handle_answer(answer);
                 let pause = logins.lock().pause;
                 until(runtime, runtime.now() + pause, std::future::pending::<()>()).await;
@@ -342,28 +395,16 @@ mod tests {
 
     #[test]
     fn clients_that_live_shorter_than_a_pause_still_repeat_a_password() {
-        let (mut last, mut sent) = (Logins::new(None), Vec::new());
-        for minute in 0..62 {
-            let mut logins = Logins::new(None);
+        let (mut last, mut sent) = (Logins::new(None, None), Vec::new());
+        for minute in 0..70 {
+            let mut logins = Logins::new(None, None);
             logins.follow(&last, Duration::from_secs(60));
-            if let Ok(login) = logins.choose(Tick::ZERO, "") {
-                logins.handle_refused(Tick::ZERO, "", &login, "", true);
+            if let Ok(login) = logins.choose(Tick::ZERO, "", Duration::MAX) {
+                logins.handle_refused(Tick::ZERO, "", &login, Refusal::denied(""), Schedule::Slow);
                 sent.push(minute);
             }
             last = logins;
         }
-        assert_eq!(sent, [0, 1, 5, 25, 61]);
-    }
-
-    #[test]
-    fn standby_that_has_refused_gets_one_repeat_when_the_primary_fails() {
-        let (logins, now) = (Logins::new(None), Tick::ZERO);
-        logins.handle_refused(now, "standby", &Login(None), "", true);
-        logins.handle_connected();
-        assert!(logins.choose(now, "standby").is_err());
-        for is_repeated in [true, false] {
-            logins.handle_no_primary();
-            assert_eq!(logins.choose(now, "standby").is_ok(), is_repeated);
-        }
+        assert_eq!(sent, [0, 1, 5, 66]);
     }
 }

@@ -185,6 +185,7 @@ impl<E: Engine> EngineClient<E> {
                 .report_ended(is_poll_due, &self.leases, &self.jobs);
         }
         if let Some(timeout) = self.policy.poll_open(now, &self.leases) {
+            self.logins.iter().for_each(|it| it.set_timeout(timeout));
             self.jobs.push(Job::Open, timeout);
         } else if !self.policy.is_open() {
             return self.remove_cancelled_jobs(now);
@@ -268,7 +269,8 @@ impl<E: Engine> EngineClient<E> {
             return;
         };
         for error in result.errors_mut() {
-            if error.fault == StoreFault::Denied && logins.handle_denial() {
+            let is_denial = matches!(error.fault, StoreFault::Denied | StoreFault::ResultsDenied);
+            if is_denial && logins.handle_denial(error.fault) {
                 error.fault = StoreFault::Io;
             }
         }

@@ -3,6 +3,7 @@
 use std::fs;
 use std::future::poll_fn;
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::mem::take;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,20 +15,17 @@ use futures_util::future::select;
 use tenure_core::error::{ConnectionFault, StoreFault};
 use tenure_core::time::Tick;
 
-use super::denials::Denials;
 use super::engine_trait::StoreError;
 use crate::config::Config;
 use crate::credentials::logins::{Logins, NoLogin, USER_IS_FIXED};
+use crate::credentials::refusals::{Refusal, Schedule};
 use crate::credentials::value::Login;
 use crate::debug::opaque_debug;
+use crate::patience::GRACE;
 use crate::url::{DatabaseUrl, kinds};
 
-/// After this time without an answer of the provider, a connection uses the last credentials.
-const BRIEF_WAIT: Duration = Duration::from_millis(100);
 /// The time between two calls of the provider while no server answers.
 const OUTAGE_PAUSE: Duration = Duration::from_secs(30);
-/// The name under which the policy records the failures that must delay no login.
-const APART: &str = "apart";
 
 /// The logins of one client. Pass it to [`open_with_logins`](crate::internal::open_with_logins).
 #[derive(Clone)]
@@ -42,7 +40,16 @@ pub struct LoginGate {
 #[derive(Default)]
 struct State {
     unreported: Option<(ConnectionFault, Box<str>)>,
-    denials: Denials,
+    /// The timeout of the last attempt to open the store.
+    timeout: Duration,
+    /// The user of the last login.
+    user: Option<String>,
+    /// Until when that user may still lack its rights, because it replaces another one.
+    is_new_until: Option<Tick>,
+    /// Whether a denied command has asked for a new login.
+    awaits_proof: bool,
+    /// When that login has shown that the user still exists.
+    proven_at: Option<Tick>,
     /// When the provider was asked, unless a server has judged a login since.
     asked_at: Option<Tick>,
 }
@@ -62,7 +69,7 @@ opaque_debug! { LoginAttempt }
 impl LoginGate {
     /// `url` is the database of `config`.
     pub fn new(config: &Config, url: &DatabaseUrl) -> LoginGate {
-        let mut logins = Logins::new(config.provider.clone());
+        let mut logins = Logins::new(config.provider.clone(), config.login_retry);
         if [kinds::POSTGRES, kinds::SQLSERVER].contains(&url.kind())
             && url.setting("database").is_none()
         {
@@ -73,7 +80,10 @@ impl LoginGate {
             has_provider: config.provider.is_some(),
             url: Arc::new(url.clone()),
             created_at: Instant::now(),
-            state: Arc::default(),
+            state: Arc::new(Mutex::new(State {
+                timeout: config.redis.connect_timeout,
+                ..State::default()
+            })),
         }
     }
 
@@ -82,13 +92,18 @@ impl LoginGate {
         self.has_provider
     }
 
+    /// Returns whether a server has ever let this client in.
+    pub fn has_logged_in(&self) -> bool {
+        self.logins.has_logged_in()
+    }
+
     /// Gets the credentials for a connection that must be open within `timeout`.
     ///
     /// # Errors
     /// Fails if there are none, or if it is too early to repeat refused ones.
     pub fn begin(&self, timeout: Duration) -> Result<LoginAttempt, StoreError> {
         self.wait_for_provider(timeout);
-        self.choose(())
+        self.choose((), timeout)
     }
 
     /// Like [`begin`](Self::begin), for a store that asks several hosts at once. A refusal delays
@@ -99,12 +114,12 @@ impl LoginGate {
         hosts: impl Iterator<Item = impl Hash>,
     ) -> Vec<Result<LoginAttempt, StoreError>> {
         self.wait_for_provider(timeout);
-        hosts.map(|host| self.choose(host)).collect()
+        hosts.map(|host| self.choose(host, timeout)).collect()
     }
 
-    /// Records that no host can be used. The next connection also asks those that had refused.
-    pub fn handle_no_primary(&self) {
-        self.logins.handle_no_primary();
+    /// Sets the timeout for [`begin_async`](Self::begin_async).
+    pub(super) fn set_timeout(&self, timeout: Duration) {
+        self.state().timeout = timeout;
     }
 
     fn wait_for_provider(&self, timeout: Duration) {
@@ -112,8 +127,7 @@ impl LoginGate {
         let waker = Waker::from(Arc::new(Signal(sender)));
         let cx = &mut Context::from_waker(&waker);
         if self.logins.poll_answer(ticket, cx).is_pending() {
-            let brief = self.logins.newest().map(|_| BRIEF_WAIT.min(timeout / 8));
-            let _ = woken.recv_timeout(brief.unwrap_or(timeout));
+            let _ = woken.recv_timeout(self.logins.time_for_answer(timeout));
         }
     }
 
@@ -125,19 +139,20 @@ impl LoginGate {
         &self,
         sleep: impl FnOnce(Duration) -> F,
     ) -> Result<LoginAttempt, StoreError> {
+        let timeout = self.state().timeout;
         let ticket = self.ask();
         let answer = poll_fn(|cx| self.logins.poll_answer(ticket, cx));
         if self.logins.newest().is_some() {
-            select(answer, pin!(sleep(BRIEF_WAIT))).await;
+            select(answer, pin!(sleep(self.logins.time_for_answer(timeout)))).await;
         } else {
             answer.await;
         }
-        self.choose(())
+        self.choose((), timeout)
     }
 
     /// Has the provider called, but rarely during an outage. Returns a ticket for its answer.
     fn ask(&self) -> u64 {
-        // Kubernetes does not tell the gate what its server has answered.
+        // Kubernetes asks only if it needs a new token.
         let may_skip = self.url.kind() != kinds::KUBERNETES && self.logins.newest().is_some();
         let (now, asked_at) = (self.now(), self.state().asked_at);
         if may_skip && asked_at.is_some_and(|at| now < at + OUTAGE_PAUSE) {
@@ -148,7 +163,7 @@ impl LoginGate {
         self.logins.ask()
     }
 
-    fn choose(&self, host: impl Hash) -> Result<LoginAttempt, StoreError> {
+    fn choose(&self, host: impl Hash, timeout: Duration) -> Result<LoginAttempt, StoreError> {
         let mut hasher = DefaultHasher::new();
         host.hash(&mut hasher);
         for file in self.certificate_files() {
@@ -157,7 +172,7 @@ impl LoginGate {
         let server = hasher.finish().to_string();
         let login = self
             .logins
-            .choose(self.now(), &server)
+            .choose(self.now(), &server, timeout)
             .map_err(|why| match why {
                 NoLogin::Missing(text) => {
                     let text = format!("check the source of the credentials; {text}");
@@ -165,15 +180,19 @@ impl LoginGate {
                         Some((ConnectionFault::NoCredentials, (*text).into()));
                     StoreError::new(StoreFault::Io, text)
                 }
-                NoLogin::Refused { text, is_temporary } => {
-                    StoreError::new(self.report(StoreFault::Denied, &text, is_temporary), text)
+                NoLogin::Refused {
+                    refusal,
+                    is_temporary,
+                } => {
+                    let Refusal { fault, text } = refusal;
+                    StoreError::new(self.report(fault, &text, is_temporary), text)
                 }
             })?;
         let attempt = LoginAttempt {
             gate: self.clone(),
             login,
             server,
-            may_lock: AtomicBool::new(self.url.kind() != kinds::ETCD),
+            may_lock: AtomicBool::new(false),
         };
         if self.logins.changes_fixed_user(attempt.user()) {
             return Err(StoreError::new(StoreFault::WrongSettings, USER_IS_FIXED));
@@ -204,11 +223,36 @@ impl LoginGate {
         self.state().unreported.take()
     }
 
-    /// Handles a denied command. Returns whether to repeat it after a new login.
-    pub(super) fn handle_denial(&self) -> bool {
+    /// Handles a command that was denied with `fault`. Returns whether to repeat it after a new login.
+    ///
+    /// A user who is dropped keeps the open connections, but loses the rights. Only a new login
+    /// shows whether the user is gone, or just lacks a right.
+    pub(super) fn handle_denial(&self, fault: StoreFault) -> bool {
         // The driver for etcd connects again by itself, with the certificate that it has.
-        let can_change = self.has_provider || self.certificate_files().next().is_some();
-        can_change && self.state().denials.handle_denial(self.now())
+        if !self.has_provider && self.certificate_files().next().is_none() {
+            return false;
+        }
+        self.logins.ask();
+        let now = self.now();
+        let newest = self.logins.newest();
+        let mut state = self.state();
+        let user = newest.as_ref().and_then(Login::user);
+        let is_replaced = user.is_some_and(|user| Some(user) != state.user.as_deref());
+        let is_unproven = state.proven_at.is_none_or(|at| now >= at + GRACE);
+        state.awaits_proof |= is_unproven;
+        is_unproven || is_replaced || fault == StoreFault::Denied && Some(now) < state.is_new_until
+    }
+
+    /// For a store that logs in with each request: records that one was accepted.
+    pub fn handle_accepted_request(&self) {
+        self.logins.handle_connected();
+    }
+
+    /// For such a store: records that a request was refused, whatever it asked for. Returns whether
+    /// that is temporary. Before the first success, only a server that `is_starting` gets time.
+    pub fn handle_refused_request(&self, is_starting: bool) -> bool {
+        self.logins.handle_refused_request(self.now())
+            && (is_starting || self.logins.has_logged_in())
     }
 
     fn now(&self) -> Tick {
@@ -264,13 +308,20 @@ impl LoginAttempt {
     pub fn handle_right_password(&self) -> bool {
         let (now, mut state) = (self.gate.now(), self.gate.state());
         state.asked_at = None;
-        state.denials.handle_login(now, self.user());
-        state.denials.is_user_new(now)
+        let is_proof = take(&mut state.awaits_proof);
+        if state.user.as_deref() != self.user() {
+            state.is_new_until = state.user.is_some().then(|| now + GRACE);
+            state.user = self.user().map(str::to_owned);
+            state.proven_at = None;
+        } else if is_proof {
+            state.proven_at = Some(now);
+        }
+        Some(now) < state.is_new_until
     }
 
-    /// Notes that the coming refusal is not about the password, so the login is repeated soon.
-    pub fn rule_out_lockout(&self) {
-        self.may_lock.store(false, Ordering::Relaxed);
+    /// Notes that the coming refusal is about the password, on a server that can lock the account.
+    pub fn note_risk_of_lockout(&self) {
+        self.may_lock.store(true, Ordering::Relaxed);
     }
 
     /// Records that a host has let the client in, which the client may not use.
@@ -282,18 +333,27 @@ impl LoginAttempt {
     #[must_use]
     pub fn handle_failure(&self, fault: StoreFault, text: &str) -> StoreFault {
         let gate = &self.gate;
-        let (name, login) = match fault {
-            StoreFault::Denied => (&*self.server, &self.login),
+        let is_refusal = match fault {
+            StoreFault::Denied => true,
+            // A proxy has its own errors for a server that is away.
+            StoreFault::Unknown => gate.logins.has_logged_in(),
             // A certificate and its key are not replaced at the same instant.
-            StoreFault::WrongSettings if gate.certificate_files().next().is_some() => {
-                (APART, &Login(None))
-            }
-            _ => return fault,
+            StoreFault::WrongSettings => gate.certificate_files().next().is_some(),
+            _ => false,
         };
-        let may_lock = self.may_lock.load(Ordering::Relaxed);
-        let is_temporary = gate
-            .logins
-            .handle_refused(gate.now(), name, login, text, may_lock);
+        if !is_refusal {
+            return fault;
+        }
+        let schedule = match self.may_lock.load(Ordering::Relaxed) {
+            true => Schedule::Slow,
+            false => Schedule::Quick,
+        };
+        let refusal = Refusal {
+            fault,
+            text: text.to_owned(),
+        };
+        let is_temporary =
+            (gate.logins).handle_refused(gate.now(), &self.server, &self.login, refusal, schedule);
         gate.report(fault, text, is_temporary)
     }
 

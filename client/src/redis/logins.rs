@@ -11,11 +11,10 @@ use tenure_core::time::Tick;
 
 use crate::config::Config;
 use crate::credentials::logins::{Logins, NoLogin};
+use crate::credentials::refusals::{Refusal, Schedule};
 use crate::credentials::value::Login;
 use crate::runtime::traits::{Endpoint, Runtime, Timer};
 
-/// How long a new connection waits for the provider if it can use earlier credentials.
-const PATIENCE: Duration = Duration::from_millis(20);
 /// A caller can read the reply to `AUTH` without waking the driver.
 const ANSWER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -180,7 +179,11 @@ impl Link {
     ) -> Progress {
         self.take_answer(now, &mut node);
         let newest = self.logins.newest();
-        let allowed_at = |login| self.logins.allowed_at(&self.server, login);
+        let timeout = match self.phase {
+            Phase::Asking { since, until, .. } => until.saturating_since(since),
+            _ => Duration::MAX,
+        };
+        let allowed_at = |login| self.logins.allowed_at(&self.server, login, timeout);
         let allowed_at = newest.as_ref().map_or(Tick::MAX, allowed_at);
         let login = match self.phase {
             Phase::Asking {
@@ -190,17 +193,16 @@ impl Link {
             } if node.opening_until() == Some(until) => {
                 let has_answer = self.logins.poll_answer(ticket, cx).is_ready();
                 // Stop before the attempt times out, so that the error names the right cause.
-                let tenth = until.saturating_since(since) / 10;
-                let latest = until - tenth;
+                let latest = until - timeout / 10;
                 // A final refusal ends all requests, so it must not come from outdated credentials.
                 let earliest = match self.logins.is_refusal_temporary(now, &self.server) {
-                    true => since + PATIENCE.min(tenth),
+                    true => latest.min(since + self.logins.time_for_answer(timeout)),
                     false => latest,
                 };
                 if !has_answer && now < earliest {
                     return Progress::WaitsUntil(earliest);
                 }
-                match self.logins.choose(now, &self.server) {
+                match self.logins.choose(now, &self.server, timeout) {
                     Ok(login) => login,
                     Err(_) if !has_answer && now < latest => {
                         return Progress::WaitsUntil(latest.min(allowed_at));
@@ -217,7 +219,7 @@ impl Link {
             Phase::Sent(_) => return Progress::WaitsUntil(now + ANSWER_CHECK_INTERVAL),
             Phase::Answered(ref last) if *last == newest => return Progress::WaitsUntil(Tick::MAX),
             Phase::Answered(_) if now < allowed_at => return Progress::WaitsUntil(allowed_at),
-            Phase::Answered(_) => match self.logins.choose(now, &self.server) {
+            Phase::Answered(_) => match self.logins.choose(now, &self.server, timeout) {
                 Ok(login) => login,
                 Err(_) => return Progress::WaitsUntil(now),
             },
@@ -244,8 +246,8 @@ impl Link {
                 Some(login.clone())
             }
             Some(Err(text)) => {
-                self.logins
-                    .handle_refused(now, &self.server, login, &text, false);
+                let refusal = Refusal::denied(&text);
+                (self.logins).handle_refused(now, &self.server, login, refusal, Schedule::Quick);
                 None
             }
         });
@@ -255,9 +257,15 @@ impl Link {
 fn fail(now: Tick, node: NodeLogin<'_>, why: NoLogin) {
     let (fault, text) = match why {
         NoLogin::Missing(text) => (ConnectionFault::NoCredentials, text),
-        NoLogin::Refused { text, is_temporary } => match is_temporary {
-            true => (ConnectionFault::LoginRefused, text),
-            false => (ConnectionFault::Handshake(ServerError::WrongPass), text),
+        NoLogin::Refused {
+            refusal,
+            is_temporary,
+        } => match is_temporary {
+            true => (ConnectionFault::LoginRefused, refusal.text),
+            false => (
+                ConnectionFault::Handshake(ServerError::WrongPass),
+                refusal.text,
+            ),
         },
     };
     node.fail(now, fault, &text);

@@ -13,7 +13,7 @@ use std::slice;
 use super::database::{self, Host, Parts};
 use super::pairs::{self, Pair};
 use super::parameters::Meaning::{Allows, Choice, Ignored, Own, Refused, Sets, Timeout};
-use super::parameters::{COMMON, FALSE, POOLS, TIMEOUTS, TRUE, Table};
+use super::parameters::{COMMON, FALSE, LOGINS, POOLS, TIMEOUTS, TRUE, Table};
 use super::settings::{Settings, meaning_of};
 use super::text::{decode_leniently, encode, parse_port, refuse_invisible, split_port};
 use super::tls_mode::TlsMode;
@@ -22,7 +22,7 @@ use super::{Environment, Input, Url, kinds};
 const DEFAULT_PORT: u16 = 1521;
 const NO_POOLED_SERVER: &str = "use a dedicated server: a session of a pooled server (DRCP) can keep its locks after its client has gone";
 
-const TABLES: &[Table] = &[COMMON, TIMEOUTS, ORACLE_ONLY, POOLS];
+const TABLES: &[Table] = &[COMMON, TIMEOUTS, ORACLE_ONLY, LOGINS, POOLS];
 
 /// The keys of URLs, Easy Connect, descriptors and ADO.NET.
 const ORACLE_ONLY: Table = &[

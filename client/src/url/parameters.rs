@@ -31,10 +31,18 @@ pub(super) type Words = &'static [(&'static str, &'static str)];
 /// Names, separated by spaces, and their meaning. Case, `_`, `-` and spaces do not count, unless another name matches exactly.
 pub(super) type Table = &'static [(&'static str, Meaning)];
 
-pub(super) const REDIS: &[Table] = &[COMMON, TIMEOUTS, REDIS_ONLY, TLS];
-pub(super) const POSTGRES: &[Table] = &[COMMON, TIMEOUTS, DATABASES, POSTGRES_ONLY, TLS, POOLS];
-pub(super) const MYSQL: &[Table] = &[COMMON, TIMEOUTS, DATABASES, MYSQL_ONLY, TLS, POOLS];
-pub(super) const ETCD: &[Table] = &[COMMON, TIMEOUTS, ETCD_ONLY, TLS];
+pub(super) const REDIS: &[Table] = &[COMMON, TIMEOUTS, REDIS_ONLY, LOGINS, TLS];
+pub(super) const POSTGRES: &[Table] = &[
+    COMMON,
+    TIMEOUTS,
+    DATABASES,
+    POSTGRES_ONLY,
+    LOGINS,
+    TLS,
+    POOLS,
+];
+pub(super) const MYSQL: &[Table] = &[COMMON, TIMEOUTS, DATABASES, MYSQL_ONLY, LOGINS, TLS, POOLS];
+pub(super) const ETCD: &[Table] = &[COMMON, TIMEOUTS, ETCD_ONLY, LOGINS, TLS];
 pub(super) const KUBERNETES: &[Table] = &[
     COMMON,
     TIMEOUTS,
@@ -63,6 +71,7 @@ const INVERSE: Words = &[(TRUE, "false"), (FALSE, "true")];
 
 pub(super) const COMMON: Table = &[("prefix label reply_timeout plain_keys", Own)];
 pub(super) const TIMEOUTS: Table = &[("connect_timeout max_reconnect_delay polling_only", Own)];
+pub(super) const LOGINS: Table = &[("login_retry", Own)];
 
 /// The values of `sslmode`. `require` checks the certificate, because released URLs rely on that. MySQL's `required` is meant as MySQL defines it.
 pub(super) const SSL_MODES: Words = &[

@@ -139,7 +139,7 @@ fn parse_url(scheme: &str, rest: &str) -> Result<(Address, Settings), String> {
         .split_once(':')
         .or(login.is_empty().then_some(("", "")))
     else {
-        return Err("the URL names a user without a password; write user:password@, or :password@ for the default user".into());
+        return Err("the URL names a user without a password; write user:password@, :password@ for the default user, or user:@ with a password from elsewhere".into());
     };
     refuse_invisible(&[address, path].concat())?;
     let (address, path) = match is_socket {

@@ -7,7 +7,7 @@ use std::net::Ipv6Addr;
 
 use super::database::{self, Parts};
 use super::parameters::Meaning::{Allows, Choice, Ignored, Own, Refused, Sets, Timeout};
-use super::parameters::{BOOLEAN, COMMON, FALSE, POOLS, TIMEOUTS, TLS, TRUE, Table};
+use super::parameters::{BOOLEAN, COMMON, FALSE, LOGINS, POOLS, TIMEOUTS, TLS, TRUE, Table};
 use super::settings::{Settings, meaning_of};
 use super::text::{decode_leniently, parse_port, refuse_invisible, split_port};
 use super::tls_mode::{self, TlsMode};
@@ -15,7 +15,7 @@ use super::{Input, Url, kinds, pairs};
 
 const DEFAULT_PORT: u16 = 1433;
 
-const TABLES: &[Table] = &[COMMON, TIMEOUTS, SQLSERVER_ONLY, TLS, POOLS];
+const TABLES: &[Table] = &[COMMON, TIMEOUTS, SQLSERVER_ONLY, LOGINS, TLS, POOLS];
 
 const SQLSERVER_ONLY: Table = &[
     ("mode keep_place_for check_every max_silence", Own),

@@ -26,7 +26,6 @@ mod kubeconfig;
 mod lease;
 mod login;
 mod names;
-mod patience;
 mod plugin;
 mod refresh;
 mod refusal;

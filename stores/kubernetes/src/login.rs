@@ -3,7 +3,7 @@
 //! They are fetched in the background, and never twice at the same time. So the result of a slow
 //! login plugin is kept, even if the call that has asked for it has timed out.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use kube_client::Config;
@@ -13,7 +13,6 @@ use tenure_client::{DatabaseUrl, StoreFault};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::patience::Patience;
 use crate::transport::Transport;
 use crate::{kubeconfig, plugin};
 
@@ -23,10 +22,8 @@ const MIN_INTERVAL: Duration = Duration::from_secs(1);
 /// The credentials, which all connections of a client share.
 pub(crate) struct Login {
     url: DatabaseUrl,
-    /// Only for their provider. No account can be locked here, and `patience` judges refusals.
-    logins: LoginGate,
+    pub(crate) logins: LoginGate,
     state: watch::Sender<State>,
-    pub(crate) patience: Mutex<Patience>,
 }
 
 #[derive(Default)]
@@ -44,7 +41,6 @@ impl Login {
             url,
             logins,
             state: watch::Sender::new(State::default()),
-            patience: Mutex::default(),
         })
     }
 

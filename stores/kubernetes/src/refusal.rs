@@ -4,19 +4,55 @@ use http::StatusCode;
 use tenure_client::StoreFault;
 use tenure_client::engine::StoreError;
 
-use crate::api::{Api, locked};
-use crate::patience::Cause;
+use crate::api::Api;
+
+/// The likely reason why a request has failed.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Cause {
+    /// The error itself is the reason.
+    AsReported,
+    /// The server is not ready. While it starts, it knows nobody's rights.
+    NotReady,
+    /// The client and the server do not accept each other, even with new credentials.
+    LoginRefused,
+}
 
 /// Makes a request. Repeats it at most once, and only if it was certainly not executed.
 pub(crate) async fn insist<T, F>(api: &Api, request: impl Fn() -> F) -> Result<T, StoreError>
 where
     F: Future<Output = Result<T, StoreError>>,
 {
-    let result = attempt(api, request).await;
-    let mut patience = locked(&api.login.patience);
+    insist_with_cause(api, request)
+        .await
+        .map_err(|(_, error)| error)
+}
+
+/// Like [`insist`], and says why the request has failed.
+pub(crate) async fn insist_with_cause<T, F>(
+    api: &Api,
+    request: impl Fn() -> F,
+) -> Result<T, (Cause, StoreError)>
+where
+    F: Future<Output = Result<T, StoreError>>,
+{
+    let logins = &api.login.logins;
+    let mut result = attempt(api, request).await;
+    match &mut result {
+        Ok(_) => logins.handle_accepted_request(),
+        Err((cause, error)) if *cause == Cause::AsReported || error.fault.is_temporary() => {}
+        Err((cause, error)) => {
+            let is_starting = *cause == Cause::NotReady;
+            if logins.handle_refused_request(is_starting) {
+                let advice = match is_starting {
+                    true => "wait until the API server is ready",
+                    false => "try again",
+                };
+                error.fault = StoreFault::Busy;
+                error.text = format!("{advice}, or {}", error.text);
+            }
+        }
+    }
     result
-        .inspect(|_| patience.handle_success())
-        .map_err(|(cause, error)| patience.handle_error(api.now().tick, cause, error))
 }
 
 async fn attempt<T, F>(api: &Api, request: impl Fn() -> F) -> Result<T, (Cause, StoreError)>
@@ -42,9 +78,14 @@ where
         }
         _ => Cause::LoginRefused,
     };
-    if !matches!(cause, Cause::AsReported) {
-        let result = api.log_in_again(&transport).await;
-        result.map_err(|error| (Cause::NoCredentials, error))?;
+    if cause != Cause::AsReported
+        && let Err(mut error) = api.log_in_again(&transport).await
+    {
+        if !error.fault.is_temporary() && api.login.logins.has_logged_in() {
+            // Probably, a login plugin lacks the network.
+            error = StoreError::new(StoreFault::Io, error.text);
+        }
+        return Err((Cause::AsReported, error));
     }
     request().await.map_err(|error| (cause, error))
 }

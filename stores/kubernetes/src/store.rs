@@ -13,13 +13,13 @@ use tenure_swap::{
     Change, Clock, Loaded, Server, SwapStore, Swapped, SystemClock, Timer, Write, first_connection,
 };
 
-use crate::api::{Api, MAX_REQUESTS, locked};
+use crate::api::{Api, MAX_REQUESTS};
 use crate::conflicts::Conflicts;
 use crate::lease::{Lease, Writer};
 use crate::login::Login;
 use crate::names::name_of;
 use crate::refresh::Refresh;
-use crate::refusal::insist;
+use crate::refusal::{Cause, insist, insist_with_cause};
 use crate::time::{self, Allowance, Date};
 use crate::watch::Watch;
 use crate::write::swap_one;
@@ -119,14 +119,12 @@ async fn held_keys(api: &Api, start: &[u8]) -> Result<Vec<Bytes>, StoreError> {
 }
 
 async fn read_one(api: &Api, name: &str) -> Result<Loaded<Lease>, StoreError> {
-    match insist(api, || api.get(name)).await {
+    match insist_with_cause(api, || api.get(name)).await {
         // This refusal concerns all locks. So the client connects again, and reports it for all.
-        Err(error)
-            if error.fault == StoreFault::Denied && locked(&api.login.patience).is_shut_out() =>
-        {
+        Err((cause, error)) if error.fault == StoreFault::Denied && cause != Cause::AsReported => {
             Err(StoreError::new(StoreFault::Io, error.text))
         }
-        result => result.map(Lease::loaded),
+        result => result.map(Lease::loaded).map_err(|(_, error)| error),
     }
 }
 

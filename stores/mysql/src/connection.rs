@@ -104,8 +104,8 @@ impl MySqlConnection {
             interrupt: None,
             announced_id: 0,
         };
-        if login.as_ref().is_err_and(MySqlError::is_not_admitted) {
-            attempt.rule_out_lockout();
+        if login.as_ref().is_err_and(MySqlError::is_wrong_password) {
+            attempt.note_risk_of_lockout();
         }
         let (conn, encryption) = login.map_err(|error| MySqlError {
             fault: attempt.handle_failure(error.fault, &error.text),

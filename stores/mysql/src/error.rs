@@ -31,9 +31,8 @@ impl MySqlError {
             .is_some_and(|error| error.message.contains(table))
     }
 
-    /// Returns whether the server keeps out this host or this user, whatever the password is.
-    pub(crate) fn is_not_admitted(&self) -> bool {
-        matches!(self.code(), Some(1044 | 1130 | 3118 | 4151))
+    pub(crate) fn is_wrong_password(&self) -> bool {
+        matches!(self.code(), Some(1045 | 1698))
     }
 
     fn code(&self) -> Option<u16> {
@@ -166,7 +165,7 @@ fn of_server(error: &ServerError) -> MySqlError {
         ),
         code if ends_session(code) => (StoreFault::Io, "check that the server is running"),
         _ => (
-            StoreFault::Unusable,
+            StoreFault::Unknown,
             "remove the cause that the server names, or use MySQL 8.0 or MariaDB 10.6 or newer",
         ),
     };

@@ -150,7 +150,11 @@ fn serve(
     outcomes: &Sender<Outcome>,
 ) {
     // The server delays its refusals, so one must also count if its caller has given up.
-    let connection = match attempt.finish(oracledb::connect(config).map_err(error::of)) {
+    let login = oracledb::connect(config);
+    if login.as_ref().is_err_and(error::is_wrong_password) {
+        attempt.note_risk_of_lockout();
+    }
+    let connection = match attempt.finish(login.map_err(error::of)) {
         Ok(connection) => connection,
         Err(error) => return drop(outcomes.send(Err(error))),
     };

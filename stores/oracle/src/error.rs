@@ -5,7 +5,7 @@
 use std::io;
 
 use oracledb::{Error, ErrorKind};
-use tenure_client::StoreFault::{self, Busy, Denied, Full, Io, Unusable, WrongSettings};
+use tenure_client::StoreFault::{self, Busy, Denied, Full, Io, Unknown, Unusable, WrongSettings};
 use tenure_client::engine::StoreError;
 use tenure_client::internal::NO_CONNECTION_THREAD;
 
@@ -43,6 +43,10 @@ pub(crate) fn of(error: Error) -> StoreError {
     };
     let text = text.trim_end().replace('\n', " ");
     StoreError::new(fault, format!("{advice}; {text}"))
+}
+
+pub(crate) fn is_wrong_password(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::DbError(error) if matches!(error.code(), 1005 | 1017))
 }
 
 fn of_server(code: usize, text: &str) -> (StoreFault, &'static str) {
@@ -87,7 +91,7 @@ fn of_server(code: usize, text: &str) -> (StoreFault, &'static str) {
         | 3114
         | 3135
         | 12500..=12699 => (Io, UNREACHABLE),
-        _ => (Unusable, "remove the cause that the server names"),
+        _ => (Unknown, "remove the cause that the server names"),
     }
 }
 

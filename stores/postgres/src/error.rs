@@ -30,8 +30,8 @@ pub(crate) enum Cause {
     ResultsDenied,
     /// A row or a table stayed locked.
     Locked,
-    /// `pg_hba.conf` or a missing privilege keeps the user out, whatever the password is.
-    NotAdmitted,
+    /// An LDAP server has refused the password. Unlike PostgreSQL itself, it can lock the account.
+    RefusedByLdap,
     /// The login is refused or missing, even if that counts as temporary.
     NoLogin,
     Other,
@@ -287,7 +287,7 @@ fn of_server(error: &DbError) -> PostgresError {
             (StoreFault::Io, "check that the server is running")
         }
         _ => (
-            StoreFault::Unusable,
+            StoreFault::Unknown,
             "check that this is PostgreSQL itself, and that nobody has changed the tables of Tenure",
         ),
     };
@@ -296,11 +296,10 @@ fn of_server(error: &DbError) -> PostgresError {
     let cause = match fault {
         _ if is_incomplete => Cause::IncompleteTables,
         StoreFault::Denied if message.contains("tenure_results") => Cause::ResultsDenied,
-        // The code of `pg_hba.conf` also stands for a wrong password in LDAP, which has lockouts.
-        StoreFault::Denied if meaning == "42501" || message.contains("pg_hba.conf") => {
-            Cause::NotAdmitted
+        // LDAP shares its code with `pg_hba.conf`.
+        StoreFault::Denied if meaning == "28000" && message.contains("LDAP") => {
+            Cause::RefusedByLdap
         }
-        StoreFault::Denied if message.contains("not permitted to log in") => Cause::NotAdmitted,
         _ => Cause::Other,
     };
     let ended = matches!(

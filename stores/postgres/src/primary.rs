@@ -67,8 +67,7 @@ pub(crate) fn connect(
             }
         }
     }
-    let (best, survey) =
-        choose(address, &answers).inspect_err(|_| address.logins.handle_no_primary())?;
+    let (best, survey) = choose(address, &answers)?;
     attempts[best].iter().for_each(LoginAttempt::handle_success);
     let mut errors = answers.iter().filter_map(|answer| answer.as_ref().err());
     if errors.any(|it| it.cause == Cause::NoLogin || it.fault == StoreFault::Denied) {
@@ -80,8 +79,8 @@ pub(crate) fn connect(
 
 /// Tells the gate about `error`, which may become temporary.
 fn record_failure(attempt: &LoginAttempt, error: &mut PostgresError) {
-    if error.cause == Cause::NotAdmitted {
-        attempt.rule_out_lockout();
+    if error.cause == Cause::RefusedByLdap {
+        attempt.note_risk_of_lockout();
     }
     let fault = attempt.handle_failure(error.fault, &error.text);
     if fault != error.fault {

@@ -90,9 +90,9 @@ impl Address {
                     target.is_encrypted = false;
                 }
                 Err(error) => {
-                    if matches!(&error, DriverError::Server(it) if error::FIREWALL.contains(&it.code()))
+                    if matches!(&error, DriverError::Server(it) if it.code() == error::WRONG_PASSWORD)
                     {
-                        attempt.rule_out_lockout();
+                        attempt.note_risk_of_lockout();
                     }
                     return Err(error::of_login(&error, has_logged_in));
                 }

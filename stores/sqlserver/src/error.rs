@@ -3,7 +3,7 @@
 use std::io::ErrorKind;
 use std::time::Instant;
 
-use tenure_client::StoreFault::{self, Busy, Denied, Io, Unusable, WrongSettings};
+use tenure_client::StoreFault::{self, Busy, Denied, Io, Unknown, Unusable, WrongSettings};
 use tenure_client::engine::StoreError;
 use tiberius::error::{Error, TokenError};
 
@@ -12,8 +12,7 @@ use crate::applock::Status;
 const REACHABLE: &str = "check that the server is running and can be reached";
 const NO_DATABASE: &str =
     "check the name of the database in the URL, that it is online, and that this user may use it";
-/// The codes with which Azure refuses a machine.
-pub(crate) const FIREWALL: [u32; 3] = [40615, 40914, 47073];
+pub(crate) const WRONG_PASSWORD: u32 = 18456;
 /// From this severity on, the server ends the session.
 const FATAL_SEVERITY: u8 = 20;
 
@@ -93,13 +92,13 @@ pub(crate) fn of_login(error: &Error, has_logged_in: bool) -> StoreError {
 
 fn of_server(error: &TokenError) -> StoreError {
     let (fault, advice) = match error.code() {
-        18456 => (
+        WRONG_PASSWORD => (
             Denied,
             "check the user, the password and the database, and that the server allows SQL Server logins",
         ),
         18470 | 18486 => (Denied, "enable or unlock the login of this user"),
         18487 | 18488 => (Denied, "set a new password for this user"),
-        code if FIREWALL.contains(&code) => (
+        40615 | 40914 | 47073 => (
             Denied,
             "let this machine through the firewall of the server",
         ),
@@ -133,7 +132,7 @@ fn of_server(error: &TokenError) -> StoreError {
         | 40613
         | 49918..=49920 => (Io, "wait until the database is available again"),
         _ if error.class() >= FATAL_SEVERITY => (Io, REACHABLE),
-        _ => (Unusable, "remove the cause that the server names"),
+        _ => (Unknown, "remove the cause that the server names"),
     };
     let cause = format!("the server says: {} ({})", error.message(), error.code());
     advise(fault, advice, &cause)

@@ -18,6 +18,8 @@ pub mod process;
 pub mod proxy;
 #[cfg(feature = "databases")]
 pub mod race;
+#[cfg(feature = "redis")]
+pub mod refuser;
 pub mod retry;
 pub mod servers;
 pub mod wait;

@@ -177,6 +177,12 @@ impl Proxy {
         self.balance(move || upstream);
     }
 
+    /// Cuts the connections, and sends new ones to `address` for now. `None` ends that.
+    pub fn divert(&self, address: Option<SocketAddr>) {
+        self.shared.lock().diversion = address;
+        self.cut(Cut::Reset);
+    }
+
     /// Asks `choose` for the address of each new connection.
     pub fn balance(&self, choose: impl FnMut() -> SocketAddr + Send + 'static) {
         self.shared.lock().upstream = Some(Box::new(choose));
@@ -290,6 +296,7 @@ struct State {
     links: Vec<Link>,
     handles: Vec<JoinHandle<()>>,
     upstream: Option<Box<dyn FnMut() -> SocketAddr + Send>>,
+    diversion: Option<SocketAddr>,
     new_filter: Option<Box<dyn Fn() -> Filter + Send>>,
     login_delay: Duration,
     refuse: bool,
@@ -335,8 +342,12 @@ fn accept(shared: &Arc<Shared>, listener: &TcpListener) {
         let (upstream, stopped) = {
             let mut state = shared.lock();
             let is_refused = state.refuse || client.is_from(&state.shut_out);
+            let diversion = state.diversion;
             let choose = state.upstream.as_mut().filter(|_| !is_refused);
-            (choose.map(|choose| choose()), state.stopped)
+            (
+                choose.map(|choose| diversion.unwrap_or_else(choose)),
+                state.stopped,
+            )
         };
         if stopped {
             return;

@@ -157,6 +157,8 @@ class Session:
     def check_alive(self) -> None:
         if self not in sessions:
             raise BackendError("your session has been killed", ora_code=28)
+        if "error" in settings:
+            raise BackendError("no backend", ora_code=int(settings["error"]))
 
     def end(self) -> None:
         sessions.discard(self)

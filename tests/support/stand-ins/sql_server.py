@@ -149,7 +149,10 @@ class Session(connection.Connection):
         user, password = login.user_name, deobfuscate_password(login.password)
         if current.access_token:
             user, password = "token", current.access_token
-        if failures[user] >= MAX_FAILED_LOGINS:
+        if OPTIONS.refuse is not None:
+            text = "The login is refused."
+            self._send(responses, token.error_response(OPTIONS.refuse, text, server=""))
+        elif failures[user] >= MAX_FAILED_LOGINS:
             text = "The account is locked out."
             self._send(responses, token.error_response(18486, text, server=""))
         elif [user, password] != account:
@@ -480,6 +483,7 @@ def parse_options() -> argparse.Namespace:
     add("--strict", action="store_true", help="speak TDS 8.0, which begins with TLS")
     add("--idle-timeout", type=float, help="end sessions after these idle seconds")
     add("--redirect", type=int, help="send clients to this port, or with 0 back here")
+    add("--refuse", type=int, help="answer each login with this error")
     add("--relay", nargs=2, help="only pass bytes to this host and port")
     return parser.parse_args()
 

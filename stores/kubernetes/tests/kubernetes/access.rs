@@ -291,12 +291,12 @@ fn certificate_that_is_no_longer_trusted_is_no_io_error() {
     assert!(locks.try_acquire("job").is_err());
     proxy.redirect(other.address());
     proxy.refuse(false);
-    let error = locks.lock("job").wait(ENDLESS / 5).acquire().unwrap_err();
-    let text = error.to_string();
-    assert!(
-        !error.is_retryable() && text.contains("certificate") && !text.contains("I/O"),
-        "{text}"
-    );
+    // Like any refusal after a success, this is temporary for five minutes.
+    wait_until("the error names the certificate", || {
+        let error = locks.try_acquire("job").unwrap_err();
+        let text = error.to_string();
+        error.is_retryable() && text.contains("check the certificates") && !text.contains("I/O")
+    });
 }
 
 #[test]

@@ -3,14 +3,16 @@
 mod stores;
 
 use std::future::pending;
+use std::ops::RangeInclusive;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use tenure_blocking::{BlockingLocks, Config, Credentials, Error, open_with};
 use tenure_client::ConnectionFault::{LoginRefused, NoCredentials};
+use tenure_client::once::Origin;
 use tenure_support::clients::{ENDLESS, Waiter, hold};
 use tenure_support::servers::postgres::{self, new_folder, write_private};
 use tenure_support::servers::sqlserver::SqlServer;
@@ -179,6 +181,119 @@ fn dropped_user_is_replaced_on_a_connection_that_stays_open() {
 }
 
 #[test]
+fn once_goes_on_as_the_new_user_after_the_old_one_is_dropped() {
+    for mut store in [stores::postgres(&[]), stores::mariadb(&[])] {
+        let folder = new_folder();
+        let file = folder.path().join("login");
+        (store.change)(Change::Create("first", "secret"));
+        fs::write(&file, "first secret").unwrap();
+        let client = Client::with_file(&store, &file).unwrap();
+        let mut replace_user = |old, new| {
+            (store.change)(Change::Create(new, "secret"));
+            fs::write(&file, format!("{new} secret")).unwrap();
+            (store.change)(Change::Drop(old));
+            Ok::<_, Error>(())
+        };
+        // The first command of the dropped user is the write of a result, and then a read.
+        let first = client
+            .locks
+            .once("a", ENDLESS, |_| replace_user("first", "second"));
+        assert_eq!(first.unwrap().origin, Origin::Ran);
+        replace_user("second", "third").unwrap();
+        let second = client.locks.once("a", ENDLESS, |_| Ok::<_, Error>(()));
+        assert_eq!(second.unwrap().origin, Origin::Stored);
+    }
+}
+
+#[test]
+fn provider_that_takes_a_second_causes_no_failed_login() {
+    for mut store in [stores::mariadb(&[]), stores::etcd()] {
+        (store.change)(Change::Create("app", "old"));
+        let password = Arc::new(Mutex::new("old"));
+        let source = Arc::clone(&password);
+        let provider = move || {
+            thread::sleep(Duration::from_secs(1));
+            Ok(Credentials::password(*source.lock().unwrap()).user("app"))
+        };
+        let client = Client::new(&store, "", |it| it.blocking_credentials(provider)).unwrap();
+        let lock = hold(&client.locks, "job");
+        // A provider that has just answered is not waited for.
+        thread::sleep(2 * LATE);
+        *password.lock().unwrap() = "new";
+        (store.change)(Change::Password("app", "new"));
+        client.proxy.cut(Cut::Reset);
+        client.wait_for_connection();
+        lock.renew_now().unwrap();
+        assert_eq!(client.refusals(), 0);
+    }
+}
+
+#[test]
+fn refused_password_has_the_schedule_of_its_store_or_of_the_url() {
+    let mariadb = || stores::mariadb(&["--max-password-errors=100"]);
+    let postgres = || stores::postgres(&[]);
+    let cases: [(fn() -> Store, _, _); 4] = [
+        (mariadb, "", 2..=2),
+        (mariadb, "&login_retry=quick", 3..=5),
+        (postgres, "", 3..=5),
+        (postgres, "&login_retry=slow", 2..=2),
+    ];
+    let run = |(start, query, expected): (fn() -> Store, &str, RangeInclusive<u64>)| {
+        let mut store = start();
+        (store.change)(Change::Create("app", "old"));
+        // Each login is then one connection.
+        let query = format!("?user=app&password=old&polling_only=true&tls=off{query}");
+        let standby = Client::new(&store, &query, |it| it).unwrap();
+        let leader = Client::new(&store, &query, |it| it).unwrap();
+        let _lock = hold(&leader.locks, "job");
+        let waiter = Waiter::start(standby.locks.lock("job"));
+        (store.change)(Change::Password("app", "new"));
+        let before = standby.proxy.counts().connections;
+        standby.proxy.cut(Cut::Reset);
+        wait_until("the password is refused", || standby.refusals() > 0);
+        // The logins are counted for this long.
+        thread::sleep(Duration::from_secs(8));
+        let failures = standby.proxy.counts().connections - before;
+        assert!(failures <= *expected.end(), "{query}: {failures}");
+        assert_in_time!(failures >= *expected.start(), "{query}: {failures}");
+        assert!(waiter.is_waiting());
+    };
+    thread::scope(|scope| cases.map(|case| drop(scope.spawn(move || run(case)))));
+}
+
+#[test]
+fn lock_survives_seven_seconds_in_which_pgbouncer_refuses_logins() {
+    let (mut store, folder) = (stores::postgres(&[]), new_folder());
+    (store.change)(Change::Create("app", "secret"));
+    let start = |name: &str, users: &str| {
+        let (address, file) = (tenure_support::free_address(), folder.path().join(name));
+        write_private(&file, users);
+        let settings = format!(
+            "[databases]\n* = host=127.0.0.1 port={}\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {}\n\
+             unix_socket_dir =\nauth_type = plain\nauth_file = {}\npool_mode = transaction\nuser = nobody\n",
+            store.address.port(),
+            address.port(),
+            file.display()
+        );
+        (postgres::pgbouncer(&settings), address)
+    };
+    let (_working, address) = start("users", "\"app\" \"secret\"\n");
+    let (_restarted, without_users) = start("none", "");
+    store.address = address;
+    let client = Client::new(&store, "?user=app&password=secret", |it| it).unwrap();
+    let lock = client.locks.acquire("job").unwrap();
+    client.proxy.divert(Some(without_users));
+    // This is the length of the fault.
+    thread::sleep(Duration::from_secs(7));
+    assert!(client.refusals() > 0);
+    client.proxy.divert(None);
+    let mended_at = Instant::now();
+    client.wait_for_connection();
+    assert_in_time!(mended_at.elapsed() < Duration::from_secs(4));
+    lock.renew_now().unwrap();
+}
+
+#[test]
 fn missing_right_is_final_with_a_provider_too() {
     let (server, address) = stores::mariadb_server(&[]);
     server.connect().ready().unwrap();
@@ -267,7 +382,7 @@ fn changed_password_file_is_tried_at_once() {
     (store.change)(Change::Password("app", "new"));
     let before = standby.proxy.counts().connections;
     standby.proxy.cut(Cut::Reset);
-    wait_until("the next repeat is minutes away", || {
+    wait_until("the old password was sent twice", || {
         standby.proxy.counts().connections >= before + 2
     });
     write_private(&file, "*:*:*:app:new");

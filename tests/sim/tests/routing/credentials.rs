@@ -195,7 +195,7 @@ fn holder_and_waiter_live_through_rotations_whichever_side_is_late() {
 }
 
 #[test]
-fn refusal_is_temporary_for_a_while_and_the_login_is_repeated_every_ten_seconds() {
+fn refusal_is_temporary_for_a_while_and_the_login_is_repeated_every_two_seconds() {
     for config in CONFIGS {
         everywhere(|it| async move {
             let (locks, _lock) = it.hold(config(&it)).await;
@@ -213,9 +213,13 @@ fn refusal_is_temporary_for_a_while_and_the_login_is_repeated_every_ten_seconds(
             );
             let result = locks.try_acquire("other").await;
             assert!(matches!(result, Err(Error::Denied(_))), "{it:?} {result:?}");
-            assert!(it.failures() < 45, "{it:?}");
+            assert!(
+                (100..185).contains(&it.failures()),
+                "{it:?} {}",
+                it.failures()
+            );
             it.require("first");
-            it.world.sleep(secs(12)).await;
+            it.world.sleep(secs(4)).await;
             assert!(locks.acquire("other").await.is_ok(), "{it:?}");
         });
     }
@@ -263,7 +267,7 @@ fn node_that_refuses_does_not_keep_the_login_from_other_nodes() {
             Waiter::start(&it.world, locks.lock(format!("n{round}")));
             it.world.sleep(secs(20)).await;
         }
-        assert!(lock.is_held() && it.failures() < 50, "{it:?}");
+        assert!(lock.is_held() && it.failures() < 220, "{it:?}");
     });
 }
 
@@ -349,6 +353,20 @@ fn provider_is_asked_for_each_connection_and_not_in_between() {
         it.cut();
         it.world.sleep(ms(100)).await;
         assert!(it.has_accepted("second") && it.failures() == 0, "{it:?}");
+    });
+}
+
+#[test]
+fn provider_that_takes_a_second_causes_no_failed_login() {
+    everywhere(|it| async move {
+        it.state().mood = Mood::Slow(secs(1));
+        let (_locks, lock) = it.hold(it.with_provider()).await;
+        it.require("second");
+        it.provide("second");
+        it.world.sleep(secs(10)).await;
+        it.cut();
+        it.world.sleep(secs(60)).await;
+        assert!(lock.is_held() && it.failures() == 0, "{it:?}");
     });
 }
 
