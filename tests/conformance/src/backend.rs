@@ -1,9 +1,11 @@
 //! The interface through which scenarios open clients on a store and inject faults.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use tenure_client::{Config, Error};
 use tenure_support::Failure;
+use tenure_support::refuser::{Answer, Protocol, Refuser};
 
 use crate::Boxed;
 use crate::runtime::TestRuntime;
@@ -65,9 +67,33 @@ pub trait Backend: Send + Sync + 'static {
         Box::pin(async { unsupported() })
     }
 
+    /// Starts something that speaks the protocol of the store, and gives only this answer.
+    ///
+    /// # Errors
+    /// If it does not start.
+    fn impostor(&self, answer: Answer) -> Result<Impostor, Failure> {
+        Impostor::start(Protocol::Redis, answer)
+    }
+
     /// Returns the ways in which the server can refuse writes for a while.
     fn refusals(&self) -> &[Refusal] {
         &[]
+    }
+}
+
+/// A server that only gives errors. It ends when this is dropped.
+pub struct Impostor {
+    pub(crate) address: SocketAddr,
+    pub(crate) _server: Box<dyn Send + Sync>,
+}
+
+impl Impostor {
+    pub(crate) fn start(protocol: Protocol, answer: Answer) -> Result<Impostor, Failure> {
+        let refuser = Refuser::start(protocol, answer)?;
+        Ok(Impostor {
+            address: refuser.addr(),
+            _server: Box::new(refuser),
+        })
     }
 }
 
@@ -143,4 +169,6 @@ pub enum NetworkFault {
     Abandoned,
     /// From now on, each login takes this much longer.
     SlowLogin(Duration),
+    /// The connection is cut, and new ones reach the [`Impostor`] with this address and answer.
+    Diverted(Option<(SocketAddr, Answer)>),
 }

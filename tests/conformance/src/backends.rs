@@ -177,6 +177,7 @@ impl Link for Proxy {
             }
             NetworkFault::HoldReplies(on) => hold(Side::ToClient, on),
             NetworkFault::Refused(on) => self.refuse(on),
+            NetworkFault::Diverted(to) => self.divert(to.map(|(address, _)| address)),
             NetworkFault::Abandoned => self.abandon_connections(),
             NetworkFault::SlowLogin(delay) => self.delay_logins(delay),
             NetworkFault::Slow(delay) => {
@@ -317,6 +318,7 @@ impl Link for SimLink {
         let SimLink(client, server, _) = self;
         match event {
             NetworkFault::Cut => client.cut(server),
+            NetworkFault::Diverted(_) => return unsupported(),
             NetworkFault::Abandoned => {
                 self.briefly(NetworkFault::Silent, Duration::from_secs(9))?
             }
@@ -332,6 +334,16 @@ impl Link for SimLink {
             }
         }
         Ok(())
+    }
+}
+
+/// Selects the quick schedule where a refused password has the slow one. By default, a refusal of
+/// more than 5 s costs the lock there.
+fn config_for_scenarios(url: &str) -> Result<Config, Error> {
+    let separator = if url.contains('?') { '&' } else { '?' };
+    match url.starts_with("postgres:") {
+        true => Config::from_url(url),
+        false => Config::from_url(&format!("{url}{separator}login_retry=quick")),
     }
 }
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tenure_sim::ServerModel;
 use tenure_support::ServerVersion;
+use tenure_support::refuser::Answer;
 use tenure_support::wait::out_of_time;
 use tenure_support::witness::Witness;
 
@@ -25,21 +26,25 @@ pub const SCENARIO: Scenario = Scenario {
 
 const ROUND_TRIPS_MS: [u64; 3] = [0, 50, 200];
 const LOADS: [Load; 3] = [Load::Idle, Load::Busy, Load::Rivals];
-const FAULTS: [Fault; 6] = [
+const FAULTS: [Fault; 8] = [
     Fault::Outage,
     Fault::SilentConnection,
     Fault::SlowReplies,
     Fault::SlowLogin,
     Fault::Pause,
     Fault::BlockedName,
+    Fault::Errors(Answer::NoAccess),
+    Fault::Errors(Answer::Unknown),
 ];
 
 /// Each delay with each load, and every fault. More cases would overload two processors.
-const COVERING_SET: [(u64, Load, Fault); 10] = [
+const COVERING_SET: [(u64, Load, Fault); 12] = [
     (0, Load::Idle, Fault::Outage),
     (50, Load::Idle, Fault::Pause),
     (50, Load::Idle, Fault::SilentConnection),
     (200, Load::Idle, Fault::SlowLogin),
+    (50, Load::Idle, Fault::Errors(Answer::NoAccess)),
+    (0, Load::Idle, Fault::Errors(Answer::Unknown)),
     (0, Load::Busy, Fault::BlockedName),
     (50, Load::Busy, Fault::Outage),
     (200, Load::Busy, Fault::SlowReplies),
@@ -66,6 +71,8 @@ enum Fault {
     SlowLogin,
     Pause,
     BlockedName,
+    /// Access is refused for 8 s, or an unknown error lasts for 3 s.
+    Errors(Answer),
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -102,6 +109,14 @@ fn cases(store: Combination) -> Vec<Conditions> {
         for load in LOADS {
             for ms in ROUND_TRIPS_MS {
                 let is_wanted = match store.can(Need::Link) {
+                    // The simulated Redis cannot refuse one client alone.
+                    true if matches!(
+                        (store, fault),
+                        (Combination::Simulated(_), Fault::Errors(_))
+                    ) =>
+                    {
+                        false
+                    }
                     true => store.is_simulated() || COVERING_SET.contains(&(ms, load, fault)),
                     false => ms == 0 && matches!(fault, Fault::Pause | Fault::BlockedName),
                 };
@@ -119,11 +134,17 @@ fn cases(store: Combination) -> Vec<Conditions> {
 
 /// Returns whether the holder must keep its lock. Otherwise it must be told of the loss.
 fn keeps_lock(store: Combination, fault: Fault) -> bool {
-    store.can(Need::Reconnect) || !matches!(fault, Fault::Outage | Fault::SlowLogin)
+    store.can(Need::Reconnect)
+        || !matches!(fault, Fault::Outage | Fault::SlowLogin | Fault::Errors(_))
 }
 
 async fn run(context: TestContext) -> Outcome {
     let (witness, cases) = (Witness::start(), cases(context.combination));
+    // A stand-in takes a while to start, so this comes before any clock runs.
+    let mut impostors = Vec::new();
+    for answer in [Answer::NoAccess, Answer::Unknown] {
+        impostors.push(context.backend.impostor(answer)?);
+    }
     let runs = cases.iter().enumerate().map(|(number, conditions)| {
         let scope = context.name(&number.to_string());
         case::run(
@@ -133,6 +154,7 @@ async fn run(context: TestContext) -> Outcome {
             },
             *conditions,
             &witness,
+            &impostors,
         )
     });
     let (mut report, mut is_final) = (String::new(), context.combination.is_simulated());

@@ -8,12 +8,13 @@ use std::thread;
 use std::time::Duration;
 
 use tenure_client::{Config, Error};
+use tenure_support::refuser::{Answer, Protocol};
 use tenure_support::{Failure, Proxy};
 
 use self::server::{Server, Session};
-use super::{locked, proxy_error, unsupported};
+use super::{config_for_scenarios, locked, proxy_error, unsupported};
 use crate::Boxed;
-use crate::backend::{Backend, Connected, Key, Refusal, ServerEvent};
+use crate::backend::{Backend, Connected, Impostor, Key, Refusal, ServerEvent};
 use crate::runtime::TestRuntime;
 
 /// A kind of database server.
@@ -64,6 +65,13 @@ impl Database {
             Database::PostgreSql => "PostgreSQL",
             Database::MariaDb => "MariaDB",
             Database::MySql => "MySQL",
+        }
+    }
+
+    pub(super) const fn protocol(self) -> Protocol {
+        match self {
+            Database::PostgreSql => Protocol::PostgreSql,
+            Database::MariaDb | Database::MySql => Protocol::MySql,
         }
     }
 
@@ -172,7 +180,7 @@ impl Backend for InDatabase {
         settings: &dyn Fn(Config) -> Config,
     ) -> Result<Connected, Error> {
         let proxy = Proxy::start(self.0.server.address).map_err(|error| proxy_error(&error))?;
-        let config = settings(Config::from_url(&self.url_at(proxy.addr()))?);
+        let config = settings(config_for_scenarios(&self.url_at(proxy.addr()))?);
         Ok((runtime.open(&config)?, Box::new(proxy)))
     }
 
@@ -242,6 +250,10 @@ impl Backend for InDatabase {
             session("rollback");
         });
         Box::new(guard)
+    }
+
+    fn impostor(&self, answer: Answer) -> Result<Impostor, Failure> {
+        Impostor::start(self.0.kind.protocol(), answer)
     }
 
     fn server(&self, event: ServerEvent) -> Boxed<Result<(), Failure>> {

@@ -4,12 +4,13 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use tenure_client::{Config, Error};
+use tenure_support::refuser::{Answer, Protocol};
 use tenure_support::servers::etcd::Server;
 use tenure_support::{Failure, Proxy};
 
 use super::{locked, proxy_error, unsupported};
 use crate::Boxed;
-use crate::backend::{Backend, Connected, Key, ServerEvent};
+use crate::backend::{Backend, Connected, Impostor, Key, ServerEvent};
 use crate::runtime::TestRuntime;
 
 /// The etcd of one scenario.
@@ -68,6 +69,10 @@ impl Backend for InEtcd {
         }
         (self.0).ctl(&["put", &lease, &(contenders(key) + "other"), value]);
         Ok(())
+    }
+
+    fn impostor(&self, answer: Answer) -> Result<Impostor, Failure> {
+        Impostor::start(Protocol::Etcd, answer)
     }
 
     fn server(&self, event: ServerEvent) -> Boxed<Result<(), Failure>> {

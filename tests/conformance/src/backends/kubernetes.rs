@@ -5,13 +5,14 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use tenure_client::{Config, Error};
 use tenure_kubernetes::name_of;
+use tenure_support::refuser::{Answer, Protocol};
 use tenure_support::servers::kubernetes::{ALL_RIGHTS, Namespace, Server};
 use tenure_support::{Failure, Proxy};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::{locked, proxy_error, unsupported};
 use crate::Boxed;
-use crate::backend::{Backend, Connected, Key, ServerEvent};
+use crate::backend::{Backend, Connected, Impostor, Key, ServerEvent};
 use crate::runtime::TestRuntime;
 
 /// How many scenarios run at once. On two processors, more of them would slow the server down until their short leases end.
@@ -98,6 +99,11 @@ impl Backend for InKubernetes {
             seconds.as_deref().unwrap_or("null"),
         ));
         Ok(())
+    }
+
+    fn impostor(&self, answer: Answer) -> Result<Impostor, Failure> {
+        let key = self.namespace.server.authority.server(&["127.0.0.1"])?;
+        Impostor::start(Protocol::Kubernetes(Arc::new(key)), answer)
     }
 
     fn server(&self, event: ServerEvent) -> Boxed<Result<(), Failure>> {

@@ -11,6 +11,7 @@ use tenure_client::{Capabilities, Config, Error, StoreFault};
 use tenure_core::record::Record;
 use tenure_sim::{Client, World};
 use tenure_support::Failure;
+use tenure_support::refuser::Answer;
 
 use super::locked;
 use crate::backend::{Backend, Connected, Link, NetworkFault, unsupported};
@@ -44,6 +45,8 @@ struct Table {
 struct Network {
     socket: Socket,
     refuses: bool,
+    /// What a login is answered with, instead of a success.
+    answer: Option<Answer>,
     delay: Duration,
     login_delay: Duration,
     /// How long the current call takes.
@@ -115,6 +118,10 @@ impl Link for ModelLink {
             NetworkFault::Cut => network.socket = Socket::Closed,
             NetworkFault::Abandoned => network.socket = Socket::Abandoned,
             NetworkFault::Refused(on) => network.refuses = on,
+            NetworkFault::Diverted(to) => {
+                network.answer = to.map(|(_, answer)| answer);
+                network.socket = Socket::Closed;
+            }
             NetworkFault::Slow(delay) => network.delay = delay,
             NetworkFault::SlowLogin(delay) => network.login_delay = delay,
             _ => return unsupported(),
@@ -168,7 +175,14 @@ impl Engine for ModelEngine {
         } else {
             Socket::Open
         };
-        network.await_reply(ROUND_TRIPS_OF_LOGIN, network.login_delay, timeout)
+        network.await_reply(ROUND_TRIPS_OF_LOGIN, network.login_delay, timeout)?;
+        let fault = match network.answer {
+            None => return Ok(()),
+            Some(Answer::NoAccess) => StoreFault::Denied,
+            Some(Answer::Unknown) => StoreFault::Unknown,
+        };
+        network.socket = Socket::Closed;
+        Err(StoreError::new(fault, "the login is refused"))
     }
 
     fn max_batch_size(&self) -> usize {

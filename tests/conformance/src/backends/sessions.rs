@@ -12,18 +12,20 @@ use std::time::{Duration, Instant};
 
 use tenure_blocking::{BlockingLock, BlockingLocks, open_with};
 use tenure_client::{Config, Error};
+use tenure_support::refuser::Answer;
 use tenure_support::{Cut, Failure, Proxy};
 
 use self::server::Server;
 pub use self::server::SessionServer;
-use super::{locked, proxy_error, unsupported};
+use super::{config_for_scenarios, locked, proxy_error, unsupported};
 use crate::Boxed;
-use crate::backend::{Backend, Connected, Key, ServerEvent};
+use crate::backend::{Backend, Connected, Impostor, Key, ServerEvent};
 use crate::runtime::{TestRuntime, open};
 use crate::test_context::LONG;
 
 /// The session locks of one scenario. All sessions of a server see the same names, so each scenario must use names of its own.
 pub struct InSessions {
+    kind: SessionServer,
     server: Arc<dyn Server>,
     /// The proxies of the scenario's clients.
     proxies: Mutex<Vec<Weak<Proxy>>>,
@@ -43,6 +45,7 @@ impl InSessions {
     /// If there is no port for the server.
     pub fn new(kind: SessionServer, needs_own_server: bool) -> Result<InSessions, Failure> {
         Ok(InSessions {
+            kind,
             server: server::start(kind, needs_own_server)?,
             proxies: Mutex::default(),
             outsider: Arc::default(),
@@ -50,7 +53,7 @@ impl InSessions {
     }
 
     fn config_at(&self, address: SocketAddr) -> Result<Config, Error> {
-        Config::from_url(&self.server.url_at(address))
+        config_for_scenarios(&self.server.url_at(address))
     }
 
     /// Runs `work` with the other program, and the name of the lock that has this key.
@@ -130,6 +133,10 @@ impl Backend for InSessions {
             outsider.held.insert(name.to_owned(), request.acquire()?);
             Ok(())
         })
+    }
+
+    fn impostor(&self, answer: Answer) -> Result<Impostor, Failure> {
+        server::impostor(self.kind, answer)
     }
 
     fn server(&self, event: ServerEvent) -> Boxed<Result<(), Failure>> {

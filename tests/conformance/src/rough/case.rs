@@ -5,6 +5,7 @@
 //! - requests succeed soon after the fault
 //! - a blocked name fails no attempt for another name
 //! - work of `once` that ends during the fault has one effect
+//! - a waiter, and a call of `once` that waits, outlast errors
 //! - every name is free in the end, long before a forgotten lease would expire
 
 use std::process::Command;
@@ -14,10 +15,11 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tenure_client::{Error, Held, LockOptions, Locks};
+use tenure_support::refuser::Answer;
 use tenure_support::witness::{Hold, Witness};
 
 use super::{Conditions, Fault, Load, keeps_lock};
-use crate::backend::NetworkFault;
+use crate::backend::{Impostor, NetworkFault};
 use crate::runtimes::off_thread;
 use crate::test_context::LONG;
 use crate::{Need, Outcome, TestClient, TestContext};
@@ -44,6 +46,8 @@ struct Case<'a> {
     context: &'a TestContext,
     conditions: Conditions,
     witness: &'a Witness,
+    /// One for each `Answer`.
+    impostors: &'a [Impostor],
     flaws: &'a Mutex<Vec<Flaw>>,
     /// The client under the conditions, and one without faults.
     client: &'a TestClient,
@@ -55,6 +59,7 @@ pub(super) async fn run(
     context: TestContext,
     conditions: Conditions,
     witness: &Witness,
+    impostors: &[Impostor],
 ) -> Vec<Flaw> {
     let (context, flaws) = (&context, Mutex::default());
     let run = async {
@@ -67,6 +72,7 @@ pub(super) async fn run(
             context,
             conditions,
             witness,
+            impostors,
             flaws: &flaws,
             client,
             other,
@@ -93,14 +99,23 @@ impl Case<'_> {
         let lock = self.client.acquire_free(&name, self.options(LONG)).await?;
         let held = lock.held();
         let hold = self.hold(self.client, &held, self.end());
-        let (fault, load, once, ()) = tokio::join!(self.fault(), self.load(), self.once(), hold);
+        let (fault, load, once, waits, ()) = tokio::join!(
+            self.fault(),
+            self.load(),
+            self.once(),
+            self.outlast_errors(),
+            hold
+        );
         if held.is_held() != self.keeps_lock() {
             self.report(Flaw::Broken(format!("the lock: {:?}", held.check())));
         }
-        fault.and(load).and(once)?;
+        fault.and(load).and(once).and(waits)?;
         drop(lock.release().await);
         let free = (0..FREE_NAMES).filter(|_| self.conditions.load == Load::Busy);
-        let others = ["held", "turns", "blocked", "single", "once"].map(str::to_owned);
+        let others = [
+            "held", "turns", "blocked", "single", "once", "awaited", "result",
+        ]
+        .map(str::to_owned);
         for name in free.map(|it| it.to_string()).chain(others) {
             let name = self.context.name(&name);
             match self.other.acquire(&name, self.options(5 * SECOND)).await {
@@ -150,6 +165,59 @@ impl Case<'_> {
                 Ok(())
             }
             Fault::BlockedName => self.block_name().await,
+            Fault::Errors(answer) => {
+                let address = self.impostors[answer as usize].address;
+                inject(NetworkFault::Diverted(Some((address, answer))))?;
+                until_end().await;
+                inject(NetworkFault::Diverted(None))
+            }
+        }
+    }
+
+    /// The client waits for a lock and for a result, which the other one has until the errors end.
+    async fn outlast_errors(&self) -> Outcome {
+        if !matches!(self.conditions.fault, Fault::Errors(_)) {
+            return Ok(());
+        }
+        let name = self.context.name("awaited");
+        let lock = self.other.acquire_free(&name, self.options(LONG)).await?;
+        let hold = async {
+            self.hold(self.other, &lock.held(), self.fault_end()).await;
+            lock.release().await
+        };
+        let wait = async {
+            let lock = self.client.acquire(&name, self.options(self.end())).await?;
+            self.hold(self.client, &lock.held(), self.now()).await;
+            if self.now() > self.recovered_at() {
+                self.report(Flaw::Late(format!(
+                    "the waiter got its lock at {:?}",
+                    self.now()
+                )));
+            }
+            lock.release().await
+        };
+        let call = |locks: Locks, at, value: u32| async move {
+            if !self.context.can(Need::Once) {
+                return Ok(1);
+            }
+            self.sleep_until(at).await;
+            let request = locks.lock(self.context.name("result")).wait(self.end());
+            let work = |_| async move {
+                self.sleep_until(self.fault_end()).await;
+                Ok::<_, Error>(value)
+            };
+            Ok::<_, Error>(request.once(600 * SECOND, work).await?.value)
+        };
+        let (held, waited, first, second) = tokio::join!(
+            hold,
+            wait,
+            call(self.other.locks(), Duration::ZERO, 1),
+            call(self.client.locks(), 3 * SECOND, 2)
+        );
+        held.and(waited)?;
+        match first? == second? {
+            true => Ok(()),
+            false => Err("the work of `once` ran twice".into()),
         }
     }
 
@@ -216,7 +284,9 @@ impl Case<'_> {
     }
 
     async fn once(&self) -> Outcome {
-        if self.conditions.load == Load::Idle || !self.context.can(Need::Once) {
+        let is_calm = self.conditions.load == Load::Idle
+            && !matches!(self.conditions.fault, Fault::Errors(_));
+        if is_calm || !self.context.can(Need::Once) {
             return Ok(());
         }
         let effects = &AtomicU32::new(0);
@@ -349,13 +419,13 @@ impl Case<'_> {
 
     /// In virtual time, the fault lasts as long as rule S7 allows. A real machine needs a margin.
     fn fault_end(&self) -> Duration {
-        FAULT_START
-            + SECOND
-                * if self.context.combination.is_simulated() {
-                    10
-                } else {
-                    6
-                }
+        let seconds = match self.conditions.fault {
+            Fault::Errors(Answer::NoAccess) => 8,
+            Fault::Errors(Answer::Unknown) => 3,
+            _ if self.context.combination.is_simulated() => 10,
+            _ => 6,
+        };
+        FAULT_START + seconds * SECOND
     }
 
     fn recovered_at(&self) -> Duration {

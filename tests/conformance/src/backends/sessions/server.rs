@@ -6,9 +6,11 @@ use std::sync::{Arc, Mutex, Weak};
 
 use tenure_support::Failure;
 use tenure_support::process::Process;
+use tenure_support::refuser::Answer;
 use tenure_support::servers::oracle::Oracle;
 use tenure_support::servers::sqlserver::SqlServer;
 
+use crate::backend::Impostor;
 use crate::backends::database::server::Server as DatabaseServer;
 use crate::backends::{Database, locked};
 
@@ -75,6 +77,30 @@ pub(super) fn start(kind: SessionServer, is_own: bool) -> Result<Arc<dyn Server>
         // A test cannot restart a real server.
         SessionServer::Oracle if is_own => Arc::new(Oracle::start_stand_in()),
         SessionServer::Oracle => shared(kind, || Arc::new(Oracle::start())),
+    })
+}
+
+pub(super) fn impostor(kind: SessionServer, answer: Answer) -> Result<Impostor, Failure> {
+    let server: Box<dyn Server> = match (kind, answer) {
+        (SessionServer::In(kind), _) => return Impostor::start(kind.protocol(), answer),
+        (SessionServer::SqlServer, Answer::NoAccess) => {
+            Box::new(SqlServer::stand_in(&["--refuse=18456"]))
+        }
+        (SessionServer::SqlServer, Answer::Unknown) => {
+            Box::new(SqlServer::stand_in(&["--refuse=59999"]))
+        }
+        (SessionServer::Oracle, _) => {
+            let oracle = Oracle::start_stand_in();
+            oracle.ask(match answer {
+                Answer::NoAccess => "login tenure another",
+                Answer::Unknown => "set error=20999",
+            });
+            Box::new(oracle)
+        }
+    };
+    Ok(Impostor {
+        address: server.address(),
+        _server: Box::new(server),
     })
 }
 
