@@ -57,6 +57,7 @@ pub(crate) mod login_gate;
 mod one_session;
 mod pending;
 mod policy;
+pub(crate) mod postponed;
 mod queue;
 #[cfg(feature = "system")]
 mod server_clock;

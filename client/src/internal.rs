@@ -12,6 +12,7 @@ use crate::config::Config;
 use crate::credentials::logins::Succession;
 pub use crate::engine::client::open_with_logins;
 pub use crate::engine::login_gate::{LoginAttempt, LoginGate};
+pub use crate::engine::postponed::Progress;
 pub use crate::engine::session_timing::SessionTiming;
 pub use crate::engine::virtual_time::open_in_virtual_time;
 #[cfg(feature = "calendar")]

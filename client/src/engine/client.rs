@@ -22,6 +22,7 @@ use super::failed_writes::FailedWrites;
 use super::login_gate::LoginGate;
 use super::pending::{Job, Try};
 use super::policy::{Policy, StoreKind};
+use super::postponed::{Postponements, Progress};
 use super::queue::{FinishedJob, JobQueue, JobResult};
 use crate::api::locks::Locks;
 use crate::capabilities::Capabilities;
@@ -118,6 +119,7 @@ pub(super) struct EngineClient<E: Engine> {
     leases: LeaseTable,
     queries: Queries,
     failed_writes: FailedWrites,
+    postponements: Postponements,
     jobs: Arc<JobQueue<E>>,
     runner: Arc<dyn JobRunner>,
     policy: Policy,
@@ -159,6 +161,7 @@ impl<E: Engine> EngineClient<E> {
                 .with_max_poll_interval(settings.max_poll_interval),
             queries: Queries::new(settings.names.clone(), timeout),
             failed_writes: FailedWrites::default(),
+            postponements: Postponements::default(),
             jobs,
             runner,
             policy: Policy::new(kind, &settings),
@@ -184,6 +187,9 @@ impl<E: Engine> EngineClient<E> {
             self.awaited_keys
                 .report_ended(is_poll_due, &self.leases, &self.jobs);
         }
+        if (self.postponements.resume_at.take_if(|at| *at <= now)).is_some() {
+            self.jobs.resume();
+        }
         if let Some(timeout) = self.policy.poll_open(now, &self.leases) {
             self.logins.iter().for_each(|it| it.set_timeout(timeout));
             self.jobs.push(Job::Open, timeout);
@@ -197,7 +203,9 @@ impl<E: Engine> EngineClient<E> {
                 break;
             };
             if let Some(command) = self.leases.command(&op) {
-                let job = Job::Execute(op, Box::new(command.to_owned()));
+                let timing = self.leases.lease(op.id).map(|lease| lease.timing());
+                let is_renewed = timing.is_some_and(|it| it.renew_every().is_some());
+                let job = Job::Execute(op, Box::new(command.to_owned()), is_renewed);
                 self.jobs
                     .push(job, self.policy.op_timeout(now, &op, &self.leases));
             }
@@ -236,7 +244,7 @@ impl<E: Engine> EngineClient<E> {
     /// Removes cancelled operations from the queue of calls to the store. Calls that have already started are not affected.
     fn remove_cancelled_jobs(&mut self, now: Tick) {
         while let Some(op) = self.leases.poll_cancelled_op() {
-            let is_cancelled = |job: &Job| matches!(job, Job::Execute(queued, _) if queued.id == op.id && queued.seq == op.seq);
+            let is_cancelled = |job: &Job| matches!(job, Job::Execute(queued, ..) if queued.id == op.id && queued.seq == op.seq);
             if self.jobs.withdraw(is_cancelled) {
                 self.leases.handle_unsent_op(now, op);
             }
@@ -343,7 +351,12 @@ impl<E: Engine> EngineClient<E> {
                 let mut errors = Vec::new();
                 for (op, reply) in replies {
                     match reply {
-                        Ok(reply) => self.handle_reply(now, &op, sent_at, reply),
+                        Ok(Progress::Done(reply)) => self.handle_reply(now, &op, sent_at, reply),
+                        Ok(Progress::Postponed(pause)) => {
+                            let key = self.leases.key(op.id);
+                            self.postponements
+                                .add(key, now + pause, self.settings.reply_timeout);
+                        }
                         Err(error) => {
                             self.handle_error(now, &op, sent_at, &error);
                             errors.push(error);
@@ -418,6 +431,9 @@ impl<E: Engine> EngineClient<E> {
             self.policy.handle_grant(now, lease.timing(), &self.leases);
         }
         if let Reply::Refused(key_state) | Reply::QueueFull(key_state) = &mut reply {
+            if is_attempt(op) {
+                self.postponements.handle_refusal(self.leases.key(op.id));
+            }
             key_state.will_notify = self.settings.notifications;
             let is_waiter = op.waits && is_attempt(op);
             if is_waiter && !self.polling_settings.reports_all_changed_keys {
@@ -487,7 +503,7 @@ impl<E: Engine> EngineClient<E> {
         self.policy.handle_failure(now, &self.leases);
         for job in self.jobs.withdraw_requests() {
             match job {
-                Job::Execute(op, _) => {
+                Job::Execute(op, ..) => {
                     let reply = Reply::Unanswered {
                         failure,
                         text: None,
@@ -570,6 +586,7 @@ impl<E: Engine> Machine for EngineClient<E> {
     }
 
     fn handle_timeout(&mut self, now: Tick) {
+        self.postponements.extend_waits(now, &mut self.leases);
         self.leases.handle_timeout(now);
         self.queries
             .handle_timeout(now, |id| withdraw_query(&self.jobs, id));
@@ -589,6 +606,7 @@ impl<E: Engine> Machine for EngineClient<E> {
             leases,
             queries,
             writes,
+            self.postponements.resume_at,
         ];
         times.into_iter().flatten().min().unwrap_or(Tick::MAX)
     }

@@ -8,6 +8,7 @@ use tenure_core::commands::Risk;
 use tenure_core::error::StoreFault;
 use tenure_core::store::{Command, Reply};
 
+use super::postponed::Progress;
 use crate::capabilities::Capabilities;
 
 pub use tenure_core::queries::ResultChange;
@@ -46,6 +47,19 @@ pub trait Engine: Send + 'static {
         commands: &[Command<'_>],
         timeout: Duration,
     ) -> Vec<Result<Reply, StoreError>>;
+
+    /// Like [`execute`](Engine::execute), but may postpone all commands for a key.
+    /// `are_renewed` says for each command whether the client renews its lease by itself.
+    #[doc(hidden)]
+    fn execute_or_postpone(
+        &mut self,
+        commands: &[Command<'_>],
+        _are_renewed: &[bool],
+        timeout: Duration,
+    ) -> Vec<Result<Progress, StoreError>> {
+        let replies = self.execute(commands, timeout).into_iter();
+        replies.map(|reply| reply.map(Progress::Done)).collect()
+    }
 
     /// Returns the state of each key, in the order of `keys`. A key can occur more than once.
     ///

@@ -2,7 +2,7 @@
 //!
 //! Renewals go first, so a renewal waits for at most one call with other jobs. All other commands
 //! keep their order, with session locks only for each key. A command can overtake a query, but a
-//! query never overtakes a command.
+//! query overtakes only a [postponed](super::postponed) command.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::mem;
@@ -32,7 +32,8 @@ pub(super) enum Job {
     Open,
     /// Check whether other clients have changed anything.
     CheckForChanges,
-    Execute(Op, Box<OwnedCommand>),
+    /// The flag says whether the client renews the lease by itself.
+    Execute(Op, Box<OwnedCommand>, bool),
     Query(QueryId, QueryStep),
     Result(QueryId, ResultStep, Try),
 }
@@ -70,18 +71,26 @@ impl Job {
     }
 
     fn is_renewal(&self) -> bool {
-        let Job::Execute(op, _) = self else {
+        let Job::Execute(op, ..) = self else {
             return false;
         };
         matches!(op.kind, OpKind::Renew { .. } | OpKind::RotateToken { .. })
     }
 
     fn is_release(&self) -> bool {
-        matches!(self, Job::Execute(op, _) if op.kind == OpKind::Release)
+        matches!(self, Job::Execute(op, ..) if op.kind == OpKind::Release)
     }
 
     fn is_command(&self) -> bool {
         matches!(self, Job::Execute(..))
+    }
+
+    /// Returns the key of a command that must keep its order.
+    fn ordered_key<'a>(&'a self, names: &'a Names) -> Option<&'a [u8]> {
+        match self {
+            Job::Execute(_, command, _) if !self.is_renewal() => Some(command.borrow(names).key),
+            _ => None,
+        }
     }
 
     /// Returns whether both jobs can be in one call to the store.
@@ -107,6 +116,8 @@ impl Job {
 pub(super) struct PendingJobs {
     renewals: VecDeque<(Job, Duration)>,
     others: VecDeque<(Job, Duration)>,
+    /// The commands that the store has postponed, and the later ones for their keys.
+    postponed: VecDeque<(Job, Duration)>,
     /// Whether the last batch contained all renewals that were due. With many locks, the next one is due before the reply arrives, so the
     /// other jobs need a turn.
     is_turn_of_others: bool,
@@ -133,9 +144,35 @@ impl PendingJobs {
         }
     }
 
+    /// Keeps a command that the store has postponed until [`resume`](PendingJobs::resume).
+    pub(super) fn postpone(&mut self, job: Job, timeout: Duration) {
+        debug_assert!(job.is_command());
+        self.postponed.push_back((job, timeout));
+    }
+
+    /// Queues the postponed commands again, behind the other jobs.
+    pub(super) fn resume(&mut self, names: &Names) {
+        self.keep_behind_postponed(names);
+        for (job, timeout) in mem::take(&mut self.postponed) {
+            self.push(job, timeout);
+        }
+    }
+
+    /// Otherwise an attempt could overtake a release, and be refused because of it.
+    fn keep_behind_postponed(&mut self, names: &Names) {
+        let postponed = self.postponed.iter();
+        let keys = BTreeSet::from_iter(postponed.filter_map(|(job, _)| job.ordered_key(names)));
+        if !keys.is_empty() {
+            let is_behind = |job: &Job| job.ordered_key(names).is_some_and(|it| keys.contains(it));
+            let (mut behind, others) = self.others.drain(..).partition(|(job, _)| is_behind(job));
+            self.others = others;
+            self.postponed.append(&mut behind);
+        }
+    }
+
     /// Removes the first job for which `matches` returns `true`. Returns whether there was one.
     pub(super) fn withdraw(&mut self, matches: impl Fn(&Job) -> bool) -> bool {
-        [&mut self.renewals, &mut self.others]
+        [&mut self.renewals, &mut self.others, &mut self.postponed]
             .into_iter()
             .any(|jobs| {
                 let index = jobs.iter().position(|(job, _)| matches(job));
@@ -147,7 +184,8 @@ impl PendingJobs {
 
     /// Removes and returns all commands and queries.
     pub(super) fn withdraw_requests(&mut self) -> Vec<Job> {
-        let jobs = self.renewals.drain(..).chain(mem::take(&mut self.others));
+        let jobs = (self.renewals.drain(..).chain(self.postponed.drain(..)))
+            .chain(mem::take(&mut self.others));
         let (requests, kept): (VecDeque<_>, _) = jobs.partition(|(job, _)| {
             matches!(job, Job::Execute(..) | Job::Query(..) | Job::Result(..))
         });
@@ -166,6 +204,7 @@ impl PendingJobs {
         has_session_locks: bool,
         names: &Names,
     ) -> Option<(Vec<Job>, Duration)> {
+        self.keep_behind_postponed(names);
         let others_go_first = mem::take(&mut self.is_turn_of_others) && !self.others.is_empty();
         let batch: Vec<_> = if self.renewals.is_empty() || others_go_first {
             let in_time = self.others.front()?.1.div_duration_f32(TIME_PER_JOB) as usize;
@@ -193,7 +232,7 @@ impl PendingJobs {
             .map_or((0, 0), |(job, _)| job.size_and_limit());
         while let (Some((first, _)), Some((next, _))) = (batch.first(), self.others.front()) {
             let mut joins = first.joins(next);
-            if let (true, Job::Execute(_, command)) = (joins && has_session_locks, next) {
+            if let (true, Job::Execute(_, command, _)) = (joins && has_session_locks, next) {
                 let key = command.borrow(names).key;
                 if first.is_release() != next.is_release() {
                     overtaken_keys.insert(key.to_vec());

@@ -15,11 +15,12 @@ use tenure_core::error::StoreFault;
 use tenure_core::leases::Op;
 use tenure_core::names::Names;
 use tenure_core::queries::{Answer, QueryId, QueryReply, QueryStep, StoreFacts};
-use tenure_core::store::{Command, Reply};
+use tenure_core::store::Command;
 use tenure_core::time::Tick;
 
 use super::engine_trait::{Bytes, ChangeNotifier, Engine, KeyInfo, PollingSettings, StoreError};
 use super::pending::{Job, PendingJobs};
+use super::postponed::Progress;
 use crate::process::OwnerProcess;
 use crate::shared_state::machine::JobRunner;
 use crate::shared_state::watchers;
@@ -31,7 +32,7 @@ pub(super) type ClockFn = Box<dyn Fn() -> Tick + Send + Sync>;
 pub(super) enum JobResult {
     Opened(Result<Option<Risk>, StoreError>),
     ChangesChecked(Result<Option<Vec<Bytes>>, StoreError>),
-    Executed(Vec<(Op, Result<Reply, StoreError>)>),
+    Executed(Vec<(Op, Result<Progress, StoreError>)>),
     QueriesFinished(Vec<(QueryId, QueryStep, Result<QueryReply, StoreError>)>),
     ResultsFinished(Vec<QueryId>, Result<Vec<Answer>, StoreError>),
 }
@@ -158,6 +159,11 @@ impl<E: Engine> JobQueue<E> {
         }
     }
 
+    /// Queues the commands that the store has postponed.
+    pub(super) fn resume(&self) {
+        lock(&self.state).jobs.resume(&self.names);
+    }
+
     pub(super) fn next_finished(&self) -> Option<FinishedJob> {
         lock(&self.state).finished.pop_front()
     }
@@ -243,7 +249,7 @@ impl<E: Engine> JobQueue<E> {
             Job::CheckForChanges => {
                 JobResult::ChangesChecked(catch_panic(|| self.check_for_changes(engine, timeout)))
             }
-            Job::Execute(..) => self.execute_commands(engine, &jobs, timeout),
+            Job::Execute(..) => self.execute_commands(engine, jobs, timeout),
             Job::Query(..) => execute_queries(engine, jobs, timeout),
             Job::Result(..) => execute_result_steps(engine, jobs, timeout),
         };
@@ -278,16 +284,21 @@ impl<E: Engine> JobQueue<E> {
         Ok(changed)
     }
 
-    fn execute_commands(&self, engine: &mut E, jobs: &[Job], timeout: Duration) -> JobResult {
+    fn execute_commands(&self, engine: &mut E, jobs: Vec<Job>, timeout: Duration) -> JobResult {
         let commands = jobs.iter().filter_map(|job| match job {
-            Job::Execute(op, command) => Some((*op, command.borrow(&self.names))),
+            Job::Execute(op, command, is_renewed) => {
+                Some((*op, (command.borrow(&self.names), *is_renewed)))
+            }
             _ => None,
         });
-        let (ops, commands): (Vec<Op>, Vec<Command<'_>>) = commands.unzip();
-        let replies = catch_panic(|| Ok(engine.execute(&commands, timeout)));
-        let replies = replies.unwrap_or_else(|error| vec![Err(error); commands.len()]);
-        let missing_replies = iter::repeat_with(|| Err(engine_bug_error("it has not answered")));
-        JobResult::Executed(iter::zip(ops, replies.into_iter().chain(missing_replies)).collect())
+        let (ops, (commands, are_renewed)): (Vec<Op>, (Vec<_>, Vec<_>)) = commands.unzip();
+        let replies = execute_all(engine, &commands, &are_renewed, timeout);
+        for (job, reply) in iter::zip(jobs, &replies) {
+            if let Ok(Progress::Postponed(_)) = reply {
+                lock(&self.state).jobs.postpone(job, timeout);
+            }
+        }
+        JobResult::Executed(iter::zip(ops, replies).collect())
     }
 }
 
@@ -315,6 +326,11 @@ impl<E: Engine> JobRunner for JobQueue<E> {
     fn run_one_job(&self, wait: bool) -> bool {
         let finish = |job| lock(&self.state).finished.push_back(job);
         self.run_next_job(wait, finish).is_some()
+    }
+
+    fn resume_jobs(&self) -> bool {
+        self.resume();
+        !lock(&self.state).jobs.is_empty()
     }
 }
 
@@ -346,6 +362,21 @@ fn wake_driver(state: MutexGuard<'_, QueueState>) {
     let driver_waker = state.driver_waker.clone();
     drop(state);
     driver_waker.into_iter().for_each(Waker::wake);
+}
+
+/// Returns exactly one result for each command.
+fn execute_all(
+    engine: &mut impl Engine,
+    commands: &[Command<'_>],
+    are_renewed: &[bool],
+    timeout: Duration,
+) -> Vec<Result<Progress, StoreError>> {
+    let replies = catch_panic(|| Ok(engine.execute_or_postpone(commands, are_renewed, timeout)));
+    let mut replies = replies.unwrap_or_else(|error| vec![Err(error); commands.len()]);
+    replies.resize_with(commands.len(), || {
+        Err(engine_bug_error("it has not answered"))
+    });
+    replies
 }
 
 /// Executes one query, or several reads with one call.
@@ -490,6 +521,7 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
 
     use tenure_core::queries::{Queries, Query};
+    use tenure_core::store::Reply;
 
     use super::*;
 

@@ -27,6 +27,8 @@ const MAX_ROUNDS_BEFORE_YIELD: usize = 32;
 
 /// The shortest and the longest pause while the client polls for replies at shutdown. The pause doubles after each check.
 const REPLY_POLL_DELAY_RANGE: [Duration; 2] = [Duration::from_micros(50), Duration::from_millis(5)];
+/// The pause before a release that the store has postponed is repeated at the end of a program.
+const POSTPONED_RELEASE_PAUSE: Duration = Duration::from_millis(100);
 
 /// The background task of a client. The driver reads replies, renews locks, handles timeouts and reconnects. Spawn this future on a
 /// runtime.
@@ -249,9 +251,16 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
             return;
         };
         let overall_deadline = Instant::now() + self.shutdown_wait;
+        // No timer of the driver may be left to repeat a postponed release.
         let has_releases = || !self.lock().machine.leases().is_empty();
-        while has_releases() && Instant::now() < overall_deadline && job_runner.run_one_job(true) {
-            self.receive();
+        while has_releases() && Instant::now() < overall_deadline {
+            if job_runner.run_one_job(true) {
+                self.receive();
+            } else if job_runner.resume_jobs() {
+                std::thread::sleep(POSTPONED_RELEASE_PAUSE);
+            } else {
+                return;
+            }
         }
     }
 

@@ -92,6 +92,10 @@ pub(crate) trait JobRunner: Send + Sync {
     /// Makes the next queued call to the store, using the current thread. Returns whether a call was made. If another thread is using the
     /// store, `wait` decides whether this method blocks or returns `false` at once.
     fn run_one_job(&self, wait: bool) -> bool;
+    /// Queues the commands that the store has postponed. Returns whether any job is queued now.
+    fn resume_jobs(&self) -> bool {
+        false
+    }
 }
 
 /// The result of reading from the store.

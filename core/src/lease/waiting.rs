@@ -140,6 +140,21 @@ impl Lease {
         Some(wait.end().unwrap_or(Tick::MAX))
     }
 
+    /// If the time limit is up at `now`, moves it to `until`. A request that backs off has had its
+    /// answer, so it keeps its limit.
+    #[cfg(feature = "alloc")]
+    pub(crate) fn extend_wait(&mut self, now: Tick, until: Tick) {
+        if let LeasePhase::Waiting(wait) = &mut self.phase {
+            if let TimeLimit::SingleAttempt(end) | TimeLimit::Wait { end, .. } =
+                &mut wait.time_limit
+            {
+                if *end <= now && self.state != super::State::Backoff {
+                    *end = until;
+                }
+            }
+        }
+    }
+
     /// Tells this request what another request in the same process has learned about the lock. This matters when the wait runs out. If
     /// this request knows by then that the lock is taken, it reports a timeout. Otherwise, it reports an error.
     ///

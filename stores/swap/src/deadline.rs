@@ -8,7 +8,7 @@ use crate::time::{Moment, micros};
 
 pub(crate) struct Deadline {
     pub(crate) started_at: Moment,
-    timeout: Duration,
+    pub(crate) timeout: Duration,
     /// The time from the start to the last reply.
     last_reply_us: AtomicU64,
 }
@@ -29,10 +29,9 @@ impl Deadline {
             .fetch_max(micros(elapsed), Ordering::Relaxed);
     }
 
-    /// Returns whether there is time for another round of requests. A gap can take most of the
-    /// timeout, so only half of the time that the batch has `waited` in gaps counts.
-    pub(crate) fn allows_round(&self, now: Moment, waited: Duration) -> bool {
-        now.saturating_since(self.started_at) <= self.timeout + waited / 2
+    /// Returns whether there is time for another round of requests.
+    pub(crate) fn allows_round(&self, now: Moment) -> bool {
+        now.saturating_since(self.started_at) <= self.timeout
     }
 
     /// Waits until the connection counts as dead.

@@ -35,8 +35,15 @@ const MAX_EXTRA_LEASES: usize = 11;
 /// Something to do with the record of a lock. The methods of [`Engine`](tenure_client::engine::Engine) say what each means.
 #[derive(Clone, Copy, Debug)]
 pub enum Operation<'a> {
-    /// Returns [`Output::Reply`].
+    /// Returns [`Output::Reply`], even while a late holder needs the record for its renewal.
     Execute(&'a Command<'a>),
+    /// Returns [`Output::Reply`] or [`Output::Postponed`].
+    ExecuteOrPostpone {
+        /// The command.
+        command: &'a Command<'a>,
+        /// Whether the client renews the lease. If not, others leave no gaps for it.
+        is_renewed: bool,
+    },
     /// Returns [`Output::Info`].
     Inspect,
     /// Returns the removed token as [`Output::Bytes`].
@@ -52,11 +59,24 @@ pub enum Operation<'a> {
     ChangeResult(&'a ResultChange),
 }
 
+impl<'a> Operation<'a> {
+    pub(crate) fn command(&self) -> Option<&'a Command<'a>> {
+        match *self {
+            Operation::Execute(command) | Operation::ExecuteOrPostpone { command, .. } => {
+                Some(command)
+            }
+            _ => None,
+        }
+    }
+}
+
 /// The result of an [`Operation`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
     /// The reply to a command.
     Reply(Reply),
+    /// Nothing was written. Repeat the command after this pause.
+    Postponed(Duration),
     /// The holders and the waiters.
     Info(KeyInfo, QueueInfo),
     /// A token or a stored result.
@@ -103,7 +123,11 @@ impl<'a, V: Clone> Draft<'a, V> {
     pub(crate) fn apply(&mut self, operation: Operation<'_>) -> Result<Output, StoreError> {
         let (before, time) = (self.record(), self.wall_time.as_micros());
         Ok(match operation {
-            Operation::Execute(command) => Output::Reply(self.execute(&before, command)),
+            Operation::Execute(command) => Output::Reply(self.execute(&before, command, true)),
+            Operation::ExecuteOrPostpone {
+                command,
+                is_renewed,
+            } => Output::Reply(self.execute(&before, command, is_renewed)),
             Operation::Inspect => {
                 let mut info = before.inspect(time);
                 if self.known.is_overdue(self.now) {
@@ -146,7 +170,7 @@ impl<'a, V: Clone> Draft<'a, V> {
         (self.known.is_running(result, self.now)).then_some(&result.value)
     }
 
-    fn execute(&mut self, before: &Record, command: &Command<'_>) -> Reply {
+    fn execute(&mut self, before: &Record, command: &Command<'_>, is_renewed: bool) -> Reply {
         let mut command = *command;
         let waiter_token = waiter_of(&mut command).map(|(tokens, waiter)| {
             let token = tokens.waiter_token().as_bytes().to_vec();
@@ -191,7 +215,8 @@ impl<'a, V: Clone> Draft<'a, V> {
             self.store(before, record, &restarted);
             let mut holders = self.known.stored.holders.iter_mut();
             if let Some(own) = holders.find(|it| Some(&it.value) == granted_token.as_ref()) {
-                own.started_at_us = Some((self.real_wall_time - self.delay).as_micros());
+                own.started_at_us =
+                    is_renewed.then(|| (self.real_wall_time - self.delay).as_micros());
             }
         }
         let known = &mut self.known;
@@ -203,9 +228,8 @@ impl<'a, V: Clone> Draft<'a, V> {
         }
         known.forget_removed_entries();
         if let Action::Acquire { queue, .. } = command.action {
-            known.is_fair = queue.is_some();
-            known.set_attempt_time(self.now);
-            known.awaited = matches!(reply, Reply::Refused(_)).then(|| known.holder_tokens());
+            let is_refused = matches!(reply, Reply::Refused(_));
+            known.handle_attempt(self.now, queue.is_some(), is_refused);
         }
         reply
     }

@@ -13,7 +13,7 @@ use tenure_client::engine::{
     Bytes, ChangeNotifier, Command, Engine, KeyInfo, PollingSettings, QueueInfo, Reply,
     ResultChange, StoreError,
 };
-use tenure_client::internal::NO_RUNTIME_THREAD;
+use tenure_client::internal::{NO_RUNTIME_THREAD, Progress};
 use tenure_client::{Capabilities, StoreFault, system};
 use tenure_core::time::Tick;
 use tokio::runtime::{Builder, Handle};
@@ -231,6 +231,29 @@ impl<S: Server> Engine for SwapEngine<S> {
         let operations = commands.iter().map(|it| (it.key, Operation::Execute(it)));
         let replies = self.run(operations, timeout, |output| match output {
             Output::Reply(reply) => Some(reply),
+            _ => None,
+        });
+        replies.collect()
+    }
+
+    fn execute_or_postpone(
+        &mut self,
+        commands: &[Command<'_>],
+        are_renewed: &[bool],
+        timeout: Duration,
+    ) -> Vec<Result<Progress, StoreError>> {
+        let operations = iter::zip(commands, are_renewed).map(|(command, &is_renewed)| {
+            (
+                command.key,
+                Operation::ExecuteOrPostpone {
+                    command,
+                    is_renewed,
+                },
+            )
+        });
+        let replies = self.run(operations, timeout, |output| match output {
+            Output::Reply(reply) => Some(Progress::Done(reply)),
+            Output::Postponed(pause) => Some(Progress::Postponed(pause)),
             _ => None,
         });
         replies.collect()

@@ -1,13 +1,16 @@
 //! When a client leaves a record alone, so that a holder can renew.
 //!
 //! A renewal needs a round trip or two in which nobody else writes. So while a holder is late, all
-//! others stop writing at the same times. These gaps are few, because the holder may be dead or may
-//! never renew. They follow from the wall time, since a new process has no other common clock. A
-//! wrong clock only misplaces a gap.
+//! others stop writing at the same times. These gaps are few, because the holder may be dead. They
+//! follow from the wall time, since a new process has no other common clock. A wrong clock only
+//! misplaces a gap.
 //!
 //! With a lease of 30 s, the gaps begin 9 and 15 s after the last renewal, and last 4.5 s or until
 //! the holder has renewed. A holder whose delay has just jumped cannot ask for more time, so all
 //! holders get that much.
+//!
+//! Nothing sleeps in a gap. A refusal is returned without its write, and the client repeats any
+//! other command later.
 
 use std::time::Duration;
 
@@ -24,11 +27,29 @@ const STEPS_PER_GAP: u32 = 3;
 /// A renewal is late by this many steps when the gaps begin.
 const GAPS: [u32; 2] = [2, 6];
 
-/// How often a client looks whether the holder has renewed.
-pub(crate) const LOOK_INTERVAL: Duration = Duration::from_millis(150);
+/// How often in a gap a client looks whether the holder has renewed.
+pub(crate) const LOOKS_PER_GAP: u32 = 30;
 
 /// If this client should leave the record alone now, returns the longest that the gap can be.
 pub(crate) fn current<V>(known: &Known<V>, now: WallTime) -> Option<Duration> {
+    steps_ahead(known, now, 0)
+}
+
+/// Returns whether a gap lasts, or begins within one step. No waiter joins the queue then, because
+/// after a short wait it could not leave until the gap is over.
+pub(crate) fn is_near<V>(known: &Known<V>, now: WallTime) -> bool {
+    (0..=1).any(|ahead| steps_ahead(known, now, ahead).is_some())
+}
+
+/// Records that a command is postponed, unless this client has waited for a whole gap. The gaps of
+/// several holders can follow each other, so the client then writes for one step.
+pub(crate) fn try_postpone<V>(known: &mut Known<V>, now: Moment, gap: Duration) -> bool {
+    let cycle = gap + gap / STEPS_PER_GAP;
+    known.postponed_since.take_if(|since| now >= *since + cycle);
+    now < *known.postponed_since.get_or_insert(now) + gap
+}
+
+fn steps_ahead<V>(known: &Known<V>, now: WallTime, ahead: u32) -> Option<Duration> {
     let own = (known.own_holders.iter()).filter_map(|token| find(&known.stored.holders, token));
     let own = own.filter_map(|it| lateness(it, now)).fold(0.0, f64::max);
     let has_gap = |steps: u32| {
@@ -40,7 +61,7 @@ pub(crate) fn current<V>(known: &Known<V>, now: WallTime) -> Option<Duration> {
     // A holder waits for one gap at most, and not for those that have waited together with it.
     late_holders(known, now)
         .filter(|(_, steps)| own < f64::from(STEPS_PER_GAP) && *steps > own + 1.0)
-        .filter(|(_, steps)| has_gap(*steps as u32))
+        .filter(|(_, steps)| has_gap((*steps as u32).saturating_add(ahead)))
         .map(|(holder, _)| step(holder) * STEPS_PER_GAP)
         .max()
 }
@@ -76,45 +97,41 @@ fn step(holder: &Entry) -> Duration {
     STEP.min(holder.duration() / 20)
 }
 
-/// Returns for how long in all a batch waits before it writes. The timeout is short if the client
-/// holds a short lease, whose renewal must not wait behind a whole gap.
-pub(crate) fn wait_limit(timeout: Duration) -> Duration {
-    match STEP * STEPS_PER_GAP {
-        gap if gap < timeout => gap,
-        _ => timeout / 3,
-    }
-}
-
 /// Returns whether more waiting could cost this client its lease or its place in this record.
+/// A waiter gets its next chance only a third of its lease later.
 pub(crate) fn is_urgent<V>(known: &Known<V>, now: Moment) -> bool {
     let ends_within =
         |entry, span| known.is_running(entry, now) && !known.is_running(entry, now + span);
     let mut holders = (known.own_holders.iter()).filter_map(|it| find(&known.stored.holders, it));
     let mut waiters = (known.own_waiters.iter()).filter_map(|it| find(&known.stored.queue, it));
     holders.any(|it| ends_within(it, (it.duration() / 2).min(10 * STEP)))
-        || waiters.any(|it| ends_within(it, it.turn_length() / 3))
+        || waiters.any(|it| ends_within(it, it.turn_length() / 2))
 }
 
-/// Returns whether a turn of this client could end soon, if it has not looked for this long.
-pub(crate) fn may_miss_turn<V>(known: &Known<V>, now: Moment, time: Duration) -> bool {
-    let mut waiters = (known.own_waiters.iter()).filter_map(|it| find(&known.stored.queue, it));
-    waiters.any(|it| known.is_running(it, now) && time > it.turn_length() / 2)
-}
-
-/// Returns whether the operation claims a turn or releases a lease that may not outlast the gap.
+/// Returns whether the operation claims a turn, or concerns a lease that may not outlast the gap.
 /// It writes at once, because a later write would cut the gap in two.
-pub(crate) fn cannot_wait<V>(known: &Known<V>, operation: &Operation<'_>, gap: Duration) -> bool {
-    let Operation::Execute(command) = operation else {
-        return false;
+pub(crate) fn cannot_wait<V>(
+    known: &Known<V>,
+    operation: Operation<'_>,
+    gap: Duration,
+    timeout: Duration,
+) -> bool {
+    let Operation::ExecuteOrPostpone { command, .. } = operation else {
+        return true;
     };
     let turn = command.tokens.waiter_token();
     find(&known.stored.holders, turn.as_bytes()).is_some()
-        || matches!(command.action, Action::Release { .. }) && command.ttl / 3 < gap
+        || match command.action {
+            Action::Release { .. } => command.ttl / 3 < gap,
+            // The timeout of a renewal follows from the time that its lock has left.
+            Action::Swap { .. } => timeout <= gap,
+            _ => false,
+        }
 }
 
 /// Returns how long an operation can pause without a risk to its own lease or place.
 pub(crate) fn patience(operation: &Operation<'_>) -> Duration {
-    let Operation::Execute(command) = operation else {
+    let Some(command) = operation.command() else {
         return STEP;
     };
     let waiter = match command.action {

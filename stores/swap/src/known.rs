@@ -45,6 +45,10 @@ pub(crate) struct Known<V> {
     awaited_until: Moment,
     /// Whether the last attempt was that of a fair request.
     pub(crate) is_fair: bool,
+    /// Whether a gap has kept the last attempt from joining the queue.
+    pub(crate) lacks_place: bool,
+    /// Since when a gap has postponed the commands of this client.
+    pub(crate) postponed_since: Option<Moment>,
     /// Whether something has happened to a token of this client that its request does not know yet.
     pub(crate) has_news: bool,
 }
@@ -205,7 +209,10 @@ impl<V> Known<V> {
     }
 
     /// Records an attempt. The engine does not learn when a request stops waiting, except that its attempts stop.
-    pub(crate) fn set_attempt_time(&mut self, now: Moment) {
+    pub(crate) fn handle_attempt(&mut self, now: Moment, is_fair: bool, is_refused: bool) {
+        self.is_fair = is_fair;
+        self.awaited = is_refused.then(|| self.holder_tokens());
+        self.lacks_place = false;
         let holders = self.stored.holders.iter().chain(&self.foreign);
         let lease_end = holders
             .map(|holder| self.end(holder).at)

@@ -62,8 +62,6 @@ enum Plan<'a, V> {
     /// the operations follow in the next round.
     Write(Write<'a, V>, Box<Known<V>>, Option<Outputs>),
     Read,
-    /// Leave a [gap](gaps), and read again.
-    Wait,
     Finish(Outputs),
 }
 
@@ -74,9 +72,6 @@ struct Batch {
     is_writing: bool,
     /// The longest pause between two rounds.
     patience: Duration,
-    /// How long the batch can wait for the renewals of others, and how long it has waited.
-    wait_limit: Duration,
-    waited: Duration,
 }
 
 impl Batch {
@@ -134,8 +129,6 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
             is_writing: false,
             patience: (operations.iter().map(|(_, it)| gaps::patience(it)))
                 .fold(timeout / 3, Duration::min),
-            wait_limit: gaps::wait_limit(timeout),
-            waited: Duration::ZERO,
         };
         let (groups, clock) = (groups.collect(), self.clock.clone());
         let deadline = Deadline::new(self.now(), timeout);
@@ -174,14 +167,14 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         let (mut conflicts, mut has_paused) = (0, false);
         while !groups.is_empty() {
             let (mut to_read, mut to_write, mut writes) = (Vec::new(), Vec::new(), Vec::new());
-            let (began_at, mut is_gap) = (self.now(), false);
-            let has_time = deadline.allows_round(began_at, batch.waited);
+            let began_at = self.now();
+            let has_time = deadline.allows_round(began_at);
             // Others have probably written during the pause.
             if mem::take(&mut has_paused) && has_time {
                 to_read = mem::take(&mut groups);
             }
             for group in mem::take(&mut groups) {
-                match self.plan(&group, deadline, batch).await {
+                match self.plan(&group, deadline).await {
                     Ok(Plan::Finish(outputs)) => batch.finish(&group, outputs),
                     Ok(_) if !has_time => batch.fail(&group, contended()),
                     Ok(Plan::Write(write, known, outputs)) => {
@@ -189,10 +182,6 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
                         to_write.push((group, *known, outputs));
                     }
                     Ok(Plan::Read) => to_read.push(group),
-                    Ok(Plan::Wait) => {
-                        is_gap = true;
-                        to_read.push(group);
-                    }
                     Err(error) => batch.fail(&group, error),
                 }
             }
@@ -222,28 +211,12 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
                     Err(error) => batch.fail(&group, error),
                 }
             }
-            if is_gap {
-                let pause = gaps::LOOK_INTERVAL.min(batch.patience);
-                self.clock.sleep(pause).await;
-            }
             if !to_read.is_empty() {
                 let keys = Vec::from_iter(to_read.iter().map(|group| group.key));
                 for (group, loaded) in iter::zip(to_read, self.store.read(&keys).await) {
                     groups.extend(self.load(group, loaded, batch));
                 }
                 deadline.handle_reply(self.now());
-            }
-            if is_gap {
-                let now = self.now();
-                batch.waited += now.saturating_since(began_at);
-                let is_urgent = self.known.iter().any(|(key, known)| {
-                    gaps::is_urgent(known, now)
-                        || gaps::may_miss_turn(known, now, batch.waited)
-                            && groups.iter().all(|group| group.key != *key)
-                });
-                if is_urgent {
-                    batch.wait_limit = Duration::ZERO;
-                }
             }
             if let Err(error) = self.ask_timers(&groups).await {
                 return (groups.iter()).for_each(|group| batch.fail(group, error.clone()));
@@ -252,8 +225,7 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
             if may_pause && !groups.is_empty() {
                 let round_time = self.now().saturating_since(began_at);
                 let limit = round_time.max(FIRST_PAUSE) * (1 << conflicts.min(5));
-                let patience = batch.patience.saturating_sub(batch.waited);
-                let limit = limit.min(patience / 2).max(FIRST_PAUSE);
+                let limit = limit.min(batch.patience / 2).max(FIRST_PAUSE);
                 let pause = self.clock.random() % micros(limit);
                 self.clock.sleep(Duration::from_micros(pause)).await;
                 (conflicts, has_paused) = (conflicts + 1, true);
@@ -283,7 +255,6 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         &mut self,
         group: &Group<'a>,
         deadline: &Deadline,
-        batch: &Batch,
     ) -> Result<Plan<'a, S::Version>, StoreError> {
         let wall_time = WallTime::from_micros(self.store.wall_time());
         let (now, clock) = (self.now(), &self.clock);
@@ -309,15 +280,33 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
             *old = draft.known;
             return Ok(Plan::Finish(outputs));
         }
-        if batch.waited < batch.wait_limit
-            && let Some(gap) = gaps::current(old, wall_time)
-            && !(group.operations.iter()).any(|(_, it)| gaps::cannot_wait(old, it, gap))
-        {
-            return Ok(if group.is_current {
-                Plan::Wait
-            } else {
-                Plan::Read
-            });
+        let gap = gaps::current(old, wall_time);
+        let can_wait = |gap| {
+            let cannot_wait = |(_, it): &(_, _)| gaps::cannot_wait(old, *it, gap, deadline.timeout);
+            !gaps::is_urgent(old, now) && !group.operations.iter().any(cannot_wait)
+        };
+        // In a mixed group, a refusal may be due to another operation, which is not written.
+        let is_refused = outputs.iter().all(is_refusal);
+        let joins = is_refused && draft.known.own_waiters.len() > old.own_waiters.len();
+        let is_left_alone = match gap {
+            Some(gap) => can_wait(gap),
+            None => joins && gaps::is_near(old, wall_time),
+        };
+        if is_left_alone && !group.is_current {
+            return Ok(Plan::Read);
+        }
+        if is_left_alone && is_refused {
+            old.handle_attempt(now, draft.known.is_fair, draft.known.awaited.is_some());
+            old.lacks_place = joins;
+            return Ok(Plan::Finish(outputs));
+        }
+        match gap {
+            Some(gap) if is_left_alone && gaps::try_postpone(old, now, gap) => {
+                let postponed = Output::Postponed(FIRST_PAUSE.max(gap / gaps::LOOKS_PER_GAP));
+                return Ok(Plan::Finish(vec![Ok(postponed); outputs.len()]));
+            }
+            Some(_) => {}
+            None => draft.known.postponed_since = None,
         }
         let mut write = draft.finish(group.key, old, self.store.wall_time_allowance());
         // A write that creates a record can be late: meanwhile, a record with a higher fence may have come and gone. So an empty record
@@ -399,6 +388,13 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
                 self.store.watch(key, &known.version);
             }
         }
+        let wall_time = WallTime::from_micros(self.store.wall_time());
+        for (key, known) in &mut self.known {
+            if known.lacks_place && !gaps::is_near(known, wall_time) {
+                known.lacks_place = false;
+                self.changed.insert(key.clone());
+            }
+        }
         self.watched.retain(|key, used_at| {
             let is_kept = now.saturating_since(*used_at) < WATCH_LINGER;
             if !is_kept {
@@ -466,7 +462,7 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
 
 /// Makes a fair waiter try again after `pause` at the latest, as it does at the end of a lease.
 fn hasten_next_attempt(operation: &Operation<'_>, output: &mut Output, pause: Option<Duration>) {
-    if let (Operation::Execute(command), Output::Reply(Reply::Refused(state))) = (operation, output)
+    if let (Some(command), Output::Reply(Reply::Refused(state))) = (operation.command(), output)
         && let Action::Acquire { queue, .. } = command.action
         && queue.is_some_and(|queue| queue.waiter.is_some())
     {
@@ -481,7 +477,10 @@ fn contended() -> StoreError {
 }
 
 fn is_refusal(output: &Result<Output, StoreError>) -> bool {
-    matches!(output, Ok(Output::Reply(Reply::Refused(_))))
+    matches!(
+        output,
+        Ok(Output::Reply(Reply::Refused(_) | Reply::QueueFull(_)))
+    )
 }
 
 pub(crate) fn timed_out(timeout: Duration) -> StoreError {

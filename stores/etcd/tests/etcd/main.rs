@@ -2,6 +2,7 @@
 
 mod access;
 mod etcdctl;
+mod gaps;
 mod members;
 mod restore;
 mod storage;

@@ -1,5 +1,6 @@
 //! Tests of the engine in virtual time.
 
+mod gaps;
 mod histories;
 mod rivals;
 mod slow;
@@ -39,6 +40,7 @@ fn simulate<F: Future<Output = ()> + Send + 'static>(test: impl FnOnce(World, Se
 /// A process with one request.
 struct Process {
     records: Records<Connection, SimClock>,
+    world: World,
     key: &'static [u8],
     names: Names,
     secret: [u8; 16],
@@ -51,6 +53,7 @@ impl Process {
     fn new(server: &Server) -> Process {
         Process {
             records: server.connect(&server.world.client()),
+            world: server.world.clone(),
             key: KEY,
             names: Names::new("", "test").unwrap(),
             secret: std::array::from_fn(|_| server.world.below(256) as u8),
@@ -79,9 +82,16 @@ impl Process {
             unanswered_attempts: &[],
             action,
         };
-        match self.run(Operation::Execute(&command)).await? {
-            Output::Reply(reply) => Ok(reply),
-            other => panic!("{other:?}"),
+        let operation = Operation::ExecuteOrPostpone {
+            command: &command,
+            is_renewed: true,
+        };
+        loop {
+            match self.run(operation).await? {
+                Output::Reply(reply) => return Ok(reply),
+                Output::Postponed(pause) => self.world.sleep(pause).await,
+                other => panic!("{other:?}"),
+            }
         }
     }
 

@@ -147,41 +147,6 @@ fn dead_holder_costs_no_waiter_its_place() {
     });
 }
 
-#[test]
-fn gap_costs_no_place_in_the_queue_of_another_lock() {
-    simulate(|world, server| async move {
-        let [mut dead, mut client] = [(); 2].map(|()| process(&server, Sharing::Unlimited));
-        let mut holder = Process::new(&server);
-        (holder.key, holder.lease) = (b"other", secs(3_600));
-        assert!(dead.acquires_in_turn(secs(0)).await && holder.acquires().await);
-        world.sleep(secs(9) - HEARTBEAT).await;
-        (client.key, client.lease) = (holder.key, WAITER_LEASE);
-        assert!(!client.acquires_in_turn(secs(0)).await);
-        assert_eq!(holder.waiters().await, 1);
-        world.sleep(HEARTBEAT + ms(200)).await;
-        (client.key, client.lease) = (dead.key, LEASE);
-        assert!(client.acquires_in_turn(secs(0)).await);
-        assert_eq!(holder.waiters().await, 1);
-    });
-}
-
-#[test]
-fn gap_leaves_time_to_claim_a_turn_at_another_lock() {
-    simulate(|world, server| async move {
-        let [mut dead, mut client] = [(); 2].map(|()| process(&server, Sharing::Unlimited));
-        dead.key = b"other";
-        assert!(dead.acquires_in_turn(secs(0)).await);
-        // So far back, the place itself outlasts the gap.
-        queue_of(12, &server).await;
-        client.lease = WAITER_LEASE;
-        assert!(!client.acquires_in_turn(secs(0)).await);
-        world.sleep(ms(9_200) - world.now()).await;
-        (client.key, client.lease) = (dead.key, LEASE);
-        assert!(client.acquires_in_turn(secs(0)).await);
-        assert!(world.now() < ms(9_200) + WAITER_LEASE * 2 / 3);
-    });
-}
-
 /// Lets waiters join behind a holder. Each one that is served adds for how long it has watched.
 async fn queue_of(count: usize, server: &Server) -> (Process, Arc<Mutex<Vec<Duration>>>) {
     let (mut holder, served) = (Process::new(server), Arc::<Mutex<Vec<_>>>::default());

@@ -8,7 +8,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use tenure_client::engine::{Bytes, Command, Engine, KeyInfo, Reply, StoreError};
-use tenure_client::internal::open_in_virtual_time;
+use tenure_client::internal::{Progress, open_in_virtual_time};
 use tenure_client::{Attempt, Capabilities, Config, LockOptions, Locks, StoreFault};
 use tenure_core::config::Sharing;
 use tenure_sim::{Sim, World};
@@ -19,11 +19,11 @@ use crate::store::{Connection, Server, SimClock};
 use crate::{LEASE, Process, ms, secs, simulate};
 
 /// An engine blocks. So the store has a world of its own, which runs ahead during each call.
-struct Store {
-    sim: Sim,
-    server: Server,
+pub(crate) struct Store {
+    pub(crate) sim: Sim,
+    pub(crate) server: Server,
     clock: SimClock,
-    records: Records<Connection, SimClock>,
+    pub(crate) records: Records<Connection, SimClock>,
     /// How many of the next connections are silent.
     silent_connections: u32,
     connections: u32,
@@ -33,7 +33,11 @@ struct Store {
 struct SimEngine(Arc<Mutex<Store>>, World);
 
 /// Runs a call that begins at `now`. Returns its result and its duration.
-fn finish<T>(sim: &mut Sim, now: Duration, call: impl Future<Output = T>) -> (T, Duration) {
+pub(crate) fn finish<T>(
+    sim: &mut Sim,
+    now: Duration,
+    call: impl Future<Output = T>,
+) -> (T, Duration) {
     sim.run_for(now.saturating_sub(sim.world().now()));
     let mut call = pin!(call);
     loop {
@@ -72,29 +76,52 @@ impl Engine for SimEngine {
         Ok(())
     }
 
-    fn execute(
+    fn execute(&mut self, _: &[Command<'_>], _: Duration) -> Vec<Result<Reply, StoreError>> {
+        unreachable!("the client lets the store postpone commands")
+    }
+
+    fn execute_or_postpone(
         &mut self,
         commands: &[Command<'_>],
+        are_renewed: &[bool],
         timeout: Duration,
-    ) -> Vec<Result<Reply, StoreError>> {
+    ) -> Vec<Result<Progress, StoreError>> {
         let store = &mut *self.0.lock().unwrap();
-        let operations = Vec::from_iter(commands.iter().map(|it| (it.key, Operation::Execute(it))));
+        let operations = commands
+            .iter()
+            .zip(are_renewed)
+            .map(|(command, &is_renewed)| {
+                (
+                    command.key,
+                    Operation::ExecuteOrPostpone {
+                        command,
+                        is_renewed,
+                    },
+                )
+            });
+        let operations = Vec::from_iter(operations);
         let call = store.records.run(&operations, timeout);
         let outputs;
         (outputs, store.duration_of_call) = finish(&mut store.sim, self.1.now(), call);
         let reply = |output| match output {
-            Output::Reply(reply) => reply,
+            Output::Reply(reply) => Progress::Done(reply),
+            Output::Postponed(pause) => Progress::Postponed(pause),
             other => panic!("{other:?}"),
         };
         outputs.into_iter().map(|it| it.map(reply)).collect()
     }
 
-    fn inspect(&mut self, _: &[Bytes], _: Duration) -> Result<Vec<KeyInfo>, StoreError> {
-        unreachable!("these tests make no queries")
+    fn max_batch_size(&self) -> usize {
+        16
+    }
+
+    /// Only `health` inspects, and its lock is free.
+    fn inspect(&mut self, keys: &[Bytes], _: Duration) -> Result<Vec<KeyInfo>, StoreError> {
+        Ok(vec![KeyInfo::default(); keys.len()])
     }
 
     fn list(&mut self, _: &[u8], _: Duration) -> Result<Vec<Bytes>, StoreError> {
-        unreachable!("these tests make no queries")
+        unreachable!("these tests make no such query")
     }
 
     fn force_release(
@@ -104,7 +131,7 @@ impl Engine for SimEngine {
         _: Option<&[u8]>,
         _: Duration,
     ) -> Result<Option<Bytes>, StoreError> {
-        unreachable!("these tests make no queries")
+        unreachable!("these tests make no such query")
     }
 
     fn capabilities(&self) -> Capabilities {
@@ -116,7 +143,7 @@ impl Engine for SimEngine {
     }
 }
 
-fn with_client<F: Future<Output = ()> + Send + 'static>(
+pub(crate) fn with_client<F: Future<Output = ()> + Send + 'static>(
     test: impl FnOnce(World, Locks, Arc<Mutex<Store>>) -> F,
 ) {
     with_seeded_client(1, test);
@@ -180,7 +207,7 @@ fn slow_store_costs_neither_the_lock_nor_the_connection() {
 }
 
 /// Returns a new process that has a share of the client's lock `job`.
-async fn reader(server: Server, lease: Duration) -> Process {
+pub(crate) async fn reader(server: Server, lease: Duration) -> Process {
     let mut reader = process(&server, Sharing::Unlimited);
     (reader.key, reader.lease) = (b"lock:job", lease);
     assert!(reader.acquires_in_turn(secs(0)).await);

@@ -1,0 +1,51 @@
+//! The gaps that clients leave for the renewal of a late holder.
+
+use std::thread;
+use std::time::{Duration, Instant};
+
+use tenure_support::assert_in_time;
+use tenure_support::servers::etcd::Server;
+use tenure_swap::SystemClock;
+
+use crate::timers::connect_with_clock;
+use crate::{LONG, connect, crash};
+
+const WAIT: Duration = Duration::from_secs(1);
+
+#[test]
+fn dead_holder_of_a_permit_fails_no_request() {
+    let server = Server::start(&[]);
+    let dead = connect(&server.url()).lock("job").limit(50).wait(LONG);
+    let clock = SystemClock::default();
+    clock.skip(Duration::from_secs(9));
+    let locks = connect_with_clock(&server.url(), &clock);
+    locks.ready().unwrap();
+    crash(dead.acquire().unwrap());
+    let began = Instant::now();
+    thread::scope(|scope| {
+        let permit = scope.spawn(|| locks.lock("job").limit(50).wait(WAIT).acquire());
+        while !permit.is_finished() {
+            let other = locks.lock("other").wait(WAIT).acquire().map(drop);
+            let result = other.and_then(|()| locks.health());
+            assert_in_time!(result.is_ok(), "{result:?}");
+            thread::sleep(WAIT / 10);
+        }
+        let result = permit.join().unwrap();
+        assert_in_time!(result.is_ok(), "{result:?}");
+    });
+    assert_in_time!(began.elapsed() > 2 * WAIT, "the request has missed the gap");
+}
+
+#[test]
+fn last_drop_of_a_client_waits_for_a_postponed_release() {
+    let (server, clock) = (Server::start(&[]), SystemClock::default());
+    let locks = connect_with_clock(&server.url(), &clock);
+    let lock = locks.lock("job").shared().wait(LONG).acquire().unwrap();
+    let other = connect(&server.url());
+    let dead = other.lock("job").shared().lease(Duration::from_secs(10));
+    crash(dead.wait(LONG).acquire().unwrap());
+    clock.skip(Duration::from_secs(3));
+    drop((lock, locks));
+    let info = other.inspect("job").unwrap();
+    assert_in_time!(info.is_none_or(|info| info.others.is_empty()));
+}
