@@ -313,9 +313,11 @@ impl<E: Engine> EngineClient<E> {
         }
         match job.result {
             JobResult::Opened(Ok(risk)) => {
+                if !self.policy.is_open() {
+                    let up = ConnectionEvent::Up(ServerInfo::default());
+                    self.report(MachineEvent::Connection(up));
+                }
                 self.policy.handle_opened();
-                let up = ConnectionEvent::Up(ServerInfo::default());
-                self.report(MachineEvent::Connection(up));
                 let known = std::mem::replace(&mut self.reported_risk, risk.clone());
                 if let Some(risk) = risk.filter(|risk| known.as_ref() != Some(risk)) {
                     self.report(MachineEvent::Connection(ConnectionEvent::Risk(risk)));
@@ -491,7 +493,8 @@ impl<E: Engine> EngineClient<E> {
 
     /// Handles an error after which the connection is unusable, unless it is already closed.
     fn handle_broken_connection(&mut self, now: Tick, error: StoreError) {
-        if self.policy.is_open() {
+        let fails_alone = error.fault == StoreFault::Denied && self.policy.handle_denial(now);
+        if self.policy.is_open() && !fails_alone {
             self.reopen(now, ConnectionFault::Store(error.fault), error);
         }
     }

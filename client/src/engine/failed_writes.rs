@@ -90,7 +90,8 @@ impl FailedWrites {
         let keys = Vec::from_iter(ids.iter().filter_map(|id| written_key(*id, queries)));
         self.running.retain(|id| !ids.contains(id));
         let may_concern_one_key = match fault {
-            StoreFault::Busy | StoreFault::Full => !keys.is_empty(),
+            // A user may have the right to store a result, but not to remove one.
+            StoreFault::Busy | StoreFault::Full | StoreFault::ResultsDenied => !keys.is_empty(),
             // A damaged record also fails a batch of reads. A removal is never in a batch.
             StoreFault::Unsupported => true,
             _ => false,
@@ -131,7 +132,8 @@ mod tests {
     fn only_the_cause_of_a_failure_gets_the_error() {
         let write = ResultChange::by_holder("token".into(), None);
         for (change, fault) in [
-            (Some(write), StoreFault::Busy),
+            (Some(write.clone()), StoreFault::Busy),
+            (Some(write), StoreFault::ResultsDenied),
             (None, StoreFault::Unsupported),
         ] {
             let mut queries = Queries::new(Names::new("lock:", "me").unwrap(), Duration::MAX);

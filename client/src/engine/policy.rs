@@ -18,6 +18,9 @@ const FIRST_REOPEN_DELAY: Duration = Duration::from_millis(20);
 /// How long a request waits for a busy file at least.
 const MIN_WAIT_FOR_FILE: Duration = Duration::from_millis(100);
 
+/// The shortest time between two connections that denied requests cause.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
+
 /// What a client gains and loses if it gives up a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StoreKind {
@@ -44,6 +47,9 @@ pub(super) struct Policy {
     reply_timeout: Duration,
     max_reconnect_delay: Duration,
     connection: Connection,
+    /// When to replace the open connection, and the earliest time for that.
+    refresh_at: Option<Tick>,
+    may_refresh_at: Tick,
     /// How many times in a row the store could not be opened or used.
     failures: u32,
     /// The longest call that each renewed lock allows, and until when such a lock may be held.
@@ -59,6 +65,8 @@ impl Policy {
             reply_timeout: settings.reply_timeout,
             max_reconnect_delay: settings.max_reconnect_delay,
             connection: Connection::Closed(Tick::ZERO),
+            refresh_at: None,
+            may_refresh_at: Tick::ZERO,
             failures: 0,
             renewed: BTreeMap::new(),
         }
@@ -77,6 +85,7 @@ impl Policy {
     pub(super) fn opens_at(&self, leases: &LeaseTable) -> Option<Tick> {
         match self.connection {
             Connection::Closed(at) if !leases.is_finished() => Some(at),
+            Connection::Open if !leases.is_finished() => self.refresh_at,
             _ => None,
         }
     }
@@ -85,7 +94,11 @@ impl Policy {
     /// before a lock is lost.
     pub(super) fn poll_open(&mut self, now: Tick, leases: &LeaseTable) -> Option<Duration> {
         self.opens_at(leases).filter(|at| *at <= now)?;
-        self.connection = Connection::Opening;
+        self.refresh_at = None;
+        match self.connection {
+            Connection::Open => self.may_refresh_at = now + REFRESH_INTERVAL,
+            _ => self.connection = Connection::Opening,
+        }
         let timeout = self.connect_timeout.min(leases.max_connect_time(now));
         Some(timeout.min(self.wait_for_file(now, leases.earliest_caller_deadline())))
     }
@@ -96,6 +109,16 @@ impl Policy {
 
     pub(super) fn handle_reply(&mut self) {
         self.failures = 0;
+    }
+
+    /// Returns whether the store stays open for other requests after it has denied one. The client
+    /// still connects again, because only a new session shows some changes of the user's rights.
+    pub(super) fn handle_denial(&mut self, now: Tick) -> bool {
+        let stays_open = self.kind == StoreKind::Server;
+        if stays_open {
+            self.refresh_at.get_or_insert(now.max(self.may_refresh_at));
+        }
+        stays_open
     }
 
     /// Records a grant or a renewal. Call this before the table learns of it.

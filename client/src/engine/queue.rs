@@ -3,7 +3,7 @@
 //!
 //! The calls to the store run one at a time. [`PendingJobs`] decides their order.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, TryLockError};
 use std::task::{Context, Waker};
@@ -15,7 +15,7 @@ use tenure_core::error::StoreFault;
 use tenure_core::leases::Op;
 use tenure_core::names::Names;
 use tenure_core::queries::{Answer, QueryId, QueryReply, QueryStep, StoreFacts};
-use tenure_core::store::Command;
+use tenure_core::store::{Action, AfterRelease, Command};
 use tenure_core::time::Tick;
 
 use super::engine_trait::{Bytes, ChangeNotifier, Engine, KeyInfo, PollingSettings, StoreError};
@@ -292,13 +292,46 @@ impl<E: Engine> JobQueue<E> {
             _ => None,
         });
         let (ops, (commands, are_renewed)): (Vec<Op>, (Vec<_>, Vec<_>)) = commands.unzip();
-        let replies = execute_all(engine, &commands, &are_renewed, timeout);
+        let mut replies = execute_all(engine, &commands, &are_renewed, timeout);
+        self.repeat_denied(engine, (&commands, &are_renewed), &mut replies, timeout);
         for (job, reply) in iter::zip(jobs, &replies) {
             if let Ok(Progress::Postponed(_)) = reply {
                 lock(&self.state).jobs.postpone(job, timeout);
             }
         }
         JobResult::Executed(iter::zip(ops, replies).collect())
+    }
+
+    /// A database denies a whole message if one statement lacks a right. So this repeats each kind
+    /// of command by itself. The commands for one key keep their order.
+    fn repeat_denied(
+        &self,
+        engine: &mut E,
+        (commands, are_renewed): (&[Command<'_>], &[bool]),
+        replies: &mut [Result<Progress, StoreError>],
+        timeout: Duration,
+    ) {
+        let is_denied = |at: &usize| matches!(&replies[*at], Err(error) if error.fault == StoreFault::Denied && !error.maybe_executed);
+        let mut denied = Vec::from_iter((0..commands.len()).filter(is_denied));
+        let kind = |at: usize| needed_rights(&commands[at]);
+        if denied.iter().all(|at| kind(*at) == kind(denied[0])) {
+            return;
+        }
+        // Renewals wait for these calls.
+        let until = self.now() + timeout / 2;
+        while let Some(&first) = denied.first().filter(|_| self.now() < until) {
+            let mut later_keys = BTreeSet::new();
+            let part: Vec<usize>;
+            (part, denied) = denied.iter().partition(|&&at| {
+                later_keys.extend((kind(at) != kind(first)).then_some(commands[at].key));
+                !later_keys.contains(commands[at].key)
+            });
+            let again = part.iter().map(|&at| (commands[at], are_renewed[at]));
+            let (again, are_renewed): (Vec<_>, Vec<_>) = again.unzip();
+            for (at, reply) in iter::zip(part, execute_all(engine, &again, &are_renewed, timeout)) {
+                replies[at] = reply;
+            }
+        }
     }
 }
 
@@ -362,6 +395,22 @@ fn wake_driver(state: MutexGuard<'_, QueueState>) {
     let driver_waker = state.driver_waker.clone();
     drop(state);
     driver_waker.into_iter().for_each(Waker::wake);
+}
+
+/// Returns a value that is the same for commands that use the same tables in the same way.
+fn needed_rights<'a>(command: &Command<'a>) -> impl PartialEq + use<'a> {
+    let uses_queue = match command.action {
+        Action::Acquire { queue, .. } => queue.is_some(),
+        Action::Release { after_release, .. } => {
+            matches!(after_release, AfterRelease::HandOver { .. })
+        }
+        _ => false,
+    };
+    (
+        mem::discriminant(&command.action),
+        command.sharing.is_shared(),
+        uses_queue,
+    )
 }
 
 /// Returns exactly one result for each command.

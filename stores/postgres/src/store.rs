@@ -183,6 +183,7 @@ impl Postgres {
                 StoreFault::Busy
                     | StoreFault::Full
                     | StoreFault::Unsupported
+                    | StoreFault::Denied
                     | StoreFault::ResultsDenied
             )
         {

@@ -1,4 +1,4 @@
-//! What the tests of etcd and Kubernetes do with their clients.
+//! What the tests of several stores do with their clients.
 
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
@@ -53,4 +53,29 @@ impl Waiter {
         wait_until("the waiter has the lock", || !self.is_waiting());
         self.0.join().unwrap().unwrap()
     }
+}
+
+/// Checks that the denied requests of `locks` fail none of its others. Its user may only use
+/// plain locks, and that of `admin` may do everything.
+pub fn assert_denied_requests_fail_alone(locks: &BlockingLocks, admin: &BlockingLocks) {
+    let taken = hold(admin, "taken");
+    let waiter = Waiter::start(locks.lock("taken"));
+    let use_plain_lock = |name| {
+        let lock = hold(locks, name);
+        lock.renew_now().unwrap();
+        assert!(locks.inspect(name).unwrap().is_some());
+        lock.release().unwrap();
+    };
+    let be_denied = |name| {
+        let result = locks.lock(name).shared().try_acquire();
+        assert!(matches!(result, Err(Error::Denied(_))), "{result:?}");
+    };
+    thread::scope(|scope| {
+        for (plain, shared) in [("a", "b"), ("c", "d")] {
+            scope.spawn(move || (0..20).for_each(|_| use_plain_lock(plain)));
+            scope.spawn(move || (0..40).for_each(|_| be_denied(shared)));
+        }
+    });
+    taken.release().unwrap();
+    assert!(waiter.lock().is_held());
 }

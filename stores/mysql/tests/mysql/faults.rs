@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 
 use tenure_blocking::{Attempt, BlockingLocks, Config, Error, open_with};
 use tenure_support::assert_in_time;
+use tenure_support::clients::assert_denied_requests_fail_alone;
 use tenure_support::servers::mysql::{Server, on_both, on_shared};
+use tenure_support::wait_until;
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -152,6 +154,24 @@ fn user_needs_only_row_privileges_on_existing_tables() {
         let error = locks.acquire("a").unwrap_err();
         assert!(matches!(error, Error::Denied(_)), "{error:?}");
         assert_contains(&error, "grant this user");
+    });
+}
+
+#[test]
+fn denied_request_fails_no_other_and_a_later_grant_counts() {
+    on_both(|server| {
+        let admin = server.connect();
+        admin.ready().unwrap();
+        server.sql(
+            "create user app; grant select on tenure.* to app; grant all on tenure.tenure_locks to app",
+        );
+        let locks = server.connect_by(&server.url_of("app", "tenure"));
+        assert_denied_requests_fail_alone(&locks, &admin);
+        // Only a new session gets the rights for a whole database.
+        server.sql("grant all on tenure.* to app");
+        wait_until("the grant counts", || {
+            locks.lock("b").shared().try_acquire().is_ok()
+        });
     });
 }
 

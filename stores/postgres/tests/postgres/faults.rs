@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use tenure_blocking::{BlockingLocks, Cause, Config, Error, open_with};
 use tenure_client::engine::Engine as _;
 use tenure_support::assert_in_time;
+use tenure_support::clients::assert_denied_requests_fail_alone;
 use tenure_support::servers::postgres::{Database, Server, connect};
 use tenure_support::wait::LONG;
 use tenure_support::wait_until;
@@ -442,4 +443,14 @@ fn new_client_creates_no_tables_while_pg_restore_runs() {
     assert_error(&database.connect_with("").unwrap_err(), true, "restore");
     restore.run("reset application_name");
     database.connect();
+}
+
+#[test]
+fn denied_request_fails_no_other() {
+    let database = Server::shared().database();
+    let admin = database.connect();
+    let grant = "create role plain_only login; grant all on tenure_locks to plain_only; grant select on tenure_holders to plain_only";
+    database.session().run(grant);
+    let locks = connect(&database.url_of("plain_only"), "reply_timeout=30s").unwrap();
+    assert_denied_requests_fail_alone(&locks, &admin);
 }
