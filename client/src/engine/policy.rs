@@ -13,13 +13,12 @@ use tenure_core::leases::{LeaseTable, Op};
 use tenure_core::redis::RedisConfig;
 use tenure_core::time::{Deadline, DeadlineReason, Tick};
 
+use crate::patience::PAUSE;
+
 /// The first pause before the store is opened again. It doubles after each failure.
 const FIRST_REOPEN_DELAY: Duration = Duration::from_millis(20);
 /// How long a request waits for a busy file at least.
 const MIN_WAIT_FOR_FILE: Duration = Duration::from_millis(100);
-
-/// The shortest time between two connections that denied requests cause.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// What a client gains and loses if it gives up a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -96,7 +95,7 @@ impl Policy {
         self.opens_at(leases).filter(|at| *at <= now)?;
         self.refresh_at = None;
         match self.connection {
-            Connection::Open => self.may_refresh_at = now + REFRESH_INTERVAL,
+            Connection::Open => self.may_refresh_at = now + PAUSE,
             _ => self.connection = Connection::Opening,
         }
         let timeout = self.connect_timeout.min(leases.max_connect_time(now));

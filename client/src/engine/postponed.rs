@@ -6,6 +6,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use tenure_core::internal::extend_waits;
 use tenure_core::leases::LeaseTable;
 use tenure_core::store::{Bytes, Reply};
 use tenure_core::time::Tick;
@@ -46,7 +47,9 @@ impl Postponements {
     pub(super) fn extend_waits(&mut self, now: Tick, leases: &mut LeaseTable) {
         self.keys.retain(|_, until| *until > now);
         if !self.keys.is_empty() && leases.timer().at(now).is_some_and(|due| due <= now) {
-            leases.extend_waits(now, now + EXTENSION, |key| self.keys.contains_key(key));
+            extend_waits(leases, now, now + EXTENSION, |key| {
+                self.keys.contains_key(key)
+            });
         }
     }
 }

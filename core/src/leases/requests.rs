@@ -103,13 +103,6 @@ impl LeaseTable {
         self.update_lease(now, id, |lease, _| lease.clear_time_limit());
     }
 
-    /// Gives the requests whose time is up until `until` to get an answer, if their keys are
-    /// `affected`. Call this before [`handle_timeout`](LeaseTable::handle_timeout).
-    #[doc(hidden)]
-    pub fn extend_waits(&mut self, now: Tick, until: Tick, affected: impl Fn(&[u8]) -> bool) {
-        self.update_leases_of(now, affected, |lease, now| lease.extend_wait(now, until));
-    }
-
     /// Does to one lease what [`close`](LeaseTable::close) does to all. The table stays open.
     pub fn close_lease(&mut self, now: Tick, id: LeaseId) {
         self.update_lease(now, id, Lease::close);
