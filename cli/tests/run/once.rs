@@ -1,6 +1,7 @@
 //! Tests of `--once`, `--once-per` and `--at-most-once`, and of what the other commands do with a remembered run.
 
 use std::process::Output;
+use std::thread;
 
 use rustix::process::Signal;
 use serde_json::Value;
@@ -175,6 +176,44 @@ fn success_that_cannot_be_recorded_is_a_warning() {
     assert!(err.contains("did not confirm the record"), "{err}");
     assert!(err.contains("permission"), "{err}");
     assert_eq!(run(&store, "a --once 1h --at-most-once"), (77, false));
+}
+
+/// Runs a job that succeeds after `fault`. Returns its exit status and its messages.
+fn succeed_after(store: &Redis, options: &str, fault: impl FnOnce()) -> (Option<i32>, String) {
+    let markers = MarkerFiles::new();
+    let [runs, go] = ["runs", "go"].map(|name| markers.path_string(name));
+    let line = format!("touch {runs}; until [ -e {go} ]; do sleep 0.01; done");
+    let run = tenure(store, &format!("run a {options}"), Some(&line));
+    let run = run.start_with_stderr(&markers.path("stderr"));
+    markers.wait_for("runs");
+    fault();
+    markers.write("go", "");
+    (run.wait_for_all().code(), markers.read("stderr"))
+}
+
+#[test]
+fn success_keeps_its_status_if_the_store_then_stays_away_beyond_the_lease() {
+    thread::scope(|scope| {
+        for options in ["--once 1h --lease 4s", "--once-per 52w --lease 4s --also b"] {
+            scope.spawn(move || {
+                let store = Redis::start();
+                let (status, err) = succeed_after(&store, options, || store.0.kill());
+                assert_eq!(status, Some(0), "{err}");
+                assert!(err.contains("did not confirm the record"), "{err}");
+                assert!(!err.contains("was lost"), "{err}");
+            });
+        }
+    });
+}
+
+#[test]
+fn success_does_not_hide_a_loss_during_the_command() {
+    // Without notifications, only the write of the record can find the loss.
+    let store = Redis::with_arguments(&[
+        "--user", "default", "on", "nopass", "~*", "+@all", "-client",
+    ]);
+    let (status, err) = succeed_after(&store, "--once 1h --lease 1h", || store.delete("a"));
+    assert_eq!(status, Some(76), "{err}");
 }
 
 #[test]

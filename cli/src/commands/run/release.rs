@@ -4,7 +4,6 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 use std::sync::mpsc::Sender;
 use std::thread;
-use std::time::Duration;
 
 use tenure::blocking::BlockingLock;
 use tenure::{Cause, Error, Lost};
@@ -44,14 +43,14 @@ pub(super) fn release_all_without_min_hold(lock: BlockingLock, extra_locks: Vec<
         .for_each(BlockingLock::release_unused);
 }
 
-/// Corrects the results of slow releases. When they began, each lock had at least `lease_left`.
+/// Corrects the results of slow releases. `is_within_lease` says whether they ended before any lease did.
 pub(super) fn account_for_late_replies(
     cleanup: &mut CleanupResult,
-    lease_left: Duration,
-    waited: Duration,
+    was_held_to_the_end: bool,
+    is_within_lease: bool,
 ) {
     // The client repeats a release, and closes before the lease ends only if it has got a reply.
-    let is_confirmed = cleanup.is_finished && waited < lease_left;
+    let is_confirmed = cleanup.is_finished && is_within_lease;
     cleanup.released.retain(|_, result| match result {
         Ok(released) => {
             released.confirmed |= is_confirmed;
@@ -59,7 +58,7 @@ pub(super) fn account_for_late_replies(
         }
         // A lease that has expired after the end of the command is no loss.
         Err(Error::Lost(lost)) => {
-            lease_left.is_zero() || !matches!(lost.cause, Cause::Expired { .. })
+            !was_held_to_the_end || !matches!(lost.cause, Cause::Expired { .. })
         }
         Err(_) => true,
     });

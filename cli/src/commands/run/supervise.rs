@@ -110,10 +110,13 @@ impl Supervisor<'_> {
             once.announce(&self.lock);
         }
         let finished = self.run_with_guard_process(store);
+        // During an outage, writing the record can use up the lease. That does not concern the command.
+        let was_held_to_the_end =
+            self.lock.is_held() && self.extra_locks.iter().all(|lock| lock.is_held());
         self.record_outcome(finished.as_ref().ok());
         self.announce_end(finished.as_ref());
         match finished {
-            Ok(finished) => Ok(self.release_locks(finished)),
+            Ok(finished) => Ok(self.release_locks(finished, was_held_to_the_end)),
             Err(failure) => {
                 release_all_without_min_hold(self.lock, self.extra_locks);
                 Err(failure)
@@ -260,7 +263,7 @@ impl Supervisor<'_> {
     }
 
     /// Releases the locks, reports the result, and returns how the run ended.
-    fn release_locks(self, finished: FinishedCommand) -> RunResult {
+    fn release_locks(self, finished: FinishedCommand, was_held_to_the_end: bool) -> RunResult {
         let FinishedCommand {
             process_exit,
             was_started,
@@ -301,7 +304,8 @@ impl Supervisor<'_> {
             locks.close();
         });
         if self.locks.capabilities().survives_reconnect {
-            account_for_late_replies(&mut cleanup, shortest_lease, ended_at.elapsed());
+            let is_within_lease = ended_at.elapsed() < shortest_lease;
+            account_for_late_replies(&mut cleanup, was_held_to_the_end, is_within_lease);
         }
         let mut found_loss_at_release = false;
         for (name, result) in &cleanup.released {
