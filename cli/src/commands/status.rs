@@ -52,12 +52,9 @@ pub(crate) fn status(args: &StatusArgs) -> Result<u8, ExitError> {
         name,
         inspection: inspection.as_ref(),
     };
-    let (run, history, error) = match read_runs(&locks, args) {
-        Ok((run, history)) => (run, history, None),
-        // "free" alone would look like a job that has never run.
-        Err(error) if inspection.is_none() => return Err(job_history::read_error(error)),
-        Err(error) => (None, History::default(), Some(error)),
-    };
+    let (run, history) = read_runs(&locks, name);
+    let error = history.as_ref().err().cloned().map(job_history::read_error);
+    let history = history.unwrap_or_default();
     #[cfg(feature = "postgres")]
     let id = tenure::postgres::session_lock_id(store.config(), name);
     #[cfg(not(feature = "postgres"))]
@@ -85,7 +82,12 @@ pub(crate) fn status(args: &StatusArgs) -> Result<u8, ExitError> {
         ))?;
     }
     match (error, args.done_within) {
-        (Some(error), _) => Err(job_history::read_error(error)),
+        (Some(error), Some(_)) => Err(error),
+        // The rights to inspect a lock are enough to show it.
+        (Some(error), None) => {
+            eprintln!("tenure: warning: {}", error.text);
+            Ok(exit::SUCCESS)
+        }
         (None, Some(limit)) if !job_history::is_done_within(&history, limit) => {
             let (name, limit) = (escape_unprintable(name), format_duration(limit));
             let mut text = format!("`{name}` has not succeeded within {limit}");
@@ -98,21 +100,14 @@ pub(crate) fn status(args: &StatusArgs) -> Result<u8, ExitError> {
     }
 }
 
-fn read_runs(
-    locks: &BlockingLocks,
-    args: &StatusArgs,
-) -> Result<(Option<LastRun>, History), Error> {
+/// The rights for the last run can be older than the history, so a user may get only that run.
+fn read_runs(locks: &BlockingLocks, name: &[u8]) -> (Option<LastRun>, Result<History, Error>) {
     if !locks.capabilities().once {
-        return Ok((None, History::default()));
+        return (None, Ok(History::default()));
     }
-    let run = locks.last_run(args.name.as_bytes())?;
-    match locks.history(args.name.as_bytes()) {
-        // Rights for a single name can be older than the history.
-        Err(error @ Error::Denied(_)) if args.done_within.is_none() => {
-            eprintln!("tenure: cannot read the history, so failures are not shown: {error}");
-            Ok((run, History::default()))
-        }
-        history => Ok((run, history?)),
+    match locks.last_run(name) {
+        Ok(run) => (run, locks.history(name)),
+        Err(error) => (None, Err(error)),
     }
 }
 

@@ -70,14 +70,16 @@ fn history_needs_only_the_rights_of_once_and_the_job_does_not_need_the_history()
 }
 
 #[test]
-fn damaged_record_is_an_error_and_one_from_the_future_is_no_recent_success() {
+fn damaged_record_or_one_from_the_future_is_no_recent_success() {
     let store = Redis::start();
     set_record(&store, "damaged");
-    let (status, out, err) = parts(tenure(&store, "status a", None).output());
-    assert!(
-        status == 69 && out.is_empty() && err.contains("unknown format"),
-        "{err}"
-    );
+    for (words, expected) in [("status a", 0), ("status a --done-within 1h", 69)] {
+        let (status, _, err) = parts(tenure(&store, words, None).output());
+        assert!(
+            status == expected && err.contains("unknown format"),
+            "{words}: {err}"
+        );
+    }
     set_record(&store, "tr1:d:9000000000000:9000000000001:0:other\n");
     let (status, out, _) = parts(tenure(&store, "status a --done-within 1h", None).output());
     assert!(status == 1 && out.contains("in the future"), "{out}");

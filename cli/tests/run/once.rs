@@ -227,11 +227,15 @@ fn user_who_cannot_read_records_can_still_see_and_release_locks() {
         "~*:forced",
         "+@all",
     ]);
-    let (status, out, _) = parts(tenure(&store, "status a", None).output());
-    assert_eq!((status, &*out), (77, ""));
+    assert_eq!(json(&store, "status a")["state"], "free");
+    assert_eq!(
+        tenure(&store, "status a --done-within 1h", None).code(),
+        Some(77)
+    );
     let _holder = start_holder(&store, "a");
     for (words, expected, text) in [
-        ("status a", 77, "State:   held"),
+        ("status a", 0, "State:   held"),
+        ("status a --done-within 1h", 77, "State:   held"),
         ("release a --force", 0, "released"),
     ] {
         let (status, out, err) = parts(tenure(&store, words, None).output());
