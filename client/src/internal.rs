@@ -15,6 +15,7 @@ pub use crate::engine::login_gate::{LoginAttempt, LoginGate};
 pub use crate::engine::postponed::Progress;
 pub use crate::engine::session_timing::SessionTiming;
 pub use crate::engine::virtual_time::open_in_virtual_time;
+pub use crate::once::history::history_locks;
 #[cfg(feature = "calendar")]
 pub use crate::once::scheduler::{Admission, Scheduler, admit};
 #[cfg(feature = "calendar")]

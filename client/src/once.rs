@@ -21,7 +21,7 @@
 //! # Ok(()) }
 //! ```
 
-mod history;
+pub(crate) mod history;
 mod keep;
 pub(crate) mod outcome;
 #[cfg(feature = "calendar")]

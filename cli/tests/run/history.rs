@@ -70,6 +70,28 @@ fn history_needs_only_the_rights_of_once_and_the_job_does_not_need_the_history()
 }
 
 #[test]
+fn missing_rights_for_the_list_of_jobs_cause_no_mail_from_cron() {
+    let user = "--user default on nopass ~lock:shop:* ~lock:{lock:shop:* +@all";
+    let store = Redis::with_arguments(&Vec::from_iter(user.split(' ')));
+    let output = |words| parts(tenure(&store, words, Some("true")).output());
+    let silence = (0, String::new(), String::new());
+    assert_eq!(output("run shop:a -E 0 --once-per 52w"), silence);
+
+    let (status, _, err) = output("run shop:b --once-per 52w");
+    assert_eq!(status, 0, "{err}");
+    // The right for the lock that the warning names is enough.
+    let list = err.split('`').find(|part| part.starts_with("tenure-jobs:"));
+    let list = list.expect(&err);
+    let keys = [format!("~lock:{list}"), format!("~lock:{{lock:{list}}}:*")];
+    let mut client = store.0.client().unwrap();
+    client
+        .ok(&["ACL", "SETUSER", "default", &keys[0], &keys[1]])
+        .unwrap();
+    json(&store, "release shop:b --force");
+    assert_eq!(output("run shop:b --once-per 52w"), silence);
+}
+
+#[test]
 fn damaged_record_or_one_from_the_future_is_no_recent_success() {
     let store = Redis::start();
     set_record(&store, "damaged");

@@ -82,6 +82,11 @@ impl Locks {
     }
 }
 
+/// Returns the helper locks whose results have the history of this job, and its entry in the list.
+pub fn history_locks(job: &[u8]) -> [Vec<u8>; 2] {
+    [runs::lock_name(job), index::lock_name(job)]
+}
+
 fn unreadable(name: &[u8]) -> Error {
     Error::invalid_input(format!(
         "the record of `{}` has an unknown format; upgrade Tenure, or remove it with tenure release --force",

@@ -11,13 +11,13 @@ use signal_hook::consts::{SIGCHLD, SIGCONT, SIGTSTP};
 use tenure::blocking::{BlockingLock, BlockingLocks};
 use tenure::once::{Keep, LastRun, Period, Plan};
 use tenure::{Error, LockOptions};
-use tenure_client::internal::Span;
+use tenure_client::internal::{Span, history_locks};
 
 use super::args::RunArgs;
 use super::events::EventLog;
 use super::messages::Messages;
 use super::patience::Patience;
-use super::refusal::print_refusal;
+use super::refusal::print_routine_message;
 use super::release::release_all_without_min_hold;
 use super::schedule::ScheduledJob;
 use super::waiting::WaitResult;
@@ -180,14 +180,17 @@ impl<'a> OnceRun<'a> {
     }
 
     /// Adds the end of the command to the history of its job.
-    pub(super) fn announce_end(&self, status: u8, messages: &Messages) {
+    pub(super) fn announce_end(&self, status: u8, args: &RunArgs, messages: &Messages) {
         let writing = self
             .plan
             .announce_end(status == exit::SUCCESS, Some(status));
         if let Ok(Err(error)) = self.main_thread.wait_for(self.patience, writing) {
-            messages.print(&format!(
-                "warning: the history or the list of jobs may lack this run: {error}"
-            ));
+            let [history, list] =
+                history_locks(args.name.as_bytes()).map(|name| escape_unprintable(&name));
+            let text = format!(
+                "warning: the history in `{history}` or the list of jobs in `{list}` may lack this run: {error}"
+            );
+            print_routine_message(args, messages, &text);
         }
     }
 
@@ -229,7 +232,7 @@ pub(super) fn report_skip(
         );
         return Err(ExitError::new(exit::INTERRUPTED, "interrupted", text));
     }
-    print_refusal(
+    print_routine_message(
         args,
         messages,
         &format!("`{name}` already ran {who_and_when}"),

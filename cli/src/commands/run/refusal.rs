@@ -104,7 +104,7 @@ impl Refusal {
                 format_duration(held_for)
             ));
         } else {
-            print_refusal(args, messages, &text);
+            print_routine_message(args, messages, &text);
         }
         event_log.report("refused", |object| {
             let object = match &holder_info.label {
@@ -146,13 +146,14 @@ pub(super) fn report_nested_run(
     let text = format!(
         "this process already runs under `{name}` and would wait for itself; use another name for the inner run"
     );
-    print_refusal(args, messages, &text);
+    print_routine_message(args, messages, &text);
     event_log.report("refused", |object| object.boolean("nested", true));
     lock_refused_result(args)
 }
 
-/// Prints why the command was not run. If `--conflict-exit-code` is 0, the message appears only with `--verbose`.
-pub(super) fn print_refusal(args: &RunArgs, messages: &Messages, text: &str) {
+/// Prints a message that can come with every run of a job, and that cron would mail each time. If
+/// `--conflict-exit-code` is 0, the message appears only with `--verbose`.
+pub(super) fn print_routine_message(args: &RunArgs, messages: &Messages, text: &str) {
     if args.conflict_exit_code != 0 || args.verbose {
         messages.print(text);
     }

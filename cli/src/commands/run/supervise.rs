@@ -151,7 +151,7 @@ impl Supervisor<'_> {
             Err(failure) => failure.status,
         };
         if let Some(once) = &self.once {
-            once.announce_end(status, self.messages);
+            once.announce_end(status, self.args, self.messages);
         }
     }
 
