@@ -102,14 +102,22 @@ impl Rig {
 
 /// Runs a scenario on one of the selected servers.
 pub(crate) fn on_board(scenario: impl AsyncFnOnce(&Rig) -> Outcome) -> Outcome {
+    on_board_within(LONG, scenario)
+}
+
+pub(crate) fn on_board_within(
+    limit: Duration,
+    scenario: impl AsyncFnOnce(&Rig) -> Outcome,
+) -> Outcome {
     let rig = Rig::start(
         ServerVersion::selected()
             .pop()
             .ok_or("no server is selected")?,
     )?;
-    let limited = select(smol::Timer::after(LONG), scenario(&rig));
+    let limited = select(smol::Timer::after(limit), scenario(&rig));
     let Either::Second(outcome) = smol::block_on(rig.tasks.run(limited)) else {
-        return Err(out_of_time("the scenario has not ended"));
+        // This is final, because a holder that is never told of its loss hangs in the same way.
+        return Err("the scenario has not ended".into());
     };
     outcome.map_err(|error| match error.downcast_ref() {
         Some(Error::Lost(Cause::Expired { .. })) => out_of_time(error),

@@ -22,6 +22,8 @@ pub mod race;
 pub mod refuser;
 pub mod retry;
 pub mod servers;
+#[cfg(feature = "redis")]
+mod stalls;
 pub mod wait;
 #[cfg(feature = "redis")]
 pub mod witness;
@@ -45,6 +47,8 @@ pub use servers::redis::{
     sentinels::Sentinels,
     tenure::{CommandLog, Observed, Recorder, TestClient, key_of},
 };
+#[cfg(feature = "redis")]
+pub use stalls::Stalls;
 pub use wait::{eventually, out_of_time, wait_until};
 
 /// Any error in a test.

@@ -3,6 +3,8 @@
 //! The name of a test does not count, only how it failed. Any failure that is not known to be a
 //! matter of time is final. So a second holder fails the run, whichever assertion has seen it.
 
+pub mod forge;
+
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::path::Path;

@@ -6,6 +6,7 @@
 mod log;
 
 use std::ffi::OsStr;
+use std::fmt::Display;
 use std::fs::File;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, Write as _};
@@ -164,10 +165,29 @@ impl Drop for Witness {
         if self.folder.is_some()
             && let Err(violation) = self.log().check()
         {
-            assert!(thread::panicking(), "{VIOLATION}{violation}");
-            eprintln!("{VIOLATION}{violation}");
+            report(violation);
         }
     }
+}
+
+/// Runs `check` when the result is dropped, however the test ends. Its error is a violation.
+#[must_use]
+pub fn check_at_end(check: impl FnMut() -> Result<(), String>) -> impl Sized {
+    struct AtEnd<F: FnMut() -> Result<(), String>>(F);
+
+    impl<F: FnMut() -> Result<(), String>> Drop for AtEnd<F> {
+        fn drop(&mut self) {
+            (self.0)().unwrap_or_else(report);
+        }
+    }
+
+    AtEnd(check)
+}
+
+/// Fails the test for good. A second panic would abort the other tests of the process.
+fn report(violation: impl Display) {
+    assert!(thread::panicking(), "{VIOLATION}{violation}");
+    eprintln!("{VIOLATION}{violation}");
 }
 
 /// Returns the time of a clock that all processes share, and that nobody can set.

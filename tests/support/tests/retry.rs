@@ -1,14 +1,20 @@
 //! Forges failures that occur only in the first try, and checks which of them fail the run.
 
-use std::os::unix::fs::symlink;
+use std::process::{self, Command};
+use std::thread;
 use std::time::Duration;
-use std::{env, fs, thread};
 
-use tenure_blocking::{Error, memory};
-use tenure_support::witness::Witness;
-use tenure_support::{Failure, Folder, assert_in_time, out_of_time, retry};
+use tenure_blocking::{BlockingLock, Error, memory};
+use tenure_support::retry::forge::{check, run};
+use tenure_support::witness::{Witness, check_at_end};
+use tenure_support::{
+    Failure, Proxy, Server, ServerVersion, Side, Stalls, TestClient, assert_in_time, key_of,
+    out_of_time,
+};
 
 type Outcome = Result<(), Failure>;
+
+const HOUR: Duration = Duration::from_secs(3_600);
 
 /// Defines tests that run themselves through [`retry`], with the expected number of tries.
 macro_rules! forged {
@@ -39,6 +45,37 @@ forged! {
         let _ = thread::spawn(|| panic!("two holders")).join();
         miss_deadline()
     };
+    repeated_effect_before_a_missed_deadline_fails_the_run: 1, || {
+        let _check = check_at_end(|| Err("paid twice".into()));
+        miss_deadline()
+    };
+    holder_that_is_never_told_of_its_loss_fails_the_run: 1, || {
+        let server = Server::start(ServerVersion::selected()[0], &[])?;
+        let proxy = Proxy::start(server.addr())?;
+        let holder = TestClient::connect(&proxy.url(), "holder")?;
+        let lock = holder.hold("a", HOUR)?;
+        proxy.hold(Side::ToClient);
+        server.client()?.del(&key_of("a"))?;
+        holder.lost(&lock, Duration::from_millis(50)).map(drop)
+    };
+    expiry_without_a_stall_fails_the_run: 1, || {
+        let lock = expired()?;
+        Stalls::watch().assert_held(&lock, "forged");
+        Ok(())
+    };
+    other_loss_during_a_stall_fails_the_run: 1, || {
+        let locks = memory();
+        let lock = locks.lock("a").lease(HOUR).acquire()?;
+        locks.force_release("a")?;
+        lock.lost_timeout(Duration::from_secs(60));
+        stall()?.assert_held(&lock, "forged");
+        Ok(())
+    };
+    expiry_during_a_stall_is_repeated: 2, || {
+        let lock = expired()?;
+        stall()?.assert_held(&lock, "forged");
+        Ok(())
+    };
     timeout_is_repeated: 2, || Err(out_of_time("forged"));
     missed_deadline_is_repeated: 2, || thread::spawn(miss_deadline).join().unwrap();
     wait_that_times_out_is_repeated: 2, || {
@@ -46,12 +83,7 @@ forged! {
         let _held = locks.acquire("a")?;
         Ok(locks.lock("a").wait(Duration::from_millis(20)).acquire().map(drop)?)
     };
-    lease_that_ends_is_repeated: 2, || {
-        let locks = memory();
-        let lock = locks.lock("a").lease(Duration::from_millis(500)).no_renew().acquire()?;
-        lock.lost_timeout(Duration::from_secs(60));
-        Ok(lock.check()?)
-    };
+    lease_that_ends_is_repeated: 2, || Ok(expired()?.check()?);
 }
 
 #[test]
@@ -70,31 +102,22 @@ fn overlap() -> Result<Witness, Failure> {
     Ok(witness)
 }
 
+fn expired() -> Result<BlockingLock, Error> {
+    let request = memory().lock("a").lease(Duration::from_millis(500));
+    let lock = request.no_renew().acquire()?;
+    lock.lost_timeout(Duration::from_secs(60));
+    Ok(lock)
+}
+
+/// Stops this process for a while.
+fn stall() -> Result<Stalls, Failure> {
+    let stalls = Stalls::watch();
+    let script = format!("kill -STOP {0}; sleep 0.8; kill -CONT {0}", process::id());
+    Command::new("sh").args(["-c", &script]).status()?;
+    Ok(stalls)
+}
+
 fn miss_deadline() -> Outcome {
     assert_in_time!(Duration::MAX.is_zero());
     Ok(())
-}
-
-fn check(name: &str, tries: usize, failure: fn() -> Outcome) -> Outcome {
-    let program = env::args().next().ok_or("no program")?;
-    if program.ends_with("/forger") {
-        let is_first_try = fs::create_dir(program + name).is_ok();
-        return if is_first_try { failure() } else { Ok(()) };
-    }
-    // nextest passes `--nocapture`, and Cargo does not.
-    for arguments in [&[name][..], &[name, "--nocapture"]] {
-        assert_eq!(run(arguments)?, (tries > 1, tries - 1));
-    }
-    Ok(())
-}
-
-/// Runs this program under another name. Returns whether it passed, and the number of repetitions.
-fn run(arguments: &[&str]) -> Result<(bool, usize), Failure> {
-    let folder = Folder::new()?;
-    let [program, report] = ["forger", "report"].map(|name| folder.path().join(name));
-    symlink(env::current_exe()?, &program)?;
-    let arguments = [arguments, &["--exact"]].concat();
-    let has_passed = retry::run(&program.to_string_lossy(), &arguments, &report)?;
-    let report = fs::read_to_string(report).unwrap_or_default();
-    Ok((has_passed, report.lines().count()))
 }

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use tenure_support::process::Signal;
 use tenure_support::servers::postgres;
 use tenure_support::wait::{LONG, eventually};
+use tenure_support::witness::check_at_end;
 use tenure_support::{Cut, Proxy, assert_in_time};
 
 use crate::replica::{Replica, response, send_with, status};
@@ -33,6 +34,14 @@ fn thousand_payments_have_thousand_effects_despite_an_outage_restarts_and_kills(
     witness.run(include_str!("../../src/schema.sql"));
     witness.run(include_str!("gate.sql"));
     let count = |rows: &str| witness.number(&format!("SELECT count(*) FROM {rows}"));
+    // A missed deadline must not hide a double payment.
+    let _check = check_at_end(|| {
+        let doubled = witness.run("SELECT cents FROM payments GROUP BY cents HAVING count(*) > 1");
+        match doubled.is_empty() {
+            true => Ok(()),
+            false => Err(format!("paid twice: {doubled:?}")),
+        }
+    });
     let redis = start_redis();
     let proxy = Proxy::start(redis.addr()).unwrap();
     let start = || Replica::start("any", &database, &proxy.url());

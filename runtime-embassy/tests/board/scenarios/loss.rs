@@ -5,9 +5,10 @@ use std::future::pending;
 use embassy_futures::join::join_array;
 use embassy_futures::yield_now;
 use tenure_embassy::{Cause, Error, LeaseConfig};
-use tenure_support::{TestClient, assert_in_time};
+use tenure_support::retry::forge;
+use tenure_support::{Side, TestClient, assert_in_time};
 
-use crate::rig::{Outcome, on_board};
+use crate::rig::{Outcome, on_board, on_board_within, until};
 use crate::steps::{HOUR, KINDS, PLAIN, SHORT, SOON, ask, release, settle};
 
 /// Also `holder_learns_of_a_deleted_key_before_the_next_renewal`,
@@ -38,6 +39,24 @@ fn deleted_key_is_reported_to_the_holder() -> Outcome {
         }
         Ok(())
     })
+}
+
+/// Tests the rig. The proxy keeps the news of the deletion from the holder.
+#[test]
+fn holder_that_is_never_told_fails_the_run() -> Outcome {
+    forge::check(
+        "scenarios::loss::holder_that_is_never_told_fails_the_run",
+        1,
+        || {
+            on_board_within(2 * SOON, async |rig| {
+                let lock = ask(rig.locks("board"), PLAIN).acquire().await?;
+                rig.proxy.hold(Side::ToClient);
+                rig.redis().del("lock:a")?;
+                until(|| !lock.is_held()).await;
+                Ok(())
+            })
+        },
+    )
 }
 
 /// Also `holder_learns_of_a_replaced_key_before_the_next_renewal`,

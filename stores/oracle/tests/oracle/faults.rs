@@ -110,7 +110,9 @@ fn max_silence_sets_when_silence_is_a_loss() {
     let locks = connect(&(server.url() + "?max_silence=2s"));
     let lock = locks.lock("hasty").lease(10 * LONG).acquire().unwrap();
     server.freeze(true);
-    assert_in_time!(lock.lost_timeout(Duration::from_secs(12)).is_some());
+    let frozen_at = Instant::now();
+    assert!(lock.lost_timeout(LONG).is_some());
+    assert_in_time!(frozen_at.elapsed() < Duration::from_secs(12));
     server.freeze(false);
 }
 

@@ -4,10 +4,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use tenure_client::{Cause, Config, LockOptions};
+use tenure_client::{Config, LockOptions};
 use tenure_conformance::backends::{Database, InDatabase};
 use tenure_support::assert_in_time;
-use tenure_support::{Proxy, Side};
+use tenure_support::{Proxy, Side, Stalls};
 use tokio::runtime::Builder;
 use tokio::task::JoinSet;
 
@@ -95,11 +95,13 @@ fn rule_s7_locks_survive_while_many_threads_lock_other_names() {
     on_each_database(|_, database| {
         let (_proxy, url) = far(database);
         let (locks, lease) = (&connect_to(&url), Duration::from_secs(4));
+        let stalls = Stalls::watch();
         let kinds = [2, 3, 5, 7].map(request);
         let held = kinds.map(|(name, options)| {
             let request = locks.lock(format!("held {name}")).options(options);
             request.lease(lease).acquire().unwrap()
         });
+        let assert_held = || held.iter().for_each(|lock| stalls.assert_held(lock, &url));
         let is_over = &AtomicBool::new(false);
         thread::scope(|scope| {
             for (name, options) in (0..REQUESTS).map(request) {
@@ -112,11 +114,9 @@ fn rule_s7_locks_survive_while_many_threads_lock_other_names() {
             }
             let _ = held[0].lost_timeout(lease);
             is_over.store(true, Ordering::Relaxed);
+            // A thread that has timed out ends the test with the scope, which must not hide a loss.
+            assert_held();
         });
-        for lock in &held {
-            let lost = lock.lost_timeout(Duration::ZERO).map(|lost| lost.cause);
-            assert_in_time!(!matches!(lost, Some(Cause::Expired { .. })));
-            assert_eq!(lost, None);
-        }
+        assert_held();
     });
 }

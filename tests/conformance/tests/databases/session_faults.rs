@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use tenure_blocking::{BlockingLocks, Config, open_with};
 use tenure_conformance::backends::{Database, InDatabase};
-use tenure_support::{Proxy, Side, assert_in_time, eventually, wait_until};
+use tenure_support::{Proxy, Side, Stalls, assert_in_time, eventually, wait_until};
 
 use super::{LONG, start_proxy};
 
@@ -58,6 +58,7 @@ fn waiter_replaces_a_silent_connection(url: &str) {
 
 fn locks_in_several_sessions_survive_slow_replies(url: &str) {
     let (other, (proxy, locks)) = (connect(url), connect_through_proxy(url));
+    let stalls = Stalls::watch();
     let mut held = vec![locks.acquire("slow").unwrap()];
     for name in ["slow 1", "slow 2", "slow 3"] {
         let (obstacle, locks) = (other.acquire(name).unwrap(), locks.clone());
@@ -68,13 +69,14 @@ fn locks_in_several_sessions_survive_slow_replies(url: &str) {
         held.push(waiter.join().unwrap().unwrap());
     }
     proxy.delay(Side::ToClient, Duration::from_secs(3));
-    let lost = held[0].lost_timeout(OBSERVED);
-    assert_in_time!(held.iter().all(|lock| lock.is_held()), "{url}: {lost:?}");
+    let _ = held[0].lost_timeout(OBSERVED);
+    held.iter().for_each(|lock| stalls.assert_held(lock, url));
     proxy.delay(Side::ToClient, Duration::ZERO);
 }
 
 fn lock_of_a_busy_client_survives_a_long_round_trip(url: &str) {
     let (proxy, locks) = connect_through_proxy(url);
+    let stalls = Stalls::watch();
     let (held, _taken) = (
         locks.acquire("busy").unwrap(),
         connect(url).acquire("busy 0").unwrap(),
@@ -91,7 +93,7 @@ fn lock_of_a_busy_client_survives_a_long_round_trip(url: &str) {
             });
         }
     });
-    assert_in_time!(held.is_held(), "{url}");
+    stalls.assert_held(&held, url);
 }
 
 fn check(url: &str) {

@@ -14,7 +14,7 @@ use tenure_tokio::TokioRuntime;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinHandle;
 
-use crate::{Client, ExecutedCommand, Failure, Monitor, Server, out_of_time};
+use crate::{Client, ExecutedCommand, Failure, Monitor, Server};
 
 /// The timeout for anything that a test expects to happen.
 pub const LONG: Duration = Duration::from_secs(20);
@@ -97,7 +97,8 @@ impl TestClient {
     /// Waits for a future.
     ///
     /// # Errors
-    /// If it takes longer than `within`.
+    /// If it takes longer than `within`. That failure is final, because the future may wait for the
+    /// report of a loss.
     pub fn wait_at_most<F: Future>(
         &self,
         within: Duration,
@@ -105,7 +106,7 @@ impl TestClient {
     ) -> Result<F::Output, Failure> {
         let waited = async { tokio::time::timeout(within, future).await };
         let output = self.runtime.block_on(waited);
-        output.map_err(|_| out_of_time(format!("not ready within {within:?}")))
+        output.map_err(|_| format!("not ready within {within:?}").into())
     }
 
     /// Spawns a future on the runtime. Pass the handle to [`Self::wait`] to get its output.
