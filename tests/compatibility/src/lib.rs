@@ -12,7 +12,7 @@ use std::sync::LazyLock;
 use serde_json::Value;
 
 /// The released commits, the oldest first.
-pub const RELEASES: [&str; 3] = ["22098952", "67530cce", "29930ec2"];
+pub const RELEASES: [&str; 4] = ["22098952", "67530cce", "29930ec2", "fb5e5aa0"];
 
 /// Returns the root of this repository.
 pub fn repository() -> PathBuf {

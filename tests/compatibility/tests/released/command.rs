@@ -91,6 +91,29 @@ const SCRIPTS: [&[Script]; RELEASES.len()] = [
         ("for url in $CLUSTER $SENTINELS $ETCD; do tenure run a --store $url --pass-store -- tenure status a --json; done", 0),
         ("for url in $SQLSERVER $ORACLE; do tenure run a --store $url -- true; done", 0),
     ],
+    &[
+        ("tenure status a --done-within 1h --json", 1),
+        (
+            "job='tenure run a --once-per @yearly'; $job -c 'exit 3' || $job -- tenure status a --json
+            tenure status a --done-within 1h --json; tenure list --jobs --json; tenure release a --force --keep-run --json",
+            0,
+        ),
+        ("tenure run a --once-per '30 2 * * *' -- env; tenure run b --once-per 1mo -- true", 0),
+        (
+            "tenure schedule a --once-per 1d --attempts 2 --retry-after 1s --start-within 2d --events-fd 3 -c 'kill $PPID; sleep 60' 3>&1 || exit",
+            143,
+        ),
+        ("tenure run a --timeout 1s --wait-overdue --release-timeout 5s -- true; tenure doctor --time-limit 1m --json", 0),
+        (
+            "echo secret >password; export TENURE_STORE=redis://app:@$REDIS
+            tenure run a --password-file password -- true; TENURE_PASSWORD_FILE=password tenure list
+            tenure run a --password-command 'cat password' -- true; TENURE_PASSWORD_COMMAND='cat password' tenure list",
+            0,
+        ),
+        ("tenure run a --store sqlite:file:named.db -- test -e named.db", 0),
+        ("tenure run a --store \"$POSTGRES?mode=session&keep_place_for=1s&check_every=1s\" -- true", 0),
+        ("tenure run a --store \"$SQLSERVER&max_silence=20s\" -- true; tenure list --store \"$MYSQL&cleartext_token=false\"", 0),
+    ],
 ];
 
 /// The JSON fields whose values are fixed words, which scripts compare.
@@ -112,6 +135,9 @@ fn scripts_get_the_released_statuses_variables_and_fields_from_the_released_urls
     let mut client = redis.client().unwrap();
     client.set("lock:endless", "other", None).unwrap();
     client.ok(&["RPUSH", "lock:list", "other"]).unwrap();
+    client
+        .ok(&["ACL", "SETUSER", "app", "on", ">secret", "~*", "+@all"])
+        .unwrap();
     let authority = Authority::new().unwrap();
     let certificate = authority.server(&["locks.test", "127.0.0.1"]).unwrap();
     let tls = Server::setup(ServerVersion::Redis86).tls(&certificate, &authority, "yes");
@@ -226,7 +252,7 @@ fn flags(commit: &'static str) -> BTreeSet<String> {
 }
 
 /// Returns the variables of Tenure and the JSON fields in the output of a script.
-fn names(output: &str) -> BTreeSet<String> {
+pub(crate) fn names(output: &str) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     for line in output.lines() {
         if let Ok(value) = serde_json::from_str::<Value>(line) {

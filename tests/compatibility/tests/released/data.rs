@@ -5,6 +5,7 @@ use tenure_compatibility::RELEASES;
 use tenure_support::servers::{etcd, kubernetes, mysql, postgres};
 use tenure_support::{Server, ServerVersion};
 
+use crate::rights;
 use crate::shell::{self, CURRENT};
 
 /// Writes what format 1 has: the lock of a killed holder with its fence, a minimum hold time, and a waiter in a queue.
@@ -30,6 +31,14 @@ const WRITE_FORMAT_3: &str = r#"
     old run period --once-per 52w --label old -- true
     exits 137 old run begun --once 1h --at-most-once -- sh -c 'echo $TENURE_TOKEN >begun; kill -9 $PPID'
     old release begun --token-stdin <begun >&2
+"#;
+
+/// Format 4 adds the histories of jobs, and their list. Only etcd has the keys of its sweep.
+const WRITE_FORMAT_4: &str = r#"
+    exits 3 old run job --once-per 52w --label old -- sh -c 'exit 3'
+    old run job --once-per 52w --label old -- true
+    exits 137 old run killed --once-per 52w -- sh -c 'echo $TENURE_TOKEN >killed; kill -9 $PPID'
+    old release killed --token-stdin <killed >&2
 "#;
 
 /// The first two lines of the output show the locks as each command sees them.
@@ -77,6 +86,16 @@ const READ_FORMAT_3: &str = r#"
     old run daily $daily -- false
 "#;
 
+/// The last two lines of the output show the jobs as each command sees them.
+const READ_FORMAT_4: &str = r#"
+    new status job --done-within 1h --json | grep -q '"exit_status":3'
+    exits 1 new status killed --done-within 1h >&2
+    new run killed --once-per 52w -- true
+    old status killed --done-within 1h --json | grep -q '"last_failure"'
+    old list --jobs --json
+    new list --jobs --json
+"#;
+
 /// What each of the [`RELEASES`] writes and how it is read, and the names of its locks.
 const FORMATS: [(&[&str], &[&str]); RELEASES.len()] = [
     (&[WRITE_FORMAT_1, READ_FORMAT_1], &["cooling", "held"]),
@@ -92,6 +111,19 @@ const FORMATS: [(&[&str], &[&str]); RELEASES.len()] = [
             READ_FORMAT_1,
             READ_FORMAT_2,
             READ_FORMAT_3,
+        ],
+        &["cooling", "held", "shared"],
+    ),
+    (
+        &[
+            WRITE_FORMAT_1,
+            WRITE_FORMAT_2,
+            WRITE_FORMAT_3,
+            WRITE_FORMAT_4,
+            READ_FORMAT_1,
+            READ_FORMAT_2,
+            READ_FORMAT_3,
+            READ_FORMAT_4,
         ],
         &["cooling", "held", "shared"],
     ),
@@ -126,12 +158,50 @@ fn released_etcd_records_open_whole() {
     (2..RELEASES.len()).for_each(|release| check(release, etcd::Server::start(&[]).url()));
 }
 
+/// No time passes for etcd, so the test makes leases overdue, and ends the laps of the stopwatch.
 #[test]
-fn released_kubernetes_leases_open_whole() {
+fn released_etcd_sweep_is_continued() {
+    for commit in &RELEASES[3..] {
+        let server = etcd::Server::start(&[]);
+        // A new client waits for its sweep for a part of this time.
+        let url = format!("{}?connect_timeout=5m&reply_timeout=1m", server.url());
+        let run = |script| {
+            let programs = [("old", *commit), ("new", CURRENT)];
+            let ended = shell::run(script, &programs, &[("TENURE_STORE", url.clone())]);
+            assert!(ended.status.success(), "{commit}: {script}: {ended:?}");
+        };
+        let keys = |start| server.ctl(&["get", "--keys-only", "--prefix", start]);
+        let make_overdue = || {
+            for key in keys("lock:%timer:overdue:").split_whitespace() {
+                let (_, lease) = key.rsplit_once(':').unwrap();
+                let earlier = format!("lock:%timer:overdue:{:016x}:{lease}", 1);
+                server.ctl(&["del", key]);
+                server.ctl(&["put", "--lease", lease, &earlier, ""]);
+            }
+        };
+        run("old run timed --once 2h -- true");
+        make_overdue();
+        run("old run overdue --once 5h -- true");
+        assert_ne!(keys("lock:%timer:overdue-timed:"), "");
+        make_overdue();
+
+        for name in ["lock:timed%record", "lock:overdue%record"] {
+            assert_ne!(keys(name), "", "{commit}: {name} has ended early");
+            assert_eq!(server.ctl(&["del", "lock:%timer:overdue-lap"]), "1\n");
+            run("new run other -- true");
+            assert_eq!(keys(name), "", "{commit}");
+        }
+    }
+}
+
+/// Also checks the rights, because a second API server would take long to start.
+#[test]
+fn released_kubernetes_leases_open_whole_and_released_roles_suffice() {
     let server = kubernetes::Server::start(&[]);
     for release in 2..RELEASES.len() {
         check(release, server.namespace(kubernetes::ALL_RIGHTS).url());
     }
+    rights::check_kubernetes(&server);
 }
 
 fn check(release: usize, url: String) {
@@ -158,5 +228,31 @@ fn check(release: usize, url: String) {
                 _ => assert_eq!(new[field], *value, "{commit}: {field} of {name}"),
             }
         }
+    }
+
+    if scripts.contains(&READ_FORMAT_4) {
+        let output = String::from_utf8_lossy(&ended.stdout);
+        let mut lines = output.lines().rev();
+        let mut previous = || serde_json::from_str::<Value>(lines.next().unwrap()).unwrap();
+        let new = previous();
+        let old = previous();
+        let jobs = old["jobs"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|job| &job["name"]);
+        assert_eq!(Vec::from_iter(jobs), ["daily", "job", "killed", "period"]);
+        assert!(contains(&new, &old), "{commit}: {old}\n{new}");
+    }
+}
+
+/// Returns whether `new` is `old`, apart from added fields.
+fn contains(new: &Value, old: &Value) -> bool {
+    match (new, old) {
+        (_, Value::Object(old)) => old.iter().all(|(name, old)| contains(&new[name], old)),
+        (Value::Array(new), Value::Array(old)) => {
+            new.len() == old.len() && new.iter().zip(old).all(|(new, old)| contains(new, old))
+        }
+        _ => new == old,
     }
 }

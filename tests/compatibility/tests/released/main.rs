@@ -5,4 +5,5 @@ mod command;
 mod data;
 mod programs;
 mod results;
+mod rights;
 mod shell;

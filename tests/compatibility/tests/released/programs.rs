@@ -66,7 +66,7 @@ fn programs_of_the_first_release_run() {
 
     package.cargo(&["build", "--bins"]);
     package.run_kits();
-    package.run_event_loops();
+    package.run_event_loops(address_of);
 
     let server = Server::start(ServerVersion::Redis86, &[]).unwrap();
     let quickstart = Program::start(
@@ -112,7 +112,24 @@ fn programs_of_the_third_release_run_without_deprecation_warnings() {
     }
 }
 
-/// Runs the programs that every release since the second has.
+/// Its other programs are those of the third release.
+#[test]
+fn programs_of_the_fourth_release_run_without_deprecation_warnings() {
+    let old = checkout(RELEASES[3]);
+    let loops = old.join("examples/event-loops/src");
+    let mut package = Package::on_this_commit("fourth", "deny", &loops);
+    for name in ["embedded", "own_connection", "poll", "thousand"] {
+        package.add("bin", name, &loops.join(format!("bin/{name}.rs")));
+    }
+    package.add("test", "once", &old.join("tests/attribute/once.rs"));
+
+    package.cargo(&["build", "--bins"]);
+    package.run_event_loops(Server::url);
+    let report = package.cargo(&["test", "--test", &package.target("once")]);
+    assert!(!report.contains(" 0 passed"), "{report}");
+}
+
+/// Runs the programs that the second and the third release have.
 fn run_programs(name: &'static str, old: &Path) -> Package {
     let loops = old.join("examples/event-loops/src");
     let mut package = Package::on_this_commit(name, "deny", &loops);
@@ -143,7 +160,7 @@ fn run_programs(name: &'static str, old: &Path) -> Package {
 
     package.cargo(&["build", "--bins", "--examples"]);
     package.run_kits();
-    package.run_event_loops();
+    package.run_event_loops(address_of);
     package
 }
 
@@ -160,6 +177,10 @@ fn old_names_are_those_of_the_first_release() {
     package.add("bin", "old_names", &repository().join(OLD_NAMES));
     package.cargo(&["build"]);
     package.run_old_names();
+}
+
+fn address_of(server: &Server) -> String {
+    server.addr().to_string()
 }
 
 /// Returns the line of a manifest for a crate in a folder.
@@ -271,12 +292,13 @@ impl Package {
         program.finish();
     }
 
-    fn run_event_loops(&self) {
+    /// `for_poll` names the server in the way that this release of `poll` expects.
+    fn run_event_loops(&self, for_poll: fn(&Server) -> String) {
         let server = Server::start(ServerVersion::Redis86, &[]).unwrap();
         let mut client = server.client().unwrap();
-        let (address, url) = (server.addr().to_string(), server.url());
+        let (address, url) = (address_of(&server), server.url());
         for (name, server, lines) in [
-            ("poll", &address, &["held", "renewed"][..]),
+            ("poll", &for_poll(&server), &["held", "renewed"][..]),
             ("own_connection", &url, &["held", "renewed"]),
             ("embedded", &address, &["open"]),
         ] {
