@@ -153,7 +153,7 @@ fn signatures(description: &Path) -> BTreeSet<String> {
     let api = public_api::Builder::from_rustdoc_json(description);
     // A blanket implementation follows from the others.
     let api = api.omit_blanket_impls(true).build().unwrap();
-    let is_promised = |item: &&PublicItem| !item.to_string().contains("tenure_client::internal");
+    let is_promised = |item: &&PublicItem| !item.to_string().contains("::internal::");
     let (items, names) = (api.items().filter(is_promised), real_names(description));
     items.map(|item| signature(item, &names)).collect()
 }
