@@ -13,6 +13,8 @@ use crate::patience::{GRACE, PAUSE};
 const SLOW_REPEATS: [u64; 2] = [5, 290];
 /// The time between its later repeats, so that no hour has more than three failures.
 const SLOW_PAUSE: Duration = Duration::from_secs(3_601);
+/// The longest time for which a slow repeat without an answer holds back the next one.
+const MAX_TURN: Duration = Duration::from_secs(30);
 /// A provider may alternate between a few logins, or return a new one each time.
 const MAX_REMEMBERED: usize = 8;
 
@@ -82,21 +84,30 @@ impl Refusals {
         newest: &Login,
         timeout: Duration,
     ) -> Result<Login, Refusal> {
-        if let Some(refused) = self.refused.iter_mut().find(|it| it.login == *newest) {
+        let newest = self.take_turn(now, newest, timeout);
+        let chosen = match (newest, self.accepted.clone()) {
+            (Err(_), Some(accepted)) => self.take_turn(now, &accepted, timeout),
+            (newest, _) => newest,
+        };
+        chosen.inspect_err(|_| self.start_grace(now))
+    }
+
+    fn take_turn(&mut self, now: Tick, login: &Login, timeout: Duration) -> Result<Login, Refusal> {
+        if let Some(refused) = self.refused.iter_mut().find(|it| it.login == *login) {
             if now < refused.allowed_at(timeout) {
-                let refusal = refused.refusal.clone();
-                self.start_grace(now);
-                return self.accepted.clone().ok_or(refusal);
+                return Err(refused.refusal.clone());
             }
             refused.tried_at = now;
+            // A server can delay its refusal beyond the timeout, and the next connection must wait for it.
+            if let Some((first, next)) = &mut refused.slow {
+                *next = now + MAX_TURN.min(now.saturating_since(*first) / 4);
+            }
         }
-        Ok(newest.clone())
+        Ok(login.clone())
     }
 
     pub(super) fn start_grace(&mut self, now: Tick) {
-        if self.accepted.is_none() {
-            self.since.get_or_insert(now);
-        }
+        self.since.get_or_insert(now);
     }
 
     pub(super) fn reset_grace(&mut self) {
@@ -121,11 +132,19 @@ impl Refusals {
         refusal: Refusal,
         schedule: Schedule,
     ) {
-        if self.accepted.take_if(|it| it == login).is_some() {
+        if self.accepted.as_ref().is_none_or(|it| it == login) {
+            self.start_grace(now);
+        }
+        // Other errors say nothing about the login.
+        let is_denied = refusal.fault == StoreFault::Denied;
+        if self
+            .accepted
+            .take_if(|it| is_denied && it == login)
+            .is_some()
+        {
             // The server has changed, so it may now know a login that came too early.
             self.refused.clear();
         }
-        self.start_grace(now);
         let index = self.refused.iter().position(|it| it.login == *login);
         let mut slow = index.and_then(|index| self.refused.remove(index).slow);
         if schedule == Schedule::Slow {
@@ -249,6 +268,24 @@ mod tests {
     fn refusal_that_can_lock_no_account_is_repeated_every_two_seconds() {
         let (failures, _) = run(&[], &[(0, "a:new")], HOURS);
         assert!(failures.into_iter().eq((0..HOURS).step_by(2)));
+    }
+
+    #[test]
+    fn unknown_error_keeps_the_working_password_and_a_slow_repeat_has_one_turn() {
+        let at = |second| Tick::ZERO + Duration::from_secs(second);
+        let [old, new] = [0, 1].map(|second| login_at(second, &[(1, "a:new")]));
+        let unknown = Refusal {
+            fault: StoreFault::Unknown,
+            text: String::new(),
+        };
+        let mut refusals = Refusals::default();
+        refusals.handle_accepted(&old, true);
+        refusals.handle_refused(at(0), &new, Refusal::denied(""), Schedule::Slow);
+        refusals.handle_refused(at(5), &new, Refusal::denied(""), Schedule::Slow);
+        refusals.handle_refused(at(10), &old, unknown, Schedule::Quick);
+        let chosen =
+            [11, 12, 290, 300].map(|second| refusals.choose(at(second), &new, Duration::MAX).ok());
+        assert_eq!(chosen, [None, Some(old.clone()), Some(new), Some(old)]);
     }
 
     #[test]

@@ -270,16 +270,17 @@ impl<E: Engine> EngineClient<E> {
         Some(last_checked_at + interval)
     }
 
-    /// Turns denials that a new login may mend into broken connections.
-    fn doubt_denials(&self, result: &mut JobResult) {
+    /// Makes denials temporary while a new login may mend them.
+    fn doubt_denials(&mut self, now: Tick, result: &mut JobResult) {
         let would_log_in = !self.has_session_locks && !self.has_rights_per_lock;
         let Some(logins) = self.logins.as_ref().filter(|_| would_log_in) else {
             return;
         };
         for error in result.errors_mut() {
             let is_denial = matches!(error.fault, StoreFault::Denied | StoreFault::ResultsDenied);
-            if is_denial && logins.handle_denial(error.fault) {
-                error.fault = StoreFault::Io;
+            if is_denial && logins.can_change() {
+                error.fault = logins.handle_denial(error.fault);
+                self.policy.handle_denial(now);
             }
         }
     }
@@ -294,7 +295,7 @@ impl<E: Engine> EngineClient<E> {
             // The store's clock has jumped, so the stored expiry times are wrong. Renew every lock to correct them.
             self.leases.handle_connection_up(now);
         }
-        self.doubt_denials(&mut job.result);
+        self.doubt_denials(now, &mut job.result);
         let failed_login = self.logins.as_ref().and_then(LoginGate::take_failure);
         let login_fault = failed_login.as_ref().map(|(fault, _)| *fault);
         let has_failed_to_open = matches!(job.result, JobResult::Opened(Err(_)));

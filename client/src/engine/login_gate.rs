@@ -223,24 +223,26 @@ impl LoginGate {
         self.state().unreported.take()
     }
 
-    /// Handles a command that was denied with `fault`. Returns whether to repeat it after a new login.
+    /// Returns whether a later connection can have another login than this one.
+    pub(super) fn can_change(&self) -> bool {
+        self.has_provider || self.certificate_files().next().is_some()
+    }
+
+    /// Handles a command that was denied with `fault`. Returns the fault to act on.
     ///
     /// A user who is dropped keeps the open connections, but loses the rights. Only a new login
     /// shows whether the user is gone, or just lacks a right.
-    pub(super) fn handle_denial(&self, fault: StoreFault) -> bool {
-        // The driver for etcd connects again by itself, with the certificate that it has.
-        if !self.has_provider && self.certificate_files().next().is_none() {
-            return false;
-        }
-        self.logins.ask();
+    pub(super) fn handle_denial(&self, fault: StoreFault) -> StoreFault {
         let now = self.now();
-        let newest = self.logins.newest();
         let mut state = self.state();
-        let user = newest.as_ref().and_then(Login::user);
-        let is_replaced = user.is_some_and(|user| Some(user) != state.user.as_deref());
-        let is_unproven = state.proven_at.is_none_or(|at| now >= at + GRACE);
-        state.awaits_proof |= is_unproven;
-        is_unproven || is_replaced || fault == StoreFault::Denied && Some(now) < state.is_new_until
+        if state.proven_at.is_none_or(|at| now >= at + GRACE) {
+            state.awaits_proof = true;
+            return StoreFault::Io;
+        }
+        match fault == StoreFault::Denied && Some(now) < state.is_new_until {
+            true => StoreFault::Busy,
+            false => fault,
+        }
     }
 
     /// For a store that logs in with each request: records that one was accepted.
