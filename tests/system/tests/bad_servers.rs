@@ -104,21 +104,22 @@ fn check_identified_on_reconnect(
     let proxy = Proxy::start(server.addr())?;
     let tenure = connect(&proxy.url())?;
     let held = tenure.hold(NAME, LEASE)?;
-    // A waiter outlasts the error, but its time limit ends it with the error too.
-    let wait = || tenure.spawn(tenure.locks().lock("taken").wait(LEASE / 2).acquire());
-    let (waiting, queued) = (wait(), wait());
+    let waiting = tenure.spawn(tenure.locks().acquire("taken"));
+    let queued = tenure.spawn(tenure.locks().acquire("taken"));
     let attempts = |command: &ReceivedCommand| command.is("SET") && command.arg(1) == "lock:taken";
     assert!(server.wait_for(2, LONG, attempts));
 
     proxy.redirect(other.addr());
     proxy.cut(Cut::Reset);
-    assert_protocol_error(tenure.wait(waiting)??, fault, word);
-    assert_protocol_error(tenure.wait(queued)??, fault, word);
+    let first_attempt = tenure.locks().acquire("other");
+    assert_protocol_error(tenure.wait(first_attempt)?, fault, word);
     // The lock stays held until the client gives it up.
     assert!(held.is_held());
     let lost = tenure.lost(&held, LONG)?;
     assert!(matches!(lost.cause, Cause::Expired { .. }), "{lost:?}");
     drop(held);
+    // These were told "taken", so they outlast the error.
+    assert!(!waiting.is_finished() && !queued.is_finished());
 
     // The client keeps trying to connect.
     proxy.redirect(server.addr());

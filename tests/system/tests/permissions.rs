@@ -261,7 +261,9 @@ const FEATURES: [Feature; 9] = [
             for _ in 0..2 {
                 let held =
                     other.wait(other.locks().lock(NAME).lease(MINUTE).fair().acquire())??;
-                let waiting = me.spawn(me.locks().lock(NAME).lease(MINUTE).fair().acquire());
+                // A longer wait would outlast the denial.
+                let request = me.locks().lock(NAME).wait(Duration::from_secs(2));
+                let waiting = me.spawn(request.lease(MINUTE).fair().acquire());
                 let mut client = server.client()?;
                 // Wait until the request is in the queue, or was refused.
                 let queue = format!("lock:{{{}}}:queue", key_of(NAME));
