@@ -95,6 +95,7 @@ pub type LockContext = Arc<dyn Any + Send + Sync>;
 pub struct ObservedLock<'a> {
     pub(crate) name: &'a [u8],
     pub(crate) details: &'a LockDetails,
+    pub(crate) fence: Option<u64>,
 }
 
 /// The information that observers receive about a lock, in addition to its name.
@@ -114,6 +115,7 @@ impl LockDetails {
             let context = observer.request_started(&ObservedLock {
                 name,
                 details: self,
+                fence: None,
             });
             self.contexts.extend(context);
         });

@@ -93,7 +93,11 @@ struct Reporter {
 impl Reporter {
     fn lock(&self) -> ObservedLock<'_> {
         let (name, details) = (&*self.name, &self.details);
-        ObservedLock { name, details }
+        ObservedLock {
+            name,
+            details,
+            fence: None,
+        }
     }
 
     fn report(&self, event: &Event<'_>) {

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::future::Future;
 use std::pin::{Pin, pin};
-use std::task::{Poll, ready};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use crate::api::lock::{Held, Lock};
@@ -194,9 +194,17 @@ impl Lock {
         mut work: Pin<&mut F>,
     ) -> Result<F::Output, Lost> {
         let mut lost = self.lost();
+        let mut known_pauses = None;
         std::future::poll_fn(|cx| {
+            let mut poll_work = |cx: &mut Context<'_>| as_work_of(self, || work.as_mut().poll(cx));
             if let Ok(store) = self.handle.store() {
-                ready!(store.poll_running(cx));
+                let pauses = ready!(store.poll_running(cx));
+                // A real pause can begin between the checks below and the poll of the work. A
+                // simulated one begins between two polls, so it has to move behind the checks.
+                if known_pauses.replace(pauses).is_some_and(|it| it != pauses) {
+                    cx.waker().wake_by_ref();
+                    return poll_work(cx).map(Ok);
+                }
             }
             if let Poll::Ready(lost) = Pin::new(&mut lost).poll(cx) {
                 return Poll::Ready(Err(lost));
@@ -204,7 +212,7 @@ impl Lock {
             // Check the clock too. If the process was paused, the lock may have expired without the driver noticing yet.
             match self.loss() {
                 Some(lost) => Poll::Ready(Err(lost)),
-                None => as_work_of(self, || work.as_mut().poll(cx)).map(Ok),
+                None => poll_work(cx).map(Ok),
             }
         })
         .await

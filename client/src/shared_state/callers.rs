@@ -194,8 +194,10 @@ impl<M: Machine, R: Runtime> Store for Shared<M, R> {
         self.runtime.unix_ms()
     }
 
-    fn poll_running(&self, cx: &mut Context<'_>) -> Poll<()> {
-        self.runtime.poll_running(cx)
+    fn poll_running(&self, cx: &mut Context<'_>) -> Poll<u32> {
+        let pauses = self.simulated_pauses.as_ref();
+        let running = self.runtime.poll_running(cx);
+        running.map(|()| pauses.map_or(0, |count| count.load(Ordering::Relaxed)))
     }
 
     fn now(&self) -> Tick {

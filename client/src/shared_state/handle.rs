@@ -107,8 +107,9 @@ pub(crate) trait Store: Send + Sync + 'static {
 
     fn unix_ms(&self) -> u64;
 
-    /// Returns `Pending` while a simulation has stopped this process.
-    fn poll_running(&self, cx: &mut Context<'_>) -> Poll<()>;
+    /// Returns `Pending` while a simulation has stopped this process, and then the number of its
+    /// pauses so far. Outside a simulation, always returns 0.
+    fn poll_running(&self, cx: &mut Context<'_>) -> Poll<u32>;
 
     /// Fails if the client drains or is closed, or if it has no connection and the last attempt to connect has failed.
     fn check_connection(&self) -> Result<(), Error>;

@@ -96,7 +96,13 @@ impl ObserverEvent {
                 details = lock_state.details();
                 let Some(details) = &details else { return };
                 let name = lock_state.name();
-                change.to_event(ObservedLock { name, details }, *duration)
+                let fence = lock_state.fence();
+                let lock = ObservedLock {
+                    name,
+                    details,
+                    fence,
+                };
+                change.to_event(lock, *duration)
             }
         };
         call_each(observers, |observer| observer.event(&event));
