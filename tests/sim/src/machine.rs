@@ -246,17 +246,11 @@ impl ServerHandle {
     /// Starts the server again, with or without its data.
     pub fn start(&self, with_data: bool) {
         self.with(|server, now| {
-            server.down = false;
-            server.frozen = false;
-            server.restarts += 1;
-            server.started = now;
-            server.forget_scripts();
             let entries = match with_data {
                 true => server.keys.entries().clone(),
                 false => Entries::new(),
             };
-            server.keys.restart(entries);
-            server.resync();
+            server.restart(now, entries);
         });
     }
 

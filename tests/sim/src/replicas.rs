@@ -16,9 +16,9 @@ use crate::world::{ScheduledEvent, WorldState};
 pub(crate) struct Replica {
     /// The time until the replica has received and confirmed a write.
     lag: Duration,
-    frozen: bool,
+    pub(crate) frozen: bool,
     /// The number of the last change that the replica has received, and the keys after this change.
-    received: (u64, Entries),
+    pub(crate) received: (u64, Entries),
     /// The changes in flight, with their arrival times. Nothing arrives while the replica is frozen.
     stream: VecDeque<(Tick, u64, Entries)>,
 }
@@ -83,9 +83,13 @@ impl Server {
         Some(wait.map_err(|text| ServerReply::Error(text.to_owned())))
     }
 
-    /// Replies to `WAIT` or `WAITAOF` without blocking, as if the timeout had passed.
-    pub(crate) fn wait_at_once(&self, name: &[u8], args: &[Vec<u8>], now: Tick) -> ServerReply {
-        let words = [&[name.to_vec()], args].concat();
+    /// Like [`wait`](Server::wait), for a command that no client of a world has sent.
+    pub(crate) fn wait_with(
+        &self,
+        now: Tick,
+        words: Vec<Vec<u8>>,
+        last_change: u64,
+    ) -> Option<Result<ReplicaWait, ServerReply>> {
         let command = Arc::new(SentCommand {
             client: 0,
             connection: 0,
@@ -94,7 +98,13 @@ impl Server {
             client_time: now,
             stamp: 0,
         });
-        match self.wait(now, &command, self.keys.changes) {
+        self.wait(now, &command, last_change)
+    }
+
+    /// Replies to `WAIT` or `WAITAOF` without blocking, as if the timeout had passed.
+    pub(crate) fn wait_at_once(&self, name: &[u8], args: &[Vec<u8>], now: Tick) -> ServerReply {
+        let words = [&[name.to_vec()], args].concat();
+        match self.wait_with(now, words, self.keys.changes) {
             Some(Ok(wait)) => wait.reply(self, Tick::MAX).unwrap_or(ServerReply::Null),
             Some(Err(refused)) => refused,
             None => ServerReply::Error("ERR unknown command 'WAITAOF'".to_owned()),
@@ -138,6 +148,17 @@ impl Server {
             ms => now + Duration::from_millis(ms),
         };
         Ok((usize::try_from(count).unwrap_or(0), until))
+    }
+
+    /// Adds an up-to-date replica, and returns its index.
+    pub(crate) fn add_replica(&mut self, lag: Duration) -> usize {
+        self.replicas.push(Replica {
+            lag,
+            frozen: false,
+            received: (self.keys.changes, self.keys.entries().clone()),
+            stream: VecDeque::new(),
+        });
+        self.replicas.len() - 1
     }
 
     /// Copies the current keys to all replicas, and discards the changes in flight.
@@ -185,15 +206,7 @@ impl WorldState {
 impl ServerHandle {
     /// Adds an up-to-date replica, which receives and confirms each write after `lag`. Returns its index, starting at 0.
     pub fn add_replica(&self, lag: Duration) -> usize {
-        self.with(|server, _| {
-            server.replicas.push(Replica {
-                lag,
-                frozen: false,
-                received: (server.keys.changes, server.keys.entries().clone()),
-                stream: VecDeque::new(),
-            });
-            server.replicas.len() - 1
-        })
+        self.with(|server, _| server.add_replica(lag))
     }
 
     /// Stops a replica from receiving and confirming writes.

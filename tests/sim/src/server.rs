@@ -10,7 +10,9 @@ use tenure_core::time::Tick;
 use crate::clock::MachineClock;
 use crate::cluster::ClusterNode;
 use crate::info::{self, ServerSettings};
-use crate::keys::{KeyValue, Keys, NOT_A_NUMBER, SYNTAX, ServerModel, ServerReply, number};
+use crate::keys::{
+    Entries, KeyValue, Keys, NOT_A_NUMBER, SYNTAX, ServerModel, ServerReply, number,
+};
 use crate::replicas::Replica;
 use crate::sentinel::SentinelState;
 use crate::tap::SentCommand;
@@ -119,6 +121,17 @@ impl Server {
     /// Returns the time on the wall clock in milliseconds.
     pub(crate) fn now_ms(&self, now: Tick) -> u64 {
         self.clock.read(now) / 1_000
+    }
+
+    /// Becomes a new process that has run since `started`, and copies its keys to the replicas.
+    pub(crate) fn restart(&mut self, started: Tick, entries: Entries) {
+        self.down = false;
+        self.frozen = false;
+        self.restarts += 1;
+        self.started = started;
+        self.forget_scripts();
+        self.keys.restart(entries);
+        self.resync();
     }
 
     pub(crate) fn forget_scripts(&mut self) {
