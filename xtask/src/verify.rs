@@ -371,6 +371,9 @@ fn histories(steps: &mut Steps, _: Option<&[ServerVersion]>) {
             steps.run(&format!("new histories of the {level}"), &[], &line);
         }
     }
+    let line =
+        "cargo test --release -p tenure-sim --features turmoil --test tokio_faults -- --ignored";
+    steps.run("correct services with 200 seeds", &[], line);
 }
 
 /// `cargo xtask test` simulates only the days around the changes of summer time.

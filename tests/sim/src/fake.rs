@@ -34,8 +34,8 @@ use crate::tracking::Push;
 /// assert_eq!(server.received(1), b">2\r\n$10\r\ninvalidate\r\n*1\r\n$1\r\nk\r\n");
 /// ```
 pub struct FakeServer {
-    server: Server,
-    now: Tick,
+    pub(crate) server: Server,
+    pub(crate) now: Tick,
     connections: BTreeMap<usize, FakeConnection>,
 }
 
@@ -126,6 +126,13 @@ impl FakeServer {
         Some(Duration::from_millis(
             at_ms.saturating_sub(self.server.now_ms(self.now)),
         ))
+    }
+
+    /// Sends the reply to a command that has blocked `connection`.
+    #[cfg(feature = "tokio")]
+    pub(crate) fn reply(&mut self, connection: usize, reply: &crate::keys::ServerReply) {
+        let state = self.connections.entry(connection).or_default();
+        state.down.extend(encode(reply, state.resp3));
     }
 
     /// Sets the mode, which decides whether the server refuses commands with an error.

@@ -10,8 +10,8 @@
 //! To test your own code, give it the [`Locks`](tenure_client::Locks) of a simulated client. Then you can delete a key, freeze the server,
 //! cut a connection or pause the process at any moment.
 //!
-//! Code that uses tokio's timers or tasks needs `TokioSim`, with the feature `tokio` or `turmoil`.
-//! [`check_seeds`] runs either kind of simulation with many seeds.
+//! Code that uses tokio's timers or tasks needs the feature `tokio` or `turmoil`. `FaultTest` runs such a service through random faults,
+//! and `TokioSim` lets a test choose them. [`check_seeds`] runs any kind of simulation with many seeds.
 //!
 //! ```
 //! use std::time::Duration;
@@ -78,7 +78,7 @@ pub use sentinel::Sentinel;
 pub use server::{Executed, ServerMode};
 pub use thread::Threads;
 #[cfg(feature = "tokio")]
-pub use tokio_sim::{Replica, TokioSim};
+pub use tokio_sim::{FaultTest, Replica, TokioSim};
 pub use world::{Counts, Sim, Sleep, World};
 
 #[doc(hidden)]

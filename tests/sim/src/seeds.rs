@@ -10,7 +10,8 @@ thread_local! {
     pub(crate) static LATEST_TIMELINE: RefCell<Option<Timeline>> = const { RefCell::new(None) };
 }
 
-/// Calls `test` with each seed. If the variable `TENURE_SEED` is set, uses only that seed.
+/// Calls `test` with each seed. If the variable `TENURE_SEED` is set, uses only that seed, and
+/// the report leaves out no event.
 ///
 /// # Panics
 /// Panics at the first seed with which `test` panics. The message has the seed, and says who held
@@ -31,16 +32,22 @@ thread_local! {
 /// ```
 #[track_caller]
 pub fn check_seeds(seeds: impl IntoIterator<Item = u64>, mut test: impl FnMut(u64)) {
-    match std::env::var("TENURE_SEED") {
-        Ok(seed) if !seed.is_empty() => {
+    match chosen_seed() {
+        Some(seed) => {
             check_seed(seed.parse().expect("TENURE_SEED must be a number"), test);
         }
-        _ => {
+        None => {
             for seed in seeds {
                 check_seed(seed, &mut test);
             }
         }
     }
+}
+
+/// Returns the value of `TENURE_SEED`.
+pub(crate) fn chosen_seed() -> Option<String> {
+    let seed = std::env::var("TENURE_SEED").ok();
+    seed.filter(|seed| !seed.is_empty())
 }
 
 #[track_caller]

@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tenure_client::internal::{has_hold_limit, has_wait_limit};
+use tenure_client::internal::{fence_of, has_hold_limit, has_wait_limit};
+use tenure_client::once::Origin;
 use tenure_client::{Event, LockContext, ObservedLock, Observer};
 
-use crate::seeds::LATEST_TIMELINE;
+use crate::seeds::{LATEST_TIMELINE, chosen_seed};
 
-/// A report shows only this many of the latest events.
+/// Unless `TENURE_SEED` is set, a report shows only this many of the latest events, and all faults.
 const MAX_LINES: usize = 500;
 
 #[derive(Clone)]
@@ -18,13 +19,21 @@ pub(crate) struct Timeline(Arc<Mutex<State>>);
 #[derive(Default)]
 struct State {
     seed: u64,
-    lines: VecDeque<String>,
+    is_complete: bool,
+    /// The faults that are older than `lines`.
+    early_faults: String,
+    lines: VecDeque<Line>,
     omitted_lines: u64,
     /// The requests that wait or hold, as their clients see them.
     requests: BTreeMap<RequestId, Request>,
     request_count: u64,
     changed_at: Duration,
     has_ended: bool,
+}
+
+struct Line {
+    text: String,
+    is_fault: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -44,8 +53,14 @@ impl Timeline {
     pub(crate) fn new(seed: u64) -> Timeline {
         let timeline = Timeline(Arc::default());
         timeline.state().seed = seed;
+        timeline.state().is_complete = chosen_seed().is_some();
         LATEST_TIMELINE.set(Some(timeline.clone()));
         timeline
+    }
+
+    #[cfg(feature = "turmoil")]
+    pub(crate) fn seed(&self) -> u64 {
+        self.state().seed
     }
 
     /// Returns the observer for a client. `clock` returns `None` once its process is dead.
@@ -58,14 +73,23 @@ impl Timeline {
     }
 
     pub(crate) fn note(&self, now: Duration, who: &str, what: &str) {
+        self.add_line(now, who, what, false);
+    }
+
+    pub(crate) fn note_fault(&self, now: Duration, who: &str, what: &str) {
+        self.add_line(now, who, what, true);
+    }
+
+    fn add_line(&self, now: Duration, who: &str, what: &str, is_fault: bool) {
+        let text = format!("{:10.3} s  {who} {what}\n", now.as_secs_f64());
         let mut state = self.state();
         state.changed_at = now;
-        state
-            .lines
-            .push_back(format!("{:10.3} s  {who} {what}\n", now.as_secs_f64()));
-        if state.lines.len() > MAX_LINES {
-            state.lines.pop_front();
-            state.omitted_lines += 1;
+        state.lines.push_back(Line { text, is_fault });
+        if state.lines.len() > MAX_LINES && !state.is_complete {
+            match state.lines.pop_front() {
+                Some(line) if line.is_fault => state.early_faults += &line.text,
+                _ => state.omitted_lines += 1,
+            }
         }
     }
 
@@ -73,7 +97,7 @@ impl Timeline {
         self.state()
             .requests
             .retain(|_, request| request.who != who);
-        self.note(now, who, "crashes");
+        self.note_fault(now, who, "crashes");
     }
 
     /// Ignores the clients from now on, so that their destructors do not change the report.
@@ -94,10 +118,12 @@ impl Timeline {
     pub(crate) fn report(&self) -> String {
         let state = self.state();
         let mut report = format!("Events of seed {}:\n", state.seed);
+        report += &state.early_faults;
         if state.omitted_lines > 0 {
-            report += &format!("  ({} earlier events are not shown)\n", state.omitted_lines);
+            let count = state.omitted_lines;
+            report += &format!("  ({count} earlier events are not shown; TENURE_SEED shows all)\n");
         }
-        report.extend(state.lines.iter().map(String::as_str));
+        report.extend(state.lines.iter().map(|line| line.text.as_str()));
         if !state.requests.is_empty() {
             report += "At the end:\n";
         }
@@ -133,6 +159,16 @@ impl<C: Fn() -> Option<Duration>> Recorder<C> {
 
     fn record(&self, event: &Event<'_>) -> Option<()> {
         let lock = event.lock()?;
+        if let Event::Once { origin, .. } = event {
+            let what = match origin {
+                Some(Origin::Ran) => format!("has run `{lock}`, and stored the result"),
+                Some(Origin::Stored) => format!("finds that `{lock}` has already run"),
+                Some(_) => format!("has run `{lock}`, but not stored the result"),
+                None => format!("has not completed `{lock}`"),
+            };
+            self.timeline.note(self.now()?, &self.who, &what);
+            return Some(());
+        }
         let (id, now) = (lock.context::<RequestId>()?, self.now()?);
         let mut state = self.timeline.state();
         let request = state.requests.get_mut(id)?;
@@ -141,7 +177,10 @@ impl<C: Fn() -> Option<Duration>> Recorder<C> {
                 (request.renewed_at, request.will_end) = (now, has_hold_limit(&lock));
                 return None;
             }
-            Event::Acquired { .. } => format!("acquires `{lock}`"),
+            Event::Acquired { .. } => match fence_of(&lock) {
+                Some(fence) => format!("acquires `{lock}` with fence {fence}"),
+                None => format!("acquires `{lock}`"),
+            },
             Event::HeldByOther { .. } => format!("finds `{lock}` taken"),
             Event::Failed { error, .. } => format!("does not get `{lock}`: {error}"),
             Event::Cancelled { .. } => format!("stops waiting for `{lock}`"),

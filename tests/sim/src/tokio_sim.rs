@@ -1,11 +1,16 @@
 //! Runs ordinary tokio programs against the simulated server.
 
+mod failover;
+mod fault_plan;
+mod fault_test;
 #[cfg(feature = "turmoil")]
 mod on_turmoil;
+mod panics;
 mod process;
 mod replica;
 mod runtime;
 mod server;
+mod verdict;
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -19,14 +24,21 @@ use tokio::time::{Instant, timeout};
 
 use crate::timeline::Timeline;
 use crate::{FakeServer, ServerModel};
-use process::{Process, now_on, paused_runtime, take_turns};
+pub use fault_test::FaultTest;
+use process::{Process, STEP, now_on, paused_runtime, take_turns};
 use replica::Faults;
 pub use replica::Replica;
+use verdict::Verdict;
 
 /// The Unix time at which every wall clock starts: 1 January 2030, 00:00 UTC.
 const EPOCH: Duration = Duration::from_secs(1_893_456_000);
 
+/// Separates the random numbers of the clients from those of the test.
+const CLIENT_STREAM: u64 = u64::from_be_bytes(*b"clients ");
+
 /// A simulated Redis server and the [replicas](Replica) of a tokio service. Cheap to clone.
+///
+/// With this type, a test chooses each fault. [`FaultTest`] takes them from the seed.
 ///
 /// The random bytes of the clients come from the seed. Their wall clocks start on 1 January 2030 at
 /// 00:00 UTC. Tokio's own random choices, in `watch` and in a `select!` without `biased`, follow
@@ -68,7 +80,9 @@ enum Network {
 struct State {
     /// The latest time that was read, which is also the time of the server.
     now: Duration,
+    /// Only the test draws from this generator, so a change to the service does not move its faults.
     rng: Rng,
+    client_rng: Rng,
     server: FakeServer,
     connection_count: usize,
     /// The sockets of crashed hosts. They stay open, as after a power failure.
@@ -77,6 +91,8 @@ struct State {
     replicas: BTreeMap<String, Arc<Mutex<Faults>>>,
     /// Tokio catches the panic of a task, so the simulation has to report it.
     has_panicked: bool,
+    /// `None` outside a [`FaultTest`].
+    verdict: Option<Verdict>,
 }
 
 impl TokioSim {
@@ -87,6 +103,15 @@ impl TokioSim {
     /// in a deadlock, or if a [task of a replica](Replica::run) has panicked. Also panics inside
     /// another runtime, so use `#[test]` and not `#[tokio::test]`.
     pub fn paused<T>(seed: u64, limit: Duration, test: impl AsyncFnOnce(TokioSim) -> T) -> T {
+        TokioSim::in_steps(seed, limit, STEP, test)
+    }
+
+    fn in_steps<T>(
+        seed: u64,
+        limit: Duration,
+        step: Duration,
+        test: impl AsyncFnOnce(TokioSim) -> T,
+    ) -> T {
         let main = paused_runtime(seed);
         let _context = main.enter();
         let (starts, started) = mpsc::unbounded_channel();
@@ -97,7 +122,8 @@ impl TokioSim {
         };
         let sim = TokioSim::new(seed, network);
         let test = pin!(timeout(limit, test(sim.clone())));
-        let result = take_turns(&main, started, test);
+        let result = take_turns(&main, step, started, test);
+        sim.collect_panics("a task");
         sim.timeline.end();
         assert!(
             !sim.state().has_panicked,
@@ -110,15 +136,19 @@ impl TokioSim {
     fn new(seed: u64, network: Network) -> TokioSim {
         let mut server = FakeServer::new(ServerModel::Redis8);
         server.set_clock(EPOCH);
+        server.server.add_replica(Duration::ZERO);
+        panics::watch();
         let state = State {
             now: Duration::ZERO,
             rng: Rng::new(seed),
+            client_rng: Rng::new(seed ^ CLIENT_STREAM),
             server,
             connection_count: 0,
             dead_sockets: Vec::new(),
             trace: String::new(),
             replicas: BTreeMap::new(),
             has_panicked: false,
+            verdict: None,
         };
         TokioSim {
             network,
@@ -145,14 +175,20 @@ impl TokioSim {
         let reading = Handle::try_current()
             .ok()
             .and_then(|_| self.network.elapsed());
+        self.advance_to(reading.unwrap_or_default())
+    }
+
+    /// Moves the time forward to `time`, unless it is later already. Returns the new time.
+    fn advance_to(&self, time: Duration) -> Duration {
         let mut state = self.state();
-        let passed = reading.unwrap_or_default().saturating_sub(state.now);
+        let passed = time.saturating_sub(state.now);
         state.server.advance(passed);
         state.now += passed;
         state.now
     }
 
-    /// Returns a random number below `bound`. The seed determines the result.
+    /// Returns a random number below `bound`. It depends only on the seed, and on the earlier calls
+    /// of this method and of [`up_to`](TokioSim::up_to).
     pub fn below(&self, bound: u64) -> u64 {
         self.state().rng.next_u64() % bound.max(1)
     }

@@ -1,5 +1,6 @@
 //! The server and the replicas as hosts of turmoil.
 
+use std::cell::Cell;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::rc::Rc;
@@ -28,11 +29,15 @@ impl TokioSim {
         let sim = TokioSim::new(seed, Network::Turmoil);
         let mut network = builder.rng_seed(seed).epoch(UNIX_EPOCH + EPOCH).build();
         let server = sim.clone();
-        network.host(HOST, move || server.clone().listen());
+        let has_run = Cell::new(false);
+        network.host(HOST, move || server.clone().listen(has_run.replace(true)));
         (sim, network)
     }
 
-    async fn listen(self) -> turmoil::Result {
+    async fn listen(self, is_restart: bool) -> turmoil::Result {
+        if is_restart {
+            self.restart_server_with_data();
+        }
         let any_address: IpAddr = match turmoil::lookup(HOST) {
             IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
             IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
@@ -40,6 +45,7 @@ impl TokioSim {
         let listener = TcpListener::bind((any_address, PORT)).await?;
         while !self.state().has_panicked {
             self.now();
+            self.collect_panics("a task");
             if let Ok(accepted) = timeout(CHECK_INTERVAL, listener.accept()).await {
                 // Unlike other tasks, local ones are dropped in a fixed order at a crash.
                 tokio::task::spawn_local(self.clone().accept(accepted?.0));

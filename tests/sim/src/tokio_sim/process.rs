@@ -15,8 +15,9 @@ use tokio::time::{Instant, advance, sleep, sleep_until};
 use super::replica::Gate;
 use super::{Network, Replica};
 
-/// The length of a turn. Tokio does not reveal its next timer, so the clocks cannot jump together.
-const STEP: Duration = Duration::from_millis(10);
+/// The usual length of a turn. Tokio does not reveal its next timer, so the clocks cannot jump
+/// together.
+pub(super) const STEP: Duration = Duration::from_millis(10);
 
 #[allow(unexpected_cfgs, unused_variables)]
 pub(super) fn paused_runtime(seed: u64) -> Runtime {
@@ -42,6 +43,9 @@ impl Replica {
     /// Until the crash, the simulation advances in steps of 10 ms. The runtime has its own clock,
     /// so do not pass clients, guards, timers or instants into it or out of it.
     ///
+    /// An error of `service`, or a panic of a task that it spawns, does not fail the simulation.
+    /// [`FaultTest`](super::FaultTest) detects both.
+    ///
     /// # Panics
     /// Panics outside [`TokioSim::paused`](super::TokioSim::paused). Under turmoil, use `host`.
     pub fn start<F>(
@@ -51,48 +55,66 @@ impl Replica {
     where
         F: Future<Output: Send> + Send + 'static,
     {
+        let replica = self.clone();
+        let run = self.run(async move {
+            let output = service(replica.locks()).await;
+            replica.warn_of_error(&output);
+            output
+        });
+        self.new_process().spawn(async {
+            match run.await {
+                Some(output) => output,
+                None => pending().await,
+            }
+        })
+    }
+
+    /// Creates a runtime that takes turns with the others until this replica crashes.
+    pub(super) fn new_process(&self) -> Handle {
         let starts = match &self.sim.network {
             Network::InMemory { starts, .. } => starts,
             #[cfg(feature = "turmoil")]
             Network::Turmoil => panic!("under turmoil, use `Replica::host`"),
         };
-        let (replica, runtime) = (self.clone(), paused_runtime(self.sim.below(u64::MAX)));
-        let run = self.run(async move { service(replica.locks()).await });
-        let task = runtime.spawn(async {
-            match run.await {
-                Some(output) => output,
-                None => pending().await,
-            }
-        });
+        let runtime = paused_runtime(self.sim.state().client_rng.next_u64());
+        let handle = runtime.handle().clone();
         let process = Process {
-            started_at: (self.sim.now(), now_on(runtime.handle())),
+            started_at: (self.sim.now(), now_on(&handle)),
             gate: self.gate(),
             runtime,
         };
         starts.send(process).expect("the simulation has ended");
-        task
+        handle
     }
 }
 
 impl Process {
     /// Runs the tasks until their clock has reached that of the simulation.
-    fn catch_up(&self) {
+    fn catch_up(&self, step: Duration) {
+        let replica = &self.gate.replica;
+        replica.sim.collect_panics("a task");
         let (sim_start, own_start) = self.started_at;
         self.runtime.block_on(async {
-            let end = own_start + self.gate.replica.sim.now().saturating_sub(sim_start);
+            let end = own_start + replica.sim.now().saturating_sub(sim_start);
             // After a pause, the clock jumps before any task runs.
-            let missed = end.duration_since(Instant::now() + STEP);
+            let missed = end.duration_since(Instant::now() + step);
             if !missed.is_zero() {
+                // Tokio polls the woken tasks before it fires the timers. Locked work has only one
+                // poll before its lock is checked, and has to see its timers in that poll.
+                replica.hold_locked_work(true);
                 advance(missed).await;
+                replica.hold_locked_work(false);
             }
             sleep_until(end).await;
         });
+        replica.sim.collect_panics(&replica.name);
     }
 }
 
 /// Runs `test` on `main`, in turns with the processes that arrive through `starts`.
 pub(super) fn take_turns<F: Future>(
     main: &Runtime,
+    step: Duration,
     mut starts: UnboundedReceiver<Process>,
     mut test: Pin<&mut F>,
 ) -> F::Output {
@@ -103,7 +125,7 @@ pub(super) fn take_turns<F: Future>(
                 biased;
                 output = &mut test => return Some(output),
                 Some(process) = starts.recv() => processes.push(process),
-                () = sleep(STEP), if !processes.is_empty() => {}
+                () = sleep(step), if !processes.is_empty() => {}
             }
             None
         });
@@ -112,7 +134,7 @@ pub(super) fn take_turns<F: Future>(
         }
         processes.retain(|process| {
             if process.gate.is_running() {
-                process.catch_up();
+                process.catch_up(step);
             }
             !process.gate.has_crashed()
         });

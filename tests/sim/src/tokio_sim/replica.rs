@@ -1,12 +1,14 @@
 //! One process of a service, and its faults.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::pin;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
+use tenure_client::internal::simulate_pauses;
 use tenure_client::runtime::connect_with;
 use tenure_client::{Config, Error, Locks};
 use tokio::runtime::Handle;
@@ -30,12 +32,19 @@ pub struct Replica {
 pub(super) struct Faults {
     crash_count: u64,
     is_paused: bool,
+    pause_count: Arc<AtomicU32>,
+    holds_locked_work: bool,
     is_cut_off: bool,
+    /// Whether the service of a `FaultTest` has ended with an error or a panic.
+    has_failed: bool,
     gate_count: u64,
     /// The waker of each gate. Tokio's `watch` would wake them in a random order.
     wakers: BTreeMap<u64, Waker>,
-    /// The tasks whose work under a lock waits for the end of a pause.
-    paused_work: Vec<Waker>,
+    /// The tasks that have polled work under a lock since the last change. A pause wakes them all.
+    /// Otherwise, work could skip the check of its lock long after the pause.
+    locked_work: Vec<Waker>,
+    /// The addresses of these tasks, which keep duplicates out.
+    locked_work_addresses: BTreeSet<usize>,
 }
 
 impl Replica {
@@ -64,7 +73,8 @@ impl Replica {
             (!is_dead).then(|| gate.replica.sim.now())
         };
         let observer = self.sim.timeline.clone().observer(self.name.clone(), clock);
-        let config = config.clone().observe(observer);
+        let mut config = config.clone().observe(observer);
+        simulate_pauses(&mut config, Arc::clone(&self.faults().pause_count));
         let (locks, driver) = connect_with(ReplicaRuntime::new(self.clone()), &config)?;
         #[cfg(feature = "turmoil")]
         let driver = super::on_turmoil::detect_crash(self.gate(), driver);
@@ -90,8 +100,7 @@ impl Replica {
                 }
                 let poll = AssertUnwindSafe(|| future.as_mut().poll(cx).map(Some));
                 catch_unwind(poll).unwrap_or_else(|panic| {
-                    gate.replica.log("panics");
-                    gate.replica.sim.state().has_panicked = true;
+                    gate.replica.record_own_panic();
                     resume_unwind(panic)
                 })
             })
@@ -107,36 +116,62 @@ impl Replica {
         self.change(|faults| {
             faults.crash_count += 1;
             faults.is_paused = false;
+            faults.has_failed = false;
         });
     }
 
     /// Stops the process until [`resume`](Replica::resume). Its clock keeps running.
+    ///
+    /// The pause begins at the worst moment: right after `run`, `once` or `lead` has checked its
+    /// lock. So the work continues until its next `await` that blocks, even if the lock is lost.
     pub fn pause(&self) {
-        self.log("is paused");
-        self.change(|faults| faults.is_paused = true);
+        self.log_fault("is paused");
+        self.change(|faults| {
+            faults.is_paused = true;
+            faults.pause_count.fetch_add(1, Ordering::Relaxed);
+        });
     }
 
     /// Ends a pause.
     pub fn resume(&self) {
-        self.log("resumes");
+        self.log_fault("resumes");
         self.change(|faults| faults.is_paused = false);
     }
 
     /// Holds back all bytes between this replica and the server until [`repair`](Replica::repair).
     pub fn cut_off(&self) {
-        self.log("is cut off");
+        self.log_fault("is cut off");
         self.change(|faults| faults.is_cut_off = true);
     }
 
     /// Lets this replica reach the server again.
     pub fn repair(&self) {
-        self.log("can reach the server again");
+        self.log_fault("can reach the server again");
         self.change(|faults| faults.is_cut_off = false);
     }
 
     /// Adds a line to the [report](TokioSim::report), after the time and the name of this replica.
     pub fn log(&self, what: &str) {
         self.sim.timeline.note(self.sim.now(), &self.name, what);
+    }
+
+    pub(super) fn log_fault(&self, what: &str) {
+        self.sim
+            .timeline
+            .note_fault(self.sim.now(), &self.name, what);
+    }
+
+    pub(super) fn hold_locked_work(&self, is_held: bool) {
+        self.change(|faults| faults.holds_locked_work = is_held);
+    }
+
+    pub(super) fn mark_as_failed(&self) {
+        self.faults().has_failed = true;
+    }
+
+    pub(super) fn needs_restart(&self) -> bool {
+        let faults = self.faults();
+        faults.has_failed && !faults.is_paused
     }
 
     pub(super) fn gate(&self) -> Gate {
@@ -152,10 +187,11 @@ impl Replica {
     fn change(&self, change: impl FnOnce(&mut Faults)) {
         change(&mut self.faults());
         let wakers = std::mem::take(&mut self.faults().wakers);
-        let paused_work = std::mem::take(&mut self.faults().paused_work);
+        let locked_work = std::mem::take(&mut self.faults().locked_work);
+        self.faults().locked_work_addresses.clear();
         wakers
             .into_values()
-            .chain(paused_work)
+            .chain(locked_work)
             .for_each(Waker::wake);
     }
 
@@ -183,11 +219,18 @@ impl Gate {
 
     /// Waits until the end of a pause, or forever after a crash. Several tasks can wait at once.
     pub(super) fn poll_running(&self, cx: &Context<'_>) -> Poll<()> {
-        if self.is_running() {
-            return Poll::Ready(());
+        let is_running = self.is_running();
+        let mut faults = self.replica.faults();
+        if faults
+            .locked_work_addresses
+            .insert(cx.waker().data().addr())
+        {
+            faults.locked_work.push(cx.waker().clone());
         }
-        self.replica.faults().paused_work.push(cx.waker().clone());
-        Poll::Pending
+        match is_running && !faults.holds_locked_work {
+            true => Poll::Ready(()),
+            false => Poll::Pending,
+        }
     }
 
     /// Waits until bytes can travel between the replica and the server.

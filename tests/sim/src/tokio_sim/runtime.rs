@@ -70,7 +70,8 @@ impl Runtime for ReplicaRuntime {
     }
 
     fn entropy(&self, bytes: &mut [u8]) -> io::Result<()> {
-        bytes.fill_with(|| self.replica.sim.below(256) as u8);
+        let rng = &mut self.replica.sim.state().client_rng;
+        bytes.fill_with(|| rng.next_u64() as u8);
         Ok(())
     }
 

@@ -3,39 +3,115 @@
 use std::io;
 use std::time::Duration;
 
+use tenure_core::time::Tick;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::sleep;
 
 use super::TokioSim;
+use super::failover::update_replica;
 use super::runtime::Socket;
 use crate::FakeServer;
+use crate::replicas::ReplicaWait;
 use crate::server::Server;
+
+/// What the server knows about one connection.
+struct Session {
+    id: usize,
+    /// The number of the last change that this connection has made.
+    last_change: u64,
+    /// The `WAIT` that blocks this connection.
+    wait: Option<ReplicaWait>,
+}
+
+impl Session {
+    fn execute(&mut self, fake: &mut FakeServer, words: Vec<Vec<u8>>) {
+        debug_assert!(self.wait.is_none());
+        let changes_before = fake.server.keys.changes;
+        match fake
+            .server
+            .wait_with(fake.now, words.clone(), self.last_change)
+        {
+            Some(Ok(wait)) => self.wait = Some(wait),
+            _ => fake.send(self.id, &words),
+        }
+        if fake.server.keys.changes != changes_before {
+            self.last_change = fake.server.keys.changes;
+        }
+    }
+
+    /// Replies to a `WAIT` that is over. Returns whether the connection can take the next command.
+    fn end_wait(&mut self, fake: &mut FakeServer) -> bool {
+        if let Some(wait) = &self.wait {
+            update_replica(&mut fake.server);
+            let Some(reply) = wait.reply(&fake.server, fake.now) else {
+                return false;
+            };
+            fake.reply(self.id, &reply);
+            self.wait = None;
+        }
+        true
+    }
+
+    /// Returns the time until the timeout of the `WAIT`, if there is one.
+    fn time_left(&self, fake: &FakeServer) -> Option<Duration> {
+        let until = self.wait.as_ref()?.until();
+        (until != Tick::MAX).then(|| until.saturating_since(fake.now))
+    }
+}
 
 impl TokioSim {
     /// Gives access to the server, for example to delete a key or to make it refuse commands.
     /// `change` must not use the simulation, which is locked during the call.
     pub fn with_server<T>(&self, change: impl FnOnce(&mut FakeServer) -> T) -> T {
+        let summary = |fake: &FakeServer| (fake.server.keys.changes, fake.server.server_mode);
+        let before = summary(&self.state().server);
+        let result = self.change_server(change);
+        let (changes, mode) = summary(&self.state().server);
+        if changes != before.0 {
+            self.log_server_fault("has its keys changed by the test");
+        }
+        if mode != before.1 {
+            self.log_server_fault(&format!("enters the mode {mode:?}"));
+        }
+        result
+    }
+
+    pub(super) fn change_server<T>(&self, change: impl FnOnce(&mut FakeServer) -> T) -> T {
         self.now();
         let result = change(&mut self.state().server);
         self.server_changed.notify_waiters();
         result
     }
 
-    /// Serves `socket` until the client is gone.
+    pub(super) fn log_server_fault(&self, what: &str) {
+        self.timeline.note_fault(self.now(), "the server", what);
+    }
+
+    /// Serves `socket` until the client is gone, or the server restarts.
     pub(super) async fn accept(self, socket: impl Socket) {
         // Connection 0 is that of `FakeServer::execute`.
         self.state().connection_count += 1;
         let id = self.state().connection_count;
         let _ = self.serve(id, socket).await;
-        self.with_server(|server| server.close(id));
+        self.change_server(|server| server.close(id));
     }
 
     async fn serve(&self, id: usize, mut socket: impl Socket) -> io::Result<()> {
+        let restarts = || self.state().server.server.restarts;
+        let restarts_at_start = restarts();
         let mut input = Vec::new();
-        loop {
-            while let Some((words, length)) = Server::parse(&input) {
+        let mut session = Session {
+            id,
+            last_change: 0,
+            wait: None,
+        };
+        while restarts() == restarts_at_start {
+            self.now();
+            while session.end_wait(&mut self.state().server)
+                && let Some((words, length)) = Server::parse(&input)
+            {
                 self.add_to_trace(id, '>', input.drain(..length).as_slice());
-                self.with_server(|server| server.send(id, &words));
+                self.change_server(|server| session.execute(server, words));
             }
             let changed = self.server_changed.notified();
             let output = self.state().server.received(id);
@@ -49,13 +125,16 @@ impl TokioSim {
                     .unwrap_or_default()
                     .max(Duration::from_millis(1)),
             );
+            let time_left = session.time_left(&self.state().server);
             tokio::select! {
                 biased;
                 count = socket.read_buf(&mut input) => if count? == 0 { return Ok(()) },
-                () = expiry, if next_expiry.is_some() => self.with_server(FakeServer::find_expired),
+                () = expiry, if next_expiry.is_some() => self.change_server(FakeServer::find_expired),
+                () = sleep(time_left.unwrap_or_default()), if time_left.is_some() => {}
                 () = changed => {}
             }
         }
+        Ok(())
     }
 
     fn add_to_trace(&self, id: usize, direction: char, bytes: &[u8]) {

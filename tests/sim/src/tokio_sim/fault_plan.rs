@@ -1,0 +1,104 @@
+//! Chooses the faults of a [`FaultTest`](super::FaultTest). They never depend on the service.
+
+use std::time::Duration;
+
+use tenure_core::rng::Rng;
+
+/// The replicas of the service.
+pub(super) const NAMES: [&str; 3] = ["a", "b", "c"];
+
+/// Separates the random numbers of the plan from those of the clients and the test.
+const PLAN_STREAM: u64 = u64::from_be_bytes(*b"faults  ");
+/// The longest fault of a replica, in leases. Most faults outlast a lease, and some do not.
+const MAX_FAULT: u32 = 3;
+/// The longest time between two faults of a replica or the server, in leases.
+const MAX_GAP: u32 = 4;
+/// The time after the last fault, in leases. Old leases end in it, and the work goes on.
+const CALM_END: u32 = 5;
+
+#[derive(Clone, Copy)]
+pub(super) enum Action {
+    Crash(&'static str),
+    Start(&'static str),
+    Pause(&'static str),
+    Resume(&'static str),
+    CutOff(&'static str),
+    Repair(&'static str),
+    RestartServer,
+    StopReplication,
+    FailOver,
+    End,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct FaultPlan {
+    pub(super) lease: Duration,
+    /// The time in which faults occur.
+    pub(super) duration: Duration,
+    pub(super) has_restarts: bool,
+    pub(super) has_failovers: bool,
+}
+
+impl FaultPlan {
+    pub(super) fn end(&self) -> Duration {
+        self.duration + CALM_END * self.lease
+    }
+
+    /// Returns the actions of this seed in the order of their times.
+    pub(super) fn actions(&self, seed: u64) -> Vec<(Duration, Action)> {
+        let mut rng = Rng::new(seed ^ PLAN_STREAM);
+        let mut actions = vec![(self.end(), Action::End)];
+        // Each replica has its own sequence, so faults also overlap.
+        for name in NAMES {
+            self.add_replica_faults(name, &mut rng, &mut actions);
+        }
+        if self.has_restarts || self.has_failovers {
+            self.add_server_faults(&mut rng, &mut actions);
+        }
+        actions.sort_by_key(|(time, _)| *time);
+        actions
+    }
+
+    fn add_replica_faults(
+        &self,
+        name: &'static str,
+        rng: &mut Rng,
+        actions: &mut Vec<(Duration, Action)>,
+    ) {
+        let mut start = rng.duration_up_to(MAX_GAP * self.lease);
+        while start < self.duration {
+            let end = self
+                .duration
+                .min(start + rng.duration_up_to(MAX_FAULT * self.lease));
+            let (fault, recovery) = match rng.next_u64() % 3 {
+                0 => (Action::Crash(name), Action::Start(name)),
+                1 => (Action::Pause(name), Action::Resume(name)),
+                _ => (Action::CutOff(name), Action::Repair(name)),
+            };
+            actions.extend([(start, fault), (end, recovery)]);
+            start = end + rng.duration_up_to(MAX_GAP * self.lease);
+        }
+    }
+
+    fn add_server_faults(&self, rng: &mut Rng, actions: &mut Vec<(Duration, Action)>) {
+        let mut end = Duration::ZERO;
+        loop {
+            // The gap of a lease keeps a failover from cutting `wait_after_restart` short.
+            let start = end + self.lease + rng.duration_up_to(MAX_GAP * self.lease);
+            let loss = start + rng.duration_up_to(self.lease);
+            end = loss + rng.duration_up_to(self.lease);
+            if end > self.duration {
+                return;
+            }
+            // A holder that can reach the server notices its loss too soon to do harm.
+            let name = NAMES[(rng.next_u64() % NAMES.len() as u64) as usize];
+            actions.extend([(loss, Action::CutOff(name)), (end, Action::Repair(name))]);
+            let prefers_failover = rng.next_u64().is_multiple_of(2);
+            if self.has_failovers && (prefers_failover || !self.has_restarts) {
+                actions.extend([(start, Action::StopReplication), (loss, Action::FailOver)]);
+            } else {
+                actions.push((loss, Action::RestartServer));
+            }
+        }
+    }
+}

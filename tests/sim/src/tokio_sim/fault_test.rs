@@ -1,0 +1,257 @@
+//! Runs a service through the faults of a seed.
+
+use std::fmt::Display;
+use std::future::poll_fn;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::pin;
+use std::task::Poll;
+use std::time::Duration;
+
+use tenure_client::{Config, Locks};
+use tokio::time::{Instant, sleep_until};
+
+use super::fault_plan::{Action, FaultPlan, NAMES};
+use super::process::STEP;
+use super::verdict::Verdict;
+use super::{Replica, TokioSim};
+
+/// The default time with faults, in leases.
+const DURATION: u32 = 30;
+/// Turns grow with the lease, so that a long lease does not make the test slow.
+const STEPS_PER_LEASE: u32 = 30;
+/// A round trip takes one turn, and has to stay far below the timeouts of a client.
+const MAX_STEP: Duration = Duration::from_millis(100);
+
+/// Runs three replicas of a service through crashes, pauses and cuts, followed by five calm leases.
+///
+/// The faults depend only on the seed and on these settings, so they stay the same when the service
+/// changes. Each lasts for up to three leases. The replicas are named `a`, `b` and `c`.
+///
+/// ```
+/// use std::time::Duration;
+/// use tenure_sim::{FaultTest, check_seeds};
+///
+/// let lease = Duration::from_secs(3);
+/// check_seeds(0..2, |seed| {
+///     FaultTest::new(lease).run(seed, |locks| {
+///         let work = |_term| std::future::pending::<()>();
+///         locks.lock("leader").lease(lease).lead(std::future::pending::<()>(), work)
+///     });
+/// });
+/// ```
+#[derive(Clone, Debug)]
+#[must_use]
+#[non_exhaustive]
+pub struct FaultTest {
+    plan: FaultPlan,
+    verdict: Verdict,
+    config: Option<Config>,
+}
+
+impl FaultTest {
+    /// Creates a test whose faults are scaled to `lease`. Pass the lease that the service uses.
+    ///
+    /// # Panics
+    /// Panics if `lease` is shorter than 1 ms.
+    pub fn new(lease: Duration) -> FaultTest {
+        assert!(
+            lease >= Duration::from_millis(1),
+            "the lease must be at least 1 ms"
+        );
+        let plan = FaultPlan {
+            lease,
+            duration: DURATION * lease,
+            has_restarts: false,
+            has_failovers: false,
+        };
+        FaultTest {
+            plan,
+            verdict: Verdict::default(),
+            config: None,
+        }
+    }
+
+    /// Sets for how long faults occur. Default: 30 leases.
+    pub fn duration(mut self, duration: Duration) -> FaultTest {
+        self.plan.duration = duration;
+        self
+    }
+
+    /// Sets the settings of each client, as in [`Replica::locks_with`].
+    pub fn config(mut self, config: Config) -> FaultTest {
+        self.config = Some(config);
+        self
+    }
+
+    /// Also [restarts the server without its data](TokioSim::restart_server_without_data).
+    pub fn server_restarts(mut self) -> FaultTest {
+        self.plan.has_restarts = true;
+        self
+    }
+
+    /// Also [fails over](TokioSim::fail_over) to a server that lacks the writes of up to one lease.
+    pub fn server_failovers(mut self) -> FaultTest {
+        self.plan.has_failovers = true;
+        self
+    }
+
+    /// Lets the service return errors. Its replica restarts when the next fault begins or ends.
+    pub fn expect_errors(mut self) -> FaultTest {
+        self.verdict.expects_errors = true;
+        self
+    }
+
+    /// Lets tasks panic. If the service itself panics, its replica restarts as after an error.
+    pub fn expect_panics(mut self) -> FaultTest {
+        self.verdict.expects_panics = true;
+        self
+    }
+
+    /// Runs the test in paused time. Returns the simulation, for its [report](TokioSim::report).
+    ///
+    /// Calls `service` at each start of a replica, on a runtime of its own as in [`Replica::start`].
+    /// A round trip to the server takes a thirtieth of the lease, but between 10 and 100 ms.
+    ///
+    /// # Panics
+    /// Panics with a report if the service returns an error, or if any task panics, even if that
+    /// panic is caught. Also panics if the [settings](FaultTest::config) are invalid, or inside
+    /// another runtime, so use `#[test]` and not `#[tokio::test]`.
+    pub fn run<T: 'static, E: Display + 'static, F>(
+        &self,
+        seed: u64,
+        mut service: impl FnMut(Locks) -> F,
+    ) -> TokioSim
+    where
+        F: Future<Output = Result<T, E>> + Send + 'static,
+    {
+        let mut start = |replica: &Replica| {
+            let process = replica.new_process();
+            let _context = process.enter();
+            tokio::spawn(supervise(replica, service(self.locks(replica))));
+        };
+        let step = (self.plan.lease / STEPS_PER_LEASE).clamp(STEP, MAX_STEP);
+        let sim = TokioSim::in_steps(seed, self.plan.end() + step, step, async |sim| {
+            sim.state().verdict = Some(self.verdict.clone());
+            let started_at = Instant::now();
+            for name in NAMES {
+                start(&sim.replica(name));
+            }
+            for (time, action) in self.plan.actions(seed) {
+                sleep_until(started_at + time).await;
+                apply(&sim, action, &mut start);
+            }
+            sim
+        });
+        sim.enforce_verdict();
+        sim
+    }
+
+    /// Like [`run`](FaultTest::run), with the results of [`TokioSim::turmoil`]. Adds the replicas to
+    /// `network` as hosts, and steps it until the end of the test.
+    ///
+    /// Turmoil cannot pause a host. As with [`Replica::host`], the tasks that the service spawns
+    /// keep running during a pause, except for their work under `run`, `once` or `lead`.
+    ///
+    /// # Panics
+    /// As [`run`](FaultTest::run). Also panics if another host or a client of `network` fails.
+    #[cfg(feature = "turmoil")]
+    pub fn run_on_turmoil<T: 'static, E: Display + 'static, F>(
+        &self,
+        sim: &TokioSim,
+        network: &mut turmoil::Sim<'_>,
+        service: impl Fn(Locks) -> F + 'static,
+    ) where
+        F: Future<Output = Result<T, E>> + 'static,
+    {
+        sim.state().verdict = Some(self.verdict.clone());
+        let shared = std::rc::Rc::new((self.clone(), service));
+        for name in NAMES {
+            let replica = sim.replica(name);
+            let shared = shared.clone();
+            network.host(name, move || {
+                let replica = replica.clone();
+                let shared = shared.clone();
+                async move {
+                    let (test, service) = &*shared;
+                    tokio::task::spawn_local(supervise(&replica, service(test.locks(&replica))));
+                    // If the host ended with the service, turmoil would stop the spawned tasks.
+                    std::future::pending().await
+                }
+            });
+        }
+        let started_at = network.elapsed();
+        for (time, action) in self.plan.actions(sim.timeline.seed()) {
+            while network.elapsed() < started_at + time {
+                if let Err(error) = network.step() {
+                    panic!("{error}\n{}", sim.report());
+                }
+            }
+            sim.advance_to(network.elapsed());
+            apply(sim, action, |replica| network.bounce(replica.name.as_str()));
+            if let Action::Crash(name) = action {
+                network.crash(name);
+            }
+        }
+    }
+
+    fn locks(&self, replica: &Replica) -> Locks {
+        match &self.config {
+            Some(config) => replica
+                .locks_with(config)
+                .unwrap_or_else(|error| panic!("{error}")),
+            None => replica.locks(),
+        }
+    }
+}
+
+/// Runs `service` as a part of `replica`, and records its error or panic.
+fn supervise<T, E: Display, F>(
+    replica: &Replica,
+    service: F,
+) -> impl Future<Output = Option<()>> + use<T, E, F>
+where
+    F: Future<Output = Result<T, E>>,
+{
+    let owner = replica.clone();
+    replica.run(async move {
+        let mut service = pin!(service);
+        poll_fn(|cx| {
+            match catch_unwind(AssertUnwindSafe(|| service.as_mut().poll(cx))) {
+                Ok(Poll::Pending) => return Poll::Pending,
+                Ok(Poll::Ready(Ok(_))) => return Poll::Ready(()),
+                Ok(Poll::Ready(Err(error))) => owner.record_error(&error.to_string()),
+                Err(_) => owner.record_own_panic(),
+            }
+            owner.mark_as_failed();
+            Poll::Ready(())
+        })
+        .await;
+    })
+}
+
+/// Ends the test if it has failed. Otherwise, takes `action`, and restarts the services that have failed.
+fn apply(sim: &TokioSim, action: Action, mut start: impl FnMut(&Replica)) {
+    sim.enforce_verdict();
+    let mut restart = |replica: Replica| {
+        replica.log_fault("starts again");
+        start(&replica);
+    };
+    match action {
+        Action::Crash(name) => sim.replica(name).crash(),
+        Action::Start(name) => restart(sim.replica(name)),
+        Action::Pause(name) => sim.replica(name).pause(),
+        Action::Resume(name) => sim.replica(name).resume(),
+        Action::CutOff(name) => sim.replica(name).cut_off(),
+        Action::Repair(name) => sim.replica(name).repair(),
+        Action::RestartServer => sim.restart_server_without_data(),
+        Action::StopReplication => sim.stop_replication(),
+        Action::FailOver => sim.fail_over(),
+        Action::End => return,
+    }
+    for replica in NAMES.map(|name| sim.replica(name)) {
+        if replica.needs_restart() {
+            replica.crash();
+            restart(replica);
+        }
+    }
+}

@@ -1,0 +1,48 @@
+//! Notices the panics that tokio catches. Without `tokio_unstable`, only the panic hook sees them.
+
+use std::cell::RefCell;
+use std::panic::{PanicHookInfo, set_hook, take_hook};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+
+/// Lives as long as the hook does. A test that sets its own hook drops ours.
+static HOOK: Mutex<Weak<()>> = Mutex::new(Weak::new());
+
+thread_local! {
+    /// The panics that no simulation has taken yet. `None` if this thread has never simulated.
+    static PANICS: RefCell<Option<Vec<String>>> = const { RefCell::new(None) };
+}
+
+/// Records the panics of this thread from now on. The previous hook still prints them.
+pub(super) fn watch() {
+    PANICS.set(Some(Vec::new()));
+    let mut hook = HOOK.lock().unwrap_or_else(PoisonError::into_inner);
+    if hook.strong_count() == 0 && !std::thread::panicking() {
+        let alive = Arc::new(());
+        *hook = Arc::downgrade(&alive);
+        let previous = take_hook();
+        set_hook(Box::new(move |panic| {
+            let _owned_by_the_hook = &alive;
+            record(panic);
+            previous(panic);
+        }));
+    }
+}
+
+/// Returns the place and the message of each panic since the last call, oldest first.
+pub(super) fn take() -> Vec<String> {
+    PANICS.with_borrow_mut(|panics| panics.as_mut().map(std::mem::take).unwrap_or_default())
+}
+
+fn record(panic: &PanicHookInfo<'_>) {
+    // The thread may be dropping its locals.
+    let _ = PANICS.try_with(|panics| {
+        if let Some(panics) = &mut *panics.borrow_mut() {
+            let place = panic
+                .location()
+                .map(ToString::to_string)
+                .unwrap_or_default();
+            let message = panic.payload_as_str().and_then(|text| text.lines().next());
+            panics.push(format!("at {place}: {}", message.unwrap_or("no message")));
+        }
+    });
+}

@@ -1,0 +1,52 @@
+//! Tests of `FaultTest`, and of the faults and reports of `TokioSim`.
+
+mod faults;
+mod reports;
+mod services;
+mod verdicts;
+
+use std::process::Command;
+use std::time::Duration;
+
+use tenure_sim::TokioSim;
+
+const SECOND: Duration = Duration::from_secs(1);
+const LEASE: Duration = Duration::from_secs(3);
+const LIMIT: Duration = Duration::from_secs(1000);
+
+fn network(seed: u64) -> (TokioSim, turmoil::Sim<'static>) {
+    let mut builder = turmoil::Builder::new();
+    builder
+        .simulation_duration(LIMIT)
+        .tick_duration(SECOND / 20)
+        .max_message_latency(SECOND / 100)
+        .tcp_capacity(4096);
+    TokioSim::turmoil(seed, &mut builder)
+}
+
+fn on_both(test: impl AsyncFnOnce(TokioSim) + Copy + 'static) {
+    TokioSim::paused(1, LIMIT, test);
+    let (sim, mut network) = network(1);
+    network.client("test", async move {
+        test(sim).await;
+        Ok(())
+    });
+    network.run().unwrap();
+}
+
+fn is_child() -> bool {
+    std::env::var_os("TENURE_TEST_CHILD").is_some()
+}
+
+/// Runs a test in a new process. Checks that it passes, and returns its standard error.
+fn run_child(test: &str, seed: &str) -> String {
+    let output = Command::new(std::env::current_exe().unwrap())
+        .arg(test)
+        .env("TENURE_TEST_CHILD", "1")
+        .env("TENURE_SEED", seed)
+        .output()
+        .unwrap();
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    assert!(stdout.contains("ok. 1 passed"), "{stdout}");
+    String::from_utf8(output.stderr).unwrap()
+}
