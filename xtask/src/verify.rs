@@ -35,7 +35,7 @@ enum When {
 type Part = fn(&mut Steps, Option<&[ServerVersion]>);
 
 /// The parts, in order.
-const PARTS: [(&str, When, Part); 23] = [
+const PARTS: [(&str, When, Part); 24] = [
     ("lint", When::Always, lint),
     ("stores", When::Always, stores),
     ("rough", When::Always, rough),
@@ -49,6 +49,7 @@ const PARTS: [(&str, When, Part); 23] = [
     ("macro", When::Turn(2), attribute),
     ("fuzz", When::Turn(2), fuzz),
     ("budgets", When::Turn(2), budgets),
+    ("services", When::Turn(2), services),
     ("mutants", When::Turn(3), run_mutants),
     ("recipes", When::Turn(3), recipes),
     ("servers", When::Turn(4), servers),
@@ -371,6 +372,10 @@ fn histories(steps: &mut Steps, _: Option<&[ServerVersion]>) {
             steps.run(&format!("new histories of the {level}"), &[], &line);
         }
     }
+}
+
+/// `cargo xtask test` runs each corrected service only with the seed that has found its mistake.
+fn services(steps: &mut Steps, _: Option<&[ServerVersion]>) {
     let line =
         "cargo test --release -p tenure-sim --features turmoil --test tokio_faults -- --ignored";
     steps.run("correct services with 200 seeds", &[], line);

@@ -228,7 +228,7 @@ fn twenty_seeds_find_each_mistake_and_the_same_seed_passes_after_the_fix() {
 }
 
 #[test]
-#[ignore = "slow; `cargo xtask verify histories` runs it"]
+#[ignore = "slow; `cargo xtask verify services` runs it"]
 fn two_hundred_seeds_pass_after_each_fix() {
     for mistake in Mistake::ALL {
         check_seeds(0..200, |seed| {
