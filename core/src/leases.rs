@@ -45,6 +45,7 @@ mod heap;
 mod index;
 mod per_node;
 mod queue;
+mod replica_waits;
 mod requests;
 mod rotation;
 #[cfg(test)]

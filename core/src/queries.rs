@@ -264,6 +264,11 @@ impl Queries {
         self.pending.is_empty()
     }
 
+    /// Returns whether [`poll_result`](Queries::poll_result) has a result.
+    pub(crate) fn has_results(&self) -> bool {
+        !self.results.is_empty()
+    }
+
     /// Returns whether any query is queued for [`next_ready_query`](Queries::next_ready_query). `next_ready_query` can still return `None`,
     /// because it skips queries that have ended in the meantime.
     pub(crate) fn has_ready_queries(&self) -> bool {

@@ -67,6 +67,7 @@ mod output;
 mod queries;
 mod query_hooks;
 mod replica_delay;
+mod replica_queue;
 mod request_tag;
 mod router;
 mod routing;
@@ -84,6 +85,7 @@ use crate::connection::ServerMode;
 use crate::error::{ConnectionFault, UnsuitableServer};
 use crate::lease::Lease;
 use crate::leases::{LeaseTable, Op};
+use crate::names::escape_text;
 use crate::queries::{Answer, QueryResult};
 use crate::time::{Deadline, DeadlineReason, Tick};
 pub use config::RedisConfig;
@@ -92,6 +94,7 @@ pub use credentials::NodeLogin;
 pub use events::{ConnectionEvent, NoNotifications};
 use node::{ConnectionState, MAX_UNSENT_BYTES, Node, OnlyServer};
 pub use output::{NodeOutput, Output};
+pub(crate) use replica_queue::ReplicaQueue;
 use router::Router;
 pub use router::key_slot;
 pub use routing::{NodeInput, Routing};
@@ -150,6 +153,11 @@ impl RedisClient {
     /// Returns the number of commands on the connection that have no reply yet. With a router, ask each [node](RedisClient::node).
     pub fn unanswered_count(&self) -> usize {
         self.node.connection.unanswered_count()
+    }
+
+    /// Returns whether a query is under way, or its result has not been taken.
+    pub(crate) fn has_queries(&self) -> bool {
+        !self.tables.queries.is_empty() || self.tables.queries.has_results()
     }
 
     /// Whether the client was closed, and all its leases have ended.
@@ -219,6 +227,22 @@ impl RedisClient {
         if let Some(advice) = self.node.advice_after_disconnect() {
             self.handle_fault(now, ConnectionFault::Closed, advice);
         }
+    }
+
+    /// Like [`handle_disconnected`](RedisClient::handle_disconnected), and reports the `error`. Without one, `advice` explains an end
+    /// during the handshake.
+    pub(crate) fn handle_host_ended(&mut self, now: Tick, error: Option<&str>, advice: &str) {
+        debug_assert!(self.node.is_up() || self.node.is_opening());
+        let mut text = error.unwrap_or(advice).as_bytes();
+        if self.node.is_up() {
+            // The event `Down` has no place for a text.
+            if error.is_some() {
+                let event = ConnectionEvent::HostFailed(escape_text(text).into_boxed_str());
+                self.node.events.report(event);
+            }
+            text = &[];
+        }
+        self.handle_fault(now, ConnectionFault::Closed, text);
     }
 
     /// Returns the buffer for incoming bytes. The driver fills it from the transport.

@@ -59,6 +59,11 @@ impl<T: Copy> Connection<T> {
         self.requests.queue.len()
     }
 
+    /// Returns the tags of the requests that have no complete reply yet.
+    pub(crate) fn unanswered_tags(&self) -> impl Iterator<Item = &T> {
+        self.requests.queue.iter().filter_map(|it| it.tag.as_ref())
+    }
+
     /// Queues a request. Call this only if the connection [is ready](Connection::is_ready).
     ///
     /// `encode` appends the request to the buffer, and returns how many replies the server will send. If `encode` appends nothing, it must

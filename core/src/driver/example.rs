@@ -23,6 +23,7 @@ fn lead<H: Host>(
             Step::Lock(it) if matches!(it.kind, EventKind::Lost { .. }) => driver.release(lock),
             Step::Lock(it) if matches!(it.kind, EventKind::Released { .. }) => has_finished = true,
             Step::Sleep(_) if driver.is_idle() => return Ok(has_finished),
+            Step::Sleep(_) if driver.is_held(lock) => {} // There is work to do.
             Step::Sleep(until) => sleep(driver.host_mut(), until),
             _event => {} // Log it: it says, for example, why a request has failed.
         }

@@ -10,7 +10,7 @@ use core::time::Duration;
 /// again in its next [step](super::Driver::step). After an error, it aborts the connection and
 /// opens a new one.
 pub trait Host {
-    /// An error of the connection. If connecting fails, the events contain its text.
+    /// An error of the connection. The [events](super::Step::Connection) contain its text.
     type Error: Display;
 
     /// Returns the time since any fixed moment. Read the clock anew for each call.
@@ -35,7 +35,11 @@ pub trait Host {
     /// If writes complete later, as with libuv or io_uring, copy the bytes and count them at once.
     fn write(&mut self, bytes: &[u8]) -> Poll<Result<usize, Self::Error>>;
 
-    /// Sends the bytes that `write` has left in a buffer, as TLS does. Default: does nothing.
+    /// Sends the bytes that `write` or `read` has left in a buffer, as TLS does. Default: does
+    /// nothing.
+    ///
+    /// Return `Pending` only if the socket is full, and not to wait for the server's handshake. The
+    /// loop would spin, because it wakes up when the socket is writable.
     fn flush(&mut self) -> Poll<Result<(), Self::Error>> {
         Poll::Ready(Ok(()))
     }

@@ -31,6 +31,9 @@ pub enum ConnectionEvent {
         /// The text of the error reply, escaped.
         text: Option<Box<str>>,
     },
+    /// The [host](crate::driver::Host) of the step driver has failed on a connection that was up. Contains the escaped text of its error.
+    /// [`Down`](ConnectionEvent::Down) follows.
+    HostFailed(Box<str>),
 }
 
 /// Why a server does not notify clients when a lock is released.

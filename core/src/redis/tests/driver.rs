@@ -11,6 +11,8 @@ use crate::error::Failure;
 use crate::lease::Cause;
 use crate::leases::LeaseId;
 use crate::queries::{Answer, Query};
+use crate::redis::ConnectionEvent;
+use crate::replicas::Replicas;
 
 include!("../../driver/example.rs");
 
@@ -20,6 +22,17 @@ struct Board {
     micros: u64,
     server: Server,
     unflushed: Vec<u8>,
+    /// How many bytes `write` takes before it needs a flush.
+    room: usize,
+    /// The bytes that have reached the server, and that it has not executed yet.
+    commands: Vec<u8>,
+    pending_reply: Vec<u8>,
+    /// Until then, the server waits for replicas, and keeps `pending_reply`.
+    blocked_until: u64,
+    /// Whether a flush sends nothing, as in a TLS handshake. A read after half a second ends this.
+    is_in_handshake: bool,
+    read_error: Option<&'static str>,
+    micros_per_reading: u64,
     replies: VecDeque<u8>,
     is_ready: bool,
     is_open: bool,
@@ -38,6 +51,13 @@ impl Board {
             micros: WRAP - 600_000_000,
             server: Server::redis(),
             unflushed: Vec::new(),
+            room: usize::MAX,
+            commands: Vec::new(),
+            pending_reply: Vec::new(),
+            blocked_until: 0,
+            is_in_handshake: false,
+            read_error: None,
+            micros_per_reading: 0,
             replies: VecDeque::new(),
             is_ready: false,
             is_open: false,
@@ -58,9 +78,26 @@ impl Board {
     }
 
     fn sleep(&mut self, sleep: Sleep) {
-        let is_ready = sleep.wants_write || !(self.replies.is_empty() || self.holds_replies);
-        let span = if is_ready { ms(0) } else { sleep.at_most };
+        let span = match self.blocked_until.saturating_sub(self.micros) {
+            _ if sleep.wants_write || !(self.replies.is_empty() || self.holds_replies) => ms(0),
+            _ if self.pending_reply.is_empty() => sleep.at_most,
+            left => sleep.at_most.min(Duration::from_micros(left)),
+        };
         self.micros += 100 + span.as_micros() as u64;
+    }
+
+    fn execute(&mut self) {
+        while self.micros >= self.blocked_until {
+            self.replies.extend(self.pending_reply.drain(..));
+            let Some(command) = take_command(&mut self.commands) else {
+                return;
+            };
+            let reply = self.server.execute_and_notify(self.micros, &command);
+            self.pending_reply = reply;
+            // A real server ends a wait at its next tick.
+            let block = core::mem::take(&mut self.server.block_duration_us);
+            self.blocked_until = self.micros + block.next_multiple_of(100_000);
+        }
     }
 
     fn token(&mut self) -> Option<Vec<u8>> {
@@ -72,6 +109,7 @@ impl Host for Board {
     type Error = &'static str;
 
     fn uptime(&mut self) -> Duration {
+        self.micros += self.micros_per_reading;
         Duration::from_micros(self.micros % WRAP)
     }
 
@@ -93,9 +131,14 @@ impl Host for Board {
         if self.is_refusing {
             return Poll::Ready(Ok(0));
         }
+        if let Some(error) = self.read_error {
+            return Poll::Ready(Err(error));
+        }
+        self.is_in_handshake &= self.micros < WRAP - 599_500_000;
         if self.is_flooded {
             self.replies.extend(b">1\r\n+some noise\r\n");
         }
+        self.execute();
         if self.replies.is_empty() || self.holds_replies {
             return Poll::Pending;
         }
@@ -106,6 +149,9 @@ impl Host for Board {
 
     fn write(&mut self, bytes: &[u8]) -> Poll<Result<usize, Self::Error>> {
         assert!(self.is_open);
+        if self.unflushed.len() >= self.room {
+            return Poll::Pending;
+        }
         self.when_ready(|board| {
             board.unflushed.push(bytes[0]);
             Ok(1)
@@ -113,17 +159,21 @@ impl Host for Board {
     }
 
     fn flush(&mut self) -> Poll<Result<(), Self::Error>> {
+        if self.unflushed.is_empty() || self.is_in_handshake {
+            return Poll::Ready(Ok(()));
+        }
         self.when_ready(|board| {
-            while let Some(command) = take_command(&mut board.unflushed) {
-                let reply = board.server.execute_and_notify(board.micros, &command);
-                board.replies.extend(reply);
-            }
+            board.commands.append(&mut board.unflushed);
+            board.execute();
             Ok(())
         })
     }
 
     fn abort(&mut self) {
         self.unflushed.clear();
+        self.commands.clear();
+        self.pending_reply.clear();
+        self.blocked_until = 0;
         self.replies.clear();
         self.is_open = false;
         self.aborts += 1;
@@ -173,11 +223,17 @@ fn holder(options: Options) -> (Driver<Board>, LeaseId) {
 
 #[test]
 fn loop_of_the_first_page_ends_after_its_work_or_a_loss() {
+    let board = || Board {
+        micros: WRAP - 10_000_000,
+        micros_per_reading: 100,
+        ..Board::new()
+    };
+    // The work would not end before the clock wraps if the loop slept between its rounds.
     let mut rounds = 0..1_000;
-    assert!(lead(Board::new(), || rounds.next().is_some(), Board::sleep).unwrap());
+    assert!(lead(board(), || rounds.next().is_some(), Board::sleep).unwrap());
     assert!(rounds.is_empty());
     // This work never ends, but the clock wraps.
-    assert!(!lead(Board::new(), || true, Board::sleep).unwrap());
+    assert!(!lead(board(), || true, Board::sleep).unwrap());
 }
 
 #[test]
@@ -205,12 +261,10 @@ fn new_credentials_go_to_the_open_connection_and_to_the_next_one() {
     driver.set_credentials(None, "wrong");
     assert!(matches!(
         steps(&mut driver, 1_000)[..],
-        [Step::Connection(
-            crate::redis::ConnectionEvent::ConnectFailed {
-                fault: crate::error::ConnectionFault::LoginRefused,
-                ..
-            }
-        )]
+        [Step::Connection(ConnectionEvent::ConnectFailed {
+            fault: crate::error::ConnectionFault::LoginRefused,
+            ..
+        })]
     ));
     driver.set_credentials(Some("app"), "new");
     steps(&mut driver, 60_000);
@@ -348,4 +402,121 @@ fn query_finds_an_abandoned_lock() {
     };
     assert_eq!(answer.id, query);
     assert!(matches!(answer.result, Ok(Answer::Inspected(Some(_)))));
+}
+
+#[test]
+fn driver_is_not_idle_before_the_results_of_its_queries() {
+    let mut driver = driver();
+    for name in ["a", "b"] {
+        driver.query(&Query::Inspect { name: name.into() }).unwrap();
+    }
+    let mut results = 0;
+    while !driver.is_idle() {
+        match driver.step() {
+            Step::Sleep(sleep) => driver.host_mut().sleep(sleep),
+            step => results += u32::from(matches!(step, Step::Query(_))),
+        }
+    }
+    assert_eq!(results, 2);
+}
+
+#[test]
+fn output_of_a_read_is_flushed() {
+    let mut driver = driver();
+    driver.host_mut().is_in_handshake = true;
+    let id = request(&mut driver, Wait::Now, Options::NONE);
+    steps(&mut driver, 600);
+    steps(&mut driver, 600);
+    assert!(driver.is_held(id));
+}
+
+#[test]
+fn full_buffer_of_the_host_is_flushed() {
+    let mut driver = driver();
+    driver.host_mut().room = 10;
+    let id = request(&mut driver, Wait::Now, Options::NONE);
+    steps(&mut driver, 1_000);
+    assert!(driver.is_held(id));
+}
+
+#[test]
+fn events_have_the_text_of_a_read_error() {
+    let (mut driver, _) = holder(Options::NONE);
+    driver.host_mut().read_error = Some("bad record");
+    assert!(matches!(
+        &steps(&mut driver, 1_000)[..3],
+        [
+            Step::Connection(ConnectionEvent::HostFailed(first)),
+            Step::Connection(ConnectionEvent::Down(_)),
+            Step::Connection(ConnectionEvent::ConnectFailed { text: Some(second), .. }),
+        ] if **first == *"bad record" && first == second
+    ));
+}
+
+/// Requests a lock of `lease_ms`, which `count` replicas must confirm. Zero means no replicas.
+fn replicated(
+    driver: &mut Driver<Board>,
+    name: u8,
+    lease_ms: u64,
+    (count, within_ms): (u8, u32),
+) -> LeaseId {
+    let options = Options {
+        replicas: (count > 0).then_some(Replicas {
+            count,
+            within_ms,
+            on_disk: false,
+        }),
+        ..Options::NONE
+    };
+    let lease = LeaseConfig::new(ms(lease_ms));
+    let request = driver.acquire([b'a' + name], lease, Wait::Forever, options);
+    request.unwrap()
+}
+
+#[test]
+fn requests_that_wait_for_a_missing_replica_cost_no_other_lock() {
+    // The lease and the replicas of the other lock, and the number and the wait of the requests.
+    for (lease_ms, own, count, within_ms) in [
+        (10_000, (0, 0), 4, 2_000),
+        (1_000, (0, 0), 1, 7_000),
+        (3_000, (0, 0), 40, 1),
+        (3_000, (1, 100), 4, 2_000),
+    ] {
+        let mut driver = driver();
+        driver.host_mut().server.replicas = 1;
+        let other = replicated(&mut driver, 0, lease_ms, own);
+        let request = |name| replicated(&mut driver, name, 30_000, (2, within_ms));
+        let requests: Vec<_> = (1..=count).map(request).collect();
+        steps(&mut driver, lease_ms * 2);
+        assert!(driver.is_held(other), "{lease_ms} {count} {within_ms}");
+        assert!(!requests.iter().any(|id| driver.is_held(*id)));
+        driver.host_mut().server.replicas = 2;
+        steps(&mut driver, 5_000);
+        assert!(requests.iter().all(|id| driver.is_held(*id)));
+        assert!(driver.is_held(other) && driver.host().aborts == 0);
+    }
+}
+
+#[test]
+fn renewals_that_wait_for_a_missing_replica_cost_no_plain_lock() {
+    let mut driver = driver();
+    driver.host_mut().server.replicas = 1;
+    let plain = replicated(&mut driver, 0, 3_000, (0, 0));
+    let others = [1, 2, 3, 4].map(|name| replicated(&mut driver, name, 10_000, (1, 2_000)));
+    steps(&mut driver, 15_000);
+    assert!(others.iter().all(|id| driver.is_held(*id)));
+    driver.host_mut().server.replicas = 0;
+    steps(&mut driver, 15_000);
+    assert!(driver.is_held(plain) && !others.iter().any(|id| driver.is_held(*id)));
+}
+
+#[test]
+fn wait_for_replicas_is_not_shortened_without_need() {
+    let mut driver = driver();
+    driver.host_mut().server.replicas = 1;
+    replicated(&mut driver, 0, 30_000, (0, 0));
+    replicated(&mut driver, 1, 10_000, (1, 2_499));
+    steps(&mut driver, 5_000);
+    let count = |text| driver.host().server.count_commands_containing(text);
+    assert!(count("WAIT") > 1 && count("WAIT") == count("WAIT 1 2499"));
 }
