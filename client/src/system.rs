@@ -99,6 +99,11 @@ impl<R: RunningClock> Clock<R> {
         }
     }
 
+    /// Returns [`now`](Clock::now) as the time since this clock was created, as a `Host` of the step driver needs it.
+    pub fn uptime(&self) -> Duration {
+        self.now().saturating_since(Tick::ZERO)
+    }
+
     /// Returns the current time. The result includes any time during which the computer was suspended.
     pub fn now(&self) -> Tick {
         // Call `elapsed` before `suspended`. If the computer sleeps between the two calls, this order ensures that the sleep is counted.

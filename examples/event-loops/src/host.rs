@@ -1,7 +1,7 @@
 //! A [`Host`] on an operating system: a TCP socket that never blocks, and `poll(2)` to sleep.
 
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::SocketAddr;
+use std::net::ToSocketAddrs;
 use std::task::Poll;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -10,9 +10,11 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tenure_client::system::Clock;
 use tenure_core::driver::{Host, Sleep};
 
+use crate::addresses::Addresses;
+
 /// The clock, the random bytes and a socket of the system.
 pub struct TcpHost {
-    address: SocketAddr,
+    addresses: Addresses,
     clock: Clock,
     socket: Option<TcpStream>,
     has_seen_input: bool,
@@ -21,15 +23,18 @@ pub struct TcpHost {
 }
 
 impl TcpHost {
-    /// Creates a host that will connect to `address`.
-    pub fn new(address: SocketAddr) -> TcpHost {
-        TcpHost {
-            address,
+    /// Creates a host that will connect to `server`, such as `"localhost:6379"`.
+    ///
+    /// # Errors
+    /// Fails if the name has no address.
+    pub fn new(server: impl ToSocketAddrs + Send + 'static) -> io::Result<TcpHost> {
+        Ok(TcpHost {
+            addresses: Addresses::of(server)?,
             clock: Clock::new(),
             socket: None,
             has_seen_input: false,
             writes: 0,
-        }
+        })
     }
 
     /// Sleeps as the driver has asked, or until standard input first has a line or ends.
@@ -57,7 +62,7 @@ impl TcpHost {
         self.has_seen_input
     }
 
-    fn socket(&self) -> io::Result<&TcpStream> {
+    pub(crate) fn socket(&self) -> io::Result<&TcpStream> {
         self.socket.as_ref().ok_or(ErrorKind::NotConnected.into())
     }
 }
@@ -66,7 +71,7 @@ impl Host for TcpHost {
     type Error = io::Error;
 
     fn uptime(&mut self) -> Duration {
-        Duration::from_micros(self.clock.now().as_micros())
+        self.clock.uptime()
     }
 
     fn random(&mut self) -> [u8; 16] {
@@ -75,7 +80,7 @@ impl Host for TcpHost {
 
     fn connect(&mut self) -> Poll<io::Result<()>> {
         if self.socket.is_none() {
-            self.socket = Some(TcpStream::connect(self.address)?);
+            self.socket = Some(TcpStream::connect(self.addresses.next())?);
         }
         let socket = self.socket()?;
         socket.take_error()?.map_or(Ok(()), Err)?;
@@ -103,7 +108,7 @@ impl Host for TcpHost {
     }
 }
 
-fn pending_on<T>(kind: ErrorKind, result: io::Result<T>) -> Poll<io::Result<T>> {
+pub(crate) fn pending_on<T>(kind: ErrorKind, result: io::Result<T>) -> Poll<io::Result<T>> {
     match result {
         Err(error) if error.kind() == kind => Poll::Pending,
         result => Poll::Ready(result),

@@ -1,4 +1,4 @@
-//! Six event loops that drive the core without a runtime. See `docs/event-loops.md` in the repository.
+//! Event loops that drive the core without a runtime. See `docs/event-loops.md` in the repository.
 //!
 //! Each loop is one program, and `src/bin/poll.rs` is the simplest. This library contains the functions that they share.
 //!
@@ -11,7 +11,9 @@
 
 #![forbid(unsafe_code)]
 
+mod addresses;
 mod host;
+mod tls_host;
 
 use std::io;
 use std::os::fd::AsFd;
@@ -19,6 +21,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 pub use host::TcpHost;
 use tenure_client::system::entropy;
+pub use tls_host::TlsHost;
 
 /// Returns the `N` arguments of the program.
 ///

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tenure_support::assert_in_time;
 use tenure_support::{
-    Cluster, Cut, Failure, Proxy, Server, ServerVersion, Side, eventually, key_of,
+    Authority, Cluster, Cut, Failure, Proxy, Server, ServerVersion, Side, eventually, key_of,
 };
 
 type Outcome = Result<(), Failure>;
@@ -154,9 +154,38 @@ fn poll_takes_its_settings_from_the_url() -> Outcome {
 
     for scheme in ["rediss", "redis+cluster", "etcd"] {
         let config = tenure_client::Config::from_url(&format!("{scheme}://{}", server.addr()))?;
-        let host = tenure_event_loops::TcpHost::new(server.addr());
+        let host = tenure_event_loops::TcpHost::new(server.addr())?;
         assert!(config.step_driver(host).is_err(), "{scheme}");
     }
+    Ok(())
+}
+
+#[test]
+fn tls_takes_a_lock_only_from_a_server_with_the_right_certificate() -> Outcome {
+    let kind = ServerVersion::selected().pop().ok_or("no server")?;
+    let authority = Authority::new()?;
+    let certificate = authority.server(&["localhost"])?;
+    let server = Server::setup(kind).tls(&certificate, &authority, "no");
+    let server = server.start()?;
+    let port = server.addr().port().to_string();
+    let start = |host: &str, authority: &Authority| {
+        let file = authority.write(server.folder(), "trusted.pem")?;
+        let arguments = [host, &port, file.to_str().ok_or("no text")?, "a"];
+        Program::start(env!("CARGO_BIN_EXE_tls"), &arguments)
+    };
+    for (host, authority, reason) in [
+        ("localhost", &Authority::named("other")?, "UnknownIssuer"),
+        ("127.0.0.1", &authority, "not valid for name"),
+    ] {
+        let program = start(host, authority)?;
+        // An attempt may also fail at an address of `localhost` on which the server does not listen.
+        let line = program.wait_for_line("Connection(ConnectFailed { fault: Closed")?;
+        assert!(line.contains(reason), "{line}");
+    }
+    assert_eq!(server.client()?.calls("set")?, 0);
+    let program = start("localhost", &authority)?;
+    program.wait_for_line("held")?;
+    assert_eq!(program.end()?, 0);
     Ok(())
 }
 

@@ -56,7 +56,7 @@ fn run(board: impl Board, name: &str) -> Result<(), ConfigError> {
 
 fn main() -> Result<(), std::boxed::Box<dyn core::error::Error>> {
     let [address, name] = tenure_event_loops::arguments("ADDRESS NAME")?;
-    Ok(run(TcpHost::new(address.parse()?), &name)?)
+    Ok(run(TcpHost::new(address)?, &name)?)
 }
 
 impl Board for TcpHost {

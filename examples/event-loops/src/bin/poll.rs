@@ -6,7 +6,6 @@
 #![forbid(unsafe_code)]
 
 use std::error::Error;
-use std::net::ToSocketAddrs;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -20,8 +19,7 @@ fn main() -> Result<ExitCode, Box<dyn Error>> {
     let [url, name] = arguments("URL NAME")?;
     let config = Config::from_url(&url)?;
     let server = config.endpoint().ok_or("not a Redis URL")?.to_string();
-    let address = server.to_socket_addrs()?.next().ok_or("unknown host")?;
-    let mut driver = config.step_driver(TcpHost::new(address))?;
+    let mut driver = config.step_driver(TcpHost::new(server)?)?;
 
     let lease = LeaseConfig::new(Duration::from_secs(3));
     let lock = driver.acquire(name, lease, Wait::Forever, Options::NONE)?;

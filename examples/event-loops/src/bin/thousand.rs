@@ -25,7 +25,7 @@ const FRAME: Duration = Duration::from_millis(10);
 fn main() -> Result<(), Box<dyn Error>> {
     let [address] = arguments("ADDRESS")?;
     let config = RedisConfig::new(Names::new("lock:", "the thousand example")?);
-    let mut driver = Driver::new(TcpHost::new(address.parse()?), config);
+    let mut driver = Driver::new(TcpHost::new(address)?, config);
     for number in 0..LEASES {
         let name = format!("thousand:{number}");
         driver.acquire(name, LEASE, Wait::Now, Options::NONE)?;
