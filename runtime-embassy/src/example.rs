@@ -1,4 +1,4 @@
-use core::net::SocketAddrV4;
+use core::{net::SocketAddrV4, time::Duration};
 use embassy_futures::select::{Either, select};
 use embassy_net::{Stack, tcp::TcpSocket};
 use embassy_time::Timer;
@@ -10,12 +10,14 @@ async fn water(
     random: impl FnMut() -> [u8; 16] + 'static,
     mut pump_once: impl FnMut(),
 ) -> Result<(), Error> {
-    let (mut rx, mut tx) = ([0; 1024], [0; 1024]);
+    let mut rx = [0; 1024];
+    let mut tx = [0; 8192];
     let tcp = Tcp::new(TcpSocket::new(stack, &mut rx, &mut tx), redis);
     let locks = Locks::new(RedisConfig::new(Names::new("lock:", "board-1")?), random);
 
     // If the lock is lost, the work is cancelled at its `await`.
-    let work = locks.lock("pump").run(async |_lock| {
+    let lease = Duration::from_secs(30);
+    let work = locks.lock("pump").lease(lease).run(async |_lock| {
         for _ in 0..3 {
             pump_once();
             Timer::after_millis(100).await;

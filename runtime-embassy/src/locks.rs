@@ -15,7 +15,7 @@ use tenure_core::driver::{Driver, Step};
 use tenure_core::leases::{EventKind, LeaseId, LockEvent};
 
 use crate::pipe::Pipe;
-use crate::{Cause, Error, RedisConfig, Request, Transport, transport};
+use crate::{Cause, ConnectionEvent, Error, RedisConfig, Request, Transport, transport};
 
 /// A client for any number of locks on one connection. The tasks of one executor can share it by
 /// reference.
@@ -25,6 +25,7 @@ pub struct Locks {
     pub(crate) requests: RefCell<Vec<(LeaseId, Progress)>>,
     /// The tasks that wait for an event. A board has few, so each event wakes them all.
     callers: RefCell<Vec<Waker>>,
+    on_connection_event: Box<dyn Fn(ConnectionEvent)>,
 }
 
 /// What the events of a request have reported so far.
@@ -46,7 +47,16 @@ impl Locks {
             driver: RefCell::new(Driver::new(Pipe::new(Box::new(random)), config)),
             requests: RefCell::default(),
             callers: RefCell::default(),
+            on_connection_event: Box::new(drop),
         }
+    }
+
+    /// Sets a function that gets the events of the connection, for example to log why the board is
+    /// not connected. It must not block.
+    #[must_use]
+    pub fn on_connection_event(mut self, report: impl Fn(ConnectionEvent) + 'static) -> Locks {
+        self.on_connection_event = Box::new(report);
+        self
     }
 
     /// Begins a request for the lock with this name, of 1 to 1,024 bytes.
@@ -57,7 +67,7 @@ impl Locks {
     /// Connects, reconnects, renews and releases. Run one such future at a time.
     ///
     /// While none runs, requests and releases wait, and held locks are lost when their validity
-    /// ends.
+    /// ends. In a task that returns `!`, write `match locks.drive(transport).await {}`.
     pub async fn drive(&self, transport: impl Transport) -> Infallible {
         let mut transport = pin!(transport::run(self, transport));
         let mut sleep = pin!(timer(Duration::ZERO));
@@ -81,6 +91,7 @@ impl Locks {
             match step {
                 Step::Sleep(sleep) => return sleep.at_most,
                 Step::Lock(event) => self.handle_event(event),
+                Step::Connection(event) => (self.on_connection_event)(event),
                 _ => {}
             }
         }

@@ -51,17 +51,20 @@ impl Pipe {
     }
 
     pub(crate) fn end(&mut self, text: String) {
-        if !self.is_aborted() {
+        let is_explained = text.is_empty() && matches!(self.link, Link::Ended(_));
+        if !self.is_aborted() && !is_explained {
             self.link = Link::Ended(text);
         }
     }
 
     fn moved(&self, count: usize) -> Poll<Result<usize, String>> {
-        if count == 0 && self.link == Link::Open {
-            return Poll::Pending;
-        }
+        let result = match &self.link {
+            Link::Open if count == 0 => return Poll::Pending,
+            Link::Ended(text) if count == 0 && !text.is_empty() => Err(text.clone()),
+            _ => Ok(count),
+        };
         self.task.wake_by_ref();
-        Poll::Ready(Ok(count))
+        Poll::Ready(result)
     }
 }
 

@@ -3,8 +3,9 @@
 use core::time::Duration;
 
 use embassy_futures::select::{Either, select};
+use tenure_core::leases::LeaseId;
 
-use crate::{Error, LeaseConfig, Lock, Locks, Options, Wait};
+use crate::{ConfigError, Error, LeaseConfig, Lock, Locks, Options, Wait};
 
 /// A request for a lock. [`Locks::lock`] begins it.
 #[derive(Clone, Copy, Debug)]
@@ -15,6 +16,8 @@ pub struct Request<'a, 'n> {
     timing: LeaseConfig,
     wait: Wait,
     options: Options,
+    /// A pointer, so that only a program that calls `options` links the code for replicas.
+    start: fn(&Request<'_, '_>) -> Result<LeaseId, ConfigError>,
 }
 
 impl<'a, 'n> Request<'a, 'n> {
@@ -25,10 +28,13 @@ impl<'a, 'n> Request<'a, 'n> {
             timing: LeaseConfig::new(Duration::from_secs(30)),
             wait: Wait::Forever,
             options: Options::NONE,
+            start: start::<false>,
         }
     }
 
     /// Sets how long the server keeps the lock without a renewal. Default: 30 s.
+    ///
+    /// Convert an `embassy_time::Duration` with `into()`.
     pub fn lease(self, lease: Duration) -> Self {
         self.timing(self.timing.lease(lease))
     }
@@ -53,7 +59,11 @@ impl<'a, 'n> Request<'a, 'n> {
     /// Sets the kind of the lock, such as fair or shared. A fenced request stays fenced.
     pub fn options(self, mut options: Options) -> Self {
         options.fence_above = options.fence_above.or(self.options.fence_above);
-        Request { options, ..self }
+        Request {
+            options,
+            start: start::<true>,
+            ..self
+        }
     }
 
     /// Acquires the lock and returns its guard. Dropping the future cancels the request.
@@ -61,10 +71,7 @@ impl<'a, 'n> Request<'a, 'n> {
     /// # Errors
     /// Any [`Error`] other than `Lost`.
     pub async fn acquire(self) -> Result<Lock<'a>, Error> {
-        let id =
-            self.locks
-                .wake_driver()
-                .acquire(self.name, self.timing, self.wait, self.options)?;
+        let id = (self.start)(&self)?;
         Lock::granted(self.locks, id).await
     }
 
@@ -82,4 +89,14 @@ impl<'a, 'n> Request<'a, 'n> {
             Either::Second(value) => lock.release().await.map(|_| value),
         }
     }
+}
+
+fn start<const HAS_OPTIONS: bool>(request: &Request<'_, '_>) -> Result<LeaseId, ConfigError> {
+    debug_assert!(HAS_OPTIONS || request.options.replicas.is_none());
+    let options = Options {
+        replicas: request.options.replicas.filter(|_| HAS_OPTIONS),
+        ..request.options
+    };
+    let mut driver = request.locks.wake_driver();
+    driver.acquire(request.name, request.timing, request.wait, options)
 }

@@ -1,7 +1,8 @@
 //! The transport for `embassy-net`.
 
 use embassy_net::IpEndpoint;
-use embassy_net::tcp::{ConnectError, TcpSocket};
+use embassy_net::tcp::{self, ConnectError, TcpSocket, TcpWriter};
+use embedded_io_async::{ErrorType, Write};
 
 use crate::{Session, Transport};
 
@@ -13,6 +14,9 @@ pub struct Tcp<'a> {
 
 impl<'a> Tcp<'a> {
     /// Takes a socket that is not connected, and the address of the server.
+    ///
+    /// Give the socket a send buffer of 8 KB. A fair or shared request can take more than half of
+    /// that, and in a smaller buffer the renewals behind it would wait for several round trips.
     pub fn new(mut socket: TcpSocket<'a>, server: impl Into<IpEndpoint>) -> Tcp<'a> {
         socket.set_nagle_enabled(false);
         let server = server.into();
@@ -32,7 +36,7 @@ impl Transport for Tcp<'_> {
             ConnectError::NoRoute => "no route to the server",
         })?;
         let (reader, writer) = self.socket.split();
-        session.serve(reader, writer).await;
+        session.serve(reader, Unawaited(writer)).await;
         Ok(())
     }
 
@@ -41,5 +45,23 @@ impl Transport for Tcp<'_> {
         // Wait until the reset has left, or the next `connect` would discard it. While the stack
         // cannot send it, it could not connect either.
         let _ = self.socket.flush().await;
+    }
+}
+
+/// The stack sends without a flush. Its `flush` waits until the server has acknowledged the bytes,
+/// which would delay the next command by a round trip.
+struct Unawaited<'a>(TcpWriter<'a>);
+
+impl ErrorType for Unawaited<'_> {
+    type Error = tcp::Error;
+}
+
+impl Write for Unawaited<'_> {
+    async fn write(&mut self, bytes: &[u8]) -> Result<usize, tcp::Error> {
+        self.0.write(bytes).await
+    }
+
+    async fn flush(&mut self) -> Result<(), tcp::Error> {
+        Ok(())
     }
 }

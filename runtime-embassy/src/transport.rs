@@ -40,18 +40,25 @@ impl Session<'_> {
     /// Reads, writes and flushes until the connection ends or fails.
     ///
     /// These calls are cancelled only together with the connection, so they need not be safe to
-    /// cancel.
+    /// cancel. A read is always pending, and must not keep a write waiting. Nothing is written
+    /// during a flush, so it should not wait for the server's acknowledgement.
     pub async fn serve(self, reader: impl Read, writer: impl Write) {
         self.0.pipe().link = Link::Open;
-        select(self.receive(reader), self.send(writer)).await;
+        let text = match select(self.receive(reader), self.send(writer)).await {
+            Either::First(Ok(())) => return,
+            Either::First(Err(error)) => error.to_string(),
+            Either::Second(Err(error)) => error.to_string(),
+        };
+        self.0.pipe().end(text);
     }
 
-    async fn receive(&self, mut reader: impl Read) {
+    async fn receive<R: Read>(&self, mut reader: R) -> Result<(), R::Error> {
         let mut chunk = [0; CHUNK];
-        while let Ok(count @ 1..) = reader.read(&mut chunk).await {
+        while let count @ 1.. = reader.read(&mut chunk).await? {
             self.0.pipe().incoming.extend(&chunk[..count]);
             until(self.0, |pipe| pipe.incoming.len() < QUEUE_LIMIT).await;
         }
+        Ok(())
     }
 
     async fn send<W: Write>(&self, mut writer: W) -> Result<Infallible, W::Error> {

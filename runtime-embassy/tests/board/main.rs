@@ -1,5 +1,6 @@
 //! Runs the client over `embassy-net` against a real server.
 
+mod cable;
 mod rig;
 mod scenarios;
 mod steps;

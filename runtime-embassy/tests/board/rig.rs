@@ -1,28 +1,20 @@
-//! Two stacks of `embassy-net` on a cable in memory. One is the board, and the other relays its
-//! connections through a proxy to a real server.
+//! A board whose cable leads through a proxy to a real server.
 
 use std::cell::{Cell, RefCell};
-use std::collections::VecDeque;
-use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
-use std::task::{Context, Waker};
 use std::time::Duration;
 
 use embassy_futures::select::{Either, select};
-use embassy_net::driver::{Capabilities, Driver, HardwareAddress, LinkState, RxToken, TxToken};
-use embassy_net::tcp::TcpSocket;
-use embassy_net::{Config, Ipv4Cidr, Stack, StackResources, StaticConfigV4};
+use embassy_net::Stack;
 use embassy_time::Timer;
-use embedded_io_async::Write as _;
 use smol::LocalExecutor;
-use smol::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tenure_embassy::{Cause, Error, Locks, Names, RedisConfig, Tcp};
 use tenure_support::wait::LONG;
 use tenure_support::{Client, Failure, Proxy, Server, ServerVersion, out_of_time};
 
-pub(crate) type Outcome = Result<(), Failure>;
+use crate::cable::{Cable, leak};
+pub(crate) use crate::cable::{RELAY, socket};
 
-/// The address of the relay. It exists only on the cable.
-pub(crate) const RELAY: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(192, 0, 2, 2), 6379);
+pub(crate) type Outcome = Result<(), Failure>;
 
 pub(crate) struct Rig {
     /// Each task has its own waker, so that a missing wake-up shows.
@@ -32,6 +24,8 @@ pub(crate) struct Rig {
     pub(crate) is_unplugged: &'static Cell<bool>,
     /// How many connections the board has reset.
     pub(crate) resets: &'static Cell<u32>,
+    /// How long a packet travels in each direction.
+    pub(crate) delay: &'static Cell<Duration>,
     pub(crate) server: RefCell<Server>,
 }
 
@@ -40,35 +34,14 @@ impl Rig {
         let server = Server::start(version, &[])?;
         let proxy = Proxy::start(server.addr())?;
         let tasks = LocalExecutor::new();
-        let (is_unplugged, resets) = (&*leak(Cell::new(false)), &*leak(Cell::new(0)));
-        let start_stack = |address, incoming, outgoing| {
-            let config = Config::ipv4_static(StaticConfigV4 {
-                address: Ipv4Cidr::new(address, 24),
-                gateway: None,
-                dns_servers: Default::default(),
-            });
-            let plug = Plug {
-                incoming,
-                outgoing,
-                is_unplugged,
-            };
-            let resources = leak(StackResources::<16>::new());
-            let (stack, mut runner) = embassy_net::new(plug, config, resources, 1);
-            tasks.spawn(async move { runner.run().await }).detach();
-            stack
-        };
-        let (up, down) = (&*leak(Wire::default()), &*leak(Wire::default()));
-        let stack = start_stack(Ipv4Addr::new(192, 0, 2, 1), down, up);
-        let far_end = start_stack(*RELAY.ip(), up, down);
-        for _ in 0..16 {
-            tasks.spawn(relay(far_end, proxy.addr(), resets)).detach();
-        }
+        let (stack, cable) = Cable::lay(&tasks, proxy.addr());
         Ok(Rig {
             tasks,
             stack,
             proxy,
-            is_unplugged,
-            resets,
+            is_unplugged: &cable.is_unplugged,
+            resets: &cable.resets,
+            delay: &cable.delay,
             server: RefCell::new(server),
         })
     }
@@ -147,108 +120,4 @@ pub(crate) fn random() -> [u8; 16] {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes).unwrap();
     bytes
-}
-
-pub(crate) fn socket(stack: Stack<'static>) -> TcpSocket<'static> {
-    TcpSocket::new(stack, leak([0; 1024]), leak([0; 1024]))
-}
-
-fn leak<T>(value: T) -> &'static mut T {
-    Box::leak(Box::new(value))
-}
-
-async fn relay(stack: Stack<'static>, server: SocketAddr, resets: &Cell<u32>) {
-    let mut board = socket(stack);
-    board.set_nagle_enabled(false);
-    loop {
-        board.abort();
-        board.flush().await.ok();
-        board.accept(RELAY.port()).await.unwrap();
-        let Ok(server) = smol::net::TcpStream::connect(server).await else {
-            continue;
-        };
-        server.set_nodelay(true).ok();
-        let (mut reader, mut writer) = board.split();
-        let commands = async {
-            let mut bytes = [0; 1024];
-            loop {
-                match reader.read(&mut bytes).await {
-                    Ok(0) => return,
-                    Ok(count) => server.clone().write_all(&bytes[..count]).await.ok(),
-                    Err(_) => return resets.set(resets.get() + 1),
-                };
-            }
-        };
-        let replies = async {
-            let mut bytes = [0; 1024];
-            while let Ok(count @ 1..) = server.clone().read(&mut bytes).await {
-                writer.write_all(&bytes[..count]).await.ok();
-            }
-        };
-        select(commands, replies).await;
-    }
-}
-
-/// One direction of the cable.
-#[derive(Default)]
-struct Wire {
-    packets: RefCell<VecDeque<Packet>>,
-    receiver: Cell<Option<Waker>>,
-}
-
-struct Packet(Vec<u8>);
-
-#[derive(Clone, Copy)]
-struct Plug {
-    incoming: &'static Wire,
-    outgoing: &'static Wire,
-    is_unplugged: &'static Cell<bool>,
-}
-
-impl RxToken for Packet {
-    fn consume<R, F: FnOnce(&mut [u8]) -> R>(mut self, read: F) -> R {
-        read(&mut self.0)
-    }
-}
-
-impl TxToken for Plug {
-    fn consume<R, F: FnOnce(&mut [u8]) -> R>(self, length: usize, fill: F) -> R {
-        let mut bytes = vec![0; length];
-        let result = fill(&mut bytes);
-        if !self.is_unplugged.get() {
-            self.outgoing.packets.borrow_mut().push_back(Packet(bytes));
-            if let Some(receiver) = self.outgoing.receiver.take() {
-                receiver.wake();
-            }
-        }
-        result
-    }
-}
-
-impl Driver for Plug {
-    type RxToken<'a> = Packet;
-    type TxToken<'a> = Plug;
-
-    fn receive(&mut self, cx: &mut Context) -> Option<(Packet, Plug)> {
-        self.incoming.receiver.set(Some(cx.waker().clone()));
-        Some((self.incoming.packets.borrow_mut().pop_front()?, *self))
-    }
-
-    fn transmit(&mut self, _: &mut Context) -> Option<Plug> {
-        Some(*self)
-    }
-
-    fn link_state(&mut self, _: &mut Context) -> LinkState {
-        LinkState::Up
-    }
-
-    fn capabilities(&self) -> Capabilities {
-        let mut capabilities = Capabilities::default();
-        capabilities.max_transmission_unit = 1500;
-        capabilities
-    }
-
-    fn hardware_address(&self) -> HardwareAddress {
-        HardwareAddress::Ip
-    }
 }

@@ -1,18 +1,21 @@
 //! What the client promises to a transport.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::future::{pending, poll_fn};
 use std::rc::Rc;
 use std::time::Duration;
 
+use embassy_futures::join::join_array;
 use embassy_futures::yield_now;
 use embassy_net::tcp::{self, TcpSocket, TcpWriter};
 use embassy_time::Timer;
 use embedded_io_async::{ErrorType, Write};
-use tenure_embassy::{Cause, Error, Session, Tcp, Transport, Wait};
-use tenure_support::assert_in_time;
+use tenure_embassy::{Cause, ConnectionEvent, Error, Locks, Names, RedisConfig};
+use tenure_embassy::{Session, Tcp, Transport, Wait};
+use tenure_support::{Cut, assert_in_time};
 
-use crate::rig::{Outcome, RELAY, on_board, socket, undriven, until};
+use crate::rig::{Outcome, RELAY, on_board, random, socket, undriven, until};
+use crate::steps::{FAIR, HOUR, PLAIN, SHORT, TWO_PERMITS, settle};
 
 /// Behaves as TLS does: it sends only at a flush, and loses bytes if the flush is cancelled.
 struct Buffered(TcpSocket<'static>);
@@ -122,6 +125,55 @@ fn driver_sleeps_while_nothing_is_due() -> Outcome {
             .run(async |_| Timer::after_millis(500).await)
             .await?;
         assert_in_time!(polls.get() < 200, "{polls:?}");
+        Ok(())
+    })
+}
+
+#[test]
+fn board_learns_why_it_is_not_connected() -> Outcome {
+    on_board(async |rig| {
+        let events = Rc::new(RefCell::new(Vec::new()));
+        let log = events.clone();
+        let locks = Locks::new(RedisConfig::new(Names::new("lock:", "board")?), random)
+            .on_connection_event(move |event| log.borrow_mut().push(event));
+        let locks = &*Box::leak(Box::new(locks));
+        let has = |is_it: fn(&ConnectionEvent) -> bool| events.borrow().iter().any(is_it);
+
+        let driver = rig.tasks.spawn(locks.drive(rig.tcp()));
+        until(|| has(|event| matches!(event, ConnectionEvent::Up(_)))).await;
+        rig.proxy.cut(Cut::Reset);
+        until(|| has(|event| matches!(event, ConnectionEvent::HostFailed(_)))).await;
+        driver.cancel().await;
+
+        let closed_port = Tcp::new(socket(rig.stack), (*RELAY.ip(), 1));
+        let _driver = rig.tasks.spawn(locks.drive(closed_port));
+        until(|| has(|event| format!("{event:?}").contains("connection refused"))).await;
+        Ok(())
+    })
+}
+
+/// The lease is the shortest that the manual allows: 20 round trips.
+#[test]
+fn locks_survive_a_round_trip_of_150_ms() -> Outcome {
+    on_board(async |rig| {
+        rig.delay.set(SHORT / 40);
+        let locks = rig.locks("board");
+        settle(locks).await?;
+        let kinds = [("a", FAIR), ("b", FAIR), ("c", FAIR), ("d", PLAIN)];
+        let held = kinds.map(async |(name, kind)| {
+            let request = locks.lock(name).lease(SHORT).options(kind);
+            request.run(async |_| smol::Timer::after(SHORT).await).await
+        });
+        // The longest request of all goes out between the renewals.
+        let permit = async {
+            smol::Timer::after(SHORT / 3).await;
+            let request = locks.lock("e").lease(HOUR).options(TWO_PERMITS);
+            request.fenced().run(async |_| ()).await
+        };
+        let (held, permit) = embassy_futures::join::join(join_array(held), permit).await;
+        held.into_iter().try_for_each(|result| result.map(drop))?;
+        permit?;
+        assert_in_time!(rig.proxy.counts().connections == 1);
         Ok(())
     })
 }
