@@ -4,13 +4,9 @@ use std::process::Command;
 
 use tenure_support::process::{Launch, Process};
 use tenure_support::wait::LONG;
-use tenure_support::{Failure, Folder, Server, ServerVersion, eventually};
+use tenure_support::{Authority, Failure, Folder, Server, ServerVersion, eventually};
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
-
-/// The budgets of the whole firmware, in bytes.
-const FLASH: usize = 100_000;
-const RAM: usize = 12_000;
 
 /// Waits until the firmware has reported an event `count` times. Returns the last of these lines.
 #[track_caller]
@@ -33,6 +29,16 @@ fn figure(line: &str, name: &str) -> usize {
 
 #[test]
 fn firmware_holds_a_lock_and_reports_its_loss_within_its_budgets() -> Result<(), Failure> {
+    check_firmware("firmware", 100_000, 12_000)
+}
+
+#[test]
+fn embassy_holds_a_lock_and_reports_its_loss_within_its_budgets() -> Result<(), Failure> {
+    check_firmware("embassy", 112_000, 13_000)
+}
+
+/// `flash` and `ram` are the budgets of the whole firmware, in bytes.
+fn check_firmware(name: &str, flash: usize, ram: usize) -> Result<(), Failure> {
     let server = Server::start(ServerVersion::Redis86, &[])?;
     let mut client = server.client()?;
     let run = || {
@@ -51,7 +57,7 @@ fn firmware_holds_a_lock_and_reports_its_loss_within_its_budgets() -> Result<(),
             "-kernel",
         ])
         .arg(format!(
-            "{ROOT}/target/small/thumbv7em-none-eabihf/release/firmware"
+            "{ROOT}/target/small/thumbv7em-none-eabihf/release/{name}"
         ));
     let board = qemu.start(|_| true)?;
     report(&board, "held", 1);
@@ -74,8 +80,41 @@ fn firmware_holds_a_lock_and_reports_its_loss_within_its_budgets() -> Result<(),
     let last = report(&board, "held", 2);
 
     println!("{last}");
-    assert!(figure(&last, "flash") <= FLASH);
-    assert!(figure(&last, "heap") + figure(&last, "stack") <= RAM);
+    assert!(figure(&last, "flash") <= flash);
+    assert!(figure(&last, "heap") + figure(&last, "stack") <= ram);
+    Ok(())
+}
+
+#[test]
+fn embedded_tls_holds_a_lock_only_on_a_server_with_the_right_certificate() -> Result<(), Failure> {
+    let authority = Authority::new()?;
+    let certificate = authority.server(&["redis.test"])?;
+    let server = Server::setup(ServerVersion::Redis86).tls(&certificate, &authority, "no");
+    let server = server.start()?;
+    let mut client = server.client()?;
+    let start = |name: &str, authority: &Authority| -> Result<Process, Failure> {
+        let file = authority.write(server.folder(), "trusted.pem")?;
+        let program = format!("{ROOT}/target/small/debug/tls-board");
+        let mut board = Launch::new(program, &Folder::new()?);
+        let address = server.addr().to_string();
+        board.command.args([&address, name]).arg(file);
+        Ok(board.start(|_| true)?)
+    };
+    for (name, authority) in [
+        ("other.test", &authority),
+        ("redis.test", &Authority::new()?),
+    ] {
+        let line = report(&start(name, authority)?, "ConnectFailed", 1);
+        assert!(line.contains("InvalidCertificate"), "{line}");
+    }
+    assert!(client.keys()?.is_empty());
+
+    let board = start("redis.test", &authority)?;
+    report(&board, "renewed", 2);
+    client.ok(&["CLIENT", "KILL", "TYPE", "normal"])?;
+    report(&board, "Up", 2);
+    assert!(client.del("lock:job")?);
+    assert!(report(&board, "ended", 1).contains("Gone"));
     Ok(())
 }
 

@@ -7,7 +7,7 @@ use crate::toolchain;
 
 /// The standard library for the microcontrollers is built from its source, because not every
 /// machine can get a compiled one. Paths are trimmed, so that the size does not depend on them.
-const BUILDS: [&str; 5] = [
+const BUILDS: [&str; 7] = [
     "build -p firmware --release --target thumbv7em-none-eabihf -Zbuild-std=core,alloc \
      -Ztrim-paths --config=profile.release.trim-paths=true",
     "check -p firmware --target thumbv6m-none-eabi -Zbuild-std=core,alloc",
@@ -15,6 +15,8 @@ const BUILDS: [&str; 5] = [
      --target thumbv6m-none-eabi -Zbuild-std=core,alloc",
     "check --manifest-path ../../runtime-embassy/Cargo.toml --features net \
      --target thumbv7em-none-eabihf -Zbuild-std=core,alloc",
+    "check -p embassy-tls --target thumbv7em-none-eabihf -Zbuild-std=core,alloc",
+    "build -p tls-board",
     "build -p wasm --target wasm32-unknown-unknown",
 ];
 

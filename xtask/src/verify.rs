@@ -421,7 +421,7 @@ fn browser(steps: &mut Steps, _: Option<&[ServerVersion]>) {
     }
 }
 
-/// Runs firmware on an emulated Cortex-M4, and the client in WebAssembly.
+/// Runs firmware on an emulated Cortex-M4, the example for `embedded-tls`, and the client in WebAssembly.
 fn small(steps: &mut Steps, _: Option<&[ServerVersion]>) {
     if install(steps, "qemu-system-arm", "qemu-system-arm")
         && install(steps, "node", "nodejs")

@@ -5,12 +5,12 @@
 
 mod board;
 mod memory;
+mod report;
 
-use core::fmt::Write;
-use core::panic::PanicInfo;
 use core::time::Duration;
 
-use board::{Board, Console};
+use board::Board;
+use report::report;
 use tenure_core::config::{LeaseConfig, Wait};
 use tenure_core::driver::{Driver, Step};
 use tenure_core::leases::{EventKind, Options};
@@ -55,16 +55,4 @@ fn request(driver: &mut Driver<Board>) {
         .reply_timeout(LEASE / 6);
     let request = driver.acquire("job", lease, Wait::Forever, Options::NONE);
     assert!(request.is_ok());
-}
-
-fn report(event: &str) {
-    let _ = writeln!(Console, "{event} {}", memory::Usage);
-}
-
-#[panic_handler]
-fn panic(panic: &PanicInfo<'_>) -> ! {
-    let _ = writeln!(Console, "panic: {}", panic.message().as_str().unwrap_or(""));
-    loop {
-        board::sleep();
-    }
 }
