@@ -74,8 +74,8 @@ fn advance(parked: &mut VecDeque<LeaseId>, client: &mut RedisClient, now: Tick) 
             if is_full {
                 return true;
             }
-            let op = leases.take_op(now, id);
-            if let Some(mut op) = op.filter(|op| !node.holds_back(now, leases, op)) {
+            let due = leases.take_op(now, id);
+            if let Some(mut op) = due.filter(|op| !node.holds_back(now, leases, op)) {
                 op.replicas = Some(replicas);
                 let exchange = Exchange::new(&node.capabilities, op);
                 let wait_ms = exchange.replicas.map_or(0, longest_ms);

@@ -19,6 +19,15 @@ use tenure_support::{Authority, Failure, Proxy, Server, ServerVersion, assert_in
 
 type Outcome<T = ()> = Result<T, Failure>;
 
+const REPLICATED: Options = Options {
+    replicas: Some(Replicas {
+        count: 1,
+        within_ms: 2_000,
+        on_disk: false,
+    }),
+    ..Options::NONE
+};
+
 fn version() -> Outcome<ServerVersion> {
     Ok(ServerVersion::selected().pop().ok_or("no server")?)
 }
@@ -145,16 +154,8 @@ fn requests_that_wait_for_a_missing_replica_cost_no_other_lock() -> Outcome {
     run(&mut driver, |host| host, is_up)?;
     let lease = LeaseConfig::new(Duration::from_secs(3));
     let plain = driver.acquire("plain", lease, Wait::Now, Options::NONE)?;
-    let options = Options {
-        replicas: Some(Replicas {
-            count: 1,
-            within_ms: 2_000,
-            on_disk: false,
-        }),
-        ..Options::NONE
-    };
     for name in ["a", "b", "c", "d"] {
-        request(&mut driver, name, options)?;
+        request(&mut driver, name, REPLICATED)?;
     }
     let mut events = 0;
     let is_last = |step| {
@@ -168,5 +169,18 @@ fn requests_that_wait_for_a_missing_replica_cost_no_other_lock() -> Outcome {
     run(&mut driver, |host| host, is_last)?;
     assert_in_time!(driver.is_held(plain));
     assert!(server.client()?.calls("wait")? > 1);
+    Ok(())
+}
+
+#[test]
+fn request_with_replicas_also_waits_after_a_restart() -> Outcome {
+    let server = Server::start(version()?, &[])?;
+    let lease = Duration::from_secs(3_600);
+    let driver = Driver::new(TcpHost::new(server.addr())?, config()?);
+    let mut driver = driver.with_wait_after_restart(lease);
+    driver.acquire("a", LeaseConfig::new(lease), Wait::Now, REPLICATED)?;
+    let is_last = |step| matches!(step, Step::Lock(_));
+    run(&mut driver, |host| host, is_last)?;
+    assert_eq!(server.client()?.calls("set")?, 0);
     Ok(())
 }

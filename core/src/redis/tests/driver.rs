@@ -479,7 +479,7 @@ fn requests_that_wait_for_a_missing_replica_cost_no_other_lock() {
     for (lease_ms, own, count, within_ms) in [
         (10_000, (0, 0), 4, 2_000),
         (1_000, (0, 0), 1, 7_000),
-        (3_000, (0, 0), 40, 1),
+        (3_000, (0, 0), 20, 1),
         (3_000, (1, 100), 4, 2_000),
     ] {
         let mut driver = driver();

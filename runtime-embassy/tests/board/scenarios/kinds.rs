@@ -2,11 +2,13 @@
 
 use embassy_futures::join::join_array;
 use tenure_core::fence::FenceFault;
+use tenure_core::replicas::Replicas;
 use tenure_embassy::{Failure, Lock, Options};
 
 use crate::rig::{Outcome, on_board, until};
 use crate::steps::{
-    FAIR, FENCED, PLAIN, SHARED, TWO_PERMITS, ask, fail, holder, release, settle, time_out, waiter,
+    FAIR, FENCED, PLAIN, SHARED, SHORT, TWO_PERMITS, ask, fail, holder, release, settle, time_out,
+    waiter,
 };
 
 /// Also `fence_above_refuses_a_value_far_in_the_future`.
@@ -114,6 +116,25 @@ fn shared_one_client_can_hold_several_permits() -> Outcome {
         let third = waiter(rig, locks, TWO_PERMITS).await?;
         release([first]).await?;
         release([second, third.await?]).await?;
+        Ok(())
+    })
+}
+
+#[test]
+fn requests_that_wait_for_a_missing_replica_cost_no_other_lock() -> Outcome {
+    on_board(async |rig| {
+        let locks = rig.locks("board");
+        let lock = locks.lock("plain").lease(SHORT).acquire().await?;
+        let replicas = Some(Replicas {
+            count: 1,
+            within_ms: 2_000,
+            on_disk: false,
+        });
+        let request = |name| locks.lock(name).options(Options { replicas, ..PLAIN });
+        let requests = ["a", "b", "c", "d"].map(|name| rig.tasks.spawn(request(name).acquire()));
+        smol::Timer::after(SHORT).await;
+        assert!(!requests.iter().any(smol::Task::is_finished));
+        release([lock]).await?;
         Ok(())
     })
 }
