@@ -3,7 +3,6 @@
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
 use tenure_core::connection::ConnectionConfig;
@@ -64,8 +63,6 @@ pub struct Config {
     sentinel_login: ConnectionConfig,
     pub(crate) provider: Option<Provider>,
     pub(crate) succession: Option<Succession>,
-    /// How often `tenure-sim` has paused the process. `None` outside a simulation.
-    pub(crate) simulated_pauses: Option<Arc<AtomicU32>>,
     pub(crate) login_retry: Option<Schedule>,
     pub(crate) defaults: LockOptions,
     pub(crate) observers: Vec<Arc<dyn Observer>>,
@@ -269,7 +266,6 @@ impl Config {
             redis,
             provider: None,
             succession: None,
-            simulated_pauses: None,
             login_retry: None,
             defaults: LockOptions::new(),
             observers: Vec::new(),

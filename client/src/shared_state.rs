@@ -19,7 +19,6 @@ pub(crate) mod watchers;
 
 use std::cell::Cell;
 use std::mem::{replace, take};
-use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 use std::time::Duration;
@@ -69,7 +68,6 @@ pub(crate) struct Shared<M, R> {
     owner_process: OwnerProcess,
     runtime: Arc<R>,
     observers: Vec<Arc<dyn Observer>>,
-    simulated_pauses: Option<Arc<AtomicU32>>,
     store_name: &'static str,
     /// Executes blocking calls if the store is a file or a database. `None` for Redis and for the in-memory store.
     job_runner: Option<Arc<dyn JobRunner>>,
@@ -100,7 +98,6 @@ pub(crate) fn create_shared_state<M: Machine, R: Runtime>(
         },
         shutdown_wait: config.redis.reply_timeout.max(DEFAULT_REPLY_TIMEOUT),
         observers: config.observers.clone(),
-        simulated_pauses: config.simulated_pauses.clone(),
         store_name: config.store_kind(),
         state: Mutex::new(ClientState::new(machine, Arc::clone(&runtime), is_observed)),
         runtime,

@@ -5,7 +5,7 @@
 #![forbid(unsafe_code)]
 
 use embassy_net::IpEndpoint;
-use embassy_net::tcp::{self, TcpReader, TcpSocket, TcpWriter};
+use embassy_net::tcp::{self, ConnectError, TcpReader, TcpSocket, TcpWriter};
 use embassy_sync::{blocking_mutex::raw::NoopRawMutex, mutex::Mutex};
 use embedded_io_async::{ErrorKind, ErrorType, Read, Write};
 use embedded_tls::pki::CertVerifier;
@@ -38,7 +38,14 @@ impl<R: CryptoRngCore> Transport for Tls<'_, R> {
     async fn connect(&mut self, session: Session<'_>) -> Result<(), TlsError> {
         self.socket.set_nagle_enabled(false);
         let connected = self.socket.connect(self.server).await;
-        connected.map_err(|_| TlsError::Io(ErrorKind::ConnectionRefused))?;
+        connected.map_err(|error| {
+            TlsError::Io(match error {
+                ConnectError::InvalidState => ErrorKind::AddrInUse,
+                ConnectError::ConnectionReset => ErrorKind::ConnectionRefused,
+                ConnectError::TimedOut => ErrorKind::TimedOut,
+                ConnectError::NoRoute => ErrorKind::AddrNotAvailable,
+            })
+        })?;
         let (reader, writer) = self.socket.split();
         let halves = Halves {
             reader: &Mutex::new(reader),
