@@ -2,8 +2,7 @@
 //!
 //! This module is outside the compatibility promise: any release can change or remove its items.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tenure_core::redis::NodeAddress;
@@ -83,12 +82,6 @@ pub fn seeds(config: &Config) -> Vec<NodeAddress> {
         }
         _ => Vec::new(),
     }
-}
-
-/// Makes work under a lock skip one check of that lock whenever `count` has changed. This is what
-/// happens if a process is paused right after the check. Only for simulations.
-pub fn simulate_pauses(config: &mut Config, count: Arc<AtomicU32>) {
-    config.simulated_pauses = Some(count);
 }
 
 /// Returns the fence of `lock`, if it has been granted one.

@@ -195,8 +195,16 @@ impl Lock {
     ) -> Result<F::Output, Lost> {
         let mut lost = self.lost();
         let mut known_pauses = None;
+        let delay = (self.handle.store().ok()).and_then(|it| it.simulated_start_delay());
+        let mut start = delay.map(|delay| Box::new(Timeout::new(&self.handle, delay)));
         std::future::poll_fn(|cx| {
-            let mut poll_work = |cx: &mut Context<'_>| as_work_of(self, || work.as_mut().poll(cx));
+            let mut poll_work = |cx: &mut Context<'_>| {
+                if let Some(timeout) = &mut start {
+                    ready!(timeout.poll(cx));
+                    start = None;
+                }
+                as_work_of(self, || work.as_mut().poll(cx))
+            };
             if let Ok(store) = self.handle.store() {
                 let pauses = ready!(store.poll_running(cx));
                 // A real pause can begin between the checks below and the poll of the work. A

@@ -6,6 +6,7 @@ use std::io;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use tenure_core::time::Tick;
 
@@ -100,6 +101,19 @@ pub trait Runtime: Send + Sync + 'static {
     #[doc(hidden)]
     fn poll_running(&self, _: &mut Context<'_>) -> Poll<()> {
         Poll::Ready(())
+    }
+
+    /// Returns how often `tenure-sim` has paused this process. Not stable.
+    #[doc(hidden)]
+    fn simulated_pauses(&self) -> u32 {
+        0
+    }
+
+    /// Returns the time that `tenure-sim` puts between the first check of a lock and the first step
+    /// of its work, so that a pause can land there. Not stable.
+    #[doc(hidden)]
+    fn simulated_start_delay(&self) -> Option<Duration> {
+        None
     }
 }
 

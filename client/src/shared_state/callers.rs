@@ -195,9 +195,12 @@ impl<M: Machine, R: Runtime> Store for Shared<M, R> {
     }
 
     fn poll_running(&self, cx: &mut Context<'_>) -> Poll<u32> {
-        let pauses = self.simulated_pauses.as_ref();
         let running = self.runtime.poll_running(cx);
-        running.map(|()| pauses.map_or(0, |count| count.load(Ordering::Relaxed)))
+        running.map(|()| self.runtime.simulated_pauses())
+    }
+
+    fn simulated_start_delay(&self) -> Option<Duration> {
+        self.runtime.simulated_start_delay()
     }
 
     fn now(&self) -> Tick {

@@ -111,6 +111,8 @@ pub(crate) trait Store: Send + Sync + 'static {
     /// pauses so far. Outside a simulation, always returns 0.
     fn poll_running(&self, cx: &mut Context<'_>) -> Poll<u32>;
 
+    fn simulated_start_delay(&self) -> Option<Duration>;
+
     /// Fails if the client drains or is closed, or if it has no connection and the last attempt to connect has failed.
     fn check_connection(&self) -> Result<(), Error>;
 

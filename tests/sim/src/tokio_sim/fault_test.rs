@@ -17,7 +17,7 @@ use super::{Replica, TokioSim};
 
 /// The default time with faults, in leases.
 const DURATION: u32 = 30;
-/// Turns grow with the lease, so that a long lease does not make the test slow.
+/// Turns grow with the lease, up to `MAX_STEP`, because each one costs real time.
 const STEPS_PER_LEASE: u32 = 30;
 /// A round trip takes one turn, and has to stay far below the timeouts of a client.
 const MAX_STEP: Duration = Duration::from_millis(100);
@@ -102,6 +102,8 @@ impl FaultTest {
     }
 
     /// Lets tasks panic. If the service itself panics, its replica restarts as after an error.
+    ///
+    /// With `--cfg tokio_unstable`, turmoil itself ends the run if a spawned task panics.
     pub fn expect_panics(mut self) -> FaultTest {
         self.verdict.expects_panics = true;
         self
@@ -111,11 +113,14 @@ impl FaultTest {
     ///
     /// Calls `service` at each start of a replica, on a runtime of its own as in [`Replica::start`].
     /// A round trip to the server takes a thirtieth of the lease, but between 10 and 100 ms.
+    /// Work under a lock begins that much later, so that a pause can land before its first step.
     ///
     /// # Panics
     /// Panics with a report if the service returns an error, or if any task panics, even if that
-    /// panic is caught. Also panics if the [settings](FaultTest::config) are invalid, or inside
-    /// another runtime, so use `#[test]` and not `#[tokio::test]`.
+    /// panic is caught. It does not see other threads, such as those of `spawn_blocking`.
+    ///
+    /// Also panics if the [settings](FaultTest::config) are invalid, or inside another runtime,
+    /// so use `#[test]` and not `#[tokio::test]`.
     pub fn run<T: 'static, E: Display + 'static, F>(
         &self,
         seed: u64,
@@ -129,7 +134,7 @@ impl FaultTest {
             let _context = process.enter();
             tokio::spawn(supervise(replica, service(self.locks(replica))));
         };
-        let step = (self.plan.lease / STEPS_PER_LEASE).clamp(STEP, MAX_STEP);
+        let step = self.step();
         let sim = TokioSim::in_steps(seed, self.plan.end() + step, step, async |sim| {
             sim.state().verdict = Some(self.verdict.clone());
             let started_at = Instant::now();
@@ -194,7 +199,13 @@ impl FaultTest {
         }
     }
 
+    fn step(&self) -> Duration {
+        (self.plan.lease / STEPS_PER_LEASE).clamp(STEP, MAX_STEP)
+    }
+
     fn locks(&self, replica: &Replica) -> Locks {
+        // A pause begins between two turns.
+        replica.faults().start_delay = Some(self.step());
         match &self.config {
             Some(config) => replica
                 .locks_with(config)

@@ -4,11 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::pin;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
-use tenure_client::internal::simulate_pauses;
 use tenure_client::runtime::connect_with;
 use tenure_client::{Config, Error, Locks};
 use tokio::runtime::Handle;
@@ -32,7 +31,9 @@ pub struct Replica {
 pub(super) struct Faults {
     crash_count: u64,
     is_paused: bool,
-    pause_count: Arc<AtomicU32>,
+    pub(super) pause_count: u32,
+    /// The time between the first check of a lock and the first step of its work.
+    pub(super) start_delay: Option<Duration>,
     holds_locked_work: bool,
     is_cut_off: bool,
     /// Whether the service of a `FaultTest` has ended with an error or a panic.
@@ -73,8 +74,7 @@ impl Replica {
             (!is_dead).then(|| gate.replica.sim.now())
         };
         let observer = self.sim.timeline.clone().observer(self.name.clone(), clock);
-        let mut config = config.clone().observe(observer);
-        simulate_pauses(&mut config, Arc::clone(&self.faults().pause_count));
+        let config = config.clone().observe(observer);
         let (locks, driver) = connect_with(ReplicaRuntime::new(self.clone()), &config)?;
         #[cfg(feature = "turmoil")]
         let driver = super::on_turmoil::detect_crash(self.gate(), driver);
@@ -128,7 +128,7 @@ impl Replica {
         self.log_fault("is paused");
         self.change(|faults| {
             faults.is_paused = true;
-            faults.pause_count.fetch_add(1, Ordering::Relaxed);
+            faults.pause_count += 1;
         });
     }
 
@@ -195,7 +195,7 @@ impl Replica {
             .for_each(Waker::wake);
     }
 
-    fn faults(&self) -> MutexGuard<'_, Faults> {
+    pub(super) fn faults(&self) -> MutexGuard<'_, Faults> {
         self.faults.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

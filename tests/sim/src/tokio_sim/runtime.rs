@@ -83,6 +83,14 @@ impl Runtime for ReplicaRuntime {
         self.gate.poll_running(cx)
     }
 
+    fn simulated_pauses(&self) -> u32 {
+        self.replica.faults().pause_count
+    }
+
+    fn simulated_start_delay(&self) -> Option<Duration> {
+        self.replica.faults().start_delay
+    }
+
     fn default_label(&self) -> Option<String> {
         Some(self.replica.name.clone())
     }

@@ -228,6 +228,30 @@ fn twenty_seeds_find_each_mistake_and_the_same_seed_passes_after_the_fix() {
 }
 
 #[test]
+fn pause_can_land_before_the_first_step_of_the_work() {
+    let writes_late = |seed| {
+        let database = Arc::new(Mutex::new(Database::default()));
+        FaultTest::new(LEASE).run(seed, |locks| {
+            let database = Arc::clone(&database);
+            async move {
+                let database = &database;
+                let write =
+                    |held: Held| async move { database.lock().unwrap().append(held.fence()) };
+                loop {
+                    let request = locks.lock("log").lease(LEASE).fenced();
+                    if let Err(RunError::NotStarted(error)) = request.run(write).await {
+                        return Err::<(), _>(error);
+                    }
+                    sleep(WORK).await;
+                }
+            }
+        });
+        !database.lock().unwrap().stale_writes.is_empty()
+    };
+    assert!((0..20).any(writes_late));
+}
+
+#[test]
 #[ignore = "slow; `cargo xtask verify services` runs it"]
 fn two_hundred_seeds_pass_after_each_fix() {
     for mistake in Mistake::ALL {
