@@ -98,7 +98,7 @@ fn embedded_tls_holds_a_lock_only_on_a_server_with_the_right_certificate() -> Re
         let mut board = Launch::new(program, &Folder::new()?);
         let address = server.addr().to_string();
         board.command.args([&address, name]).arg(file);
-        Ok(board.start(|_| true)?)
+        board.start(|_| true)
     };
     for (name, authority) in [
         ("other.test", &authority),
