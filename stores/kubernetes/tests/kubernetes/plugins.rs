@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
-use tenure_support::clients::{LONG, hold};
+use tenure_support::clients::hold;
 use tenure_support::servers::kubernetes::Namespace;
 use tenure_support::{Folder, wait_until};
 
@@ -95,7 +95,7 @@ fn renewals_go_on_while_the_plugin_replaces_a_token_or_a_certificate() {
 }
 
 #[test]
-fn login_that_stays_refused_is_denied_and_makes_the_client_unhealthy() {
+fn login_that_is_refused_after_a_success_is_temporary_and_makes_the_client_unhealthy() {
     let (namespace, plugin) = (namespace(), Plugin::new());
     let mut first = token(&namespace);
     first["expirationTimestamp"] = Timestamp::now().to_string().into();
@@ -108,12 +108,11 @@ fn login_that_stays_refused_is_denied_and_makes_the_client_unhealthy() {
             .inspect("job")
             .is_err_and(|it| it.to_string().contains("401"))
     });
-    let error = locks.lock("job").wait(LONG * 2).acquire().unwrap_err();
+    let error = locks.try_acquire("job").unwrap_err();
+    let text = error.to_string();
     assert!(
-        !error.is_retryable() && !error.to_string().contains("I/O"),
-        "{error}"
+        error.is_retryable() && text.contains("401") && !text.contains("I/O"),
+        "{text}"
     );
-    wait_until("the client is unhealthy", || {
-        locks.health().is_err_and(|it| !it.is_retryable())
-    });
+    assert!(locks.health().is_err());
 }
