@@ -13,14 +13,14 @@ mod seeds;
 #[path = "routing/waiters.rs"]
 mod waiters;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Waker};
 use std::time::Duration;
 
-use tenure_client::{Cause, Config, Error, Lock, Locks, Request};
+use tenure_client::{Cause, Config, Error, Event, Lock, Locks, Observer, Request};
 use tenure_sim::{
     Client, Cluster, Link, Sentinel, ServerHandle, ServerMode, ServerModel, Sim, World,
 };
@@ -161,10 +161,25 @@ fn rule_s22_failed_node_delays_no_lock_on_another_node() {
     }
 }
 
+/// The names whose waits an error has interrupted.
+#[derive(Clone, Default)]
+struct Interrupted(Arc<Mutex<BTreeSet<Vec<u8>>>>);
+
+impl Observer for Interrupted {
+    fn event(&self, event: &Event<'_>) {
+        if let Event::WaitInterrupted { lock, .. } = event {
+            self.0.lock().unwrap().insert(lock.name().to_vec());
+        }
+    }
+}
+
 #[test]
 fn rule_s22_permanent_error_of_a_node_ends_only_its_own_requests() {
     on_cluster(|world, cluster| async move {
-        let (nodes, (client, locks)) = (cluster.nodes(), connect(&world, CLUSTER).await);
+        let (nodes, client) = (cluster.nodes(), world.client());
+        let interrupted = Interrupted::default();
+        let config = config(CLUSTER).observe(interrupted.clone());
+        let locks = client.connect_config(&config).await.unwrap();
         let waiters = [&nodes[0], &nodes[1]].map(|node| {
             let name = name_on(&cluster, node);
             node.set(&format!("lock:{name}"), "somebody", None);
@@ -176,6 +191,8 @@ fn rule_s22_permanent_error_of_a_node_ends_only_its_own_requests() {
         world.sleep(secs(302)).await;
         assert!(matches!(waiters[0].take(), Some(Err(Error::Denied(_)))));
         assert!(waiters[1].take().is_none());
+        let own_name = name_on(&cluster, &nodes[0]).into_bytes();
+        assert_eq!(*interrupted.0.lock().unwrap(), BTreeSet::from([own_name]));
     });
 }
 
