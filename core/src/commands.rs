@@ -40,6 +40,7 @@ use crate::error::{Failure, ServerError};
 use crate::lease::{KeyLoss, OpKind};
 use crate::leases::Op;
 use crate::store::{KeyHolder, KeyState, Reply};
+use crate::time::Tick;
 pub use exchange::{Exchange, PartialReply};
 pub use info::{InfoSection, Risk};
 pub use query_exchange::QueryExchange;
@@ -92,6 +93,8 @@ pub struct Capabilities {
     native_release_command: Option<CommandForm>,
     /// Whether an operation is repeated after `MOVED`, `ASK` or `TRYAGAIN`. The router then decides where and when.
     pub(crate) follows_redirects: bool,
+    /// When the last write was sent, if it has passed its `WAIT`.
+    pub(crate) confirmed_at: Option<Tick>,
     tracking: Tracking,
     scripts: CachedScripts,
 }
@@ -137,6 +140,7 @@ impl Capabilities {
             supports_set_ifeq,
             native_release_command,
             follows_redirects: false,
+            confirmed_at: None,
             tracking: Tracking::Off,
             scripts: CachedScripts::default(),
         }

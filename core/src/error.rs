@@ -63,6 +63,29 @@ pub enum ServerError {
     UpstreamFailure,
 }
 
+/// A table needs much less flash than a `match` on the bytes.
+const CODES: [(&str, ServerError); 19] = [
+    ("READONLY", ServerError::ReadOnly),
+    ("LOADING", ServerError::Loading),
+    ("BUSY", ServerError::Busy),
+    ("MASTERDOWN", ServerError::MasterDown),
+    ("NOREPLICAS", ServerError::NoReplicas),
+    ("OOM", ServerError::OutOfMemory),
+    ("TRYAGAIN", ServerError::TryAgain),
+    ("CLUSTERDOWN", ServerError::ClusterDown),
+    ("MISCONF", ServerError::Misconf),
+    ("WRONGPASS", ServerError::WrongPass),
+    ("NOAUTH", ServerError::NoAuth),
+    ("NOPERM", ServerError::NoPerm),
+    ("MOVED", ServerError::Moved),
+    ("ASK", ServerError::Moved),
+    ("CROSSSLOT", ServerError::CrossSlot),
+    ("WRONGTYPE", ServerError::WrongType),
+    ("NOSCRIPT", ServerError::NoScript),
+    ("NOPROTO", ServerError::NoProto),
+    ("DENIED", ServerError::Denied),
+];
+
 impl ServerError {
     /// Parses an error reply.
     ///
@@ -82,25 +105,9 @@ impl ServerError {
             Some(separator) if is_from_script => &text[separator + 3..],
             _ => text,
         };
-        match error.split(|b| *b == b' ').next().unwrap_or_default() {
-            b"READONLY" => ServerError::ReadOnly,
-            b"LOADING" => ServerError::Loading,
-            b"BUSY" => ServerError::Busy,
-            b"MASTERDOWN" => ServerError::MasterDown,
-            b"NOREPLICAS" => ServerError::NoReplicas,
-            b"OOM" => ServerError::OutOfMemory,
-            b"TRYAGAIN" => ServerError::TryAgain,
-            b"CLUSTERDOWN" => ServerError::ClusterDown,
-            b"MISCONF" => ServerError::Misconf,
-            b"WRONGPASS" => ServerError::WrongPass,
-            b"NOAUTH" => ServerError::NoAuth,
-            b"NOPERM" => ServerError::NoPerm,
-            b"MOVED" | b"ASK" => ServerError::Moved,
-            b"CROSSSLOT" => ServerError::CrossSlot,
-            b"WRONGTYPE" => ServerError::WrongType,
-            b"NOSCRIPT" => ServerError::NoScript,
-            b"NOPROTO" => ServerError::NoProto,
-            b"DENIED" => ServerError::Denied,
+        let code = error.split(|b| *b == b' ').next().unwrap_or_default();
+        match CODES.iter().find(|(known, _)| known.as_bytes() == code) {
+            Some((_, error)) => *error,
             _ if text.windows(13).any(|part| part == b"non local key") => ServerError::NonLocalKey,
             // The second text is that of Upstash.
             _ if text.starts_with(b"ERR max number of clients")
@@ -110,7 +117,7 @@ impl ServerError {
             }
             // Envoy sends these without a code.
             _ if text == b"no upstream host" => ServerError::NoUpstream,
-            b"upstream" => ServerError::UpstreamFailure,
+            _ if code == b"upstream" => ServerError::UpstreamFailure,
             _ => ServerError::Other,
         }
     }
@@ -269,6 +276,9 @@ pub enum Failure {
     RecentRestart,
     /// The request was released before it had the lock.
     Cancelled,
+    /// The primary executed the write, but may have been replaced: most sentinels are silent, and no
+    /// replica has confirmed the write.
+    PrimaryMayBeCutOff,
 }
 
 impl Failure {
@@ -280,6 +290,7 @@ impl Failure {
             Failure::SlowReplies
             | Failure::NoReply
             | Failure::Unconfirmed(_)
+            | Failure::PrimaryMayBeCutOff
             | Failure::RecentRestart => true,
             // `QueueFull` deliberately counts as permanent, so that the request fails instead of waiting for room in the queue.
             _ => false,
@@ -288,7 +299,10 @@ impl Failure {
 
     /// Returns whether the server executed the write, but replicas did not confirm it.
     pub(crate) fn is_unconfirmed_write(self) -> bool {
-        matches!(self, Failure::Unconfirmed(_) | Failure::Replicas(_))
+        matches!(
+            self,
+            Failure::Unconfirmed(_) | Failure::Replicas(_) | Failure::PrimaryMayBeCutOff
+        )
     }
 }
 
@@ -396,6 +410,9 @@ impl fmt::Display for Failure {
             Failure::Replicas(fault) => return fault.fmt(f),
             Failure::Cancelled => "the request was released before it had the lock",
             Failure::RecentRestart => "the server has restarted, and grants no lock until wait_after_restart has passed",
+            Failure::PrimaryMayBeCutOff => {
+                "most sentinels are silent and no replica confirms writes, so the primary may have been replaced; start the sentinels or a replica, or accept the risk of two holders with replicas=0 in the URL"
+            }
             Failure::QueueFull => "the queue for the lock is full",
             Failure::Unconfirmed(confirmed) => {
                 return write!(

@@ -4,7 +4,11 @@
 
 use crate::leases::LeaseTable;
 pub use crate::leases::ended_wait::EndedWait;
+use crate::redis::{NodeId, RedisClient};
 use crate::time::Tick;
+
+/// The highest number of replicas that a lease can require.
+pub const MAX_REPLICAS: u8 = crate::replicas::MAX_REPLICAS;
 
 /// Gives the requests whose time is up until `until` to get an answer, if their keys are
 /// `affected`. Call this before [`LeaseTable::handle_timeout`].
@@ -15,4 +19,20 @@ pub fn extend_waits(
     affected: impl Fn(&[u8]) -> bool,
 ) {
     table.update_leases_of(now, affected, |lease, now| lease.extend_wait(now, until));
+}
+
+/// Returns whether a write counts only if a replica confirms it, because most sentinels are silent.
+pub fn doubts_primary(client: &RedisClient, now: Tick) -> bool {
+    client.doubts_primary(now)
+}
+
+/// Returns whether the connection that has just ended may close without a reset, so that its releases
+/// can still arrive. `None` stands for the only server.
+pub fn may_close_normally(client: &RedisClient, node: Option<NodeId>) -> bool {
+    client.has_ended_with_only_releases(node)
+}
+
+/// Returns whether a connection has a command without a reply that could take a lock.
+pub fn has_unanswered_attempt(client: &RedisClient, node: Option<NodeId>) -> bool {
+    client.has_unanswered_attempt(node)
 }

@@ -47,6 +47,9 @@ pub enum Risk {
     /// The server is a node of a cluster in which several nodes can accept writes, such as Galera.
     /// Its session locks and transaction locks do not exclude the clients of other nodes.
     LocalToNode,
+    /// Commits wait for a synchronous standby that is missing or silent. Until it is back, no lock is
+    /// granted or renewed.
+    MissingStandby,
 }
 
 impl InfoSection {
@@ -121,6 +124,9 @@ impl fmt::Display for Risk {
             ),
             Risk::LocalToNode => f.write_str(
                 "session and transaction locks do not exclude clients of other nodes of this cluster; use leases, or connect all clients to one node",
+            ),
+            Risk::MissingStandby => f.write_str(
+                "start the synchronous standby, or remove it from synchronous_standby_names; no standby confirms the commits of the server",
             ),
         }
     }

@@ -32,6 +32,7 @@ impl Lease {
                 }
                 if let OpKind::Acquire { .. } = kind {
                     self.mark_maybe_in_queue();
+                    self.attempts_to_clean_up.forget_oldest();
                 }
                 self.last_failure = None;
                 let valid_until = remaining.map(|remaining| now + remaining);
@@ -72,6 +73,8 @@ impl Lease {
                 self.forget_holder();
                 let can_continue = self.handle_failure(kind, failure, maybe_executed);
                 let is_out_of_memory = failure == Failure::Server(ServerError::OutOfMemory);
+                let is_on_replica =
+                    matches!(failure, Failure::Server(ServerError::ReadOnly)) && !maybe_executed;
                 // A server that is out of memory refuses the attempt, but this request may be in the server's queue anyway. An earlier
                 // release by this process may have added the request to the queue, because releases work even without free memory.
                 if is_out_of_memory && matches!(kind, OpKind::Acquire { .. }) {
@@ -81,6 +84,10 @@ impl Lease {
                     // A server without free memory cannot store a new token, but it can still renew the lease with the current token.
                     OpKind::RotateToken { .. } if is_out_of_memory => {
                         self.rotation = TokenRotation::Paused;
+                        Input::Unsent
+                    }
+                    // An idle connection can outlast a failover. The next one may lead to the new primary.
+                    OpKind::Acquire { attempt: 1 } if is_on_replica && self.is_single_attempt() => {
                         Input::Unsent
                     }
                     _ if can_continue && failure.is_temporary() => Input::Failed,

@@ -1,7 +1,10 @@
 //! Each attempt to acquire a lock writes a different token. This module tracks which of these tokens may still be on the server.
 
-/// A request fails if more than this number of its attempts get no reply.
+/// A request fails if it would have to remember more unanswered attempts than this.
 const MAX_UNANSWERED_ATTEMPTS: usize = 6;
+
+/// How many unanswered attempts a request still remembers after it has found another holder.
+const KEPT_AFTER_REFUSAL: u8 = 3;
 
 /// The capacity of `AttemptsToCleanUp`. It has room for two attempts beyond `MAX_UNANSWERED_ATTEMPTS`:
 ///
@@ -49,6 +52,14 @@ impl AttemptsToCleanUp {
     /// Returns whether the list contains this attempt.
     pub(super) fn contains(&self, attempt: u32) -> bool {
         self.as_slice().contains(&attempt)
+    }
+
+    /// Makes room, so that the hiccups of a long wait do not add up. Call this when another holder has
+    /// the lock: none of these attempts has it then, and the oldest are the least likely to arrive late.
+    pub(super) fn forget_oldest(&mut self) {
+        while self.len > KEPT_AFTER_REFUSAL {
+            self.remove(self.attempts[0]);
+        }
     }
 
     pub(super) fn push(&mut self, attempt: u32) {

@@ -4,6 +4,11 @@ use super::node::Node;
 use crate::replicas::Replicas;
 
 impl Node {
+    /// Returns whether an unanswered command may be waiting for replicas.
+    pub(super) fn may_wait_for_replicas(&self) -> bool {
+        self.longest_replica_wait_ms > 0 && self.connection.unanswered_count() > 0
+    }
+
     /// Returns the microseconds to add to the reply timeout of the next command. The server executes commands in order, so a command is
     /// delayed whenever an earlier command waits for replicas. The result assumes the worst case: the next command and all unanswered
     /// commands each wait as long as possible.

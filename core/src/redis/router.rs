@@ -32,6 +32,7 @@ use crate::error::{ConnectionFault, Failure, ServerError};
 use crate::lease::Lease;
 use crate::leases::{LeaseId, LeaseTable, Op};
 use crate::queries::{QueryId, QueryStep};
+use crate::replicas::Replicas;
 use crate::time::Tick;
 use discovery::{Discovery, Source};
 use hooks::{HOOKS, RouterHooks};
@@ -109,6 +110,21 @@ impl Router {
 
     fn is_cluster(&self) -> bool {
         matches!(self.discovery.source, Source::Cluster(_))
+    }
+
+    /// Returns whether the writes on this node count only if a replica confirms them.
+    fn doubts(&self, now: Tick, id: NodeId) -> bool {
+        match (&self.discovery.source, self.members.get(id)) {
+            (Source::Sentinels(sentinels), Some(primary)) if !sentinels.ids.contains(&id) => {
+                sentinels.doubt(now, &self.members, primary)
+            }
+            _ => false,
+        }
+    }
+
+    pub(super) fn doubts_primary(&self, now: Tick) -> bool {
+        let first = self.discovery.primaries.0.first();
+        first.is_some_and(|id| self.doubts(now, *id))
     }
 
     pub(super) fn has_node(&self, id: NodeId) -> bool {
@@ -610,8 +626,11 @@ impl Router {
     /// Encodes what waits for a node that is up, until its buffer is full.
     fn fill_buffer(&mut self, now: Tick, tables: &mut Tables, id: NodeId) {
         self.submit_inquiry(tables, id);
+        let is_in_doubt = self.doubts(now, id);
         while let Some(member) = self.members.get_mut(id) {
-            if member.node.connection.unsent_len() >= MAX_UNSENT_BYTES {
+            // A `WAIT` blocks the connection, and a queue of them would outlast the doubt.
+            let is_blocked = is_in_doubt && member.node.may_wait_for_replicas();
+            if is_blocked || member.node.connection.unsent_len() >= MAX_UNSENT_BYTES {
                 return;
             }
             let Some(work) = member.waiting.pop_front() else {
@@ -622,13 +641,20 @@ impl Router {
             };
             // The slot may have moved since, or an `ASK` may have become too old.
             match self.destination(now, tables, work) == Some(id) {
-                true => self.submit(now, tables, id, work),
+                true => self.submit(now, tables, id, work, is_in_doubt),
                 false => self.route(now, tables, work),
             }
         }
     }
 
-    fn submit(&mut self, now: Tick, tables: &mut Tables, id: NodeId, work: Work) {
+    fn submit(
+        &mut self,
+        now: Tick,
+        tables: &mut Tables,
+        id: NodeId,
+        work: Work,
+        is_in_doubt: bool,
+    ) {
         let Some(member) = self.members.get_mut(id) else {
             return;
         };
@@ -638,9 +664,17 @@ impl Router {
             Work::Lease(bits) => {
                 let (node, leases) = (&mut member.node, &mut tables.leases);
                 let op = leases.take_op(now, LeaseId::from_bits(bits));
-                let Some(op) = op.filter(|op| !node.holds_back(now, leases, op)) else {
+                let Some(mut op) = op.filter(|op| !node.holds_back(now, leases, op)) else {
                     return;
                 };
+                if is_in_doubt {
+                    let within = leases.reply_timeout(&op) / 5;
+                    op.replicas.get_or_insert(Replicas {
+                        count: 1,
+                        within_ms: (within.as_millis() as u32).max(1),
+                        on_disk: false,
+                    });
+                }
                 let exchange = Exchange::new(&node.capabilities, op);
                 match is_asking {
                     true => member.inbox.submit_asking(node, leases, exchange),

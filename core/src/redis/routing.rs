@@ -2,7 +2,8 @@
 
 use alloc::boxed::Box;
 
-use super::node::ConnectionState;
+use super::node::{ConnectionState, Node};
+use super::request_tag::RequestTag;
 use super::router::Router;
 use super::tables::Tables;
 use super::topology::{NodeAddress, NodeId, Topology};
@@ -30,6 +31,10 @@ impl Routing {
     }
 
     /// Uses the primary that these sentinels know under `name`. The sentinels get only the user, password and client name in `login`.
+    ///
+    /// While most sentinels are silent, a primary with replicas may be cut off and replaced. A grant or a
+    /// renewal then counts only if a replica confirms it, and otherwise fails with
+    /// [`PrimaryMayBeCutOff`](crate::error::Failure::PrimaryMayBeCutOff).
     pub fn sentinel(
         sentinels: impl IntoIterator<Item = NodeAddress>,
         name: &str,
@@ -44,7 +49,19 @@ impl Routing {
             sentinels,
             name,
             login,
+            trusts_primary: false,
         })
+    }
+
+    /// Counts the writes on a primary even while most [sentinels](Routing::sentinel) are silent and no
+    /// replica confirms them. A partition can then give two holders until it heals. This is
+    /// `replicas=0` in a URL, and has no effect without sentinels.
+    #[must_use]
+    pub fn trusting_the_primary(mut self) -> Routing {
+        if let Topology::Sentinel { trusts_primary, .. } = &mut self.0 {
+            *trusts_primary = true;
+        }
+        self
     }
 
     /// Connects as a client without routing does, through
@@ -127,6 +144,32 @@ impl RedisClient {
         router
             .has_node(id)
             .then_some(NodeInput { router, tables, id })
+    }
+
+    /// Returns a node of the router, or with `None` the only server.
+    pub(super) fn any_node(&self, id: Option<NodeId>) -> Option<&Node> {
+        match id {
+            Some(id) => Some(self.active_router().filter(|it| it.has_node(id))?.node(id)),
+            None => Some(&self.node),
+        }
+    }
+
+    pub(crate) fn doubts_primary(&self, now: Tick) -> bool {
+        self.active_router()
+            .is_some_and(|it| it.doubts_primary(now))
+    }
+
+    pub(crate) fn has_ended_with_only_releases(&self, id: Option<NodeId>) -> bool {
+        self.any_node(id)
+            .is_some_and(|it| it.has_ended_with_only_releases)
+    }
+
+    pub(crate) fn has_unanswered_attempt(&self, id: Option<NodeId>) -> bool {
+        let mut tags = self
+            .any_node(id)
+            .into_iter()
+            .flat_map(|it| it.connection.unanswered_tags());
+        tags.any(|tag| matches!(tag, RequestTag::Lease(it) if it.op.kind.requests_lock()))
     }
 
     #[inline]

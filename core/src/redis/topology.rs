@@ -15,6 +15,7 @@ pub(super) enum Topology {
         sentinels: Vec<NodeAddress>,
         name: Box<str>,
         login: ConnectionConfig,
+        trusts_primary: bool,
     },
 }
 

@@ -74,7 +74,7 @@ impl ReplyReader<'_> {
                 self.handle_subscription_reply(value, &parsed_reply, details);
             }
             match remaining_replies {
-                0 => self.handle_replica_confirmation(parsed_reply, value),
+                0 => self.handle_replica_confirmation(parsed_reply, value, sent_at),
                 _ => parsed_reply,
             }
         } else {
@@ -359,6 +359,7 @@ impl ReplyReader<'_> {
         &mut self,
         reply: ParsedReply,
         value: &Value<'_>,
+        sent_at: Tick,
     ) -> ParsedReply {
         let is_granted = matches!(reply, ParsedReply::Reply(Reply::Granted { .. }));
         let Some(replicas) = self.exchange.replicas.filter(|_| is_granted) else {
@@ -366,7 +367,14 @@ impl ReplyReader<'_> {
         };
         let text = value.error().unwrap_or_default();
         self.leases.set_error_text(self.exchange.op.id, text);
-        let failure = confirm::parse_confirmation(replicas, value);
+        let lease = self.leases.lease(self.exchange.op.id);
+        let failure = match confirm::parse_confirmation(replicas, value) {
+            failure if lease.is_none_or(Lease::has_replicas) => failure,
+            // The router has added this `WAIT`. A user who may not send it keeps working.
+            None | Some(Failure::Replicas(_)) => None,
+            Some(_) => Some(Failure::PrimaryMayBeCutOff),
+        };
+        self.capabilities.confirmed_at = failure.is_none().then_some(sent_at);
         failure.map_or(reply, |failure| failure_reply(failure, true))
     }
 

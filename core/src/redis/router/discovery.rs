@@ -97,7 +97,8 @@ impl Discovery {
                     sentinels,
                     name,
                     login,
-                } => Source::Sentinels(Sentinels::new(sentinels, name, login)),
+                    trusts_primary,
+                } => Source::Sentinels(Sentinels::new(sentinels, name, login, trusts_primary)),
             },
             facts: Facts::new(),
             last_round_at: None,
@@ -499,9 +500,12 @@ impl Router {
                 add("topology", "sentinel".into());
                 if let Some(view) = &sentinels.chosen {
                     add("primary", view.primary.to_string());
-                    view.down_after_ms
-                        .into_iter()
-                        .for_each(|ms| add("down_after_ms", ms.to_string()));
+                    if let Some(ms) = view.watched.down_after_ms {
+                        add("down_after_ms", ms.to_string());
+                    }
+                    if let Some(count) = view.watched.other_sentinels {
+                        add("other_sentinels", count.to_string());
+                    }
                 }
                 for member in sentinels.ids.iter().filter_map(|id| self.members.get(*id)) {
                     let primary = member.view.as_ref().map(|view| view.primary.to_string());

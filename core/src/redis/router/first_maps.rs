@@ -1,4 +1,4 @@
-//! Compares the first maps of the seeds. The address of one may lead to another cluster.
+//! Compares the first maps of the seeds. One may be cut off, or its address may lead to another cluster.
 
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -62,7 +62,22 @@ impl FirstMaps {
                 fault: ConnectionFault::UnsuitableServer(UnsuitableServer::DifferentClusters),
                 text: format!("{one} and {other} have no node in common").into_bytes(),
             })),
-            None => core::mem::take(&mut self.maps).pop_first().map(Ok),
+            None => {
+                let seed = self.most_agreed()?;
+                core::mem::take(&mut self.maps).remove_entry(&seed).map(Ok)
+            }
         }
+    }
+
+    /// Returns the first seed of those that name the same owners as most others do.
+    fn most_agreed(&self) -> Option<NodeId> {
+        let dissent = |map: &ClusterMap| {
+            let others = self.maps.values();
+            others
+                .filter(|other| !other.owners().eq(map.owners()))
+                .count()
+        };
+        let (seed, _) = self.maps.iter().min_by_key(|(_, map)| dissent(map))?;
+        Some(*seed)
     }
 }

@@ -28,7 +28,16 @@ pub(super) struct View {
     /// Grows with each failover.
     pub(super) epoch: u64,
     pub(super) primary: NodeAddress,
+    pub(super) watched: Watched,
+}
+
+/// The figures in a reply to `SENTINEL MASTER`, besides the epoch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Watched {
     pub(super) down_after_ms: Option<u64>,
+    /// Sentinels also count the replicas that are down.
+    pub(super) has_replicas: bool,
+    pub(super) other_sentinels: Option<u64>,
 }
 
 /// Something that the router has to handle.
@@ -65,8 +74,8 @@ struct CurrentRequest {
     is_asking: bool,
     sent_at: Option<Tick>,
     is_complete: bool,
-    /// The epoch and the timeout, from the first reply of a sentinel.
-    primary: Option<(u64, Option<u64>)>,
+    /// The epoch and the other figures, from the first reply of a sentinel.
+    primary: Option<(u64, Watched)>,
 }
 
 impl Inbox {
@@ -116,23 +125,27 @@ impl Inbox {
             }
             Question::Slots => ClusterMap::parse(value, sender).map(Message::Map),
             Question::Primary if reply.remaining_replies > 0 => {
-                let down_after_ms = number_in(value, "down-after-milliseconds");
+                let watched = Watched {
+                    down_after_ms: number_in(value, "down-after-milliseconds"),
+                    has_replicas: number_in(value, "num-slaves") > Some(0),
+                    other_sentinels: number_in(value, "num-other-sentinels"),
+                };
                 // The discovery service of Redis Enterprise has no epochs.
                 let epoch = number_in(value, "config-epoch").unwrap_or(0);
-                self.current.primary = value.error().is_none().then_some((epoch, down_after_ms));
+                self.current.primary = value.error().is_none().then_some((epoch, watched));
                 match self.current.primary {
                     Some(_) => return,
                     None => None,
                 }
             }
             Question::Primary => {
-                let Some((epoch, down_after_ms)) = self.current.primary else {
+                let Some((epoch, watched)) = self.current.primary else {
                     return;
                 };
                 let view = |primary| View {
                     epoch,
                     primary,
-                    down_after_ms,
+                    watched,
                 };
                 primary_address(value, sender).map(view).map(Message::View)
             }

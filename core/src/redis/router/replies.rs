@@ -67,6 +67,12 @@ pub(super) struct ClusterMap {
 }
 
 impl ClusterMap {
+    /// Returns the nodes that have slots.
+    pub(super) fn owners(&self) -> impl Iterator<Item = &NodeAddress> {
+        let owners = self.nodes.iter().filter(|(_, slots)| !slots.is_empty());
+        owners.map(|(address, _)| address)
+    }
+
     /// Parses a reply of the node at `sender`. Skips nodes without a usable address.
     pub(super) fn parse(reply: &Value<'_>, sender: &NodeAddress) -> Option<ClusterMap> {
         let mut map = ClusterMap::default();

@@ -18,6 +18,9 @@ const TIME_FOR_OTHERS: Duration = Duration::from_millis(200);
 ///
 /// Sentinels exchange their views every 2 s, so one that is only out of date catches up sooner.
 const STEADY_TIME: Duration = Duration::from_secs(3);
+/// For how long an answer of a sentinel, or a confirmation of a replica, shows that the primary is
+/// not cut off. Sentinels are asked every 2 s.
+const MAX_SILENCE: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Debug)]
 pub(super) struct Sentinels {
@@ -33,6 +36,10 @@ pub(super) struct Sentinels {
     pub(super) decides_at: Option<Tick>,
     /// The primary that a majority names with a lower epoch than the chosen one, and since when.
     candidate: Option<(NodeAddress, Tick)>,
+    /// Whether some sentinel knew a replica when the view was chosen.
+    has_replicas: bool,
+    /// Whether the user accepts a primary that may be cut off.
+    trusts_primary: bool,
 }
 
 impl Sentinels {
@@ -40,6 +47,7 @@ impl Sentinels {
         addresses: Vec<NodeAddress>,
         name: Box<str>,
         login: ConnectionConfig,
+        trusts_primary: bool,
     ) -> Sentinels {
         Sentinels {
             addresses,
@@ -49,7 +57,21 @@ impl Sentinels {
             chosen: None,
             decides_at: None,
             candidate: None,
+            has_replicas: false,
+            trusts_primary,
         }
+    }
+
+    /// Returns whether the other side of a partition may be replacing `primary`. Its writes then count
+    /// only if a replica confirms them (rule S23).
+    pub(super) fn doubt(&self, now: Tick, members: &Members, primary: &Member) -> bool {
+        let is_old = |at: Option<Tick>| at.is_none_or(|at| now >= at + MAX_SILENCE);
+        let sentinels = self.ids.iter().filter_map(|id| members.get(*id));
+        let silent = sentinels.filter(|it| it.view.is_none() || is_old(it.received_at));
+        self.has_replicas
+            && !self.trusts_primary
+            && is_old(primary.node.capabilities.confirmed_at)
+            && 2 * silent.count() > self.ids.len()
     }
 
     /// Asks all sentinels, and returns them. They stay connected, to announce a failover.
@@ -99,6 +121,7 @@ impl Sentinels {
         };
         is_better.then_some(())?;
         (self.decides_at, self.candidate) = (None, None);
+        self.has_replicas = views.clone().any(|view| view.watched.has_replicas);
         let old = self.chosen.replace(newest.clone());
         old.is_none_or(|old| old.primary != newest.primary)
             .then(|| newest.primary.clone())
