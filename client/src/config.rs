@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tenure_core::connection::ConnectionConfig;
 use tenure_core::driver::{Driver, Host};
+use tenure_core::internal::MAX_REPLICAS;
 use tenure_core::names::{Names, escape, shorten_label};
 use tenure_core::redis::{NodeAddress, RedisClient, RedisConfig, Routing};
 
@@ -52,6 +53,7 @@ pub struct Config {
     plain_keys: bool,
     creates_tables: bool,
     wait_after_restart: Option<Duration>,
+    pub(crate) replicas: Option<u8>,
     keep_place_for: Option<Duration>,
     max_silence: Option<Duration>,
     check_every: Option<Duration>,
@@ -120,6 +122,7 @@ impl Config {
     /// | `db` | `2` | the number of the database, for the URL of a Unix socket | Redis, Valkey |
     /// | `client_name` | `billing` | [`client_name`](Config::client_name) | Redis, Valkey |
     /// | `sentinel_username`, `sentinel_password` | `watcher` | the login of the sentinels. They never get that of the servers | Redis, Valkey |
+    /// | `replicas` | `1` | at least so many [replicas](LockOptions::replicas) confirm each lock. `0` trusts a primary whose sentinels are silent | Redis, Valkey |
     /// | `wait_after_restart` | `30s`, `10m` | [`wait_after_restart`](Config::wait_after_restart) | Redis, Valkey |
     /// | `mode` | `session` | locks belong to a database session, and their names have no prefix unless you set one | databases |
     /// | `keep_place_for` | `30s`, `60m` | [`keep_place_for`](Config::keep_place_for) | databases |
@@ -184,6 +187,7 @@ impl Config {
             let password = password.filter(|password| !password.is_empty() || login.user.is_some());
             login.password = password.map(Into::into);
             config.wait_after_restart = settings.duration("wait_after_restart")?;
+            config.replicas = settings.number("replicas", MAX_REPLICAS)?;
             #[cfg(feature = "tls")]
             if TlsMode::of(&settings) != TlsMode::Off {
                 config.tls = Some(Tls::of(&settings));
@@ -258,6 +262,7 @@ impl Config {
             plain_keys: false,
             creates_tables: true,
             wait_after_restart: None,
+            replicas: None,
             keep_place_for: None,
             max_silence: None,
             check_every: None,
@@ -434,7 +439,11 @@ impl Config {
                     client_name: self.redis.connection.client_name.clone(),
                     ..self.sentinel_login.clone()
                 };
-                Routing::sentinel(sentinels.clone(), name, login)
+                let routing = Routing::sentinel(sentinels.clone(), name, login);
+                match self.replicas {
+                    Some(0) => routing.trusting_the_primary(),
+                    _ => routing,
+                }
             }
         })
     }
@@ -603,6 +612,11 @@ impl Config {
         if self.tls.is_some() {
             return Err(Error::invalid_input(
                 "the step driver has no TLS; encrypt in its Host, and begin the URL with redis://",
+            ));
+        }
+        if self.replicas > Some(0) {
+            return Err(Error::invalid_input(
+                "the step driver takes `replicas` from each request; remove it from the URL",
             ));
         }
         if self.provider.is_some() {

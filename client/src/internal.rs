@@ -31,6 +31,16 @@ use crate::url::topology::Topology;
 use crate::url::{DatabaseUrl, StoreLocation};
 use crate::{Credentials, ObservedLock, Wait};
 
+/// How connections are opened.
+pub mod dial {
+    pub use crate::dial::*;
+}
+
+/// Returns how many replicas must confirm each lock of a client.
+pub fn replicas_of_url(config: &Config) -> u8 {
+    config.replicas.unwrap_or(0)
+}
+
 /// Returns the settings from which the timeouts of sessions follow.
 pub fn session_timing(config: &Config) -> SessionTiming {
     config.session_timing()

@@ -52,6 +52,7 @@ mod credentials;
 mod debug;
 #[cfg(feature = "serde")]
 mod deserialize;
+mod dial;
 pub mod engine;
 mod error;
 mod escape;

@@ -6,10 +6,11 @@ use crate::api::locks::Locks;
 use crate::capabilities::Capabilities;
 use crate::config::Config;
 use crate::error::Error;
+use crate::options::MinReplicas;
 use crate::runtime::traits::Runtime;
 use crate::shared_state::Shared;
 use crate::shared_state::driver::Driver;
-use crate::shared_state::handle::Handle;
+use crate::shared_state::handle::{Handle, WholeClient};
 use crate::shared_state::machine::Machine;
 
 /// Creates the handle and the driver of a client.
@@ -26,11 +27,13 @@ pub(crate) fn open<M: Machine, R: Runtime>(
     config.defaults.lease.build()?;
     let driver = Driver::new(Arc::clone(&shared), second_connection.clone());
     let is_used = driver.blocking_reader().uses_second_connection;
-    let second_connection = second_connection.map(|shared| (Handle::new(shared, None), is_used));
-    let (handle, defaults) = (
-        Handle::new(shared, second_connection),
-        config.defaults.clone(),
-    );
+    let client = Arc::new(WholeClient {
+        replicas: MinReplicas::of(config),
+        unstored_results: 0.into(),
+    });
+    let second = second_connection.map(|shared| (Handle::new(shared, &client, None), is_used));
+    let handle = Handle::new(shared, &client, second);
+    let defaults = config.defaults.clone();
     Ok((
         Locks {
             handle,

@@ -6,6 +6,8 @@ use tenure_core::config::{DEFAULT_WAITER_LEASE, LeaseConfig, Sharing, Wait};
 use tenure_core::leases::Options;
 use tenure_core::replicas::Replicas;
 
+use crate::config::Config;
+
 /// The options of a request. You can store a `LockOptions` and use it for many requests.
 ///
 /// [`Request`](crate::Request) has the same methods. Each method changes one option. [`Request::options`](crate::Request::options) replaces
@@ -400,6 +402,8 @@ impl LockOptions {
     /// Set `count` to the number of replicas that can become the primary. After a failover to one of them, the new primary knows that the
     /// lock is held, and does not grant it to another client. `docs/replicas.md` describes the limits of this guarantee.
     ///
+    /// `replicas=N` in the URL applies to all locks of a client. If a request asks for replicas too, the higher count wins.
+    ///
     /// Waiting for replicas blocks all other commands on a connection, so locks with this option use a second connection. The first request
     /// with this option opens that connection.
     ///
@@ -513,6 +517,35 @@ impl LockOptions {
     pub const fn no_renew(mut self) -> LockOptions {
         self.lease = self.lease.no_renew();
         self
+    }
+}
+
+/// The parameter `replicas` of a URL, which applies to all locks of a client.
+#[derive(Clone, Copy)]
+pub(crate) struct MinReplicas {
+    count: u8,
+    reply_timeout: Duration,
+}
+
+impl MinReplicas {
+    pub(crate) fn of(config: &Config) -> Option<MinReplicas> {
+        Some(MinReplicas {
+            count: config.replicas.filter(|count| *count > 0)?,
+            reply_timeout: config.redis.reply_timeout,
+        })
+    }
+
+    /// Raises the count of a request. Options that are invalid stay so.
+    #[cold]
+    pub(crate) fn apply(self, options: &mut LockOptions) {
+        match (&mut options.options.replicas, options.lease.build()) {
+            (Some(own), _) if own.count > 0 => own.count = own.count.max(self.count),
+            (None, Ok(timing)) => {
+                let within = self.reply_timeout.min(timing.lease() / 10);
+                *options = options.clone().replicas(self.count, within);
+            }
+            _ => {}
+        }
     }
 }
 

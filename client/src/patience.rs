@@ -16,15 +16,15 @@ pub(crate) const PAUSE: Duration = Duration::from_secs(2);
 /// Returns whether a waiter asks again after `failure`. The lock was last known to be taken at
 /// `taken_at`, and the wait lasts until `end`.
 pub(crate) fn outlasts(failure: Failure, now: Tick, taken_at: Tick, end: Tick) -> bool {
-    let is_about_access = match failure {
+    let may_pass = match failure {
         // An outage ends no wait before its time.
         _ if failure.is_temporary() => false,
         Failure::Server(ServerError::WrongType) => false,
         Failure::Connection(ConnectionFault::Store(
             StoreFault::Unusable | StoreFault::Unsupported,
         )) => false,
-        Failure::Server(_) | Failure::Connection(_) => true,
+        Failure::Server(_) | Failure::Connection(_) | Failure::TooManyUnanswered => true,
         _ => false,
     };
-    is_about_access && now + PAUSE < end.min(taken_at + GRACE)
+    may_pass && now + PAUSE < end.min(taken_at + GRACE)
 }

@@ -12,15 +12,17 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 
 use tenure_core::error::ConfigError;
+use tenure_core::internal::{doubts_primary, has_unanswered_attempt, may_close_normally};
 use tenure_core::leases::{LeaseId, LeaseRequest, LeaseTable};
 use tenure_core::queries::{Query, QueryId, ResultChange};
-use tenure_core::redis::{NodeAddress, Output, RedisClient, RedisConfig};
+use tenure_core::redis::{NodeAddress, NodeId, Output, RedisClient, RedisConfig};
 use tenure_core::time::Tick;
 
 use crate::api::locks::Locks;
 use crate::capabilities::Capabilities;
 use crate::config::Config;
 use crate::credentials::logins::Logins;
+use crate::dial::overdue_look_up;
 use crate::error::{Error, TlsError};
 use crate::internal::AFTER_ADDRESS;
 use crate::open::open;
@@ -74,8 +76,9 @@ fn open_redis<R: Runtime, S: Stream>(
     let logins = Logins::new(config.provider.clone(), config.login_retry);
     let logins = logins.inherit(config.succession.as_ref());
     let provider_task = logins.task(Arc::clone(&runtime), redis.connect_timeout);
-    let create_client = |runtime: Arc<R>, redis| {
+    let create_client = |runtime: Arc<R>, redis, is_for_replicas| {
         create_shared_state(Arc::clone(&runtime), config, |seed| Redis {
+            is_for_replicas,
             redis: config.with_topology(RedisClient::new(redis, seed)),
             endpoint: endpoint.clone(),
             dialler: Dialler {
@@ -89,9 +92,9 @@ fn open_redis<R: Runtime, S: Stream>(
             has_unsent_data: false,
         })
     };
-    let main_connection = create_client(runtime, redis)?;
+    let main_connection = create_client(runtime, redis, false)?;
     main_connection.start_with(provider_task);
-    let second_connection = create_client(second_runtime, config_for_replicas)?;
+    let second_connection = create_client(second_runtime, config_for_replicas, true)?;
     open(
         config,
         Capabilities::REDIS,
@@ -103,6 +106,8 @@ fn open_redis<R: Runtime, S: Stream>(
 /// The state machine of the Redis protocol, and its connection.
 pub(crate) struct Redis<R, S> {
     redis: RedisClient,
+    /// Whether this is the connection of the locks that replicas must confirm.
+    is_for_replicas: bool,
     endpoint: Endpoint,
     dialler: Dialler<R, S>,
     logins: ConnectionLogins,
@@ -167,6 +172,31 @@ impl<S: Stream> Transport<S> {
         match TlsError::inside(error) {
             Some(TlsError::Permanent(_)) => ConnectFailure::TlsRefused(text),
             Some(TlsError::Temporary(_)) | None => ConnectFailure::Other(text),
+        }
+    }
+
+    /// Returns the error for an attempt to connect whose time is up while the name servers are silent.
+    /// The state machine would blame the server.
+    #[cold]
+    fn overdue_look_up(
+        &self,
+        now: Tick,
+        (redis, id): (&mut RedisClient, Option<NodeId>),
+        endpoint: &Endpoint,
+    ) -> Option<io::Error> {
+        let (Transport::Dialling(_), Endpoint::Tcp { host, .. }) = (self, endpoint) else {
+            return None;
+        };
+        redis.login(id)?.opening_until().filter(|it| *it <= now)?;
+        overdue_look_up(host)
+    }
+
+    /// Ends the connection after a fault. Releases may still arrive, which matters if the process exits.
+    #[cold]
+    fn disconnect(&mut self, redis: &RedisClient, id: Option<NodeId>) {
+        match may_close_normally(redis, id) {
+            true => *self = Transport::Closed,
+            false => self.abort(),
         }
     }
 
@@ -254,6 +284,16 @@ impl<R: Runtime, S: Stream> Redis<R, S> {
         self.redis.handle_disconnected(now);
     }
 
+    #[cold]
+    #[inline(never)]
+    fn fail_overdue_look_ups(&mut self, now: Tick) {
+        let node = (&mut self.redis, None);
+        if let Some(error) = self.transport.overdue_look_up(now, node, &self.endpoint) {
+            self.handle_connect_failed(now, &error);
+        }
+        self.nodes.fail_overdue_look_ups(now, &mut self.redis);
+    }
+
     fn handle_connect_failed(&mut self, now: Tick, error: &io::Error) {
         match self.transport.fail(&self.endpoint, error) {
             ConnectFailure::TlsRefused(text) => self.redis.handle_permanent_tls_error(now, &text),
@@ -304,7 +344,14 @@ impl<R: Runtime, S: Stream> Machine for Redis<R, S> {
         self.redis.close(now);
     }
 
+    fn needs_replicas(&self, now: Tick) -> bool {
+        self.is_for_replicas || doubts_primary(&self.redis, now)
+    }
+
     fn handle_timeout(&mut self, now: Tick) {
+        if !matches!(self.transport, Transport::Open(_)) {
+            self.fail_overdue_look_ups(now);
+        }
         self.redis.handle_timeout(now);
     }
 
@@ -321,7 +368,7 @@ impl<R: Runtime, S: Stream> Machine for Redis<R, S> {
                 Output::Lease(event) => return Some(MachineEvent::Lease(event)),
                 Output::Query(answer) => return Some(MachineEvent::Query(answer)),
                 Output::Connection(event) => return Some(MachineEvent::Connection(event)),
-                Output::Disconnect => self.transport.abort(),
+                Output::Disconnect => self.transport.disconnect(&self.redis, None),
                 Output::Connect => self.request_connection(),
                 Output::Transmit(bytes) => {
                     let written = match &mut self.transport {
@@ -451,6 +498,13 @@ impl<R: Runtime, S: Stream> Machine for Redis<R, S> {
         // If only one command is in flight, there is no need to wait for its reply. The server executes it even if the connection closes.
         let must_wait = self.has_unsent_data || unanswered > 1;
         (must_wait && stream.can_read_without_runtime()).then_some(unanswered)
+    }
+
+    fn give_up_replies(&mut self) {
+        if has_unanswered_attempt(&self.redis, None) {
+            self.transport.abort();
+        }
+        self.nodes.abort_attempts(&self.redis);
     }
 
     fn shut_down(&mut self) {

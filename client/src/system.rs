@@ -13,7 +13,8 @@ use tenure_core::time::Tick;
 #[doc(hidden)]
 pub use crate::compat::system::*;
 
-/// How long a runtime tries to connect to one address of a host before it tries the next. This timeout does not apply to the last address.
+/// For a runtime that tries the addresses of a host in turn: how long to try each, except the last. The runtimes of Tenure let the
+/// addresses race instead.
 pub const CONNECT_TIMEOUT_PER_ADDRESS: Duration = Duration::from_secs(1);
 
 /// The shortest suspension of the machine that [`Clock`] detects, in microseconds. `Clock` measures a suspension as a difference between

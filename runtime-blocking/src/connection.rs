@@ -53,7 +53,7 @@ impl Connection {
         }
     }
 
-    /// Handles an event of the socket, or the end of the time for an address.
+    /// Handles an event of the socket, or the end of the head start of an address.
     pub(crate) fn handle_event(&self) {
         if let Some(socket) = &*lock(&self.socket) {
             socket.set_writable();

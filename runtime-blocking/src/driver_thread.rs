@@ -17,7 +17,7 @@ use tenure_client::runtime::{Driver, Endpoint, OwnerProcess, Runtime, Tick, Time
 use tenure_client::system::{self, Clock};
 
 use crate::connection::Connection;
-use crate::dial::{Dial, Resolution};
+use crate::dial::dial;
 use crate::on_lost::LossCallback;
 use crate::socket::BlockingStream;
 
@@ -58,8 +58,6 @@ pub(crate) struct DriverThread {
     pub(crate) has_async_callers: AtomicBool,
     /// The [alarms](Alarm) that have not fired yet.
     alarms: Mutex<BTreeSet<(Tick, Token)>>,
-    /// The resolutions whose dial was cancelled.
-    pub(crate) unused_resolutions: Mutex<Vec<Arc<Resolution>>>,
     /// Callbacks to be run on the driver's thread. `None` once the thread has ended.
     lost_callbacks: Mutex<Option<Vec<Arc<LossCallback>>>>,
 }
@@ -87,7 +85,6 @@ impl DriverThread {
             state: AtomicU8::new(RUNNING),
             has_async_callers: AtomicBool::new(false),
             alarms: Mutex::default(),
-            unused_resolutions: Mutex::default(),
             lost_callbacks: Mutex::new(Some(Vec::new())),
         };
         Ok((Arc::new(driver_thread), poller))
@@ -279,7 +276,7 @@ impl Runtime for BlockingRuntime {
         &self,
         endpoint: &Endpoint,
     ) -> impl Future<Output = io::Result<BlockingStream>> + Send + 'static {
-        Dial::new(Arc::clone(&self.0), endpoint.clone())
+        dial(Arc::clone(&self.0), endpoint.clone())
     }
 
     fn timer(&self) -> BlockingTimer {

@@ -10,6 +10,7 @@ use mio::Interest;
 use mio::net::TcpStream;
 #[cfg(unix)]
 use mio::net::UnixStream;
+use tenure_client::internal::dial;
 use tenure_client::runtime::Stream;
 use tenure_client::system;
 
@@ -85,7 +86,7 @@ impl SharedSocket {
         match (error, peer) {
             (Some(error), _) => Err(error),
             (None, Ok(())) => match &self.kind {
-                SocketKind::Tcp(stream) => stream.set_nodelay(true).map(|()| true),
+                SocketKind::Tcp(stream) => dial::set_options(stream).map(|()| true),
                 #[cfg(unix)]
                 SocketKind::Unix(_) => Ok(true),
             },

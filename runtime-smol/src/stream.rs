@@ -1,15 +1,14 @@
 //! Connections over TCP and Unix sockets of `async-io`.
 
-use std::future::poll_fn;
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs};
+use std::net::TcpStream;
 #[cfg(unix)]
 use std::os::unix::net::UnixStream;
-use std::pin::pin;
 use std::task::{Context, Poll, ready};
 
 use async_io::{Async, Timer};
 use socket2::SockRef;
+use tenure_client::internal::dial;
 use tenure_client::runtime::{Endpoint, Stream};
 use tenure_client::system;
 
@@ -28,8 +27,10 @@ impl SmolStream {
     pub(crate) async fn dial(endpoint: Endpoint) -> io::Result<SmolStream> {
         match endpoint {
             Endpoint::Tcp { host, port } => {
-                let stream = dial_any(resolve(host, port).await?).await?;
-                stream.get_ref().set_nodelay(true)?;
+                let mut addresses = dial::look_up(&host, port).await?;
+                let connect = Async::<TcpStream>::connect;
+                let (stream, _) = dial::race(&mut addresses, connect, Timer::after).await?;
+                dial::set_options(stream.get_ref())?;
                 Ok(SmolStream(SmolSocket::Tcp(stream)))
             }
             #[cfg(unix)]
@@ -103,55 +104,5 @@ impl Stream for SmolStream {
             #[cfg(unix)]
             SmolSocket::Unix(_) => {}
         }
-    }
-}
-
-/// Returns all addresses of a host. The system blocks a thread for that, so this uses a thread of a pool instead of the executor's.
-async fn resolve(host: String, port: u16) -> io::Result<Vec<SocketAddr>> {
-    if let Ok(address) = host.parse::<IpAddr>() {
-        return Ok(vec![SocketAddr::new(address, port)]);
-    }
-    blocking::unblock(move || Ok((host, port).to_socket_addrs()?.collect())).await
-}
-
-/// Connects to the first address that accepts the connection.
-async fn dial_any(addresses: Vec<SocketAddr>) -> io::Result<Async<TcpStream>> {
-    let Some((last, others)) = addresses.split_last() else {
-        return Err(io::Error::new(
-            ErrorKind::NotFound,
-            "the name has no address",
-        ));
-    };
-    for address in others {
-        let mut connecting = pin!(Async::<TcpStream>::connect(*address));
-        let mut timeout = pin!(Timer::after(system::CONNECT_TIMEOUT_PER_ADDRESS));
-        let connected = poll_fn(|cx| match connecting.as_mut().poll(cx) {
-            Poll::Ready(result) => Poll::Ready(result.ok()),
-            Poll::Pending => timeout.as_mut().poll(cx).map(|_| None),
-        });
-        if let Some(stream) = connected.await {
-            return Ok(stream);
-        }
-    }
-    Async::<TcpStream>::connect(*last).await
-}
-
-#[cfg(all(test, target_os = "linux"))]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn silent_address_is_skipped() {
-        let [silent, working] =
-            [(); 2].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
-        let addresses = [&silent, &working].map(|listener| listener.local_addr().unwrap());
-        // Linux ignores new connections while the backlog is full.
-        SockRef::from(&silent).listen(0).unwrap();
-        let _in_backlog = std::net::TcpStream::connect(addresses[0]).unwrap();
-        let started = std::time::Instant::now();
-        let stream = async_io::block_on(dial_any(addresses.into())).unwrap();
-        assert_eq!(stream.get_ref().peer_addr().unwrap(), addresses[1]);
-        // Linux itself gives up after two minutes.
-        assert!(started.elapsed().as_secs() < 60);
     }
 }

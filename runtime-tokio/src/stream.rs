@@ -1,18 +1,17 @@
 //! Connections over TCP and Unix sockets of tokio.
 
 use std::io::{self, Read};
-use std::net::SocketAddr;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use socket2::SockRef;
+use tenure_client::internal::dial;
 use tenure_client::runtime::{Endpoint, Stream};
 use tenure_client::system;
 use tokio::io::{AsyncRead, ReadBuf};
+use tokio::net::TcpStream;
 #[cfg(unix)]
 use tokio::net::UnixStream;
-use tokio::net::{TcpStream, lookup_host};
-use tokio::time::timeout;
 
 /// An open TCP or Unix socket.
 #[derive(Debug)]
@@ -29,9 +28,7 @@ impl TokioStream {
     pub(crate) async fn dial(endpoint: Endpoint) -> io::Result<TokioStream> {
         match endpoint {
             Endpoint::Tcp { host, port } => {
-                let addresses: Vec<_> = lookup_host((host, port)).await?.collect();
-                let stream = dial_any(&addresses).await?;
-                stream.set_nodelay(true)?;
+                let stream = dial::tokio::connect(&host, port).await?;
                 Ok(TokioStream(TokioSocket::Tcp(stream)))
             }
             #[cfg(unix)]
@@ -109,46 +106,5 @@ impl Stream for TokioStream {
             #[cfg(unix)]
             TokioSocket::Unix(_) => {}
         }
-    }
-}
-
-/// Connects to the first address that accepts the connection.
-async fn dial_any(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
-    let Some((last, others)) = addresses.split_last() else {
-        return Err(io::Error::new(
-            io::ErrorKind::NotFound,
-            "the name has no address",
-        ));
-    };
-    for address in others {
-        if let Ok(Ok(stream)) = timeout(
-            system::CONNECT_TIMEOUT_PER_ADDRESS,
-            TcpStream::connect(address),
-        )
-        .await
-        {
-            return Ok(stream);
-        }
-    }
-    TcpStream::connect(last).await
-}
-
-#[cfg(all(test, target_os = "linux"))]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn silent_address_is_skipped() {
-        let [silent, working] =
-            [(); 2].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
-        let addresses = [&silent, &working].map(|listener| listener.local_addr().unwrap());
-        // Linux ignores new connections while the backlog is full.
-        SockRef::from(&silent).listen(0).unwrap();
-        let _in_backlog = std::net::TcpStream::connect(addresses[0]).unwrap();
-        let started = std::time::Instant::now();
-        let stream = dial_any(&addresses).await.unwrap();
-        assert_eq!(stream.peer_addr().unwrap(), addresses[1]);
-        // Linux itself gives up after two minutes.
-        assert!(started.elapsed().as_secs() < 60);
     }
 }

@@ -419,8 +419,9 @@ impl Request {
     /// [reports](crate::Event::WaitInterrupted) the error, leaves the queue, and asks again every 2 s. It then ends with the lock or with
     /// that error, never with `TimedOut`. Errors about the lock itself stay final: its key's type, its stored format, its fence and replicas.
     ///
-    /// The request also ends early with [`Error::Unavailable`] if too many attempts get no reply, and with [`Error::QueueFull`] if
-    /// [`max_waiters`](Request::max_waiters) is reached.
+    /// The request ends early with [`Error::QueueFull`] if [`max_waiters`](Request::max_waiters) is reached. It ends with
+    /// [`Error::Unavailable`] if the server accepts connections, but leaves seven attempts in a row without a reply. A request that has
+    /// found the lock taken outlasts that too.
     pub fn acquire(self) -> Acquire {
         Acquire(TryAcquire::new(self))
     }
@@ -480,6 +481,9 @@ impl Future for TryAcquire {
         if let Some(mut request) = self.request.take() {
             if is_work_of(&request.handle) && request.options.on_drain == OnDrain::Refuse {
                 request.options.on_drain = OnDrain::Continue;
+            }
+            if let Some(replicas) = request.handle.client.replicas {
+                replicas.apply(&mut request.options);
             }
             let handle = match request.options.options.replicas {
                 Some(_) => request

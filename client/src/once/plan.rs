@@ -513,7 +513,6 @@ impl Plan {
             held: held.clone(),
             change: ResultChange::by_holder(self.token.clone(), record),
             purpose,
-            has_replicas: self.request.options.options.replicas.is_some(),
             useless_at: held.handle.now() + self.terms.keep,
         };
         write.prepare()

@@ -40,7 +40,6 @@ pub(super) struct Write {
     pub(super) held: Held,
     pub(super) change: ResultChange,
     pub(super) purpose: Purpose,
-    pub(super) has_replicas: bool,
     /// When the record would have expired anyway.
     pub(super) useless_at: Tick,
 }
@@ -118,7 +117,7 @@ impl Write {
             // The renewal finds out who has the lock, and its error says so.
             return Err(held.renew_now().await.err().unwrap_or(Error::NotHeld));
         }
-        if !self.has_replicas {
+        if self.purpose == Purpose::History || !held.handle.store()?.needs_replicas() {
             return Ok(());
         }
         // Replicas apply writes in order, so a confirmed renewal confirms the record too, unless a

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
 use std::{io, mem};
 
+use tenure_core::internal::has_unanswered_attempt;
 use tenure_core::redis::{NodeId, NodeInput, NodeOutput, Output, RedisClient};
 use tenure_core::time::Tick;
 
@@ -24,6 +25,8 @@ pub(super) struct Nodes<R, S> {
     pending: Vec<NodeId>,
     /// The nodes that owe a reply.
     busy: BTreeSet<NodeId>,
+    /// The nodes that may still be dialling.
+    dialling: BTreeSet<NodeId>,
     woken: Arc<Mutex<Woken>>,
 }
 
@@ -59,6 +62,7 @@ impl<R: Runtime, S: Stream> Nodes<R, S> {
             sockets: BTreeMap::new(),
             pending: Vec::new(),
             busy: BTreeSet::new(),
+            dialling: BTreeSet::new(),
             woken: Arc::default(),
         }
     }
@@ -109,11 +113,12 @@ impl<R: Runtime, S: Stream> Nodes<R, S> {
                         has_unsent_data: false,
                         waker: Arc::new(NodeWaker(id, Arc::clone(&self.woken))).into(),
                     };
-                    self.abort(id);
+                    self.disconnect(redis, id);
                     self.sockets.insert(id, socket);
+                    self.dialling.insert(id);
                     self.pending.push(id);
                 }
-                NodeOutput::Disconnect(id) => self.abort(id),
+                NodeOutput::Disconnect(id) => self.disconnect(redis, id),
                 NodeOutput::Transmit(id, bytes) => {
                     let written = self.write(id, bytes);
                     let Some(node) = redis.node(id) else { continue };
@@ -148,11 +153,39 @@ impl<R: Runtime, S: Stream> Nodes<R, S> {
         written
     }
 
-    fn abort(&mut self, id: NodeId) {
+    fn disconnect(&mut self, redis: &RedisClient, id: NodeId) {
         self.busy.remove(&id);
         if let Some(mut socket) = self.sockets.remove(&id) {
-            socket.transport.abort();
+            socket.transport.disconnect(redis, Some(id));
         }
+    }
+
+    /// Resets the connections that have an unanswered attempt.
+    pub(super) fn abort_attempts(&mut self, redis: &RedisClient) {
+        for (id, socket) in &mut self.sockets {
+            if has_unanswered_attempt(redis, Some(*id)) {
+                socket.transport.abort();
+            }
+        }
+    }
+
+    pub(super) fn fail_overdue_look_ups(&mut self, now: Tick, redis: &mut RedisClient) {
+        self.dialling.retain(|&id| {
+            let Some(socket) = self.sockets.get_mut(&id) else {
+                return false;
+            };
+            let node = (&mut *redis, Some(id));
+            let error = socket
+                .transport
+                .overdue_look_up(now, node, &socket.endpoint);
+            if let (Some(error), Some(node)) = (error, redis.node(id)) {
+                socket.handle_connect_failed(now, node, &error);
+            }
+            matches!(
+                socket.transport,
+                Transport::ConnectRequested | Transport::Dialling(_)
+            )
+        });
     }
 
     /// With `cx`, makes progress on the connections that have woken the driver. Without it, reads from those that owe a reply.

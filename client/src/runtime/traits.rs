@@ -19,7 +19,8 @@ pub trait Runtime: Send + Sync + 'static {
     /// A timer that can be set to a new deadline at any time.
     type Timer: Timer;
 
-    /// Opens a connection. Each call must resolve the host name again, because its address can change.
+    /// Opens a connection. Each call must resolve the host name again, because its address can change. Set TCP keepalive, so that
+    /// firewalls do not forget an idle connection.
     ///
     /// Dropping the future must cancel the attempt to connect. The future is polled while the mutex of the client is locked, so the future
     /// must not use the client.

@@ -217,6 +217,10 @@ impl<M: Machine, R: Runtime> Store for Shared<M, R> {
         }
     }
 
+    fn needs_replicas(&self) -> bool {
+        self.lock().machine.needs_replicas(self.runtime.now())
+    }
+
     fn drain(&self) {
         self.change_and_send(|state, now| state.drain(now));
     }

@@ -289,7 +289,7 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
                 give_up_at = overall_deadline.min(now + self.shutdown_wait / 5);
             }
             if now >= give_up_at {
-                return;
+                return self.lock().machine.give_up_replies();
             }
             std::thread::sleep(pause);
             pause = longest_pause.min(2 * pause);

@@ -15,7 +15,7 @@ use tenure_core::store::Bytes;
 use tenure_core::time::Tick;
 
 use crate::error::Error;
-use crate::options::LockOptions;
+use crate::options::{LockOptions, MinReplicas};
 use crate::process::OwnerProcess;
 use crate::shared_state::lock_state::{EndAction, LockState};
 use crate::shared_state::observer_events::LockChange;
@@ -32,8 +32,9 @@ pub(crate) struct Handle {
 }
 
 /// What the connections of a client share. Its address identifies the client.
-#[derive(Default)]
 pub(crate) struct WholeClient {
+    /// The replicas that the URL asks for, unless that is none.
+    pub(crate) replicas: Option<MinReplicas>,
     /// The results of `once` that are being written, or that were given up during a drain.
     pub(crate) unstored_results: AtomicUsize,
 }
@@ -116,6 +117,9 @@ pub(crate) trait Store: Send + Sync + 'static {
     /// Fails if the client drains or is closed, or if it has no connection and the last attempt to connect has failed.
     fn check_connection(&self) -> Result<(), Error>;
 
+    /// Returns whether a write counts only if a replica confirms it.
+    fn needs_replicas(&self) -> bool;
+
     /// Refuses new and waiting requests, and makes leaders step down.
     fn drain(&self);
 
@@ -155,13 +159,11 @@ pub(crate) enum AnyQuery {
 impl Handle {
     pub(crate) fn new(
         store: Arc<dyn Store>,
+        client: &Arc<WholeClient>,
         second_connection: Option<(Arc<Handle>, Arc<AtomicBool>)>,
     ) -> Arc<Handle> {
-        let client = second_connection
-            .as_ref()
-            .map(|(it, _)| Arc::clone(&it.client));
         Arc::new(Handle {
-            client: client.unwrap_or_default(),
+            client: Arc::clone(client),
             store,
             owner_process: OwnerProcess::current(),
             second_connection,

@@ -38,6 +38,10 @@ pub(crate) trait Machine: Send + 'static {
     fn has_connection(&self) -> bool {
         self.is_connected()
     }
+    /// Returns whether a write counts only if a replica confirms it.
+    fn needs_replicas(&self, _now: Tick) -> bool {
+        false
+    }
     /// Sends or executes commands until there is an event to return. Never blocks. Returns `None` if there is nothing more to do for now.
     fn poll_machine_event(&mut self, now: Tick) -> Option<MachineEvent>;
     /// Processes received data. If `cx` is given, its task is woken when more data arrives. Only the driver passes its `cx`.
@@ -71,6 +75,9 @@ pub(crate) trait Machine: Send + 'static {
     fn replies_needed_before_close(&self) -> Option<usize> {
         None
     }
+    /// Keeps unanswered attempts from arriving after the end of the program. The first reply to a closed
+    /// socket ends the connection, so the clean-up behind such an attempt would be lost.
+    fn give_up_replies(&mut self) {}
     /// Closes the connection. The driver calls this when all requests and locks have ended.
     fn shut_down(&mut self);
     /// Returns the runner that makes blocking calls to a file or a database. Returns `None` for Redis and for the in-memory store.

@@ -112,6 +112,9 @@ impl Observer for Tracing {
             Event::Risk(risk @ crate::Risk::LocalToNode) => {
                 warn!(parent: None, %risk, "locks are valid on one node only")
             }
+            Event::Risk(risk @ crate::Risk::MissingStandby) => {
+                warn!(parent: None, %risk, "the database grants no locks")
+            }
             Event::Risk(risk) => warn!(parent: None, %risk, "the lock server may forget locks"),
             Event::ClockStepped(step) => {
                 warn!(parent: None, ?step, "the clock of the store was set");

@@ -189,7 +189,7 @@ pub(super) const TLS: Table = &[
 
 const REDIS_ONLY: Table = &[
     (
-        "db client_name sentinel_username sentinel_password wait_after_restart",
+        "db client_name sentinel_username sentinel_password wait_after_restart replicas",
         Own,
     ),
     ("default_database", Sets("db")),

@@ -128,6 +128,16 @@ impl Settings {
         self.get(name).map(flag).transpose()
     }
 
+    pub(crate) fn number(&self, name: &str, most: u8) -> Result<Option<u8>, String> {
+        let error = || format!("`{name}` in the URL must be a number from 0 to {most}");
+        let parse = |value| {
+            parse_number(value)
+                .filter(|it| *it <= most)
+                .ok_or_else(error)
+        };
+        self.get(name).map(parse).transpose()
+    }
+
     /// Parses a duration such as `250ms`, `5s` or `1m`. `Config::redis_config` later checks that it is in the allowed range.
     pub(crate) fn duration(&self, name: &str) -> Result<Option<Duration>, String> {
         let other_name = self

@@ -129,6 +129,9 @@ impl Server {
             (false, _) => return Err("ERR wrong number of arguments for 'wait' command"),
             (true, _) => return Err("ERR wrong number of arguments for 'waitaof' command"),
         };
+        if self.refuses_wait {
+            return Err("NOPERM User default has no permissions to run the 'wait' command");
+        }
         match self.server_mode {
             ServerMode::ReadOnly => return Err("ERR WAIT cannot be used with replica instances."),
             ServerMode::Busy => return Err("BUSY Redis is busy running a script."),
@@ -207,6 +210,11 @@ impl ServerHandle {
     /// Adds an up-to-date replica, which receives and confirms each write after `lag`. Returns its index, starting at 0.
     pub fn add_replica(&self, lag: Duration) -> usize {
         self.with(|server, _| server.add_replica(lag))
+    }
+
+    /// Refuses `WAIT` and `WAITAOF` from now on, as for a user without that right.
+    pub fn refuse_wait(&self) {
+        self.with(|server, _| server.refuses_wait = true);
     }
 
     /// Stops a replica from receiving and confirming writes.

@@ -16,6 +16,7 @@ pub(crate) struct SentinelState {
     primary: String,
     epoch: u64,
     hides_epoch: bool,
+    replica_count: usize,
     subscribers: BTreeSet<usize>,
 }
 
@@ -34,6 +35,7 @@ impl World {
             primary: primary.host(),
             epoch: 0,
             hides_epoch: false,
+            replica_count: 0,
             subscribers: BTreeSet::new(),
         };
         let server = self.server(host, ServerModel::Redis8);
@@ -53,6 +55,15 @@ impl Sentinel {
         self.0.with(|server, _| {
             if let Role::Sentinel(state) = &mut server.role {
                 state.hides_epoch = true;
+            }
+        });
+    }
+
+    /// Sets how many replicas the sentinel knows. Default: 0.
+    pub fn report_replicas(&self, count: usize) {
+        self.0.with(|server, _| {
+            if let Role::Sentinel(state) = &mut server.role {
+                state.replica_count = count;
             }
         });
     }
@@ -125,6 +136,7 @@ impl Server {
                             ("ip", state.primary.clone()),
                             ("down-after-milliseconds", "30000".to_owned()),
                             ("config-epoch", state.epoch.to_string()),
+                            ("num-slaves", state.replica_count.to_string()),
                         ];
                         let fields = fields
                             .into_iter()

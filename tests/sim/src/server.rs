@@ -32,6 +32,7 @@ pub(crate) struct Server {
     scripts: Vec<&'static commands::Script>,
     /// The next script that writes fails after its write.
     pub(crate) script_fails: bool,
+    pub(crate) refuses_wait: bool,
     /// The number of upcoming commands that are executed twice and answered once.
     pub(crate) repeats: u32,
     /// The commands that were executed or refused, with their true times and replies.
@@ -106,6 +107,7 @@ impl Server {
             password: None,
             scripts: Vec::new(),
             script_fails: false,
+            refuses_wait: false,
             repeats: 0,
             executed: Vec::new(),
             settings: info::defaults(),

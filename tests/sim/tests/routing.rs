@@ -8,6 +8,8 @@ mod credentials;
 mod idle;
 #[path = "routing/memory.rs"]
 mod memory;
+#[path = "routing/partitions.rs"]
+mod partitions;
 #[path = "routing/seeds.rs"]
 mod seeds;
 #[path = "routing/waiters.rs"]

@@ -136,7 +136,6 @@ async fn update(
             held: lock.held(),
             change: ResultChange::by_holder(token.as_str().into(), Some(value)),
             purpose: Purpose::History,
-            has_replicas: false,
             useless_at: handle.now() + LEASE,
         };
         write.prepare().wait(LEASE).await.transpose()?;
