@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use futures_util::Stream;
 use prost::Message;
 use tenure_client::engine::StoreError;
+use tenure_client::internal::dial::tokio::Resetter;
 use tenure_client::internal::{LoginAttempt, LoginGate};
 use tenure_client::{DatabaseUrl, StoreFault};
 use tenure_swap::{SystemClock, first_connection};
@@ -34,6 +35,7 @@ pub(crate) struct Connection {
     pub(crate) member: usize,
     host: String,
     channel: Channel,
+    pub(crate) resetter: Resetter,
     logins: LoginGate,
     token: Arc<Mutex<Option<AsciiMetadataValue>>>,
 }
@@ -105,6 +107,7 @@ impl Connection {
         host: &str,
         dialer: Dialer,
     ) -> Result<Connection, StoreError> {
+        let resetter = dialer.resetter.clone();
         let connector = tower::service_fn(move |_| dialer.clone().dial());
         // The dialer ignores this address, and so does etcd.
         let endpoint = Endpoint::from_static("http://etcd");
@@ -112,6 +115,7 @@ impl Connection {
         Ok(Connection {
             member,
             channel: channel.map_err(|error| error::of_connection(&error, host))?,
+            resetter,
             host: host.to_owned(),
             logins: logins.clone(),
             token: Arc::default(),

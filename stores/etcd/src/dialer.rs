@@ -4,9 +4,9 @@ use std::io;
 
 use hyper_util::rt::TokioIo;
 use tenure_client::engine::StoreError;
+use tenure_client::internal::dial::{self, tokio::Resetter};
 use tenure_client::{DatabaseUrl, StoreFault};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, lookup_host};
 
 pub(crate) trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
 
@@ -15,8 +15,9 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
 #[derive(Clone)]
 pub(crate) struct Dialer {
     address: (String, u16),
-    /// Says which address of the name comes first. A silent one would hide all that follow it.
+    /// Says which address of the name comes first. A member that accepts connections may still be cut off.
     round: usize,
+    pub(crate) resetter: Resetter,
     #[cfg(feature = "tls")]
     tls: Option<(tokio_rustls::TlsConnector, String)>,
 }
@@ -49,6 +50,7 @@ impl Dialer {
         Ok(Dialer {
             address: (host.to_owned(), port),
             round,
+            resetter: Resetter::default(),
             #[cfg(feature = "tls")]
             tls,
         })
@@ -66,11 +68,11 @@ impl Dialer {
     }
 
     pub(crate) async fn dial(self) -> io::Result<TokioIo<Box<dyn Socket>>> {
-        let mut addresses = Vec::from_iter(lookup_host(self.address).await?);
+        let mut addresses = dial::look_up(&self.address.0, self.address.1).await?;
         let first = self.round % addresses.len().max(1);
         addresses.rotate_left(first);
-        let socket = TcpStream::connect(&addresses[..]).await?;
-        socket.set_nodelay(true)?;
+        let (socket, _) = dial::tokio::race(&mut addresses).await?;
+        let socket = self.resetter.add(socket);
         #[cfg(feature = "tls")]
         if let Some((connector, name)) = self.tls {
             let name = name.try_into().map_err(io::Error::other)?;

@@ -5,6 +5,7 @@ use std::iter;
 
 use tenure_client::StoreFault;
 use tenure_client::engine::StoreError;
+use tenure_client::internal::dial;
 use tonic::{Code, Status};
 
 /// Returns whether the request has failed only because the login has expired, or because
@@ -59,8 +60,11 @@ pub(crate) fn of_status(status: &Status, host: &str) -> StoreError {
 }
 
 pub(crate) fn of_connection(error: &(dyn Error + 'static), host: &str) -> StoreError {
-    let cause = iter::successors(Some(error), |error| (*error).source()).last();
-    let cause = cause.unwrap_or(error);
+    let causes = || iter::successors(Some(error), |error| (*error).source());
+    if let Some(error) = causes().find_map(|it| dial::explain_error(it.downcast_ref()?)) {
+        return error;
+    }
+    let cause = causes().last().unwrap_or(error);
     #[cfg(feature = "tls")]
     if let Some(error) = cause
         .downcast_ref::<std::io::Error>()

@@ -7,7 +7,7 @@ use std::{iter, mem};
 
 use futures_util::future::join_all;
 use tenure_client::engine::{Bytes, ChangeNotifier, StoreError};
-use tenure_client::internal::{LoginGate, tls_mode};
+use tenure_client::internal::{LoginGate, dial, tls_mode};
 use tenure_client::{DatabaseUrl, StoreFault};
 use tenure_core::fence::DAY_US;
 use tenure_swap::{Change, Loaded, Server, SwapStore, Swapped, SystemClock, Timer, Write};
@@ -273,6 +273,17 @@ impl Server for Etcd {
             });
         self.next_member = self.connection()?.member + 1;
         Ok(())
+    }
+
+    fn explain_timeout(&self) -> Option<StoreError> {
+        let hosts = self.url.setting("host").filter(|_| self.session.is_err())?;
+        hosts.split(',').find_map(dial::explain_timeout)
+    }
+
+    fn reset(&mut self) {
+        if let Ok(session) = &self.session {
+            session.connection.resetter.reset();
+        }
     }
 
     async fn wait_for_sweep(&mut self) {

@@ -14,6 +14,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 use tenure_client::StoreFault;
 use tenure_client::engine::StoreError;
+use tenure_client::internal::dial::tokio::Resetter;
 use tenure_swap::{Clock, SystemClock, micros};
 
 use crate::error;
@@ -40,6 +41,7 @@ pub(crate) struct Api {
     pub(crate) login: Arc<Login>,
     /// The client, and the credentials that it uses.
     client: Arc<Mutex<(Client, Arc<Transport>)>>,
+    pub(crate) resetter: Resetter,
     /// The host and the port.
     host: Arc<str>,
     /// The path of the namespace's Leases.
@@ -72,10 +74,12 @@ impl Api {
             .cluster_url
             .authority()
             .map_or("", |it| it.as_str());
-        let client = transport.client().await?;
+        let resetter = Resetter::default();
+        let client = transport.client(resetter.clone()).await?;
         Ok(Api {
             login: Arc::clone(login),
             client: Arc::new(Mutex::new((client, Arc::clone(transport)))),
+            resetter,
             host: address.rsplit('@').next().unwrap_or_default().into(),
             leases: format!("/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases").into(),
             clock: clock.clone(),
@@ -93,7 +97,7 @@ impl Api {
     /// Fetches new credentials for the later requests.
     pub(crate) async fn log_in_again(&self, outdated: &Arc<Transport>) -> Result<(), StoreError> {
         let transport = self.login.get(Some(outdated)).await?;
-        let new = transport.client().await?;
+        let new = transport.client(self.resetter.clone()).await?;
         let mut client = locked(&self.client);
         if Arc::ptr_eq(&client.1, outdated) && !Arc::ptr_eq(&transport, outdated) {
             *client = (new, transport);

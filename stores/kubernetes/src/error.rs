@@ -6,6 +6,7 @@ use std::{io, iter};
 use http::StatusCode;
 use kube_client::client::AuthError;
 use tenure_client::engine::StoreError;
+use tenure_client::internal::dial;
 use tenure_client::{StoreFault, Tls};
 
 /// Explains a reply that is an error.
@@ -67,6 +68,9 @@ pub(crate) fn of_plugin(name: &str, cause: &str) -> StoreError {
 pub(crate) fn of_connection(error: &(dyn Error + 'static), host: &str) -> StoreError {
     if let Some(cause) = causes(error).find_map(without_secrets) {
         return StoreError::new(StoreFault::Io, format!("check the login plugin; {cause}"));
+    }
+    if let Some(error) = causes(error).find_map(|it| dial::explain_error(it.downcast_ref()?)) {
+        return error;
     }
     let cause = causes(error).last().unwrap_or(error);
     let (fault, advice) = match cause.downcast_ref::<rustls::Error>() {

@@ -29,6 +29,7 @@ mod names;
 mod plugin;
 mod refresh;
 mod refusal;
+mod socket;
 mod store;
 mod sweep;
 mod time;

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use kube_client::Config;
 use tenure_client::engine::StoreError;
-use tenure_client::internal::LoginGate;
+use tenure_client::internal::{LoginGate, dial};
 use tenure_client::{DatabaseUrl, StoreFault};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::transport::Transport;
-use crate::{kubeconfig, plugin};
+use crate::{kubeconfig, plugin, socket};
 
 /// For this long after credentials were fetched, no new ones are, even if they are refused.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
@@ -42,6 +42,12 @@ impl Login {
             logins,
             state: watch::Sender::new(State::default()),
         })
+    }
+
+    /// Returns an error if the name servers have not answered for the API server's name.
+    pub(crate) fn slow_look_up(&self) -> Option<StoreError> {
+        let transport = self.state.borrow().newest.clone()?;
+        dial::explain_timeout(socket::host(&transport.config.cluster_url))
     }
 
     /// A provider is asked for each connection. A plugin is not, because it can take long.

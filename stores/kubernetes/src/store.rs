@@ -222,7 +222,15 @@ impl Server for Kubernetes {
     }
 
     fn explain_timeout(&self) -> Option<StoreError> {
-        self.login.slow_plugin()
+        self.login
+            .slow_plugin()
+            .or_else(|| self.login.slow_look_up())
+    }
+
+    fn reset(&mut self) {
+        if let Ok(api) = &self.api {
+            api.resetter.reset();
+        }
     }
 
     async fn list(&mut self, start: &[u8]) -> Result<Vec<Bytes>, StoreError> {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper_rustls::{FixedServerNameResolver, HttpsConnectorBuilder};
-use hyper_util::client::legacy::{self, connect::HttpConnector};
+use hyper_util::client::legacy;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use jiff::Timestamp;
 use kube_client::client::ConfigExt;
@@ -16,14 +16,15 @@ use kube_client::{Client, Config};
 use rustls::ClientConfig;
 use tenure_client::Tls;
 use tenure_client::engine::StoreError;
+use tenure_client::internal::dial::tokio::Resetter;
 use tower::{BoxError, ServiceBuilder};
 
-use crate::{certificate, error, plugin};
+use crate::{certificate, error, plugin, socket};
 
 /// A silent connection gets a ping after this time, and is closed after this time again.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 
-type NewClient = dyn Fn() -> Result<Client, BoxError> + Send + Sync;
+type NewClient = dyn Fn(Resetter) -> Result<Client, BoxError> + Send + Sync;
 
 /// Makes new connections with the same credentials, so that a broken connection does not wait for a login plugin.
 pub(crate) struct Transport {
@@ -41,12 +42,12 @@ impl Transport {
         let expires_at = plugin::resolve(&mut settings.auth_info).await?;
         let new_client = blocking(&config, move || -> Result<Arc<NewClient>, BoxError> {
             if settings.proxy_url.is_some() {
-                return Ok(Arc::new(move || Ok(Client::try_from(settings.clone())?)));
+                return Ok(Arc::new(move |_| Ok(Client::try_from(settings.clone())?)));
             }
             let tls = certificate::tls_config(settings.clone())?;
             let auth = settings.auth_layer()?;
-            Ok(Arc::new(move || {
-                direct_client(&settings, tls.clone(), auth.as_ref())
+            Ok(Arc::new(move |resetter| {
+                direct_client(&settings, tls.clone(), auth.as_ref(), resetter)
             }))
         });
         let new_client = new_client.await?;
@@ -58,9 +59,9 @@ impl Transport {
     }
 
     /// Returns a client that has no connection yet.
-    pub(crate) async fn client(&self) -> Result<Client, StoreError> {
+    pub(crate) async fn client(&self, resetter: Resetter) -> Result<Client, StoreError> {
         let new_client = Arc::clone(&self.new_client);
-        blocking(&self.config, move || new_client()).await
+        blocking(&self.config, move || new_client(resetter)).await
     }
 }
 
@@ -79,10 +80,9 @@ fn direct_client(
     config: &Config,
     tls: ClientConfig,
     auth: Option<&AuthLayer>,
+    resetter: Resetter,
 ) -> Result<Client, BoxError> {
-    let mut tcp = HttpConnector::new();
-    tcp.enforce_http(false);
-    tcp.set_nodelay(true);
+    let tcp = tower::service_fn(move |server| socket::open(server, resetter.clone()));
     let mut tls = HttpsConnectorBuilder::new()
         .with_tls_config(tls)
         .https_or_http();

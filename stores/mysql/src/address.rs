@@ -1,19 +1,22 @@
 //! The server that a URL names, and how to log in to it.
 
-use std::mem;
+use std::net::{IpAddr, SocketAddr};
+use std::pin::pin;
 use std::time::Duration;
+use std::{future, mem};
 
+use futures_util::future::{Either, select};
 use mysql_async::Error::{Driver, Io};
 use mysql_async::{Conn, DriverError, Opts, OptsBuilder};
-use tenure_client::internal::{LoginAttempt, LoginGate, TlsMode, tls_mode};
+use tenure_client::internal::{LoginAttempt, LoginGate, TlsMode, dial, tls_mode};
 use tenure_client::{DatabaseUrl, Error, Reason};
 
 use crate::error::{self, MySqlError};
 
 /// The size of the largest message, in bytes. Servers accept 16 MiB by default.
 pub(crate) const MAX_MESSAGE: usize = 16 << 20;
-/// The idle time after which TCP checks the connection of a session.
-const KEEPALIVE: Duration = Duration::from_secs(10);
+/// After a login has taken this long, the client checks whether another address answers sooner.
+const SLOW_LOGIN: Duration = Duration::from_secs(1);
 
 /// Where the database is.
 #[derive(Clone)]
@@ -43,10 +46,12 @@ impl Address {
         let tuned = Opts::from_url(&format!("mysql://host?{}", url.driver_parameters()));
         let tuned =
             tuned.map_err(|error| input(format!("the URL of the database is wrong: {error}")))?;
-        // A client that waits for a session lock sends nothing, and a firewall could drop its connection.
         let keepalive = tuned
             .tcp_keepalive()
-            .or(url.has_session_locks().then_some(KEEPALIVE));
+            .or(Some(match url.has_session_locks() {
+                true => dial::KEEPALIVE_OF_SESSIONS,
+                false => dial::KEEPALIVE,
+            }));
         // Set both limits, because the driver would otherwise query them. Without `prefer_socket(false)`, it would connect a second time if
         // the server has a Unix socket.
         let plain = OptsBuilder::from_opts(tuned)
@@ -121,10 +126,39 @@ impl Address {
         &mut self,
         attempt: &LoginAttempt,
     ) -> Result<(Conn, &'static str), MySqlError> {
+        if self.plain.socket().is_some() {
+            return self.log_in_at(None, attempt).await;
+        }
+        let addresses = dial::look_up(self.host(), self.plain.tcp_port()).await;
+        let mut addresses = addresses.map_err(error::of_look_up)?;
+        loop {
+            let first = addresses.first().map(SocketAddr::ip);
+            let login = pin!(self.log_in_at(first, attempt));
+            match select(login, pin!(quicker_address(addresses.clone()))).await {
+                Either::Left((Err(error), _)) if error.is_unreachable() && addresses.len() > 1 => {}
+                Either::Left((login, _)) => return login,
+                Either::Right((quicker, _)) => addresses[1..].sort_by_key(|it| *it != quicker),
+            }
+            addresses.remove(0);
+        }
+    }
+
+    pub(crate) fn host(&self) -> &str {
+        self.plain.ip_or_hostname()
+    }
+
+    async fn log_in_at(
+        &mut self,
+        address: Option<IpAddr>,
+        attempt: &LoginAttempt,
+    ) -> Result<(Conn, &'static str), MySqlError> {
+        let addresses = address.map(|it| vec![it]);
         // If this login fails, the next one tries TLS again.
         let mut lacks_tls = mem::take(&mut self.lacks_tls);
         if let Some(encrypted) = self.encrypted.as_ref().filter(|_| !lacks_tls) {
-            let settings = self.with_login(encrypted, attempt);
+            let settings = self
+                .with_login(encrypted, attempt)
+                .resolved_ips(addresses.clone());
             #[cfg(feature = "tls")]
             let settings = settings.ssl_opts(crate::tls::reload(encrypted, &self.url)?);
             match Conn::new(settings).await {
@@ -142,7 +176,11 @@ impl Address {
                 Err(error) => return Err(error::of(&error)),
             }
         }
-        let conn = Conn::new(self.with_login(&self.plain, attempt)).await;
+        let conn = Conn::new(
+            self.with_login(&self.plain, attempt)
+                .resolved_ips(addresses),
+        )
+        .await;
         let conn = conn.map_err(|error| error::of(&error))?;
         self.lacks_tls = lacks_tls;
         Ok((conn, self.plain.socket().map_or("none", |_| "socket")))
@@ -154,4 +192,19 @@ impl Address {
         let url = config.database().unwrap();
         Address::of(url, LoginGate::new(&config, url)).unwrap()
     }
+}
+
+/// Returns an address that answers while the first one is silent. Otherwise, never returns.
+///
+/// The driver takes no socket, so the winner of a race has to be closed again. A server blocks hosts
+/// that abandon handshakes too often, so there is a race only during a slow login.
+async fn quicker_address(mut addresses: Vec<SocketAddr>) -> SocketAddr {
+    if let [first, _, ..] = addresses[..] {
+        tokio::time::sleep(SLOW_LOGIN).await;
+        match dial::tokio::race(&mut addresses).await {
+            Ok((_, winner)) if winner != first => return winner,
+            _ => {}
+        }
+    }
+    future::pending().await
 }

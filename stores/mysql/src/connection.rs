@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Row};
 use tenure_client::StoreFault;
+use tenure_client::internal::dial;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::time;
 
@@ -89,7 +90,8 @@ impl MySqlConnection {
         let connect = async { time::timeout(left, server.log_in(&attempt)).await };
         let login = match drive(&runtime, connect) {
             Ok(login) => login,
-            Err(_) => Err(error::connect_timed_out(timeout)),
+            Err(_) => Err(dial::explain_timeout(server.host())
+                .map_or_else(|| error::connect_timed_out(timeout), Into::into)),
         };
         let mut connection = MySqlConnection {
             runtime: Some(runtime),
@@ -174,6 +176,17 @@ impl MySqlConnection {
 
     /// Executes the statements of a message, and returns all their rows.
     pub(crate) fn query(&mut self, timeout: Duration, sql: String) -> RowsResult {
+        self.guarded_query(timeout, String::new, sql)
+    }
+
+    /// Like [`query`](MySqlConnection::query). `guard` is called just before the message is sent. It
+    /// returns nothing, or a first statement that changes nothing.
+    pub(crate) fn guarded_query(
+        &mut self,
+        timeout: Duration,
+        guard: impl FnOnce() -> String,
+        sql: String,
+    ) -> RowsResult {
         if let SessionState::Busy(_) = self.session {
             let earlier = self.wait(Instant::now() + timeout);
             if earlier.is_none() {
@@ -189,15 +202,21 @@ impl MySqlConnection {
             Some(statements) => in_transaction(statements, self.cluster, self.round_trip),
             None => sql,
         };
+        let guard = guard();
         // One more byte says that the message is a query.
-        if sql.len() + 1 >= self.max_message {
+        if guard.len() + sql.len() + 1 >= self.max_message {
             return Err(error::too_large(sql.len()));
         }
         let SessionState::Idle(conn) = mem::replace(&mut self.session, SessionState::Closed) else {
             return Err(error::closed());
         };
         let rollback_at = Arc::new(OnceLock::new());
-        self.session = SessionState::Busy(Box::pin(execute(conn, sql, Arc::clone(&rollback_at))));
+        self.session = SessionState::Busy(Box::pin(execute(
+            conn,
+            guard,
+            sql,
+            Arc::clone(&rollback_at),
+        )));
         self.used_at = Instant::now();
         let mut reply = self.wait(self.used_at + timeout);
         // The server has been silent only since the error that caused the rollback.
@@ -297,11 +316,12 @@ fn in_transaction(statements: &str, cluster: Option<Cluster>, round_trip: Durati
 /// Executes a message. Sets `rollback_at` if that takes another round trip.
 async fn execute(
     mut conn: Conn,
+    guard: String,
     sql: String,
     rollback_at: Arc<OnceLock<Instant>>,
 ) -> (Option<Conn>, RowsResult) {
     let mut was_executed = false;
-    let error = match read(&mut conn, &sql, &mut was_executed).await {
+    let error = match read_guarded(&mut conn, &guard, &sql, &mut was_executed).await {
         Ok(rows) => return (Some(conn), Ok(rows)),
         Err(error) => error,
     };
@@ -335,8 +355,21 @@ pub(crate) async fn read(
     sql: &str,
     was_executed: &mut bool,
 ) -> Result<Vec<Row>, mysql_async::Error> {
-    let mut result = conn.query_iter(sql).await?;
-    *was_executed = true;
+    read_guarded(conn, "", sql, was_executed).await
+}
+
+async fn read_guarded(
+    conn: &mut impl Queryable,
+    guard: &str,
+    sql: &str,
+    was_executed: &mut bool,
+) -> Result<Vec<Row>, mysql_async::Error> {
+    let mut result = conn.query_iter([guard, sql].concat()).await?;
+    if !guard.is_empty() {
+        result.collect::<Row>().await?;
+    }
+    // A statement that has failed has no result.
+    *was_executed = guard.is_empty() || result.columns().is_some();
     let mut rows = Vec::new();
     while !result.is_empty() {
         rows.extend(result.collect::<Row>().await?);

@@ -5,6 +5,7 @@ use std::time::Duration;
 use mysql_async::{DriverError, Error, ServerError};
 use tenure_client::StoreFault;
 use tenure_client::engine::StoreError;
+use tenure_client::internal::dial;
 
 /// The server waits at least this long for a locked row, so a shorter silence proves nothing.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -33,6 +34,11 @@ impl MySqlError {
 
     pub(crate) fn is_wrong_password(&self) -> bool {
         matches!(self.code(), Some(1045 | 1698))
+    }
+
+    /// Returns whether no server has said anything.
+    pub(crate) fn is_unreachable(&self) -> bool {
+        self.fault == StoreFault::Io && self.server.is_none()
     }
 
     fn code(&self) -> Option<u16> {
@@ -92,6 +98,10 @@ pub(crate) fn of(error: &Error) -> MySqlError {
         maybe_executed: true,
         ..MySqlError::new(fault, format!("{advice}; {text}"))
     }
+}
+
+pub(crate) fn of_look_up(error: std::io::Error) -> MySqlError {
+    dial::explain_error(&error).map_or_else(|| of(&error.into()), Into::into)
 }
 
 fn of_server(error: &ServerError) -> MySqlError {
@@ -154,6 +164,10 @@ fn of_server(error: &ServerError) -> MySqlError {
         // These errors concern one connection, such as too many connections, a shutdown or a killed connection. Another connection may
         // work.
         1040 => (StoreFault::Io, "raise max_connections"),
+        TOO_LATE => (
+            StoreFault::Io,
+            "check the network and the clock of the server: a message has arrived after its deadline",
+        ),
         1203 | 1226 => (
             StoreFault::Io,
             "raise the limits of this user, such as max_user_connections",
@@ -192,6 +206,14 @@ pub(crate) fn ends_connection(error: &Error) -> bool {
 /// Returns whether the error says that the session or its statement was killed.
 fn ends_session(code: u16) -> bool {
     matches!(code, 1053 | 1152..=1161 | INTERRUPTED | 1927 | 3169 | 4031)
+}
+
+/// The error code with which the server refuses a message after its deadline.
+const TOO_LATE: u16 = 1242;
+
+/// Returns whether the server has refused a message because of its deadline.
+pub(crate) fn is_too_late(error: &MySqlError) -> bool {
+    error.code() == Some(TOO_LATE)
 }
 
 /// The error code for a killed statement. The session can still be used.

@@ -1,5 +1,6 @@
 //! What `tenure doctor` learns about the server.
 
+use mysql_async::Row;
 use tenure_client::StoreFault;
 use tenure_client::engine::Bytes;
 
@@ -7,6 +8,21 @@ use crate::cluster::Cluster;
 use crate::error::MySqlError;
 use crate::schema::TABLES;
 use crate::table::{MySqlTable, bytes};
+
+/// Counts the replicas. Only MariaDB tells this to every user.
+pub(crate) const STANDBYS: &str =
+    "show global status where variable_name = 'Slaves_connected' and value > 0";
+
+/// Reads a name and a value.
+pub(crate) fn fact(mut row: Row) -> Option<(Bytes, Bytes)> {
+    let name = bytes(&mut row, 0)?;
+    let name = match &*name {
+        b"Threads_connected" => "used_connections".into(),
+        b"Slaves_connected" => "standbys".into(),
+        _ => name,
+    };
+    Some((name, bytes(&mut row, 1)?))
+}
 
 impl MySqlTable<'_> {
     /// Returns the version of the server, and what can cost locks: settings, a lack of connections, and backups of other tables.
@@ -22,15 +38,9 @@ impl MySqlTable<'_> {
         let rows = self.query(format!(
             "{}select 'other_tables', count(*) from information_schema.tables
               where table_schema = database() and table_name not in {TABLES};
-            show global status like 'Threads_connected'",
+            {STANDBYS}; show global status like 'Threads_connected'",
             variables.concat()
         ))?;
-        let fact = |mut row| match (bytes(&mut row, 0)?, bytes(&mut row, 1)?) {
-            (name, value) if *name == *b"Threads_connected" => {
-                Some(("used_connections".into(), value))
-            }
-            fact => Some(fact),
-        };
         let may_delete = if self.may_delete() { "yes" } else { "no" };
         let others = [
             ("may_delete", may_delete),

@@ -85,6 +85,7 @@ impl Link {
             connection: &mut connection,
             clock: &self.clock,
             budget: Budget::new(budget.left()),
+            has_deadline: false,
         };
         let is_restoring = self
             .lost_tables
@@ -124,6 +125,7 @@ impl Link {
                 connection,
                 clock: &self.clock,
                 budget,
+                has_deadline: false,
             }),
             Err(error) => Err(MySqlError {
                 // After `Busy`, the client would not connect again.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tenure_client::StoreFault;
 use tenure_client::engine::{Action, Bytes, Command};
+use tenure_client::internal::dial;
 
 use crate::batch::Answers;
 use crate::budget::Budget;
@@ -63,7 +64,11 @@ pub(crate) fn execute(link: &mut Link, message: Message, mut pending: Pending<'_
         let is_repeatable = !commands
             .iter()
             .any(|command| matches!(command.action, Action::Release { .. }));
-        let error = match link.query(budget, is_repeatable, |table| message(table, &commands)) {
+        let send = |table: &mut MySqlTable<'_>| {
+            table.has_deadline = commands.iter().any(|it| dial::must_not_arrive_late(it));
+            message(table, &commands)
+        };
+        let error = match link.query(budget, is_repeatable, send) {
             Ok(answers) => {
                 return pending
                     .into_iter()

@@ -15,6 +15,7 @@ use crate::address::Address;
 use crate::cluster::{Cluster, FIND_CLUSTER};
 use crate::connection::MySqlConnection;
 use crate::error::{self, MySqlError};
+use crate::facts::{STANDBYS, fact};
 use crate::signal::get_lock_within;
 use crate::table::{Hex, IS_READ_ONLY, number, value};
 
@@ -289,13 +290,9 @@ impl Session for MySqlSession {
 
     fn facts(&mut self, timeout: Duration) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         let connection = self.connection.as_mut().map_err(|error| error.clone())?;
-        let mut rows = connection.query(timeout, "select version()".to_owned())?;
-        let version: Option<String> = rows.first_mut().and_then(|row| value(row, 0));
-        let version = version.unwrap_or_default().into_bytes();
-        let mut facts = vec![
-            ("version".into(), version.into()),
-            ("encryption".into(), connection.encryption.into()),
-        ];
+        let rows = connection.query(timeout, format!("select 'version', version(); {STANDBYS}"))?;
+        let mut facts = Vec::from_iter(rows.into_iter().filter_map(fact));
+        facts.push(("encryption".into(), connection.encryption.into()));
         let cluster = connection.cluster.map(Cluster::fact);
         facts.extend(cluster.map(|(name, value)| (name.into(), value.into())));
         Ok(facts)

@@ -49,6 +49,9 @@ pub(crate) struct MySqlTable<'a> {
     pub(crate) connection: &'a mut MySqlConnection,
     pub(crate) clock: &'a ServerClock,
     pub(crate) budget: Budget,
+    /// Whether the server must refuse a message that arrives after its timeout. The driver cannot
+    /// reset its socket, so the kernel goes on sending it.
+    pub(crate) has_deadline: bool,
 }
 
 impl MySqlTable<'_> {
@@ -126,7 +129,11 @@ impl MySqlTable<'_> {
         loop {
             self.clock.record_send_time();
             let sent_at = Instant::now();
-            let error = match self.connection.query(timeout, sql.clone()) {
+            let guard = || match self.has_deadline {
+                true => refuse_after(self.clock.now_us() + micros(timeout)),
+                false => String::new(),
+            };
+            let error = match self.connection.guarded_query(timeout, guard, sql.clone()) {
                 Ok(rows) => {
                     self.connection.round_trip = sent_at.elapsed().min(timeout);
                     return Ok(rows);
@@ -134,7 +141,10 @@ impl MySqlTable<'_> {
                 Err(error) => error,
             };
             maybe_executed |= error.maybe_executed;
-            if !error::is_undone(&error) || self.budget.is_spent() || tries.next().is_none() {
+            // The refusal has come back in time, so the server's clock has jumped.
+            let can_repeat =
+                error::is_undone(&error) || error::is_too_late(&error) && self.read_clock();
+            if !can_repeat || self.budget.is_spent() || tries.next().is_none() {
                 return Err(MySqlError {
                     maybe_executed,
                     ..error
@@ -142,6 +152,23 @@ impl MySqlTable<'_> {
             }
         }
     }
+
+    /// Returns whether the server has told its time.
+    fn read_clock(&mut self) -> bool {
+        self.clock.record_send_time();
+        let rows = self
+            .connection
+            .query(self.budget.timeout, format!("select {NOW}"));
+        let now_us = rows
+            .ok()
+            .and_then(|mut rows| Some(number(rows.first_mut()?, 0)));
+        now_us.inspect(|us| self.clock.handle_reply(*us)).is_some()
+    }
+}
+
+/// Returns a statement that fails after this time, because its subquery has two rows. That ends the message.
+fn refuse_after(deadline_us: i64) -> String {
+    format!("set @late = if({NOW} > {deadline_us}, (select 1 union select 2), 0);")
 }
 
 /// Formats bytes as a hexadecimal literal, so that nothing needs to be escaped.
@@ -213,6 +240,7 @@ pub(crate) fn with_table(
         connection: &mut MySqlConnection::open(&mut address, timeout).unwrap(),
         clock: &ServerClock::default(),
         budget: Budget::new(timeout),
+        has_deadline: false,
     };
     table.prepare(true).unwrap();
     test(&mut table);
@@ -224,6 +252,28 @@ mod tests {
     use tenure_client::StoreFault;
     use tenure_support::ServerVersion;
     use tenure_support::servers::mysql::{Server, on_both};
+
+    #[test]
+    fn deadline_refuses_only_a_late_message() {
+        on_both(|server| {
+            with_table(server, |table| {
+                let (timeout, create) = (table.budget.timeout, "create table t (id int)");
+                let late =
+                    table
+                        .connection
+                        .guarded_query(timeout, || refuse_after(0), create.to_owned());
+                assert!(late.is_err_and(|it| error::is_too_late(&it) && !it.maybe_executed));
+
+                // The server's clock seems to have jumped forwards.
+                table.clock.handle_reply(0);
+                table.has_deadline = true;
+                table.query(create.to_owned()).unwrap();
+                let mut has_begun =
+                    |sql: &str| table.query(sql.to_owned()).unwrap_err().maybe_executed;
+                assert!(!has_begun("select nothing") && has_begun("do 1; select nothing"));
+            });
+        });
+    }
 
     #[test]
     fn messages_of_a_call_share_their_deadline_and_their_effects() {

@@ -1,13 +1,12 @@
 //! A connection with a thread of its own. The driver blocks, and has no timeout for logging in or out.
 
-use std::net::ToSocketAddrs;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use tenure_client::engine::StoreError;
-use tenure_client::internal::LoginAttempt;
+use tenure_client::internal::{LoginAttempt, dial};
 use tenure_client::{StoreFault, Tls};
 
 use crate::address::Address;
@@ -55,7 +54,11 @@ impl Connection {
         let ((jobs, queue), (report, outcomes)) = (mpsc::channel(), mpsc::channel());
         let thread = thread::Builder::new().name("tenure-oracle".to_owned());
         let thread = thread.spawn(move || {
-            let timeout = timeout_per_address((host, 0), timeout);
+            let addresses = futures_lite::future::block_on(dial::look_up(&host, 0));
+            if let Some(error) = addresses.as_ref().err().and_then(dial::explain_error) {
+                return drop(report.send(Err(error)));
+            }
+            let timeout = timeout_per_address(addresses.map_or(1, |it| it.len()), timeout);
             let config = config.set_transport_connect_timeout(Some(timeout));
             serve(config, &attempt, &queue, &report);
         });
@@ -115,8 +118,11 @@ impl Connection {
                 return Err(self.failure.insert(error::driver_panicked()).clone());
             }
             Err(RecvTimeoutError::Timeout) => {
-                self.failure = (busy_until <= deadline).then(error::no_reply);
-                return Err(error::no_reply());
+                let look_up =
+                    dial::explain_timeout(&self.address.host).filter(|_| !self.is_logged_in);
+                let error = look_up.unwrap_or_else(error::no_reply);
+                self.failure = (busy_until <= deadline).then(|| error.clone());
+                return Err(error);
             }
         };
         self.busy_until = None;
@@ -137,8 +143,7 @@ impl Drop for Connection {
 }
 
 /// The driver tries the addresses of a host in turn, so a silent one must not use up `timeout`.
-fn timeout_per_address(host: impl ToSocketAddrs, timeout: Duration) -> Duration {
-    let count = host.to_socket_addrs().map_or(1, Iterator::count);
+fn timeout_per_address(count: usize, timeout: Duration) -> Duration {
     timeout / count.max(1) as u32
 }
 
@@ -195,15 +200,11 @@ impl AbandonedThreads {
 
 #[cfg(test)]
 mod tests {
-    use std::net::SocketAddr;
-
     use super::*;
 
     #[test]
     fn addresses_of_a_host_share_the_timeout() {
-        let addresses = [SocketAddr::from(([127, 0, 0, 1], 0)); 3];
-        let seconds =
-            |count| timeout_per_address(&addresses[..count], Duration::from_secs(6)).as_secs();
+        let seconds = |count| timeout_per_address(count, Duration::from_secs(6)).as_secs();
         assert_eq!([0, 1, 3].map(seconds), [6, 6, 2]);
     }
 }

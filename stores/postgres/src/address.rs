@@ -2,15 +2,11 @@
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
-use std::time::Duration;
 
-use tenure_client::internal::{LoginGate, TlsMode, tls_mode};
+use tenure_client::internal::{LoginGate, TlsMode, dial, tls_mode};
 use tenure_client::{DatabaseUrl, Error, Reason};
 use tokio_postgres::Config;
-use tokio_postgres::config::{ChannelBinding, SslMode, SslNegotiation, TargetSessionAttrs};
-
-/// The idle time after which TCP checks the connection of a session.
-const KEEPALIVE: Duration = Duration::from_secs(10);
+use tokio_postgres::config::{ChannelBinding, SslMode, SslNegotiation};
 
 /// Where the database is.
 #[derive(Clone)]
@@ -120,10 +116,6 @@ fn common_settings(url: &DatabaseUrl) -> Result<Config, Error> {
     if let Some(options) = url.setting("options") {
         config.options(options);
     }
-    if url.setting("target") == Some("primary") {
-        // The driver then tries each address of a name, until one accepts writes.
-        config.target_session_attrs(TargetSessionAttrs::ReadWrite);
-    }
     if url.setting("sslnegotiation") == Some("direct") {
         config.ssl_negotiation(SslNegotiation::Direct);
     }
@@ -136,9 +128,11 @@ fn common_settings(url: &DatabaseUrl) -> Result<Config, Error> {
         // This name is shown to clients that inspect a lock.
         config.application_name("tenure");
     }
-    if url.has_session_locks() && !url.driver_parameters().contains("keepalives_idle") {
-        // A client that waits for a lock sends nothing, and a firewall could drop its connection.
-        config.keepalives_idle(KEEPALIVE);
+    if !url.driver_parameters().contains("keepalives_idle") {
+        config.keepalives_idle(match url.has_session_locks() {
+            true => dial::KEEPALIVE_OF_SESSIONS,
+            false => dial::KEEPALIVE,
+        });
     }
     Ok(config)
 }

@@ -77,6 +77,11 @@ impl PostgresConnection {
         !self.login.client.is_closed()
     }
 
+    /// Ends the connection, and discards what the server has not received yet.
+    pub(crate) fn reset(&self) {
+        self.login.resetter.reset();
+    }
+
     /// Executes a statement and returns its rows.
     pub(crate) fn query(
         &self,

@@ -4,8 +4,9 @@ use std::error::Error as _;
 use std::io;
 use std::time::Duration;
 
-use tenure_client::StoreFault;
 use tenure_client::engine::StoreError;
+use tenure_client::internal::dial;
+use tenure_client::{Risk, StoreFault};
 use tokio_postgres::Error;
 use tokio_postgres::error::{DbError, Severity, SqlState};
 
@@ -74,9 +75,6 @@ pub(crate) fn of(error: &Error) -> PostgresError {
     let cause = cause.unwrap_or_default();
     let text = error.to_string();
     // The driver does not distinguish its errors in another way.
-    if cause.ends_with("database does not allow writes") {
-        return read_only();
-    }
     let (fault, advice) = match &*text {
         "invalid configuration" if cause.contains("password") => (
             StoreFault::Denied,
@@ -96,16 +94,19 @@ pub(crate) fn of(error: &Error) -> PostgresError {
             StoreFault::WrongSettings,
             "turn on TLS on the server, or remove `sslmode` and `tls` from the URL",
         ),
-        "error connecting to server" => (
-            StoreFault::Io,
-            "check the host and the port, and that the server is running",
-        ),
         _ => (StoreFault::Io, "check that the server is running"),
     };
     PostgresError {
         maybe_executed: true,
         ..PostgresError::new(fault, format!("{advice}; {text}{cause}"))
     }
+}
+
+/// Converts the error of a look-up, or of a socket that could not be opened.
+pub(crate) fn of_dial(error: io::Error) -> PostgresError {
+    let advice = "check the host and the port, and that the server is running";
+    let text = format!("{advice}; error connecting to server: {error}");
+    dial::explain_error(&error).map_or_else(|| PostgresError::new(StoreFault::Io, text), Into::into)
 }
 
 /// Returns whether the connection ended for another reason than a refused certificate.
@@ -125,10 +126,9 @@ pub(crate) fn locked() -> PostgresError {
 
 /// Returns the error for a commit that no synchronous standby has confirmed. The primary may have it.
 pub(crate) fn no_standby() -> PostgresError {
-    let text = "start the synchronous standby, or remove it from synchronous_standby_names; no standby confirms the commits of the server";
     PostgresError {
         maybe_executed: true,
-        ..PostgresError::new(StoreFault::Io, text)
+        ..PostgresError::new(StoreFault::Io, Risk::MissingStandby.to_string())
     }
 }
 

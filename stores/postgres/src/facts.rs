@@ -42,6 +42,11 @@ const STANDBY: &str = "select 'synchronous_standby', 'missing' where current_set
     and (not exists (select from pg_stat_replication where coalesce(sync_state, 'sync') in ('sync', 'quorum'))
       or exists (select from pg_stat_activity where wait_event = 'SyncRep' and query_start < now() - interval '500 ms'))";
 
+/// Selects the number of standbys, if there are any. A subscriber of logical replication has a database.
+pub(crate) const STANDBYS: &str =
+    "select 'standbys', count(*)::text from pg_stat_replication join pg_stat_activity a using (pid)
+    where a.datid is null having count(*) > 0";
+
 /// Returns whether commits wait for a synchronous standby that is missing or silent.
 pub(crate) fn lacks_standby(table: &PostgresTable<'_>) -> Result<bool, PostgresError> {
     Ok(!table.query(STANDBY)?.is_empty())
@@ -55,6 +60,7 @@ pub(crate) fn read(table: &PostgresTable<'_>) -> Result<Vec<(Bytes, Bytes)>, Pos
     let mut rows = table.query(FACTS)?;
     rows.extend(table.query(publications)?);
     rows.extend(table.query(STANDBY)?);
+    rows.extend(table.query(STANDBYS)?);
     let text = |row: &Row, column| row.get::<_, Option<&str>>(column).map(Bytes::from);
     let facts = rows.iter().filter_map(|row| text(row, 0).zip(text(row, 1)));
     Ok(facts.collect())

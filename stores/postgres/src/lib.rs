@@ -91,6 +91,7 @@ mod runtime;
 mod schema;
 mod session;
 mod shared;
+mod socket;
 mod store;
 mod sweep;
 mod table;

@@ -1,22 +1,27 @@
 //! Logs in to one host, with TLS if possible, and keeps the connection running.
 
 use std::future::poll_fn;
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, Receiver, Sender};
 
 use futures_util::future::BoxFuture;
 use tenure_client::engine::{Bytes, ChangeNotifier};
+use tenure_client::internal::dial::{self, tokio::Resetter};
 use tenure_client::{DatabaseUrl, StoreFault};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_postgres::config::SslMode;
-use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
-use tokio_postgres::{AsyncMessage, Client, Config, Error, NoTls, Socket};
+use tokio_postgres::tls::TlsConnect;
+use tokio_postgres::{AsyncMessage, Client, Config, Error, NoTls, SimpleQueryMessage};
 
 use crate::address::Host;
 use crate::error::{self, PostgresError};
+use crate::socket::{Dialled, Peer, Socket};
 use crate::waiting_requests::Awaited;
 use crate::{password_file, pooler};
+
+const READ_ONLY: &str = "show transaction_read_only";
 
 /// Receives notifications, and the end of the connection.
 #[derive(Clone)]
@@ -37,6 +42,7 @@ pub(crate) struct Login {
     pub(crate) missed_standby: Arc<AtomicBool>,
     /// `tls`, `none` or `socket`.
     pub(crate) encryption: &'static str,
+    pub(crate) resetter: Resetter,
 }
 
 impl Login {
@@ -52,7 +58,7 @@ impl Login {
                 config.password(password);
             }
         }
-        let login = Login::open_with(config, url, host, listener).await;
+        let login = Login::dial(&config, url, host, listener).await;
         login.map_err(|mut error| {
             if uses_file && error.fault == StoreFault::Denied {
                 if let Some(about_file) = password_file::explain(file, host) {
@@ -63,8 +69,42 @@ impl Login {
         })
     }
 
+    /// Goes on to the other addresses of a name if a login fails, or if the URL asks for the primary
+    /// and the server is read-only.
+    async fn dial(
+        config: &Config,
+        url: &DatabaseUrl,
+        host: &Host,
+        listener: &Listener,
+    ) -> Result<Login, PostgresError> {
+        let log_in = |dialled: io::Result<Dialled>| async move {
+            let dialled = dialled.map_err(error::of_dial)?;
+            let login = Login::open_with(config.clone(), dialled, url, host, listener).await?;
+            let needs_primary = url.setting("target") == Some("primary");
+            match needs_primary && value(&login.client, READ_ONLY).await?.as_deref() == Some("on") {
+                true => Err(error::read_only()),
+                false => Ok(login),
+            }
+        };
+        let mut addresses = match config.get_hostaddrs().first() {
+            Some(address) => vec![(*address, host.port).into()],
+            None if host.is_socket() => {
+                let path = format!("{}/.s.PGSQL.{}", host.name, host.port);
+                return log_in(Dialled::to(Peer::Unix(path), config).await).await;
+            }
+            None => (dial::look_up(&host.name, host.port).await).map_err(error::of_dial)?,
+        };
+        loop {
+            let login = log_in(Dialled::first_of(&mut addresses, config).await).await;
+            if login.is_ok() || addresses.is_empty() {
+                return login;
+            }
+        }
+    }
+
     async fn open_with(
         mut config: Config,
+        dialled: Dialled,
         #[cfg_attr(not(feature = "tls"), allow(unused_variables))] url: &DatabaseUrl,
         host: &Host,
         listener: &Listener,
@@ -72,14 +112,14 @@ impl Login {
         #[cfg(feature = "tls")]
         if config.get_ssl_mode() != SslMode::Disable {
             match crate::tls::Connector::new(url, &host.name) {
-                Ok(tls) => return Login::open_with_tls(config, tls, listener).await,
+                Ok(tls) => return Login::open_with_tls(config, dialled, tls, listener).await,
                 // The URL asks for no TLS, so a wrong file in PGSSLCERT must not stop it.
                 Err(_) if config.get_ssl_mode() == SslMode::Prefer => {}
                 Err(error) => return Err(error.into()),
             }
         }
         let encryption = if host.is_socket() { "socket" } else { "none" };
-        let login = connect(config.ssl_mode(SslMode::Disable), NoTls, listener).await;
+        let login = connect(config.ssl_mode(SslMode::Disable), dialled, NoTls, listener).await;
         let login = login.map_err(|error| error::of(&error))?;
         Ok(Login {
             encryption,
@@ -90,12 +130,14 @@ impl Login {
     #[cfg(feature = "tls")]
     async fn open_with_tls(
         mut config: Config,
+        dialled: Dialled,
         tls: crate::tls::Connector,
         listener: &Listener,
     ) -> Result<Login, PostgresError> {
         use tokio_postgres::error::SqlState;
 
-        let error = match connect(&config, tls.clone(), listener).await {
+        let peer = dialled.peer.clone();
+        let error = match connect(&config, dialled, tls.clone(), listener).await {
             Ok(login) if tls.was_used() => {
                 return Ok(Login {
                     encryption: "tls",
@@ -110,7 +152,8 @@ impl Login {
             |error: &Error| error.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION);
         let is_refused_for_tls = is_rejected(&error) || error.to_string() == error::HANDSHAKE;
         if config.get_ssl_mode() == SslMode::Prefer && tls.was_used() && is_refused_for_tls {
-            match connect(config.ssl_mode(SslMode::Disable), NoTls, listener).await {
+            let dialled = Dialled::to(peer, &config).await.map_err(error::of_dial)?;
+            match connect(config.ssl_mode(SslMode::Disable), dialled, NoTls, listener).await {
                 Err(second) if is_rejected(&second) => {}
                 login => return login.map_err(|error| error::of(&error)),
             }
@@ -121,12 +164,26 @@ impl Login {
     }
 }
 
-async fn connect<T>(config: &Config, tls: T, listener: &Listener) -> Result<Login, Error>
+/// Returns the first value that a statement selects.
+pub(crate) async fn value(client: &Client, sql: &str) -> Result<Option<String>, PostgresError> {
+    let messages = client.simple_query(sql).await;
+    let messages = messages.map_err(|error| error::of(&error))?;
+    Ok(messages.iter().find_map(|message| match message {
+        SimpleQueryMessage::Row(row) => row.get(0).map(str::to_owned),
+        _ => None,
+    }))
+}
+
+async fn connect<T>(
+    config: &Config,
+    dialled: Dialled,
+    tls: T,
+    listener: &Listener,
+) -> Result<Login, Error>
 where
-    T: MakeTlsConnect<Socket, Stream: Send + 'static> + Clone + Send + Sync + 'static,
-    T::TlsConnect: TlsConnect<Socket, Future: Send> + Send,
+    T: TlsConnect<Socket, Stream: Send + 'static, Future: Send> + Clone + Send + Sync + 'static,
 {
-    let (client, connection) = config.connect(tls.clone()).await?;
+    let (client, connection) = config.connect_raw(dialled.socket, tls.clone()).await?;
     let (sender, notifications) = mpsc::channel();
     let missed_standby = Arc::default();
     tokio::spawn(drive(
@@ -136,8 +193,12 @@ where
     ));
     let token = client.cancel_token();
     let cancel = move || -> BoxFuture<'static, ()> {
-        let (token, tls) = (token.clone(), tls.clone());
-        Box::pin(async move { drop(token.cancel_query(tls).await) })
+        let (token, tls, peer) = (token.clone(), tls.clone(), dialled.peer.clone());
+        Box::pin(async move {
+            if let Ok(other) = Dialled::to(peer, &Config::new()).await {
+                drop(token.cancel_query_raw(other.socket, tls).await);
+            }
+        })
     };
     let process = pooler::announced_process(&client).await;
     Ok(Login {
@@ -147,6 +208,7 @@ where
         cancel: Arc::new(cancel),
         missed_standby,
         encryption: "none",
+        resetter: dialled.resetter,
     })
 }
 

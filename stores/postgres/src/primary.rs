@@ -10,13 +10,12 @@ use std::time::{Duration, Instant};
 
 use tenure_client::StoreFault;
 use tenure_client::engine::{Bytes, StoreError};
-use tenure_client::internal::{HOST_IS_SECOND_PRIMARY, HOST_IS_UNREACHABLE, LoginAttempt};
-use tokio_postgres::{Client, SimpleQueryMessage};
+use tenure_client::internal::{HOST_IS_SECOND_PRIMARY, HOST_IS_UNREACHABLE, LoginAttempt, dial};
 
 use crate::address::Address;
 use crate::connection::time_limited;
 use crate::error::{self, Cause, PostgresError};
-use crate::login::{Listener, Login};
+use crate::login::{Listener, Login, value};
 use crate::password_file;
 use crate::runtime::ConnectionRuntime;
 
@@ -107,10 +106,6 @@ fn ask_all_hosts(
         if let Some(password) = attempt.secret() {
             host.config.password(password);
         }
-        if address.url.setting("target") == Some("primary") {
-            // The name may have several addresses. One that is down must leave time for the others.
-            host.config.connect_timeout(timeout / 2);
-        }
         let (url, listener, sender) = (address.url.clone(), listener.clone(), sender.clone());
         runtime.spawn(time_limited(timeout, async move {
             let answer = match Login::open(&url, &host, &listener).await {
@@ -125,7 +120,7 @@ fn ask_all_hosts(
         }));
     }
     drop(sender);
-    let mut answers: Vec<_> = (0..count).map(|_| Err(error::no_login())).collect();
+    let mut answers = Vec::from_iter((0..count).map(|_| None));
     let mut limit = timeout;
     while let Ok((index, answer)) =
         receiver.recv_timeout(limit.saturating_sub(started_at.elapsed()))
@@ -136,9 +131,13 @@ fn ask_all_hosts(
                 .min(timeout / 2)
                 .min(started_at.elapsed() + OTHER_HOSTS_TIMEOUT);
         }
-        answers[index] = answer;
+        answers[index] = Some(answer);
     }
+    let silence = |name| dial::explain_timeout(name).map_or_else(error::no_login, Into::into);
+    let answers = answers.into_iter().zip(&address.hosts);
     answers
+        .map(|(answer, host)| answer.unwrap_or_else(|| Err(silence(&host.name))))
+        .collect()
 }
 
 async fn examine(login: Login) -> Result<Primary, PostgresError> {
@@ -156,17 +155,6 @@ async fn examine(login: Login) -> Result<Primary, PostgresError> {
         timeline: timeline.unwrap_or(0),
         started_at,
     })
-}
-
-async fn value(client: &Client, sql: &str) -> Result<Option<String>, PostgresError> {
-    let messages = client.simple_query(sql).await;
-    Ok(messages
-        .map_err(|error| error::of(&error))?
-        .iter()
-        .find_map(|message| match message {
-            SimpleQueryMessage::Row(row) => row.get(0).map(str::to_owned),
-            _ => None,
-        }))
 }
 
 /// Returns the index of the primary with the highest timeline. Fails if two servers have it.

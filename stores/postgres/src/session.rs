@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use sha2::{Digest as _, Sha256};
 use tenure_client::engine::{Bytes, ChangeNotifier, Owner, Session, StoreError};
+use tenure_client::internal::dial;
 use tenure_client::system::Clock;
 use tenure_client::{DatabaseUrl, StoreFault};
 use tenure_core::time::Tick;
@@ -15,7 +16,9 @@ use tokio_postgres::{Row, Statement};
 use crate::address::Address;
 use crate::connection::{Param, PostgresConnection};
 use crate::error::{self, PostgresError};
+use crate::facts::STANDBYS;
 use crate::login::Listener;
+use crate::table::PROBE_CLIENT;
 
 /// The first version that has `idle_session_timeout`.
 const MIN_VERSION: i32 = 140_000;
@@ -36,10 +39,13 @@ const DEFAULT_WAIT_LIMIT: Duration = Duration::from_millis(500);
 const FACTS: &str = "select name, setting from pg_settings where name in ('server_version', 'max_connections', 'superuser_reserved_connections')
     union all select 'used_connections', sum(numbackends)::text from pg_stat_database";
 
-/// Sets how long the server waits for the next statement. Each statement contains this.
+/// The longest time that Linux accepts for `tcp_keepalives_idle`, in seconds.
+const MAX_KEEPALIVE: u64 = 32_767;
+
+/// Sets how long the server waits for the next statement, and for any sign of life. Each statement contains this.
 macro_rules! idle_timeout {
     () => {
-        "set_config('idle_session_timeout', $2, false)"
+        "set_config('idle_session_timeout', $2, false), set_config('tcp_keepalives_idle', $3, false)"
     };
 }
 
@@ -66,7 +72,7 @@ const OWNERS: &str = concat!(
 
 /// The statements that each session prepares, and the types of their parameters.
 const PREPARED: [&str; 3] = [LOCK, UNLOCK, OWNERS];
-const TYPES: &[Type] = &[Type::INT8_ARRAY, Type::TEXT];
+const TYPES: &[Type] = &[Type::INT8_ARRAY, Type::TEXT, Type::TEXT];
 
 /// A position in `PREPARED`.
 enum Prepared {
@@ -130,6 +136,15 @@ impl PostgresSession {
         ms.and_then(|ms| i32::try_from(ms).ok()).unwrap_or(0)
     }
 
+    /// The server's probes end a dead session that has no lock. They must not end one before its lease does.
+    fn keepalive_seconds(&self) -> u64 {
+        let idle = self
+            .idle_timeout
+            .unwrap_or_default()
+            .saturating_add(dial::KEEPALIVE);
+        idle.as_secs().min(MAX_KEEPALIVE)
+    }
+
     fn query(
         &self,
         statement: Prepared,
@@ -139,6 +154,7 @@ impl PostgresSession {
         let params: Vec<Param> = vec![
             (Box::new(ids.to_vec()), Type::INT8_ARRAY),
             (Box::new(self.idle_timeout_ms().to_string()), Type::TEXT),
+            (Box::new(self.keepalive_seconds().to_string()), Type::TEXT),
         ];
         self.connection
             .as_ref()
@@ -176,6 +192,7 @@ impl Session for PostgresSession {
             Duration::try_from_secs_f64(greeting.get(3)).unwrap_or(Duration::MAX);
         connection.start(PLAN_ONCE.to_owned());
         connection.start(CHECK_CLIENT.to_owned());
+        connection.start(PROBE_CLIENT.to_owned());
         self.statements = connection.prepare(left(), &PREPARED, TYPES)?;
         self.connection = Ok(connection);
         Ok(())
@@ -225,7 +242,8 @@ impl Session for PostgresSession {
     ) -> Result<bool, StoreError> {
         // The block catches the timeout, because the server would log each one as an error.
         let sql = format!(
-            "set idle_session_timeout = {}; set local statement_timeout = 0; set local lock_timeout = {};
+            "set idle_session_timeout = {}; set tcp_keepalives_idle = {};
+            set local statement_timeout = 0; set local lock_timeout = {};
             do $$ begin
                 perform pg_advisory_lock('{id}'::bigint);
                 perform set_config('tenure.granted', 'yes', true);
@@ -233,14 +251,14 @@ impl Session for PostgresSession {
             end $$;
             select 1 where current_setting('tenure.granted', true) = 'yes'",
             self.idle_timeout_ms(),
+            self.keepalive_seconds(),
             limit.as_millis().max(1),
         );
         let connection = self.connection.as_ref().map_err(Clone::clone)?;
         let is_granted = connection.wait(limit + timeout, sql, cancelled)?;
         if !is_granted {
             // The server can grant the lock while it ends the statement, and a rollback does not release it.
-            let sql =
-                "select pg_advisory_unlock_all(), set_config('idle_session_timeout', '0', false)";
+            let sql = "select pg_advisory_unlock_all(), set_config('idle_session_timeout', '0', false), set_config('tcp_keepalives_idle', '60', false)";
             connection.query(timeout, sql, Vec::new())?;
         }
         Ok(is_granted)
@@ -268,7 +286,8 @@ impl Session for PostgresSession {
 
     fn facts(&mut self, timeout: Duration) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         let connection = self.connection.as_ref().map_err(Clone::clone)?;
-        let rows = connection.query(timeout, FACTS, Vec::new())?;
+        let mut rows = connection.query(timeout, FACTS, Vec::new())?;
+        rows.extend(connection.query(timeout, STANDBYS, Vec::new())?);
         let fact = |row: &Row| (row.get::<_, &str>(0).into(), row.get::<_, &str>(1).into());
         Ok(rows.iter().map(fact).chain(connection.facts()).collect())
     }

@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 use std::hash::{BuildHasher as _, RandomState};
+use std::iter;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -9,7 +10,8 @@ use tenure_client::engine::{
     Action, Bytes, ChangeNotifier, Command, Engine, KeyInfo, PollingSettings, QueueInfo, Reply,
     ResultChange, ServerClock, StoreError,
 };
-use tenure_client::{Capabilities, StoreFault};
+use tenure_client::internal::dial;
+use tenure_client::{Capabilities, Risk, StoreFault};
 
 use crate::address::Address;
 use crate::batch::{self, SHORT_LOCK_TIMEOUT};
@@ -44,6 +46,8 @@ pub(crate) struct Postgres {
     connection: Result<PostgresConnection, PostgresError>,
     /// Whether the connection goes through a pooler, which does not forward notifications.
     is_pooled: bool,
+    /// Whether commits were waiting for a synchronous standby when the client connected.
+    lacks_standby: bool,
     /// Whether this client has ever seen all tables.
     had_tables: bool,
     /// Where the first user has found the tables. A later user can have another search path.
@@ -71,6 +75,7 @@ impl Postgres {
             lacks_results_since: None,
             connection: Err(error::closed()),
             is_pooled: false,
+            lacks_standby: false,
             had_tables: false,
             first_schema: None,
             incomplete_since: None,
@@ -114,6 +119,8 @@ impl Postgres {
             return Err(error::read_only());
         }
         self.is_pooled = connection.is_pooled(greeting.process);
+        self.lacks_standby =
+            greeting.names_standby && facts::lacks_standby(&table).unwrap_or(false);
         let (first, path) = (self.first_schema.as_deref(), self.address.search_path());
         if let Some(path) = first.or(path).filter(|_| self.is_pooled) {
             schema::check_behind_pooler(&table, path)?;
@@ -332,6 +339,14 @@ impl Engine for Postgres {
         if replies.iter().any(Result::is_ok) {
             self.incomplete_since = None;
         }
+        let mut errors = iter::zip(commands, &replies)
+            .filter_map(|(it, reply)| Some((it, reply.as_ref().err()?)));
+        let needs_reset = |(command, error): (_, &PostgresError)| {
+            dial::needs_reset(command, &error.clone().into())
+        };
+        if let (Ok(connection), true) = (&self.connection, errors.any(needs_reset)) {
+            connection.reset();
+        }
         for error in replies.iter_mut().filter_map(|reply| reply.as_mut().err()) {
             self.handle_error(error);
         }
@@ -422,6 +437,10 @@ impl Engine for Postgres {
         let notifies: &[u8] = if self.is_pooled { b"no" } else { b"yes" };
         facts.push(("notifications".into(), notifies.into()));
         Ok(facts)
+    }
+
+    fn risk(&self) -> Option<Risk> {
+        self.lacks_standby.then_some(Risk::MissingStandby)
     }
 
     fn changes(&mut self, timeout: Duration) -> Result<Option<Vec<Bytes>>, StoreError> {

@@ -124,11 +124,18 @@ const GREETING: &str = concat!(
     now!(),
     ", to_regclass('tenure_locks') is not null, coalesce(
       (select relnamespace from pg_class where oid = to_regclass('tenure_results'))
-      = (select relnamespace from pg_class where oid = to_regclass('tenure_locks')), false)"
+      = (select relnamespace from pg_class where oid = to_regclass('tenure_locks')), false),
+      current_setting('synchronous_standby_names') <> ''"
 );
 
 /// Subscribes to notifications of forced releases. Also prevents the server from closing an idle session.
 const LISTEN: &str = "listen tenure; select set_config(name, '0', false) from pg_settings where name = 'idle_session_timeout'";
+
+/// Makes the server end the session two minutes after its client has vanished, unless it would do so
+/// sooner. A reset is not resent, so it may never arrive.
+pub(crate) const PROBE_CLIENT: &str = "select set_config(name, most::text, false) from pg_settings
+    join (values ('tcp_keepalives_idle', 60), ('tcp_keepalives_interval', 10), ('tcp_keepalives_count', 6)) v (name, most) using (name)
+    where setting::int not between 1 and most";
 
 // With `limit 1`, the server looks up each key in the index. For a join, it might read the whole index of a table that it believes empty.
 
@@ -177,6 +184,8 @@ pub(crate) struct Greeting {
     /// Whether `tenure_results` is in the schema of the locks. One in another schema belongs to other locks.
     pub(crate) has_results_table: bool,
     pub(crate) version: i32,
+    /// Whether the server is set up to wait for a synchronous standby.
+    pub(crate) names_standby: bool,
 }
 
 /// A connection on which statements are executed, with a timeout for each.
@@ -200,6 +209,7 @@ impl PostgresTable<'_> {
             has_locks_table: row.get(5),
             has_results_table: row.get(6),
             version: row.get(3),
+            names_standby: row.get(7),
             process: row.get(1),
             is_read_only: row.get(2),
         })
@@ -210,7 +220,7 @@ impl PostgresTable<'_> {
         self.connection
             .message(
                 self.timeout,
-                format!("{LISTEN}; {}", message::session_settings()),
+                format!("{LISTEN}; {PROBE_CLIENT}; {}", message::session_settings()),
             )
             .map(drop)
     }

@@ -5,9 +5,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use tenure_client::engine::StoreError;
 use tenure_client::{DatabaseUrl, StoreFault, Tls};
-use tokio_postgres::Socket;
 use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
 use tokio_postgres_rustls::MakeRustlsConnect;
+
+use crate::socket::Socket;
 
 type Handshake = <MakeRustlsConnect as MakeTlsConnect<Socket>>::TlsConnect;
 
@@ -49,16 +50,6 @@ impl Connector {
             cause.get_ref()?.downcast_ref()?,
             &self.name,
         ))
-    }
-}
-
-impl MakeTlsConnect<Socket> for Connector {
-    type Stream = <Handshake as TlsConnect<Socket>>::Stream;
-    type TlsConnect = Connector;
-    type Error = std::convert::Infallible;
-
-    fn make_tls_connect(&mut self, _host: &str) -> Result<Connector, Self::Error> {
-        Ok(self.clone())
     }
 }
 

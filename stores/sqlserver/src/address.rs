@@ -1,10 +1,11 @@
 //! Finds the server and logs in.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use socket2::{SockRef, TcpKeepalive};
 use tenure_client::engine::StoreError;
-use tenure_client::internal::{LoginAttempt, LoginGate, TlsMode, session_timing, tls_mode};
+use tenure_client::internal::{LoginAttempt, LoginGate, TlsMode, dial, session_timing, tls_mode};
 use tenure_client::{Config, DatabaseUrl, Error, Reason, StoreFault, Tls};
 use tiberius::error::Error as DriverError;
 use tiberius::{AuthMethod, EncryptionLevel, SqlBrowser as _};
@@ -17,8 +18,7 @@ pub(crate) type Client = tiberius::Client<Compat<TcpStream>>;
 
 /// Azure redirects once. The limit ends a loop.
 const MAX_REDIRECTS: usize = 5;
-/// The idle time after which TCP checks the connection, and how many probes Linux then sends.
-const KEEPALIVE: Duration = Duration::from_secs(10);
+/// How many probes Linux sends before it gives up an idle connection.
 const KEEPALIVE_PROBES: u32 = 9;
 
 /// A database, and how to log in there.
@@ -104,29 +104,48 @@ impl Address {
         Err(StoreError::new(StoreFault::Io, text))
     }
 
-    /// Otherwise the driver tries them in turn, and a silent one uses up the connect timeout.
+    /// Returns why an attempt to connect has timed out, if the cause is not the server.
+    pub(crate) fn explain_timeout(&self) -> Option<StoreError> {
+        dial::explain_timeout(self.url.setting("host")?)
+    }
+
+    /// Otherwise they are tried in turn, and a silent one uses up the connect timeout.
     fn tries_all_addresses_at_once(&self) -> bool {
         self.url.setting("multi_subnet_failover") == Some("true")
             || self.url.setting("ip_resolution") != Some("false")
     }
 
     async fn connect(&self, target: &Target) -> Result<TcpStream, StoreError> {
-        let mut place = tiberius::Config::new();
-        match target.host() {
-            host if host.contains(':') => place.host(format!("[{host}]")),
-            host => place.host(host),
-        }
-        match target.port {
-            Some(port) => place.port(port),
-            None => place.instance_name(self.url.setting("instance").unwrap_or_default()),
-        }
-        place.multi_subnet_failover(self.tries_all_addresses_at_once());
-        let stream = TcpStream::connect_named(&place).await;
-        let stream = stream.map_err(|error| error::of_connect(&error, &place.get_addr()))?;
+        let place = |host: &str| {
+            let mut place = tiberius::Config::new();
+            match host.contains(':') {
+                true => place.host(format!("[{host}]")),
+                false => place.host(host),
+            }
+            match target.port {
+                Some(port) => place.port(port),
+                None => place.instance_name(self.url.setting("instance").unwrap_or_default()),
+            }
+            place
+        };
+        let failed = |error| error::of_connect(&error, &place(target.host()).get_addr());
+        let addresses = dial::look_up(target.host(), 0).await;
+        let mut addresses = addresses
+            .map_err(|error| dial::explain_error(&error).unwrap_or_else(|| failed(error.into())))?;
+        let connect = |address: SocketAddr| {
+            let place = place(&address.ip().to_string());
+            async move { TcpStream::connect_named(&place).await }
+        };
+        let head_start = match self.tries_all_addresses_at_once() {
+            true => Duration::ZERO,
+            false => Duration::MAX,
+        };
+        let winner = dial::race(&mut addresses, connect, |_| tokio::time::sleep(head_start));
+        let (stream, _) = winner.await.map_err(failed)?;
         // The probes must not end the session before `max_silence` does.
         let interval = (self.max_silence / KEEPALIVE_PROBES).max(Duration::from_secs(1));
         let keepalive = TcpKeepalive::new()
-            .with_time(KEEPALIVE)
+            .with_time(dial::KEEPALIVE_OF_SESSIONS)
             .with_interval(interval);
         let probes = SockRef::from(&stream).set_tcp_keepalive(&keepalive);
         probes.map_err(|error| error::of(&error.into()))?;

@@ -49,8 +49,12 @@ impl Connection {
             .logins
             .begin(until.saturating_duration_since(started_at))?;
         let login = runtime.run(until, server.log_in(&attempt, has_logged_in));
-        let (client, is_encrypted) =
-            attempt.finish(login.ok_or_else(|| error::no_reply(started_at))?)?;
+        let silence = || {
+            server
+                .explain_timeout()
+                .unwrap_or_else(|| error::no_reply(started_at))
+        };
+        let (client, is_encrypted) = attempt.finish(login.ok_or_else(silence)?)?;
         Ok(Connection {
             state: State::Idle(Box::new(client)),
             runtime,

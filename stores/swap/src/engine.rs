@@ -13,7 +13,7 @@ use tenure_client::engine::{
     Bytes, ChangeNotifier, Command, Engine, KeyInfo, PollingSettings, QueueInfo, Reply,
     ResultChange, StoreError,
 };
-use tenure_client::internal::{NO_RUNTIME_THREAD, Progress};
+use tenure_client::internal::{NO_RUNTIME_THREAD, Progress, dial};
 use tenure_client::{Capabilities, StoreFault, system};
 use tenure_core::time::Tick;
 use tokio::runtime::{Builder, Handle};
@@ -47,6 +47,9 @@ pub trait Server: SwapStore {
     fn explain_timeout(&self) -> Option<StoreError> {
         None
     }
+
+    /// Ends the connection, and discards what the server has not received yet.
+    fn reset(&mut self) {}
 
     /// Returns the keys that begin with `start` and whose locks may be held.
     fn list(&mut self, start: &[u8]) -> impl Future<Output = Result<Vec<Bytes>, StoreError>>;
@@ -170,6 +173,18 @@ impl<S: Server> SwapEngine<S> {
         outputs.into_iter().map(move |output| output.map(take))
     }
 
+    /// Keeps an unanswered attempt or renewal from arriving late.
+    fn reset_if_needed<T>(&mut self, commands: &[Command<'_>], replies: &[Result<T, StoreError>]) {
+        let needs_reset = |(command, reply): (_, &Result<T, StoreError>)| {
+            reply
+                .as_ref()
+                .is_err_and(|error| dial::needs_reset(command, error))
+        };
+        if self.records.has_timed_out && iter::zip(commands, replies).any(needs_reset) {
+            self.records.store.reset();
+        }
+    }
+
     fn infos(
         &mut self,
         keys: &[Bytes],
@@ -233,7 +248,9 @@ impl<S: Server> Engine for SwapEngine<S> {
             Output::Reply(reply) => Some(reply),
             _ => None,
         });
-        replies.collect()
+        let replies = Vec::from_iter(replies);
+        self.reset_if_needed(commands, &replies);
+        replies
     }
 
     fn execute_or_postpone(
@@ -256,7 +273,9 @@ impl<S: Server> Engine for SwapEngine<S> {
             Output::Postponed(pause) => Some(Progress::Postponed(pause)),
             _ => None,
         });
-        replies.collect()
+        let replies = Vec::from_iter(replies);
+        self.reset_if_needed(commands, &replies);
+        replies
     }
 
     fn inspect(&mut self, keys: &[Bytes], timeout: Duration) -> Result<Vec<KeyInfo>, StoreError> {
