@@ -12,6 +12,7 @@ mod probes;
 mod report;
 mod seeds;
 mod server;
+mod standby;
 mod store_file;
 mod writers;
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use tenure::{Config, Error, StoreInfo};
+use tenure_client::internal::replicas_of_url;
 
 use super::nodes::{Node, ask_all};
 use super::report::Report;
@@ -46,16 +47,18 @@ fn check_map(config: &Config, info: &StoreInfo) -> Vec<Check> {
     let covered = nodes.iter().map(|node| node.slot_count).sum();
     let open = nodes.iter().filter_map(|node| node.fact("open_slots"));
     checks.push(check_slots(covered, &Vec::from_iter(open)));
+    let confirming = replicas_of_url(config).into();
     let has_shards = count_primaries(&nodes) > 1;
     let (mut of_nodes, mut of_primaries) = (Vec::new(), Vec::new());
     for node in &nodes {
         let Ok(answer) = &node.answer else { continue };
-        let mut checks = facts::check_server(&answer.info, &answer.server, answer.times);
+        let mut checks =
+            facts::check_server(&answer.info, &answer.server, answer.times, confirming);
         // Replicas belong to a cluster.
         checks.retain(|check| check.name != "replication");
         checks.extend(failover::check_coverage(&answer.info).filter(|_| has_shards));
         if node.slot_count > 0 {
-            let checks = failover::check_primary(&answer.info).into_iter();
+            let checks = failover::check_primary(&answer.info, confirming).into_iter();
             of_primaries.extend(checks.map(|check| (node.address, check)));
         }
         of_nodes.extend(checks.into_iter().map(|check| (node.address, check)));

@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 use tenure::{ServerInfo, ServerKind, StoreInfo};
 
 use super::Check;
+use super::failover::check_confirmations;
 use crate::output::format_duration;
 
 /// The clock check warns if the server's clock and the local clock differ by more than this limit.
@@ -18,10 +19,12 @@ const MIN_REDIS_VERSION: (u16, u16) = (6, 2);
 const MIN_REDIS_PATCH: u16 = 7;
 
 /// Checks what a Redis or Valkey server reports about itself. `request_and_reply_times` says when `info` was requested and when it arrived.
+/// The URL asks for the confirmation of `confirming` replicas.
 pub(super) fn check_server(
     info: &StoreInfo,
     server: &ServerInfo,
     request_and_reply_times: (SystemTime, SystemTime),
+    confirming: u64,
 ) -> Vec<Check> {
     let mut checks = vec![
         check_version(info, server),
@@ -35,7 +38,7 @@ pub(super) fn check_server(
             "allow +info for this user, or check replication, maxmemory-policy and appendonly yourself",
         ));
     }
-    checks.extend(check_replication(info));
+    checks.extend(check_replication(info, confirming));
     checks.extend(check_eviction(info));
     checks.extend(check_memory_for_results(info));
     checks.extend(check_persistence(info));
@@ -48,6 +51,7 @@ pub(super) fn check_database(info: &StoreInfo) -> Vec<Check> {
     let mut checks = vec![Check::ok("version", version.unwrap_or_default())];
     checks.extend(check_connections(info));
     checks.extend(super::writers::check(info));
+    checks.extend(super::standby::check(info));
     if info.fact("locks") == Some("session") {
         checks.extend(info.fact("database").map(|name| {
             Check::ok(
@@ -91,13 +95,6 @@ pub(super) fn check_database(info: &StoreInfo) -> Vec<Check> {
         ),
         None => Check::ok("schema", schema),
     }));
-    if info.fact("synchronous_standby") == Some("missing") {
-        checks.push(Check::fail(
-            "standby",
-            "no synchronous standby confirms commits, so the server grants and renews no locks",
-            "start the standby, or remove it from synchronous_standby_names",
-        ));
-    }
     checks.extend(check_publication(info));
     if number(info, "other_tables").is_some_and(|count| count > 0) {
         checks.push(Check::warn(
@@ -310,15 +307,15 @@ fn check_clock(info: &StoreInfo, (query_start, query_end): (SystemTime, SystemTi
     Check::ok("clock", "differs by less than 1 s from this host's clock")
 }
 
-fn check_replication(info: &StoreInfo) -> Option<Check> {
+fn check_replication(info: &StoreInfo, confirming: u64) -> Option<Check> {
     let role = info.fact("role")?;
     if role != "master" {
         let text = "this is a replica, which cannot grant locks";
         let fix = "connect to the primary";
         return Some(Check::fail("replication", text, fix));
     }
-    let replicas = info.fact("connected_slaves").unwrap_or("0");
-    if replicas == "0" {
+    let replicas = number(info, "connected_slaves").unwrap_or(0);
+    if replicas == 0 {
         return Some(Check::ok("replication", "a primary without replicas"));
     }
     let replica_facts = info.facts.iter().filter(|(name, _)| {
@@ -328,13 +325,8 @@ fn check_replication(info: &StoreInfo) -> Option<Check> {
     let lags =
         replica_facts.filter_map(|(_, text)| text.rsplit_once("lag=")?.1.parse::<u64>().ok());
     let lag = lags.max().unwrap_or_default();
-    Some(Check::warn(
-        "replication",
-        format!(
-            "a primary (replicas: {replicas}, the slowest {lag} s behind): a failover can lose locks"
-        ),
-        "if two jobs at once would do harm, use --fenced: see docs/guide.md",
-    ))
+    let subject = format!("a primary (replicas: {replicas}, the slowest {lag} s behind): ");
+    Some(check_confirmations(&subject, replicas, confirming))
 }
 
 fn check_eviction(info: &StoreInfo) -> Option<Check> {
@@ -447,7 +439,7 @@ pub(super) mod tests {
     #[test]
     fn doctor_skips_checks_for_which_the_server_reports_no_data() {
         let no_facts = info(&[]);
-        assert!(check_replication(&no_facts).is_none() && check_eviction(&no_facts).is_none());
+        assert!(check_replication(&no_facts, 0).is_none() && check_eviction(&no_facts).is_none());
         assert!(check_persistence(&no_facts).is_none());
     }
 
@@ -460,7 +452,7 @@ pub(super) mod tests {
             ("slave1", "ip=::1,port=2,state=online,offset=1,lag=1"),
             ("slave_read_only", "1"),
         ]);
-        let check = check_replication(&info).unwrap();
+        let check = check_replication(&info, 0).unwrap();
         assert_eq!(check.status, CheckStatus::Warn);
         assert!(
             check.detail.contains("replicas: 2, the slowest 3 s behind"),

@@ -65,8 +65,9 @@ fn check_time(setting: &str, timeout_ms: u64, further_ms: u64) -> Check {
     Check::warn("failover", text, fix)
 }
 
-/// Checks that a primary has a replica, and stops granting locks when it is cut off.
-pub(super) fn check_primary(info: &StoreInfo) -> Vec<Check> {
+/// Checks that a primary has a replica, and stops granting locks when it is cut off. The URL asks for
+/// the confirmation of `confirming` replicas.
+pub(super) fn check_primary(info: &StoreInfo, confirming: u64) -> Vec<Check> {
     let Some(replicas) = number(info, "connected_slaves") else {
         return Vec::new();
     };
@@ -76,37 +77,67 @@ pub(super) fn check_primary(info: &StoreInfo) -> Vec<Check> {
             "a primary has no replica, so nothing can take over its locks",
             "add a replica",
         ),
-        _ => Check::warn(
-            "replication",
-            "a failover can lose locks",
-            "if two jobs at once would do harm, use --fenced: see docs/guide.md",
-        ),
+        _ => check_confirmations("", replicas, confirming),
     };
-    let needed = number(info, "min_replicas_to_write").unwrap_or(1);
     // The server reports this number only if `min-replicas-to-write` is set.
-    let old_primary = match (number(info, "min_slaves_good_slaves"), replicas) {
-        (None, 0) => return vec![replication],
-        (None, _) => Check::warn(
+    let good = number(info, "min_slaves_good_slaves");
+    let of_server = good.map_or(0, |_| number(info, "min_replicas_to_write").unwrap_or(1));
+    let (needed, setting) =
+        (of_server, "min-replicas-to-write").max((confirming, "the URL asks for"));
+    let enough = enough_confirmations(replicas);
+    let old_primary = match good.unwrap_or(replicas) {
+        0 if needed == 0 => return vec![replication],
+        good if good < needed => Check::fail(
             "old-primary",
-            "a primary that is cut off goes on granting locks",
-            "set min-replicas-to-write to 1 on all servers; a primary then needs two replicas, so that one is left after a failover",
-        ),
-        (Some(good), _) if good < needed => Check::fail(
-            "old-primary",
-            "a primary refuses writes, because it has fewer replicas than min-replicas-to-write",
+            format!("a primary grants no locks, because it has fewer replicas than {setting}"),
             "start its replicas",
         ),
-        (Some(good), _) if good == needed => Check::warn(
+        good if good == needed => Check::warn(
             "old-primary",
-            "after a failover, the new primary has fewer replicas than min-replicas-to-write, so it grants and renews no locks",
+            format!(
+                "after a failover, the new primary has fewer replicas than {setting}, so it grants and renews no locks"
+            ),
             format!(
                 "give each primary at least {} replicas",
                 needed.saturating_add(1)
             ),
         ),
-        (Some(_), _) => Check::ok("old-primary", "stops granting locks when it is cut off"),
+        _ if confirming >= enough => {
+            Check::ok("old-primary", "stops granting locks when it is cut off")
+        }
+        _ => Check::warn(
+            "old-primary",
+            "a primary that is cut off grants locks for a while, so a lock can have two holders",
+            format!(
+                "add replicas={enough} to the URL of all clients; a primary then needs {} replicas, so that enough are left after a failover",
+                enough + 1
+            ),
+        ),
     };
     vec![replication, old_primary]
+}
+
+/// With so many replicas, a primary has a majority of the servers.
+fn enough_confirmations(replicas: u64) -> u64 {
+    replicas.div_ceil(2)
+}
+
+/// Checks that a failover keeps the locks of a primary with replicas. The text begins with `subject`.
+pub(super) fn check_confirmations(subject: &str, replicas: u64, confirming: u64) -> Check {
+    let enough = enough_confirmations(replicas);
+    match confirming >= enough {
+        true => Check::ok(
+            "replication",
+            format!("{subject}each lock is confirmed by {confirming} of the replicas"),
+        ),
+        false => Check::warn(
+            "replication",
+            format!("{subject}a failover can lose locks"),
+            format!(
+                "if two jobs at once would do harm, add replicas={enough} to the URL; fences alone are not enough: see docs/failures.md"
+            ),
+        ),
+    }
 }
 
 /// Returns whether each sentinel of the URL has named a primary.
@@ -141,10 +172,27 @@ pub(super) fn check_sentinels(info: &StoreInfo) -> Vec<Check> {
             format!("run at least {MIN_SENTINELS} sentinels on different machines, and name them all in the URL"),
         ));
     }
+    let known = number(info, "other_sentinels").map_or(0, |others| others.saturating_add(1));
+    if count >= MIN_SENTINELS && (count as u64) < known {
+        checks.push(Check::warn(
+            "sentinels",
+            format!(
+                "the URL names {count} of {known}, so a client may not notice that most are cut off"
+            ),
+            "name them all in the URL",
+        ));
+    }
     if checks.is_empty() {
         checks.push(Check::ok(
             "sentinels",
             format!("all {count} name the primary {primary}"),
+        ));
+    }
+    if info.fact("may_wait") == Some("no") {
+        checks.push(Check::warn(
+            "partition",
+            "this user may not send WAIT, so a holder that is cut off with the primary goes on until the network heals",
+            "allow +wait for this user",
         ));
     }
     let timeout_ms = number(info, "down_after_ms");
@@ -191,15 +239,23 @@ mod tests {
     }
 
     #[test]
-    fn primary_should_need_a_replica_to_write() {
-        let status = |facts: &[_]| check_primary(&info(facts))[1].status;
+    fn only_confirmations_stop_an_old_primary_in_time() {
+        let status = |facts: &[_], confirming| check_primary(&info(facts), confirming)[1].status;
         let (replicas, good) = (("connected_slaves", "2"), "min_slaves_good_slaves");
-        assert_eq!(status(&[replicas]), Warn);
-        assert_eq!(status(&[replicas, (good, "2")]), Ok);
-        assert_eq!(status(&[replicas, (good, "0")]), Fail);
-        assert_eq!(status(&[replicas, (good, "1")]), Warn);
+        assert_eq!(
+            [0, 1, 2, 3].map(|it| status(&[replicas], it)),
+            [Warn, Ok, Warn, Fail]
+        );
+        assert_eq!(
+            [1, 2].map(|it| status(&[("connected_slaves", "4")], it)),
+            [Warn, Ok]
+        );
+        assert_eq!(status(&[replicas, (good, "2")], 0), Warn);
+        assert_eq!(status(&[replicas, (good, "2")], 1), Ok);
+        assert_eq!(status(&[replicas, (good, "0")], 0), Fail);
+        assert_eq!(status(&[replicas, (good, "1")], 1), Warn);
         let needs_two = ("min_replicas_to_write", "2");
-        assert_eq!(status(&[replicas, needs_two, (good, "2")]), Warn);
-        assert_eq!(status(&[replicas, needs_two, (good, "1")]), Fail);
+        assert_eq!(status(&[replicas, needs_two, (good, "2")], 1), Warn);
+        assert_eq!(status(&[replicas, needs_two, (good, "1")], 1), Fail);
     }
 }

@@ -4,6 +4,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use tenure::Error;
+use tenure_client::internal::replicas_of_url;
 
 use super::checked_store::{CheckedStore, Examination};
 use super::probes::Probe;
@@ -94,21 +95,22 @@ impl CheckedStore {
             times,
         }: &Examination,
     ) -> Vec<Check> {
+        let confirming = replicas_of_url(&self.config).into();
         match (self.config.store_kind(), info.fact("topology")) {
             ("sqlite", _) => facts::check_sqlite_file(info),
             ("redis", Some("cluster")) => cluster::check(&self.config, info),
             ("redis", Some("sentinel")) => {
-                let mut checks = facts::check_server(info, server, *times);
+                let mut checks = facts::check_server(info, server, *times, confirming);
                 checks.retain(|check| {
                     check.name != "replication" || check.status == CheckStatus::Fail
                 });
                 if info.fact("role") == Some("master") {
-                    checks.extend(failover::check_primary(info));
+                    checks.extend(failover::check_primary(info, confirming));
                 }
                 checks.extend(failover::check_sentinels(info));
                 checks
             }
-            ("redis", _) => facts::check_server(info, server, *times),
+            ("redis", _) => facts::check_server(info, server, *times, confirming),
             ("etcd", _) => etcd::check(info),
             ("kubernetes", _) => kubernetes::check(&self.config, info),
             _ => facts::check_database(info),

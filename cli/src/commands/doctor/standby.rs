@@ -1,0 +1,33 @@
+//! Checks what a failover to a standby of a database does to its locks.
+
+use tenure::StoreInfo;
+
+use super::Check;
+
+pub(super) fn check(info: &StoreInfo) -> Option<Check> {
+    if info.fact("synchronous_standby") == Some("missing") {
+        return Some(Check::fail(
+            "standby",
+            "no synchronous standby confirms commits, so the server grants and renews no locks",
+            "start the standby, or remove it from synchronous_standby_names",
+        ));
+    }
+    info.fact("standbys")?;
+    let is_synchronous = info
+        .fact("synchronous_standby_names")
+        .is_some_and(|it| !it.is_empty())
+        && !matches!(info.fact("synchronous_commit"), Some("off" | "local"));
+    let remedy = match info.fact("locks") {
+        Some("session") => "use leases with a synchronous standby",
+        _ if is_synchronous => {
+            let text = "synchronous, so a primary that is cut off grants and renews no locks";
+            return Some(Check::ok("standby", text));
+        }
+        _ => "make the standby synchronous",
+    };
+    Some(Check::warn(
+        "standby",
+        "after a failover, an old primary that still runs keeps granting locks, so a lock can have two holders",
+        format!("let the failover stop the old primary, or {remedy}: see docs/failures.md"),
+    ))
+}
