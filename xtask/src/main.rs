@@ -50,6 +50,7 @@ For everybody:
                           servers        the tests of `test` on another version of Redis and Valkey
                           runtimes       the runtimes that `test` leaves out; the commit selects their server
                           cluster        migrations and failovers on real clusters and behind real sentinels
+                          networks       partitions, name servers and firewalls in network namespaces; needs root
                           year           a simulated year of scheduled jobs; not in `ci`
                           balancer       two API servers of Kubernetes that fail in turn; not in `ci`
                           databases      the scenarios of `stores` with the other runtimes; only if it is named

@@ -35,11 +35,12 @@ enum When {
 type Part = fn(&mut Steps, Option<&[ServerVersion]>);
 
 /// The parts, in order.
-const PARTS: [(&str, When, Part); 24] = [
+const PARTS: [(&str, When, Part); 25] = [
     ("lint", When::Always, lint),
     ("stores", When::Always, stores),
     ("rough", When::Always, rough),
     ("cluster", When::Always, cluster),
+    ("networks", When::Always, networks),
     ("searches", When::Always, searches),
     ("histories", When::Always, histories),
     ("compatibility", When::Always, compatibility),
@@ -340,6 +341,15 @@ fn cluster(steps: &mut Steps, _: Option<&[ServerVersion]>) {
     let all = ids(&ServerVersion::ALL);
     if fetch(steps, &all) {
         on(&all).apart(steps, "migrations and failovers", "--test cluster", "all()");
+    }
+}
+
+/// Drops packets between hosts in network namespaces. The cases mostly sleep, so they run at once.
+fn networks(steps: &mut Steps, _: Option<&[ServerVersion]>) {
+    let has_tools = install(steps, "nft", "nftables") && install(steps, "ss", "iproute2");
+    if has_tools && fetch(steps, NEWEST.id()) & databases(steps) && build(steps) {
+        let line = &format!("cargo test {FULL} --test networks");
+        steps.run("partitions, name servers and firewalls", &[], line);
     }
 }
 
