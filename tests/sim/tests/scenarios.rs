@@ -201,6 +201,9 @@ fn late_clean_up_does_not_delete_a_newer_lock() {
             link.late_commands = Some(ms(400));
         });
         drop(guard);
+        // A connection with nothing but releases would be closed in order, and not reset.
+        let query = a.locks.inspect("other");
+        a.machine.spawn(async { drop(query.await) });
         // The first clean-up times out at 100 ms and arrives at 500 ms. A second one is sent in between.
         test.world.sleep(ms(150)).await;
         a.link(|link| link.silent = false);

@@ -1,6 +1,6 @@
 //! Checks the commands of clients against S3, S4, S5, S6, S9, S16, S20 and S25.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tenure_core::config::Sharing;
 use tenure_core::time::Tick;
@@ -24,6 +24,8 @@ pub(super) struct Traffic {
     tokens: BTreeMap<Vec<u8>, SentToken>,
     /// The secret of each request, and how many attempts it made.
     secrets: BTreeMap<u64, (Vec<u8>, u64)>,
+    /// The requests whose first attempt a replica has refused.
+    met_replica: BTreeSet<u64>,
     /// The request of each secret, by its random part.
     randoms: BTreeMap<Vec<u8>, u64>,
     /// The writes that clients have sent, by request ID.
@@ -117,6 +119,13 @@ pub(super) fn executed(ledger: &mut Ledger, command: &SentCommand, reply: &Serve
         && !ledger.requests.get(&ms).is_some_and(|request| request.cloned)
     {
         ledger.traffic.forget_attempt(ms, command.stamp, token);
+    }
+    // A first attempt that has met a replica is repeated, because a new connection may lead to the primary.
+    if let LockCommand::Acquire { token, .. } | LockCommand::AcquireFair { token, .. } = parsed
+        && token.ends_with(b".1")
+        && matches!(reply, ServerReply::Error(text) if text.starts_with("READONLY"))
+    {
+        ledger.traffic.met_replica.insert(ms);
     }
     let is_shared = ledger
         .requests
@@ -230,7 +239,8 @@ fn check_sent(ledger: &mut Ledger, command: &SentCommand) -> Result<(), String> 
             let replaces_token =
                 matches!(parsed, LockCommand::AcquireFair { earlier, .. } if !earlier.is_empty());
             let tries_once = !replaces_token && matches!(ledger.requests[&ms].spec.wait, Wait::Now);
-            if tries_once && *attempts > 1 && !ledger.requests[&ms].cloned {
+            let allowed = 1 + u64::from(ledger.traffic.met_replica.contains(&ms));
+            if tries_once && *attempts > allowed && !ledger.requests[&ms].cloned {
                 return Err("S9 a request that does not wait makes a second attempt".to_owned());
             }
             Ok(())
