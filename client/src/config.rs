@@ -11,7 +11,6 @@ use tenure_core::internal::MAX_REPLICAS;
 use tenure_core::names::{Names, escape, shorten_label};
 use tenure_core::redis::{NodeAddress, RedisClient, RedisConfig, Routing};
 
-use crate::credentials::logins::Succession;
 use crate::credentials::provider::Provider;
 use crate::credentials::refusals::Schedule;
 use crate::credentials::value::Credentials;
@@ -20,6 +19,7 @@ use crate::error::Error;
 use crate::observer::Observer;
 use crate::options::LockOptions;
 use crate::runtime::traits::Endpoint;
+use crate::succession::Succession;
 #[cfg(feature = "tls")]
 use crate::tls::Tls;
 use crate::url::settings::MAX_TIMEOUT;
@@ -446,6 +446,14 @@ impl Config {
                 }
             }
         })
+    }
+
+    /// Returns what earlier clients have learnt, if this one replaces them.
+    pub(crate) fn learnt<T: Default + Send + Sync + 'static>(&self) -> Arc<T> {
+        self.succession
+            .as_ref()
+            .map(Succession::get)
+            .unwrap_or_default()
     }
 
     /// Returns the settings of a client that asks one node about itself. For the command `tenure`.

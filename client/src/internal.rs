@@ -2,6 +2,7 @@
 //!
 //! This module is outside the compatibility promise: any release can change or remove its items.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -9,7 +10,6 @@ use tenure_core::redis::NodeAddress;
 
 pub use crate::api::work_scope::as_work_of;
 use crate::config::Config;
-use crate::credentials::logins::Succession;
 pub use crate::engine::client::open_with_logins;
 pub use crate::engine::login_gate::{LoginAttempt, LoginGate};
 pub use crate::engine::postponed::Progress;
@@ -23,13 +23,14 @@ pub use crate::once::span::Span;
 #[cfg(feature = "calendar")]
 pub use crate::once::timetable::{Clocks, NotDue, Step, Timetable};
 use crate::runtime::traits::Endpoint;
+use crate::succession::Succession;
 #[cfg(feature = "tls")]
 pub use crate::tls::read_tls_file;
 pub use crate::transaction::TransactionRequest;
 pub use crate::url::tls_mode::TlsMode;
 use crate::url::topology::Topology;
 use crate::url::{DatabaseUrl, StoreLocation};
-use crate::{Credentials, ObservedLock, Wait};
+use crate::{Credentials, LockOptions, ObservedLock, Wait};
 
 /// How connections are opened.
 pub mod dial {
@@ -73,9 +74,21 @@ pub fn password_from_url(password: &str) -> Credentials {
     }
 }
 
-/// Makes each client of `config` go on with the logins and refusals of the one before it.
-pub fn inherit_logins(config: &mut Config) {
+/// Makes each client of `config` go on with what the one before it has learnt.
+pub fn link_clients(config: &mut Config) {
     config.succession = Some(Succession::default());
+}
+
+/// Returns what the clients of `config` have learnt about their store. Only clients that
+/// [replace each other](link_clients) share it.
+pub fn learnt<T: Default + Send + Sync + 'static>(config: &Config) -> Arc<T> {
+    config.learnt()
+}
+
+/// Makes the writes of `once` end with its lease, for a process that exits after the run.
+pub fn without_late_writes(mut options: LockOptions) -> LockOptions {
+    options.writes_late = false;
+    options
 }
 
 /// Returns the setting `reply_timeout`.

@@ -70,6 +70,7 @@ mod process;
 mod redis;
 pub mod runtime;
 mod shared_state;
+mod succession;
 #[cfg(feature = "system")]
 pub mod system;
 #[cfg(any(feature = "metrics", feature = "opentelemetry", feature = "tracing"))]

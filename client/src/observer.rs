@@ -310,9 +310,9 @@ pub enum Event<'a> {
     Once {
         /// The lock. It has no [context](ObservedLock::context).
         lock: ObservedLock<'a>,
-        /// Where the result came from. `None` if the work has failed or lost its lock.
+        /// Where the result came from. `None` if the work has failed or lost its lock, or if the record has no result.
         origin: Option<Origin>,
-        /// Why the record was not stored, if the origin is [`Origin::RanNotStored`].
+        /// Why the record is not stored yet, if the origin is [`Origin::RanNotStored`]. [`Error::NoResult`] if the record has no result.
         error: Option<&'a Error>,
         /// When a periodic job last succeeded on any host, if this call knows it.
         last_success: Option<SystemTime>,
@@ -325,6 +325,22 @@ pub enum Event<'a> {
         lock: ObservedLock<'a>,
         /// What does not fit.
         mismatch: PeriodMismatch,
+    },
+    /// The work of [`once`](crate::Request::once) was dropped halfway, or has panicked. It runs again,
+    /// or counts as interrupted.
+    #[non_exhaustive]
+    CutOff {
+        /// The lock. It has no [context](ObservedLock::context).
+        lock: ObservedLock<'a>,
+    },
+    /// The client has given up storing a result of [`once`](crate::Request::once). The work may run
+    /// again, or count as interrupted.
+    #[non_exhaustive]
+    ResultDropped {
+        /// The lock. It has no [context](ObservedLock::context).
+        lock: ObservedLock<'a>,
+        /// Why the last write has failed. [`Error::NotHeld`] if somebody has changed the record meanwhile.
+        error: &'a Error,
     },
 }
 
@@ -350,6 +366,8 @@ impl<'a> Event<'a> {
             | Event::PeriodMismatch { lock, .. }
             | Event::Dropped { lock, .. }
             | Event::Once { lock, .. }
+            | Event::CutOff { lock }
+            | Event::ResultDropped { lock, .. }
             | Event::Abandoned { lock, .. } => Some(*lock),
         }
     }

@@ -21,8 +21,10 @@
 //! # Ok(()) }
 //! ```
 
+pub(crate) mod backlog;
 pub(crate) mod history;
 mod keep;
+mod late;
 pub(crate) mod outcome;
 #[cfg(feature = "calendar")]
 mod period;
@@ -109,6 +111,8 @@ impl Locks {
     /// Removes the record of [`once`](Request::once) under this name, so that the work runs again. Returns whether there was one. Work
     /// that is running continues, but with [`at_most_once`](crate::LockOptions::at_most_once) it loses the record of its start.
     ///
+    /// Without `at_most_once`, a process that is cut off with a result can still store it when it is back, for up to 15 minutes.
+    ///
     /// # Errors
     /// Returns the errors of [`force_release`](Locks::force_release), and [`Error::Misconfigured`] if the store cannot keep results.
     pub async fn forget(&self, name: impl AsRef<[u8]>) -> Result<bool, Error> {
@@ -139,7 +143,7 @@ impl Request {
     /// # Cancellation
     /// Dropping the future drops the work and releases the lock, so the work runs again. A web server does that when its client leaves: use
     /// [`spawn_with`](Request::spawn_with) there. The client goes on writing the result of finished
-    /// work. [`drain`](Locks::drain) waits for that, but [`close`](Locks::close) does not.
+    /// work, also after an outage that has outlasted the lease. [`drain`](Locks::drain) waits for that, but [`close`](Locks::close) does not.
     pub async fn once<T: Value, E: From<Error>, Fut>(
         self,
         keep: impl Into<Keep>,
@@ -150,7 +154,7 @@ impl Request {
     {
         let mut plan = Plan::new(self, keep.into())?;
         match plan.claim().await? {
-            Claim::Done(record) => Ok(record.replay()?),
+            Claim::Done(record) => Ok(plan.replay(&record)?),
             Claim::Granted(lock) => plan.run(lock, work).await,
         }
     }

@@ -6,6 +6,7 @@ use crate::api::locks::Locks;
 use crate::capabilities::Capabilities;
 use crate::config::Config;
 use crate::error::Error;
+use crate::once::backlog::Backlog;
 use crate::options::MinReplicas;
 use crate::runtime::traits::Runtime;
 use crate::shared_state::Shared;
@@ -29,7 +30,7 @@ pub(crate) fn open<M: Machine, R: Runtime>(
     let is_used = driver.blocking_reader().uses_second_connection;
     let client = Arc::new(WholeClient {
         replicas: MinReplicas::of(config),
-        unstored_results: 0.into(),
+        backlog: Backlog::default(),
     });
     let second = second_connection.map(|shared| (Handle::new(shared, &client, None), is_used));
     let handle = Handle::new(shared, &client, second);

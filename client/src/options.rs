@@ -33,6 +33,8 @@ pub struct LockOptions {
     pub(crate) time_limit: Option<Duration>,
     pub(crate) on_drain: OnDrain,
     pub(crate) is_at_most_once: bool,
+    /// Whether `once` takes its lock again to finish a write.
+    pub(crate) writes_late: bool,
     /// `true` if the caller has not set the length of the lease.
     uses_default_lease: bool,
 }
@@ -103,6 +105,7 @@ impl LockOptions {
             time_limit: None,
             on_drain: OnDrain::Refuse,
             is_at_most_once: false,
+            writes_late: true,
             uses_default_lease: true,
         }
     }

@@ -71,7 +71,7 @@ fn open_redis<R: Runtime, S: Stream>(
     let second_runtime = runtime.for_second_connection().map(Arc::new);
     let runtime = Arc::new(runtime);
     let second_runtime = second_runtime.unwrap_or_else(|| Arc::clone(&runtime));
-    let cluster_nodes = Arc::default();
+    let cluster_nodes = config.learnt();
     let of_sentinels = Logins::new(None, config.login_retry);
     let logins = Logins::new(config.provider.clone(), config.login_retry);
     let logins = logins.inherit(config.succession.as_ref());

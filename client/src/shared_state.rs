@@ -15,6 +15,7 @@ mod interrupted_waits;
 pub(crate) mod lock_state;
 pub(crate) mod machine;
 pub(crate) mod observer_events;
+mod shutdown;
 pub(crate) mod watchers;
 
 use std::cell::Cell;
@@ -75,6 +76,8 @@ pub(crate) struct Shared<M, R> {
     min_wait_for_own_jobs: Duration,
     /// How long a thread waits for the last releases.
     shutdown_wait: Duration,
+    /// How much of that time threads have used up.
+    shutdown_waited: Mutex<Duration>,
     state: Mutex<ClientState<M, R>>,
 }
 
@@ -97,6 +100,7 @@ pub(crate) fn create_shared_state<M: Machine, R: Runtime>(
             false => Duration::ZERO,
         },
         shutdown_wait: config.redis.reply_timeout.max(DEFAULT_REPLY_TIMEOUT),
+        shutdown_waited: Mutex::default(),
         observers: config.observers.clone(),
         store_name: config.store_kind(),
         state: Mutex::new(ClientState::new(machine, Arc::clone(&runtime), is_observed)),
@@ -185,13 +189,14 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
     /// Executes the queued jobs (blocking calls to the store), or starts a worker thread for them. If the current thread is allowed to
     /// block, it executes a few jobs itself, including jobs that other callers have queued.
     ///
-    /// If the driver has ended, the current thread executes all queued calls to the store. A worker thread would not help, because there is
-    /// no driver left to process the worker's results.
+    /// If the driver has ended, the current thread waits for the worker, because the process may be about to exit.
     #[inline(always)] // Most stores have no jobs.
     fn run_jobs(&self, driver_ended: bool) {
         if let Some(job_runner) = &self.job_runner {
-            if driver_ended || self.may_block() {
-                self.run_jobs_on_this_thread(driver_ended, driver_ended);
+            if driver_ended {
+                self.wait_for_last_jobs(job_runner);
+            } else if self.may_block() {
+                self.run_jobs_on_this_thread(false);
             }
             Arc::clone(job_runner).spawn_worker();
         }
@@ -202,15 +207,16 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
         self.runtime.may_block() && !MUST_NOT_BLOCK.get()
     }
 
-    /// Uses this thread to execute the queued calls to the store. If `all` is `false`, stops after [`MAX_JOBS_PER_CALLER`] calls or after
+    /// Uses this thread to execute the queued calls to the store. Stops after [`MAX_JOBS_PER_CALLER`] calls or after
     /// [`MAX_JOB_TIME_PER_CALLER`]. If another thread is using the store, `wait` decides whether this method blocks or returns.
-    fn run_jobs_on_this_thread(&self, wait: bool, all: bool) {
+    fn run_jobs_on_this_thread(&self, wait: bool) {
         let Some(job_runner) = &self.job_runner else {
             return;
         };
         let until = self.runtime.now() + MAX_JOB_TIME_PER_CALLER;
         let mut executed = 0;
-        while (all || executed < MAX_JOBS_PER_CALLER && self.runtime.now() < until)
+        while executed < MAX_JOBS_PER_CALLER
+            && self.runtime.now() < until
             && job_runner.run_one_job(wait)
         {
             self.receive();

@@ -91,7 +91,7 @@ impl BlockingRequest {
         client.check_may_wait()?;
         let mut plan = Plan::new(request, keep.into())?;
         let lock = match client.wait_for_steps(plan.claim())? {
-            Claim::Done(record) => return Ok(record.replay()?),
+            Claim::Done(record) => return Ok(plan.replay(&record)?),
             Claim::Granted(lock) => lock,
         };
         run_claimed(&client, &plan, lock, work)?

@@ -16,8 +16,8 @@ const MIN_RELEASE_TIME: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Drained {
-    /// Whether every holder finished within the limit. If `false`, some work was cancelled: at that limit, at its own time limit, or
-    /// because its lock was lost.
+    /// Whether every holder finished within the limit. If `false`, some work was cancelled: at that limit, at its own time limit,
+    /// because its lock was lost, or because it was work of [`once`](crate::Request::once) whose caller was dropped, as in a leader.
     pub finished: bool,
     /// Whether all locks were released. If `false`, some may stay taken until their leases expire.
     pub released: bool,
@@ -66,23 +66,23 @@ impl Locks {
                     .store()
                     .map_or(Some(true), |store| store.drain_result())
             };
+            let backlog = &locks.handle.client.backlog;
             let finished = poll_fn(|cx| {
                 // The end of a guard wakes the timeout of its connection, so poll all of them first.
                 let polled = timeouts.iter_mut().map(|timeout| timeout.poll(cx));
                 let is_late = polled.filter(Poll::is_ready).count() > 0;
-                match locks
-                    .handle
-                    .connections()
-                    .try_fold(true, |all, handle| Some(all & result(handle)?))
-                {
+                let mut connections = locks.handle.connections();
+                let finished =
+                    connections.try_fold(true, |all, handle| Some(all & result(handle)?));
+                match finished.filter(|_| backlog.late_writes.load(Ordering::SeqCst) == 0) {
                     None if !is_late => Poll::Pending,
                     finished => Poll::Ready(finished == Some(true)),
                 }
             });
-            let finished = finished.await;
+            let finished = finished.await && !backlog.has_cut_off_work.load(Ordering::SeqCst);
             let time_left = deadline.saturating_since(locks.now());
             let released = locks.close_within(time_left.max(MIN_RELEASE_TIME)).await;
-            let stored = locks.handle.client.unstored_results.load(Ordering::SeqCst) == 0;
+            let stored = backlog.unstored_results.load(Ordering::SeqCst) == 0;
             Drained {
                 finished,
                 released,

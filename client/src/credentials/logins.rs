@@ -19,9 +19,9 @@ use tenure_core::time::Tick;
 use super::provider::Provider;
 use super::refusals::{Refusal, Refusals, Schedule};
 use super::value::{Credentials, Login};
-use crate::debug::opaque_debug;
 use crate::patience;
 use crate::runtime::traits::{Runtime, Timer};
+use crate::succession::Succession;
 
 /// The bounds of the pause between two calls. It doubles until a login succeeds.
 const PAUSE: [Duration; 2] = [Duration::from_millis(10), Duration::from_secs(1)];
@@ -63,12 +63,6 @@ pub(crate) struct Logins {
     offset: Duration,
     state: Arc<Mutex<State>>,
 }
-
-/// Links clients that replace each other, so that they count as one for refused logins.
-#[derive(Clone, Default)]
-pub(crate) struct Succession(Arc<Mutex<Option<(Instant, Logins)>>>);
-
-opaque_debug! { Succession }
 
 #[derive(Default)]
 struct State {
@@ -115,7 +109,7 @@ impl Logins {
 
     /// Goes on from what the last client in `succession` has learned, and takes its place.
     pub(crate) fn inherit(mut self, succession: Option<&Succession>) -> Logins {
-        let Some(Succession(slot)) = succession else {
+        let Some(slot) = succession.map(Succession::get::<Mutex<Option<(Instant, Logins)>>>) else {
             return self;
         };
         let mut slot = slot.lock().unwrap_or_else(PoisonError::into_inner);

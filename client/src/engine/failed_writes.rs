@@ -1,7 +1,8 @@
 //! Keeps the writes of results that the store has refused from harming other work.
 //!
 //! The writes of a batch fail together. So the client repeats each half, until a write succeeds or
-//! fails alone. When its caller then tries again, that write stays alone. Such calls run one at a
+//! fails alone. When its caller then tries again, that write goes alone. Each success lets
+//! one more go together, so a backlog is stored in batches once the store works. Such calls run one at a
 //! time, and after each failure the connection is left to other work for as long as the call took.
 //!
 //! This module performs no I/O and reads no clock.
@@ -16,6 +17,8 @@ use tenure_core::time::Tick;
 
 /// The longest pause after a failure. It delays the writes when the store works again.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
+/// The most repeated writes in one call.
+const MAX_BATCH: usize = 256;
 /// If a key is not written for this long, its caller has given up.
 const FORGET_AFTER: Duration = Duration::from_secs(60);
 
@@ -30,6 +33,8 @@ pub(super) struct FailedWrites {
     /// The writes that [`poll`](FailedWrites::poll) has returned, until they end.
     running: Vec<QueryId>,
     paused_until: Option<Tick>,
+    /// How many repeated writes have succeeded since the last failure.
+    successes: usize,
 }
 
 impl FailedWrites {
@@ -60,7 +65,8 @@ impl FailedWrites {
         }
         while self.due_at().is_some_and(|due| due <= now) {
             let half = self.halves.pop_front();
-            self.running = half.unwrap_or_else(|| Vec::from_iter(self.retries.pop_front()));
+            let count = (self.successes + 1).min(MAX_BATCH).min(self.retries.len());
+            self.running = half.unwrap_or_else(|| Vec::from_iter(self.retries.drain(..count)));
             self.running.retain(is_pending);
         }
         &self.running
@@ -69,7 +75,7 @@ impl FailedWrites {
     /// Call this before `queries` learns of the reply.
     pub(super) fn handle_reply(&mut self, id: QueryId, queries: &Queries) {
         if let Some(key) = written_key(id, queries) {
-            self.keys.remove(key);
+            self.successes += usize::from(self.keys.remove(key).is_some());
         }
     }
 
@@ -99,6 +105,7 @@ impl FailedWrites {
         if !may_concern_one_key {
             return false;
         }
+        self.successes = 0;
         self.keys.retain(|_, until| *until > now);
         self.keys.extend(
             keys.into_iter()
@@ -127,6 +134,30 @@ mod tests {
     use super::*;
 
     const CALL: Duration = Duration::from_millis(20);
+
+    #[test]
+    fn backlog_is_stored_in_growing_batches() {
+        let mut queries = Queries::new(Names::new("lock:", "me").unwrap(), Duration::MAX);
+        let (mut writes, mut now) = (FailedWrites::default(), Tick::ZERO);
+        for number in 0..3_000_u32 {
+            let write = Some(ResultChange::by_holder("token".into(), None));
+            let id = queries
+                .start_result_query(now, &number.to_be_bytes(), write)
+                .unwrap();
+            writes.handle_error(now, now, &[id], StoreFault::Busy, &queries);
+            assert!(writes.defer(now, id, &queries));
+        }
+        let mut sizes = Vec::new();
+        while let batch @ [_, ..] = &writes.poll(now, &queries).to_vec()[..] {
+            for id in batch {
+                writes.handle_reply(*id, &queries);
+                queries.handle_result_reply(*id, Answer::ResultChanged(true));
+            }
+            sizes.push(batch.len());
+            now = now + CALL;
+        }
+        assert_eq!((sizes[0], sizes.len(), sizes.iter().sum()), (1, 19, 3_000));
+    }
 
     #[test]
     fn only_the_cause_of_a_failure_gets_the_error() {

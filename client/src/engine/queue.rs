@@ -361,6 +361,13 @@ impl<E: Engine> JobRunner for JobQueue<E> {
         self.run_next_job(wait, finish).is_some()
     }
 
+    fn is_busy(&self) -> bool {
+        match self.engine.try_lock() {
+            Ok(engine) => engine.is_some() && !lock(&self.state).jobs.is_empty(),
+            Err(error) => matches!(error, TryLockError::WouldBlock),
+        }
+    }
+
     fn resume_jobs(&self) -> bool {
         self.resume();
         !lock(&self.state).jobs.is_empty()

@@ -21,8 +21,8 @@ pub enum Origin {
     Ran,
     /// Another call ran the work.
     Stored,
-    /// This call ran the work, but the lock was lost or the store has not confirmed the record within 10 s. While the client has the
-    /// lock, it keeps it and goes on writing. If that ends in vain, the work may run again.
+    /// This call ran the work, but the lock was lost or the store has not confirmed the record within 10 s. The client goes on
+    /// writing, and takes the lock again if its lease has run out. If that ends [in vain](crate::Event::ResultDropped), the work may run again.
     RanNotStored,
 }
 

@@ -73,17 +73,17 @@ impl Period {
     }
 
     /// Returns a period that lasts from one time of a cron expression to the next. The expression
-    /// has the five fields of a crontab, such as `30 2 * * *`, or is a name such as `@daily`.
+    /// has the five fields of a crontab, such as `30 2 * * *`, or is a name such as `@daily`. `@every 5m` is a length.
     ///
     /// A time that summer time skips counts when the clocks change, and a repeated time counts only
-    /// the first time. A call up to 30 s before a scheduled time belongs to the period that begins
+    /// the first time. But if the hour is `*`, the periods follow real time. A call up to 30 s before a scheduled time belongs to the period that begins
     /// then. This allowance is at most a sixth of the period that ends.
     ///
     /// # Errors
     /// [`Error::Misconfigured`] with the name of the field, if the expression is wrong or never
     /// matches.
     pub fn cron(expression: &str) -> Result<Period, Error> {
-        Ok(Period::in_utc(Rule::Cron(cron::parse(expression)?.into())))
+        Ok(Period::in_utc(cron::parse(expression)?))
     }
 
     fn new(count: u32, unit: i64) -> Period {
@@ -136,7 +136,10 @@ impl Period {
 
     fn check(&self) -> Result<(), Error> {
         match self.rule {
-            Rule::Seconds(1..=MAX_LENGTH) | Rule::Months(1..=12) | Rule::Cron(_) => Ok(()),
+            Rule::Seconds(1..=MAX_LENGTH)
+            | Rule::Months(1..=12)
+            | Rule::Cron(_)
+            | Rule::EveryHour(_) => Ok(()),
             _ => Err(Error::invalid_input(
                 "a period must be between 1 minute and 366 days, or 12 months",
             )),

@@ -19,9 +19,10 @@ use tenure_core::store::Bytes;
 use super::history::recorder::{self, Recorder};
 use super::history::runs::Attempts;
 use super::keep::Keep;
+use super::late::Late;
 #[cfg(feature = "calendar")]
 use super::outcome::PeriodMismatch;
-use super::outcome::{Once, Origin};
+use super::outcome::{NoResult, Once, Origin};
 use super::record::{LastRun, Record, Terms};
 #[cfg(feature = "calendar")]
 use super::span::Span;
@@ -44,8 +45,6 @@ const READ_INTERVALS: [Duration; 2] = [Duration::from_millis(50), Duration::from
 const WAIT_FOR_WRITE: Duration = Duration::from_secs(10);
 /// The same for a write to the history.
 const WAIT_FOR_HISTORY: Duration = Duration::from_secs(5);
-/// With this many results that are not stored yet, no more work begins. Each keeps a lock.
-const MAX_UNSTORED_RESULTS: usize = 4_096;
 
 /// One call of `once`. Runtimes, the HTTP layer and the command use it to run the work in their own way.
 #[derive(Debug)]
@@ -56,6 +55,8 @@ pub struct Plan {
     token: Bytes,
     /// The record of an earlier period, which the record of a start has replaced.
     replaced: Option<Bytes>,
+    /// The records that this call may have left so far. `None` stands for no record.
+    left: Vec<Option<Bytes>>,
     /// The run whose record this call has found.
     found: Option<LastRun>,
     /// Set once a periodic job has begun. The boxes keep the auto trait `Freeze`.
@@ -93,6 +94,7 @@ impl Plan {
             terms,
             token: Bytes::default(),
             replaced: None,
+            left: Vec::new(),
             found: None,
             recorder: Box::default(),
             #[cfg(feature = "calendar")]
@@ -153,7 +155,6 @@ impl Plan {
         };
         if let Claim::Done(record) = &found {
             self.found = Some(record.run.clone());
-            self.report(Some(Origin::Stored));
         }
         Ok(found)
     }
@@ -244,23 +245,25 @@ impl Plan {
             .as_ref()
             .is_some_and(|record| self.terms.is_met_by(record))
         {
-            self.report(Some(Origin::Stored));
             return Ok(record);
         }
-        self.replaced = record
-            .filter(|_| self.request.options.is_at_most_once)
-            .map(|record| record.bytes);
+        let found = record.map(|record| record.bytes);
+        self.replaced = found
+            .clone()
+            .filter(|_| self.request.options.is_at_most_once);
+        self.left = vec![found];
         Ok(None)
     }
 
     /// The second half of [`begin`](Plan::begin), after which the work has to run.
-    pub(super) async fn start(&self, held: &Held) -> Result<(), Error> {
-        if held.handle.client.unstored_results.load(Ordering::SeqCst) >= MAX_UNSTORED_RESULTS {
+    pub(super) async fn start(&mut self, held: &Held) -> Result<(), Error> {
+        if held.handle.client.backlog.is_full() {
             let text = "too many results wait to be stored; check the store with tenure doctor";
             return Err(Error::from_failure(Failure::NoReply, Some(text.into())));
         }
         if self.request.options.is_at_most_once {
             let start = self.terms.start(self.label(), self.unix_ms());
+            self.left = vec![Some(start.0.clone())];
             let limit = match self.request.options.wait {
                 Wait::For(limit) => limit.max(WAIT_FOR_WRITE),
                 _ => WAIT_FOR_WRITE,
@@ -340,9 +343,12 @@ impl Plan {
     pub async fn record_start(&mut self, held: &Held) {
         if !std::mem::replace(&mut self.request.options.is_at_most_once, true) {
             let start = self.terms.start(self.label(), self.unix_ms());
-            self.write(held, Purpose::Start, Some(start))
-                .wait(WAIT_FOR_WRITE)
-                .await;
+            let record = Some(start.0.clone());
+            let mut writing = self.write(held, Purpose::Start, Some(start));
+            if writing.wait(WAIT_FOR_WRITE).await == Some(Ok(())) {
+                self.left.clear();
+            }
+            self.left.push(record);
         }
     }
 
@@ -359,13 +365,16 @@ impl Plan {
             .is_at_most_once
             .then(|| self.undo_start(&lock));
         async move {
+            let mut cut_off = CutOff(None);
             let ended = lock
                 .run_until_lost(pin!(async {
                     self.announce(&lock).await;
                     undoing.into_iter().for_each(|mut it| it.tie_to_caller());
+                    cut_off.0 = Some(&self.request);
                     work(lock.held()).await
                 }))
                 .await;
+            cut_off.0 = None;
             match ended {
                 Ok(result) => self.conclude(lock, result).await,
                 Err(lost) => {
@@ -451,6 +460,27 @@ impl Plan {
         self.report(None);
     }
 
+    /// Returns the result in the record that this call has found, and tells the observers.
+    ///
+    /// # Errors
+    /// See [`Record::replay`].
+    pub fn replay<T: Value>(&self, record: &Record) -> Result<Once<T>, Error> {
+        let result = record.replay();
+        self.report_found(match result {
+            Err(Error::NoResult(why)) => Some(why),
+            _ => None,
+        });
+        result
+    }
+
+    /// Tells the observers that this call has found a record, and why that has no result, if it has none.
+    pub fn report_found(&self, no_result: Option<NoResult>) {
+        match no_result {
+            Some(why) => self.report_with_error(None, Some(Error::NoResult(why))),
+            None => self.report(Some(Origin::Stored)),
+        }
+    }
+
     /// Tells the observers how this call has ended.
     pub fn report(&self, origin: Option<Origin>) {
         self.report_with_error(origin, None);
@@ -508,12 +538,18 @@ impl Plan {
         // The time limit is for the work, which has ended.
         if let (Purpose::Success, Ok(store)) = (purpose, held.handle.store()) {
             store.clear_time_limit(&held.lock_state);
+            held.lock_state.set_work_ended();
         }
+        let writes_late = self.request.options.writes_late && purpose != Purpose::Start;
         let write = Write {
             held: held.clone(),
             change: ResultChange::by_holder(self.token.clone(), record),
             purpose,
             useless_at: held.handle.now() + self.terms.keep,
+            late: writes_late.then(|| Late {
+                request: self.request.clone(),
+                left: self.left.clone(),
+            }),
         };
         write.prepare()
     }
@@ -527,6 +563,24 @@ impl Plan {
             .handle
             .store()
             .map_or(0, |store| store.unix_ms())
+    }
+}
+
+/// Has the request while its work runs. If it is dropped then, the observers and a drain are told.
+struct CutOff<'a>(Option<&'a Request>);
+
+impl Drop for CutOff<'_> {
+    fn drop(&mut self) {
+        let Some((request, Ok(store))) = self.0.map(|it| (it, it.handle.store())) else {
+            return;
+        };
+        let has_cut_off_work = &request.handle.client.backlog.has_cut_off_work;
+        has_cut_off_work.fetch_or(store.is_draining(), Ordering::SeqCst);
+        store.report_once(
+            &request.name,
+            request.options.metric_name,
+            LockChange::CutOff,
+        );
     }
 }
 

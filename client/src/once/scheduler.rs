@@ -41,7 +41,7 @@ impl Request {
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), tenure::Error> {
     /// # let locks = tenure_tokio::memory();
     /// # async fn report(_: std::time::SystemTime) -> std::io::Result<()> { Ok(()) }
-    /// let nightly = Schedule::new(Period::cron("30 2 * * *")?).attempts(3);
+    /// let nightly = Schedule::new(Period::cron("30 2 * * *")?).start_within(std::time::Duration::from_secs(3_600));
     /// locks.lock("report").schedule(nightly, |_held, run| report(run.period.start)).await?;
     /// # Ok(()) }
     /// ```
@@ -148,6 +148,7 @@ impl Scheduler {
         let lock = match plan.wait_for_turn().await? {
             Claim::Granted(lock) => lock,
             Claim::Done(record) => {
+                drop(plan.replay::<()>(&record));
                 self.timetable.handle_record(clocks(store), &record.run);
                 return Ok(None);
             }
@@ -184,6 +185,7 @@ pub async fn admit(
     clocks: impl FnOnce() -> Clocks,
 ) -> Result<Admission, Error> {
     if let Some(record) = plan.find_under(held).await? {
+        drop(plan.replay::<()>(&record));
         timetable.handle_record(clocks(), &record.run);
         return Ok(Admission::Done(record));
     }

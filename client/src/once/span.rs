@@ -34,7 +34,11 @@ pub(super) struct StoredTimes {
 }
 
 impl Span {
-    pub(super) fn around(period: &Period, time: i64) -> Result<Span, Error> {
+    /// Returns the period that contains this Unix time in seconds.
+    ///
+    /// # Errors
+    /// See [`Period::around`].
+    pub fn around(period: &Period, time: i64) -> Result<Span, Error> {
         Ok(Span {
             period: period.clone(),
             times: period.seconds_around(time)?,
@@ -46,7 +50,9 @@ impl Span {
         let span = Span::around(period, now)?;
         let Range { start, end } = span.times;
         match period.rule {
-            Rule::Cron(_) if end - now <= MAX_EARLY_START.min((end - start) / 6) => {
+            Rule::Cron(_) | Rule::EveryHour(_)
+                if end - now <= MAX_EARLY_START.min((end - start) / 6) =>
+            {
                 Span::around(period, end)
             }
             _ => Ok(span),
@@ -70,6 +76,11 @@ impl Span {
     /// Returns the end, in the same form as the start.
     pub fn end_text(&self) -> String {
         self.text(self.times.end)
+    }
+
+    /// Returns the name of the time zone.
+    pub fn zone_name(&self) -> &str {
+        self.period.zone.iana_name().unwrap_or("local time")
     }
 
     fn text(&self, second: i64) -> String {
@@ -111,7 +122,7 @@ fn keep(period: &Range<i64>) -> i64 {
 
 impl fmt::Display for Span {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let zone = self.period.zone.iana_name().unwrap_or("local time");
+        let zone = self.zone_name();
         write!(
             f,
             "from {} to {} ({zone})",

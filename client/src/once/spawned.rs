@@ -69,7 +69,7 @@ impl Spawning {
     {
         let mut plan = Plan::new(self.request, keep.into())?;
         let run = match plan.claim().await? {
-            Claim::Done(record) => return Ok(record.replay()?),
+            Claim::Done(record) => return Ok(plan.replay(&record)?),
             Claim::Granted(lock) => plan.run(lock, work),
         };
         let (sender, receiver) = oneshot::channel();

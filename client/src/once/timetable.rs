@@ -19,6 +19,9 @@ const MIN_PAUSE: Duration = Duration::from_secs(1);
 const RECHECK_AFTER: Duration = Duration::from_secs(300);
 /// Pauses stop doubling here.
 const LONG_PAUSE: Duration = Duration::from_secs(3_600);
+/// The replica whose run has failed pauses half as long again, but at most this much longer. If the
+/// fault is its own, another replica then makes the next attempt.
+const MAX_HANDICAP: Duration = Duration::from_secs(60);
 
 /// A reading of both clocks of a host.
 #[derive(Clone, Copy, Debug)]
@@ -113,7 +116,7 @@ impl Timetable {
         }
         if attempts > self.attempts {
             self.attempts = attempts;
-            return Err(self.pause_or_give_up(now));
+            return Err(self.pause_or_give_up(now, Duration::ZERO));
         }
         let delay = now.wall.duration_since(self.period.start);
         if self.attempts == 0 && delay.unwrap_or_default() > self.schedule.start_within {
@@ -133,7 +136,7 @@ impl Timetable {
             self.finish_period();
             return NotDue::Done;
         }
-        self.pause_or_give_up(now)
+        self.pause_or_give_up(now, MAX_HANDICAP)
     }
 
     /// Notes a record that keeps the job from running. An operator may remove that of an
@@ -155,7 +158,7 @@ impl Timetable {
         self.period.end
     }
 
-    fn pause_or_give_up(&mut self, now: Clocks) -> NotDue {
+    fn pause_or_give_up(&mut self, now: Clocks, max_handicap: Duration) -> NotDue {
         if self.attempts >= self.schedule.attempts {
             self.finish_period();
             return NotDue::GivenUp(self.attempts);
@@ -164,6 +167,7 @@ impl Timetable {
         let doubled = first.saturating_mul(2_u32.saturating_pow(self.attempts - 1));
         let longest = first.max(LONG_PAUSE).min(left / 2);
         let pause = doubled.min(longest).max(MIN_PAUSE);
+        let pause = pause + max_handicap.min(pause / 2);
         self.request_at = now.steady + pause;
         match pause < left {
             true => NotDue::Pause(pause),

@@ -5,6 +5,12 @@ use std::borrow::Cow;
 /// A result that [`once`](crate::Request::once) can store. With the feature `serde`, `Json` makes any type one.
 ///
 /// A result outlives a deployment, so a new version of your program has to read what the old one has stored.
+/// **Give a new type a new name.** The bytes do not say their type, so another type can read them as a wrong value: `Err("declined")`
+/// is the `String` `"-declined"`.
+#[diagnostic::on_unimplemented(
+    message = "`once` cannot store a `{Self}`",
+    note = "wrap it in `tenure::once::Json` (feature `serde`), or implement `tenure::once::Value`"
+)]
 pub trait Value: Sized {
     /// Returns the bytes to store. With `None`, the store keeps only that the work is done, and later callers get
     /// [`NoResult::NotKept`](super::NoResult::NotKept).

@@ -2,22 +2,25 @@
 
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
 
 use tenure_core::error::{ConnectionFault, Failure};
+use tenure_core::lease::Cause;
 use tenure_core::queries::{Answer, ResultChange};
 use tenure_core::store::Bytes;
 use tenure_core::time::Tick;
 
+use super::late::{Awaited, Late};
 use crate::api::keep::Keeper;
 use crate::api::lock::Held;
 use crate::api::locks::Timeout;
 use crate::api::queries::QueryFuture;
 use crate::error::Error;
 use crate::shared_state::handle::Handle;
+use crate::shared_state::observer_events::LockChange;
 
 /// The pause after a failed write doubles within this range.
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(1)];
@@ -42,6 +45,17 @@ pub(super) struct Write {
     pub(super) purpose: Purpose,
     /// When the record would have expired anyway.
     pub(super) useless_at: Tick,
+    /// Set if the write goes on after the lease has run out.
+    pub(super) late: Option<Late>,
+}
+
+/// A result that is not stored yet. If it is dropped like that, the observers are told.
+struct Unstored {
+    held: Held,
+    size: usize,
+    /// Why the last write has failed. `None` before the first failure.
+    error: Option<Error>,
+    is_stored: bool,
 }
 
 type Attempts = Pin<Box<dyn Future<Output = Result<(), Error>> + Send + Sync>>;
@@ -59,45 +73,49 @@ impl Write {
     /// Sends nothing until the result is awaited or dropped.
     pub(super) fn prepare(self) -> Writing {
         let (keeper, refusal) = (Keeper::new(&self.held), Arc::default());
-        let results = usize::from(self.purpose == Purpose::Success);
-        self.held
-            .handle
-            .client
-            .unstored_results
-            .fetch_add(results, Ordering::SeqCst);
+        let mut unstored = (self.purpose == Purpose::Success).then(|| Unstored::new(&self));
         Writing {
             refusal: Arc::clone(&refusal),
             handle: Arc::clone(&self.held.handle),
             outlives_caller: self.purpose != Purpose::Start,
             attempts: Some(Box::pin(async move {
-                let result = self.repeat(&refusal).await;
-                let is_draining = || self.held.handle.store().is_ok_and(|it| it.is_draining());
-                // A drain reports the results that it has waited for in vain.
-                if result.is_ok() || !is_draining() {
-                    self.held
-                        .handle
-                        .client
-                        .unstored_results
-                        .fetch_sub(results, Ordering::SeqCst);
+                let mut result = self.repeat(&refusal, &mut unstored).await;
+                // After a forced release, a deleted key or `max_hold`, somebody wants the run to end.
+                let cause = self.held.loss().map(|lost| lost.cause);
+                match (&result, cause, &self.late) {
+                    (Err(_), Some(Cause::Expired { .. }), Some(late)) => {
+                        let _awaited = Awaited::new(&self.held.handle);
+                        drop(keeper);
+                        result = late.finish(&self).await;
+                        Unstored::end(unstored, &result);
+                    }
+                    _ => Unstored::end(unstored, &result),
                 }
-                drop(keeper);
                 result
             })),
         }
     }
 
-    async fn repeat(&self, refusal: &OnceLock<Error>) -> Result<(), Error> {
+    async fn repeat(
+        &self,
+        refusal: &OnceLock<Error>,
+        unstored: &mut Option<Unstored>,
+    ) -> Result<(), Error> {
         let [mut delay, max_delay] = RETRY_DELAYS;
         loop {
-            let error = match self.attempt().await {
-                Err(error @ Error::Unavailable(_)) => error,
+            let needs_confirmation = self.purpose != Purpose::History;
+            let Err(error) = change_record(&self.held, &self.change, needs_confirmation).await
+            else {
+                return Ok(());
+            };
+            unstored.iter_mut().for_each(|it| it.handle_failure(&error));
+            let error = match error {
+                Error::Unavailable(_) => error,
                 // A right or a table can come back, and the lock prevents a second run meanwhile.
-                Err(error @ (Error::Denied(_) | Error::Misconfigured(_)))
-                    if self.purpose == Purpose::Success =>
-                {
+                Error::Denied(_) | Error::Misconfigured(_) if self.purpose == Purpose::Success => {
                     refusal.get_or_init(|| error).clone()
                 }
-                result => return result,
+                _ => return Err(error),
             };
             let now = self.held.handle.now();
             // After a loss is reported, the token can stay until the end of its lease.
@@ -109,28 +127,85 @@ impl Write {
             delay = max_delay.min(2 * delay);
         }
     }
+}
 
-    async fn attempt(&self) -> Result<(), Error> {
-        let held = &self.held;
-        let answer = QueryFuture::result(&held.handle, held.name(), Some(self.change.clone()));
-        if answer.await? != Answer::ResultChanged(true) {
-            // The renewal finds out who has the lock, and its error says so.
-            return Err(held.renew_now().await.err().unwrap_or(Error::NotHeld));
+/// Makes one attempt. With `needs_confirmation`, the record gets that of the replicas if its lock does.
+pub(super) async fn change_record(
+    held: &Held,
+    change: &ResultChange,
+    needs_confirmation: bool,
+) -> Result<(), Error> {
+    let answer = QueryFuture::result(&held.handle, held.name(), Some(change.clone()));
+    if answer.await? != Answer::ResultChanged(true) {
+        // The renewal finds out who has the lock, and its error says so.
+        return Err(held.renew_now().await.err().unwrap_or(Error::NotHeld));
+    }
+    if !needs_confirmation || !held.handle.store()?.needs_replicas() {
+        return Ok(());
+    }
+    // Replicas apply writes in order, so a confirmed renewal confirms the record too, unless a
+    // failover came between the two.
+    held.renew_now().await?;
+    let written: Option<Bytes> = change.value.as_ref().map(|(bytes, _)| bytes.clone());
+    let found = QueryFuture::result(&held.handle, held.name(), None).await?;
+    match found == Answer::StoredResult(written) {
+        true => Ok(()),
+        false => Err(Error::from_failure(
+            Failure::Connection(ConnectionFault::Closed),
+            Some("the record of the run was lost in a failover".into()),
+        )),
+    }
+}
+
+impl Unstored {
+    fn new(write: &Write) -> Unstored {
+        let backlog = &write.held.handle.client.backlog;
+        backlog.unstored_results.fetch_add(1, SeqCst);
+        Unstored {
+            held: write.held.clone(),
+            size: write.change.value.as_ref().map_or(0, |(it, _)| it.len()),
+            error: None,
+            is_stored: false,
         }
-        if self.purpose == Purpose::History || !held.handle.store()?.needs_replicas() {
-            return Ok(());
+    }
+
+    fn handle_failure(&mut self, error: &Error) {
+        if self.error.replace(error.clone()).is_none() {
+            self.held.handle.client.backlog.add_failing(self.size);
         }
-        // Replicas apply writes in order, so a confirmed renewal confirms the record too, unless a
-        // failover came between the two.
-        held.renew_now().await?;
-        let written: Option<Bytes> = self.change.value.as_ref().map(|(bytes, _)| bytes.clone());
-        let found = QueryFuture::result(&held.handle, held.name(), None).await?;
-        match found == Answer::StoredResult(written) {
-            true => Ok(()),
-            false => Err(Error::from_failure(
-                Failure::Connection(ConnectionFault::Closed),
-                Some("the record of the run was lost in a failover".into()),
-            )),
+    }
+
+    fn end(this: Option<Unstored>, result: &Result<(), Error>) {
+        match (this, result) {
+            (Some(mut this), Ok(())) => this.is_stored = true,
+            // The error of the outage says more.
+            (None, _) | (_, Err(Error::Closed)) => {}
+            (Some(mut this), Err(error)) => this.handle_failure(error),
+        }
+    }
+}
+
+impl Drop for Unstored {
+    fn drop(&mut self) {
+        let Held { handle, lock_state } = &self.held;
+        let (Ok(store), backlog) = (handle.store(), &handle.client.backlog) else {
+            return;
+        };
+        if self.error.is_some() {
+            backlog.remove_failing(self.size);
+        }
+        // A drain reports the results that it has waited for in vain.
+        if self.is_stored || !store.is_draining() {
+            backlog.unstored_results.fetch_sub(1, SeqCst);
+        }
+        if !self.is_stored {
+            let error = self.error.take().unwrap_or(Error::Closed);
+            let metric_name = lock_state.details().and_then(|it| it.metric_name);
+            store.report_once(
+                self.held.name(),
+                metric_name,
+                LockChange::ResultDropped(error),
+            );
         }
     }
 }

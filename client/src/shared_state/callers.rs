@@ -114,8 +114,8 @@ impl<M: Machine, R: Runtime> Store for Shared<M, R> {
     }
 
     fn complete_releases(&self) {
-        if self.may_block() {
-            self.run_jobs_on_this_thread(true, false);
+        if self.job_runner.is_some() && self.may_block() && !self.lock().driver_ended {
+            self.run_jobs_on_this_thread(true);
         }
     }
 

@@ -227,7 +227,8 @@ impl<M: Machine, R: Runtime> ClientState<M, R> {
             return;
         };
         if self.is_draining {
-            self.has_lost_lock_in_drain |= matches!(lock_state.check(now), Err(Error::Lost(lost)) if lost.cause != Cause::Closed);
+            let is_lost = matches!(lock_state.check(now), Err(Error::Lost(lost)) if lost.cause != Cause::Closed);
+            self.has_lost_lock_in_drain |= is_lost && !lock_state.has_work_ended();
             self.wake_watchers();
         }
         let was_lost = phase == PhaseBeforeRelease::Lost;

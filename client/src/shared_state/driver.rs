@@ -6,7 +6,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Waker};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tenure_core::time::Tick;
@@ -25,11 +25,6 @@ const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of rounds (read, handle timeouts, write) before the driver yields to other tasks.
 const MAX_ROUNDS_BEFORE_YIELD: usize = 32;
 
-/// The shortest and the longest pause while the client polls for replies at shutdown. The pause doubles after each check.
-const REPLY_POLL_DELAY_RANGE: [Duration; 2] = [Duration::from_micros(50), Duration::from_millis(5)];
-/// The pause before a release that the store has postponed is repeated at the end of a program.
-const POSTPONED_RELEASE_PAUSE: Duration = Duration::from_millis(100);
-
 /// The background task of a client. The driver reads replies, renews locks, handles timeouts and reconnects. Spawn this future on a
 /// runtime.
 ///
@@ -39,8 +34,9 @@ const POSTPONED_RELEASE_PAUSE: Duration = Duration::from_millis(100);
 /// If the driver is dropped earlier, for example because its runtime shuts down, the client is closed. Requests then fail, and held locks
 /// are reported as lost.
 ///
-/// Dropping the driver blocks the thread until the server has confirmed the pending releases. The thread waits at most for the
-/// [reply timeout](crate::Config::reply_timeout) or 5 s, whichever is longer, and a fifth of that for each reply.
+/// Dropping the driver blocks the thread until the server has confirmed the pending releases, and so can dropping a guard or the last
+/// handle afterwards. All of them together wait at most for the [reply timeout](crate::Config::reply_timeout) or 5 s, whichever is
+/// longer. The remaining locks are free when their leases end.
 /// These limits apply to each connection, and a client that uses [replicas](crate::LockOptions::replicas) has two
 /// connections.
 #[must_use = "nothing is read and nothing is renewed unless the driver is run: spawn it"]
@@ -241,58 +237,5 @@ impl<M: Machine, R: Runtime> Drop for ConnectionDriver<M, R> {
             state.resume_reading_in_driver();
             (state.driver_waker.take(), take(&mut state.new_tasks))
         });
-    }
-}
-
-impl<M: Machine, R: Runtime> Shared<M, R> {
-    /// If the store is a file or a database, blocks until it has executed the pending releases. Does nothing for other stores.
-    pub(super) fn wait_for_release_jobs(&self) {
-        let Some(job_runner) = &self.job_runner else {
-            return;
-        };
-        let overall_deadline = Instant::now() + self.shutdown_wait;
-        // No timer of the driver may be left to repeat a postponed release.
-        let has_releases = || !self.lock().machine.leases().is_empty();
-        while has_releases() && Instant::now() < overall_deadline {
-            if job_runner.run_one_job(true) {
-                self.receive();
-            } else if job_runner.resume_jobs() {
-                std::thread::sleep(POSTPONED_RELEASE_PAUSE);
-            } else {
-                return;
-            }
-        }
-    }
-
-    /// Blocks until the server has replied to the pending releases. Closing the socket too early could make the server discard these
-    /// commands. This thread reads the replies itself, because the runtime has shut down or the process is about to exit.
-    ///
-    /// This method checks the socket repeatedly, and sleeps between the checks. A blocking read could hang, because a driver that is still
-    /// running could take the reply first.
-    pub(super) fn wait_for_releases(&self) {
-        if !crate::process::HAS_CLOCK {
-            while self.receive() {}
-            return;
-        }
-        let overall_deadline = Instant::now() + self.shutdown_wait;
-        let (mut awaited, mut give_up_at) = (None, overall_deadline);
-        let [mut pause, longest_pause] = REPLY_POLL_DELAY_RANGE;
-        loop {
-            while self.receive() {}
-            let missing_replies = self.lock().machine.replies_needed_before_close();
-            if missing_replies.is_none() {
-                return;
-            }
-            let now = Instant::now();
-            if missing_replies != awaited {
-                awaited = missing_replies;
-                give_up_at = overall_deadline.min(now + self.shutdown_wait / 5);
-            }
-            if now >= give_up_at {
-                return self.lock().machine.give_up_replies();
-            }
-            std::thread::sleep(pause);
-            pause = longest_pause.min(2 * pause);
-        }
     }
 }

@@ -6,7 +6,7 @@
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -15,6 +15,7 @@ use tenure_core::store::Bytes;
 use tenure_core::time::Tick;
 
 use crate::error::Error;
+use crate::once::backlog::Backlog;
 use crate::options::{LockOptions, MinReplicas};
 use crate::process::OwnerProcess;
 use crate::shared_state::lock_state::{EndAction, LockState};
@@ -35,8 +36,7 @@ pub(crate) struct Handle {
 pub(crate) struct WholeClient {
     /// The replicas that the URL asks for, unless that is none.
     pub(crate) replicas: Option<MinReplicas>,
-    /// The results of `once` that are being written, or that were given up during a drain.
-    pub(crate) unstored_results: AtomicUsize,
+    pub(crate) backlog: Backlog,
 }
 
 /// A future that runs without a caller.

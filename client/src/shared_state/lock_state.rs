@@ -55,6 +55,8 @@ struct LockExtras {
     on_drain: OnDrain,
     /// How many pieces of [blocking work](crate::Held::keep_for) keep the lock.
     keeper_count: usize,
+    /// Whether the work is done, so that a loss of the lock cancels nothing.
+    has_work_ended: bool,
     /// How the guard has ended while the lock was kept.
     postponed_end: Option<EndAction>,
     outlasted: Option<Box<Outlasted>>,
@@ -274,6 +276,17 @@ impl LockState {
         let extras = inner.extras();
         extras.keeper_count -= 1;
         extras.postponed_end.take_if(|_| extras.keeper_count == 0)
+    }
+
+    pub(crate) fn set_work_ended(&self) {
+        self.inner().extras().has_work_ended = true;
+    }
+
+    pub(crate) fn has_work_ended(&self) -> bool {
+        self.inner()
+            .extras
+            .as_ref()
+            .is_some_and(|it| it.has_work_ended)
     }
 
     pub(crate) fn set_on_drain(&self, on_drain: OnDrain) {

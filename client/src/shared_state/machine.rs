@@ -99,6 +99,10 @@ pub(crate) trait JobRunner: Send + Sync {
     /// Makes the next queued call to the store, using the current thread. Returns whether a call was made. If another thread is using the
     /// store, `wait` decides whether this method blocks or returns `false` at once.
     fn run_one_job(&self, wait: bool) -> bool;
+    /// Returns whether a call is queued or running on a thread.
+    fn is_busy(&self) -> bool {
+        false
+    }
     /// Queues the commands that the store has postponed. Returns whether any job is queued now.
     fn resume_jobs(&self) -> bool {
         false

@@ -49,6 +49,8 @@ pub(crate) enum LockChange {
     PeriodMismatch(PeriodMismatch),
     Dropped,
     Abandoned,
+    CutOff,
+    ResultDropped(Error),
     Once(Option<Origin>, Box<(Option<Error>, Option<SystemTime>)>),
 }
 
@@ -176,6 +178,8 @@ impl LockChange {
             LockChange::PeriodMismatch(mismatch) => Event::PeriodMismatch { lock, mismatch },
             LockChange::Dropped => Event::Dropped { lock, held },
             LockChange::Abandoned => Event::Abandoned { lock, held },
+            LockChange::CutOff => Event::CutOff { lock },
+            LockChange::ResultDropped(ref error) => Event::ResultDropped { lock, error },
             LockChange::Once(origin, ref details) => Event::Once {
                 lock,
                 origin,

@@ -76,6 +76,7 @@ pub(super) fn record(instruments: &impl Instruments, event: &Event<'_>) {
         }
         Event::Once {
             origin,
+            error,
             last_success,
             ..
         } => {
@@ -86,6 +87,7 @@ pub(super) fn record(instruments: &impl Instruments, event: &Event<'_>) {
                 Some(Origin::Ran) => "ran",
                 Some(Origin::Stored) => "replayed",
                 Some(Origin::RanNotStored) => "not_stored",
+                None if error.is_some() => "no_result",
                 None => "failed",
             };
             write(Metric::OnceCalls, 1.0, &[(ONCE_OUTCOME, Some(outcome))]);

@@ -86,9 +86,13 @@ impl Observer for Tracing {
             } => debug!(parent: None, %lock, confirmed, ?held, "released"),
             Event::Once {
                 lock,
-                error: Some(error),
+                error: Some(error @ crate::Error::NoResult(_)),
                 ..
-            } => {
+            } => warn!(parent: None, %lock, %error, "the work has run, but has no result"),
+            Event::CutOff { lock } => {
+                warn!(parent: None, %lock, "the work was cut off halfway; it runs again, or counts as interrupted");
+            }
+            Event::ResultDropped { lock, error } => {
                 warn!(parent: None, %lock, %error, "the work is done, but its result was not stored, so it may run again");
             }
             Event::Once { lock, origin, .. } => debug!(parent: None, %lock, ?origin, "once"),

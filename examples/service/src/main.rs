@@ -62,6 +62,7 @@ async fn main() -> Result<()> {
     let (stop, stopped) = oneshot::channel::<()>();
     let server = axum::serve(listener, app).with_graceful_shutdown(async { drop(stopped.await) });
     let server = tokio::spawn(server.into_future());
+    tokio::spawn(payments::clean_up(database.clone()));
     let mut leader = tokio::spawn(totals::lead(locks.clone(), database));
 
     let outcome = tokio::select! {

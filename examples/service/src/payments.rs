@@ -9,7 +9,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::routing::post;
 use sqlx::PgPool;
 use tenure::Locks;
-use tenure::postgres::transaction::sqlx::once;
+use tenure::postgres::transaction::sqlx::{delete_expired, once};
 use tenure_http::{IdempotencyKey, IdempotencyLayer};
 
 pub(crate) fn routes(locks: &Locks, database: &PgPool) -> Router {
@@ -26,6 +26,16 @@ pub(crate) fn routes(locks: &Locks, database: &PgPool) -> Router {
     Router::new()
         .route("/payments/{cents}", post(respond).route_layer(layer))
         .with_state(database.clone())
+}
+
+/// Deletes old receipts. With the locks in another store, nothing else would.
+pub(crate) async fn clean_up(database: PgPool) {
+    loop {
+        if let Err(error) = delete_expired(&database).await {
+            eprintln!("clean-up: {error}");
+        }
+        tokio::time::sleep(Duration::from_secs(600)).await;
+    }
 }
 
 /// Stands for authentication. A real service must not trust a header.

@@ -110,8 +110,9 @@ impl IdempotencyLayer {
         let claimed = self.claim(name).await;
         let (plan, lock) = match claimed.map_err(|error| self.not_claimed(error))? {
             (plan, Claim::Granted(lock)) => (plan, lock),
-            (_, Claim::Done(record)) => {
-                let response = replay(&record, &fingerprint).map_err(|reason| self.reject(reason));
+            (plan, Claim::Done(record)) => {
+                let response =
+                    replay(&plan, &record, &fingerprint).map_err(|reason| self.reject(reason));
                 return Ok(Ok(response?.map(ResponseBody::full)));
             }
         };
@@ -196,10 +197,22 @@ impl IdempotencyLayer {
     }
 }
 
-fn replay(record: &Record, fingerprint: &Fingerprint) -> Result<Response<Bytes>, RejectionReason> {
-    match record.replay::<Vec<u8>>() {
-        Ok(result) => stored::replay(&result, fingerprint),
-        Err(Error::NoResult(NoResult::Interrupted)) => Err(RejectionReason::Interrupted),
-        Err(_) => Err(RejectionReason::ResponseNotKept),
-    }
+fn replay(
+    plan: &Plan,
+    record: &Record,
+    fingerprint: &Fingerprint,
+) -> Result<Response<Bytes>, RejectionReason> {
+    let (response, no_result) = match record.replay::<Vec<u8>>() {
+        Ok(result) => (stored::replay(&result, fingerprint), None),
+        Err(Error::NoResult(NoResult::Interrupted)) => (Err(RejectionReason::Interrupted), None),
+        Err(_) => (
+            Err(RejectionReason::ResponseNotKept),
+            Some(NoResult::Unreadable),
+        ),
+    };
+    plan.report_found(match response {
+        Err(RejectionReason::Interrupted) => Some(NoResult::Interrupted),
+        _ => no_result,
+    });
+    response
 }

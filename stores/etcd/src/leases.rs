@@ -130,6 +130,11 @@ fn slack(needed: Duration) -> Duration {
     (needed / 5).clamp(SECOND, (needed / 1_000).max(10 * SECOND))
 }
 
+/// Returns whether a timer with this much time left can stand in for a new, long one.
+pub(crate) fn is_reusable(left: Duration, needed: Duration) -> bool {
+    needed >= LONG_LEASE && left >= needed && left - needed <= 2 * slack(needed)
+}
+
 fn raised_slack(needed: Duration, least: Duration) -> Duration {
     slack(needed).max(least.min(needed))
 }
@@ -214,6 +219,12 @@ impl Leases {
 
     pub(crate) fn knows(&self, id: u64) -> bool {
         id == 0 || self.known.iter().any(|lease| lease.id == id)
+    }
+
+    /// Returns for how long a lease certainly runs.
+    pub(crate) fn left(&self, now: Now, id: u64) -> Duration {
+        let lease = self.known.iter().find(|lease| lease.id == id);
+        lease.map_or(Duration::ZERO, |lease| lease.left(now))
     }
 
     /// Forgets the leases that are of no more use. A timer without its key would seem to have

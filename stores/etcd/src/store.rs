@@ -198,6 +198,13 @@ impl SwapStore for Etcd {
         timer.await.map_err(not_executed)
     }
 
+    async fn can_reuse(&mut self, timer: &Timer, at_least: Duration) -> bool {
+        match self.connection() {
+            Ok(connection) => self.timers.can_reuse(&connection, timer, at_least).await,
+            Err(_) => false,
+        }
+    }
+
     async fn time_left(&mut self, timers: &[Timer]) -> Result<Vec<Duration>, StoreError> {
         let connection = self.connection()?;
         let left = self.timers.time_left(&connection, timers).await;

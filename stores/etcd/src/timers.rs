@@ -17,7 +17,7 @@ use crate::connection::Connection;
 use crate::keys::Keys;
 use crate::leases::{
     Chosen, Grant, Kind, LOOK_AHEAD_INTERVAL, Lease, Leases, MAX_LOCKS_PER_LEASE, Missing, Needs,
-    Now,
+    Now, is_reusable,
 };
 use crate::messages::{
     LEASE_GRANT, LEASE_TIME_TO_LIVE, LeaseGrant, LeaseGrantResponse, LeaseTimeToLive,
@@ -74,6 +74,27 @@ impl Timers {
                 Err(grant) => self.start(connection, now, grant).await?,
             }
         }
+    }
+
+    /// Returns whether a long timer ends about when a new one would. Otherwise each write of a history
+    /// would leave a lease behind for two weeks.
+    pub(crate) async fn can_reuse(
+        &self,
+        connection: &Connection,
+        timer: &Timer,
+        needed: Duration,
+    ) -> bool {
+        let now = self.now();
+        let end_us = timer.started_at_us.saturating_add(timer.length_us);
+        // The wall clocks only save the question.
+        let estimate = Duration::from_micros(end_us.saturating_sub(now.wall_us));
+        if timer.scope != self.keys.scope() || !is_reusable(estimate, needed) {
+            return false;
+        }
+        if !self.leases().knows(timer.id) {
+            let _ = self.ask(connection, now, timer.id).await;
+        }
+        is_reusable(self.leases().left(now, timer.id), needed)
     }
 
     /// Returns the leases for each write, or `None` if its record must be read first.

@@ -2,14 +2,16 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 use std::{future, mem};
 
 use futures_util::future::{Either, select};
 use mysql_async::Error::{Driver, Io};
 use mysql_async::{Conn, DriverError, Opts, OptsBuilder};
-use tenure_client::internal::{LoginAttempt, LoginGate, TlsMode, dial, tls_mode};
-use tenure_client::{DatabaseUrl, Error, Reason};
+use tenure_client::internal::{LoginAttempt, LoginGate, TlsMode, dial, learnt, tls_mode};
+use tenure_client::{Config, DatabaseUrl, Error, Reason};
 
 use crate::error::{self, MySqlError};
 
@@ -22,6 +24,9 @@ const SLOW_LOGIN: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub(crate) struct Address {
     pub(crate) logins: LoginGate,
+    /// Whether a command has ever succeeded, also for a client that this one replaces. From then on, a
+    /// missing or incomplete table is a temporary problem.
+    pub(crate) has_used_tables: Arc<AtomicBool>,
     /// Whether a token may be sent as clear text inside TLS.
     sends_clear_token: bool,
     #[cfg(feature = "tls")]
@@ -37,7 +42,7 @@ pub(crate) struct Address {
 }
 
 impl Address {
-    pub(crate) fn of(url: &DatabaseUrl, logins: LoginGate) -> Result<Address, Error> {
+    pub(crate) fn of(config: &Config, url: &DatabaseUrl) -> Result<Address, Error> {
         let input = |text: String| Error::Misconfigured(Reason::Input(text.into()));
         let host = url.setting("host").filter(|host| !host.is_empty());
         let host = host.ok_or_else(|| {
@@ -98,7 +103,8 @@ impl Address {
             }
         };
         Ok(Address {
-            logins,
+            logins: LoginGate::new(config, url),
+            has_used_tables: learnt(config),
             sends_clear_token,
             #[cfg(feature = "tls")]
             url: url.clone(),
@@ -188,9 +194,9 @@ impl Address {
 
     #[cfg(test)]
     pub(crate) fn parse(url: &str) -> Address {
-        let config = tenure_client::Config::from_url(url).unwrap();
+        let config = Config::from_url(url).unwrap();
         let url = config.database().unwrap();
-        Address::of(url, LoginGate::new(&config, url)).unwrap()
+        Address::of(&config, url).unwrap()
     }
 }
 

@@ -112,7 +112,7 @@ mod warning;
 mod watch;
 
 use tenure_client::engine::{Engine, SessionLocks};
-use tenure_client::internal::{LoginGate, open_with_logins, reply_timeout};
+use tenure_client::internal::{open_with_logins, reply_timeout};
 use tenure_client::runtime::{Driver, Runtime};
 use tenure_client::{Config, DatabaseUrl, Error, Locks, Reason};
 
@@ -168,5 +168,5 @@ fn address(config: &Config) -> Result<Address, Error> {
         let text = "these settings name no MySQL or MariaDB database: use a URL such as mysql://host/database";
         return Err(Error::Misconfigured(Reason::Input(text.into())));
     };
-    Address::of(url, LoginGate::new(config, url))
+    Address::of(config, url)
 }

@@ -6,6 +6,7 @@
 use std::collections::HashSet;
 use std::mem;
 use std::slice::Chunks;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use tenure_client::StoreFault;
@@ -43,8 +44,6 @@ pub(crate) struct Link {
     wait: Option<Wait>,
     /// Whether `wait` has the main connection.
     is_lent: bool,
-    /// Whether a command has ever succeeded. From then on, a missing or incomplete table is a temporary problem.
-    pub(crate) has_used_tables: bool,
     /// Since when a table has been missing, and the error.
     lost_tables: Option<(Instant, MySqlError)>,
 }
@@ -63,7 +62,6 @@ impl Link {
             spare: None,
             wait: None,
             is_lent: false,
-            has_used_tables: false,
             lost_tables: None,
         }
     }
@@ -175,7 +173,8 @@ impl Link {
     }
 
     fn classify(&self, error: MySqlError) -> MySqlError {
-        match self.has_used_tables && error::is_about_tables(&error) {
+        match self.address.has_used_tables.load(Ordering::Relaxed) && error::is_about_tables(&error)
+        {
             true => error::while_restoring(error),
             false => error,
         }

@@ -3,6 +3,7 @@
 pub(crate) mod in_transaction;
 
 use std::collections::HashMap;
+use std::ops::Deref;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -115,30 +116,48 @@ fn statements(name: &[u8], change: &ResultChange) -> String {
 }
 
 /// Deletes expired results, a few at a time. Leaves out those that a transaction of the user is replacing.
-pub(crate) fn sweep(table: &mut MySqlTable<'_>) -> Result<(), MySqlError> {
-    loop {
-        let names = Vec::from_iter(column(table.query(format!(
-            "select name from tenure_results where until_us <= {NOW} order by until_us limit {SWEEP_STEP}"
-        ))?));
-        let rows = |names| {
-            format!(
-                "from tenure_results force index (primary) where name in ({}) and until_us <= {NOW}",
-                list(names)
-            )
-        };
-        let is_last = names.len() < SWEEP_STEP;
-        let free = Vec::from_iter(column(table.query(format!(
-            "select name {} for update skip locked",
-            rows(names)
-        ))?));
-        if free.is_empty() {
-            return Ok(());
-        }
-        table.query(format!("delete tenure_results {}", rows(free)))?;
-        if is_last {
-            return Ok(());
+/// Its driver executes each statement, and passes back the names that it has selected.
+#[derive(Default)]
+pub(crate) struct Sweep {
+    step: usize,
+    is_last_round: bool,
+    pub(crate) deleted: u64,
+}
+
+impl Sweep {
+    pub(crate) fn next_statement<N: Deref<Target = [u8]>>(
+        &mut self,
+        names: Vec<N>,
+    ) -> Option<String> {
+        let count = names.len();
+        let rows = format!(
+            "from tenure_results force index (primary) where name in ({}) and until_us <= {NOW}",
+            list(names)
+        );
+        self.step += 1;
+        match self.step % 3 {
+            1 => (!self.is_last_round).then(|| {
+                format!("select name from tenure_results where until_us <= {NOW} order by until_us limit {SWEEP_STEP}")
+            }),
+            _ if count == 0 => None,
+            2 => {
+                self.is_last_round = count < SWEEP_STEP;
+                Some(format!("select name {rows} for update skip locked"))
+            }
+            _ => {
+                self.deleted += count as u64;
+                Some(format!("delete tenure_results {rows}"))
+            }
         }
     }
+}
+
+pub(crate) fn sweep(table: &mut MySqlTable<'_>) -> Result<(), MySqlError> {
+    let (mut sweep, mut names) = (Sweep::default(), Vec::new());
+    while let Some(sql) = sweep.next_statement(names) {
+        names = column(table.query(sql)?).collect();
+    }
+    Ok(())
 }
 
 /// Returns whether an error says that this table is missing.

@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher as _, RandomState};
+use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -166,7 +167,10 @@ impl MySql {
     }
 
     fn handle_answer(&mut self, command: &Command<'_>, answer: &Answer) {
-        self.link.has_used_tables = true;
+        self.link
+            .address
+            .has_used_tables
+            .store(true, Ordering::Relaxed);
         self.watch.handle_answer(command, answer);
         self.check_interval = match answer.reply {
             // Start to wait for the signal at once.

@@ -35,13 +35,14 @@
 //! gives up after `innodb_lock_wait_timeout`, 50 s by default. To set another limit, use [`lock_with`].
 
 use mysql_async::prelude::Queryable;
-use mysql_async::{Error, Transaction};
+use mysql_async::{Conn, Error, Transaction};
 use sha2::{Digest as _, Sha256};
 use tenure_client::internal::TransactionRequest;
 use tenure_client::once::{InTransaction, Keep, Once, Value};
 use tenure_client::{Attempt, HoldTimer, TransactionLockOptions};
 
 use crate::cluster::{Cluster, FIND_CLUSTER};
+use crate::results::Sweep;
 use crate::results::in_transaction::{claim_sql, store_sql, undo_sql};
 use crate::table::value;
 use crate::{connection, warning};
@@ -153,7 +154,7 @@ async fn lock_within(
 ///
 /// The record is in the table `tenure_results`, which [`CREATE_TABLES`](crate::CREATE_TABLES) creates. A client with the default prefix
 /// can [show](tenure_client::Locks::last_run) and [forget](tenure_client::Locks::forget) it. Clients with leases also delete expired
-/// records; this function does not. It does not wait for work under a lease, so use each name either here or with
+/// records; without one, call [`delete_expired`]. This function does not wait for work under a lease, so use each name either here or with
 /// [`Locks::once`](tenure_client::Locks::once).
 ///
 /// # Errors
@@ -184,6 +185,19 @@ pub async fn once<T: Value, E: From<tenure_client::Error> + From<Error>>(
     // This fails only if the transaction has already ended.
     let _ = execute(transaction, undo_sql(&call)).await;
     Err(error)
+}
+
+/// Deletes the expired records of [`once`], and returns how many there were. If no client has its leases
+/// in this database, call this now and then, outside any transaction. It skips the records of running work.
+///
+/// # Errors
+/// The error of a statement. The user needs `delete` on `tenure_results`.
+pub async fn delete_expired(connection: &mut Conn) -> Result<u64, Error> {
+    let (mut sweep, mut names) = (Sweep::default(), Vec::<Vec<u8>>::new());
+    while let Some(sql) = sweep.next_statement(names) {
+        names = connection.query(sql).await?;
+    }
+    Ok(sweep.deleted)
 }
 
 async fn warn_of_cluster(transaction: &mut Transaction<'_>) -> Result<(), Error> {
@@ -249,13 +263,13 @@ fn slot(name: impl AsRef<[u8]>) -> u16 {
 #[cfg(feature = "sqlx")]
 pub mod sqlx {
     use ::sqlx::mysql::MySqlDatabaseError;
-    use ::sqlx::{AssertSqlSafe, Error, Executor as _, MySql, Row as _, Transaction};
+    use ::sqlx::{AssertSqlSafe, Error, Executor as _, MySql, MySqlPool, Row as _, Transaction};
     use tenure_client::internal::TransactionRequest;
     use tenure_client::once::{InTransaction, Keep, Once, Value};
     use tenure_client::{Attempt, HoldTimer, TransactionLockOptions};
 
     use super::{
-        Cluster, END_WAIT, FIND_CLUSTER, STORE, TIMEOUTS, claim_sql, lock_sql, store_sql,
+        Cluster, END_WAIT, FIND_CLUSTER, STORE, Sweep, TIMEOUTS, claim_sql, lock_sql, store_sql,
         try_lock_sql, undo_sql, wait_sql, warning,
     };
 
@@ -351,6 +365,22 @@ pub mod sqlx {
         // This fails only if the transaction has already ended.
         let _ = execute(transaction, undo_sql(&call)).await;
         Err(error)
+    }
+
+    /// Deletes the expired records of [`once`]: see [`delete_expired`](super::delete_expired).
+    ///
+    /// # Errors
+    /// The error of a statement.
+    pub async fn delete_expired(pool: &MySqlPool) -> Result<u64, Error> {
+        let (mut sweep, mut names) = (Sweep::default(), Vec::<Vec<u8>>::new());
+        while let Some(sql) = sweep.next_statement(names) {
+            let rows = pool.fetch_all(AssertSqlSafe(sql)).await?;
+            names = rows
+                .iter()
+                .map(|row| row.try_get(0))
+                .collect::<Result<_, _>>()?;
+        }
+        Ok(sweep.deleted)
     }
 
     async fn warn_of_cluster(transaction: &mut Transaction<'_, MySql>) -> Result<(), Error> {

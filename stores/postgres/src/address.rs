@@ -1,7 +1,7 @@
 //! The hosts that a URL names, with the driver's settings for each.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU32;
+use std::sync::atomic::{AtomicBool, AtomicU32};
 
 use tenure_client::internal::{LoginGate, TlsMode, dial, tls_mode};
 use tenure_client::{DatabaseUrl, Error, Reason};
@@ -14,8 +14,16 @@ pub(crate) struct Address {
     pub(crate) url: DatabaseUrl,
     pub(crate) logins: LoginGate,
     pub(crate) hosts: Vec<Host>,
-    /// The highest timeline that a primary among the hosts has reported. All sessions of a client share it.
-    pub(crate) newest_timeline: Arc<AtomicU32>,
+    pub(crate) learnt: Arc<Learnt>,
+}
+
+/// What all connections of a client share, and what it passes on to a client that replaces it.
+#[derive(Default)]
+pub(crate) struct Learnt {
+    /// The highest timeline that a primary among the hosts has reported.
+    pub(crate) newest_timeline: AtomicU32,
+    /// Whether the client has ever seen all tables.
+    pub(crate) had_tables: AtomicBool,
 }
 
 /// One server.
@@ -28,7 +36,11 @@ pub(crate) struct Host {
 }
 
 impl Address {
-    pub(crate) fn of(url: &DatabaseUrl, logins: LoginGate) -> Result<Address, Error> {
+    pub(crate) fn of(
+        url: &DatabaseUrl,
+        logins: LoginGate,
+        learnt: Arc<Learnt>,
+    ) -> Result<Address, Error> {
         let common = common_settings(url)?;
         let list = |name| url.setting(name).unwrap_or_default().split(',');
         let addresses: Vec<&str> = list("hostaddr").filter(|item| !item.is_empty()).collect();
@@ -77,7 +89,7 @@ impl Address {
             url: url.clone(),
             logins,
             hosts,
-            newest_timeline: Arc::default(),
+            learnt,
         })
     }
 

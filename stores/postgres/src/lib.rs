@@ -168,5 +168,9 @@ fn address(config: &Config) -> Result<Address, Error> {
         let text = "these settings name no PostgreSQL database: use a URL such as postgres://host/database";
         return Err(Error::Misconfigured(Reason::Input(text.into())));
     };
-    Address::of(url, LoginGate::new(config, url))
+    Address::of(
+        url,
+        LoginGate::new(config, url),
+        tenure_client::internal::learnt(config),
+    )
 }

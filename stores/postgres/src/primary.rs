@@ -185,7 +185,7 @@ fn choose(
             ));
         }
     };
-    let newest = address.newest_timeline.load(Ordering::Relaxed);
+    let newest = address.learnt.newest_timeline.load(Ordering::Relaxed);
     if chosen.timeline < newest {
         let text = format!(
             "start the new primary, or restart this client if the old one is meant; the only writable host has timeline {}, but another had {}",
@@ -201,6 +201,7 @@ fn choose(
         return Err(PostgresError::new(StoreFault::Io, text));
     }
     address
+        .learnt
         .newest_timeline
         .fetch_max(chosen.timeline, Ordering::Relaxed);
     let state = |answer: &Result<Primary, PostgresError>| match answer {

@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::hash::{BuildHasher as _, RandomState};
 use std::iter;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use tenure_client::engine::{
@@ -48,8 +49,6 @@ pub(crate) struct Postgres {
     is_pooled: bool,
     /// Whether commits were waiting for a synchronous standby when the client connected.
     lacks_standby: bool,
-    /// Whether this client has ever seen all tables.
-    had_tables: bool,
     /// Where the first user has found the tables. A later user can have another search path.
     first_schema: Option<String>,
     /// Since when the tables have been missing or incomplete.
@@ -76,7 +75,6 @@ impl Postgres {
             connection: Err(error::closed()),
             is_pooled: false,
             lacks_standby: false,
-            had_tables: false,
             first_schema: None,
             incomplete_since: None,
             listener: Listener {
@@ -102,6 +100,10 @@ impl Postgres {
                 ..error.clone()
             }),
         }
+    }
+
+    fn had_tables(&self) -> bool {
+        self.address.learnt.had_tables.load(Ordering::Relaxed)
     }
 
     /// Connects, creates the tables if they are missing, and subscribes to notifications.
@@ -135,12 +137,13 @@ impl Postgres {
             schema::check_without_tables(&table, is_schema_named)?;
         } else if self.creates_tables && !greeting.has_tables {
             let is_recent = |since: &mut Instant| since.elapsed() < RECREATE_AFTER;
-            if self.had_tables && is_recent(self.incomplete_since.get_or_insert_with(Instant::now))
+            if self.had_tables()
+                && is_recent(self.incomplete_since.get_or_insert_with(Instant::now))
             {
                 return Err(error::missing_tables());
             }
             let created = schema::create_tables(&table, is_schema_named);
-            created.map_err(|error| match self.had_tables {
+            created.map_err(|error| match self.had_tables() {
                 // A restore may still bring them back.
                 true => PostgresError {
                     fault: StoreFault::Io,
@@ -155,9 +158,9 @@ impl Postgres {
         }
         // Only a new client adds the table at once. If it vanishes later, a restore may be running.
         let has_results_table = greeting.has_results_table
-            || self.creates_tables && !self.had_tables && schema::create_results_table(&table);
+            || self.creates_tables && !self.had_tables() && schema::create_results_table(&table);
         self.lacks_results_since = (!has_results_table).then(Instant::now);
-        self.had_tables |= self.creates_tables;
+        (self.address.learnt.had_tables).fetch_or(self.creates_tables, Ordering::Relaxed);
         if !self.is_pooled {
             table.set_up_session()?;
             connection.prepared = Some(Default::default());
@@ -178,7 +181,7 @@ impl Postgres {
         if error.cause == Cause::IncompleteTables {
             self.incomplete_since.get_or_insert_with(Instant::now);
         } else if error.fault == StoreFault::Denied
-            && self.had_tables
+            && self.had_tables()
             && self.incomplete_since.is_some()
         {
             // A restore grants the privileges last.

@@ -47,7 +47,7 @@ const STATEMENTS: [&str; 4] = [
 ];
 
 /// Results are large and may stay for years, so an index finds the expired ones. Each result takes at least two commands.
-const RESULTS: &str = concat!(
+pub(crate) const RESULTS: &str = concat!(
     "delete from tenure_results where ctid = any (array(select ctid from tenure_results where until_us < (select ",
     now!(),
     ")

@@ -27,11 +27,12 @@ use tenure_client::internal::TransactionRequest;
 use tenure_client::once::{InTransaction, Keep, Once, Value};
 use tenure_client::{Attempt, HoldTimer, TransactionLockOptions};
 use tokio_postgres::types::Type;
-use tokio_postgres::{Error, SimpleQueryMessage, Transaction};
+use tokio_postgres::{Client, Error, SimpleQueryMessage, Transaction};
 
 use crate::message::hex;
 use crate::results::in_transaction::{claim_sql, store_sql, undo_sql};
 use crate::session::lock_id;
+use crate::sweep;
 
 /// The kind of store that observers see.
 const STORE: &str = "postgres_transaction";
@@ -149,7 +150,7 @@ fn wait_sql(id: i64, wait_ms: u32) -> String {
 ///
 /// The record is in the table `tenure_results`, which [`CREATE_TABLES`](crate::CREATE_TABLES) creates. A client with the default prefix
 /// can [show](tenure_client::Locks::last_run) and [forget](tenure_client::Locks::forget) it. Clients with leases also delete expired
-/// records; this function does not. It does not wait for work under a lease, so use each name either here or with
+/// records; without one, call [`delete_expired`]. This function does not wait for work under a lease, so use each name either here or with
 /// [`Locks::once`](tenure_client::Locks::once).
 ///
 /// # Errors
@@ -183,6 +184,19 @@ pub async fn once<T: Value, E: From<tenure_client::Error> + From<Error>>(
     Err(error)
 }
 
+/// Deletes the expired records of [`once`], and returns how many there were. If no client has its leases
+/// in this database, call this now and then, outside any transaction. It waits for no running work.
+///
+/// # Errors
+/// The error of a statement. The user needs `delete` on `tenure_results`.
+pub async fn delete_expired(client: &Client) -> Result<u64, Error> {
+    let mut total = 0;
+    while let count @ 1.. = client.execute_typed(sweep::RESULTS, &[]).await? {
+        total += count;
+    }
+    Ok(total)
+}
+
 /// Executes statements in one round trip, and returns the record that they select.
 async fn execute(transaction: &Transaction<'_>, sql: String) -> Result<Option<Vec<u8>>, Error> {
     let reply = transaction.simple_query(&sql).await?;
@@ -207,7 +221,8 @@ async fn execute(transaction: &Transaction<'_>, sql: String) -> Result<Option<Ve
 #[cfg(feature = "sqlx")]
 pub mod sqlx {
     use ::sqlx::{
-        AssertSqlSafe, Error, Executor as _, Postgres, Row as _, Transaction, query, query_scalar,
+        AssertSqlSafe, Error, Executor as _, PgPool, Postgres, Row as _, Transaction, query,
+        query_scalar,
     };
     use tenure_client::internal::TransactionRequest;
     use tenure_client::once::{InTransaction, Keep, Once, Value};
@@ -215,6 +230,7 @@ pub mod sqlx {
 
     use super::{LOCK, STORE, TRY_LOCK, claim_sql, hex, store_sql, undo_sql, wait_sql};
     use crate::session::lock_id;
+    use crate::sweep;
 
     /// Locks a name until the transaction ends: see [`lock`](super::lock).
     ///
@@ -321,6 +337,18 @@ pub mod sqlx {
         // If this fails, the transaction cannot commit.
         let _ = execute(transaction, undo_sql(&call)).await;
         Err(error)
+    }
+
+    /// Deletes the expired records of [`once`]: see [`delete_expired`](super::delete_expired).
+    ///
+    /// # Errors
+    /// The error of a statement.
+    pub async fn delete_expired(pool: &PgPool) -> Result<u64, Error> {
+        let mut total = 0;
+        while let count @ 1.. = pool.execute(sweep::RESULTS).await?.rows_affected() {
+            total += count;
+        }
+        Ok(total)
     }
 
     async fn execute(

@@ -10,6 +10,7 @@ use tenure_client::engine::{Action, Bytes, Reply, StoreError};
 
 use crate::deadline::Deadline;
 use crate::draft::{Draft, Operation, Output};
+use crate::format::Entry;
 use crate::gaps;
 use crate::known::Known;
 use crate::store::{Clock, Holders, Loaded, SwapStore, Swapped, Write};
@@ -325,6 +326,13 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
                 waiter.timer = Some(self.store.waiter_timer(waiter.duration()).await?);
                 deadline.handle_reply(clock.now().into());
             }
+        }
+        let old_timer = old.stored.result.as_ref().and_then(|it| it.timer);
+        if let (Some(result @ Entry { timer: None, .. }), Some(timer)) =
+            (&mut known.stored.result, old_timer)
+            && self.store.can_reuse(&timer, result.duration()).await
+        {
+            result.timer = Some(timer);
         }
         for entry in known.stored.entries_mut() {
             if entry.timer.is_none() {

@@ -50,6 +50,16 @@ pub trait SwapStore: Send + 'static {
         self.timer(at_least)
     }
 
+    /// Returns whether a running timer is as good as a new [`timer`](SwapStore::timer). A result that
+    /// replaces another one then keeps its timer. Default: `false`.
+    fn can_reuse(
+        &mut self,
+        _timer: &Timer,
+        _at_least: Duration,
+    ) -> impl Future<Output = bool> + Send {
+        async { false }
+    }
+
     /// Returns whether the timer has run out on the server's clock, even if that is no proof yet.
     /// The answer is only reported to callers. Default: `false`.
     fn is_overdue(&self, _timer: &Timer) -> bool {

@@ -159,11 +159,12 @@ impl<C: Fn() -> Option<Duration>> Recorder<C> {
 
     fn record(&self, event: &Event<'_>) -> Option<()> {
         let lock = event.lock()?;
-        if let Event::Once { origin, .. } = event {
+        if let Event::Once { origin, error, .. } = event {
             let what = match origin {
                 Some(Origin::Ran) => format!("has run `{lock}`, and stored the result"),
                 Some(Origin::Stored) => format!("finds that `{lock}` has already run"),
                 Some(_) => format!("has run `{lock}`, but not stored the result"),
+                None if error.is_some() => format!("finds that `{lock}` has run without a result"),
                 None => format!("has not completed `{lock}`"),
             };
             self.timeline.note(self.now()?, &self.who, &what);

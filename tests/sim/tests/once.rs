@@ -1,5 +1,7 @@
 //! Tests of `once`: its round trips, faults at exact moments, and a daily job through a year.
 
+#[path = "once/expired_leases.rs"]
+mod expired_leases;
 #[path = "once/history.rs"]
 mod history;
 #[path = "once/late_results.rs"]

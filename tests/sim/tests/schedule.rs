@@ -132,12 +132,26 @@ fn replicas_share_the_pauses_and_the_limit_although_their_clocks_differ() {
 }
 
 #[test]
+fn replica_whose_run_has_failed_leaves_the_next_attempt_to_others() {
+    let mut service = Service::new(hourly().attempts(2), |_| (0, false));
+    service.run_until(HOUR - 10);
+    // Its clock is ahead, so it is the first to learn of its own failure.
+    let (broken, _) = service.replica(10);
+    service.run_until(HOUR);
+    service.replica(0);
+    service.run_until(HOUR + 100);
+    let starts = service.starts.lock().unwrap();
+    let on_broken = Vec::from_iter(starts.iter().map(|it| it.1.id() == broken.id()));
+    assert_eq!(on_broken, [true, false]);
+}
+
+#[test]
 fn pauses_stop_doubling_at_an_hour_and_end_within_the_period() {
     let schedule = Schedule::new(Period::hours(4)).retry_after(secs(1_800));
     let mut service = Service::new(schedule.attempts(6), |_| (0, false));
     service.replica(0);
     service.run_until(4 * HOUR - 1);
-    let times = [0, 1_800, 5_400, 9_000, 11_700, 13_050].into_iter();
+    let times = [0, 1_860, 5_520, 9_180, 11_850, 13_185].into_iter();
     service.assert_starts(1, &Vec::from_iter(times.zip(1..).map(|(at, n)| (at, 0, n))));
 }
 
@@ -184,7 +198,7 @@ fn time_limit_ends_a_run_but_not_the_loop() {
     service.options = LockOptions::new().time_limit(secs(100));
     service.replica(0);
     service.run_until(1_000);
-    service.assert_starts(1, &[(0, 0, 1), (130, 0, 2)]);
+    service.assert_starts(1, &[(0, 0, 1), (145, 0, 2)]);
 }
 
 #[test]

@@ -87,12 +87,20 @@ impl Recorder {
             update(&handle, runs::lock_name(&name), |stored| {
                 let mut runs = Runs::parse(stored.as_deref()).unwrap_or_default();
                 change(&mut runs);
-                Some((runs.to_bytes(), keep))
+                Some((runs.to_bytes(), to_end_of_day(keep, &handle)))
             })
             .await?;
             list(&handle, &name, keep).await
         })
     }
+}
+
+/// Rounds up, so that all writes of a day expire together. On etcd, they then share one lease.
+fn to_end_of_day(keep: Duration, handle: &Handle) -> Duration {
+    const DAY_MS: u64 = 86_400_000;
+    let now_ms = handle.store().map_or(0, |store| store.unix_ms());
+    let end_ms = (now_ms + keep.as_millis() as u64).next_multiple_of(DAY_MS);
+    Duration::from_millis(end_ms - now_ms)
 }
 
 pub(in crate::once) async fn attempts(job: &Request, terms: &Terms) -> Result<Attempts, Error> {
@@ -137,6 +145,7 @@ async fn update(
             change: ResultChange::by_holder(token.as_str().into(), Some(value)),
             purpose: Purpose::History,
             useless_at: handle.now() + LEASE,
+            late: None,
         };
         write.prepare().wait(LEASE).await.transpose()?;
     }

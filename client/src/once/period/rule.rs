@@ -20,12 +20,17 @@ pub(in crate::once) enum Rule {
     Seconds(i64),
     Months(i64),
     Cron(Arc<Cron>),
+    /// A cron expression whose hour is `*`. It follows real time when the clocks change.
+    EveryHour(Arc<Cron>),
 }
 
 impl Rule {
     /// Returns the period that contains `time`.
     pub(in crate::once) fn around(&self, time: i64, zone: &TimeZone) -> Option<Range<i64>> {
-        let offset = i64::from(zone.to_offset(Timestamp::from_second(time).ok()?).seconds());
+        if let Rule::EveryHour(_) = self {
+            return Some(self.last_match(time, zone)?..self.next_match(time, zone)?);
+        }
+        let offset = offset_at(time, zone)?;
         let mut wall = self.on_the_wall(time + offset)?;
         if let Rule::Seconds(..=HOUR) = self {
             return Some(wall.start - offset..wall.end - offset);
@@ -38,6 +43,36 @@ impl Rule {
                 _ if time >= period.end => self.on_the_wall(wall.end)?,
                 _ => return Some(period),
             };
+        }
+    }
+
+    /// Returns when the wall clock last showed the start of a period, up to `time`.
+    fn last_match(&self, mut time: i64, zone: &TimeZone) -> Option<i64> {
+        loop {
+            let offset = offset_at(time, zone)?;
+            let start = self.on_the_wall(time + offset)?.start - offset;
+            let change = zone
+                .preceding(Timestamp::from_second(time + 1).ok()?)
+                .next();
+            match change.map(|it| it.timestamp().as_second()) {
+                Some(change) if start < change => time = change - 1,
+                _ => return Some(start),
+            }
+        }
+    }
+
+    /// Returns when the wall clock next shows the start of a period, after `time`.
+    fn next_match(&self, mut time: i64, zone: &TimeZone) -> Option<i64> {
+        loop {
+            let offset = offset_at(time + 1, zone)?;
+            let end = self.on_the_wall(time + offset)?.end - offset;
+            let change = zone
+                .following(Timestamp::from_second(time + 1).ok()?)
+                .next();
+            match change.map(|it| it.timestamp().as_second()) {
+                Some(change) if change <= end => time = change - 1,
+                _ => return Some(end),
+            }
         }
     }
 
@@ -66,7 +101,7 @@ impl Rule {
                 let first = month - month.rem_euclid(*count);
                 Some(start_of_month(first)?..start_of_month(first + count)?)
             }
-            Rule::Cron(cron) => {
+            Rule::Cron(cron) | Rule::EveryHour(cron) => {
                 let time = to_civil(wall)?;
                 let start = cron.find_previous_occurrence(&time, true).ok()?;
                 let end = cron.find_next_occurrence(&time, false).ok()?;
@@ -87,6 +122,14 @@ impl Rule {
         }
         Some(time.as_second())
     }
+}
+
+fn offset_at(time: i64, zone: &TimeZone) -> Option<i64> {
+    Some(
+        zone.to_offset(Timestamp::from_second(time).ok()?)
+            .seconds()
+            .into(),
+    )
 }
 
 /// January 1970 is month 0.

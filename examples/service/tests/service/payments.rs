@@ -95,7 +95,7 @@ fn thousand_payments_have_thousand_effects_despite_an_outage_restarts_and_kills(
         }
         witness.run(&format!("SELECT pg_advisory_unlock({stopped})"));
         if fault == Outage {
-            thread::sleep(Duration::from_secs(13));
+            thread::sleep(Duration::from_secs(35));
             proxy.refuse(false);
         } else {
             wait("the replica ends", || replica.process.ended().is_some());

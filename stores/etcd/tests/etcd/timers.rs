@@ -92,3 +92,31 @@ fn holder_starts_its_next_timer_before_the_renewal() {
     lock.renew_now().unwrap();
     assert_in_time!(keys(&server, "lock:%timer:").len() == 2 && grants() == Some(2.0));
 }
+
+#[test]
+fn runs_of_a_periodic_job_share_the_lease_of_their_history() {
+    let server = Server::start(&[]);
+    let long_leases = || {
+        leases(&server, &[])
+            .iter()
+            .filter(|it| it.0 > 10 * DAY.as_secs())
+            .count()
+    };
+    let run_in_new_process = || {
+        let locks = connect(&server.url());
+        let failure = locks.once("job", tenure_client::once::Period::minutes(1), |_| {
+            Err::<(), _>(tenure_blocking::Error::QueueFull)
+        });
+        assert_eq!(failure, Err(tenure_blocking::Error::QueueFull));
+        locks.close();
+    };
+    run_in_new_process();
+    let after_first = long_leases();
+    (0..10).for_each(|_| run_in_new_process());
+    // One more is due at midnight.
+    assert!(
+        (1..=after_first + 1).contains(&long_leases()),
+        "{after_first}, {}",
+        long_leases()
+    );
+}

@@ -435,3 +435,32 @@ fn timeouts_work_in_a_spawned_task_with_both_drivers() {
         runtime.block_on(task).unwrap();
     });
 }
+
+#[test]
+fn expired_records_are_deleted_on_request() {
+    on_shared(|server| {
+        prepare(server);
+        let fill = || {
+            server.sql("insert into tenure_results select slot, '', slot + 1 from tenure_transactions where slot < 1200")
+        };
+        server.sql("insert into tenure_results values ('kept', '', 1 << 60)");
+        let runtime = Runtime::new().unwrap();
+        fill();
+        let deleted = runtime
+            .block_on(async { transaction::delete_expired(&mut connect(server).await).await });
+        assert_eq!(deleted.unwrap(), 1_200);
+        #[cfg(feature = "sqlx")]
+        {
+            fill();
+            let deleting = async {
+                transaction::sqlx::delete_expired(&sqlx::MySqlPool::connect(&server.url()).await?)
+                    .await
+            };
+            assert_eq!(runtime.block_on(deleting).unwrap(), 1_200);
+        }
+        assert_eq!(
+            server.sql("select cast(name as char) from tenure_results"),
+            ["kept"]
+        );
+    });
+}

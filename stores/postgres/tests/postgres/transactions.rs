@@ -331,3 +331,30 @@ fn timeout_works_in_a_spawned_task_with_sqlx() {
     });
     runtime.block_on(task).unwrap();
 }
+
+#[test]
+fn expired_records_are_deleted_on_request() {
+    let database = Server::shared().database();
+    let admin = database.session();
+    admin.run(tenure_postgres::CREATE_TABLES);
+    let fill = || {
+        admin.run("insert into tenure_results (key, value, until_us) select n::text::bytea, '', n from generate_series(1, 2500) n")
+    };
+    admin.run(
+        "insert into tenure_results (key, value, until_us) values ('kept', '', 1::bigint << 60)",
+    );
+    let runtime = Runtime::new().unwrap();
+    fill();
+    let deleted =
+        runtime.block_on(async { transaction::delete_expired(&connect(&database).await).await });
+    assert_eq!(deleted.unwrap(), 2_500);
+    #[cfg(feature = "sqlx")]
+    {
+        fill();
+        let deleting = async {
+            transaction::sqlx::delete_expired(&sqlx::PgPool::connect(&database.url()).await?).await
+        };
+        assert_eq!(runtime.block_on(deleting).unwrap(), 2_500);
+    }
+    assert_eq!(admin.number("select count(*) from tenure_results"), 1);
+}

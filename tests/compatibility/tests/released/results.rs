@@ -1,12 +1,14 @@
-//! Checks that the commands of the releases before `once` keep working on a store that contains results.
+//! Checks that the commands of the releases before `once` keep working on a store that contains results, and
+//! that the newest release shares jobs and payments with this checkout.
 
+use std::sync::Barrier;
 use std::thread;
 use std::time::Duration;
 
 use tenure_blocking::{Config, Error, open_with};
 use tenure_compatibility::RELEASES;
 use tenure_support::servers::{mysql, postgres};
-use tenure_support::{Server, ServerVersion};
+use tenure_support::{Cut, Proxy, Server, ServerVersion};
 
 use crate::shell;
 
@@ -54,6 +56,67 @@ fn released_commands_work_beside_results_in_databases() {
         check(commit, &postgres::Server::start(&[]).database().url());
         mysql::on_both(|server| check(commit, &server.url()));
     }
+}
+
+/// The clocks went back by an hour 20 minutes ago, and the job's minute came again 10 minutes ago.
+const AUTUMN: &str = r#"
+    set -x
+    change=$(($(date +%s) - 1200 + 3600))
+    day=$(($(date -u -d @$change +%-j) - 1))
+    export TZ=AAA0BBB,$(((day + 180) % 365)),$day/$(date -u -d @$change +%H:%M:%S)
+    period="$(date -u -d '10 minutes ago' +%M) * * * *"
+    for client in old new old new; do $client run job --once-per "$period" -- echo $client; done
+"#;
+
+#[test]
+fn job_beside_the_newest_release_runs_again_in_the_repeated_hour_and_only_once() {
+    let server = Server::start(ServerVersion::Redis86, &[]).unwrap();
+    let programs = [("old", RELEASES[3]), ("new", shell::CURRENT)];
+    let ended = shell::run(AUTUMN, &programs, &[("TENURE_STORE", server.url())]);
+    assert!(
+        ended.status.success() && ended.stdout == b"old\nnew\n",
+        "{ended:?}"
+    );
+}
+
+#[test]
+fn late_result_serves_the_newest_release_and_leaves_its_runs_alone() {
+    let server = Server::start(ServerVersion::Redis86, &[]).unwrap();
+    let proxy = Proxy::start(server.addr()).unwrap();
+    let old = |script| {
+        shell::run(
+            script,
+            &[("old", RELEASES[3])],
+            &[("TENURE_STORE", server.url())],
+        )
+    };
+    old("old list");
+    let locks = tenure_blocking::connect(&proxy.url()).unwrap();
+    let all_have_begun = Barrier::new(2);
+    thread::scope(|scope| {
+        for name in ["quiet", "retried"] {
+            let work = |_| {
+                all_have_begun.wait();
+                proxy.refuse(true);
+                proxy.cut(Cut::Reset);
+                Ok::<_, Error>(())
+            };
+            let request = locks.lock(name).lease(Duration::from_secs(3));
+            scope.spawn(move || request.once(Duration::from_secs(3_600), work).unwrap());
+        }
+    });
+    assert_eq!(
+        old("old run retried --once 1h --wait 1m --label old echo paid").stdout,
+        b"paid\n"
+    );
+    proxy.refuse(false);
+    assert!(!locks.drain(Duration::from_secs(60)).stored);
+    assert_eq!(old("old run quiet --once 1h echo paid").stdout, b"");
+    assert!(
+        old("old status retried --json | grep -q old@")
+            .status
+            .success()
+    );
 }
 
 fn check(commit: &'static str, url: &str) {

@@ -73,7 +73,9 @@ impl CheckedRequest {
         // The wait begins only after the first read. If that finds a result, no request is made.
         self.started(true);
         self.may_be_unreported();
-        let (began, options) = (checker.world.true_time(), self.options());
+        // The checker knows a request by its lease, so it could not follow a second one for a late write.
+        let options = tenure_client::internal::without_late_writes(self.options());
+        let began = checker.world.true_time();
         let name = checker
             .lock()
             .ledger

@@ -9,7 +9,7 @@ use super::*;
 
 impl Host {
     /// Returns work that succeeds, and after which the host cannot reach the server for a while.
-    async fn cut_off(
+    pub(crate) async fn cut_off(
         &self,
         world: &World,
         server: &ServerHandle,
@@ -31,7 +31,7 @@ impl Host {
 }
 
 /// Drops `call` after `limit`.
-async fn leave_after(world: &World, limit: Duration, call: impl Future) {
+pub(crate) async fn leave_after(world: &World, limit: Duration, call: impl Future) {
     let (mut call, mut end) = (pin!(call), pin!(world.sleep(limit)));
     poll_fn(|cx| match call.as_mut().poll(cx) {
         Poll::Ready(_) => Poll::Ready(()),
@@ -72,7 +72,12 @@ fn time_limit_does_not_end_the_lock_of_finished_work() {
 
 #[test]
 fn drain_waits_for_a_result_and_says_whether_it_was_stored() {
-    for (outage, limit, is_stored) in [(13, 25, true), (19, 2, false), (99, 60, false)] {
+    for (outage, limit, is_stored) in [
+        (13, 25, true),
+        (35, 60, true),
+        (19, 2, false),
+        (99, 60, false),
+    ] {
         simulate(move |world, server, [a, _]| async move {
             let call = a.once(options(), a.cut_off(&world, &server, outage));
             assert_eq!(call.await, Ok((1, Origin::RanNotStored)));

@@ -60,7 +60,10 @@ fn skipped_or_repeated_time_counts_once() {
         ("0 2 * * *", "03-27T02+01 03-28T03+02 03-29T02+02"),
         ("30 2 * * *", "10-30T02:30+02 10-31T02:30+02 11-01T02:30+01"),
         ("*/20 * * * *", "03-28T01:40+01 03-28T03+02 03-28T03:20+02"),
-        ("*/20 * * * *", "10-31T02:20+02 10-31T02:40+02 10-31T03+01"),
+        (
+            "*/20 2,3 * * *",
+            "10-31T02:20+02 10-31T02:40+02 10-31T03+01",
+        ),
         ("2h", "10-31T00+02 10-31T02+02 10-31T04+01"),
     ] {
         assert_boundaries(text, "Europe/Berlin", times);
@@ -70,6 +73,41 @@ fn skipped_or_repeated_time_counts_once() {
         "America/Havana",
         "03-13T00-05 03-14T01-04 03-15T00-04",
     );
+}
+
+#[test]
+fn expression_for_every_hour_follows_real_time() {
+    for (text, times) in [
+        (
+            "*/30 * * * *",
+            "10-31T02+02 10-31T02:30+02 10-31T02+01 10-31T02:30+01 10-31T03+01",
+        ),
+        ("30 * * * *", "03-28T00:30+01 03-28T01:30+01 03-28T03:30+02"),
+        ("@hourly", "10-31T01+02 10-31T02+02 10-31T02+01 10-31T03+01"),
+        ("0 * 1 * *", "03-01T23+01 04-01T00+02 04-01T01+02"),
+    ] {
+        assert_boundaries(text, "Europe/Berlin", times);
+    }
+}
+
+#[test]
+fn short_forms_of_kubernetes_work() {
+    for (short, long) in [
+        ("0/5 * ? * ?", "*/5 * * * *"),
+        (
+            "5/15,7 1/12 2/9 feb/6 1/2",
+            "5-59/15,7 1,13 2-31/9 2,8 1,3,5",
+        ),
+        ("@every 5m", "5m"),
+        ("@every 1h30m0s", "90m"),
+    ] {
+        let [short, long] = [short, long].map(|text| period(text, "UTC"));
+        let mut at = time("01-01T00Z");
+        for _ in 0..500 {
+            assert_eq!(short.around(at), long.around(at));
+            at = long.around(at).unwrap().end;
+        }
+    }
 }
 
 #[test]
@@ -89,6 +127,9 @@ fn wrong_period_is_refused_with_its_field() {
         ("0 0 31 2,4 *", "`31` never occurs in the month `2,4`"),
         ("0 30 2 * * *", "5 fields, not 6"),
         ("@reboot", "@daily"),
+        ("/5 * * * *", "the minute `/5`"),
+        ("@every 90s", "whole minutes"),
+        ("CRON_TZ=UTC 0 2 * * *", "--time-zone"),
         ("1M", "m (minutes)"),
         ("1 month", "mo (months)"),
         ("0mo", "12 months"),

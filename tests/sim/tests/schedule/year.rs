@@ -1,4 +1,5 @@
-//! Three replicas run three jobs through crashes and outages, with clocks a minute apart.
+//! Three replicas run three jobs through crashes and outages, with clocks a minute apart. In every
+//! other week, all runs fail on the replica whose clock is furthest ahead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -90,7 +91,8 @@ impl Site {
         }
         let _running = Running(self.clone(), slot.0);
         self.world.sleep(self.world.up_to(secs(40))).await;
-        match attempt <= 2 && self.world.chance(200) {
+        let is_broken = replica == 0 && self.world.now().as_secs() / (7 * DAY) % 2 == 0;
+        match is_broken || attempt == 1 && self.world.chance(200) {
             true => Err(()),
             false => Ok(()),
         }
