@@ -42,7 +42,7 @@ pub(crate) enum Subcommand {
             unavailable, 77 access denied, 64 usage error. All options: tenure help lead"
     )]
     #[command(mut_arg("wait", |arg| arg.hide(true)), mut_arg("conflict_exit_code", |arg| arg.hide(true)))]
-    #[command(mut_arg("wait_overdue", |arg| arg.hide(true)))]
+    #[command(mut_arg("wait_overdue", |arg| arg.hide(true)), mut_arg("drain", |arg| arg.hide(true)))]
     #[command(mut_arg("lost_exit_code", |arg| arg.hide(true)), mut_arg("fenced", |arg| arg.hide(true)))]
     #[command(mut_arg("shared", |arg| arg.hide(true)), mut_arg("limit", |arg| arg.hide(true)))]
     #[command(mut_arg("once", |arg| arg.hide(true)), mut_arg("once_per", |arg| arg.hide(true)))]
@@ -51,7 +51,7 @@ pub(crate) enum Subcommand {
     Lead(Box<RunArgs>),
     /// Run a command once in each period, on one of several hosts
     #[command(
-        before_help = "Example: tenure schedule report --once-per '30 2 * * *' -- ./report.sh"
+        before_help = "Example: tenure schedule job --once-per '30 2 * * *' --start-within 1h -- ./job"
     )]
     #[command(
         override_usage = "tenure schedule NAME --once-per PERIOD [OPTIONS] [--] COMMAND [ARGS]..."

@@ -33,6 +33,7 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
         "m" => 60.0,
         "h" => 3_600.0,
         "d" => 86_400.0,
+        "w" => 604_800.0,
         _ => return Err(EXPECTED_FORMAT.to_owned()),
     };
     let number: f64 = number.parse().map_err(|_| EXPECTED_FORMAT.to_owned())?;
@@ -53,6 +54,7 @@ mod tests {
             ("2m", 120_000),
             ("1h", 3_600_000),
             ("1d", 86_400_000),
+            ("1w", 604_800_000),
             ("0", 0),
         ] {
             assert_eq!(
@@ -62,7 +64,7 @@ mod tests {
             );
         }
         for text in [
-            "", "s", "-1", "1w", "1 s", "1.2.3", "forever", "1e400d", ".",
+            "", "s", "-1", "1y", "1 s", "1.2.3", "forever", "1e400d", ".",
         ] {
             assert!(parse_duration(text).is_err(), "{text}");
         }

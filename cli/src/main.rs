@@ -48,7 +48,10 @@ fn run_subcommand() -> ProcessExit {
         Ok(args) => match args.subcommand {
             Subcommand::Run(args) => run::run(&args, None),
             Subcommand::Lead(args) => run::run(&args.into_lead_args(), None),
-            Subcommand::Schedule(args) => run::run(&args.run, Some(&args)),
+            Subcommand::Schedule(mut args) => {
+                args.run.is_scheduled = true;
+                run::run(&args.run, Some(&args))
+            }
             Subcommand::Status(args) => report_result(status::status(&args)),
             Subcommand::List(args) => report_result(list::list(&args)),
             Subcommand::Release(args) => report_result(release::release(&args)),

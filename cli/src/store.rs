@@ -8,10 +8,9 @@ mod secret_text;
 mod setting;
 
 use std::fs::File;
-use std::io;
 use std::path::Path;
-use std::process;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::{env, io, process};
 
 use rustix::io::Errno;
 use rustix::system::uname;
@@ -35,6 +34,8 @@ pub(crate) struct SelectedStore {
     newest_url: Arc<Mutex<String>>,
 }
 
+/// Tells a job that a variable with the store was kept from it.
+const HIDDEN_STORE: &str = "TENURE_HIDDEN_STORE";
 /// The maximum length of a label after escaping, in bytes.
 const MAX_LABEL_LENGTH: usize = 128;
 
@@ -56,6 +57,11 @@ impl SelectedStore {
         let store = match SelectedStore::from_args_or_settings(args)? {
             Some(store) => Ok(store),
             None if cfg!(feature = "sqlite") => {
+                if env::var_os(HIDDEN_STORE).is_some() {
+                    eprintln!(
+                        "tenure: warning: the outer run has not passed on its store, so this command uses a file on this machine; give that run --pass-store, or this command --store"
+                    );
+                }
                 SelectedStore::new(default_file::url(creates_file)?, StoreSource::Default)
             }
             None => Err(ExitError::usage(
@@ -86,19 +92,21 @@ impl SelectedStore {
         Ok(self)
     }
 
-    /// Makes a refused login temporary for each later client, once one client has logged in.
-    pub(crate) fn with_inherited_logins(mut self) -> SelectedStore {
-        internal::inherit_logins(&mut self.config);
+    /// Makes each client go on with what the one before it has learnt, such as logins and the nodes of a cluster.
+    pub(crate) fn with_linked_clients(mut self) -> SelectedStore {
+        internal::link_clients(&mut self.config);
         self
     }
 
     /// Keeps the store and its login from a job, unless `passes_store` is set.
     pub(crate) fn set_variables(&self, job: &mut process::Command, passes_store: bool) {
-        for name in ["TENURE_STORE", "TENURE_STORE_FILE"]
-            .into_iter()
-            .chain(password::VARIABLES)
-        {
+        let variables = ["TENURE_STORE", "TENURE_STORE_FILE"];
+        for name in variables.into_iter().chain(password::VARIABLES) {
             job.env_remove(name);
+        }
+        let is_set = |name| env::var_os(name).is_some_and(|value| !value.is_empty());
+        if !passes_store && variables.into_iter().any(is_set) {
+            job.env(HIDDEN_STORE, "1");
         }
         if passes_store {
             let url = self

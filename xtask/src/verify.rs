@@ -261,7 +261,7 @@ fn stores(steps: &mut Steps, selected: Option<&[ServerVersion]>) {
     tests.apart(
         steps,
         "command on databases",
-        "--test verbs -- --ignored",
+        "--test verbs --test run -- --ignored",
         "all()",
     );
     scenarios(steps, "scenarios on every store", &selected, "stores::");

@@ -29,7 +29,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use signal_hook::consts::{SIGCHLD, SIGCONT, SIGTSTP};
-use tenure::blocking::{Attempt, BlockingLock};
+use tenure::blocking::{Attempt, BlockingLock, BlockingLocks};
 use tenure::once::Keep;
 use tenure::{Capabilities, Error, Holder, Inspection, LockOptions, Lost, Released};
 use tenure_client::internal;
@@ -47,6 +47,9 @@ use store_observer::StoreObserver;
 use supervise::Supervisor;
 use waiting::{UnusedLocks, WaitResult};
 
+/// Sends to the current channel of the main thread.
+type SharedSender = Arc<Mutex<Sender<RunEvent>>>;
+
 /// An event that the main thread handles.
 enum RunEvent {
     /// This process has received a signal.
@@ -61,8 +64,8 @@ enum RunEvent {
     Inspected(Result<Option<Inspection>, Error>),
     /// Why the store cannot be reached, or why a renewal failed. `None` when the store works again.
     StoreProblem(Option<Error>),
-    /// The lock is free, but the store does not grant it. The string is the reason.
-    NotGranted(String),
+    /// The lock is free, but the store does not grant it.
+    NotGranted(Error),
     /// The lock with this name was lost.
     Lost(OsString, Lost),
     /// The name of a lock, and the result of releasing it.
@@ -143,11 +146,23 @@ fn run_with_lock(
         .zip(period)
         .map(|(args, period)| ScheduledJob::new(args, period, messages));
     let mut job = job.transpose()?;
-    let store = SelectedStore::find(&args.store)?.with_inherited_logins();
+    let store = SelectedStore::find(&args.store)?.with_linked_clients();
+    if let Some(job) = &job {
+        job.introduce(&store)?;
+    }
     if args.verbose {
         messages.print_verbose(&format!("using {}", store.description()));
         messages.print_verbose(&format!("locks: {}", store.config().describe()));
     }
+    let connect = |sender| {
+        let observer = Arc::new(StoreObserver::new(sender, messages.clone()));
+        store.connect_lazily(args.label.as_deref(), observer)
+    };
+    // A leader keeps its client. A schedule has none between its runs.
+    let leader = args
+        .is_leader_mode
+        .then(|| connect(Arc::clone(&signal_sender)));
+    let leader = leader.transpose()?;
     loop {
         if let Some(job) = &mut job {
             match job.wait(&inbox)? {
@@ -155,15 +170,21 @@ fn run_with_lock(
                 Err(signal) => return Ok(RunResult::from_signal(signal)),
             }
         }
+        let locks = match &leader {
+            Some(locks) => locks.clone(),
+            None => connect(Arc::new(Mutex::new(sender.clone())))?,
+        };
+        let watch = job.as_ref().map(ScheduledJob::watch_period);
         let result = acquire_and_run(
             args,
             keep.clone(),
             job.as_mut(),
             messages,
             event_log,
-            &store,
+            (&store, locks),
             (&sender, &inbox),
         );
+        drop(watch);
         if let Some(job) = &mut job {
             if let Some(result) = job.conclude(result)? {
                 return Ok(result);
@@ -203,11 +224,9 @@ fn acquire_and_run(
     mut job: Option<&mut ScheduledJob<'_>>,
     messages: &Messages,
     event_log: &EventLog,
-    store: &SelectedStore,
+    (store, locks): (&SelectedStore, BlockingLocks),
     (sender, inbox): (&Sender<RunEvent>, &Receiver<RunEvent>),
 ) -> Result<RunResult, ExitError> {
-    let store_observer = Arc::new(StoreObserver::new(sender.clone(), messages.clone()));
-    let locks = store.connect_lazily(args.label.as_deref(), store_observer)?;
     let reply_timeout = internal::reply_timeout(store.config());
     let options = lock_options(args, locks.capabilities(), reply_timeout);
     let release_timeout = match locks.capabilities().survives_reconnect {
@@ -270,7 +289,7 @@ fn acquire_and_run(
                 patience,
             };
             match supervisor.run(store) {
-                // The supervisor has already closed the client.
+                // The supervisor has closed the client, unless a leader needs it again.
                 Ok(result) => return Ok(result),
                 Err(failure) => (Err(failure), patience),
             }

@@ -124,9 +124,10 @@ fn serve(runtime: &str, url: &str) {
         "smol" => smol::block_on(tenure::smol::connect(url)),
         _ => tenure::blocking::connect(url).map(|locks| locks.into_async()),
     };
-    let (mut locks, mut lock) = (None, None);
+    let (mut locks, mut lock) = (None::<Locks>, None);
     for line in io::stdin().lock().lines().map(Result::unwrap) {
         let answer = match &locks {
+            Some(locks) if line.starts_with("hold-many") => tokio.block_on(hold_many(locks, &line)),
             Some(locks) => smol::block_on(execute(locks, &mut lock, &line)),
             None => connect().map(|it| locks = Some(it)).map(|()| "connected"),
         };
@@ -135,6 +136,15 @@ fn serve(runtime: &str, url: &str) {
             Err(error) => println!("{error}"),
         }
     }
+}
+
+/// Leaves tasks with locks to the end of the runtime.
+async fn hold_many(locks: &Locks, prefix: &str) -> Result<&'static str, Error> {
+    for number in 0..50 {
+        let lock = locks.acquire(format!("{prefix} {number}")).await?;
+        tokio::spawn(async move { (std::future::pending::<()>().await, lock) });
+    }
+    Ok("granted")
 }
 
 async fn execute(

@@ -41,6 +41,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         first_address_keeps_trying_after_lost_packets: DIALLERS,
         firewall_does_not_forget_an_idle_client: DIALLERS,
         outage_of_nine_seconds_costs_no_session_lock: [PostgresSessions, MariaDbSessions],
+        program_with_many_locks_exits_in_time: [Redis, Postgres, PostgresSessions, MariaDb, MariaDbSessions, Etcd, Kubernetes],
         dead_sessions_end: [Postgres, PostgresSessions],
         silent_cuts_do_not_end_a_wait: [Redis, Postgres, MariaDb, Etcd],
     };
@@ -227,6 +228,21 @@ fn outage_of_nine_seconds_costs_no_session_lock(case: &Case) {
     drop(outage);
     pass(LEASE);
     holder.expect("check", "held");
+}
+
+fn program_with_many_locks_exits_in_time(case: &Case) {
+    // The other cases are starting their servers and clients.
+    pass(LEASE);
+    let client = case.client("");
+    client.expect(&case.command("hold-many"), "granted");
+    let _outage = case.host.cut_from(&[SERVERS.address]);
+    let began_at = Instant::now();
+    client.exit();
+    assert!(
+        began_at.elapsed() < Duration::from_secs(7),
+        "{:?}",
+        began_at.elapsed()
+    );
 }
 
 fn dead_sessions_end(case: &Case) {

@@ -1,8 +1,8 @@
-//! Tests of nested runs under a lock that has several holders.
+//! Tests of nested runs.
 
 use rustix::process::Signal;
 
-use crate::harness::{MarkerFiles, Run, Store, TIMEOUT, Tenure, eventually, on_every_store};
+use crate::harness::{MarkerFiles, Redis, Run, Store, TIMEOUT, Tenure, eventually, on_every_store};
 
 /// Starts a run that holds the lock `a`. Returns the run, and the `TENURE_HELD` of its command.
 fn hold(store: &dyn Store, option: &str) -> (Run, String) {
@@ -55,4 +55,24 @@ on_every_store! {
             assert!(json.contains(r#""you":true"#), "{json}");
         }
     }
+}
+
+#[test]
+fn inner_command_warns_if_it_falls_back_to_the_default_file() {
+    let (store, files) = (Redis::start(), MarkerFiles::new());
+    let warnings = |outer: &[&str], inner: &[&str]| {
+        let arguments = [&["a"], outer, &["--", env!("CARGO_BIN_EXE_tenure")], inner].concat();
+        let output = Tenure::run(&store, &arguments)
+            .env("XDG_STATE_HOME", files.path("state"))
+            .output();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stderr)
+            .unwrap()
+            .matches("--pass-store")
+            .count()
+    };
+    let step = ["run", "step", "-E", "0", "true"];
+    assert_eq!([warnings(&[], &step), warnings(&[], &["list"])], [1, 1]);
+    assert_eq!(warnings(&["--pass-store"], &step), 0);
+    assert_eq!(warnings(&[], &["list", "--store", &store.url()]), 0);
 }

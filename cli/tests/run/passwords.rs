@@ -141,7 +141,7 @@ fn leader_whose_file_changes_after_its_lease_leads_again() {
     scene.wait_until(|| {
         let logs = scene.logs();
         logs.split_once("waiting to lead")
-            .is_some_and(|(_, later)| later.contains("refuses the login"))
+            .is_some_and(|(_, later)| later.contains("the login was refused"))
     });
     scene.mount("store", &scene.url("app:s3cret1"));
     scene.wait_until(|| scene.files.read("terms").contains("s3cret1"));

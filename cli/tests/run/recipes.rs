@@ -111,7 +111,8 @@ impl Host {
 
     /// Checks that a recipe with `tenure schedule` runs its job, and goes on until TERM.
     fn assert_loop_runs_its_job(&self, recipe: &str) {
-        let recipe = with_relative_paths(recipe.trim());
+        // With `--start-within`, a nightly job would not be due now.
+        let recipe = with_relative_paths(recipe.trim()).replace("30 2 * * *", "* * * * *");
         self.add_program(recipe.rsplit(' ').next().unwrap(), "#!/bin/sh\necho ran\n");
         let mut command = Command::new("setsid");
         command

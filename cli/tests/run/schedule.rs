@@ -1,9 +1,9 @@
 //! Tests of `tenure schedule`. The simulator tests its decisions about time.
 
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 
 use rustix::process::Signal;
-use tenure_support::wait_until;
+use tenure_support::{Cluster, ServerVersion, wait_until};
 
 use crate::harness::{MarkerFiles, Redis, Run, Store, Tenure, ending_signal, on_every_store};
 
@@ -93,6 +93,117 @@ fn late_start_is_skipped_on_request() {
 }
 
 #[test]
+fn loop_says_where_and_when_it_runs_and_that_a_run_is_late() {
+    let (store, files) = (&Redis::start(), MarkerFiles::new());
+    let late = replica(store, &files, "a", "", "");
+    wait_for_message(&files, "a", "status 0");
+    stop(late);
+    let log = files.read("a");
+    for text in [
+        "scheduling `a` with ",
+        ":00:00+00:00 (UTC)",
+        "attempt 1; it is 1",
+        "--start-within",
+    ] {
+        assert!(log.contains(text), "{log}");
+    }
+}
+
+#[test]
+fn loop_says_why_a_run_is_held_back() {
+    let (full, taken, files) = (&Redis::start(), &Redis::start(), MarkerFiles::new());
+    full.0
+        .client()
+        .unwrap()
+        .config_set("maxmemory", "1")
+        .unwrap();
+    taken
+        .0
+        .client()
+        .unwrap()
+        .set("lock:a", "other", None)
+        .unwrap();
+    let loops = [
+        replica(full, &files, "full", "", ""),
+        replica(taken, &files, "taken", "", ""),
+    ];
+    // In this time zone, the next minute begins in five seconds.
+    let zone = format!(
+        "AAA0:00:{:02}",
+        (UNIX_EPOCH.elapsed().unwrap().as_secs() + 5) % 60
+    );
+    let hung = Tenure::without_store(&["schedule", "b", "--once-per=1m", "sleep", "100"]);
+    let hung = hung.env("TENURE_STORE", taken.url()).env("TZ", zone);
+    let hung = hung.start_with_stderr(&files.path("hung"));
+    wait_for_message(&files, "full", "OOM");
+    wait_for_message(&files, "taken", "is held");
+    wait_for_message(&files, "hung", "is held back");
+    loops.into_iter().chain([hung]).for_each(stop);
+}
+
+#[test]
+fn drain_lets_a_run_finish_and_one_that_had_to_be_signalled_is_no_success() {
+    let (store, files) = (&Redis::start(), MarkerFiles::new());
+    let job = "trap 'exit 0' TERM; : >$LOG.began; until test -e go; do sleep 0.05; done";
+    let start = |log: &str, options| {
+        let run = replica(store, &files, log, options, &job.replace("$LOG", log));
+        files.wait_for(&format!("{log}.began"));
+        run
+    };
+    stop(start("a", "--drain --grace=100ms"));
+    let second = start("b", "--drain");
+    second.signal(Signal::TERM);
+    wait_for_message(&files, "b", "to finish");
+    files.write("go", "");
+    assert_eq!(second.wait_for_all().code(), Some(0));
+    let third = replica(store, &files, "c", "", "");
+    wait_for_message(&files, "c", "already ran");
+    stop(third);
+    assert_eq!(files.read("runs").lines().count(), 2);
+}
+
+#[test]
+#[ignore = "starts a cluster: `cargo xtask verify stores`"]
+fn loops_go_on_after_the_only_node_of_their_url_has_died() {
+    let kind = *ServerVersion::selected().last().unwrap();
+    let setup = Cluster::setup(kind).arguments(&["--cluster-require-full-coverage", "no"]);
+    let (mut cluster, files) = (setup.start().unwrap(), MarkerFiles::new());
+    let [leader, job] = ["leader", "job"].map(|prefix| cluster.name_on(1, prefix).unwrap());
+    let start = |arguments: &[&str], file: &str, end: &str| {
+        let script = format!("echo >>{}; {end}", files.path_string(file));
+        let tenure = Tenure::without_store(&[arguments, &["-c", &script]].concat());
+        tenure.env("TENURE_STORE", cluster.url_of(0)).start()
+    };
+    let schedule = [
+        "schedule",
+        &job,
+        "--once-per=12mo",
+        "--retry-after=2s",
+        "--attempts=99",
+    ];
+    let _loops = [
+        start(&["lead", &leader], "terms", "exec sleep 100"),
+        start(&schedule, "runs", "exit 1"),
+    ];
+    let counts = || ["terms", "runs"].map(|file| files.read(file).len());
+    wait_until("both have run", || !counts().contains(&0));
+    cluster.kill(0);
+    let runs = counts()[1];
+    cluster
+        .node(1)
+        .client()
+        .unwrap()
+        .del(&format!("lock:{leader}"))
+        .unwrap();
+    let have_run_again = || matches!(counts(), [2, now] if now > runs);
+    assert!(
+        tenure_support::eventually(Duration::from_secs(90), have_run_again),
+        "{:?}",
+        counts()
+    );
+}
+
+#[test]
 fn loop_waits_for_a_store_that_is_away() {
     let (store, files) = (&Redis::start(), MarkerFiles::new());
     store.freeze();
@@ -114,7 +225,7 @@ fn mistakes_end_the_loop_at_once() {
         ("a --once-per=1d --shared true", 64, "--shared"),
         ("a --once-per=1d --attempts=0 true", 64, "1 attempt"),
         ("a --once-per=1d --start-within=0 true", 64, "1 s"),
-        ("a --once-per=1d /no/such/command", 127, "not found"),
+        ("a --once-per=1d /no/such/command", 127, "is missing"),
     ] {
         let arguments = Vec::from_iter(["schedule"].into_iter().chain(line.split(' ')));
         let tenure = Tenure::without_store(&arguments).env("TENURE_STORE", store.url());

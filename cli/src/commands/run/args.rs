@@ -50,6 +50,10 @@ pub(crate) struct RunArgs {
     #[arg(skip)]
     pub(crate) is_leader_mode: bool,
 
+    /// Whether the subcommand is `tenure schedule`.
+    #[arg(skip)]
+    pub(crate) is_scheduled: bool,
+
     /// Command to run, without a shell
     #[arg(hide_short_help = true, required_unless_present = "shell_line", trailing_var_arg = true, value_names = ["COMMAND", "ARGS"])]
     #[arg(value_hint = clap::ValueHint::CommandWithArguments)]
@@ -145,6 +149,12 @@ pub(crate) struct RunArgs {
     #[arg(hide_short_help = true, long, value_name = "DURATION", default_value = "30s", value_parser = parse_duration)]
     pub(crate) grace: Duration,
 
+    /// At TERM, let the command finish within --grace
+    ///
+    /// If it then still runs, it gets TERM, and KILL 5 s later. A command that had to be signalled is no success.
+    #[arg(hide_short_help = true, long)]
+    pub(crate) drain: bool,
+
     /// How long to try to release the lock, unless its lease ends earlier
     #[arg(hide_short_help = true, long, value_name = "DURATION", default_value = "30s", value_parser = parse_duration)]
     pub(crate) release_timeout: Duration,
@@ -238,6 +248,12 @@ pub(crate) fn for_schedule(arg: clap::Arg) -> clap::Arg {
         "end_group" => arg.default_value("true").hide(true),
         "once" | "shared" | "limit" | "min_hold" => arg.hide(true),
         "fair" | "fenced" | "on_lost" | "lease" => arg.hide_short_help(true),
+        "drain" => arg
+            .hide_short_help(false)
+            .help("At TERM, let a run finish within --grace"),
+        "time_limit" => arg
+            .hide_short_help(false)
+            .help("Stop a run after this time"),
         "time_zone" => arg
             .hide_short_help(false)
             .help("Such as Europe/Berlin [default: this host's]"),

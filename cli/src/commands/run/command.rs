@@ -1,8 +1,10 @@
 //! Starts the command, and detects when a child process stops or ends.
 
+use std::env;
 use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::process::CommandExt as _;
+use std::path::Path;
 use std::process::Command;
 
 use rustix::io::Errno;
@@ -76,6 +78,18 @@ pub(super) fn spawn(
         explain_spawn_error(&error, &program, args)
     })?;
     Ok(Pid::from_child(&child))
+}
+
+/// Returns the name of the program if there is no such file.
+pub(super) fn missing_program(args: &RunArgs) -> Option<String> {
+    let program = args.program_and_arguments().into_iter().next()?;
+    let exists = match program.as_bytes().contains(&b'/') {
+        true => Path::new(&program).exists(),
+        false => {
+            env::split_paths(&env::var_os("PATH")?).any(|folder| folder.join(&program).exists())
+        }
+    };
+    (!exists).then(|| escape_unprintable(program.as_bytes()))
 }
 
 /// Returns the next change in the state of the command, or `None` if nothing has changed.

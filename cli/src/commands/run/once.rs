@@ -11,7 +11,7 @@ use signal_hook::consts::{SIGCHLD, SIGCONT, SIGTSTP};
 use tenure::blocking::{BlockingLock, BlockingLocks};
 use tenure::once::{Keep, LastRun, Period, Plan};
 use tenure::{Error, LockOptions};
-use tenure_client::internal::{Span, history_locks};
+use tenure_client::internal::{Span, history_locks, without_late_writes};
 
 use super::args::RunArgs;
 use super::events::EventLog;
@@ -77,7 +77,7 @@ impl<'a> OnceRun<'a> {
             None => options,
         };
         Ok(OnceRun {
-            plan: Plan::new(request.options(options), keep)?,
+            plan: Plan::new(request.options(without_late_writes(options)), keep)?,
             patience,
             main_thread: MainThread(sender, inbox),
         })

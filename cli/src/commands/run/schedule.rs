@@ -1,13 +1,14 @@
 //! `tenure schedule`: takes the steps of a [`Timetable`] between the runs of the command.
 
 use std::os::unix::ffi::OsStrExt as _;
-use std::sync::mpsc::Receiver;
-use std::time::{Instant, SystemTime};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::thread;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use rustix::process::getpid;
-use tenure::once::{Keep, Period, Plan, Schedule};
+use tenure::once::{Keep, Period, Plan, Schedule, ScheduledRun};
 use tenure::{Error, Held};
-use tenure_client::internal::{Admission, Clocks, NotDue, Step, Timetable, admit};
+use tenure_client::internal::{Admission, Clocks, NotDue, Span, Step, Timetable, admit};
 
 use super::args::ScheduleArgs;
 use super::messages::Messages;
@@ -15,10 +16,16 @@ use super::waiting::{WaitResult, handle_signal};
 use super::{RunEvent, RunResult, command, signals};
 use crate::exit::{self, ExitError, ProcessExit};
 use crate::output::{Timestamp, format_duration};
+use crate::store::SelectedStore;
 use crate::text::escape_unprintable;
+
+/// A first run that begins later than this after its time causes a hint.
+const LATE_AFTER: Duration = Duration::from_secs(60);
 
 /// The state of `tenure schedule` that outlasts a run.
 pub(super) struct ScheduledJob<'a> {
+    args: &'a ScheduleArgs,
+    period: Period,
     timetable: Timetable,
     name: String,
     messages: &'a Messages,
@@ -31,17 +38,19 @@ pub(super) struct ScheduledJob<'a> {
 
 impl<'a> ScheduledJob<'a> {
     pub(super) fn new(
-        args: &ScheduleArgs,
+        args: &'a ScheduleArgs,
         period: Period,
         messages: &'a Messages,
     ) -> Result<ScheduledJob<'a>, ExitError> {
-        let mut schedule = Schedule::new(period)
+        let mut schedule = Schedule::new(period.clone())
             .attempts(args.attempts)
             .retry_after(args.retry_after);
         if let Some(limit) = args.start_within {
             schedule = schedule.start_within(limit);
         }
         Ok(ScheduledJob {
+            args,
+            period,
             timetable: Timetable::new(schedule)?,
             name: escape_unprintable(args.run.name.as_bytes()),
             messages,
@@ -49,6 +58,55 @@ impl<'a> ScheduledJob<'a> {
             is_admitted: false,
             last_error: None,
         })
+    }
+
+    /// Says where and when the job runs, and warns of a command that would not start then.
+    pub(super) fn introduce(&self, store: &SelectedStore) -> Result<(), Error> {
+        let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+        let span = Span::around(&self.period, now.cast_signed())?;
+        self.messages.print(&format!(
+            "scheduling `{}` with {}; the next period begins at {} ({})",
+            self.name,
+            store.description(),
+            span.end_text(),
+            span.zone_name(),
+        ));
+        if let Some(program) = command::missing_program(&self.args.run) {
+            let text =
+                format!("warning: the command `{program}` is missing, which will end this loop");
+            self.messages.print(&text);
+        }
+        Ok(())
+    }
+
+    /// Reports each period that ends while a run is waiting or working, until the result is dropped.
+    pub(super) fn watch_period(&self) -> Sender<()> {
+        let (period, name, messages) = (
+            self.period.clone(),
+            self.name.clone(),
+            self.messages.clone(),
+        );
+        let (mut end, (watching, stopped)) = (self.timetable.period_end(), channel());
+        let watch = move || loop {
+            let left = end.duration_since(SystemTime::now()).unwrap_or_default();
+            if stopped.recv_timeout(left) != Err(RecvTimeoutError::Timeout) {
+                return;
+            }
+            let now = SystemTime::now();
+            if now >= end {
+                messages.print(&format!(
+                    "the run of `{name}` for {} is held back, because the one before it has not finished",
+                    Timestamp(end)
+                ));
+                let Ok(next) = period.around(now) else { return };
+                end = next.end;
+            }
+        };
+        // Without the thread, only the message is missing.
+        let _ = thread::Builder::new()
+            .name("tenure-period".to_owned())
+            .spawn(watch);
+        watching
     }
 
     /// Waits until it is time for a request. Returns its period, or the signal that ends the wait.
@@ -76,7 +134,10 @@ impl<'a> ScheduledJob<'a> {
     ) -> Result<Option<WaitResult>, Error> {
         let now = || clocks(self.started_at);
         Ok(match admit(&mut self.timetable, plan, held, now).await? {
-            Admission::Run(_) => None,
+            Admission::Run(run) => {
+                self.report_start(&run);
+                None
+            }
             Admission::Done(record) => Some(WaitResult::AlreadyRan(record.run)),
             Admission::NotDue(not_due) => {
                 self.report("has not succeeded in this period", not_due);
@@ -146,6 +207,22 @@ impl<'a> ScheduledJob<'a> {
         Ok(None)
     }
 
+    fn report_start(&self, run: &ScheduledRun) {
+        let (start, attempt) = (Timestamp(run.period.start), run.attempt);
+        let delay = run.period.start.elapsed().unwrap_or_default();
+        let hint = match attempt == 1 && delay > LATE_AFTER && self.args.start_within.is_none() {
+            true => format!(
+                "; it is {} late, and --start-within would skip it",
+                format_duration(delay)
+            ),
+            false => String::new(),
+        };
+        self.messages.print(&format!(
+            "starting `{}` for {start}, attempt {attempt}{hint}",
+            self.name
+        ));
+    }
+
     fn report(&self, what: &str, not_due: NotDue) {
         let end = Timestamp(self.timetable.period_end());
         let sequel = match not_due {
@@ -153,7 +230,9 @@ impl<'a> ScheduledJob<'a> {
             NotDue::PeriodOver => "the period is over".to_owned(),
             NotDue::TooLate => format!("too late for --start-within, so waiting until {end}"),
             NotDue::Pause(time) => format!("trying again in {}", format_duration(time)),
-            NotDue::GivenUp(count) => format!("giving up after attempt {count}, until {end}"),
+            NotDue::GivenUp(count) => format!(
+                "giving up after attempt {count}, until {end}; to try sooner, use tenure run --once-per"
+            ),
         };
         let text = format!("`{}` {what}; {sequel}", self.name);
         self.messages.print(&text);

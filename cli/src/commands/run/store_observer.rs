@@ -1,18 +1,18 @@
 //! Observes the client's connection to the store.
 
+use std::sync::PoisonError;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::Sender;
 
 use tenure::{ConnectionFault, Error, Failure, Observer, Reason, Risk};
 
-use super::RunEvent;
 use super::messages::Messages;
+use super::{RunEvent, SharedSender};
 use crate::exit;
 use crate::text::escape_unprintable;
 
 /// Sends a [`RunEvent::StoreProblem`] when the store cannot be reached, when a renewal fails, and when the store works again.
 pub(super) struct StoreObserver {
-    sender: Sender<RunEvent>,
+    sender: SharedSender,
     messages: Messages,
     is_login_refused: AtomicBool,
     has_connected: AtomicBool,
@@ -21,7 +21,7 @@ pub(super) struct StoreObserver {
 }
 
 impl StoreObserver {
-    pub(super) fn new(sender: Sender<RunEvent>, messages: Messages) -> StoreObserver {
+    pub(super) fn new(sender: SharedSender, messages: Messages) -> StoreObserver {
         StoreObserver {
             sender,
             messages,
@@ -100,6 +100,7 @@ impl Observer for StoreObserver {
             _ => return,
         };
         // Sending fails only after the end of the run, when nobody needs the event.
-        let _ = self.sender.send(RunEvent::StoreProblem(store_problem));
+        let sender = self.sender.lock().unwrap_or_else(PoisonError::into_inner);
+        let _ = sender.send(RunEvent::StoreProblem(store_problem));
     }
 }

@@ -59,6 +59,8 @@ struct FinishedCommand {
     reached_time_limit: bool,
     /// Whether `tenure` received TERM or INT, or the user ended the command with a key such as Ctrl-C.
     shutdown_requested: bool,
+    /// Whether the command has ended by itself during `--drain`.
+    has_drained: bool,
 }
 
 /// The state of a command that was started.
@@ -84,6 +86,8 @@ struct RunningCommand<'a> {
     is_suspended: bool,
     /// When to send KILL. If this field is set, `tenure` waits for the command's whole process group to end, not only for the command.
     kill_at: Option<Instant>,
+    /// With `--drain`: until when the command may finish without a signal.
+    drains_until: Option<Instant>,
     /// When KILL was sent.
     killed_at: Option<Instant>,
 }
@@ -92,6 +96,8 @@ struct RunningCommand<'a> {
 const GROUP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The longest delay between TERM and KILL on a system without `/proc`, where `tenure` cannot check whether the processes have ended.
 const MAX_GRACE_WITHOUT_PROCFS: Duration = Duration::from_secs(1);
+/// The longest time from TERM to KILL for a command that has not finished during `--drain`.
+const GRACE_AFTER_DRAIN: Duration = Duration::from_secs(5);
 /// How long to wait for the processes to exit after KILL. It is safe to stop waiting for a process that is stuck in the kernel, because a
 /// killed process never runs its own code again.
 const KILL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -138,7 +144,9 @@ impl Supervisor<'_> {
                 once.succeed(&self.lock, self.messages, self.event_log)
             }
             // A shell reports a child that a signal has ended with a status above 128.
-            ProcessExit::Status(..=128) if !finished.shutdown_requested => once.fail(&self.lock),
+            ProcessExit::Status(..=128) if !finished.shutdown_requested || finished.has_drained => {
+                once.fail(&self.lock)
+            }
             _ => {}
         }
     }
@@ -208,6 +216,7 @@ impl Supervisor<'_> {
                         lost_lock_names: Vec::new(),
                         reached_time_limit: false,
                         shutdown_requested: true,
+                        has_drained: false,
                     });
                 }
                 RunEvent::Lost(name, lost) => {
@@ -218,6 +227,7 @@ impl Supervisor<'_> {
                         lost_lock_names: vec![name],
                         reached_time_limit: is_time_limit(&lost),
                         shutdown_requested: false,
+                        has_drained: false,
                     });
                 }
                 _ => {}
@@ -251,6 +261,7 @@ impl Supervisor<'_> {
             store_problem: None,
             is_suspended: false,
             kill_at: None,
+            drains_until: None,
             killed_at: None,
         };
         Ok(FinishedCommand {
@@ -259,6 +270,7 @@ impl Supervisor<'_> {
             lost_lock_names: running.lost_lock_names,
             reached_time_limit: running.reached_time_limit,
             shutdown_requested: running.shutdown_requested,
+            has_drained: running.drains_until.is_some(),
         })
     }
 
@@ -270,6 +282,7 @@ impl Supervisor<'_> {
             lost_lock_names,
             reached_time_limit,
             shutdown_requested,
+            ..
         } = finished;
         let lock_was_lost = lost_lock_names.len() > usize::from(reached_time_limit);
         let Supervisor {
@@ -296,12 +309,15 @@ impl Supervisor<'_> {
         };
         // The minimum hold time (`--at-least`) does not apply if the command never started.
         let skips_min_hold = !was_started && args.min_hold.is_some();
+        let will_lead_again = args.is_leader_mode && lock_was_lost && !shutdown_requested;
         let mut cleanup = run_cleanup(self.sender, self.inbox, patience, move || {
             match skips_min_hold {
                 true => release_all_without_min_hold(lock, extra_locks),
                 false => release_all(lock, extra_locks, &sender),
             }
-            locks.close();
+            if !will_lead_again {
+                locks.close();
+            }
         });
         if self.locks.capabilities().survives_reconnect {
             let is_within_lease = ended_at.elapsed() < shortest_lease;
@@ -337,7 +353,7 @@ impl Supervisor<'_> {
                 process_exit: ProcessExit::Status(args.lost_exit_code),
                 reason: "lost",
                 // If `tenure` did not notice the loss until it released the lock, the command had already finished. Do not restart it.
-                should_lead_again: lock_was_lost && !shutdown_requested && cleanup.signal.is_none(),
+                should_lead_again: will_lead_again && cleanup.signal.is_none(),
             };
         }
         if reached_time_limit {
@@ -417,7 +433,10 @@ impl RunningCommand<'_> {
                 Ok(RunEvent::Lost(name, lost)) => self.handle_loss(&name, &lost),
                 Ok(RunEvent::StoreProblem(store_problem)) => self.store_problem = store_problem,
                 Ok(_) => {}
-                Err(_) => self.kill_if_due(),
+                Err(_) => {
+                    self.end_drain_if_due();
+                    self.kill_if_due();
+                }
             }
         }
     }
@@ -428,7 +447,9 @@ impl RunningCommand<'_> {
         let timeout = match (self.kill_at, self.command_exit_status, self.killed_at) {
             (Some(_), Some(_), _) | (_, _, Some(_)) => Some(GROUP_POLL_INTERVAL),
             (Some(at), None, None) => Some(at.saturating_duration_since(Instant::now())),
-            (None, _, None) => None,
+            (None, _, None) => {
+                (self.drains_until).map(|at| at.saturating_duration_since(Instant::now()))
+            }
         };
         match timeout {
             Some(timeout) => inbox.recv_timeout(timeout),
@@ -497,9 +518,10 @@ impl RunningCommand<'_> {
     }
 
     /// Decides how `tenure` exits. Normally, `tenure` ends with the same exit status or signal as the command (`process_exit`). There are
-    /// two exceptions:
+    /// three exceptions:
     ///
     /// - If a signal from the keyboard (such as Ctrl-C) ended the command, `tenure` also sends that signal to `tenure`'s own process group.
+    /// - With `--drain`, a command that had to be signalled has not succeeded, so `tenure` terminates itself with TERM.
     /// - If `tenure` sent INT to the command and later had to end the command with KILL, then `tenure` terminates itself with INT.
     fn choose_how_to_exit(&self, process_exit: ProcessExit) -> ProcessExit {
         let was_sent = |signal| self.sent_signals.contains(&signal);
@@ -515,7 +537,27 @@ impl RunningCommand<'_> {
             ProcessExit::Signal(SIGKILL) if self.killed_at.is_some() && was_sent(SIGINT) => {
                 ProcessExit::Signal(SIGINT)
             }
+            ProcessExit::Status(exit::SUCCESS)
+                if self.supervisor.args.drain
+                    && self.shutdown_requested
+                    && self.drains_until.is_none() =>
+            {
+                ProcessExit::Signal(SIGTERM)
+            }
             _ => process_exit,
+        }
+    }
+
+    fn end_drain_if_due(&mut self) {
+        if self.command_exit_status.is_none()
+            && self
+                .drains_until
+                .take_if(|at| *at <= Instant::now())
+                .is_some()
+        {
+            let messages = self.supervisor.messages;
+            messages.print("the command has not finished within --grace; sending TERM");
+            self.terminate(self.supervisor.args.grace.min(GRACE_AFTER_DRAIN));
         }
     }
 
@@ -553,7 +595,17 @@ impl RunningCommand<'_> {
     fn forward_signal(&mut self, signal: i32) {
         let name = signals::short_name(signal);
         let is_shutdown_signal = matches!(signal, SIGTERM | SIGINT);
+        let args = self.supervisor.args;
+        if args.drain && signal == SIGTERM && !self.shutdown_requested && self.kill_at.is_none() {
+            self.shutdown_requested = true;
+            self.drains_until = Some(Instant::now() + args.grace);
+            let grace = format_duration(args.grace);
+            return (self.supervisor.messages)
+                .print(&format!("received TERM; the command has {grace} to finish"));
+        }
         self.shutdown_requested |= is_shutdown_signal;
+        self.drains_until
+            .take_if(|_| is_shutdown_signal && self.command_exit_status.is_none());
         if is_shutdown_signal && self.kill_at.is_some() {
             self.supervisor
                 .messages

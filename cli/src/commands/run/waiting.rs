@@ -42,6 +42,8 @@ pub(super) enum WaitResult {
 
 /// The delay before `tenure` prints the message "waiting for NAME".
 const WAITING_MESSAGE_DELAY: Duration = Duration::from_millis(50);
+/// The delay before `tenure schedule` says why a run is held back.
+const HELD_BACK_DELAY: Duration = Duration::from_secs(10);
 /// The suffix for the name of a probe lock. If a request keeps waiting although its lock is free, the store may be refusing all writes.
 /// `tenure` then tries to acquire `NAME:probe`, to get the store's error message.
 const PROBE_LOCK_SUFFIX: &[u8] = b":probe";
@@ -205,8 +207,11 @@ fn acquire_one(
     let shows_messages = messages.is_verbose() && args.wait_limit() != WaitLimit::NoWait;
     let may_deadlock =
         inherited_locks::has_inherited_locks() && args.wait_limit() != WaitLimit::NoWait;
-    let mut first_holder_query_at =
-        (shows_messages || may_deadlock).then(|| Instant::now() + WAITING_MESSAGE_DELAY);
+    let delay = (shows_messages || may_deadlock).then_some(WAITING_MESSAGE_DELAY);
+    let delay = delay.or(args.is_scheduled.then_some(HELD_BACK_DELAY));
+    let began_at = Instant::now();
+    let mut first_holder_query_at = delay.map(|delay| began_at + delay);
+    let is_held_back = || args.is_scheduled && began_at.elapsed() >= HELD_BACK_DELAY;
     let mut last_holder = None;
     let (mut store_problem, mut reason_not_granted) = (None, None);
     // Store problems are normally reported when the wait times out. With `--wait forever` there is no timeout, so report them at once.
@@ -240,8 +245,8 @@ fn acquire_one(
             Ok(RunEvent::HolderFound(inspection)) => {
                 reason_not_granted = None;
                 let holder_info = HolderInfo::from(&inspection);
-                if last_holder.as_ref() != Some(&holder_info.label) {
-                    messages.print_verbose(&format!("`{readable_name}` {holder_info}"));
+                if (shows_messages || is_held_back()) && last_holder.as_ref() != Some(&holder_info.label) {
+                    messages.print(&format!("`{readable_name}` {holder_info}"));
                     last_holder = Some(holder_info.label);
                 }
             }
@@ -272,9 +277,12 @@ fn acquire_one(
                 (store_problem, last_holder) = (Some(why), None);
             }
             Ok(RunEvent::NotGranted(why))
-                if store_problem.is_none() && reason_not_granted.as_ref() != Some(&why) =>
+                // The user may only lack the rights to look.
+                if (shows_messages || is_held_back() && why.is_retryable())
+                    && store_problem.is_none()
+                    && reason_not_granted.as_ref() != Some(&why) =>
             {
-                messages.print_verbose(&format!("waiting for `{readable_name}`: {why}"));
+                messages.print(&format!("waiting for `{readable_name}`: {why}"));
                 (reason_not_granted, last_holder) = (Some(why), None);
             }
             Ok(RunEvent::StoreProblem(_) | RunEvent::NotGranted(_)) => {}
@@ -382,7 +390,7 @@ fn start_polling_for_holder(
             let _ = match inspection {
                 Ok(Some(inspection)) => sender.send(RunEvent::HolderFound(inspection)),
                 Ok(None) => Ok(()),
-                Err(error) => sender.send(RunEvent::NotGranted(error.to_string())),
+                Err(error) => sender.send(RunEvent::NotGranted(error)),
             };
             if stopped.recv_timeout(HOLDER_POLL_INTERVAL) != Err(RecvTimeoutError::Timeout) {
                 return;
