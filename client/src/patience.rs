@@ -19,6 +19,7 @@ pub(crate) fn outlasts(failure: Failure, now: Tick, taken_at: Tick, end: Tick) -
     let may_pass = match failure {
         // An outage ends no wait before its time.
         _ if failure.is_temporary() => false,
+        Failure::TooManyUnanswered if end == Tick::MAX => return true,
         Failure::Server(ServerError::WrongType) => false,
         Failure::Connection(ConnectionFault::Store(
             StoreFault::Unusable | StoreFault::Unsupported,

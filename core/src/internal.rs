@@ -29,7 +29,7 @@ pub fn doubts_primary(client: &RedisClient, now: Tick) -> bool {
 /// Returns whether the connection that has just ended may close without a reset, so that its releases
 /// can still arrive. `None` stands for the only server.
 pub fn may_close_normally(client: &RedisClient, node: Option<NodeId>) -> bool {
-    client.has_ended_with_only_releases(node)
+    client.may_close_normally(node)
 }
 
 /// Returns whether a connection has a command without a reply that could take a lock.

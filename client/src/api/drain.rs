@@ -74,7 +74,8 @@ impl Locks {
                 let mut connections = locks.handle.connections();
                 let finished =
                     connections.try_fold(true, |all, handle| Some(all & result(handle)?));
-                match finished.filter(|_| backlog.late_writes.load(Ordering::SeqCst) == 0) {
+                let has_late_writes = backlog.late_writes.load(Ordering::SeqCst) > 0;
+                match finished.filter(|_| is_late || !has_late_writes) {
                     None if !is_late => Poll::Pending,
                     finished => Poll::Ready(finished == Some(true)),
                 }

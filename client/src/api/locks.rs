@@ -421,7 +421,7 @@ impl Request {
     ///
     /// The request ends early with [`Error::QueueFull`] if [`max_waiters`](Request::max_waiters) is reached. It ends with
     /// [`Error::Unavailable`] if the server accepts connections, but leaves seven attempts in a row without a reply. A request that has
-    /// found the lock taken outlasts that too.
+    /// found the lock taken outlasts that too: for five minutes, or always if its wait has no limit.
     pub fn acquire(self) -> Acquire {
         Acquire(TryAcquire::new(self))
     }

@@ -61,7 +61,9 @@ pub async fn look_up(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     if let Ok(address) = host.parse::<IpAddr>() {
         return Ok(vec![SocketAddr::new(address, port)]);
     }
-    let answer = ask(host, resolve).await.map_err(io::Error::other)?;
+    let answer = ask(host, resolve)
+        .await
+        .map_err(|_| io::Error::other("the look-up has ended without an answer"))?;
     let mut addresses = answer.map_err(io::Error::other)?;
     addresses.iter_mut().for_each(|it| it.set_port(port));
     Ok(addresses)

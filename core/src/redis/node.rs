@@ -93,8 +93,8 @@ pub(super) struct Node {
     pub(super) state: ConnectionState,
     pub(super) events: ConnectionEvents,
     pub(super) must_disconnect: bool,
-    /// Whether releases, and nothing else, were on their way when the last connection ended.
-    pub(super) has_ended_with_only_releases: bool,
+    /// Whether a release was on its way when the last connection ended, and nothing that would do harm if it arrived late.
+    pub(super) may_close_normally: bool,
     /// Whether the server said in the last handshake that it is a replica. Always `false` in a cluster, where a replica redirects.
     pub(super) is_on_replica: bool,
     /// Whether the server is a replica, or `grants_from` may be in the future. The path of most operations checks only this.
@@ -122,7 +122,7 @@ impl Node {
             state: ConnectionState::Down(Tick::ZERO),
             events: ConnectionEvents::default(),
             must_disconnect: false,
-            has_ended_with_only_releases: false,
+            may_close_normally: false,
             is_on_replica: false,
             is_restricted: false,
             failed_connection_count: 0,
@@ -454,12 +454,19 @@ impl Node {
         let fault = self.note_refusal(fault);
         let was_up = self.state == ConnectionState::Up;
         let failure = Failure::Connection(fault);
-        let mut only_releases = None;
+        let (mut has_release, mut must_not_arrive) = (false, false);
         self.connection.end(|request| {
             let (partial, maybe_executed) = (&mut self.partial_reply, request.maybe_executed);
-            if maybe_executed {
-                *only_releases.get_or_insert(true) &=
-                    matches!(&request.tag, RequestTag::Lease(it) if matches!(it.op.kind, OpKind::Release));
+            match &request.tag {
+                _ if !maybe_executed => {}
+                RequestTag::Lease(it) if it.op.kind == OpKind::Release => has_release = true,
+                RequestTag::Lease(it) => {
+                    must_not_arrive |= !matches!(it.op.kind, OpKind::Read { .. })
+                }
+                RequestTag::Query(step) => {
+                    must_not_arrive |= tables.queries.is_unanswered_force_release(step.id, false)
+                }
+                _ => {}
             }
             match request.tag {
                 RequestTag::Lease(exchange) => exchange.handle_no_reply(
@@ -479,7 +486,7 @@ impl Node {
                 | RequestTag::Router(_) => {}
             }
         });
-        self.has_ended_with_only_releases = only_releases == Some(true);
+        self.may_close_normally = has_release && !must_not_arrive;
         self.server_checks.clear();
         self.partial_reply = PartialReply::default();
         (self.pending_fault, self.client_tracking_retry) = (None, ClientTrackingRetry::No);

@@ -159,9 +159,8 @@ impl RedisClient {
             .is_some_and(|it| it.doubts_primary(now))
     }
 
-    pub(crate) fn has_ended_with_only_releases(&self, id: Option<NodeId>) -> bool {
-        self.any_node(id)
-            .is_some_and(|it| it.has_ended_with_only_releases)
+    pub(crate) fn may_close_normally(&self, id: Option<NodeId>) -> bool {
+        self.any_node(id).is_some_and(|it| it.may_close_normally)
     }
 
     pub(crate) fn has_unanswered_attempt(&self, id: Option<NodeId>) -> bool {

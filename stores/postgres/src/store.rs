@@ -49,6 +49,7 @@ pub(crate) struct Postgres {
     is_pooled: bool,
     /// Whether commits were waiting for a synchronous standby when the client connected.
     lacks_standby: bool,
+    has_connected: bool,
     /// Where the first user has found the tables. A later user can have another search path.
     first_schema: Option<String>,
     /// Since when the tables have been missing or incomplete.
@@ -75,6 +76,7 @@ impl Postgres {
             connection: Err(error::closed()),
             is_pooled: false,
             lacks_standby: false,
+            has_connected: false,
             first_schema: None,
             incomplete_since: None,
             listener: Listener {
@@ -158,8 +160,9 @@ impl Postgres {
         }
         // Only a new client adds the table at once. If it vanishes later, a restore may be running.
         let has_results_table = greeting.has_results_table
-            || self.creates_tables && !self.had_tables() && schema::create_results_table(&table);
+            || self.creates_tables && !self.has_connected && schema::create_results_table(&table);
         self.lacks_results_since = (!has_results_table).then(Instant::now);
+        self.has_connected = true;
         (self.address.learnt.had_tables).fetch_or(self.creates_tables, Ordering::Relaxed);
         if !self.is_pooled {
             table.set_up_session()?;

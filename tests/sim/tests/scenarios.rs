@@ -201,13 +201,13 @@ fn late_clean_up_does_not_delete_a_newer_lock() {
             link.late_commands = Some(ms(400));
         });
         drop(guard);
-        // A connection with nothing but releases would be closed in order, and not reset.
-        let query = a.locks.inspect("other");
-        a.machine.spawn(async { drop(query.await) });
         // The first clean-up times out at 100 ms and arrives at 500 ms. A second one is sent in between.
-        test.world.sleep(ms(150)).await;
-        a.link(|link| link.silent = false);
-        let guard = a.acquire(ms(1_000)).await;
+        let repair = async {
+            test.world.sleep(ms(150)).await;
+            a.link(|link| link.silent = false);
+        };
+        // Only an unanswered attempt makes the client reset its connection.
+        let (guard, ()) = futures_util::future::join(a.acquire(ms(1_000)), repair).await;
         test.world.sleep(ms(2_000)).await;
         assert!(test.world.counts().late_commands > 0);
         assert!(guard.is_held());

@@ -95,7 +95,7 @@ impl<'a> ScheduledJob<'a> {
             let now = SystemTime::now();
             if now >= end {
                 messages.print(&format!(
-                    "the run of `{name}` for {} is held back, because the one before it has not finished",
+                    "the run of `{name}` for {} is held back, because the one before it still waits or runs",
                     Timestamp(end)
                 ));
                 let Ok(next) = period.around(now) else { return };
