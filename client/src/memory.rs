@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tenure_core::error::ConfigError;
+use tenure_core::internal::without_rivals;
 use tenure_core::leases::{LeaseId, LeaseRequest, LeaseTable};
 use tenure_core::memory::MemoryStore;
 use tenure_core::queries::{Queries, Query, QueryId, ResultChange};
@@ -32,7 +33,7 @@ pub fn memory_with<R: Runtime>(runtime: R, config: &Config) -> Result<(Locks, Dr
     let shared = create_shared_state(Arc::new(runtime), config, |seed| Memory {
         // Every query gets its reply immediately, so queries need no timeout.
         queries: Queries::new(names.clone(), Duration::MAX),
-        leases: LeaseTable::new(names, seed),
+        leases: without_rivals(LeaseTable::new(names, seed)),
         store: MemoryStore::default(),
         was_connection_reported: false,
     })?;

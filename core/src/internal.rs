@@ -21,6 +21,12 @@ pub fn extend_waits(
     table.update_leases_of(now, affected, |lease, now| lease.extend_wait(now, until));
 }
 
+/// Marks the table as the only user of its store, so that it never pauses for other processes.
+pub fn without_rivals(mut table: LeaseTable) -> LeaseTable {
+    table.has_rivals = false;
+    table
+}
+
 /// Returns whether a write counts only if a replica confirms it, because most sentinels are silent.
 pub fn doubts_primary(client: &RedisClient, now: Tick) -> bool {
     client.doubts_primary(now)

@@ -347,6 +347,7 @@ impl Lease {
             State::Lost => next_action(AllTokensExpired),
             State::CleaningUp => clean_up(),
             State::Done => Deadline::Never,
+            State::Queued => wait_end().or_earlier(next_action(Retry)),
             _ => wait_end(),
         }
     }
@@ -410,10 +411,22 @@ impl Lease {
         self.apply(Input::ReachedFrontOfQueue, now);
     }
 
+    /// Like [`start_attempts`](Lease::start_attempts), but the first attempt waits until `at`.
+    #[cfg(feature = "alloc")]
+    pub(crate) fn start_attempts_at(&mut self, now: Tick, at: Tick) {
+        match self.state {
+            State::Queued if now < at => self.next_action_at = Some(at),
+            _ => self.start_attempts(now),
+        }
+    }
+
     /// Pauses the attempts until the next call of [`start_attempts`](Lease::start_attempts). Call this when another request in the same
     /// process has acquired the lock.
     pub fn pause_attempts(&mut self, now: Tick) {
         self.apply(Input::OtherLocalRequestAcquired, now);
+        if self.state == State::Queued {
+            self.next_action_at = None;
+        }
     }
 
     /// Renews the lease as soon as possible.
@@ -579,6 +592,7 @@ impl Lease {
                 DeadlineReason::GiveUp => Input::GiveUp,
                 DeadlineReason::ReleaseReplyOverdue => Input::ReleaseReplyOverdue,
                 DeadlineReason::AllTokensExpired => Input::NoTokensLeft,
+                _ if self.state == State::Queued => Input::ReachedFrontOfQueue,
                 _ => Input::RetryDue,
             };
             self.apply(input, now);

@@ -4,9 +4,9 @@
 //! [`LeaseTable::handle_reply`] receives the reply. [`store`](crate::store) describes what a store has to do. Drive the table like a single
 //! [`lease`](crate::lease): pass in the inputs, take all outputs, and then read the deadline.
 //!
-//! Requests of one process that wait for the same lock form a queue. Only the first request in the queue tries to acquire the lock. A
-//! request that does not wait skips the queue and tries once. If this process already holds the lock, such a request fails without
-//! contacting the store.
+//! Requests of one process that wait for the same lock form a queue. Only the first request in the queue tries to acquire the lock, but
+//! shared requests enter together. Now and then the queue pauses, so that other processes get their turn. A request that does not wait
+//! skips the queue and tries once. If this process already holds the lock, such a request fails without contacting the store.
 //!
 //! ```
 //! use core::time::Duration;
@@ -39,6 +39,7 @@ mod cell;
 mod changes;
 mod clock;
 mod command;
+mod companions;
 pub(crate) mod ended_wait;
 mod event;
 mod heap;
@@ -51,6 +52,7 @@ mod rotation;
 #[cfg(test)]
 mod tests;
 mod token_parts;
+mod turn;
 mod types;
 mod update_table;
 
@@ -73,6 +75,7 @@ pub use event::{ErrorReport, EventKind, Holder, LockEvent};
 use heap::DeadlineHeap;
 use index::KeyIndex;
 use queue::QueuePosition;
+use turn::Turn;
 pub use types::{LeaseId, LeaseRequest, Op, Options};
 
 /// A microcontroller has few leases, and keeps their full form. So a renewal allocates nothing, and
@@ -99,6 +102,7 @@ struct LastSeen {
     lease_end: Option<Tick>,
     /// When the lock was last known to be taken.
     taken_at: Option<Tick>,
+    turn: Turn,
 }
 
 /// The data for options that most requests do not use, such as fencing, sharing and token rotation.
@@ -166,8 +170,9 @@ pub struct LeaseTable {
     rng: Rng,
     /// How many locks are held.
     held_count: usize,
-    /// The requests that did not get their lock and are waiting to try again. Each entry is an index into `slots`.
-    waiters_in_backoff: BTreeSet<u32>,
+    /// The requests that did not get their lock and are waiting to try again. Each entry is an index into `slots`. The list is
+    /// sorted. A tree would cost firmware 4 KB of flash.
+    waiters_in_backoff: Vec<u32>,
     /// How many leases write a new token at every renewal.
     leases_with_token_rotation: usize,
     /// Those of them that a router has taken from `op_queue`, and whose operation it has not taken yet.
@@ -176,6 +181,8 @@ pub struct LeaseTable {
     /// The value of `now` after the last call of `handle_timeout`.
     now_at_last_timeout: clock::Reached,
     closed: bool,
+    /// Whether other processes can use the store.
+    pub(crate) has_rivals: bool,
     /// The timeout of a request that makes only one attempt. It includes the time to connect.
     single_attempt_timeout: Duration,
     reply_timeout: Duration,
@@ -210,12 +217,13 @@ impl LeaseTable {
             cancelled_ops: Vec::with_capacity(if cfg!(target_os = "none") { 4 } else { 0 }),
             rng,
             held_count: 0,
-            waiters_in_backoff: BTreeSet::new(),
+            waiters_in_backoff: Vec::new(),
             leases_with_token_rotation: 0,
             parked_with_token_rotation: BTreeSet::new(),
             now: Tick::ZERO,
             now_at_last_timeout: clock::Reached(Tick::ZERO),
             closed: false,
+            has_rivals: true,
             single_attempt_timeout: DEFAULT_REPLY_TIMEOUT * 2,
             reply_timeout: DEFAULT_REPLY_TIMEOUT,
             max_poll_interval: DEFAULT_MAX_POLL_INTERVAL,
@@ -490,7 +498,9 @@ impl LeaseTable {
                 // This request has reached its deadline in the local queue. It must report a timeout if the lock is taken, or an error if
                 // the server is failing. Only the first request in the queue talks to the server and knows which case applies. So copy
                 // the last known holder and error from the first request.
-                if let Some(first_in_queue) = self.first_in_queue(&slot.key) {
+                if let Some(first_in_queue) =
+                    self.first_in_queue(&slot.key).filter(|it| *it != index)
+                {
                     self.copy_last_holder_and_error(now, first_in_queue, index);
                 }
             }
@@ -591,7 +601,7 @@ impl Slot {
             shared: options.sharing.is_shared(),
             replicas: options.replicas,
             keep_locked: kind == OpKind::Release && lease.remaining_min_hold_time(now).is_some(),
-            waits: !lease.is_single_attempt(),
+            waits: !lease.is_single_attempt() && !self.is_companion(),
             may_be_lost: lease.may_be_lost(),
         }
     }

@@ -149,6 +149,17 @@ impl Names {
         Ok(key)
     }
 
+    /// Returns the pattern for a scan of the locks whose keys begin with `start`.
+    pub(crate) fn scan_pattern(&self, start: &[u8]) -> Vec<u8> {
+        let mut pattern = glob_pattern(start);
+        // A page has few locks if helper keys fill it, and there is one for each result.
+        if start == self.prefix.as_bytes() && !self.uses_plain_keys {
+            pattern.pop();
+            pattern.extend_from_slice(b"[^{]*");
+        }
+        pattern
+    }
+
     /// Returns whether a key is a helper key, which stores additional data for a lock. `after_prefix` is the key without the prefix.
     ///
     /// This check is needed only with [`plain_keys`](Names::plain_keys). Without that option, braces in lock names are escaped, so the key

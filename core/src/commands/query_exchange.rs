@@ -10,9 +10,7 @@ use crate::connection::Response;
 use crate::decimal;
 use crate::error::{Failure, ServerError};
 use crate::leases::LeaseTable;
-use crate::names::{
-    FENCE_SUFFIX, FORCE_RELEASE_SUFFIX, Names, QUEUE_SUFFIX, WAITER_LEASES_SUFFIX, glob_pattern,
-};
+use crate::names::{FENCE_SUFFIX, FORCE_RELEASE_SUFFIX, Names, QUEUE_SUFFIX, WAITER_LEASES_SUFFIX};
 use crate::queries::{
     Answer, LockInfo, PartialQueryReply, Queries, QueryId, QueryReply, QueryStep,
 };
@@ -113,7 +111,7 @@ impl QueryExchange {
                 cursor,
                 count,
             }) => {
-                let pattern = glob_pattern(start);
+                let pattern = names.scan_pattern(start);
                 let scan = ["SCAN".into(), Arg::Int(*cursor)];
                 let filter = ["MATCH".into(), Arg::Bytes(&pattern)];
                 on_command(&[scan, filter, ["COUNT".into(), Arg::Int(*count)]].concat());

@@ -147,6 +147,10 @@ impl LeaseTable {
                 .record_round_trip_time(now.saturating_since(sent_at));
         }
         self.handle_outcome(now, id, op.seq, outcome);
+        if op.shared && !op.waits && matches!(outcome, Outcome::Refused { .. }) {
+            // A companion that has become first in the meantime needs a place in the store's queue.
+            self.update_lease(now, id, Lease::handle_possible_release);
+        }
         if has_shared_holders && op.waits && !op.fair {
             // Make another attempt now, so that the request gets a place in the queue.
             self.make_fair(id);

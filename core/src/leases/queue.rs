@@ -14,10 +14,14 @@ pub(super) struct QueuePosition {
 
 /// Returns the requests in the queue that begins with `first_in_queue`.
 pub(super) fn requests(slots: &[Slot], first_in_queue: u32) -> impl Iterator<Item = &Slot> {
-    core::iter::successors(slots.get(first_in_queue as usize), move |slot| {
-        let next = slot.place?.next;
-        slots.get(next as usize).filter(|_| next != first_in_queue)
-    })
+    let indexes = core::iter::successors(Some(first_in_queue), |index| next(slots, *index));
+    indexes.map(|index| &slots[index as usize])
+}
+
+/// Returns the request behind this one.
+pub(super) fn next(slots: &[Slot], index: u32) -> Option<u32> {
+    let next = slots[index as usize].place?.next;
+    (!slots[next as usize].place?.is_first).then_some(next)
 }
 
 impl KeyIndex {

@@ -487,3 +487,126 @@ fn token_has_the_time_of_its_attempt_and_is_recognized_after_a_refusal() {
         tokens[0].as_bytes()
     );
 }
+
+fn shared(sharing: Sharing) -> Options {
+    Options {
+        sharing,
+        ..Options::default()
+    }
+}
+
+fn take_ops(leases: &mut LeaseTable, now: Tick) -> Vec<Op> {
+    core::iter::from_fn(|| leases.poll_op(now)).collect()
+}
+
+#[test]
+fn rule_s20_readers_enter_together_but_not_before_an_earlier_writer() {
+    let mut leases = leases();
+    let (reader, writer) = (Sharing::Unlimited, Sharing::Exclusive);
+    let ids = [reader, reader, reader, reader, writer, reader]
+        .map(|it| acquire_with(&mut leases, START, b"a", Wait::Forever, shared(it)));
+    let [first] = take_ops(&mut leases, START)[..] else {
+        panic!("only the first request makes an attempt");
+    };
+    leases.handle_outcome(
+        START,
+        first.id,
+        first.seq,
+        Outcome::Granted { sent_at: START },
+    );
+    let ops = take_ops(&mut leases, START);
+    // Only the first takes a place in the store's queue.
+    let attempts = Vec::from_iter(ops.iter().map(|op| (op.id, op.waits)));
+    assert_eq!(attempts, [(ids[1], true), (ids[2], false), (ids[3], false)]);
+}
+
+#[test]
+fn rule_s9_only_the_first_waiter_makes_attempts_while_all_permits_are_taken() {
+    let (mut leases, options) = (leases(), shared(Sharing::Limited(9)));
+    let ids = [(); 50].map(|()| acquire_with(&mut leases, START, b"a", Wait::Forever, options));
+    let first = leases.poll_op(START).unwrap();
+    leases.handle_outcome(
+        START,
+        first.id,
+        first.seq,
+        Outcome::Granted { sent_at: START },
+    );
+    for op in take_ops(&mut leases, START) {
+        leases.handle_outcome(START, op.id, op.seq, REFUSED);
+    }
+    for step in 0..50 {
+        let now = START + MS * 3 * step;
+        leases.handle_key_changed(now, b"lock:a");
+        leases.handle_timeout(now);
+        let [op] = take_ops(&mut leases, now)[..] else {
+            panic!("one attempt");
+        };
+        assert_eq!(op.id, ids[1]);
+        leases.handle_outcome(now, op.id, op.seq, REFUSED);
+    }
+}
+
+#[test]
+fn rule_s10_companion_whose_wait_ends_during_its_attempt_times_out() {
+    let (mut leases, options) = (leases(), shared(Sharing::Limited(9)));
+    let ids = [(); 3].map(|()| acquire_with(&mut leases, START, b"a", Wait::For(MS), options));
+    let first = leases.poll_op(START).unwrap();
+    leases.handle_outcome(
+        START,
+        first.id,
+        first.seq,
+        Outcome::Granted { sent_at: START },
+    );
+    assert_eq!(take_ops(&mut leases, START).len(), 2);
+    leases.handle_timeout(START + MS);
+    let end = core::iter::from_fn(|| leases.poll_event()).find(|event| event.id == ids[2]);
+    assert!(matches!(end.unwrap().kind, EventKind::TimedOut(_)));
+}
+
+/// Passes a lock on for 2 s, with a round trip of 1 ms, after a rival has had it. Each request waits
+/// for `wait`. Returns the number of grants before each pause, and the number of timeouts.
+fn pass_on(mut leases: LeaseTable, wait: Wait) -> (Vec<u32>, usize) {
+    let (mut turns, mut timeouts, mut in_flight) = (std::vec![0], 0, Vec::<Op>::new());
+    acquire(&mut leases, START, b"a", wait);
+    let first = leases.poll_op(START).unwrap();
+    leases.handle_outcome(START, first.id, first.seq, REFUSED);
+    leases.handle_key_changed(START, b"lock:a");
+    for step in 0..2_000 {
+        let now = START + MS * step;
+        for op in in_flight {
+            let outcome = match op.kind {
+                OpKind::Release => Outcome::Released { was_held: true },
+                _ => Outcome::Granted { sent_at: now - MS },
+            };
+            leases.handle_outcome(now, op.id, op.seq, outcome);
+        }
+        leases.handle_timeout(now);
+        while let Some(event) = leases.poll_event() {
+            if matches!(event.kind, EventKind::Acquired { .. }) {
+                *turns.last_mut().unwrap() += 1;
+                acquire(&mut leases, now, b"a", wait);
+                leases.release(now, event.id);
+            }
+            timeouts += usize::from(matches!(event.kind, EventKind::TimedOut(_)));
+        }
+        in_flight = take_ops(&mut leases, now);
+        if in_flight.is_empty() && turns.last() != Some(&0) {
+            turns.push(0);
+        }
+    }
+    (turns, timeouts)
+}
+
+#[test]
+fn rule_s28_queue_pauses_after_each_turn_and_turns_grow_without_rivals() {
+    let (turns, _) = pass_on(leases(), Wait::Forever);
+    assert_eq!(turns[..5], [21, 40, 80, 112, 112]);
+    let alone = crate::internal::without_rivals(leases());
+    assert_eq!(pass_on(alone, Wait::Forever), (std::vec![1_999], 0));
+}
+
+#[test]
+fn rule_s28_waiters_with_little_time_put_the_pause_off_but_not_for_ever() {
+    let (turns, timeouts) = pass_on(leases(), Wait::For(MS * 7));
+    assert_eq!((turns[0], timeouts), (21 + 16, 0));
+}

@@ -108,7 +108,7 @@ pub struct Op {
     pub replicas: Option<Replicas>,
     /// Whether this release has to [keep the lock taken](crate::store::AfterRelease::KeepLocked) until its minimum hold time ends.
     pub keep_locked: bool,
-    /// Whether the request continues to wait if the lock is taken.
+    /// Whether the request waits at the store if the lock is taken. Of the waiters of one process, only the first does.
     pub waits: bool,
     /// Whether the lock may have been lost. This is the case after a notification or a reconnect, until the client has checked the key.
     pub may_be_lost: bool,

@@ -41,7 +41,9 @@ impl LeaseTable {
             let kind = EventKind::Renewed { valid_until };
             self.events.push_back(LockEvent { id, kind });
         }
-        if lease.has_events() || !(slot.state.is_held() && lease.state().is_held()) {
+        let stays_held = slot.state.is_held() && lease.state().is_held();
+        let is_first = || slot.place.is_none_or(|place| place.is_first);
+        if lease.has_events() || !(stays_held || lease.state() == State::Ready && is_first()) {
             other_changed_lease = self.forward_events_and_update_queue(now, id);
             slot = &mut self.slots[index as usize];
         }
@@ -56,17 +58,21 @@ impl LeaseTable {
             self.cancelled_ops.push(slot.op(id, op, now));
         }
         let old_state = replace(&mut slot.state, state);
-        self.held_count += usize::from(state.is_held());
-        self.held_count -= usize::from(old_state.is_held());
-        if state == State::Backoff {
-            self.waiters_in_backoff.insert(index);
-        } else if old_state == State::Backoff {
-            self.waiters_in_backoff.remove(&index);
-        }
         if state == State::Held {
             #[cfg(not(target_os = "none"))]
             slot.lease.compact(&mut self.cached_lease_settings);
-        } else if state == State::Done && old_state != State::Done {
+        }
+        if stays_held {
+            debug_assert!(state.is_held() && other_changed_lease.is_none());
+            return;
+        }
+        if (state == State::Backoff) != (old_state == State::Backoff) {
+            match self.waiters_in_backoff.binary_search(&index) {
+                Ok(position) => _ = self.waiters_in_backoff.remove(position),
+                Err(position) => self.waiters_in_backoff.insert(position, index),
+            }
+        }
+        if state == State::Done && old_state != State::Done {
             // Invalidate the old `LeaseId`, because another request can now reuse this slot.
             slot.generation = slot.generation.wrapping_add(1);
             self.leases_with_token_rotation -= usize::from(slot.lease.rotates_tokens());
@@ -75,6 +81,15 @@ impl LeaseTable {
                 (slot.last_seen, slot.extras) = (None, None);
             }
             self.free_slots.push(index);
+        }
+        if state.is_held() != old_state.is_held() {
+            match state.is_held() {
+                true => self.held_count += 1,
+                false => self.held_count -= 1,
+            }
+            if self.slots[index as usize].is_shared() {
+                self.start_companions(now, index);
+            }
         }
         if let Some(other) = other_changed_lease {
             self.update_other_lease(now, other);
@@ -112,9 +127,18 @@ impl LeaseTable {
         };
         match event {
             LeaseEvent::Acquired { valid_until } => {
-                // Forget the previous holder.
+                // Forget the previous holder. Only a request that has waited has a turn.
                 let slot = &mut self.slots[index as usize];
-                slot.last_seen = None;
+                if let Some(last_seen) = &mut slot.last_seen {
+                    let trip = (now + slot.lease.timing().validity()).saturating_since(valid_until);
+                    let turn = last_seen
+                        .turn
+                        .after_grant(now, trip, slot.lease.attempt() > 1);
+                    **last_seen = LastSeen {
+                        turn,
+                        ..LastSeen::default()
+                    };
+                }
                 EventKind::Acquired {
                     valid_until,
                     fence: slot.extras.as_ref().and_then(|extras| extras.fence),
@@ -169,6 +193,11 @@ impl LeaseTable {
         if is_local_holder {
             last_seen.holder = Holder::labelled(self.names.label(), None);
             last_seen.taken_at = Some(now);
+            last_seen.turn = source
+                .last_seen
+                .as_ref()
+                .map(|it| it.turn)
+                .unwrap_or_default();
         } else {
             *last_seen = source.last_seen.as_deref().cloned().unwrap_or_default();
             // Copy the error only if it is a temporary server or connection error. Other errors may be caused by the options of request
@@ -206,7 +235,9 @@ impl LeaseTable {
                 lease.renew_now(now);
                 Some(former_first)
             }
-            State::Ready | State::Backoff if is_first == Some(false) => {
+            State::Ready | State::Backoff
+                if is_first == Some(false) && !slot.goes_on_as_companion() =>
+            {
                 slot.lease.pause_attempts(now);
                 None
             }
@@ -223,7 +254,7 @@ impl LeaseTable {
         // The next request in the queue may time out before the store replies. Copy the last known holder of the lock to that request, so
         // that its `TimedOut` event can still name a holder.
         self.copy_last_holder_and_error(now, index, promoted);
-        self.slots[promoted as usize].lease.start_attempts(now);
+        self.start_first(now, promoted, self.slots[index as usize].state.is_held());
         Some(promoted)
     }
 }

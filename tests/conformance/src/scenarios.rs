@@ -14,6 +14,7 @@ mod requests;
 mod server;
 mod sessions;
 mod shared;
+mod turns;
 
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
@@ -38,6 +39,7 @@ pub fn all() -> Vec<Scenario> {
         server::ALL,
         sessions::ALL,
         shared::ALL,
+        turns::ALL,
     ]
     .concat()
 }

@@ -204,8 +204,14 @@ fn truncated_list_says_that_there_are_more_locks() {
 #[test]
 fn listing_locks_needs_few_scans_even_with_many_unrelated_keys() {
     let mut world = connected_world(Server::redis());
-    for at in 0..20_000 {
+    for at in 0..10_000 {
         put(&mut world, &format!("other:{at}"), b"x", None);
+        put(
+            &mut world,
+            &format!("lock:{{lock:{at}}}:result"),
+            b"x",
+            None,
+        );
     }
     put(&mut world, "lock:a", &token_of("them"), Some(LEASE));
     assert_eq!(list(&mut world, "", 10).names.len(), 1);

@@ -649,6 +649,11 @@ fn matches_pattern(key: &[u8], pattern: &[u8]) -> bool {
         match byte {
             b'\\' => prefix.extend(remaining.next()),
             b'*' => break,
+            b'[' => {
+                assert_eq!(remaining.as_slice(), b"^{]*");
+                let rest = key.strip_prefix(&*prefix).and_then(<[u8]>::first);
+                return rest.is_some_and(|byte| *byte != b'{');
+            }
             other => prefix.push(*other),
         }
     }

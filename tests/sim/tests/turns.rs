@@ -1,0 +1,74 @@
+//! A client whose tasks always wait for a name shares it with its rivals.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::time::Duration;
+
+use tenure_client::{Config, Locks};
+use tenure_sim::{ServerModel, Sim, World};
+
+const WORK: Duration = Duration::from_millis(10);
+
+/// Starts a client with two tasks that take the lock again and again. Returns its count of grants.
+async fn busy_client(world: &World) -> Arc<AtomicU32> {
+    let (client, grants) = (world.client(), Arc::new(AtomicU32::new(0)));
+    let config = Config::from_url("redis://db").unwrap();
+    let locks: Locks = client.connect_config(&config).await.unwrap();
+    for _ in 0..2 {
+        let (world, locks, grants) = (world.clone(), locks.clone(), Arc::clone(&grants));
+        client.spawn(async move {
+            while let Ok(lock) = locks.acquire("job").await {
+                grants.fetch_add(1, Relaxed);
+                world.sleep(WORK).await;
+                drop(lock);
+            }
+        });
+    }
+    grants
+}
+
+fn simulate<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
+    seed: u64,
+    test: impl FnOnce(World) -> F,
+) -> T {
+    let mut sim = Sim::new(seed);
+    let _server = sim.world().server("db", ServerModel::Redis8);
+    sim.block_on(test(sim.world()))
+}
+
+#[test]
+fn rule_s28_each_busy_client_gets_half_of_an_equal_share() {
+    for seed in 0..5 {
+        let grants = simulate(seed, async |world| {
+            let mut counts = Vec::new();
+            for _ in 0..3 {
+                counts.push(busy_client(&world).await);
+            }
+            world.sleep(Duration::from_secs(15)).await;
+            Vec::from_iter(counts.iter().map(|count| count.load(Relaxed)))
+        });
+        let total: u32 = grants.iter().sum();
+        assert!(
+            grants.iter().all(|count| count * 6 >= total),
+            "seed {seed}: {grants:?}"
+        );
+    }
+}
+
+#[test]
+fn rule_s28_rival_that_only_polls_gets_its_turn() {
+    let waits = (0..20).map(|seed| {
+        simulate(seed, async |world| {
+            busy_client(&world).await;
+            let config = Config::from_url("redis://db").unwrap().polling_only();
+            let rival = world.client().connect_config(&config).await.unwrap();
+            let began = world.now();
+            let request = rival.lock("job").wait(Duration::from_secs(120));
+            drop(request.acquire().await.unwrap());
+            world.now() - began
+        })
+    });
+    // The guide names this figure.
+    let average = waits.sum::<Duration>() / 20;
+    assert!(average < Duration::from_secs(10), "{average:?}");
+}
