@@ -21,6 +21,7 @@
 //! # Ok(()) }
 //! ```
 
+mod admission;
 pub(crate) mod backlog;
 pub(crate) mod history;
 mod keep;

@@ -1,8 +1,8 @@
 //! The order in which queued jobs run, and which of them share a call to the store.
 //!
 //! Renewals go first, so a renewal waits for at most one call with other jobs. All other commands
-//! keep their order, with session locks only for each key. A command can overtake a query, but a
-//! query overtakes only a [postponed](super::postponed) command.
+//! keep their order, with session locks only for each key. A command can overtake a query. A step of a
+//! result overtakes the commands for other keys, and other queries only a [postponed](super::postponed) command.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::mem;
@@ -26,6 +26,11 @@ const TIME_PER_JOB: Duration = Duration::from_millis(19);
 const MAX_WRITTEN_BYTES: usize = 1 << 20;
 /// The same for reads, each of which counts as the largest result. Few of them are that large.
 const MAX_READ_BYTES: usize = 4 << 20;
+
+/// The longest time for which a batch waits for the callers that the last one has woken.
+const MAX_LINGER: Duration = Duration::from_millis(2);
+/// After a shorter call, a missed batch costs less than the wait.
+const MIN_CALL_TO_LINGER: Duration = Duration::from_millis(1);
 
 /// A blocking call to the store. The store can be a file or a database, for example.
 pub(super) enum Job {
@@ -67,7 +72,10 @@ impl Job {
 
     /// Returns whether the jobs that join this one may run before `other`.
     fn overtakes(&self, other: &Job) -> bool {
-        self.is_command() || matches!((self, other), (Job::Result(..), Job::Result(..)))
+        match self {
+            Job::Result(..) => !matches!(other, Job::Open | Job::Query(..)),
+            _ => self.is_command(),
+        }
     }
 
     fn is_renewal(&self) -> bool {
@@ -134,6 +142,16 @@ impl PendingJobs {
     /// each job has a copy of its result.
     pub(super) fn has_room_for_queries(&self) -> bool {
         self.written_bytes < MAX_WRITTEN_BYTES
+    }
+
+    /// Returns how long to wait after a call that took `call`, so that its callers can add their next
+    /// steps. Otherwise each step would just miss the batch of the jobs that wait already.
+    pub(super) fn time_to_linger(&self, call: Duration) -> Duration {
+        let has_room = (1..MIN_OTHER_JOBS).contains(&self.others.len());
+        match has_room && self.renewals.is_empty() && call >= MIN_CALL_TO_LINGER {
+            true => MAX_LINGER.min(call / 8),
+            false => Duration::ZERO,
+        }
     }
 
     pub(super) fn push(&mut self, job: Job, timeout: Duration) {
@@ -232,12 +250,19 @@ impl PendingJobs {
             .map_or((0, 0), |(job, _)| job.size_and_limit());
         while let (Some((first, _)), Some((next, _))) = (batch.first(), self.others.front()) {
             let mut joins = first.joins(next);
-            if let (true, Job::Execute(_, command, _)) = (joins && has_session_locks, next) {
-                let key = command.borrow(names).key;
-                if first.is_release() != next.is_release() {
-                    overtaken_keys.insert(key.to_vec());
+            match (first, next) {
+                (Job::Execute(..), Job::Execute(_, command, _)) if has_session_locks => {
+                    let key = command.borrow(names).key;
+                    if first.is_release() != next.is_release() {
+                        overtaken_keys.insert(key.to_vec());
+                    }
+                    joins = !overtaken_keys.contains(key);
                 }
-                joins = !overtaken_keys.contains(key);
+                (Job::Result(..), Job::Execute(_, command, _)) => {
+                    overtaken_keys.insert(command.borrow(names).key.to_vec());
+                }
+                (_, Job::Result(_, step, _)) => joins &= !overtaken_keys.contains(&*step.key),
+                _ => {}
             }
             match joins {
                 _ if batch.len() == max_size || overtaken_keys.len() > max_size => break,

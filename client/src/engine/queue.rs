@@ -198,8 +198,9 @@ impl<E: Engine> JobQueue<E> {
     /// The main loop of the worker thread. Executes the queued calls to the store until the queue is stopped.
     fn run_worker(&self) {
         loop {
-            while self.run_one_job(true) {
+            while let Some(linger) = self.run_next_job(true, |job| self.finish(job)) {
                 wake_driver(lock(&self.state));
+                thread::sleep(linger);
             }
             let is_idle = |state: &mut QueueState| state.jobs.is_empty() && !state.is_stopped;
             let state = self.worker_condvar.wait_while(lock(&self.state), is_idle);
@@ -262,10 +263,19 @@ impl<E: Engine> JobQueue<E> {
         Some(finish(job))
     }
 
-    pub(super) fn finish_and_wake_driver(&self, job: FinishedJob) {
+    /// Keeps the result for the driver. Returns how long a worker waits before its next call.
+    fn finish(&self, job: FinishedJob) -> Duration {
+        let call = self.now().saturating_since(job.clock_readings.0);
         let mut state = lock(&self.state);
         state.finished.push_back(job);
-        wake_driver(state);
+        state.jobs.time_to_linger(call)
+    }
+
+    /// Like [`finish`](JobQueue::finish), and wakes the driver.
+    pub(super) fn finish_and_wake_driver(&self, job: FinishedJob) -> Duration {
+        let linger = self.finish(job);
+        wake_driver(lock(&self.state));
+        linger
     }
 
     fn check_for_changes(
@@ -357,8 +367,7 @@ impl<E: Engine> JobRunner for JobQueue<E> {
     }
 
     fn run_one_job(&self, wait: bool) -> bool {
-        let finish = |job| lock(&self.state).finished.push_back(job);
-        self.run_next_job(wait, finish).is_some()
+        self.run_next_job(wait, |job| self.finish(job)).is_some()
     }
 
     fn is_busy(&self) -> bool {

@@ -3,6 +3,7 @@
 use std::future::{Future, poll_fn};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Poll, Waker};
+use std::time::Duration;
 
 use super::client::open_with_runner;
 use super::engine_trait::Engine;
@@ -14,16 +15,24 @@ use crate::shared_state::driver::Driver;
 use crate::shared_state::machine::JobRunner;
 
 /// Like [`open_with`](super::open_with), for an engine whose calls return at once. Also returns the
-/// task that makes these calls. It awaits `duration_of_call` before it passes on each result.
+/// task that makes these calls. It sleeps for `duration_of_call` before it passes on each result.
 ///
 /// # Errors
 /// If a setting is invalid.
-pub fn open_in_virtual_time<R: Runtime, E: Engine, F: Future<Output = ()>, D: FnMut() -> F>(
+pub fn open_in_virtual_time<R, E, F, S, D>(
     runtime: R,
     config: &Config,
     engine: E,
+    sleep: S,
     mut duration_of_call: D,
-) -> Result<(Locks, Driver, impl Future<Output = ()> + use<R, E, F, D>), Error> {
+) -> Result<(Locks, Driver, impl Future<Output = ()> + use<R, E, F, S, D>), Error>
+where
+    R: Runtime,
+    E: Engine,
+    F: Future<Output = ()>,
+    S: Fn(Duration) -> F,
+    D: FnMut() -> Duration,
+{
     let (task, mut queue) = (Arc::<Task>::default(), None);
     let (locks, driver) = open_with_runner(runtime, config, engine, None, |jobs| {
         queue = Some(jobs);
@@ -37,8 +46,11 @@ pub fn open_in_virtual_time<R: Runtime, E: Engine, F: Future<Output = ()>, D: Fn
                     .map_or(Poll::Pending, Poll::Ready)
             });
             let job = next.await;
-            duration_of_call().await;
-            jobs.finish_and_wake_driver(job);
+            sleep(duration_of_call()).await;
+            let linger = jobs.finish_and_wake_driver(job);
+            if !linger.is_zero() {
+                sleep(linger).await;
+            }
         }
     };
     Ok((locks, driver, worker))

@@ -3,6 +3,8 @@
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 
+use super::admission::Admission;
+
 /// While results of this size wait after a failure, no more work begins.
 const MAX_FAILING_BYTES: usize = 32 << 20;
 /// A small result counts as this much, because it also has a task and a lock.
@@ -18,6 +20,7 @@ pub(crate) struct Backlog {
     /// Whether work was dropped halfway during a drain.
     pub(crate) has_cut_off_work: AtomicBool,
     failing_bytes: AtomicUsize,
+    pub(super) admission: Admission,
 }
 
 impl Backlog {

@@ -16,6 +16,7 @@ use tenure_core::names::Token;
 use tenure_core::queries::ResultChange;
 use tenure_core::store::Bytes;
 
+use super::admission::Place;
 use super::history::recorder::{self, Recorder};
 use super::history::runs::Attempts;
 use super::keep::Keep;
@@ -165,20 +166,33 @@ impl Plan {
     /// Errors that a retry does not fix.
     pub async fn find_quickly(&self) -> Result<Option<Record>, Error> {
         let handle = &self.request.handle;
-        let (mut timeout, mut finding) =
-            (Timeout::new(handle, FIRST_READ_TIMEOUT), pin!(self.find()));
-        poll_fn(|cx| match finding.as_mut().poll(cx) {
-            // A failed attempt to connect wakes the timeout too.
-            Poll::Pending
-                if timeout.poll(cx).is_ready()
-                    || handle
-                        .store()?
-                        .check_connection()
-                        .is_err_and(|error| error.is_retryable()) =>
-            {
-                Poll::Ready(Ok(None))
+        let admission = &handle.client.backlog.admission;
+        let (mut place, mut finding) = (admission.join(), pin!(self.find()));
+        let (mut timeout, mut progress) = (
+            Timeout::new(handle, FIRST_READ_TIMEOUT),
+            admission.progress(),
+        );
+        let is_in_burst = matches!(place, Place::Waiting(_));
+        poll_fn(|cx| {
+            if place.poll(cx).is_ready() {
+                if let Poll::Ready(found) = finding.as_mut().poll(cx) {
+                    admission.count_answer();
+                    return Poll::Ready(found);
+                }
             }
-            polled => polled,
+            while timeout.poll(cx).is_ready() {
+                // In a burst, the call waits for as long as the store answers other calls.
+                let earlier = std::mem::replace(&mut progress, admission.progress());
+                if progress == earlier || !is_in_burst {
+                    return Poll::Ready(Ok(None));
+                }
+                timeout = Timeout::new(handle, FIRST_READ_TIMEOUT);
+            }
+            // A failed attempt to connect wakes the timeout too.
+            match handle.store()?.check_connection() {
+                Err(error) if error.is_retryable() => Poll::Ready(Ok(None)),
+                _ => Poll::Pending,
+            }
         })
         .await
     }

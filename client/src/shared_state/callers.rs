@@ -20,7 +20,7 @@ use crate::shared_state::handle::{AnyQuery, Store, Task};
 use crate::shared_state::lock_state::{EndAction, LockState};
 use crate::shared_state::machine::Machine;
 use crate::shared_state::observer_events::{LockChange, report_request_start};
-use crate::shared_state::watchers::{self, WaitReason, WatcherId};
+use crate::shared_state::watchers::{self, WatcherId};
 use crate::token::OwnerToken;
 
 impl<M: Machine, R: Runtime> Store for Shared<M, R> {
@@ -240,7 +240,7 @@ impl<M: Machine, R: Runtime> Store for Shared<M, R> {
         if let Some(result) = &state.connect_result {
             return Poll::Ready(result.clone());
         }
-        _dropped_after_unlock = state.watchers.watch(id, WaitReason::End, cx);
+        _dropped_after_unlock = state.watchers.watch(id, Tick::MAX, cx);
         Poll::Pending
     }
 
@@ -250,7 +250,7 @@ impl<M: Machine, R: Runtime> Store for Shared<M, R> {
         if state.driver_ended || state.has_ended() {
             return Poll::Ready(state.has_ended());
         }
-        _dropped_after_unlock = state.watchers.watch(id, WaitReason::End, cx);
+        _dropped_after_unlock = state.watchers.watch(id, Tick::MAX, cx);
         Poll::Pending
     }
 
@@ -260,7 +260,7 @@ impl<M: Machine, R: Runtime> Store for Shared<M, R> {
             if state.driver_ended || self.runtime.now() >= deadline {
                 return Poll::Ready(());
             }
-            _dropped_after_unlock = state.watchers.watch(id, WaitReason::Time(deadline), cx);
+            _dropped_after_unlock = state.watchers.watch(id, deadline, cx);
             state.wake_driver_if(deadline < state.timer_deadline);
             Poll::Pending
         })

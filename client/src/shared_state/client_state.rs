@@ -23,7 +23,7 @@ use crate::shared_state::interrupted_waits::InterruptedWait;
 use crate::shared_state::lock_state::{EndAction, LockState, PhaseBeforeRelease};
 use crate::shared_state::machine::{Machine, MachineEvent};
 use crate::shared_state::observer_events::{LockChange, ObserverEvent};
-use crate::shared_state::watchers::{WaitReason, Wakers, Watchers};
+use crate::shared_state::watchers::{Sleepers, Wakers};
 
 /// Normally, the driver reads all replies from the socket, but a task can also read its own reply. If the task has not done so within this
 /// time, the driver resumes reading.
@@ -93,7 +93,7 @@ pub(super) struct ClientState<M, R> {
     /// Whether a guard has ended during the drain whose lock was lost. A leader that steps down does not count.
     has_lost_lock_in_drain: bool,
     /// The futures that are waiting in `poll_ready`, `poll_deadline` or `poll_closed`.
-    pub(super) watchers: Watchers,
+    pub(super) watchers: Sleepers,
     /// Whether the driver has ended.
     pub(super) driver_ended: bool,
     /// Whether the client has observers.
@@ -138,7 +138,7 @@ impl<M: Machine, R: Runtime> ClientState<M, R> {
             was_connected: None,
             is_draining: false,
             has_lost_lock_in_drain: false,
-            watchers: Watchers::default(),
+            watchers: Sleepers::default(),
             driver_ended: false,
             is_observed,
             observer_events: VecDeque::new(),
@@ -538,7 +538,7 @@ impl<M: Machine, R: Runtime> ClientState<M, R> {
 
     /// Wakes the futures that wait for the client to connect or to close.
     pub(super) fn wake_watchers(&mut self) {
-        self.watchers.take_wakers(WaitReason::End, &mut self.wakers);
+        self.watchers.take_due_wakers(Tick::MAX, &mut self.wakers);
     }
 
     /// Wakes the driver if it has to run because of a change that a caller made.

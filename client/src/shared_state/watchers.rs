@@ -1,5 +1,6 @@
 //! The wakers of futures that wait for the same lock or client.
 
+use std::collections::BTreeMap;
 use std::task::{Context, Waker};
 
 use smallvec::SmallVec;
@@ -16,14 +17,11 @@ pub(crate) type WatcherId = Option<u32>;
 pub(crate) enum WaitReason {
     /// A renewal succeeds or fails, or the lock is no longer held.
     Renewal,
-    /// If the future watches a lock, it waits until the lock is lost. If it watches a client, it waits until the first connection attempt
-    /// ends or the client shuts down.
+    /// The lock is lost.
     End,
-    /// The future waits until the given time, or until the client shuts down.
-    Time(Tick),
 }
 
-/// The wakers of the waiting futures.
+/// The wakers of the futures that wait for one lock.
 ///
 /// The methods of this type never wake or drop a waker. They return the waker, so that the caller can first unlock the mutex that protects
 /// this list. Dropping a waker can drop a whole task, including a [`Lock`](crate::Lock) that the task owns. The destructor of that `Lock`
@@ -75,18 +73,6 @@ impl Watchers {
         }
     }
 
-    /// Takes the wakers of the futures whose deadline is `now` or earlier. Returns the earliest remaining deadline, or `Tick::MAX` if there
-    /// is none.
-    pub(crate) fn take_due_wakers(&mut self, now: Tick, wakers: &mut Wakers) -> Tick {
-        let deadline = |reason| match reason {
-            WaitReason::Time(at) => at,
-            _ => Tick::MAX,
-        };
-        self.take_wakers_if(|reason| deadline(reason) <= now, wakers);
-        let deadlines = self.entries.iter().map(|(_, reason, _)| deadline(*reason));
-        deadlines.min().unwrap_or(Tick::MAX)
-    }
-
     fn take_wakers_if(&mut self, must_wake: impl Fn(WaitReason) -> bool, wakers: &mut Wakers) {
         self.entries.retain_mut(|(_, reason, waker)| {
             let must_wake = must_wake(*reason);
@@ -95,6 +81,53 @@ impl Watchers {
             }
             !must_wake
         });
+    }
+}
+
+/// The wakers of the futures that wait for a client, each until a deadline. There can be one for
+/// each call, so nothing searches them. Wakers are returned as by [`Watchers`].
+#[derive(Debug, Default)]
+pub(crate) struct Sleepers {
+    deadlines: BTreeMap<u32, Tick>,
+    wakers: BTreeMap<(Tick, u32), Waker>,
+    last_id: u32,
+}
+
+impl Sleepers {
+    /// Registers the waker of a future. Returns the waker that was replaced.
+    #[must_use = "drop the waker after the mutex is unlocked"]
+    pub(crate) fn watch(
+        &mut self,
+        id: &mut WatcherId,
+        deadline: Tick,
+        cx: &mut Context<'_>,
+    ) -> Option<Waker> {
+        let id = *id.get_or_insert_with(|| {
+            self.last_id = self.last_id.wrapping_add(1);
+            self.last_id
+        });
+        let deadline = *self.deadlines.entry(id).or_insert(deadline);
+        self.wakers.insert((deadline, id), cx.waker().clone())
+    }
+
+    /// Removes the waker of a future that was dropped.
+    #[must_use = "drop the waker after the mutex is unlocked"]
+    pub(crate) fn remove(&mut self, id: WatcherId) -> Option<Waker> {
+        let deadline = self.deadlines.remove(&id?)?;
+        self.wakers.remove(&(deadline, id?))
+    }
+
+    /// Takes the wakers whose deadline is `now` or earlier. Returns the next deadline, or `Tick::MAX` if there is none.
+    pub(crate) fn take_due_wakers(&mut self, now: Tick, wakers: &mut Wakers) -> Tick {
+        while let Some(first) = self.wakers.first_entry() {
+            let (deadline, id) = *first.key();
+            if deadline > now {
+                return deadline;
+            }
+            self.deadlines.remove(&id);
+            wakers.push(first.remove());
+        }
+        Tick::MAX
     }
 }
 

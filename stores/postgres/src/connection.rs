@@ -217,7 +217,7 @@ impl PostgresConnection {
         };
         let done = self
             .runtime
-            .run(async move { time::timeout(timeout, wait).await })?;
+            .run_long(async move { time::timeout(timeout, wait).await })?;
         done.map_err(|_| error::no_answer(timeout))?
     }
 

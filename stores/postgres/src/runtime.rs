@@ -76,6 +76,15 @@ impl ConnectionRuntime {
             shared.calls.fetch_add(1, Ordering::SeqCst);
             return Ok(done);
         }
+        self.run_long(work)
+    }
+
+    /// Like [`run`](ConnectionRuntime::run), on the thread of the connection. That thread then does
+    /// not wake every millisecond to see whether the call has ended.
+    pub(crate) fn run_long<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> Result<T, PostgresError> {
         let (sender, receiver) = mpsc::channel();
         self.spawn(async move { drop(sender.send(work.await)) });
         self.thread.unpark();

@@ -19,6 +19,7 @@ mod need;
 mod order;
 pub mod page;
 pub mod rough;
+pub mod round_trips;
 pub mod runtime;
 pub mod runtimes;
 pub mod scenarios;

@@ -6,7 +6,7 @@
 use std::process::ExitCode;
 
 use libtest_mimic::{Arguments, Trial};
-use tenure_conformance::{matrix, rough, scenarios};
+use tenure_conformance::{Need, matrix, rough, round_trips, scenarios};
 use tenure_support::retry::verdict;
 
 fn main() -> ExitCode {
@@ -35,6 +35,15 @@ fn main() -> ExitCode {
         );
         let run = move || verdict(store.run(&rough::SCENARIO));
         trials.push(Trial::test(name, run).with_ignored_flag(!store.is_simulated()));
+        let counts_trips = store.is_simulated() && store.can(Need::Link);
+        for scenario in round_trips::SCENARIOS.into_iter().filter(|_| counts_trips) {
+            let name = format!(
+                "round_trips::{}::{}",
+                store.store().replace(' ', "-"),
+                scenario.name
+            );
+            trials.push(Trial::test(name, move || verdict(store.run(&scenario))));
+        }
     }
     libtest_mimic::run(&arguments, trials).exit_code()
 }

@@ -363,6 +363,7 @@ fn rule_s25_daily_job_on_three_hosts_succeeds_once_on_each_day_of_a_year() {
     assert_eq!(days, Vec::from_iter(0..365));
     assert!(ended(Ending::Failure).count() > 50 && ended(Ending::Crash).count() > 20);
     // The first run of each day begins at midnight, so one day has 23 hours and one has 25.
+    runs.sort_by_key(|run| run.0);
     runs.dedup_by_key(|run| day_of(run.0));
     let lengths = runs
         .windows(2)

@@ -3,11 +3,13 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use futures_util::future::join;
 use tenure_core::queries::ResultChange;
 use tenure_core::store::Bytes;
 
 use super::index::{self, Index};
 use super::runs::{self, Attempts, Entry, Runs};
+use crate::api::lock::Lock;
 use crate::api::locks::Request;
 use crate::error::Error;
 use crate::once::record::{LastRun, Terms};
@@ -84,13 +86,15 @@ impl Recorder {
     fn write(&self, change: impl FnOnce(&mut Runs) + Send + Sync + 'static) -> Writing {
         let (Request { handle, name, .. }, keep) = (self.job.clone(), self.keep);
         Writing::of(&self.job.handle, async move {
-            update(&handle, runs::lock_name(&name), |stored| {
-                let mut runs = Runs::parse(stored.as_deref()).unwrap_or_default();
-                change(&mut runs);
-                Some((runs.to_bytes(), to_end_of_day(keep, &handle)))
-            })
-            .await?;
-            list(&handle, &name, keep).await
+            let lock = lock(&handle, runs::lock_name(&name)).await?;
+            let part = index::lock_name(&name);
+            // Both reads share a round trip.
+            let (stored, listed) =
+                join(read_bytes(&handle, lock.name()), read_bytes(&handle, &part)).await;
+            let mut runs = Runs::parse(stored?.as_deref()).unwrap_or_default();
+            change(&mut runs);
+            store(lock, (runs.to_bytes(), to_end_of_day(keep, &handle))).await?;
+            list(&handle, &name, keep, listed?).await
         })
     }
 }
@@ -109,46 +113,54 @@ pub(in crate::once) async fn attempts(job: &Request, terms: &Terms) -> Result<At
     Ok(runs.attempts(terms.period_start_ms))
 }
 
-/// Keeps a job in the list of jobs.
-async fn list(handle: &Arc<Handle>, job: &[u8], keep: Duration) -> Result<(), Error> {
-    let (part, now_ms) = (index::lock_name(job), handle.store()?.unix_ms());
+/// Keeps a job in the list of jobs. `listed` is its part of that list, as it was read without a lock.
+async fn list(
+    handle: &Arc<Handle>,
+    job: &[u8],
+    keep: Duration,
+    listed: Option<Bytes>,
+) -> Result<(), Error> {
+    let now_ms = handle.store()?.unix_ms();
     let add = |stored: Option<Bytes>| {
         // A wrong clock must not remove other jobs, so expired ones stay while there is room.
         let whole = Index::parse(stored.as_deref(), 0).filter(|index| !index.is_full());
         let index = whole.or_else(|| Index::parse(stored.as_deref(), now_ms));
         index.unwrap_or_default().add(job, keep, now_ms)
     };
-    match add(read_bytes(handle, &part).await?) {
-        Some(_) => update(handle, part, add).await,
+    if add(listed).is_none() {
+        return Ok(());
+    }
+    let lock = lock(handle, index::lock_name(job)).await?;
+    match add(read_bytes(handle, lock.name()).await?) {
+        Some(value) => store(lock, value).await,
         None => Ok(()),
     }
 }
 
-/// Changes the result of a helper lock, under that lock.
-async fn update(
-    handle: &Arc<Handle>,
-    name: Vec<u8>,
-    change: impl FnOnce(Option<Bytes>) -> Option<(Bytes, Duration)>,
-) -> Result<(), Error> {
+/// Takes a helper lock.
+async fn lock(handle: &Arc<Handle>, name: Vec<u8>) -> Result<Lock, Error> {
     let request = Request {
         handle: Arc::clone(handle),
         name: name.into(),
         options: LockOptions::new().lease(LEASE).wait(WAIT),
         can_store_results: true,
     };
-    let request = request.while_draining().metric_name("tenure-history");
-    let lock = request.acquire().await?;
-    if let Some(value) = change(read_bytes(handle, lock.name()).await?) {
-        let token = lock.token().ok_or(Error::NotHeld)?;
-        let write = Write {
-            held: lock.held(),
-            change: ResultChange::by_holder(token.as_str().into(), Some(value)),
-            purpose: Purpose::History,
-            useless_at: handle.now() + LEASE,
-            late: None,
-        };
-        write.prepare().wait(LEASE).await.transpose()?;
-    }
-    lock.release_within_timeout().await;
-    Ok(())
+    request
+        .while_draining()
+        .metric_name("tenure-history")
+        .acquire()
+        .await
+}
+
+/// Changes the result of a helper lock. Nobody waits for its release.
+async fn store(lock: Lock, value: (Bytes, Duration)) -> Result<(), Error> {
+    let token = lock.token().ok_or(Error::NotHeld)?;
+    let write = Write {
+        held: lock.held(),
+        change: ResultChange::by_holder(token.as_str().into(), Some(value)),
+        purpose: Purpose::History,
+        useless_at: lock.handle.now() + LEASE,
+        late: None,
+    };
+    write.prepare().wait(LEASE).await.transpose().map(drop)
 }

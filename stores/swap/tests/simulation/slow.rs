@@ -166,11 +166,12 @@ fn with_seeded_client<F: Future<Output = ()> + Send + 'static>(
     }));
     let mut sim = Sim::new(seed + 1);
     let (world, process, shared) = (sim.world(), sim.world().client(), store.clone());
-    let duration = move || world.sleep(take(&mut shared.lock().unwrap().duration_of_call));
+    let sleep = move |time| world.sleep(time);
+    let duration = move || take(&mut shared.lock().unwrap().duration_of_call);
     let config = Config::for_store("swap", "swap://").unwrap();
     let engine = SimEngine(store.clone(), sim.world());
     let (locks, driver, worker) =
-        open_in_virtual_time(process.runtime(), &config, engine, duration).unwrap();
+        open_in_virtual_time(process.runtime(), &config, engine, sleep, duration).unwrap();
     process.spawn(driver);
     process.spawn(worker);
     sim.block_on(test(sim.world(), locks, store));

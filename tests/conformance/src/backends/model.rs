@@ -96,9 +96,10 @@ impl Backend for Model {
             settings(Config::for_store("model", "model://")?),
             self.world.clone(),
         );
-        let duration = move || world.sleep(take(&mut locked(&network).duration_of_call));
+        let sleep = move |time| world.sleep(time);
+        let duration = move || take(&mut locked(&network).duration_of_call);
         let (locks, driver, worker) =
-            open_in_virtual_time(process.runtime(), &config, engine, duration)?;
+            open_in_virtual_time(process.runtime(), &config, engine, sleep, duration)?;
         process.spawn(driver);
         process.spawn(worker);
         Ok((Box::new(locks), Box::new(link)))
