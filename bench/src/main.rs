@@ -3,6 +3,7 @@
 //! Times depend on the load of the machine. So the contenders are measured in turns, and only the ratios of their times are meaningful.
 //! Counted figures (instructions, allocations, system calls and bytes) do not depend on the load, so they have [budgets](counts).
 
+mod busy;
 mod clients;
 #[cfg(feature = "cluster")]
 mod cluster;
@@ -36,6 +37,7 @@ usage: tenure-bench [COMMAND]
   --check     count those of Tenure only, and fail if one is over its budget
   workloads [pairs] [tasks] [hand-over] [renewals] [held] [--chart]
               time these workloads, or all; --chart draws docs/images/workloads.svg
+  busy        pairs, permits and one contended name, with 100 callers and a round trip of 2 ms
   cluster     a pair and 64 tasks on a cluster, beside `redis` and `fred`; needs `--features cluster`
   swap [pairs] [hand-over] [held] [waiters]
               what locks on etcd and Kubernetes cost, beside the Lock service of etcd; needs `--features swap`,
@@ -63,6 +65,7 @@ fn main() -> ExitCode {
         ["cluster"] => cluster::compare(),
         #[cfg(feature = "etcd")]
         ["swap", ref names @ ..] => swap::compare(names),
+        ["busy"] => busy::compare(),
         ["features"] => on_the_newest(features::compare),
         ["once"] => once::compare(),
         #[cfg(feature = "web")]
