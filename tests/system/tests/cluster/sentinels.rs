@@ -17,7 +17,8 @@ use crate::{MINUTE, Outcome, acquire, has_lock, renewed_often, wait_for_copy};
 #[test]
 fn lock_survives_two_failovers_and_the_end_of_all_sentinels() -> Outcome {
     let setup = Sentinels::setup(ServerVersion::Redis86).down_after(Duration::from_secs(1));
-    let mut all = setup.start()?;
+    // Without sentinels, a write counts only if a replica confirms it. So one must be left.
+    let mut all = setup.replicas(3).start()?;
     let client = TestClient::connect(&all.url(), "me")?;
     let lock = acquire(&client, "kept", renewed_often())?;
     for replica in &all.servers()[1..] {
