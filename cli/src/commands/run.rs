@@ -251,7 +251,17 @@ fn acquire_and_run(
     {
         messages.print_verbose(&format!("period: {period}"));
     }
-    let acquire = || waiting::acquire_all(args, options, &locks, sender, inbox, messages);
+    let needs_replicas = internal::replicas_of_url(store.config()) > 0;
+    let acquire = || {
+        waiting::acquire_all(
+            args,
+            options,
+            (&locks, needs_replicas),
+            sender,
+            inbox,
+            messages,
+        )
+    };
     let wait_result = match &mut once {
         Some(once) => {
             let result = once.claim(job.as_deref_mut(), acquire)?;

@@ -142,6 +142,26 @@ fn loop_says_why_a_run_is_held_back() {
 }
 
 #[test]
+fn loops_name_the_missing_replica_that_their_url_asks_for() {
+    let (store, files) = (Redis::start(), MarkerFiles::new());
+    let separator = if store.url().contains('?') { '&' } else { '?' };
+    let url = format!("{}{separator}replicas=1", store.url());
+    let loops = [
+        &["lead", "a", "true"][..],
+        &["schedule", "b", "--once-per=1d", "true"],
+    ]
+    .map(|words| {
+        let tenure = Tenure::without_store(words).env("TENURE_STORE", &url);
+        tenure.start_with_stderr(&files.path(words[0]))
+    });
+    for log in ["lead", "schedule"] {
+        wait_for_message(&files, log, "replicas confirmed");
+        assert!(!files.read(log).contains("is held by"));
+    }
+    loops.into_iter().for_each(stop);
+}
+
+#[test]
 fn drain_lets_a_run_finish_and_one_that_had_to_be_signalled_is_no_success() {
     let (store, files) = (&Redis::start(), MarkerFiles::new());
     let job = "trap 'exit 0' TERM; : >$LOG.began; until test -e go; do sleep 0.05; done";

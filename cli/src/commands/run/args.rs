@@ -151,7 +151,7 @@ pub(crate) struct RunArgs {
 
     /// At TERM, let the command finish within --grace
     ///
-    /// If it then still runs, it gets TERM, and KILL 5 s later. A command that had to be signalled is no success.
+    /// If it then still runs, it gets TERM, and KILL within 5 s. A command that had to be signalled is no success.
     #[arg(hide_short_help = true, long)]
     pub(crate) drain: bool,
 

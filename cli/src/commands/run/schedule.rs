@@ -226,6 +226,9 @@ impl<'a> ScheduledJob<'a> {
     fn report(&self, what: &str, not_due: NotDue) {
         let end = Timestamp(self.timetable.period_end());
         let sequel = match not_due {
+            NotDue::Done if end.0 <= SystemTime::now() => {
+                format!("the next period has begun at {end}")
+            }
             NotDue::Done => format!("the next period begins at {end}"),
             NotDue::PeriodOver => "the period is over".to_owned(),
             NotDue::TooLate => format!("too late for --start-within, so waiting until {end}"),

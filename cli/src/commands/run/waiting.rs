@@ -59,7 +59,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 pub(super) fn acquire_all(
     args: &RunArgs,
     mut options: LockOptions,
-    locks: &BlockingLocks,
+    (locks, needs_replicas): (&BlockingLocks, bool),
     sender: &Sender<RunEvent>,
     inbox: &Receiver<RunEvent>,
     messages: &Messages,
@@ -92,7 +92,15 @@ pub(super) fn acquire_all(
             _ => request,
         };
         let request = request.wait(time_left().map_or(Wait::Forever, Wait::from));
-        match acquire_one(args, name, locks, request, sender, inbox, messages)? {
+        match acquire_one(
+            args,
+            name,
+            (locks, needs_replicas),
+            request,
+            sender,
+            inbox,
+            messages,
+        )? {
             Ok(lock) => acquired.0.push(lock),
             Err(WaitResult::Failed(error)) if args.wait_limit() != WaitLimit::NoWait => {
                 return Ok(match error.or_timed_out(holder) {
@@ -191,7 +199,7 @@ pub(super) fn handle_signal(signal: i32) -> Result<(), WaitResult> {
 fn acquire_one(
     args: &RunArgs,
     name: &OsStr,
-    locks: &BlockingLocks,
+    (locks, needs_replicas): (&BlockingLocks, bool),
     request: BlockingRequest,
     sender: &Sender<RunEvent>,
     inbox: &Receiver<RunEvent>,
@@ -208,10 +216,12 @@ fn acquire_one(
     let may_deadlock =
         inherited_locks::has_inherited_locks() && args.wait_limit() != WaitLimit::NoWait;
     let delay = (shows_messages || may_deadlock).then_some(WAITING_MESSAGE_DELAY);
-    let delay = delay.or(args.is_scheduled.then_some(HELD_BACK_DELAY));
+    // Without its replicas, such a request would wait for ever and in silence.
+    let tells_why = args.is_scheduled || needs_replicas && args.wait_limit() == WaitLimit::Forever;
+    let delay = delay.or(tells_why.then_some(HELD_BACK_DELAY));
     let began_at = Instant::now();
     let mut first_holder_query_at = delay.map(|delay| began_at + delay);
-    let is_held_back = || args.is_scheduled && began_at.elapsed() >= HELD_BACK_DELAY;
+    let is_held_back = || tells_why && began_at.elapsed() >= HELD_BACK_DELAY;
     let mut last_holder = None;
     let (mut store_problem, mut reason_not_granted) = (None, None);
     // Store problems are normally reported when the wait times out. With `--wait forever` there is no timeout, so report them at once.
@@ -228,7 +238,7 @@ fn acquire_one(
                 if store_problem.is_none() {
                     messages.print_verbose(&format!("waiting for `{readable_name}`"));
                 }
-                holder_poller = start_polling_for_holder(name, locks, sender.clone());
+                holder_poller = start_polling_for_holder(name, locks, needs_replicas, sender.clone());
             }
             Err(RecvTimeoutError::Disconnected) => {
                 return Ok(Err(WaitResult::Failed(Error::Closed)));
@@ -245,7 +255,7 @@ fn acquire_one(
             Ok(RunEvent::HolderFound(inspection)) => {
                 reason_not_granted = None;
                 let holder_info = HolderInfo::from(&inspection);
-                if (shows_messages || is_held_back()) && last_holder.as_ref() != Some(&holder_info.label) {
+                if (shows_messages || args.is_scheduled && is_held_back()) && last_holder.as_ref() != Some(&holder_info.label) {
                     messages.print(&format!("`{readable_name}` {holder_info}"));
                     last_holder = Some(holder_info.label);
                 }
@@ -363,30 +373,32 @@ pub(super) fn ask_store_for_holder(
 fn start_polling_for_holder(
     name: &OsStr,
     locks: &BlockingLocks,
+    needs_replicas: bool,
     sender: Sender<RunEvent>,
 ) -> Option<Sender<()>> {
     let (keep_running, stopped) = channel();
     let (name, locks) = (name.to_owned(), locks.clone());
     let thread = thread::Builder::new().name("tenure-inspect".to_owned());
     let spawned = thread.spawn(move || {
+        let probe_name = [name.as_bytes(), PROBE_LOCK_SUFFIX].concat();
+        let mut real_holder = None;
         loop {
-            let inspection =
-                locks
-                    .inspect(name.as_bytes())
-                    .and_then(|inspection| match inspection {
-                        Some(inspection) => Ok(Some(inspection)),
-                        // The lock is free. Do not request the probe lock below, because its name would be too long.
-                        None if name.len() + PROBE_LOCK_SUFFIX.len() > tenure::MAX_NAME_LENGTH => {
-                            Ok(None)
-                        }
-                        // The lock is free, yet our request is still waiting. The store may be refusing all writes. Request a probe lock to
-                        // see which error the store returns.
-                        None => {
-                            let probe_lock_name = [name.as_bytes(), PROBE_LOCK_SUFFIX].concat();
-                            let probe_lock = locks.lock(probe_lock_name).lease(PROBE_LOCK_LEASE);
-                            probe_lock.try_acquire().map(|_| None)
-                        }
-                    });
+            let inspection = locks.inspect(name.as_bytes()).and_then(|inspection| {
+                // If the lock is free, the store may be refusing all writes. With replicas, a new
+                // holder may be our own unconfirmed attempt. A probe lock shows the store's error.
+                let label = inspection.as_ref().map(|it| it.label.clone());
+                let is_doubtful = label.is_none() || needs_replicas && label != real_holder;
+                if is_doubtful && probe_name.len() <= tenure::MAX_NAME_LENGTH {
+                    drop(
+                        locks
+                            .lock(&probe_name)
+                            .lease(PROBE_LOCK_LEASE)
+                            .try_acquire()?,
+                    );
+                }
+                real_holder = label;
+                Ok(inspection)
+            });
             let _ = match inspection {
                 Ok(Some(inspection)) => sender.send(RunEvent::HolderFound(inspection)),
                 Ok(None) => Ok(()),
