@@ -110,15 +110,15 @@ async fn make(
     let common = locks.lock(scope).wait(LONG);
     let work = async |_| Ok::<_, Error>(());
     match call {
-        Call::Pair => drop(own.acquire().await?.release().await?),
-        Call::FencedPair => drop(own.fenced().acquire().await?.release().await?),
-        Call::FairPair => drop(own.fair().acquire().await?.release().await?),
-        Call::Contended => drop(common.acquire().await?.release().await?),
+        Call::Pair => _ = own.acquire().await?.release().await?,
+        Call::FencedPair => _ = own.fenced().acquire().await?.release().await?,
+        Call::FairPair => _ = own.fair().acquire().await?.release().await?,
+        Call::Contended => _ = common.acquire().await?.release().await?,
         Call::Reader => return common.shared().acquire().await.map(Some),
         Call::Permit => return common.limit(100).acquire().await.map(Some),
-        Call::FirstRun | Call::Replay => drop(own.once(DAY, work).await?),
-        Call::Payment => drop(own.at_most_once().once(DAY, work).await?),
-        Call::PeriodicRun => drop(own.once(Period::minutes(1), work).await?),
+        Call::FirstRun | Call::Replay => _ = own.once(DAY, work).await?,
+        Call::Payment => _ = own.at_most_once().once(DAY, work).await?,
+        Call::PeriodicRun => _ = own.once(Period::minutes(1), work).await?,
     }
     Ok(None)
 }

@@ -110,7 +110,7 @@ fn late_result_serves_the_newest_release_and_leaves_its_runs_alone() {
         b"paid\n"
     );
     proxy.refuse(false);
-    assert!(!locks.drain(Duration::from_secs(60)).stored);
+    assert!(!locks.drain(Duration::from_secs(60)).unwrap().stored);
     assert_eq!(old("old run quiet --once 1h echo paid").stdout, b"");
     assert!(
         old("old status retried --json | grep -q old@")

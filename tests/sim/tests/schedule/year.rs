@@ -91,7 +91,7 @@ impl Site {
         }
         let _running = Running(self.clone(), slot.0);
         self.world.sleep(self.world.up_to(secs(40))).await;
-        let is_broken = replica == 0 && self.world.now().as_secs() / (7 * DAY) % 2 == 0;
+        let is_broken = replica == 0 && (self.world.now().as_secs() / (7 * DAY)).is_multiple_of(2);
         match is_broken || attempt == 1 && self.world.chance(200) {
             true => Err(()),
             false => Ok(()),
