@@ -75,9 +75,12 @@ fn scheduled_times_agree_with_systemd() {
             theirs.retain(|at| *at <= last);
             equal += theirs.len();
             for at in ours.symmetric_difference(&theirs) {
-                // systemd leaves out a time that the clocks skip.
-                let ends_gap = zone.to_offset(*at - Duration::from_secs(1)) < zone.to_offset(*at);
-                assert!(ends_gap && ours.contains(at), "{text} in {name} at {at}");
+                // systemd leaves out a time that the clocks skip, and an hour that they repeat.
+                let before = zone.to_offset(*at - Duration::from_secs(1));
+                let ends_gap = before < zone.to_offset(*at);
+                let repeats_hour = before > zone.to_offset(*at) && text == "@hourly";
+                let is_expected = (ends_gap || repeats_hour) && ours.contains(at);
+                assert!(is_expected, "{text} in {name} at {at}");
                 skipped += 1;
             }
         }
