@@ -29,3 +29,15 @@ pub(crate) fn outlasts(failure: Failure, now: Tick, taken_at: Tick, end: Tick) -
     };
     may_pass && now + PAUSE < end.min(taken_at + GRACE)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn silent_cuts_end_a_wait_only_if_it_has_a_limit() {
+        let now = Tick::ZERO + 2 * GRACE;
+        let goes_on = |end| outlasts(Failure::TooManyUnanswered, now, Tick::ZERO, end);
+        assert_eq!([Tick::MAX, now + GRACE].map(goes_on), [true, false]);
+    }
+}

@@ -528,3 +528,17 @@ fn server_info_query_restarts_after_a_connection_failure() {
     let version_facts = version_facts.filter(|(name, _)| **name == *"redis_version");
     assert_eq!((version_facts.count(), server_info.refused.len()), (1, 0));
 }
+
+#[test]
+fn rule_s6_unanswered_release_may_arrive_late_unless_a_forced_release_travels_with_it() {
+    for (query, may_close_normally) in [(inspect_query(), true), (force_release_query(), false)] {
+        let mut world = connected_world(Server::redis());
+        let id = world.acquire_and_assert_held("b", timing(LEASE));
+        world.loses_all_bytes = true;
+        world.release(id);
+        world.query(&query);
+        world.drive();
+        world.disconnect();
+        assert_eq!(world.client.may_close_normally(None), may_close_normally);
+    }
+}

@@ -325,6 +325,17 @@ fn drain_that_cuts_off_the_work_of_a_leader_has_not_finished() {
 }
 
 #[test]
+fn drain_that_waits_in_vain_for_a_late_write_has_cancelled_no_work() {
+    simulate(|world, server, [a, _]| async move {
+        let outcome = a.once(options(), a.cut_off(&world, &server, 600)).await;
+        assert_eq!(outcome, NOT_STORED);
+        world.sleep(MINUTE).await;
+        let drained = a.locks.drain(5 * SECOND).await;
+        assert_eq!((drained.finished, drained.stored), (true, false));
+    });
+}
+
+#[test]
 fn record_without_a_result_is_a_warning_and_no_replay() {
     simulate(|world, _, [b, _]| async move {
         let (a, log) = observed(&world).await;
