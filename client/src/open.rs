@@ -29,7 +29,13 @@ pub(crate) fn open<M: Machine, R: Runtime>(
     let driver = Driver::new(Arc::clone(&shared), second_connection.clone());
     let is_used = driver.blocking_reader().uses_second_connection;
     let client = Arc::new(WholeClient {
-        replicas: MinReplicas::of(config),
+        replicas: config
+            .replicas
+            .filter(|count| *count > 0)
+            .map(|count| MinReplicas {
+                count,
+                reply_timeout: config.redis.reply_timeout,
+            }),
         backlog: Backlog::default(),
     });
     let second = second_connection.map(|shared| (Handle::new(shared, &client, None), is_used));

@@ -6,8 +6,6 @@ use tenure_core::config::{DEFAULT_WAITER_LEASE, LeaseConfig, Sharing, Wait};
 use tenure_core::leases::Options;
 use tenure_core::replicas::Replicas;
 
-use crate::config::Config;
-
 /// The options of a request. You can store a `LockOptions` and use it for many requests.
 ///
 /// [`Request`](crate::Request) has the same methods. Each method changes one option. [`Request::options`](crate::Request::options) replaces
@@ -526,18 +524,11 @@ impl LockOptions {
 /// The parameter `replicas` of a URL, which applies to all locks of a client.
 #[derive(Clone, Copy)]
 pub(crate) struct MinReplicas {
-    count: u8,
-    reply_timeout: Duration,
+    pub(crate) count: u8,
+    pub(crate) reply_timeout: Duration,
 }
 
 impl MinReplicas {
-    pub(crate) fn of(config: &Config) -> Option<MinReplicas> {
-        Some(MinReplicas {
-            count: config.replicas.filter(|count| *count > 0)?,
-            reply_timeout: config.redis.reply_timeout,
-        })
-    }
-
     /// Raises the count of a request. Options that are invalid stay so.
     #[cold]
     pub(crate) fn apply(self, options: &mut LockOptions) {

@@ -595,6 +595,11 @@ impl Timeout {
     }
 }
 
+pub(crate) async fn sleep(handle: &Arc<Handle>, time: Duration) {
+    let mut timeout = Timeout::new(handle, time);
+    std::future::poll_fn(|cx| timeout.poll(cx)).await;
+}
+
 impl Future for Ready {
     type Output = Result<(), Error>;
 

@@ -12,9 +12,8 @@ use tenure_core::store::Bytes;
 use tenure_core::time::Tick;
 
 use super::record::Record;
-use super::stored::read_bytes;
-use super::write::{Write, change_record, sleep};
-use crate::api::locks::Request;
+use super::stored::{change_record, read_bytes};
+use crate::api::locks::{Request, sleep};
 use crate::error::Error;
 use crate::options::LockOptions;
 use crate::shared_state::handle::Handle;
@@ -34,11 +33,15 @@ pub(super) struct Late {
 pub(super) struct Awaited<'a>(&'a Arc<Handle>);
 
 impl Late {
-    pub(super) async fn finish(&self, write: &Write) -> Result<(), Error> {
+    pub(super) async fn finish(
+        &self,
+        change: &ResultChange,
+        useless_at: Tick,
+    ) -> Result<(), Error> {
         let handle = &self.request.handle;
-        let until = write.useless_at.min(handle.now() + WINDOW);
+        let until = useless_at.min(handle.now() + WINDOW);
         loop {
-            match self.attempt(write, until).await {
+            match self.attempt(change, useless_at, until).await {
                 Ok(true) => return Ok(()),
                 Ok(false) => return Err(Error::NotHeld),
                 Err(error @ (Error::Closed | Error::Forked { .. })) => return Err(error),
@@ -49,13 +52,18 @@ impl Late {
     }
 
     /// Returns `false` if the record has changed, or if the write is of no more use.
-    async fn attempt(&self, write: &Write, until: Tick) -> Result<bool, Error> {
+    async fn attempt(
+        &self,
+        change: &ResultChange,
+        useless_at: Tick,
+        until: Tick,
+    ) -> Result<bool, Error> {
         let lock = self.new_request(until)?.acquire().await?;
         let found = read_bytes(&lock.handle, lock.name()).await?;
-        let record = write.change.value.as_ref().map(|(bytes, _)| bytes.clone());
+        let record = change.value.as_ref().map(|(bytes, _)| bytes.clone());
         // If they are equal, only the reply to an earlier write was lost.
         let is_unchanged = found == record || self.has_left(&found, lock.handle.store()?.unix_ms());
-        let rest_of_keep = write.useless_at.saturating_since(lock.handle.now());
+        let rest_of_keep = useless_at.saturating_since(lock.handle.now());
         if !is_unchanged || rest_of_keep.is_zero() {
             return Ok(false);
         }

@@ -7,17 +7,15 @@ use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
 
-use tenure_core::error::{ConnectionFault, Failure};
 use tenure_core::lease::Cause;
-use tenure_core::queries::{Answer, ResultChange};
-use tenure_core::store::Bytes;
+use tenure_core::queries::ResultChange;
 use tenure_core::time::Tick;
 
 use super::late::{Awaited, Late};
+use super::stored::change_record;
 use crate::api::keep::Keeper;
 use crate::api::lock::Held;
-use crate::api::locks::Timeout;
-use crate::api::queries::QueryFuture;
+use crate::api::locks::{Timeout, sleep};
 use crate::error::Error;
 use crate::shared_state::handle::Handle;
 use crate::shared_state::observer_events::LockChange;
@@ -86,7 +84,7 @@ impl Write {
                     (Err(_), Some(Cause::Expired { .. }), Some(late)) => {
                         let _awaited = Awaited::new(&self.held.handle);
                         drop(keeper);
-                        result = late.finish(&self).await;
+                        result = late.finish(&self.change, self.useless_at).await;
                         Unstored::end(unstored, &result);
                     }
                     _ => Unstored::end(unstored, &result),
@@ -126,34 +124,6 @@ impl Write {
             sleep(&self.held.handle, delay).await;
             delay = max_delay.min(2 * delay);
         }
-    }
-}
-
-/// Makes one attempt. With `needs_confirmation`, the record gets that of the replicas if its lock does.
-pub(super) async fn change_record(
-    held: &Held,
-    change: &ResultChange,
-    needs_confirmation: bool,
-) -> Result<(), Error> {
-    let answer = QueryFuture::result(&held.handle, held.name(), Some(change.clone()));
-    if answer.await? != Answer::ResultChanged(true) {
-        // The renewal finds out who has the lock, and its error says so.
-        return Err(held.renew_now().await.err().unwrap_or(Error::NotHeld));
-    }
-    if !needs_confirmation || !held.handle.store()?.needs_replicas() {
-        return Ok(());
-    }
-    // Replicas apply writes in order, so a confirmed renewal confirms the record too, unless a
-    // failover came between the two.
-    held.renew_now().await?;
-    let written: Option<Bytes> = change.value.as_ref().map(|(bytes, _)| bytes.clone());
-    let found = QueryFuture::result(&held.handle, held.name(), None).await?;
-    match found == Answer::StoredResult(written) {
-        true => Ok(()),
-        false => Err(Error::from_failure(
-            Failure::Connection(ConnectionFault::Closed),
-            Some("the record of the run was lost in a failover".into()),
-        )),
     }
 }
 
@@ -254,9 +224,4 @@ impl Drop for Writing {
             store.finish_in_driver(Box::pin(async { drop(attempts.await) }));
         }
     }
-}
-
-pub(super) async fn sleep(handle: &Arc<Handle>, time: Duration) {
-    let mut timeout = Timeout::new(handle, time);
-    poll_fn(|cx| timeout.poll(cx)).await;
 }

@@ -5,7 +5,6 @@ use std::time::{Duration, SystemTime};
 use tenure::{ServerInfo, ServerKind, StoreInfo};
 
 use super::Check;
-use super::failover::check_confirmations;
 use crate::output::format_duration;
 
 /// The clock check warns if the server's clock and the local clock differ by more than this limit.
@@ -151,6 +150,29 @@ pub(super) fn check_publication(info: &StoreInfo) -> Option<Check> {
             fix,
         ),
     })
+}
+
+/// Checks that a failover keeps the locks of a primary with replicas. The text begins with `subject`.
+pub(super) fn check_confirmations(subject: &str, replicas: u64, confirming: u64) -> Check {
+    let enough = enough_confirmations(replicas);
+    match confirming >= enough {
+        true => Check::ok(
+            "replication",
+            format!("{subject}each lock is confirmed by {confirming} of the replicas"),
+        ),
+        false => Check::warn(
+            "replication",
+            format!("{subject}a failover can lose locks"),
+            format!(
+                "if two jobs at once would do harm, add replicas={enough} to the URL; fences alone are not enough: see docs/failures.md"
+            ),
+        ),
+    }
+}
+
+/// With so many replicas, a primary has a majority of the servers.
+pub(super) fn enough_confirmations(replicas: u64) -> u64 {
+    replicas.div_ceil(2)
 }
 
 pub(super) fn number(info: &StoreInfo, name: &str) -> Option<u64> {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tenure::StoreInfo;
 
 use super::Check;
-use super::facts::{number, with_prefix};
+use super::facts::{check_confirmations, enough_confirmations, number, with_prefix};
 
 /// The lease of a lock, unless the user sets another.
 const DEFAULT_LEASE: Duration = Duration::from_secs(30);
@@ -115,29 +115,6 @@ pub(super) fn check_primary(info: &StoreInfo, confirming: u64) -> Vec<Check> {
         ),
     };
     vec![replication, old_primary]
-}
-
-/// With so many replicas, a primary has a majority of the servers.
-fn enough_confirmations(replicas: u64) -> u64 {
-    replicas.div_ceil(2)
-}
-
-/// Checks that a failover keeps the locks of a primary with replicas. The text begins with `subject`.
-pub(super) fn check_confirmations(subject: &str, replicas: u64, confirming: u64) -> Check {
-    let enough = enough_confirmations(replicas);
-    match confirming >= enough {
-        true => Check::ok(
-            "replication",
-            format!("{subject}each lock is confirmed by {confirming} of the replicas"),
-        ),
-        false => Check::warn(
-            "replication",
-            format!("{subject}a failover can lose locks"),
-            format!(
-                "if two jobs at once would do harm, add replicas={enough} to the URL; fences alone are not enough: see docs/failures.md"
-            ),
-        ),
-    }
 }
 
 /// Returns whether each sentinel of the URL has named a primary.
