@@ -18,6 +18,7 @@ const MIN_RELEASE_TIME: Duration = Duration::from_secs(1);
 pub struct Drained {
     /// Whether every holder finished within the limit. If `false`, some work was cancelled: at that limit, at its own time limit,
     /// because its lock was lost, or because it was work of [`once`](crate::Request::once) whose caller was dropped, as in a leader.
+    /// A result of `once` that still waited for the store at the limit counts as such work.
     pub finished: bool,
     /// Whether all locks were released. If `false`, some may stay taken until their leases expire.
     pub released: bool,
@@ -75,7 +76,7 @@ impl Locks {
                 let finished =
                     connections.try_fold(true, |all, handle| Some(all & result(handle)?));
                 let has_late_writes = backlog.late_writes.load(Ordering::SeqCst) > 0;
-                match finished.filter(|_| is_late || !has_late_writes) {
+                match finished.filter(|_| !has_late_writes) {
                     None if !is_late => Poll::Pending,
                     finished => Poll::Ready(finished == Some(true)),
                 }

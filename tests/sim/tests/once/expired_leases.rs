@@ -325,13 +325,13 @@ fn drain_that_cuts_off_the_work_of_a_leader_has_not_finished() {
 }
 
 #[test]
-fn drain_that_waits_in_vain_for_a_late_write_has_cancelled_no_work() {
+fn drain_that_waits_in_vain_for_a_late_write_has_not_finished() {
     simulate(|world, server, [a, _]| async move {
         let outcome = a.once(options(), a.cut_off(&world, &server, 600)).await;
         assert_eq!(outcome, NOT_STORED);
         world.sleep(MINUTE).await;
         let drained = a.locks.drain(5 * SECOND).await;
-        assert_eq!((drained.finished, drained.stored), (true, false));
+        assert_eq!((drained.finished, drained.stored), (false, false));
     });
 }
 
