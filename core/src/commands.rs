@@ -33,7 +33,7 @@ mod exchange;
 mod info;
 mod query_exchange;
 mod result_exchange;
-mod scripts;
+pub(crate) mod scripts;
 
 use crate::connection::{ServerInfo, ServerKind};
 use crate::error::{Failure, ServerError};

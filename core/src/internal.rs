@@ -2,6 +2,7 @@
 //!
 //! This module is outside the compatibility promise: any release can change or remove its items.
 
+pub use crate::commands::scripts::EXTEND_FENCE_COUNTER;
 use crate::leases::LeaseTable;
 pub use crate::leases::ended_wait::EndedWait;
 use crate::redis::{NodeId, RedisClient};

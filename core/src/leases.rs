@@ -42,6 +42,7 @@ mod command;
 mod companions;
 pub(crate) mod ended_wait;
 mod event;
+mod fence_counter;
 mod heap;
 mod index;
 mod per_node;

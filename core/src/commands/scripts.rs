@@ -314,6 +314,12 @@ redis.pcall('PEXPIRE',KEYS[2],ARGV[3]) redis.call('SET',KEYS[2],ARGV[2],'PX',ARG
     cache_bit: 512,
 };
 
+/// Keeps the fence counter in `KEYS[1]` for another day. It never shortens the life of the counter, and uses only commands that
+/// [`ACQUIRE_FENCED`] uses. It is sent so rarely that it needs no hash.
+pub const EXTEND_FENCE_COUNTER: &str = "local c=redis.call('GET',KEYS[1]) if not tonumber(c) then return 0 end \
+local from=math.max(math.ceil(c/1000),redis.call('TIME')[1]*1000) \
+redis.call('SET',KEYS[1],c,'PXAT',string.format('%.0f',from+86400000)) return 1";
+
 /// Acquires a lock and creates a [fence](crate::fence::new_fence). If an earlier attempt of the same request has left its token in the key,
 /// the script can replace that token.
 ///

@@ -1,6 +1,7 @@
 //! The connection to one server: what the server supports, its checks, and when to connect again.
 
 mod checks;
+mod fence_counter;
 mod login;
 
 use alloc::vec::Vec;
@@ -305,7 +306,7 @@ impl Node {
                             Err(fault_and_text) => self.pending_fault = Some(fault_and_text),
                         },
                         RequestTag::Login => self.handle_auth_reply(error),
-                        RequestTag::Router(_) => {}
+                        RequestTag::FenceCounter | RequestTag::Router(_) => {}
                     }
                 }
             }
@@ -389,6 +390,9 @@ impl Node {
             );
             count << u8::from(!prefix.is_empty())
         });
+        if op.fenced {
+            self.extend_fence_counter(leases, op, timeout);
+        }
     }
 
     /// Submits the next commands of an operation that needs several round trips.
@@ -483,6 +487,7 @@ impl Node {
                 RequestTag::ServerCheck(_)
                 | RequestTag::Uptime
                 | RequestTag::Login
+                | RequestTag::FenceCounter
                 | RequestTag::Router(_) => {}
             }
         });

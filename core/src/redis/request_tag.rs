@@ -11,6 +11,8 @@ pub(super) enum RequestTag {
     Uptime,
     /// `AUTH` on an open connection.
     Login,
+    /// Extends the counter of a fence. Its reply is ignored.
+    FenceCounter,
     Router(Question),
 }
 

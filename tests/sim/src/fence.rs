@@ -65,6 +65,22 @@ impl Server {
         self.fail_if_injected(reply)
     }
 
+    pub(crate) fn extend_fence_counter(&mut self, now: Tick, counter: &[u8]) -> ServerReply {
+        let Some(fence) = self
+            .keys
+            .text(counter)
+            .ok()
+            .flatten()
+            .and_then(|it| number(it))
+        else {
+            return ServerReply::Int(0);
+        };
+        let from = fence.unsigned_abs().div_ceil(1_000).max(self.now_ms(now));
+        let digits = KeyValue::Text(fence.to_string().into_bytes());
+        self.keys.put(counter, digits, Some(from + DAY_MS));
+        ServerReply::Int(1)
+    }
+
     /// Returns the next fence, or the error code with which the script replies.
     pub(crate) fn next_fence(
         &self,

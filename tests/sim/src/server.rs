@@ -5,6 +5,7 @@ use std::sync::Arc;
 use redis_protocol::resp2;
 use redis_protocol::resp2::types::OwnedFrame;
 use tenure_core::commands;
+use tenure_core::internal::EXTEND_FENCE_COUNTER;
 use tenure_core::time::Tick;
 
 use crate::clock::MachineClock;
@@ -471,6 +472,9 @@ impl Server {
             Ok(parts) => parts,
             Err(error) => return error,
         };
+        if let (true, [counter]) = (text == EXTEND_FENCE_COUNTER.as_bytes(), keys) {
+            return self.extend_fence_counter(now, counter);
+        }
         let known = [
             &commands::RENEW,
             &commands::REPLACE_TOKEN,

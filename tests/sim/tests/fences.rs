@@ -124,3 +124,20 @@ fn a_script_that_fails_after_it_has_written_leaves_no_key() {
         assert!(test.fence().await > first + 1);
     });
 }
+
+#[test]
+fn counter_lasts_as_long_as_its_lock_is_held() {
+    simulate(|test| async move {
+        let request = test.locks.lock("n").lease(DAY / 48).fenced();
+        let lock = request.acquire().await.unwrap();
+        let fence = lock.fence().unwrap().to_string();
+        for _ in 0..30 {
+            test.world.sleep(DAY / 10).await;
+            assert!(test.counter().unwrap() > DAY * 5 / 6);
+        }
+        assert_eq!(test.server.text(COUNTER).unwrap().0, fence.as_bytes());
+        lock.release().await.unwrap();
+        test.world.sleep(DAY + DAY / 100).await;
+        assert_eq!(test.counter(), None);
+    })
+}

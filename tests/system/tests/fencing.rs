@@ -4,6 +4,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tenure_client::fence::{FencedWrite, WriteResult};
 use tenure_client::{Error, Failure as ClientFailure, FenceFault, Lock, Reason, Wait};
+use tenure_core::internal::EXTEND_FENCE_COUNTER;
 use tenure_support::out_of_time;
 use tenure_support::{
     Client, Cut, Failure, Proxy, Reply, Server, ServerVersion, Side, TestClient, eventually, key_of,
@@ -314,6 +315,29 @@ fn fences_are_based_on_the_server_clock() -> Outcome {
         let now = SystemTime::now().duration_since(UNIX_EPOCH)?;
         let difference = Duration::from_micros(fence).abs_diff(now);
         assert!(difference < MINUTE, "{difference:?}");
+        Ok(())
+    })
+}
+
+#[test]
+fn extension_keeps_the_counter_for_a_day_and_needs_only_the_rights_of_fences() -> Outcome {
+    on_each_server(|_, _, client| {
+        let now = server_time(client)?;
+        let extend = ["EVAL", EXTEND_FENCE_COUNTER, "1", COUNTER];
+        assert!(matches!(client.ok(&extend)?, Reply::Int(0)));
+        let rights = "ACL SETUSER default -@all +eval +get +time +set +pttl";
+        client.ok(&Vec::from_iter(rights.split(' ')))?;
+        // A fence that is ahead of the clock keeps its later end.
+        for (fence, hours) in [(now - DAY_US * 3, 24), (now + DAY_US / 2, 36)] {
+            let fence = fence.to_string();
+            client.ok(&["SET", COUNTER, &fence, "PX", "60000"])?;
+            assert!(matches!(client.ok(&extend)?, Reply::Int(1)));
+            assert_eq!(client.ok(&["GET", COUNTER])?.text(), fence);
+            let Reply::Int(left_ms) = client.ok(&["PTTL", COUNTER])? else {
+                return Err("no TTL".into());
+            };
+            assert_eq!((left_ms + 1_800_000) / 3_600_000, hours);
+        }
         Ok(())
     })
 }

@@ -212,7 +212,10 @@ impl Interceptor for Inbox {
                 self.handle_answer(question, reply);
                 return false;
             }
-            RequestTag::ServerCheck(_) | RequestTag::Uptime | RequestTag::Login => return true,
+            RequestTag::ServerCheck(_)
+            | RequestTag::Uptime
+            | RequestTag::Login
+            | RequestTag::FenceCounter => return true,
         };
         self.current.is_asking |= self.asking.remove(&request);
         if self.current.is_asking {

@@ -1,6 +1,7 @@
 //! Parses commands to find their effect on a lock. The parser is independent of the client's code.
 
 use tenure_core::commands;
+use tenure_core::internal::EXTEND_FENCE_COUNTER;
 
 use crate::keys::ServerReply;
 
@@ -61,7 +62,7 @@ pub(super) enum LockCommand<'a> {
     },
     /// Waits until `count` replicas have confirmed the writes of the connection.
     Wait { count: u64 },
-    /// A read, or a part of the handshake.
+    /// A command that changes no lock and no result.
     Harmless,
     /// A command that the library must not send.
     Unknown,
@@ -87,6 +88,9 @@ impl<'a> LockCommand<'a> {
                 LockCommand::Release { key, token }
             }
             (b"DELIFEQ", [key, token]) => LockCommand::Release { key, token },
+            (b"EVAL", [text, _, _]) if text == EXTEND_FENCE_COUNTER.as_bytes() => {
+                LockCommand::Harmless
+            }
             (b"EVAL", [text, one, args @ ..]) if one == b"1" => LockCommand::script(text, args),
             (b"EVALSHA", [sha, one, args @ ..]) if one == b"1" => LockCommand::script(sha, args),
             (b"EVAL" | b"EVALSHA", [script, two, key, result, token, rest @ ..])
