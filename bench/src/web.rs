@@ -50,7 +50,7 @@ pub(crate) fn prepare(who: &str, address: &str) -> BenchResult<Repeat> {
         }
         _ => {
             let locks = runtime.block_on(tenure_tokio::connect(&url))?;
-            let lock = LockLayer::new(locks, "order:{id}");
+            let lock = LockLayer::new(locks, "order:{path.id}");
             router.route("/locked/{id}", post(pay).route_layer(lock))
         }
     };

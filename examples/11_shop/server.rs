@@ -47,8 +47,8 @@ pub(crate) async fn run(id: u32, folder: &FilePath) -> Result<(), Box<dyn Error>
     )
     .options(LockOptions::default().lease(lease));
     // Two pages send different keys, but must not pay the same order at the same time.
-    let lock = LockLayer::new(locks, "order:{id}")
-        .parse::<u32>("id")
+    let lock = LockLayer::new(locks, "order:{path.id}")
+        .parse::<u32>("path.id")
         .lease(lease);
     let payments = post(pay).route_layer(lock).route_layer(once);
     let app = Router::new()

@@ -33,18 +33,3 @@ impl Deref for HeldLock {
         &self.0
     }
 }
-
-#[cfg(feature = "axum")]
-impl<S: Sync> axum::extract::FromRequestParts<S> for HeldLock {
-    type Rejection = (http::StatusCode, &'static str);
-
-    async fn from_request_parts(
-        parts: &mut http::request::Parts,
-        _: &S,
-    ) -> Result<HeldLock, Self::Rejection> {
-        parts.extensions.get().cloned().ok_or((
-            http::StatusCode::INTERNAL_SERVER_ERROR,
-            "This route has no lock: add `.route_layer(LockLayer::new(..))` to it",
-        ))
-    }
-}

@@ -1,9 +1,9 @@
 //! [`IdempotencyLayer`] and its options.
 
 mod fingerprint;
-mod handler_key;
+pub(crate) mod handler_key;
 mod key;
-mod on_retry;
+pub(crate) mod on_retry;
 mod run;
 mod service;
 mod stored;

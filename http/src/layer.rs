@@ -70,12 +70,13 @@ pub(crate) struct LayerSettings {
 }
 
 impl LockLayer {
-    /// Creates a layer that locks the name given by `template`, such as `order:{id}`.
+    /// Creates a layer that locks the name given by `template`, such as `order:{path.id}`.
     ///
     /// | placeholder | value |
     /// |---|---|
-    /// | `{id}` | the path parameter `id` of axum's router (feature `axum`), otherwise the query parameter `id` |
-    /// | `{path.id}`, `{query.id}` | only the one or the other |
+    /// | `{path.id}` | the path parameter `id` of axum's router (feature `axum`, or `axum-07` for axum 0.7). Without a router: 500 |
+    /// | `{query.id}` | the query parameter `id` |
+    /// | `{id}` | the first of these two that exists. Without a router, it prints a warning, because a caller could then choose the lock |
     /// | `{header.idempotency-key}` | the header |
     /// | `{user}` | what a function returns: see [`placeholder`](LockLayer::placeholder) |
     ///
@@ -186,7 +187,7 @@ impl LockLayer {
     /// # let locks = tenure::memory();
     /// use tenure_http::LockLayer;
     ///
-    /// let layer = LockLayer::new(locks, "order:{id}").parse::<u64>("id");
+    /// let layer = LockLayer::new(locks, "order:{path.id}").parse::<u64>("path.id");
     /// # let _ = layer;
     /// # }
     /// ```

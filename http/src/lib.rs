@@ -21,12 +21,12 @@
 //!
 //! // Or `tenure::connect("redis://127.0.0.1/").await?`
 //! let locks = tenure::memory();
-//! let lock = LockLayer::new(locks, "order:{id}").wait(Duration::from_secs(2));
+//! let lock = LockLayer::new(locks, "order:{path.id}").wait(Duration::from_secs(2));
 //! let app: Router = Router::new().route("/orders/{id}/pay", post(pay).route_layer(lock));
 //! # use tower::ServiceExt;
 //! # let request = http::Request::post("/orders/42/pay").body(axum::body::Body::empty()).unwrap();
 //! # let response = app.oneshot(request).await.unwrap();
-//! # assert_eq!(response.status(), if cfg!(feature = "axum") { 200 } else { 400 });
+//! # assert_eq!(response.status(), 200);
 //! # }
 //! ```
 //!
@@ -79,6 +79,8 @@
 
 mod acquire;
 mod body;
+#[cfg(any(feature = "axum", feature = "axum-07"))]
+mod extractors;
 mod future;
 mod guard;
 mod held;
@@ -86,6 +88,7 @@ mod idempotency;
 mod layer;
 mod rejection;
 mod relay;
+mod router;
 mod service;
 mod template;
 

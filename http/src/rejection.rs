@@ -9,6 +9,7 @@ use http::{HeaderValue, Response, StatusCode};
 use tenure_client::{Cause, Error};
 
 use crate::layer::LayerSettings;
+use crate::template::NameError;
 
 /// Why a request was refused.
 ///
@@ -101,11 +102,18 @@ impl Rejection {
         Rejection::new(settings, reason, Some(error))
     }
 
-    /// Creates the rejection for a request without a valid lock name. `detail` says why.
-    pub(crate) fn invalid_name(settings: &LayerSettings, detail: String) -> Rejection {
+    /// Creates the rejection for a request without a valid lock name.
+    pub(crate) fn no_name(settings: &LayerSettings, error: NameError) -> Rejection {
+        let (reason, detail) = match error {
+            NameError::Length => {
+                return Rejection::new(settings, RejectionReason::InvalidName, None);
+            }
+            NameError::Value(detail) => (RejectionReason::InvalidName, detail),
+            NameError::NoRouter(detail) => (RejectionReason::Misconfigured, detail.into()),
+        };
         Rejection {
             detail,
-            ..Rejection::new(settings, RejectionReason::InvalidName, None)
+            ..Rejection::new(settings, reason, None)
         }
     }
 

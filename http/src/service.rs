@@ -75,12 +75,7 @@ where
     let (mut parts, body) = request.into_parts();
     let name = match settings.name.resolve(&mut parts) {
         Ok(name) => name,
-        Err(detail) => {
-            return Ok(refuse(
-                &settings,
-                &Rejection::invalid_name(&settings, detail),
-            ));
-        }
+        Err(error) => return Ok(refuse(&settings, &Rejection::no_name(&settings, error))),
     };
     let outer = parts.extensions.get::<HeldLock>();
     if outer.is_some_and(|held| held.name() == name.as_bytes()) {

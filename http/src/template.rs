@@ -1,13 +1,16 @@
 //! Templates for lock names with values from the request.
 
-use std::fmt::{self, Write};
-use std::sync::Arc;
+use std::fmt::Write as _;
+use std::io::{Write as _, stderr};
+use std::sync::{Arc, Once};
 
 use http::HeaderName;
 use http::request::Parts;
 use tenure_client::{Escaped, MAX_NAME_LENGTH};
 
-use crate::rejection::RejectionReason;
+use crate::router::{self, NoParameters};
+
+const NO_ROUTER: &str = "The lock layer sees no router: add the layer to a route of axum 0.8, or enable the feature `axum-07` of tenure-http for axum 0.7.";
 
 /// Computes a value from a request. `None` if the request has none.
 pub(crate) type ValueFn = Arc<dyn Fn(&Parts) -> Option<String> + Send + Sync>;
@@ -39,7 +42,6 @@ pub(crate) struct Placeholder {
 pub(crate) enum PlaceholderSource {
     /// `{id}`: the path parameter, or the query parameter if there is no such path parameter.
     PathOrQuery(String),
-    #[cfg(feature = "axum")]
     Path(String),
     Query(String),
     Header(HeaderName),
@@ -52,6 +54,15 @@ enum ValueError {
     Missing,
     Repeated,
     Malformed,
+    NoRouter,
+}
+
+/// Why a request has no name. The texts are for the response.
+pub(crate) enum NameError {
+    /// A value is missing or malformed. The text does not show it.
+    Value(String),
+    Length,
+    NoRouter(&'static str),
 }
 
 impl Template {
@@ -107,8 +118,8 @@ impl Template {
             })
     }
 
-    /// Returns the name of the lock for this request. The error says which value is missing or malformed, without showing it.
-    pub(crate) fn resolve(&self, parts: &mut Parts) -> Result<String, String> {
+    /// Returns the name of the lock for this request.
+    pub(crate) fn resolve(&self, parts: &mut Parts) -> Result<String, NameError> {
         let mut name = String::new();
         for segment in &self.segments {
             match segment {
@@ -116,16 +127,13 @@ impl Template {
                 Segment::Placeholder(placeholder) => match placeholder.value(parts) {
                     Ok(value) if self.escape_values => _ = write!(name, "{}", Escaped(&value)),
                     Ok(value) => name.push_str(&value),
-                    Err(error) => {
-                        let placeholder = &placeholder.name;
-                        return Err(format!("The request has {error} for {{{placeholder}}}."));
-                    }
+                    Err(error) => return Err(error.of(&placeholder.name)),
                 },
             }
         }
         match name.len() {
             1..=MAX_NAME_LENGTH => Ok(name),
-            _ => Err(RejectionReason::InvalidName.detail().into()),
+            _ => Err(NameError::Length),
         }
     }
 }
@@ -166,9 +174,7 @@ impl PlaceholderSource {
                 Ok(name) => Ok(PlaceholderSource::Header(name)),
                 Err(_) => Err(format!("`{name}` is not a valid header name")),
             },
-            #[cfg(feature = "axum")]
-            Some("path") => Ok(PlaceholderSource::Path(name.into())),
-            #[cfg(not(feature = "axum"))]
+            Some("path") if router::IS_SUPPORTED => Ok(PlaceholderSource::Path(name.into())),
             Some("path") => Err("`{path.…}` needs the feature `axum` of tenure-http".into()),
             Some(source) => Err(format!(
                 "unknown source `{source}` in `{{{placeholder}}}`: use `path`, `query` or `header`"
@@ -180,9 +186,12 @@ impl PlaceholderSource {
         match self {
             PlaceholderSource::PathOrQuery(name) => match path_value(parts, name) {
                 Err(ValueError::Missing) => query_value(parts, name),
+                Err(ValueError::NoRouter) => {
+                    warn_of_no_router(name);
+                    query_value(parts, name)
+                }
                 value => value,
             },
-            #[cfg(feature = "axum")]
             PlaceholderSource::Path(name) => path_value(parts, name),
             PlaceholderSource::Query(name) => query_value(parts, name),
             PlaceholderSource::Header(name) => {
@@ -203,32 +212,24 @@ fn single(mut values: impl Iterator<Item = Option<String>>) -> Result<String, Va
     }
 }
 
-#[cfg(not(feature = "axum"))]
-fn path_value(_: &mut Parts, _: &str) -> Result<String, ValueError> {
-    Err(ValueError::Missing)
+fn path_value(parts: &mut Parts, name: &str) -> Result<String, ValueError> {
+    match router::path_values(parts, name) {
+        Ok(values) => single(values.into_iter().map(Some)),
+        Err(NoParameters::NoRouter) => Err(ValueError::NoRouter),
+        Err(NoParameters::Malformed) => Err(ValueError::Malformed),
+    }
 }
 
-/// Returns the value of a path parameter. axum's router has already decoded it.
-#[cfg(feature = "axum")]
-fn path_value(parts: &mut Parts, name: &str) -> Result<String, ValueError> {
-    use std::pin::pin;
-    use std::task::{Context, Poll, Waker};
-
-    use axum::extract::rejection::RawPathParamsRejection;
-    use axum::extract::{FromRequestParts, RawPathParams};
-
-    // Only this extractor can read the parameters. It is async, but never waits.
-    let extracting = pin!(RawPathParams::from_request_parts(parts, &()));
-    match extracting.poll(&mut Context::from_waker(Waker::noop())) {
-        Poll::Ready(Ok(parameters)) => {
-            let values = parameters.iter().filter(|(key, _)| *key == name);
-            single(values.map(|(_, value)| Some(value.into())))
-        }
-        Poll::Ready(Err(RawPathParamsRejection::InvalidUtf8InPathParam(_))) => {
-            Err(ValueError::Malformed)
-        }
-        _ => Err(ValueError::Missing),
-    }
+/// Behind an unknown router, the caller chooses the lock with `?id=`, and the handler reads the path.
+/// The layer has no log, so the warning goes to standard error, once for each process.
+fn warn_of_no_router(name: &str) {
+    static WARNING: Once = Once::new();
+    WARNING.call_once(|| {
+        let _ = writeln!(
+            stderr(),
+            "tenure: warning: `{{{name}}}` is read from the query, not from the path. {NO_ROUTER} If you mean the query, write `{{query.{name}}}`."
+        );
+    });
 }
 
 fn query_value(parts: &Parts, name: &str) -> Result<String, ValueError> {
@@ -257,12 +258,14 @@ fn hex_digit(byte: u8) -> Option<u8> {
     u8::try_from(digit).ok()
 }
 
-impl fmt::Display for ValueError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
+impl ValueError {
+    fn of(self, placeholder: &str) -> NameError {
+        let what = match self {
             ValueError::Missing => "no value",
             ValueError::Repeated => "more than one value",
             ValueError::Malformed => "a malformed value",
-        })
+            ValueError::NoRouter => return NameError::NoRouter(NO_ROUTER),
+        };
+        NameError::Value(format!("The request has {what} for {{{placeholder}}}."))
     }
 }

@@ -12,8 +12,8 @@ use tenure::{Held, Locks};
 use tenure_http::{HeldLock, LockLayer};
 
 pub(crate) fn routes(locks: &Locks, database: &PgPool) -> Router {
-    let lock = LockLayer::new(locks.clone(), "order:{id}")
-        .parse::<i64>("id")
+    let lock = LockLayer::new(locks.clone(), "order:{path.id}")
+        .parse::<i64>("path.id")
         .fenced()
         .wait(Duration::from_secs(2))
         .time_limit(Duration::from_secs(20))

@@ -30,10 +30,7 @@ impl Fingerprint {
 }
 
 fn hash(parts: &Parts, body: &[u8]) -> [u8; 32] {
-    let uri = &parts.uri;
-    // A nested router removes the start of the path.
-    #[cfg(feature = "axum")]
-    let uri = (parts.extensions.get::<axum::extract::OriginalUri>()).map_or(uri, |whole| &whole.0);
+    let uri = crate::router::whole_uri(parts);
     let path = uri.path_and_query().map_or("", |path| path.as_str());
     // Neither a method nor a path can contain a line feed.
     let head = Sha256::new_with_prefix(format!("{}\n{path}\n", parts.method));

@@ -145,30 +145,3 @@ impl fmt::Display for KeyReused {
 }
 
 impl std::error::Error for KeyReused {}
-
-#[cfg(feature = "axum")]
-impl<S: Sync> axum::extract::FromRequestParts<S> for IdempotencyKey {
-    type Rejection = (http::StatusCode, &'static str);
-
-    async fn from_request_parts(
-        parts: &mut http::request::Parts,
-        _: &S,
-    ) -> Result<IdempotencyKey, Self::Rejection> {
-        parts.extensions.get().cloned().ok_or((
-            http::StatusCode::INTERNAL_SERVER_ERROR,
-            "This request runs without a key: add an `IdempotencyLayer`, or extract an `Option`",
-        ))
-    }
-}
-
-#[cfg(feature = "axum")]
-impl<S: Sync> axum::extract::OptionalFromRequestParts<S> for IdempotencyKey {
-    type Rejection = std::convert::Infallible;
-
-    async fn from_request_parts(
-        parts: &mut http::request::Parts,
-        _: &S,
-    ) -> Result<Option<IdempotencyKey>, Self::Rejection> {
-        Ok(parts.extensions.get().cloned())
-    }
-}

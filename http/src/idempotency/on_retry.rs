@@ -13,16 +13,3 @@ pub enum OnRetry {
     /// The response is final, and the handler does not run again.
     Replay,
 }
-
-#[cfg(feature = "axum")]
-impl axum::response::IntoResponseParts for OnRetry {
-    type Error = std::convert::Infallible;
-
-    fn into_response_parts(
-        self,
-        mut parts: axum::response::ResponseParts,
-    ) -> Result<axum::response::ResponseParts, Self::Error> {
-        parts.extensions_mut().insert(self);
-        Ok(parts)
-    }
-}
