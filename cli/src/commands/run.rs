@@ -85,6 +85,8 @@ struct CleanupResult {
     signal: Option<i32>,
     /// Whether the closure passed to `run_cleanup` finished before the timeout.
     is_finished: bool,
+    /// Whether the client has closed in a way that shows that the store has confirmed all releases.
+    is_confirmed: bool,
 }
 
 impl CleanupResult {

@@ -43,7 +43,7 @@ pub(super) fn release_all_without_min_hold(lock: BlockingLock, extra_locks: Vec<
         .for_each(BlockingLock::release_unused);
 }
 
-/// Corrects the results of slow releases. `is_within_lease` says whether they ended before any lease did.
+/// Corrects the results of slow releases. `is_within_lease` says whether the client has closed before any lease ended.
 pub(super) fn account_for_late_replies(
     cleanup: &mut CleanupResult,
     was_held_to_the_end: bool,
@@ -51,6 +51,7 @@ pub(super) fn account_for_late_replies(
 ) {
     // The client repeats a release, and closes before the lease ends only if it has got a reply.
     let is_confirmed = cleanup.is_finished && is_within_lease;
+    cleanup.is_confirmed = is_confirmed;
     cleanup.released.retain(|_, result| match result {
         Ok(released) => {
             released.confirmed |= is_confirmed;
@@ -75,9 +76,9 @@ pub(super) fn report_release_results(
     for name in args.sorted_names() {
         let why = match cleanup.released.get(name) {
             Some(Ok(released)) if released.confirmed => continue,
-            // The client releases such a lock too, but does not say whether the store has confirmed it.
+            // The client releases such a lock too, but reports only the loss.
             Some(Err(Error::Lost(lost))) if is_time_limit(lost) => {
-                all_confirmed = false;
+                all_confirmed &= cleanup.is_confirmed;
                 continue;
             }
             Some(Err(error)) => error.to_string(),

@@ -320,7 +320,7 @@ impl Supervisor<'_> {
             }
         });
         if self.locks.capabilities().survives_reconnect {
-            let is_within_lease = ended_at.elapsed() < shortest_lease;
+            let is_within_lease = !will_lead_again && ended_at.elapsed() < shortest_lease;
             account_for_late_replies(&mut cleanup, was_held_to_the_end, is_within_lease);
         }
         let mut found_loss_at_release = false;
