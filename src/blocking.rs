@@ -12,7 +12,7 @@
 
 pub use tenure_blocking::*;
 
-use crate::open::open;
+use crate::open::connect_with;
 
 /// Connects to the store that `url` names.
 ///
@@ -47,5 +47,5 @@ pub fn connect_config(config: &Config) -> Result<BlockingLocks, Error> {
 /// # Errors
 /// Returns [`Error::Misconfigured`] if the settings cannot work or the system cannot start a thread.
 pub fn connect_lazily(config: &Config) -> Result<BlockingLocks, Error> {
-    open_with(config, open)
+    open_with(config, connect_with)
 }

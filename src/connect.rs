@@ -2,7 +2,7 @@
 
 use tenure_client::{Config, Error, Locks};
 
-use crate::open::open;
+use crate::open::connect_with;
 
 /// Connects to the store that `url` names, and spawns the driver on the current tokio runtime.
 ///
@@ -12,7 +12,7 @@ use crate::open::open;
 /// |---|---|
 /// | `redis://`, `valkey://`, `redis+unix://` | Redis or Valkey |
 /// | `redis+cluster://a,b`, `redis+sentinel://a,b,c/name` | a cluster, or the primary that sentinels name |
-/// | `rediss://`, `valkeys://`, `rediss+cluster://`, `rediss+sentinel://` | the same with TLS. Needs the feature `tls` |
+/// | `rediss://`, `valkeys://`, `rediss+cluster://`, `rediss+sentinel://` | the same with TLS. Needs the feature `tls-aws-lc` or `tls` |
 /// | `sqlite:path`, `sqlite:///path` | an SQLite file, for the processes of one machine. Needs the feature `sqlite` |
 /// | `postgres://`, `postgresql://` | a PostgreSQL database. Needs the feature `postgres` |
 /// | `mysql://`, `mariadb://` | a MySQL or MariaDB database. Needs the feature `mysql` |
@@ -82,7 +82,7 @@ pub fn memory_config(config: &Config) -> Result<Locks, Error> {
 pub fn connect_lazily(config: &Config) -> Result<Locks, Error> {
     match config.store_kind() {
         "memory" => memory_config(config),
-        _ => tenure_tokio::open_with(config, open),
+        _ => tenure_tokio::open_with(config, connect_with),
     }
 }
 

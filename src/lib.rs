@@ -6,10 +6,10 @@
 //! let locks = tenure::connect("memory:").await?; // in production: "redis://db1/"
 //!
 //! // Acquires the lock, runs the work, and releases the lock. If the lock is lost, the work is cancelled.
-//! let pages = locks.lock("search-index").run(async |_lock| rebuild_index().await).await?;
+//! let pages = locks.lock("search-index").run_fallible(|_lock| rebuild_index()).await?;
 //! println!("{pages} pages");
 //! # Ok(()) }
-//! # async fn rebuild_index() -> u32 { 42 }
+//! # async fn rebuild_index() -> Result<u32, tenure::Error> { Ok(42) }
 //! ```
 //!
 //! # Connect
@@ -61,7 +61,8 @@
 //! | `sqlite`, `postgres`, `mysql`, `sqlserver`, `oracle`, `etcd`, `kubernetes` | the URLs and the module of this store |
 //! | `kubernetes-own-version` | the same as `kubernetes`, for a program that selects a version of `k8s-openapi` other than `latest` |
 //! | `sqlx` | locks that belong to a transaction of sqlx, together with `postgres` or `mysql` |
-//! | `tls` | encrypted connections, such as `rediss://` |
+//! | `tls-aws-lc` | encrypted connections, such as `rediss://`, with the default provider of rustls |
+//! | `tls` | the same with ring |
 //! | `serde` | [`Config`] and [`LockOptions`] can be read with serde, and [`once::Json`] stores any result |
 //! | `calendar` | [`once::Period`] and [`once::Schedule`], for days, months and cron expressions |
 //! | `macros` | the attributes [`#[locked]`](locked) and [`#[once]`](macro@once) |
@@ -91,7 +92,6 @@ pub mod blocking;
 mod compat;
 #[cfg(feature = "tokio")]
 mod connect;
-#[cfg(any(feature = "blocking", feature = "smol", feature = "tokio"))]
 mod open;
 pub mod runtime;
 #[cfg(feature = "smol")]
@@ -101,7 +101,7 @@ pub mod smol;
 pub use compat::*;
 #[cfg(feature = "tokio")]
 pub use connect::{connect, connect_config, connect_lazily, memory, memory_config};
-#[cfg(feature = "tls")]
+#[cfg(feature = "_tls")]
 pub use tenure_client::Tls;
 #[cfg(any(feature = "metrics", feature = "opentelemetry", feature = "tracing"))]
 pub use tenure_client::telemetry;

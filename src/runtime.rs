@@ -7,6 +7,7 @@
 //! - To support another async runtime, implement [`Runtime`], [`Stream`] and [`Timer`].
 //! - To use a store that this crate does not know, pass its `open` function to [`open_with`].
 
+pub use crate::open::connect_with;
 #[doc(inline)]
 pub use tenure_client::runtime::*;
 #[cfg(feature = "tokio")]

@@ -15,7 +15,7 @@ use tenure_client::runtime::Driver;
 use tenure_client::{Config, Error, Locks};
 pub use tenure_smol::{memory, memory_config};
 
-use crate::open::open;
+use crate::open::connect_with;
 
 #[doc(hidden)]
 pub use crate::compat::smol::*;
@@ -78,5 +78,5 @@ pub async fn connect_on(config: &Config, spawn: impl FnOnce(Driver)) -> Result<L
 }
 
 fn open_on(config: &Config, spawn: impl FnOnce(Driver)) -> Result<Locks, Error> {
-    tenure_smol::open_with(config, open, spawn)
+    tenure_smol::open_with(config, connect_with, spawn)
 }

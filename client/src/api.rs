@@ -1,13 +1,19 @@
 //! What callers use: the entry point to all locks, requests, guards, and the futures and results of their methods.
 
+// Rustdoc lists methods in the order of their modules, so the main ones come first.
+pub(crate) mod locks;
+
+pub(crate) mod run;
+
+pub(crate) mod lock;
+pub(crate) mod lock_set;
+pub(crate) mod run_all;
+
 pub(crate) mod drain;
 mod health;
 pub(crate) mod inspection;
 pub(crate) mod keep;
 mod lead;
-pub(crate) mod lock;
-pub(crate) mod lock_set;
-pub(crate) mod locks;
 pub(crate) mod queries;
-pub(crate) mod run;
+mod request_options;
 pub(crate) mod work_scope;

@@ -20,7 +20,7 @@ use crate::observer::Observer;
 use crate::options::LockOptions;
 use crate::runtime::traits::Endpoint;
 use crate::succession::Succession;
-#[cfg(feature = "tls")]
+#[cfg(feature = "_tls")]
 use crate::tls::Tls;
 use crate::url::settings::MAX_TIMEOUT;
 use crate::url::tls_mode::TlsMode;
@@ -47,7 +47,7 @@ use crate::url::{DatabaseUrl, StoreLocation, Url, kinds, schemes};
 #[must_use = "settings do nothing without a client"]
 pub struct Config {
     pub(crate) location: StoreLocation,
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "_tls")]
     pub(crate) tls: Option<Tls>,
     prefix: String,
     plain_keys: bool,
@@ -150,7 +150,7 @@ impl Config {
     /// the URL. [`database`](Config::database) returns the rest of the URL.
     ///
     /// ```
-    /// use tenure_client::Config;
+    /// use tenure::Config;
     ///
     /// let config = Config::for_store("consul", "consul://token@kv1/jobs?prefix=app:&dc=north")?;
     /// assert_eq!(config.store_kind(), "consul");
@@ -188,7 +188,7 @@ impl Config {
             login.password = password.map(Into::into);
             config.wait_after_restart = settings.duration("wait_after_restart")?;
             config.replicas = settings.number("replicas", MAX_REPLICAS)?;
-            #[cfg(feature = "tls")]
+            #[cfg(feature = "_tls")]
             if TlsMode::of(&settings) != TlsMode::Off {
                 config.tls = Some(Tls::of(&settings));
             }
@@ -238,7 +238,7 @@ impl Config {
     /// Returns the settings of a client whose locks are in an SQLite file. The crate `tenure-sqlite` opens this file.
     ///
     /// ```
-    /// use tenure_client::Config;
+    /// use tenure::Config;
     ///
     /// let config = Config::in_file("/var/lib/jobs/locks.db").label("nightly");
     /// assert_eq!(config.file(), Config::from_url("sqlite:/var/lib/jobs/locks.db")?.file());
@@ -256,7 +256,7 @@ impl Config {
         redis.check_server_settings = true;
         Config {
             location,
-            #[cfg(feature = "tls")]
+            #[cfg(feature = "_tls")]
             tls: None,
             prefix: DEFAULT_PREFIX.to_owned(),
             plain_keys: false,
@@ -293,7 +293,7 @@ impl Config {
     /// has ended.
     ///
     /// ```
-    /// use tenure_client::Config;
+    /// use tenure::Config;
     ///
     /// let config = Config::in_file("app.db").share_table("__distributed_locks");
     /// assert_eq!(config.table(), Config::from_url("sqlite:app.db?table=__distributed_locks")?.table());
@@ -547,7 +547,7 @@ impl Config {
     /// let config = Config::from_url("valkeys://db.example")?.tls(Tls::new().ca("/etc/valkey/ca.pem"));
     /// # Ok::<(), tenure::Error>(())
     /// ```
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "_tls")]
     pub fn tls(mut self, tls: Tls) -> Config {
         self.tls = Some(tls);
         self
@@ -616,7 +616,7 @@ impl Config {
                 "the step driver needs the URL of a single Redis or Valkey server",
             ));
         }
-        #[cfg(feature = "tls")]
+        #[cfg(feature = "_tls")]
         if self.tls.is_some() {
             return Err(Error::invalid_input(
                 "the step driver has no TLS; encrypt in its Host, and begin the URL with redis://",
@@ -640,7 +640,7 @@ impl Config {
     }
 
     /// Returns the hosts of a cluster or the sentinels, as the URL names them.
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "_tls")]
     pub(crate) fn hosts(&self) -> &[NodeAddress] {
         match &self.location {
             StoreLocation::Server(_, topology) => topology.hosts(),
@@ -684,7 +684,7 @@ impl Config {
         let mode = self
             .database()
             .map_or(TlsMode::Off, |url| TlsMode::of(&url.settings));
-        #[cfg(feature = "tls")]
+        #[cfg(feature = "_tls")]
         let mode = self.tls.as_ref().map_or(mode, |tls| tls.mode);
         mode.name()
     }
@@ -810,11 +810,7 @@ const MIN_TIMEOUT: Duration = Duration::from_millis(1);
 
 /// Returns `host:pid`, shortened to the maximum length of a label.
 pub(crate) fn host_label() -> String {
-    let host = std::fs::read_to_string("/proc/sys/kernel/hostname")
-        .map(|host| host.trim().to_owned())
-        .or_else(|_| std::env::var("HOSTNAME"))
-        .or_else(|_| std::env::var("COMPUTERNAME"))
-        .unwrap_or_default();
+    let host = host_name();
     let mut host = shorten_label(if host.is_empty() { "unknown" } else { &host });
     loop {
         let label = format!("{host}:{}", crate::process::process_id());
@@ -823,6 +819,21 @@ pub(crate) fn host_label() -> String {
             return label;
         }
     }
+}
+
+#[cfg(all(unix, feature = "system"))]
+fn host_name() -> String {
+    let system = rustix::system::uname();
+    system.nodename().to_string_lossy().into_owned()
+}
+
+#[cfg(not(all(unix, feature = "system")))]
+fn host_name() -> String {
+    std::fs::read_to_string("/proc/sys/kernel/hostname")
+        .map(|host| host.trim().to_owned())
+        .or_else(|_| std::env::var("HOSTNAME"))
+        .or_else(|_| std::env::var("COMPUTERNAME"))
+        .unwrap_or_default()
 }
 
 impl FromStr for Config {
@@ -859,7 +870,7 @@ mod tests {
         assert!(error.contains("only for Redis"), "{error}");
     }
 
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "_tls")]
     #[test]
     fn url_parameter_errors_explain_the_problem_without_showing_values() {
         for (text, expected_text) in [

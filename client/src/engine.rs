@@ -8,8 +8,8 @@
 //!
 //! ```
 //! use std::time::Duration;
-//! use tenure_client::Config;
-//! use tenure_client::engine::{Action, Bytes, Command, Engine, KeyInfo, Reply, StoreError, open_with};
+//! use tenure::Config;
+//! use tenure::engine::{Action, Bytes, Command, Engine, KeyInfo, Reply, StoreError, open_with};
 //!
 //! /// Grants every request, and stores nothing.
 //! struct Generous;
@@ -42,7 +42,7 @@
 //!
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), tenure_client::Error> {
 //! let config = Config::for_store("generous", "generous://?prefix=app:")?;
-//! let (locks, driver) = open_with(tenure_tokio::TokioRuntime::new(), &config, Generous)?;
+//! let (locks, driver) = open_with(tenure::runtime::TokioRuntime::new(), &config, Generous)?;
 //! tokio::spawn(driver);
 //! let lock = locks.acquire("a").await?;
 //! assert!(lock.release().await?.confirmed);

@@ -163,7 +163,7 @@ pub(crate) fn as_reported(fault: ConnectionFault) -> ConnectionFault {
 
 /// An error of TLS, with its explanation. Streams carry it inside an [`io::Error`].
 #[derive(Debug)]
-#[cfg_attr(not(feature = "tls"), allow(dead_code))]
+#[cfg_attr(not(feature = "_tls"), allow(dead_code))]
 pub(crate) enum TlsError {
     /// The problem remains until the settings are changed.
     Permanent(String),

@@ -50,7 +50,7 @@ pub const HEADER: &str = "Fence";
 /// `EVAL <text> 3 <keys> <arguments>`, using the fields of this struct. Pass the integer reply to [`WriteResult::of`].
 ///
 /// ```
-/// use tenure_client::fence::{FencedWrite, WriteResult};
+/// use tenure::fence::{FencedWrite, WriteResult};
 ///
 /// let fence = 1_796_000_000_000_000; // Held::fence()
 /// let write = FencedWrite::new("lock:", b"ledger", fence, b"{lock:ledger}:total", b"42")?;
@@ -80,7 +80,7 @@ pub enum WriteResult {
     /// The value was written.
     Done,
     /// Nothing was written. Either the writer no longer holds the lock, or the server no longer remembers the lock's latest fence. The
-    /// server keeps that fence for one day.
+    /// server keeps that fence for one day, and the holder extends that time every three hours.
     NotHeld,
     /// Nothing was written, because a later holder has already written.
     Outdated,

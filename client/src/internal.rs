@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use tenure_core::redis::NodeAddress;
 
+pub use crate::api::run_all::finish_all;
 pub use crate::api::work_scope::as_work_of;
 use crate::config::Config;
 pub use crate::engine::client::open_with_logins;
@@ -24,7 +25,7 @@ pub use crate::once::span::Span;
 pub use crate::once::timetable::{Clocks, NotDue, Step, Timetable};
 use crate::runtime::traits::Endpoint;
 use crate::succession::Succession;
-#[cfg(feature = "tls")]
+#[cfg(feature = "_tls")]
 pub use crate::tls::read_tls_file;
 pub use crate::transaction::TransactionRequest;
 pub use crate::url::tls_mode::TlsMode;

@@ -75,7 +75,7 @@ mod succession;
 pub mod system;
 #[cfg(any(feature = "metrics", feature = "opentelemetry", feature = "tracing"))]
 pub mod telemetry;
-#[cfg(feature = "tls")]
+#[cfg(feature = "_tls")]
 mod tls;
 mod token;
 mod transaction;
@@ -110,7 +110,7 @@ pub use tenure_core::queries::Warning;
 pub use tenure_core::redis::NoNotifications;
 pub use tenure_core::replicas::{Confirmed, Replicas, ReplicasFault};
 pub use tenure_core::resp::ProtocolError;
-#[cfg(feature = "tls")]
+#[cfg(feature = "_tls")]
 pub use tls::Tls;
 pub use token::OwnerToken;
 pub use transaction::{HoldTimer, TransactionLockOptions};

@@ -20,7 +20,7 @@ pub(crate) fn process_id() -> u32 {
 /// `pthread_atfork` handler increments.
 ///
 /// ```
-/// use tenure_client::runtime::OwnerProcess;
+/// use tenure::runtime::OwnerProcess;
 ///
 /// let owner = OwnerProcess::current();
 /// assert!(owner.is_current());

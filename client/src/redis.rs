@@ -42,7 +42,7 @@ pub(crate) fn connect<R: Runtime>(
     config: &Config,
     endpoint: Endpoint,
 ) -> Result<(Locks, Driver), Error> {
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "_tls")]
     if let Some(tls) = &config.tls {
         let connector = Arc::new(crate::tls::Connector::new(tls, &endpoint, config.hosts())?);
         let dial = move |runtime: &R, endpoint: &Endpoint| -> ConnectFuture<_> {

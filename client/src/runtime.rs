@@ -4,11 +4,11 @@
 //! renews locks and reads replies. [`connect_with`] and [`memory_with`] return both parts, and the caller spawns the driver.
 //!
 //! ```
-//! use tenure_client::Config;
-//! use tenure_client::runtime::memory_with;
+//! use tenure::Config;
+//! use tenure::runtime::memory_with;
 //!
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), tenure_client::Error> {
-//! let (locks, driver) = memory_with(tenure_tokio::TokioRuntime::new(), &Config::in_memory())?;
+//! let (locks, driver) = memory_with(tenure::runtime::TokioRuntime::new(), &Config::in_memory())?;
 //! tokio::spawn(driver);
 //! locks.acquire("report").await?.release().await?;
 //! # Ok(()) }

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rustls::client::Resumption;
-use rustls::crypto::ring;
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore};
@@ -121,15 +121,13 @@ impl Tls {
         explain::store_error(error, ServerName::try_from(host).ok().as_ref())
     }
 
-    /// Makes ring the crypto provider of the process, unless it has one. Database drivers use that provider, and rustls panics if there is
+    /// Gives the process a crypto provider, unless it has one. Database drivers use that provider, and rustls panics if there is
     /// none and the program contains two. For the stores of this project.
     #[doc(hidden)]
     pub fn install_provider_for_driver() {
-        #[allow(
-            deprecated,
-            reason = "it has no post-quantum key exchange; docs/decisions/0011-tls-with-rustls-and-ring.md says why it is used"
-        )]
-        let _ = ring::default_provider().install_default();
+        if let Some(provider) = built_in_provider() {
+            let _ = provider.install_default();
+        }
     }
 
     /// Returns the system's root certificates, or none if they are not needed.
@@ -153,11 +151,7 @@ impl Tls {
         system_roots: &Arc<RootCertStore>,
         other_names: Vec<ServerName<'static>>,
     ) -> Result<ClientConfig, String> {
-        #[allow(
-            deprecated,
-            reason = "it has no post-quantum key exchange; docs/decisions/0011-tls-with-rustls-and-ring.md says why it is used"
-        )]
-        let provider = ring::default_provider();
+        let provider = provider().ok_or("enable the feature `tls-aws-lc` or `tls`")?;
         let (roots, trusted) = match &self.ca {
             None => (Arc::clone(system_roots), Vec::new()),
             Some(file) => read_root_certificates(file)?,
@@ -169,7 +163,7 @@ impl Tls {
             other_names,
             algorithms: provider.signature_verification_algorithms,
         };
-        let builder = ClientConfig::builder_with_provider(Arc::new(provider))
+        let builder = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .map_err(|error| error.to_string())?
             .dangerous()
@@ -183,6 +177,25 @@ impl Tls {
         config.resumption = Resumption::disabled();
         Ok(config)
     }
+}
+
+/// With `tls` alone, this is always ring: an installed provider may lack what the server needs.
+fn provider() -> Option<Arc<CryptoProvider>> {
+    let installed = CryptoProvider::get_default().filter(|_| cfg!(feature = "tls-aws-lc"));
+    (installed.cloned()).or_else(|| built_in_provider().map(Arc::new))
+}
+
+#[allow(unreachable_code, reason = "the first enabled provider wins")]
+#[allow(
+    deprecated,
+    reason = "ring has no post-quantum key exchange, but is still maintained"
+)]
+fn built_in_provider() -> Option<CryptoProvider> {
+    #[cfg(feature = "tls-aws-lc")]
+    return Some(rustls::crypto::aws_lc_rs::default_provider());
+    #[cfg(feature = "tls")]
+    return Some(rustls::crypto::ring::default_provider());
+    None
 }
 
 /// Opens TLS connections to the servers of one client.

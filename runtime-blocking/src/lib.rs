@@ -42,6 +42,9 @@
 //!
 //! Times come from the clock of the standard library, plus the time for which the machine was suspended. All runtimes of Tenure do this.
 
+// Rustdoc lists methods in the order of their modules, so the main ones come first.
+mod locks;
+
 mod client;
 mod compat;
 mod connection;
@@ -50,7 +53,6 @@ mod driver_thread;
 mod lead;
 mod lock;
 mod lock_set;
-mod locks;
 mod on_lost;
 mod once;
 mod parker;
@@ -89,7 +91,7 @@ pub use compat::*;
 ///
 /// ```no_run
 /// # fn main() -> Result<(), tenure_blocking::Error> {
-/// let locks = tenure_blocking::connect("redis://127.0.0.1/")?;
+/// let locks = tenure::blocking::connect("redis://127.0.0.1/")?;
 /// let lock = locks.acquire("nightly-report")?;
 /// // ... work while lock.is_held() ...
 /// lock.release()?;
@@ -107,10 +109,10 @@ pub fn connect(url: &str) -> Result<BlockingLocks, Error> {
 ///
 /// ```no_run
 /// # fn main() -> Result<(), tenure_blocking::Error> {
-/// use tenure_blocking::Config;
+/// use tenure::Config;
 ///
 /// let config = Config::from_url("redis://127.0.0.1/")?.label("worker 7");
-/// let locks = tenure_blocking::connect_config(&config)?;
+/// let locks = tenure::blocking::connect_config(&config)?;
 /// # Ok(()) }
 /// ```
 pub fn connect_config(config: &Config) -> Result<BlockingLocks, Error> {
@@ -129,10 +131,10 @@ pub fn connect_config(config: &Config) -> Result<BlockingLocks, Error> {
 /// ```
 /// # fn main() -> Result<(), tenure_blocking::Error> {
 /// use std::time::Duration;
-/// use tenure_blocking::{Config, Error};
+/// use tenure::{Config, Error};
 ///
 /// // No server listens on this port.
-/// let locks = tenure_blocking::connect_lazily(&Config::from_url("redis://127.0.0.1:1/")?)?;
+/// let locks = tenure::blocking::connect_lazily(&Config::from_url("redis://127.0.0.1:1/")?)?;
 /// let request = locks.lock("order:42").wait(Duration::from_millis(20));
 /// assert!(matches!(request.acquire(), Err(Error::Unavailable(_))));
 /// # Ok(()) }
@@ -150,9 +152,9 @@ pub fn connect_lazily(config: &Config) -> Result<BlockingLocks, Error> {
 ///
 /// ```
 /// # fn main() -> Result<(), tenure_blocking::Error> {
-/// use tenure_blocking::Config;
+/// use tenure::Config;
 ///
-/// let locks = tenure_blocking::open_with(&Config::in_memory(), tenure_client::runtime::memory_with)?;
+/// let locks = tenure::blocking::open_with(&Config::in_memory(), tenure::runtime::memory_with)?;
 /// assert!(locks.try_acquire("a")?.acquired().is_some());
 /// # Ok(()) }
 /// ```
@@ -174,7 +176,7 @@ pub fn open_with(
 ///
 /// ```
 /// # fn main() -> Result<(), tenure_blocking::Error> {
-/// let locks = tenure_blocking::memory();
+/// let locks = tenure::blocking::memory();
 /// let lock = locks.try_acquire("a")?.acquired().expect("nobody else is here");
 /// assert!(locks.try_acquire("a")?.acquired().is_none());
 /// lock.release()?;
@@ -196,7 +198,7 @@ pub fn memory() -> BlockingLocks {
 ///
 /// ```
 /// # fn main() -> Result<(), tenure_blocking::Error> {
-/// let locks = tenure_blocking::memory_config(&tenure_blocking::Config::in_memory().label("me"))?;
+/// let locks = tenure::blocking::memory_config(&tenure::Config::in_memory().label("me"))?;
 /// let lock = locks.acquire("a")?;
 /// assert_eq!(locks.try_acquire("a")?.holder().unwrap().label.as_deref(), Some("me"));
 /// # drop(lock);

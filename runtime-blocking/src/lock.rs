@@ -65,8 +65,8 @@ impl BlockingLock {
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), tenure_blocking::Error> {
-    /// let lock = tenure_tokio::memory().acquire("a").await?;
-    /// let lock = tenure_blocking::BlockingLock::from_async(lock);
+    /// let lock = tenure::memory().acquire("a").await?;
+    /// let lock = tenure::blocking::BlockingLock::from_async(lock);
     /// let released = tokio::task::spawn_blocking(move || lock.release()).await.unwrap()?;
     /// assert!(released.confirmed);
     /// # Ok(()) }
@@ -80,7 +80,7 @@ impl BlockingLock {
     /// ```
     /// # fn main() -> Result<(), tenure_blocking::Error> {
     /// # let locks = tenure_blocking::memory();
-    /// let lock: tenure_client::Lock = locks.acquire("a")?.into_async();
+    /// let lock: tenure::Lock = locks.acquire("a")?.into_async();
     /// assert!(lock.is_held());
     /// # Ok(()) }
     /// ```

@@ -4,10 +4,11 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tenure_client::{Error, Held, Holder, LockOptions, Lost, Wait};
+use tenure_client::internal::{as_work_of, finish_all};
+use tenure_client::{Error, Held, Holder, Lock, LockOptions, Lost, RunError, Wait};
 
 use crate::client::SharedClient;
-use crate::lock::{BlockingLock, wait_for_loss};
+use crate::lock::{BlockingHeld, BlockingLock, wait_for_loss};
 use crate::locks::BlockingLocks;
 
 impl BlockingLocks {
@@ -47,15 +48,13 @@ impl BlockingLocks {
 
 /// A request for several locks, created by [`BlockingLocks::lock_all`].
 #[derive(Clone, Debug)]
-#[must_use = "a request does nothing without a verb: acquire or try_acquire"]
+#[must_use = "a request does nothing without a verb: run, acquire or try_acquire"]
 pub struct BlockingRequestAll {
     inner: tenure_client::RequestAll,
     client: Arc<SharedClient>,
 }
 
 impl BlockingRequestAll {
-    tenure_client::request_options!(inner);
-
     /// Replaces the options of this request.
     pub fn options(mut self, options: LockOptions) -> BlockingRequestAll {
         self.inner = self.inner.options(options);
@@ -84,6 +83,42 @@ impl BlockingRequestAll {
         let attempt = client.wait_for(inner.try_acquire())?;
         Ok(attempt.map(|inner| BlockingLockSet { inner, client }))
     }
+
+    /// Acquires all locks, runs `work`, and releases them. `work` gets a view of each lock, sorted by name. Everything else is as in
+    /// [`BlockingRequest::run`](crate::BlockingRequest::run).
+    ///
+    /// # Errors
+    /// Same as [`BlockingRequest::run`](crate::BlockingRequest::run).
+    pub fn run<T>(self, work: impl FnOnce(Vec<BlockingHeld>) -> T) -> Result<T, RunError<T>> {
+        self.acquire().map_err(RunError::NotStarted)?.run(work)
+    }
+
+    /// Like [`run`](BlockingRequestAll::run), for work that returns a `Result`.
+    ///
+    /// # Errors
+    /// Same as [`BlockingRequest::run_fallible`](crate::BlockingRequest::run_fallible).
+    pub fn run_fallible<T, E: From<Error>>(
+        self,
+        work: impl FnOnce(Vec<BlockingHeld>) -> Result<T, E>,
+    ) -> Result<T, E> {
+        RunError::flatten(self.run(work))
+    }
+
+    /// Like [`run_fallible`](BlockingRequestAll::run_fallible), but returns `None` at once if any lock is taken.
+    ///
+    /// # Errors
+    /// Same as [`BlockingRequest::run_fallible`](crate::BlockingRequest::run_fallible).
+    pub fn run_or_skip<T, E: From<Error>>(
+        self,
+        work: impl FnOnce(Vec<BlockingHeld>) -> Result<T, E>,
+    ) -> Result<Option<T>, E> {
+        match self.try_acquire()?.acquired() {
+            Some(locks) => RunError::flatten(locks.run(work)).map(Some),
+            None => Ok(None),
+        }
+    }
+
+    tenure_client::request_options!(inner);
 
     /// See [`tenure_client::RequestAll::try_acquire_in_order`].
     #[doc(hidden)]
@@ -124,6 +159,16 @@ impl BlockingLockSet {
     pub fn release(self) -> Result<(), Error> {
         self.client.check_may_wait()?;
         self.client.wait_for(self.inner.release())
+    }
+
+    fn run<T>(self, work: impl FnOnce(Vec<BlockingHeld>) -> T) -> Result<T, RunError<T>> {
+        let view = |lock: &Lock| BlockingHeld::new(lock.held(), Arc::clone(&self.client));
+        let held = self.locks().iter().map(view).collect();
+        let result = match self.locks().first() {
+            Some(first) => as_work_of(first, || work(held)),
+            None => work(held),
+        };
+        self.client.wait_for(finish_all(self.inner, result))
     }
 }
 

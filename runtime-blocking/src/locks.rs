@@ -23,7 +23,7 @@ use crate::parker;
 ///
 /// ```
 /// # fn main() -> Result<(), tenure_blocking::Error> {
-/// let locks = tenure_blocking::memory();
+/// let locks = tenure::blocking::memory();
 /// let others = locks.clone();
 /// let lock = locks.acquire("a")?;
 /// let other = std::thread::spawn(move || others.acquire("a").map(drop));
@@ -51,8 +51,8 @@ impl BlockingLocks {
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), tenure_blocking::Error> {
-    /// let locks = tenure_tokio::memory();
-    /// let blocking = tenure_blocking::BlockingLocks::from_async(locks.clone());
+    /// let locks = tenure::memory();
+    /// let blocking = tenure::blocking::BlockingLocks::from_async(locks.clone());
     /// let held = tokio::task::spawn_blocking(move || blocking.acquire("a")).await.unwrap()?;
     /// assert!(locks.try_acquire("a").await?.acquired().is_none());
     /// # drop(held);
@@ -69,7 +69,7 @@ impl BlockingLocks {
     ///
     /// ```
     /// # fn main() -> Result<(), tenure_blocking::Error> {
-    /// let locks: tenure_client::Locks = tenure_blocking::memory().into_async();
+    /// let locks: tenure::Locks = tenure::blocking::memory().into_async();
     /// # let executor = tokio::runtime::Builder::new_current_thread().build().unwrap();
     /// executor.block_on(async { locks.acquire("a").await?.release().await.map(drop) })
     /// # }
@@ -185,7 +185,7 @@ impl BlockingLocks {
     /// # let locks = tenure_blocking::memory();
     /// let lock = locks.acquire("report")?;
     /// println!("{}", locks.force_release("report")?.expect("it was held"));
-    /// assert_eq!(lock.wait_lost()?.cause, tenure_blocking::Cause::Forced);
+    /// assert_eq!(lock.wait_lost()?.cause, tenure::Cause::Forced);
     /// # Ok(()) }
     /// ```
     ///
@@ -283,7 +283,7 @@ impl BlockingLocks {
     /// # let locks = tenure_blocking::memory();
     /// drop(locks.acquire("a")?);
     /// locks.close();
-    /// assert!(matches!(locks.acquire("a"), Err(tenure_blocking::Error::Closed)));
+    /// assert!(matches!(locks.acquire("a"), Err(tenure::Error::Closed)));
     /// # Ok(()) }
     /// ```
     pub fn close(&self) {
@@ -336,8 +336,6 @@ pub struct BlockingRequest {
 }
 
 impl BlockingRequest {
-    tenure_client::request_options!(inner);
-
     pub(crate) fn into_parts(self) -> (tenure_client::Request, Arc<SharedClient>) {
         (self.inner, self.client)
     }
@@ -390,7 +388,7 @@ impl BlockingRequest {
     ///         held.check()?;
     ///         sum += order;
     ///     }
-    ///     Ok::<_, tenure_blocking::Error>(sum)
+    ///     Ok::<_, tenure::Error>(sum)
     /// })??;
     /// assert_eq!(sum, 42);
     /// # Ok(()) }
@@ -434,4 +432,6 @@ impl BlockingRequest {
         let result = as_work_of(&lock, || work(lock.held()));
         RunError::flatten(lock.finish(result)).map(Some)
     }
+
+    tenure_client::request_options!(inner);
 }

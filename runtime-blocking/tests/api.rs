@@ -404,3 +404,18 @@ fn several_locks_are_held_together() {
     assert!(matches!(held.release(), Err(Error::Lost(_))));
     assert!(locks.try_acquire("a").unwrap().acquired().is_some());
 }
+
+#[test]
+fn work_under_several_locks_learns_of_the_loss_of_any() {
+    let locks = tenure_blocking::memory();
+    assert_eq!(locks.lock_all(["a", "b"]).run(|held| held.len()), Ok(2));
+    let ended = locks.lock_all(["a", "b"]).run(|held| {
+        locks.force_release("b").unwrap();
+        held[1].wait_lost().unwrap();
+    });
+    assert!(matches!(
+        ended,
+        Err(tenure_blocking::RunError::FinishedAfterLoss { .. })
+    ));
+    assert!(locks.try_acquire("a").unwrap().acquired().is_some());
+}

@@ -165,7 +165,7 @@ pub fn open_with(
 ///
 /// ```
 /// # smol::block_on(async {
-/// let locks = tenure_smol::memory();
+/// let locks = tenure::smol::memory();
 /// let lock = locks.try_acquire("a").await?.acquired().expect("nobody else is here");
 /// assert!(locks.try_acquire("a").await?.acquired().is_none());
 /// lock.release().await?;

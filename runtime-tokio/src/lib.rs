@@ -104,10 +104,10 @@ pub fn connect_lazily(config: &Config) -> Result<Locks, Error> {
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), tenure_client::Error> {
-/// use tenure_client::Config;
-/// use tenure_client::runtime::memory_with;
+/// use tenure::Config;
+/// use tenure::runtime::memory_with;
 ///
-/// let locks = tenure_tokio::open_with(&Config::in_memory(), memory_with)?;
+/// let locks = tenure::runtime::open_with(&Config::in_memory(), memory_with)?;
 /// assert!(locks.try_acquire("a").await?.acquired().is_some());
 /// # Ok(()) }
 /// ```
@@ -135,7 +135,7 @@ pub fn open_with(
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), tenure_client::Error> {
-/// let locks = tenure_tokio::memory();
+/// let locks = tenure::memory();
 /// let lock = locks.try_acquire("a").await?.acquired().expect("nobody else is here");
 /// assert!(locks.try_acquire("a").await?.acquired().is_none());
 /// lock.release().await?;
@@ -192,10 +192,10 @@ impl TokioRuntime {
     /// use std::sync::Arc;
     /// use std::sync::atomic::{AtomicU64, Ordering};
     /// use std::time::Duration;
-    /// use tenure_client::runtime::Runtime;
+    /// use tenure::runtime::Runtime;
     ///
     /// let suspended = Arc::new(AtomicU64::new(0));
-    /// let runtime = tenure_tokio::TokioRuntime::with_suspended({
+    /// let runtime = tenure::runtime::TokioRuntime::with_suspended({
     ///     let suspended = Arc::clone(&suspended);
     ///     move || Duration::from_secs(suspended.load(Ordering::Relaxed))
     /// });
@@ -220,9 +220,9 @@ impl TokioRuntime {
     ///
     /// ```
     /// use std::time::Duration;
-    /// use tenure_client::Config;
-    /// use tenure_client::runtime::connect_with;
-    /// use tenure_tokio::TokioRuntime;
+    /// use tenure::Config;
+    /// use tenure::runtime::connect_with;
+    /// use tenure::runtime::TokioRuntime;
     ///
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), tenure_client::Error> {
     /// let runtime = TokioRuntime::with_suspended(|| Duration::ZERO);

@@ -43,12 +43,12 @@ use crate::{TokioRuntime, TokioTimer, spawn};
 ///
 /// ```no_run
 /// # async fn f() -> Result<(), tenure_client::Error> {
-/// use tenure_client::Config;
-/// use tenure_client::runtime::Endpoint;
+/// use tenure::Config;
+/// use tenure::runtime::Endpoint;
 /// use tokio::net::TcpStream;
 ///
 /// let config = Config::from_url("redis://db.example/")?;
-/// let locks = tenure_tokio::connect_over(&config, |endpoint| async move {
+/// let locks = tenure::connect_over(&config, |endpoint| async move {
 ///     let Endpoint::Tcp { host, port } = endpoint else { unreachable!("the URL does not name a Unix socket") };
 ///     // Configure the socket or set up a tunnel here.
 ///     TcpStream::connect((host, port)).await

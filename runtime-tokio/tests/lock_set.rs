@@ -107,3 +107,31 @@ async fn lock_lost_while_waiting_for_the_rest_of_the_set_is_acquired_again() {
     assert!(held.is_held());
     assert!(!is_free(&locks, "a").await);
 }
+
+#[tokio::test(start_paused = true)]
+async fn work_under_several_locks_is_cancelled_if_any_is_lost() {
+    let locks = tenure_tokio::memory();
+    let count = locks.lock_all(["b", "a"]).run(async |held| {
+        assert!(held.iter().map(|it| it.name()).eq([b"a", b"b"]));
+        let rival = locks.lock_all(["b", "c"]);
+        let skipped = rival.run_or_skip(async |_| Ok::<_, Error>(())).await;
+        assert_eq!(skipped, Ok(None));
+        held.len()
+    });
+    assert_eq!(count.await, Ok(2));
+    for name in ["a", "b"] {
+        let locks = locks.clone();
+        let ended = tokio::spawn(locks.lock_all(["a", "b"]).run(async move |_| {
+            locks.force_release(name).await.unwrap();
+            std::future::pending::<()>().await
+        }));
+        let ended = ended.await.unwrap();
+        assert!(matches!(
+            ended,
+            Err(tenure_client::RunError::Interrupted(_))
+        ));
+    }
+    assert!(is_free(&locks, "a").await && is_free(&locks, "b").await);
+    let none = locks.lock_all([""; 0]).run(async |held| held.len());
+    assert_eq!(none.await, Ok(0));
+}

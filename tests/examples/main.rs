@@ -67,3 +67,14 @@ fn run(example: &str) -> String {
     assert!(output.status.success(), "{example}: {output:?}");
     String::from_utf8(output.stdout).unwrap()
 }
+
+#[tokio::test]
+async fn own_executor_runs_the_driver_of_a_file() {
+    use tenure::runtime::{TokioRuntime, connect_with};
+
+    let folder = tempfile::tempdir().unwrap();
+    let config = tenure::Config::in_file(folder.path().join("locks.db"));
+    let (locks, driver) = connect_with(TokioRuntime::new(), &config).unwrap();
+    tokio::spawn(driver);
+    assert!(locks.acquire("a").await.unwrap().is_held());
+}

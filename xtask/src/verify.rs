@@ -117,7 +117,8 @@ fn features(steps: &mut Steps, _: Option<&[ServerVersion]>) {
             "smol alone",
             "clippy -p tenure --no-default-features --features smol",
         ),
-        // These two reuse the build of aws-lc from `lint`.
+        // These three reuse the build of aws-lc from `lint`.
+        ("aws-lc alone", "clippy -p tenure --features tls-aws-lc"),
         (
             "SQL Server alone",
             "clippy -p tenure --no-default-features --features sqlserver",
@@ -135,6 +136,10 @@ fn features(steps: &mut Steps, _: Option<&[ServerVersion]>) {
         (
             "HTTP without axum",
             "clippy -p tenure-http --no-default-features",
+        ),
+        (
+            "HTTP with axum 0.7 alone",
+            "clippy -p tenure-http --no-default-features --features axum-07",
         ),
         ("simulator alone", "clippy -p tenure-sim"),
         (
@@ -217,8 +222,10 @@ fn compatibility(steps: &mut Steps, _: Option<&[ServerVersion]>) {
 }
 
 fn packages(steps: &mut Steps, _: Option<&[ServerVersion]>) {
-    let line = &format!("cargo test {FULL} --test packages");
-    steps.run("installation from packages and git", &[], line);
+    if fetch(steps, NEWEST.id()) && databases(steps) {
+        let line = &format!("cargo test {FULL} --test packages");
+        steps.run("packages, git and applications", &[], line);
+    }
 }
 
 fn recipes(steps: &mut Steps, _: Option<&[ServerVersion]>) {

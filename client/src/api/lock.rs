@@ -233,6 +233,9 @@ impl Held {
 
     /// Waits until the lock is lost, and returns the cause.
     ///
+    /// **Work under [`run`](crate::Request::run) or [`lead`](crate::Request::lead) never sees this future complete**, because the work is
+    /// dropped first. Put what must happen after a loss into a destructor, or use [`acquire`](crate::Request::acquire).
+    ///
     /// If the lock is released or abandoned, the future never completes. To avoid waiting forever, await this future and your work together
     /// in a `select!`. If a separate task awaits the future, abort that task when the work is done. Dropping the future does not affect the
     /// lock.

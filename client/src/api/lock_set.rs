@@ -43,7 +43,7 @@ impl Locks {
 
     /// Returns a request for all these locks. Duplicate names are ignored.
     ///
-    /// Set options on the request, then call [`acquire`](RequestAll::acquire) or [`try_acquire`](RequestAll::try_acquire).
+    /// Set options on the request, then call [`run`](RequestAll::run), [`acquire`](RequestAll::acquire) or [`try_acquire`](RequestAll::try_acquire).
     ///
     /// Two requests for several locks cannot deadlock, because every such request acquires its locks in the order of their names.
     pub fn lock_all(&self, names: impl IntoIterator<Item: AsRef<[u8]>>) -> RequestAll {
@@ -58,19 +58,17 @@ impl Locks {
 
 /// A request for several locks. Created by [`Locks::lock_all`].
 ///
-/// Set options first, then call [`acquire`](RequestAll::acquire) or [`try_acquire`](RequestAll::try_acquire). Nothing is sent before the
+/// Set options first, then call [`run`](RequestAll::run), [`acquire`](RequestAll::acquire) or [`try_acquire`](RequestAll::try_acquire). Nothing is sent before the
 /// returned future is polled.
 #[derive(Clone, Debug)]
-#[must_use = "a request does nothing without a verb: acquire or try_acquire"]
+#[must_use = "a request does nothing without a verb: run, acquire or try_acquire"]
 pub struct RequestAll {
     locks: Locks,
     names: BTreeSet<Box<[u8]>>,
-    options: LockOptions,
+    pub(super) options: LockOptions,
 }
 
 impl RequestAll {
-    crate::request_options!(options);
-
     /// Replaces all options, including the defaults of the client.
     pub fn options(mut self, options: LockOptions) -> RequestAll {
         self.options = options;
@@ -313,6 +311,17 @@ impl LockSet {
         })
         .await;
         first_error.map_or(Ok(()), Err)
+    }
+
+    /// Does [`Lock::release_within_timeout`] for all locks at once, and returns the first loss.
+    pub(super) async fn release_within_timeout(mut self) -> Option<Lost> {
+        let release = |lock: Lock| Box::pin(lock.release_within_timeout());
+        let mut first_loss = None;
+        join_all(self.0.drain(..).map(release).collect(), |_, lost| {
+            first_loss = first_loss.take().or(lost);
+        })
+        .await;
+        first_loss
     }
 }
 

@@ -391,8 +391,6 @@ pub struct Request {
 }
 
 impl Request {
-    crate::request_options!(options);
-
     /// Replaces all options, including the defaults of the client.
     pub fn options(mut self, options: LockOptions) -> Request {
         self.options = options;

@@ -68,7 +68,7 @@ pub(super) fn open_with_runner<R: Runtime, E: Engine>(
     logins: Option<LoginGate>,
     runner: impl FnOnce(Arc<JobQueue<E>>) -> Arc<dyn JobRunner>,
 ) -> Result<(Locks, Driver), Error> {
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "_tls")]
     if config.tls.is_some() && config.database().is_some() {
         return Err(Error::invalid_input(
             "Config::tls works only with Redis and Valkey; for a database, add tls=verify-full to the URL",

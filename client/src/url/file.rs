@@ -48,9 +48,12 @@ pub(super) fn parse(input: &Input<'_>) -> Result<Url, String> {
     if input.scheme == "file" && !path.starts_with('/') {
         return Err("a relative path after `file:` is ambiguous, because Prisma can start it at the folder of its schema; write an absolute path, or sqlite:path for the current folder".into());
     }
-    let (path, table) = (path.into(), None);
+    let path = match cfg!(windows) {
+        true => without_slash_before_drive(&path).into(),
+        false => path.into(),
+    };
     Ok(Url {
-        location: StoreLocation::File { path, table },
+        location: StoreLocation::File { path, table: None },
         settings,
     })
 }
@@ -73,5 +76,25 @@ fn path_of_uri(text: &str) -> Option<&str> {
     match text.strip_prefix("//localhost").or(text.strip_prefix("//")) {
         Some(path) => path.starts_with('/').then_some(path),
         None => Some(text),
+    }
+}
+
+/// Windows would look for `/C:/locks.db` on the current drive.
+fn without_slash_before_drive(path: &str) -> &str {
+    match path.as_bytes() {
+        [b'/', letter, b':', b'/' | b'\\', ..] if letter.is_ascii_alphabetic() => &path[1..],
+        _ => path,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_slash_before_a_drive_letter_is_dropped() {
+        let paths = ["/C:/locks/b.db", "/c:\\b.db", "/locks/b.db", "/C:b.db"];
+        let expected = ["C:/locks/b.db", "c:\\b.db", "/locks/b.db", "/C:b.db"];
+        assert_eq!(paths.map(without_slash_before_drive), expected);
     }
 }

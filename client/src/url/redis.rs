@@ -232,7 +232,7 @@ fn read(scheme: &str, pairs: &[pairs::Pair]) -> Result<Settings, String> {
         TlsMode::Off if tls_mode::has_details(&settings) => "ca, cert, key, server_name and checks of the certificate need TLS; write rediss:// or valkeys://".into(),
         TlsMode::Off => return Ok(settings),
         TlsMode::Prefer => "a port of Redis has TLS or not, so TLS cannot be preferred; write rediss:// or redis://".into(),
-        _ if cfg!(feature = "tls") => return Ok(settings),
+        _ if cfg!(feature = "_tls") => return Ok(settings),
         _ => "this URL needs TLS, which is not compiled in; enable the feature `tls` of tenure, or of the crate for the \
               runtime, such as tenure-tokio".into(),
     })

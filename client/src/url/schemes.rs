@@ -211,7 +211,7 @@ mod tests {
                 ];
                 let parse = |form| Url::parse(&format!("{scheme}{form}"), &|_| None).ok();
                 let urls: Vec<Url> = forms.into_iter().filter_map(parse).collect();
-                let needs_tls = redis::is_tls_scheme(scheme) && !cfg!(feature = "tls");
+                let needs_tls = redis::is_tls_scheme(scheme) && !cfg!(feature = "_tls");
                 assert_eq!(urls.is_empty(), needs_tls, "{scheme}");
                 for url in urls {
                     assert_eq!(url.location.kind(), store.kind);

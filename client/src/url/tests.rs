@@ -68,13 +68,13 @@ fn every_form_of_redis_url_is_parsed() {
             "db:6379",
             "password=a=b db=2 client_name=c",
         ),
-        #[cfg(feature = "tls")]
+        #[cfg(feature = "_tls")]
         (
             "redis:db,ssl=True,sslHost=a",
             "db:6380",
             "tls=verify-full server_name=a",
         ),
-        #[cfg(feature = "tls")]
+        #[cfg(feature = "_tls")]
         ("Valkeys://db", "db:6379", "tls=verify-full"),
     ] {
         assert_eq!(
@@ -141,13 +141,13 @@ fn every_form_of_cluster_and_sentinel_url_is_parsed() {
             sentinels,
             logins,
         ),
-        #[cfg(feature = "tls")]
+        #[cfg(feature = "_tls")]
         (
             "valkeys+sentinel://a,b:7000/m/2",
             sentinels,
             "tls=verify-full",
         ),
-        #[cfg(feature = "tls")]
+        #[cfg(feature = "_tls")]
         ("rediss-cluster://a,b:7000", cluster, "tls=verify-full"),
     ] {
         let shown = Config::from_url(url).unwrap().describe();
@@ -378,7 +378,7 @@ fn text_above_the_limit_is_refused() {
     );
 }
 
-#[cfg(not(feature = "tls"))]
+#[cfg(not(feature = "_tls"))]
 #[test]
 fn error_for_a_tls_url_mentions_the_missing_feature() {
     for url in ["rediss://u:hunter2@h", "valkeys://u:hunter2@h?ca=x"] {

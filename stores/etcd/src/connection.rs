@@ -26,7 +26,7 @@ use crate::messages::{
 };
 
 /// How long to wait for the reason of a failed attempt. Other attempts go on meanwhile.
-#[cfg(feature = "tls")]
+#[cfg(feature = "_tls")]
 const REFUSAL_TIME: std::time::Duration = std::time::Duration::from_secs(2);
 
 #[derive(Clone)]
@@ -75,7 +75,7 @@ impl Connection {
             let (member, (host, port)) = members[turn];
             let dialer = Dialer::new(url, host, port, (first + number) / count)?;
             let result = connect(number, member, host, dialer.clone()).await;
-            #[cfg(feature = "tls")]
+            #[cfg(feature = "_tls")]
             if result.as_ref().is_err_and(|it| it.fault.is_temporary())
                 && let Ok(Some(refusal)) =
                     tokio::time::timeout(REFUSAL_TIME, dialer.refusal()).await

@@ -18,13 +18,13 @@ pub(crate) struct Dialer {
     /// Says which address of the name comes first. A member that accepts connections may still be cut off.
     round: usize,
     pub(crate) resetter: Resetter,
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "_tls")]
     tls: Option<(tokio_rustls::TlsConnector, String)>,
 }
 
 impl Dialer {
     /// Reads the files for TLS, so that a renewed certificate is used from the next connection on.
-    #[cfg_attr(not(feature = "tls"), allow(unused_variables))]
+    #[cfg_attr(not(feature = "_tls"), allow(unused_variables))]
     pub(crate) fn new(
         url: &DatabaseUrl,
         host: &str,
@@ -35,7 +35,7 @@ impl Dialer {
         let port = port
             .parse()
             .map_err(|_| wrong("check the port".to_owned()))?;
-        #[cfg(feature = "tls")]
+        #[cfg(feature = "_tls")]
         let tls = match tenure_client::internal::tls_mode(url).uses_tls() {
             false => None,
             true => {
@@ -51,7 +51,7 @@ impl Dialer {
             address: (host.to_owned(), port),
             round,
             resetter: Resetter::default(),
-            #[cfg(feature = "tls")]
+            #[cfg(feature = "_tls")]
             tls,
         })
     }
@@ -60,7 +60,7 @@ impl Dialer {
     ///
     /// With TLS 1.3, the server refuses a certificate after the handshake. A client that writes
     /// at once may only see a broken pipe.
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "_tls")]
     pub(crate) async fn refusal(self) -> Option<io::Error> {
         self.tls.as_ref()?;
         let mut socket = self.dial().await.ok()?.into_inner();
@@ -73,7 +73,7 @@ impl Dialer {
         addresses.rotate_left(first);
         let (socket, _) = dial::tokio::race(&mut addresses).await?;
         let socket = self.resetter.add(socket);
-        #[cfg(feature = "tls")]
+        #[cfg(feature = "_tls")]
         if let Some((connector, name)) = self.tls {
             let name = name.try_into().map_err(io::Error::other)?;
             return Ok(TokioIo::new(Box::new(

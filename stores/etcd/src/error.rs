@@ -65,7 +65,7 @@ pub(crate) fn of_connection(error: &(dyn Error + 'static), host: &str) -> StoreE
         return error;
     }
     let cause = causes().last().unwrap_or(error);
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "_tls")]
     if let Some(error) = cause
         .downcast_ref::<std::io::Error>()
         .and_then(|io| io.get_ref()?.downcast_ref())
@@ -77,7 +77,7 @@ pub(crate) fn of_connection(error: &(dyn Error + 'static), host: &str) -> StoreE
         None => cause.to_string(),
     };
     // With TLS 1.3, the server refuses a client certificate after the handshake. Of an error that late, HTTP/2 keeps only the text.
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "_tls")]
     {
         use tokio_rustls::rustls::AlertDescription::{
             BadCertificate, CertificateExpired, CertificateRequired, UnknownCA,

@@ -1,10 +1,7 @@
 //! A distributed lock on etcd. Unlike Redis and the SQL databases, etcd forgets no lock in a failover.
 //!
 //! ```no_run
-//! use tenure_client::Config;
-//!
-//! let config = Config::from_url("etcd://etcd1,etcd2,etcd3")?;
-//! let locks = tenure_blocking::open_with(&config, tenure_etcd::open)?;
+//! let locks = tenure::blocking::connect("etcd://etcd1,etcd2,etcd3")?;
 //! let lock = locks.acquire("nightly-report")?;
 //! // ... work while lock.is_held() ...
 //! lock.release()?;
@@ -62,7 +59,7 @@ fn create(config: &Config, clock: SystemClock) -> Result<(impl Engine + use<>, L
     let Some(url) = config.database().filter(|url| url.kind() == "etcd") else {
         return refuse("these settings name no etcd cluster: use a URL such as etcd://a,b,c");
     };
-    if tls_mode(url).uses_tls() && !cfg!(feature = "tls") {
+    if tls_mode(url).uses_tls() && !cfg!(feature = "_tls") {
         return refuse("the URL asks for TLS; enable the feature `tls`");
     }
     let (logins, keys) = (LoginGate::new(config, url), keys::Keys::new(config)?);

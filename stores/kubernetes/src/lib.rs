@@ -1,10 +1,7 @@
 //! A distributed lock in the Lease objects of Kubernetes.
 //!
 //! ```no_run
-//! use tenure_client::Config;
-//!
-//! let config = Config::from_url("kubernetes://shop")?;
-//! let locks = tenure_blocking::open_with(&config, tenure_kubernetes::open)?;
+//! let locks = tenure::blocking::connect("kubernetes://shop")?;
 //! let lock = locks.acquire("nightly-report")?;
 //! // ... work while lock.is_held() ...
 //! lock.release()?;

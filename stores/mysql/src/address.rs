@@ -29,7 +29,7 @@ pub(crate) struct Address {
     pub(crate) has_used_tables: Arc<AtomicBool>,
     /// Whether a token may be sent as clear text inside TLS.
     sends_clear_token: bool,
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "_tls")]
     url: DatabaseUrl,
     plain: Opts,
     /// The same settings with TLS. `None` if it is not used.
@@ -84,7 +84,7 @@ impl Address {
         }
         let encrypted = match mode {
             TlsMode::Off => None,
-            #[cfg(feature = "tls")]
+            #[cfg(feature = "_tls")]
             TlsMode::Prefer | TlsMode::EncryptOnly | TlsMode::VerifyChain | TlsMode::VerifyFull => {
                 Some(
                     plain
@@ -93,9 +93,9 @@ impl Address {
                         .into(),
                 )
             }
-            #[cfg(not(feature = "tls"))]
+            #[cfg(not(feature = "_tls"))]
             TlsMode::Prefer => None,
-            #[cfg(not(feature = "tls"))]
+            #[cfg(not(feature = "_tls"))]
             TlsMode::EncryptOnly | TlsMode::VerifyChain | TlsMode::VerifyFull => {
                 return Err(input(
                     "build tenure-mysql with the feature `tls`, which this URL needs".into(),
@@ -106,7 +106,7 @@ impl Address {
             logins: LoginGate::new(config, url),
             has_used_tables: learnt(config),
             sends_clear_token,
-            #[cfg(feature = "tls")]
+            #[cfg(feature = "_tls")]
             url: url.clone(),
             plain: plain.into(),
             encrypted,
@@ -165,7 +165,7 @@ impl Address {
             let settings = self
                 .with_login(encrypted, attempt)
                 .resolved_ips(addresses.clone());
-            #[cfg(feature = "tls")]
+            #[cfg(feature = "_tls")]
             let settings = settings.ssl_opts(crate::tls::reload(encrypted, &self.url)?);
             match Conn::new(settings).await {
                 Ok(conn) => return Ok((conn, "tls")),
@@ -173,12 +173,12 @@ impl Address {
                     lacks_tls = true
                 }
                 Err(Io(_)) if self.is_tls_optional => {}
-                #[cfg(feature = "tls")]
+                #[cfg(feature = "_tls")]
                 Err(error) => {
                     return Err(crate::tls::explain(&error, encrypted)
                         .map_or_else(|| error::of(&error), Into::into));
                 }
-                #[cfg(not(feature = "tls"))]
+                #[cfg(not(feature = "_tls"))]
                 Err(error) => return Err(error::of(&error)),
             }
         }

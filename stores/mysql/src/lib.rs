@@ -4,13 +4,8 @@
 //! unless you have a reason for another kind. The following sections describe leases, unless they say otherwise.
 //!
 //! ```no_run
-//! use tenure_client::Config;
-//! use tenure_tokio::TokioRuntime;
-//!
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), tenure_client::Error> {
-//! let config = Config::from_url("mysql://jobs:secret@db.internal/shop")?;
-//! let (locks, driver) = tenure_mysql::open(TokioRuntime::new(), &config)?;
-//! tokio::spawn(driver);
+//! let locks = tenure::connect("mysql://jobs:secret@db.internal/shop").await?;
 //! let lock = locks.acquire("nightly-report").await?;
 //! // ... work while lock.is_held() ...
 //! lock.release().await?;
@@ -104,7 +99,7 @@ mod shared;
 mod signal;
 mod store;
 mod table;
-#[cfg(feature = "tls")]
+#[cfg(feature = "_tls")]
 mod tls;
 pub mod transaction;
 mod wait;
@@ -128,7 +123,7 @@ use store::MySql;
 /// and the other forms. `socket=/path/to/socket` connects to a Unix socket.
 ///
 /// With the feature `tls`, the client encrypts the connection if the server offers it. It checks the server's certificate only if the URL
-/// asks for that, for example with `tls=verify-full`. If the process has no default crypto provider for rustls, this function installs ring.
+/// asks for that, for example with `tls=verify-full`. If the process has no default crypto provider for rustls, this function installs one.
 ///
 /// The client connects when the driver is first polled. [`Locks::ready`] returns the result.
 ///

@@ -2,8 +2,8 @@
 //!
 //! ```no_run
 //! use std::time::Duration;
-//! use tenure_client::{Attempt, TransactionLockOptions};
-//! use tenure_mysql::named_lock;
+//! use tenure::{Attempt, TransactionLockOptions};
+//! use tenure::mysql::named_lock;
 //!
 //! # async fn migrate(conn: &mut mysql_async::Conn) -> Result<(), mysql_async::Error> {
 //! let options = TransactionLockOptions::new().wait(Duration::from_secs(5));

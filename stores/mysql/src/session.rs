@@ -34,8 +34,8 @@ const TIME_TO_KILL: Duration = Duration::from_secs(1);
 /// upper-case hexadecimal digits. On MySQL, the store also uses the hash if the name has a character above U+FFFF, such as an emoji.
 ///
 /// ```
-/// assert_eq!(tenure_mysql::lock_name("order:42"), "order:42");
-/// assert!(tenure_mysql::lock_name("z".repeat(100)).starts_with("BD7475717A88F13D"));
+/// assert_eq!(tenure::mysql::lock_name("order:42"), "order:42");
+/// assert!(tenure::mysql::lock_name("z".repeat(100)).starts_with("BD7475717A88F13D"));
 /// ```
 pub fn lock_name(name: impl AsRef<[u8]>) -> String {
     let bytes = name.as_ref();

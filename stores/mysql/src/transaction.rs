@@ -3,7 +3,7 @@
 //!
 //! ```no_run
 //! use mysql_async::TxOpts;
-//! use tenure_mysql::transaction;
+//! use tenure::mysql::transaction;
 //!
 //! # async fn pay(conn: &mut mysql_async::Conn) -> Result<(), mysql_async::Error> {
 //! let mut transaction = conn.start_transaction(TxOpts::default()).await?;
@@ -34,30 +34,19 @@
 //! If the future of [`lock`] is dropped, the server continues to wait, and the transaction may still get the lock. Roll it back. The server
 //! gives up after `innodb_lock_wait_timeout`, 50 s by default. To set another limit, use [`lock_with`].
 
+pub mod any;
+#[cfg(feature = "sqlx")]
+pub mod sqlx;
+
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Error, Transaction};
-use sha2::{Digest as _, Sha256};
-use tenure_client::internal::TransactionRequest;
-use tenure_client::once::{InTransaction, Keep, Once, Value};
+use tenure_client::once::{Keep, Once, Value};
 use tenure_client::{Attempt, HoldTimer, TransactionLockOptions};
 
 use crate::cluster::{Cluster, FIND_CLUSTER};
 use crate::results::Sweep;
-use crate::results::in_transaction::{claim_sql, store_sql, undo_sql};
 use crate::table::value;
 use crate::{connection, warning};
-
-/// Fails outside a transaction. After a deadlock, the server has ended the transaction, and a row lock would end with its own statement.
-pub(crate) const CHECK_TRANSACTION: &str =
-    "savepoint tenure_open_transaction; release savepoint tenure_open_transaction";
-/// The kind of store that observers see.
-const STORE: &str = "mysql_transaction";
-/// The errors of `innodb_lock_wait_timeout`, `max_statement_time` and `max_execution_time`.
-const TIMEOUTS: [u16; 3] = [1205, 1969, 3024];
-/// Fails if a timeout has rolled the transaction back.
-const END_WAIT: &str = "release savepoint tenure_wait";
-/// The number of rows in the table.
-const SLOTS: u16 = 16_384;
 
 /// Locks a name until the transaction ends. Waits while another transaction has locked it.
 ///
@@ -66,7 +55,7 @@ const SLOTS: u16 = 16_384;
 /// released its locks. Further calls fail with error 1305, so start a new transaction.
 pub async fn lock(transaction: &mut Transaction<'_>, name: impl AsRef<[u8]>) -> Result<(), Error> {
     warn_of_cluster(transaction).await?;
-    transaction.query_drop(lock_sql(name)).await
+    any::lock(transaction, name).await
 }
 
 /// Locks a name like [`lock`], but does not wait. Returns whether the name is locked now. Needs MySQL 8 or MariaDB 10.6.
@@ -78,8 +67,7 @@ pub async fn try_lock(
     name: impl AsRef<[u8]>,
 ) -> Result<bool, Error> {
     warn_of_cluster(transaction).await?;
-    let row: Option<u16> = transaction.query_first(try_lock_sql(name)).await?;
-    Ok(row.is_some())
+    any::try_lock(transaction, name).await
 }
 
 /// Locks a name like [`lock`], with a time limit and observers. After the limit, it returns
@@ -94,31 +82,8 @@ pub async fn lock_with(
     name: impl AsRef<[u8]>,
     options: &TransactionLockOptions,
 ) -> Result<Attempt<HoldTimer>, Error> {
-    let mut call = TransactionRequest::start(STORE, name.as_ref(), options);
-    loop {
-        let locked = lock_within(transaction, name.as_ref(), call.next_wait_ms()).await;
-        if let Some(attempt) = call.handle(locked)? {
-            return Ok(attempt);
-        }
-    }
-}
-
-async fn lock_within(
-    transaction: &mut Transaction<'_>,
-    name: &[u8],
-    wait_ms: u32,
-) -> Result<bool, Error> {
-    let is_locked = try_lock(transaction, name).await?;
-    if is_locked || wait_ms == 0 {
-        return Ok(is_locked);
-    }
-    match execute(transaction, wait_sql(name, wait_ms)).await {
-        Err(Error::Server(error)) if TIMEOUTS.contains(&error.code) => {}
-        result => return result.map(|_| true),
-    }
-    execute(transaction, END_WAIT.to_owned()).await?;
-    // The server can grant the lock while it ends the statement.
-    try_lock(transaction, name).await
+    warn_of_cluster(transaction).await?;
+    any::lock_with(transaction, name, options).await
 }
 
 /// Runs `work` in this transaction, unless it has already succeeded under this name. Stores its result for `keep`, and returns it to every
@@ -128,7 +93,7 @@ async fn lock_within(
 /// use std::time::Duration;
 /// use mysql_async::TxOpts;
 /// use mysql_async::prelude::Queryable;
-/// use tenure_mysql::transaction;
+/// use tenure::mysql::transaction;
 ///
 /// # async fn pay(conn: &mut mysql_async::Conn) -> Result<(), Box<dyn std::error::Error>> {
 /// let mut transaction = conn.start_transaction(TxOpts::default()).await?;
@@ -169,22 +134,8 @@ pub async fn once<T: Value, E: From<tenure_client::Error> + From<Error>>(
     keep: impl Into<Keep>,
     work: impl AsyncFnOnce(&mut Transaction<'_>) -> Result<T, E>,
 ) -> Result<Once<T>, E> {
-    let call = InTransaction::new(name.as_ref(), &keep.into())?;
     warn_of_cluster(transaction).await?;
-    let claim = format!("{};{}", lock_sql(name), claim_sql(&call));
-    if let Some(record) = call.done(execute(transaction, claim).await?) {
-        return Ok(record.replay()?);
-    }
-    let error = match work(transaction).await {
-        Ok(value) => match execute(transaction, store_sql(&call, &value)).await {
-            Ok(_) => return Ok(InTransaction::ran(value)),
-            Err(error) => error.into(),
-        },
-        Err(error) => error,
-    };
-    // This fails only if the transaction has already ended.
-    let _ = execute(transaction, undo_sql(&call)).await;
-    Err(error)
+    any::once(transaction, name, keep, work).await
 }
 
 /// Deletes the expired records of [`once`], and returns how many there were. If no client has its leases
@@ -209,198 +160,23 @@ async fn warn_of_cluster(transaction: &mut Transaction<'_>) -> Result<(), Error>
     Ok(())
 }
 
-/// Executes statements in one round trip, and returns the record that they select.
-async fn execute(transaction: &mut Transaction<'_>, sql: String) -> Result<Option<Vec<u8>>, Error> {
-    let mut rows = connection::read(transaction, &sql, &mut false).await?;
-    Ok(rows.first_mut().and_then(|row| value(row, 0)))
-}
+impl any::Statements for Transaction<'_> {
+    type Error = Error;
+    const QUERY_TAKES_SEVERAL: bool = true;
 
-/// Returns the statements that lock the row of a name. All rows exist, so they never insert one.
-fn lock_sql(name: impl AsRef<[u8]>) -> String {
-    let slot = slot(name);
-    format!(
-        "insert into tenure_transactions (slot) values ({slot}) on duplicate key update slot = slot; {CHECK_TRANSACTION}"
-    )
-}
-
-/// Returns the statements that wait for the row of a name. They change no setting of the session,
-/// because a cancelled call could not restore it. Each server ignores the comment for the other.
-fn wait_sql(name: &[u8], wait_ms: u32) -> String {
-    let (slot, lock, seconds) = (slot(name), lock_sql(name), f64::from(wait_ms) / 1e3);
-    format!(
-        "savepoint tenure_wait;
-        /*M! set statement max_statement_time = {seconds}, innodb_lock_wait_timeout = 86400 for */
-        select /*+ max_execution_time({wait_ms}) */ '' from tenure_transactions
-        where slot = {slot} for update; {lock}; {END_WAIT}"
-    )
-}
-
-fn try_lock_sql(name: impl AsRef<[u8]>) -> String {
-    let slot = slot(name);
-    format!(
-        "select slot from tenure_transactions where slot = {slot} for update skip locked; {CHECK_TRANSACTION}"
-    )
-}
-
-/// Returns the row of a name.
-fn slot(name: impl AsRef<[u8]>) -> u16 {
-    let digest = Sha256::digest(name);
-    u16::from_le_bytes([digest[0], digest[1]]) % SLOTS
-}
-
-/// The same functions for transactions of [sqlx](::sqlx).
-///
-/// ```no_run
-/// use tenure_mysql::transaction;
-///
-/// # async fn pay(pool: &sqlx::MySqlPool) -> Result<(), sqlx::Error> {
-/// let mut transaction = pool.begin().await?;
-/// transaction::sqlx::lock(&mut transaction, "order:42").await?;
-/// // ... read and write what belongs to the order ...
-/// transaction.commit().await
-/// # }
-/// ```
-#[cfg(feature = "sqlx")]
-pub mod sqlx {
-    use ::sqlx::mysql::MySqlDatabaseError;
-    use ::sqlx::{AssertSqlSafe, Error, Executor as _, MySql, MySqlPool, Row as _, Transaction};
-    use tenure_client::internal::TransactionRequest;
-    use tenure_client::once::{InTransaction, Keep, Once, Value};
-    use tenure_client::{Attempt, HoldTimer, TransactionLockOptions};
-
-    use super::{
-        Cluster, END_WAIT, FIND_CLUSTER, STORE, Sweep, TIMEOUTS, claim_sql, lock_sql, store_sql,
-        try_lock_sql, undo_sql, wait_sql, warning,
-    };
-
-    /// Locks a name until the transaction ends: see [`lock`](super::lock).
-    ///
-    /// # Errors
-    /// The error of the statement.
-    pub async fn lock(
-        transaction: &mut Transaction<'_, MySql>,
-        name: impl AsRef<[u8]>,
-    ) -> Result<(), Error> {
-        warn_of_cluster(transaction).await?;
-        let locked = transaction.execute(AssertSqlSafe(lock_sql(name)));
-        locked.await.map(drop)
+    async fn execute(&mut self, sql: &str) -> Result<(), Error> {
+        connection::read(self, sql, &mut false).await.map(drop)
     }
 
-    /// Locks a name like [`lock`], but does not wait. Returns whether the name is locked now.
-    ///
-    /// # Errors
-    /// The error of the statement.
-    pub async fn try_lock(
-        transaction: &mut Transaction<'_, MySql>,
-        name: impl AsRef<[u8]>,
-    ) -> Result<bool, Error> {
-        warn_of_cluster(transaction).await?;
-        let rows = transaction.fetch_all(AssertSqlSafe(try_lock_sql(name)));
-        Ok(!rows.await?.is_empty())
+    async fn query(&mut self, sql: &str) -> Result<Option<Vec<u8>>, Error> {
+        let mut rows = connection::read(self, sql, &mut false).await?;
+        Ok(rows.first_mut().and_then(|row| value(row, 0)))
     }
 
-    /// Locks a name with a time limit and observers: see [`lock_with`](super::lock_with).
-    ///
-    /// # Errors
-    /// See [`lock`].
-    pub async fn lock_with(
-        transaction: &mut Transaction<'_, MySql>,
-        name: impl AsRef<[u8]>,
-        options: &TransactionLockOptions,
-    ) -> Result<Attempt<HoldTimer>, Error> {
-        let mut call = TransactionRequest::start(STORE, name.as_ref(), options);
-        loop {
-            let locked = lock_within(transaction, name.as_ref(), call.next_wait_ms()).await;
-            if let Some(attempt) = call.handle(locked)? {
-                return Ok(attempt);
-            }
+    fn error_code(error: &Error) -> Option<u16> {
+        match error {
+            Error::Server(error) => Some(error.code),
+            _ => None,
         }
-    }
-
-    async fn lock_within(
-        transaction: &mut Transaction<'_, MySql>,
-        name: &[u8],
-        wait_ms: u32,
-    ) -> Result<bool, Error> {
-        let is_locked = try_lock(transaction, name).await?;
-        if is_locked || wait_ms == 0 {
-            return Ok(is_locked);
-        }
-        match execute(transaction, wait_sql(name, wait_ms)).await {
-            Err(Error::Database(error)) if error.try_downcast_ref().is_some_and(is_timeout) => {}
-            result => return result.map(|_| true),
-        }
-        execute(transaction, END_WAIT.to_owned()).await?;
-        // The server can grant the lock while it ends the statement.
-        try_lock(transaction, name).await
-    }
-
-    fn is_timeout(error: &MySqlDatabaseError) -> bool {
-        TIMEOUTS.contains(&error.number())
-    }
-
-    /// Runs `work` exactly once, together with this transaction: see [`once`](super::once).
-    ///
-    /// # Errors
-    /// See [`once`](super::once).
-    pub async fn once<T: Value, E: From<tenure_client::Error> + From<Error>>(
-        transaction: &mut Transaction<'_, MySql>,
-        name: impl AsRef<[u8]>,
-        keep: impl Into<Keep>,
-        work: impl AsyncFnOnce(&mut Transaction<'_, MySql>) -> Result<T, E>,
-    ) -> Result<Once<T>, E> {
-        let call = InTransaction::new(name.as_ref(), &keep.into())?;
-        warn_of_cluster(transaction).await?;
-        let claim = format!("{};{}", lock_sql(name), claim_sql(&call));
-        if let Some(record) = call.done(execute(transaction, claim).await?) {
-            return Ok(record.replay()?);
-        }
-        let error = match work(transaction).await {
-            Ok(value) => match execute(transaction, store_sql(&call, &value)).await {
-                Ok(_) => return Ok(InTransaction::ran(value)),
-                Err(error) => error.into(),
-            },
-            Err(error) => error,
-        };
-        // This fails only if the transaction has already ended.
-        let _ = execute(transaction, undo_sql(&call)).await;
-        Err(error)
-    }
-
-    /// Deletes the expired records of [`once`]: see [`delete_expired`](super::delete_expired).
-    ///
-    /// # Errors
-    /// The error of a statement.
-    pub async fn delete_expired(pool: &MySqlPool) -> Result<u64, Error> {
-        let (mut sweep, mut names) = (Sweep::default(), Vec::<Vec<u8>>::new());
-        while let Some(sql) = sweep.next_statement(names) {
-            let rows = pool.fetch_all(AssertSqlSafe(sql)).await?;
-            names = rows
-                .iter()
-                .map(|row| row.try_get(0))
-                .collect::<Result<_, _>>()?;
-        }
-        Ok(sweep.deleted)
-    }
-
-    async fn warn_of_cluster(transaction: &mut Transaction<'_, MySql>) -> Result<(), Error> {
-        if warning::take_turn() {
-            let rows = transaction.fetch_all(FIND_CLUSTER).await?;
-            let variables = rows.iter().filter_map(|row| {
-                row.try_get_unchecked(0)
-                    .ok()
-                    .zip(row.try_get_unchecked(1).ok())
-            });
-            warning::report(Cluster::of(&Vec::from_iter(variables)));
-        }
-        Ok(())
-    }
-
-    async fn execute(
-        transaction: &mut Transaction<'_, MySql>,
-        sql: String,
-    ) -> Result<Option<Vec<u8>>, Error> {
-        let rows = transaction.fetch_all(AssertSqlSafe(sql)).await?;
-        rows.first().map(|row| row.try_get(0)).transpose()
     }
 }

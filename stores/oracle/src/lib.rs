@@ -7,13 +7,8 @@
 //! table.
 //!
 //! ```no_run
-//! use tenure_client::Config;
-//! use tenure_tokio::TokioRuntime;
-//!
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), tenure_client::Error> {
-//! let config = Config::from_url("oracle://jobs:secret@db.internal:1521/shop")?;
-//! let (locks, driver) = tenure_oracle::open(TokioRuntime::new(), &config)?;
-//! tokio::spawn(driver);
+//! let locks = tenure::connect("oracle://jobs:secret@db.internal:1521/shop").await?;
 //! let lock = locks.acquire("nightly-report").await?;
 //! // ... work while lock.is_held() ...
 //! lock.release().await?;

@@ -14,8 +14,8 @@ const MAX_LENGTH: usize = 128;
 /// units, as in the .NET library.
 ///
 /// ```
-/// assert_eq!(tenure_oracle::lock_name("order:42"), "order:42");
-/// assert!(tenure_oracle::lock_name("z".repeat(200)).starts_with("983A71DA81783DFB"));
+/// assert_eq!(tenure::oracle::lock_name("order:42"), "order:42");
+/// assert!(tenure::oracle::lock_name("z".repeat(200)).starts_with("983A71DA81783DFB"));
 /// ```
 pub fn lock_name(name: impl AsRef<[u8]>) -> String {
     CharacterSet::Utf8.lock_name(name.as_ref())

@@ -1,7 +1,7 @@
 //! Locks that belong to your own database transaction. Its commit or rollback releases them.
 //!
 //! ```no_run
-//! use tenure_oracle::{oracledb, transaction};
+//! use tenure::oracle::{oracledb, transaction};
 //!
 //! # fn pay(connection: &oracledb::Connection) -> Result<(), oracledb::Error> {
 //! transaction::lock(connection, "order:42")?;

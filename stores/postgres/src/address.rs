@@ -77,7 +77,7 @@ impl Address {
                     SslMode::Require
                 }
             };
-            if mode == SslMode::Require && !cfg!(feature = "tls") {
+            if mode == SslMode::Require && !cfg!(feature = "_tls") {
                 return Err(input(
                     "TLS is not compiled in; enable the feature `tls` of the crate tenure-postgres",
                 ));

@@ -4,13 +4,8 @@
 //! unless you have a reason for another kind. The following sections describe leases, unless they say otherwise.
 //!
 //! ```no_run
-//! use tenure_client::Config;
-//! use tenure_tokio::TokioRuntime;
-//!
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), tenure_client::Error> {
-//! let config = Config::from_url("postgres://app:secret@db.example/app?sslmode=require")?;
-//! let (locks, driver) = tenure_postgres::open(TokioRuntime::new(), &config)?;
-//! tokio::spawn(driver);
+//! let locks = tenure::connect("postgres://app:secret@db.example/app?sslmode=require").await?;
 //! let lock = locks.acquire("nightly-report").await?;
 //! // ... work while lock.is_held() ...
 //! lock.release().await?;
@@ -95,7 +90,7 @@ mod socket;
 mod store;
 mod sweep;
 mod table;
-#[cfg(feature = "tls")]
+#[cfg(feature = "_tls")]
 mod tls;
 pub mod transaction;
 mod waiting_requests;
@@ -141,8 +136,8 @@ pub fn open<B: Runtime>(runtime: B, config: &Config) -> Result<(Locks, Driver), 
 /// ```
 /// # use tenure_client::Config;
 /// let config = Config::from_url("postgres://db/shop?mode=session&numeric_ids=true")?;
-/// assert_eq!(tenure_postgres::session_lock_id(&config, "12345"), Some(12345));
-/// assert_eq!(tenure_postgres::session_lock_id(&config, "import"), Some(tenure_postgres::lock_id("import")));
+/// assert_eq!(tenure::postgres::session_lock_id(&config, "12345"), Some(12345));
+/// assert_eq!(tenure::postgres::session_lock_id(&config, "import"), Some(tenure::postgres::lock_id("import")));
 /// # Ok::<(), tenure_client::Error>(())
 /// ```
 pub fn session_lock_id(config: &Config, name: impl AsRef<[u8]>) -> Option<i64> {

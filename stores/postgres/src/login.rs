@@ -105,11 +105,11 @@ impl Login {
     async fn open_with(
         mut config: Config,
         dialled: Dialled,
-        #[cfg_attr(not(feature = "tls"), allow(unused_variables))] url: &DatabaseUrl,
+        #[cfg_attr(not(feature = "_tls"), allow(unused_variables))] url: &DatabaseUrl,
         host: &Host,
         listener: &Listener,
     ) -> Result<Login, PostgresError> {
-        #[cfg(feature = "tls")]
+        #[cfg(feature = "_tls")]
         if config.get_ssl_mode() != SslMode::Disable {
             match crate::tls::Connector::new(url, &host.name) {
                 Ok(tls) => return Login::open_with_tls(config, dialled, tls, listener).await,
@@ -127,7 +127,7 @@ impl Login {
         })
     }
 
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "_tls")]
     async fn open_with_tls(
         mut config: Config,
         dialled: Dialled,

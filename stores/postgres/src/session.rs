@@ -85,7 +85,7 @@ enum Prepared {
 /// a little-endian number.
 ///
 /// ```
-/// assert_eq!(tenure_postgres::lock_id("order:42"), -4054890168803890982);
+/// assert_eq!(tenure::postgres::lock_id("order:42"), -4054890168803890982);
 /// ```
 pub fn lock_id(name: impl AsRef<[u8]>) -> i64 {
     let digest = Sha256::digest(name);

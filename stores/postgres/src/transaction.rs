@@ -2,7 +2,7 @@
 //! [`once`] runs work exactly once, together with such a transaction.
 //!
 //! ```no_run
-//! use tenure_postgres::transaction;
+//! use tenure::postgres::transaction;
 //!
 //! # async fn pay(client: &mut tokio_postgres::Client) -> Result<(), tokio_postgres::Error> {
 //! let transaction = client.transaction().await?;
@@ -23,19 +23,19 @@
 //! If the future of [`lock`] is dropped, the server continues to wait, and the transaction may still get the lock. Roll it back. To limit
 //! the wait, use [`lock_with`].
 
-use tenure_client::internal::TransactionRequest;
-use tenure_client::once::{InTransaction, Keep, Once, Value};
+pub mod any;
+#[cfg(feature = "sqlx")]
+pub mod sqlx;
+
+use tenure_client::once::{Keep, Once, Value};
 use tenure_client::{Attempt, HoldTimer, TransactionLockOptions};
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Error, SimpleQueryMessage, Transaction};
 
-use crate::message::hex;
-use crate::results::in_transaction::{claim_sql, store_sql, undo_sql};
 use crate::session::lock_id;
 use crate::sweep;
+use any::Statements;
 
-/// The kind of store that observers see.
-const STORE: &str = "postgres_transaction";
 const LOCK: &str = "select pg_advisory_xact_lock($1)";
 const TRY_LOCK: &str = "select pg_try_advisory_xact_lock($1)";
 
@@ -90,33 +90,7 @@ pub async fn lock_with(
     name: impl AsRef<[u8]>,
     options: &TransactionLockOptions,
 ) -> Result<Attempt<HoldTimer>, Error> {
-    let mut call = TransactionRequest::start(STORE, name.as_ref(), options);
-    loop {
-        let locked = lock_within(transaction, lock_id(name.as_ref()), call.next_wait_ms()).await;
-        if let Some(attempt) = call.handle(locked)? {
-            return Ok(attempt);
-        }
-    }
-}
-
-async fn lock_within(transaction: &Transaction<'_>, id: i64, wait_ms: u32) -> Result<bool, Error> {
-    let is_locked = try_lock_by_id(transaction, id).await?;
-    if is_locked || wait_ms == 0 {
-        return Ok(is_locked);
-    }
-    execute(transaction, wait_sql(id, wait_ms)).await?;
-    try_lock_by_id(transaction, id).await
-}
-
-/// Returns a statement that waits for a lock. Its timeout does not abort the transaction.
-fn wait_sql(id: i64, wait_ms: u32) -> String {
-    format!(
-        "do $$ declare own_timeout text := current_setting('lock_timeout'); begin
-        perform set_config('lock_timeout', '{wait_ms}', true);
-        perform pg_advisory_xact_lock('{id}'::int8);
-        perform set_config('lock_timeout', own_timeout, true);
-        exception when lock_not_available then null; end $$"
-    )
+    any::lock_with(&mut { transaction }, name, options).await
 }
 
 /// Runs `work` in this transaction, unless it has already succeeded under this name. Stores its result for `keep`, and returns it to every
@@ -124,7 +98,7 @@ fn wait_sql(id: i64, wait_ms: u32) -> String {
 ///
 /// ```no_run
 /// use std::time::Duration;
-/// use tenure_postgres::transaction;
+/// use tenure::postgres::transaction;
 ///
 /// # async fn pay(client: &mut tokio_postgres::Client) -> Result<(), Box<dyn std::error::Error>> {
 /// let mut transaction = client.transaction().await?;
@@ -166,22 +140,7 @@ pub async fn once<T: Value, E: From<tenure_client::Error> + From<Error>>(
     keep: impl Into<Keep>,
     work: impl AsyncFnOnce(&mut Transaction<'_>) -> Result<T, E>,
 ) -> Result<Once<T>, E> {
-    let call = InTransaction::new(name.as_ref(), &keep.into())?;
-    if let Some(record) = call.done(execute(transaction, claim_sql(&call)).await?) {
-        // Other callers need not wait for this transaction.
-        execute(transaction, undo_sql(&call)).await?;
-        return Ok(record.replay()?);
-    }
-    let error = match work(transaction).await {
-        Ok(value) => match execute(transaction, store_sql(&call, &value)).await {
-            Ok(_) => return Ok(InTransaction::ran(value)),
-            Err(error) => error.into(),
-        },
-        Err(error) => error,
-    };
-    // If this fails, the transaction cannot commit.
-    let _ = execute(transaction, undo_sql(&call)).await;
-    Err(error)
+    any::once(transaction, name, keep, work).await
 }
 
 /// Deletes the expired records of [`once`], and returns how many there were. If no client has its leases
@@ -197,166 +156,32 @@ pub async fn delete_expired(client: &Client) -> Result<u64, Error> {
     Ok(total)
 }
 
-/// Executes statements in one round trip, and returns the record that they select.
-async fn execute(transaction: &Transaction<'_>, sql: String) -> Result<Option<Vec<u8>>, Error> {
-    let reply = transaction.simple_query(&sql).await?;
-    Ok(reply.iter().find_map(|part| match part {
-        SimpleQueryMessage::Row(row) => Some(hex(row.get(0))?.to_vec()),
-        _ => None,
-    }))
+impl Statements for &Transaction<'_> {
+    type Error = Error;
+    const QUERY_TAKES_SEVERAL: bool = true;
+
+    async fn execute(&mut self, sql: &str) -> Result<(), Error> {
+        self.batch_execute(sql).await
+    }
+
+    async fn query(&mut self, sql: &str) -> Result<Option<String>, Error> {
+        let reply = self.simple_query(sql).await?;
+        Ok(reply.iter().find_map(|part| match part {
+            SimpleQueryMessage::Row(row) => row.get(0).map(String::from),
+            _ => None,
+        }))
+    }
 }
 
-/// The same functions for transactions of [sqlx](::sqlx).
-///
-/// ```no_run
-/// use tenure_postgres::transaction;
-///
-/// # async fn pay(pool: &sqlx::PgPool) -> Result<(), sqlx::Error> {
-/// let mut transaction = pool.begin().await?;
-/// transaction::sqlx::lock(&mut transaction, "order:42").await?;
-/// // ... read and write what belongs to the order ...
-/// transaction.commit().await
-/// # }
-/// ```
-#[cfg(feature = "sqlx")]
-pub mod sqlx {
-    use ::sqlx::{
-        AssertSqlSafe, Error, Executor as _, PgPool, Postgres, Row as _, Transaction, query,
-        query_scalar,
-    };
-    use tenure_client::internal::TransactionRequest;
-    use tenure_client::once::{InTransaction, Keep, Once, Value};
-    use tenure_client::{Attempt, HoldTimer, TransactionLockOptions};
+impl Statements for Transaction<'_> {
+    type Error = Error;
+    const QUERY_TAKES_SEVERAL: bool = true;
 
-    use super::{LOCK, STORE, TRY_LOCK, claim_sql, hex, store_sql, undo_sql, wait_sql};
-    use crate::session::lock_id;
-    use crate::sweep;
-
-    /// Locks a name until the transaction ends: see [`lock`](super::lock).
-    ///
-    /// # Errors
-    /// The error of the statement. Then the transaction can only be rolled back.
-    pub async fn lock(
-        transaction: &mut Transaction<'_, Postgres>,
-        name: impl AsRef<[u8]>,
-    ) -> Result<(), Error> {
-        lock_by_id(transaction, lock_id(name)).await
+    async fn execute(&mut self, sql: &str) -> Result<(), Error> {
+        self.batch_execute(sql).await
     }
 
-    /// Locks an id until the transaction ends: see [`lock_by_id`](super::lock_by_id).
-    ///
-    /// # Errors
-    /// See [`lock`].
-    pub async fn lock_by_id(
-        transaction: &mut Transaction<'_, Postgres>,
-        id: i64,
-    ) -> Result<(), Error> {
-        // Do not use a named statement, because a pooler may not know the name.
-        let locked = query(LOCK).bind(id).persistent(false);
-        locked.execute(&mut **transaction).await.map(drop)
-    }
-
-    /// Locks a name like [`lock`], but does not wait. Returns whether the name is locked now.
-    ///
-    /// # Errors
-    /// The error of the statement.
-    pub async fn try_lock(
-        transaction: &mut Transaction<'_, Postgres>,
-        name: impl AsRef<[u8]>,
-    ) -> Result<bool, Error> {
-        try_lock_by_id(transaction, lock_id(name)).await
-    }
-
-    /// Locks an id like [`lock_by_id`], but does not wait. Returns whether the id is locked now.
-    ///
-    /// # Errors
-    /// The error of the statement.
-    pub async fn try_lock_by_id(
-        transaction: &mut Transaction<'_, Postgres>,
-        id: i64,
-    ) -> Result<bool, Error> {
-        let locked = query_scalar(TRY_LOCK).bind(id).persistent(false);
-        locked.fetch_one(&mut **transaction).await
-    }
-
-    /// Locks a name with a time limit and observers: see [`lock_with`](super::lock_with).
-    ///
-    /// # Errors
-    /// See [`lock`].
-    pub async fn lock_with(
-        transaction: &mut Transaction<'_, Postgres>,
-        name: impl AsRef<[u8]>,
-        options: &TransactionLockOptions,
-    ) -> Result<Attempt<HoldTimer>, Error> {
-        let mut call = TransactionRequest::start(STORE, name.as_ref(), options);
-        loop {
-            let locked =
-                lock_within(transaction, lock_id(name.as_ref()), call.next_wait_ms()).await;
-            if let Some(attempt) = call.handle(locked)? {
-                return Ok(attempt);
-            }
-        }
-    }
-
-    async fn lock_within(
-        transaction: &mut Transaction<'_, Postgres>,
-        id: i64,
-        wait_ms: u32,
-    ) -> Result<bool, Error> {
-        let is_locked = try_lock_by_id(transaction, id).await?;
-        if is_locked || wait_ms == 0 {
-            return Ok(is_locked);
-        }
-        execute(transaction, wait_sql(id, wait_ms)).await?;
-        try_lock_by_id(transaction, id).await
-    }
-
-    /// Runs `work` exactly once, together with this transaction: see [`once`](super::once).
-    ///
-    /// # Errors
-    /// See [`once`](super::once).
-    pub async fn once<T: Value, E: From<tenure_client::Error> + From<Error>>(
-        transaction: &mut Transaction<'_, Postgres>,
-        name: impl AsRef<[u8]>,
-        keep: impl Into<Keep>,
-        work: impl AsyncFnOnce(&mut Transaction<'_, Postgres>) -> Result<T, E>,
-    ) -> Result<Once<T>, E> {
-        let call = InTransaction::new(name.as_ref(), &keep.into())?;
-        if let Some(record) = call.done(execute(transaction, claim_sql(&call)).await?) {
-            // Other callers need not wait for this transaction.
-            execute(transaction, undo_sql(&call)).await?;
-            return Ok(record.replay()?);
-        }
-        let error = match work(transaction).await {
-            Ok(value) => match execute(transaction, store_sql(&call, &value)).await {
-                Ok(_) => return Ok(InTransaction::ran(value)),
-                Err(error) => error.into(),
-            },
-            Err(error) => error,
-        };
-        // If this fails, the transaction cannot commit.
-        let _ = execute(transaction, undo_sql(&call)).await;
-        Err(error)
-    }
-
-    /// Deletes the expired records of [`once`]: see [`delete_expired`](super::delete_expired).
-    ///
-    /// # Errors
-    /// The error of a statement.
-    pub async fn delete_expired(pool: &PgPool) -> Result<u64, Error> {
-        let mut total = 0;
-        while let count @ 1.. = pool.execute(sweep::RESULTS).await?.rows_affected() {
-            total += count;
-        }
-        Ok(total)
-    }
-
-    async fn execute(
-        transaction: &mut Transaction<'_, Postgres>,
-        sql: String,
-    ) -> Result<Option<Vec<u8>>, Error> {
-        let rows = transaction.fetch_all(AssertSqlSafe(sql)).await?;
-        let record = rows.first().map(|row| row.try_get(0)).transpose()?;
-        Ok(hex(record).map(|record| record.to_vec()))
+    async fn query(&mut self, sql: &str) -> Result<Option<String>, Error> {
+        Statements::query(&mut &*self, sql).await
     }
 }

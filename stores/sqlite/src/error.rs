@@ -59,7 +59,7 @@ fn access_checks(_: &Path) -> Vec<io::Result<()>> {
 /// Returns whether the system refused to write. SQLite reports this if a quota is used up, or if the disk fails.
 pub(crate) fn is_failed_write(error: &Error) -> bool {
     matches!(
-        error.sqlite_extended_error_code(),
+        error.sqlite_error().map(|error| error.extended_code),
         Some(ffi::SQLITE_IOERR_WRITE | ffi::SQLITE_IOERR_SHMSIZE)
     )
 }

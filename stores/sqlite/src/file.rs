@@ -144,7 +144,7 @@ fn set_up(conn: &Connection, table: &SqliteTable, timeout: Duration) -> Result<(
     // Without this setting, SQLite plans some statements again for each value, which takes ten times as long as executing them.
     conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true)?;
     conn.busy_timeout(timeout)?;
-    if conn.is_readonly("main")? {
+    if conn.is_readonly(rusqlite::MAIN_DB)? {
         let text = "give this user write access to the file and its directory";
         return Err(SetupError::Other(StoreError::new(StoreFault::Denied, text)));
     }

@@ -1,14 +1,10 @@
 //! A distributed lock for the processes of one machine, stored in an SQLite file. It needs no server.
 //!
 //! ```
-//! use tenure_client::Config;
-//! use tenure_tokio::TokioRuntime;
-//!
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), tenure_client::Error> {
 //! # let folder = tempfile::tempdir().unwrap();
 //! # let path = folder.path().join("locks.db");
-//! let (locks, driver) = tenure_sqlite::open(TokioRuntime::new(), &Config::in_file(path))?;
-//! tokio::spawn(driver);
+//! let locks = tenure::connect_config(&tenure::Config::in_file(path)).await?;
 //! let lock = locks.acquire("nightly-report").await?;
 //! // ... work while lock.is_held() ...
 //! lock.release().await?;
@@ -100,8 +96,8 @@ pub fn engine(config: &Config) -> Result<impl Engine + use<>, Error> {
 /// ```
 /// use std::sync::Arc;
 /// use std::sync::atomic::{AtomicU64, Ordering};
-/// use tenure_client::Config;
-/// use tenure_tokio::TokioRuntime;
+/// use tenure::Config;
+/// use tenure::runtime::TokioRuntime;
 ///
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), tenure_client::Error> {
 /// # let folder = tempfile::tempdir().unwrap();
@@ -109,7 +105,7 @@ pub fn engine(config: &Config) -> Result<impl Engine + use<>, Error> {
 /// let wall = Arc::new(AtomicU64::new(1_800_000_000_000_000));
 /// let clock = Arc::clone(&wall);
 /// let clock = move || clock.load(Ordering::Relaxed);
-/// let (locks, driver) = tenure_sqlite::open_by_clock(TokioRuntime::new(), &Config::in_file(path), clock)?;
+/// let (locks, driver) = tenure::sqlite::open_by_clock(TokioRuntime::new(), &Config::in_file(path), clock)?;
 /// tokio::spawn(driver);
 /// let lock = locks.lock("a").fenced().acquire().await?;
 /// assert_eq!(lock.fence(), Some(1_800_000_000_000_000));

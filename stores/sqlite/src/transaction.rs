@@ -1,7 +1,7 @@
 //! Locks that belong to your own database transaction. Its commit or rollback releases them.
 //!
 //! ```
-//! use tenure_sqlite::{rusqlite, transaction};
+//! use tenure::sqlite::{rusqlite, transaction};
 //!
 //! # fn pay(connection: &mut rusqlite::Connection) -> rusqlite::Result<()> {
 //! let transaction = connection.transaction()?;
@@ -76,7 +76,8 @@ fn lock_within(transaction: &Transaction<'_>, wait_ms: u32) -> Result<bool, Erro
             Some(text),
         ));
     }
-    let can_wait = transaction.transaction_state(Some("main"))? == TransactionState::None;
+    let can_wait =
+        transaction.transaction_state(Some(rusqlite::MAIN_DB))? == TransactionState::None;
     let set_timeout = |ms: u32| transaction.busy_timeout(Duration::from_millis(ms.into()));
     let own_timeout = transaction.query_row("pragma busy_timeout", [], |row| row.get(0))?;
     set_timeout(wait_ms)?;

@@ -15,8 +15,8 @@ const HASH_LENGTH: usize = 64;
 /// digits.
 ///
 /// ```
-/// assert_eq!(tenure_sqlserver::lock_name("order:42"), "order:42");
-/// assert!(tenure_sqlserver::lock_name("z".repeat(300)).starts_with("7CF7DC7F99E7185A"));
+/// assert_eq!(tenure::sqlserver::lock_name("order:42"), "order:42");
+/// assert!(tenure::sqlserver::lock_name("z".repeat(300)).starts_with("7CF7DC7F99E7185A"));
 /// ```
 pub fn lock_name(name: impl AsRef<[u8]>) -> String {
     let bytes = name.as_ref();

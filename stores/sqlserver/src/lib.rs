@@ -7,13 +7,8 @@
 //! table.
 //!
 //! ```no_run
-//! use tenure_client::Config;
-//! use tenure_tokio::TokioRuntime;
-//!
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), tenure_client::Error> {
-//! let config = Config::from_url("sqlserver://jobs:secret@db.internal/shop?tls=verify-full")?;
-//! let (locks, driver) = tenure_sqlserver::open(TokioRuntime::new(), &config)?;
-//! tokio::spawn(driver);
+//! let locks = tenure::connect("sqlserver://jobs:secret@db.internal/shop?tls=verify-full").await?;
 //! let lock = locks.acquire("nightly-report").await?;
 //! // ... work while lock.is_held() ...
 //! lock.release().await?;

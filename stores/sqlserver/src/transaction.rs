@@ -1,7 +1,7 @@
 //! Locks that belong to your own database transaction. Its commit or rollback releases them.
 //!
 //! ```no_run
-//! use tenure_sqlserver::transaction;
+//! use tenure::sqlserver::transaction;
 //! # type Client = tiberius::Client<tokio_util::compat::Compat<tokio::net::TcpStream>>;
 //!
 //! # async fn pay(client: &mut Client) -> Result<(), transaction::Error> {

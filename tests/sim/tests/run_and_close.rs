@@ -1,7 +1,8 @@
 //! Tests of `run` and `close_within` when the process is paused or the server dies.
 
-use std::sync::Arc;
+use std::future::pending;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tenure_client::{Cause, Held, RunError};
@@ -116,5 +117,51 @@ fn close_within_does_not_wait_for_a_dead_server() {
             false => assert!(took < SECOND, "{took:?}"),
             true => assert!(took >= 5 * SECOND && took < 6 * SECOND, "{took:?}"),
         }
+    }
+}
+
+/// The pattern of the guide: the leader publishes its term, and a destructor withdraws it.
+#[test]
+fn published_term_says_whether_the_process_leads() {
+    struct Leading(Arc<Mutex<Option<Held>>>);
+    impl Drop for Leading {
+        fn drop(&mut self) {
+            *self.0.lock().unwrap() = None;
+        }
+    }
+    for is_paused in [false, true] {
+        let mut sim = Sim::new(1);
+        let world = sim.world();
+        sim.block_on(async move {
+            let server = world.server("db", ServerModel::Redis8);
+            let client = world.client();
+            let request = client.connect(&server).await.unwrap().lock("leader");
+            let terms = Arc::new(Mutex::new(None));
+            let published = Arc::clone(&terms);
+            client.spawn(async move {
+                let work = |term| {
+                    let leading = Leading(Arc::clone(&published));
+                    async move {
+                        *leading.0.lock().unwrap() = Some(term);
+                        pending::<()>().await;
+                        drop(leading);
+                    }
+                };
+                request.lead(pending::<()>(), work).await.unwrap();
+            });
+            let leads = || terms.lock().unwrap().as_ref().is_some_and(Held::is_held);
+            world.sleep(SECOND).await;
+            assert!(leads());
+            let rival = world.client().connect(&server).await.unwrap();
+            match is_paused {
+                true => client.pause(),
+                false => drop(rival.force_release("leader").await.unwrap()),
+            }
+            let _successor = rival.acquire("leader").await.unwrap();
+            world.sleep(SECOND).await;
+            assert!(!leads());
+            // A paused process runs no destructor, so only `is_held` knows.
+            assert_eq!(terms.lock().unwrap().is_some(), is_paused);
+        });
     }
 }

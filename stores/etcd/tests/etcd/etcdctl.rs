@@ -105,3 +105,16 @@ fn tenure_gets_the_lock_of_a_crashed_etcdctl_only_after_its_lease() {
     let expired = server.metric("etcd_debugging_server_lease_expired_total");
     assert!(expired >= Some(1.0), "etcd itself has removed the holder");
 }
+
+#[test]
+fn without_a_prefix_both_use_the_same_name() {
+    let server = Server::start(&[]);
+    let locks = connect(&format!("{}?prefix=&plain_keys=true", server.url()));
+    let lock = hold(&locks, "jobs/import");
+    let etcdctl = Etcdctl::lock(&server, "jobs/import");
+    wait_until("etcdctl waits", || keys(&server, "jobs/import/").len() == 2);
+    assert!(!etcdctl.has_lock());
+    lock.release().unwrap();
+    wait_until("etcdctl has the lock", || etcdctl.has_lock());
+    assert!(is_refused(&locks, "jobs/import"));
+}

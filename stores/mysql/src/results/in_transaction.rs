@@ -10,17 +10,25 @@ use tenure_client::once::{InTransaction, Value};
 
 use crate::long_key::stored;
 use crate::table::{Hex, NOW};
-use crate::transaction::CHECK_TRANSACTION;
+
+/// Fails outside a transaction. After a deadlock, the server has ended the transaction, and a row lock would end with its own statement.
+pub(crate) const CHECK_TRANSACTION: &str =
+    "savepoint tenure_open_transaction; release savepoint tenure_open_transaction";
 
 /// Locks the row, and selects its record unless it has expired. A missing row is inserted as an expired one, so that no gap is locked.
 /// Only `for update` sees the latest record with `repeatable read`.
-pub(crate) fn claim_sql(call: &InTransaction) -> String {
-    let (savepoint, name) = (&call.savepoint, Hex(&stored(&call.key)).to_string());
-    format!(
-        "insert into tenure_results (name, value, until_us) values ({name}, '', 0) on duplicate key update until_us = until_us;
-        select value from tenure_results where name = {name} and until_us > {NOW} for update;
-        savepoint {savepoint}; savepoint {savepoint}_open; {CHECK_TRANSACTION}"
-    )
+pub(crate) fn claim_sql(call: &InTransaction) -> [String; 3] {
+    let savepoint = &call.savepoint;
+    let name = Hex(&stored(&call.key)).to_string();
+    [
+        format!(
+            "insert into tenure_results (name, value, until_us) values ({name}, '', 0) on duplicate key update until_us = until_us"
+        ),
+        format!(
+            "select value from tenure_results where name = {name} and until_us > {NOW} for update"
+        ),
+        format!("savepoint {savepoint}; savepoint {savepoint}_open; {CHECK_TRANSACTION}"),
+    ]
 }
 
 /// Writes the record. The first statement fails if the server has rolled the transaction back, and the work has ignored that error.

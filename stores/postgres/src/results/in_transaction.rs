@@ -5,13 +5,22 @@ use tenure_client::once::{InTransaction, Value};
 use crate::message::bytes;
 use crate::table::write_time;
 
-/// Locks the row, and selects its record unless it has expired. A missing row is inserted as an expired one.
+/// Locks the row. A missing row is inserted as an expired one.
 pub(crate) fn claim_sql(call: &InTransaction) -> String {
-    let (savepoint, key, now) = (&call.savepoint, literal(&call.key), write_time!());
+    let savepoint = &call.savepoint;
+    let key = literal(&call.key);
     format!(
         "savepoint {savepoint};
-        insert into tenure_results (key, value, until_us) values ({key}, '', 0) on conflict (key) do update set until_us = 0 where false;
-        select encode(value, 'hex') from tenure_results where key = {key} and until_us > {now}"
+        insert into tenure_results (key, value, until_us) values ({key}, '', 0) on conflict (key) do update set until_us = 0 where false"
+    )
+}
+
+/// Selects the record, unless it has expired.
+pub(crate) fn record_sql(call: &InTransaction) -> String {
+    let key = literal(&call.key);
+    let now = write_time!();
+    format!(
+        "select encode(value, 'hex') from tenure_results where key = {key} and until_us > {now}"
     )
 }
 

@@ -1,5 +1,7 @@
 //! Installs Tenure as a user would, from its packages and from a git URL: `cargo xtask verify packages`.
 
+mod applications;
+
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -37,7 +39,7 @@ const NOT_BUILT: [&str; 4] = [
     "tenure-sqlserver",
 ];
 
-/// Both tests write their programs to the same paths in the shared target folder.
+/// All tests write their programs to the same paths in the shared target folder.
 static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
 
 #[test]

@@ -1,0 +1,116 @@
+//! [`RequestAll::run`]: runs work under several locks.
+
+use std::future::{Future, poll_fn};
+use std::pin::{Pin, pin};
+use std::task::Poll;
+
+use crate::api::lock::{Held, Lock};
+use crate::api::lock_set::{LockSet, RequestAll};
+use crate::api::run::RunError;
+use crate::error::{Error, Lost};
+
+impl RequestAll {
+    /// Acquires all locks, runs `work`, and releases them. Cancels the work if any of them is lost.
+    ///
+    /// `work` gets a read-only view of each lock, sorted by name. Everything else is as in [`Request::run`](crate::Request::run).
+    ///
+    /// ```
+    /// # use tenure_client as tenure;
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), tenure::Error> {
+    /// # let locks = tenure_tokio::memory();
+    /// # async fn transfer() {}
+    /// locks.lock_all(["account:7", "account:3"]).run(|_held| transfer()).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// See [`Request::run`](crate::Request::run).
+    pub async fn run<F, Fut>(self, work: F) -> Result<Fut::Output, RunError<Fut::Output>>
+    where
+        F: FnOnce(Vec<Held>) -> Fut,
+        Fut: Future,
+    {
+        let locks = self.acquire().await.map_err(RunError::NotStarted)?;
+        locks.run(work).await
+    }
+
+    /// Like [`run`](RequestAll::run), for work that returns a `Result`.
+    ///
+    /// # Errors
+    /// See [`Request::run_fallible`](crate::Request::run_fallible).
+    pub async fn run_fallible<T, E: From<Error>, Fut>(
+        self,
+        work: impl FnOnce(Vec<Held>) -> Fut,
+    ) -> Result<T, E>
+    where
+        Fut: Future<Output = Result<T, E>>,
+    {
+        RunError::flatten(self.run(work).await)
+    }
+
+    /// Makes one attempt for each lock, and runs `work` as in [`run_fallible`](RequestAll::run_fallible). If any lock is taken, returns
+    /// `None` at once.
+    ///
+    /// # Errors
+    /// See [`Request::run_fallible`](crate::Request::run_fallible).
+    pub async fn run_or_skip<T, E: From<Error>, Fut>(
+        self,
+        work: impl FnOnce(Vec<Held>) -> Fut,
+    ) -> Result<Option<T>, E>
+    where
+        Fut: Future<Output = Result<T, E>>,
+    {
+        match self.try_acquire().await?.acquired() {
+            Some(locks) => RunError::flatten(locks.run(work).await).map(Some),
+            None => Ok(None),
+        }
+    }
+}
+
+impl LockSet {
+    async fn run<F, Fut>(self, work: F) -> Result<Fut::Output, RunError<Fut::Output>>
+    where
+        F: FnOnce(Vec<Held>) -> Fut,
+        Fut: Future,
+    {
+        let held = self.locks().iter().map(Lock::held).collect();
+        // The work is dropped at the end of this statement, before the locks are released.
+        let result = self.run_until_lost(pin!(async { work(held).await })).await;
+        match result {
+            Ok(result) => finish_all(self, result).await,
+            Err(lost) => {
+                self.release_within_timeout().await;
+                Err(RunError::Interrupted(lost))
+            }
+        }
+    }
+
+    async fn run_until_lost<F: Future>(&self, mut work: Pin<&mut F>) -> Result<F::Output, Lost> {
+        let Some(first) = self.locks().first() else {
+            return Ok(work.await);
+        };
+        let mut any_lost = pin!(self.lost());
+        let checked = poll_fn(|cx| match (any_lost.as_mut().poll(cx), self.loss()) {
+            (Poll::Ready((_, lost)), _) | (_, Some(lost)) => Poll::Ready(Err(lost)),
+            (Poll::Pending, None) => work.as_mut().poll(cx).map(Ok),
+        });
+        first.run_until_lost(pin!(checked)).await?
+    }
+
+    /// Reads the clock, so it finds a loss that the driver has not noticed yet.
+    fn loss(&self) -> Option<Lost> {
+        self.locks().iter().find_map(|lock| lock.loss())
+    }
+}
+
+/// Releases the locks after their work has finished.
+///
+/// # Errors
+/// Returns [`RunError::FinishedAfterLoss`] if one of them was lost.
+pub async fn finish_all<T>(locks: LockSet, result: T) -> Result<T, RunError<T>> {
+    let loss = locks.loss();
+    match locks.release_within_timeout().await.or(loss) {
+        None => Ok(result),
+        Some(lost) => Err(RunError::FinishedAfterLoss { result, lost }),
+    }
+}

@@ -1,0 +1,211 @@
+//! The same functions for every other driver, such as diesel or sqlx 0.8.
+//!
+//! Implement [`Statements`] for a wrapper around your connection, and call these functions inside a transaction. With sqlx 0.8:
+//!
+//! ```ignore
+//! use sqlx::mysql::MySqlDatabaseError;
+//! use sqlx::{Executor, MySqlConnection};
+//! use tenure::mysql::transaction::any;
+//!
+//! struct Db<'a>(&'a mut MySqlConnection);
+//!
+//! impl any::Statements for Db<'_> {
+//!     type Error = sqlx::Error;
+//!
+//!     async fn execute(&mut self, sql: &str) -> sqlx::Result<()> {
+//!         self.0.execute(sql).await.map(drop)
+//!     }
+//!
+//!     async fn query(&mut self, sql: &str) -> sqlx::Result<Option<Vec<u8>>> {
+//!         sqlx::query_scalar(sql).persistent(false).fetch_optional(&mut *self.0).await
+//!     }
+//!
+//!     fn error_code(error: &sqlx::Error) -> Option<u16> {
+//!         Some(error.as_database_error()?.try_downcast_ref::<MySqlDatabaseError>()?.number())
+//!     }
+//! }
+//!
+//! let mut transaction = pool.begin().await?;
+//! any::lock(&mut Db(&mut transaction), "order:42").await?;
+//! ```
+//!
+//! The futures wait only for your driver. If that blocks, as diesel does, run them with any `block_on`.
+//!
+//! These functions do not warn of [clusters with several writers](super#clusters-with-several-writers). `tenure doctor` does.
+
+use std::fmt::Display;
+
+use sha2::{Digest as _, Sha256};
+use tenure_client::internal::TransactionRequest;
+use tenure_client::once::{InTransaction, Keep, Once, Value};
+use tenure_client::{Attempt, HoldTimer, TransactionLockOptions};
+
+use crate::results::in_transaction::{CHECK_TRANSACTION, claim_sql, store_sql, undo_sql};
+
+/// The kind of store that observers see.
+const STORE: &str = "mysql_transaction";
+/// The errors of `innodb_lock_wait_timeout`, `max_statement_time` and `max_execution_time`.
+const TIMEOUTS: [u16; 3] = [1205, 1969, 3024];
+/// Fails if a timeout has rolled the transaction back.
+const END_WAIT: &str = "release savepoint tenure_wait";
+/// The number of rows in the table.
+const SLOTS: u16 = 16_384;
+
+/// Runs SQL in a transaction of your driver. The statements have no parameters, and contain names and results only as digits.
+pub trait Statements {
+    /// The error of the driver.
+    type Error: Display;
+
+    /// Whether [`query`](Statements::query) accepts several statements, of which one returns a row. That saves round trips.
+    const QUERY_TAKES_SEVERAL: bool = false;
+
+    /// Runs statements that are separated by `;`, without preparing them. Returns the error of any of them.
+    fn execute(&mut self, sql: &str) -> impl Future<Output = Result<(), Self::Error>>;
+
+    /// Runs a `select` of one binary column. Returns the value in its row, or `None` if it has no row.
+    fn query(&mut self, sql: &str) -> impl Future<Output = Result<Option<Vec<u8>>, Self::Error>>;
+
+    /// Returns the server's number for an error, such as 1205. Without it, [`lock_with`] returns the driver's error at its time limit.
+    fn error_code(_error: &Self::Error) -> Option<u16> {
+        None
+    }
+}
+
+/// Locks a name until the transaction ends: see [`lock`](super::lock).
+///
+/// # Errors
+/// The error of the statement.
+pub async fn lock<S: Statements>(
+    transaction: &mut S,
+    name: impl AsRef<[u8]>,
+) -> Result<(), S::Error> {
+    transaction.execute(&lock_sql(name)).await
+}
+
+/// Locks a name like [`lock`], but does not wait. Returns whether the name is locked now.
+///
+/// # Errors
+/// The error of the statement.
+pub async fn try_lock<S: Statements>(
+    transaction: &mut S,
+    name: impl AsRef<[u8]>,
+) -> Result<bool, S::Error> {
+    let slot = slot(name);
+    let select = format!(
+        "select _binary '' from tenure_transactions where slot = {slot} for update skip locked"
+    );
+    Ok(
+        select_between(transaction, ["", &select, CHECK_TRANSACTION])
+            .await?
+            .is_some(),
+    )
+}
+
+/// Locks a name with a time limit and observers: see [`lock_with`](super::lock_with).
+///
+/// # Errors
+/// See [`lock`].
+pub async fn lock_with<S: Statements>(
+    transaction: &mut S,
+    name: impl AsRef<[u8]>,
+    options: &TransactionLockOptions,
+) -> Result<Attempt<HoldTimer>, S::Error> {
+    let mut call = TransactionRequest::start(STORE, name.as_ref(), options);
+    loop {
+        let locked = lock_within(transaction, name.as_ref(), call.next_wait_ms()).await;
+        if let Some(attempt) = call.handle(locked)? {
+            return Ok(attempt);
+        }
+    }
+}
+
+async fn lock_within<S: Statements>(
+    transaction: &mut S,
+    name: &[u8],
+    wait_ms: u32,
+) -> Result<bool, S::Error> {
+    let is_locked = try_lock(transaction, name).await?;
+    if is_locked || wait_ms == 0 {
+        return Ok(is_locked);
+    }
+    match transaction.execute(&wait_sql(name, wait_ms)).await {
+        Err(error) if S::error_code(&error).is_some_and(|code| TIMEOUTS.contains(&code)) => {}
+        result => return result.map(|()| true),
+    }
+    transaction.execute(END_WAIT).await?;
+    // The server can grant the lock while it ends the statement.
+    try_lock(transaction, name).await
+}
+
+/// Runs `work` exactly once, together with this transaction: see [`once`](super::once).
+///
+/// # Errors
+/// See [`once`](super::once).
+pub async fn once<S: Statements, T: Value, E: From<tenure_client::Error> + From<S::Error>>(
+    transaction: &mut S,
+    name: impl AsRef<[u8]>,
+    keep: impl Into<Keep>,
+    work: impl AsyncFnOnce(&mut S) -> Result<T, E>,
+) -> Result<Once<T>, E> {
+    let call = InTransaction::new(name.as_ref(), &keep.into())?;
+    let [claim, select, savepoints] = claim_sql(&call);
+    let claim = format!("{}; {claim}", lock_sql(name));
+    if let Some(record) =
+        call.done(select_between(transaction, [&claim, &select, &savepoints]).await?)
+    {
+        return Ok(record.replay()?);
+    }
+    let error = match work(transaction).await {
+        Ok(value) => match transaction.execute(&store_sql(&call, &value)).await {
+            Ok(()) => return Ok(InTransaction::ran(value)),
+            Err(error) => error.into(),
+        },
+        Err(error) => error,
+    };
+    // This fails only if the transaction has already ended.
+    let _ = transaction.execute(&undo_sql(&call)).await;
+    Err(error)
+}
+
+/// Returns the value of `select`. `before` may be empty.
+async fn select_between<S: Statements>(
+    transaction: &mut S,
+    [before, select, after]: [&str; 3],
+) -> Result<Option<Vec<u8>>, S::Error> {
+    if S::QUERY_TAKES_SEVERAL {
+        let all = format!("{before}; {select}; {after}");
+        return transaction.query(all.trim_start_matches("; ")).await;
+    }
+    if !before.is_empty() {
+        transaction.execute(before).await?;
+    }
+    let value = transaction.query(select).await?;
+    transaction.execute(after).await?;
+    Ok(value)
+}
+
+/// Returns the statements that lock the row of a name. All rows exist, so they never insert one.
+fn lock_sql(name: impl AsRef<[u8]>) -> String {
+    let slot = slot(name);
+    format!(
+        "insert into tenure_transactions (slot) values ({slot}) on duplicate key update slot = slot; {CHECK_TRANSACTION}"
+    )
+}
+
+/// Returns the statements that wait for the row of a name. They change no setting of the session,
+/// because a cancelled call could not restore it. Each server ignores the comment for the other.
+fn wait_sql(name: &[u8], wait_ms: u32) -> String {
+    let (slot, lock, seconds) = (slot(name), lock_sql(name), f64::from(wait_ms) / 1e3);
+    format!(
+        "savepoint tenure_wait;
+        /*M! set statement max_statement_time = {seconds}, innodb_lock_wait_timeout = 86400 for */
+        select /*+ max_execution_time({wait_ms}) */ '' from tenure_transactions
+        where slot = {slot} for update; {lock}; {END_WAIT}"
+    )
+}
+
+/// Returns the row of a name.
+fn slot(name: impl AsRef<[u8]>) -> u16 {
+    let digest = Sha256::digest(name);
+    u16::from_le_bytes([digest[0], digest[1]]) % SLOTS
+}

@@ -1,0 +1,121 @@
+//! The same functions for transactions of [sqlx](::sqlx) 0.9. For other versions, see [`any`](super::any).
+//!
+//! ```no_run
+//! use tenure::mysql::transaction;
+//!
+//! # async fn pay(pool: &sqlx::MySqlPool) -> Result<(), sqlx::Error> {
+//! let mut transaction = pool.begin().await?;
+//! transaction::sqlx::lock(&mut transaction, "order:42").await?;
+//! // ... read and write what belongs to the order ...
+//! transaction.commit().await
+//! # }
+//! ```
+
+use ::sqlx::mysql::MySqlDatabaseError;
+use ::sqlx::{AssertSqlSafe, Error, Executor as _, MySql, MySqlPool, Row as _, Transaction};
+use tenure_client::once::{Keep, Once, Value};
+use tenure_client::{Attempt, HoldTimer, TransactionLockOptions};
+
+use super::any;
+use crate::cluster::{Cluster, FIND_CLUSTER};
+use crate::results::Sweep;
+use crate::warning;
+
+/// Locks a name until the transaction ends: see [`lock`](super::lock).
+///
+/// # Errors
+/// The error of the statement.
+pub async fn lock(
+    transaction: &mut Transaction<'_, MySql>,
+    name: impl AsRef<[u8]>,
+) -> Result<(), Error> {
+    warn_of_cluster(transaction).await?;
+    any::lock(transaction, name).await
+}
+
+/// Locks a name like [`lock`], but does not wait. Returns whether the name is locked now.
+///
+/// # Errors
+/// The error of the statement.
+pub async fn try_lock(
+    transaction: &mut Transaction<'_, MySql>,
+    name: impl AsRef<[u8]>,
+) -> Result<bool, Error> {
+    warn_of_cluster(transaction).await?;
+    any::try_lock(transaction, name).await
+}
+
+/// Locks a name with a time limit and observers: see [`lock_with`](super::lock_with).
+///
+/// # Errors
+/// See [`lock`].
+pub async fn lock_with(
+    transaction: &mut Transaction<'_, MySql>,
+    name: impl AsRef<[u8]>,
+    options: &TransactionLockOptions,
+) -> Result<Attempt<HoldTimer>, Error> {
+    warn_of_cluster(transaction).await?;
+    any::lock_with(transaction, name, options).await
+}
+
+/// Runs `work` exactly once, together with this transaction: see [`once`](super::once).
+///
+/// # Errors
+/// See [`once`](super::once).
+pub async fn once<T: Value, E: From<tenure_client::Error> + From<Error>>(
+    transaction: &mut Transaction<'_, MySql>,
+    name: impl AsRef<[u8]>,
+    keep: impl Into<Keep>,
+    work: impl AsyncFnOnce(&mut Transaction<'_, MySql>) -> Result<T, E>,
+) -> Result<Once<T>, E> {
+    warn_of_cluster(transaction).await?;
+    any::once(transaction, name, keep, work).await
+}
+
+/// Deletes the expired records of [`once`]: see [`delete_expired`](super::delete_expired).
+///
+/// # Errors
+/// The error of a statement.
+pub async fn delete_expired(pool: &MySqlPool) -> Result<u64, Error> {
+    let (mut sweep, mut names) = (Sweep::default(), Vec::<Vec<u8>>::new());
+    while let Some(sql) = sweep.next_statement(names) {
+        let rows = pool.fetch_all(AssertSqlSafe(sql)).await?;
+        names = rows
+            .iter()
+            .map(|row| row.try_get(0))
+            .collect::<Result<_, _>>()?;
+    }
+    Ok(sweep.deleted)
+}
+
+async fn warn_of_cluster(transaction: &mut Transaction<'_, MySql>) -> Result<(), Error> {
+    if warning::take_turn() {
+        let rows = transaction.fetch_all(FIND_CLUSTER).await?;
+        let variables = rows.iter().filter_map(|row| {
+            row.try_get_unchecked(0)
+                .ok()
+                .zip(row.try_get_unchecked(1).ok())
+        });
+        warning::report(Cluster::of(&Vec::from_iter(variables)));
+    }
+    Ok(())
+}
+
+impl any::Statements for Transaction<'_, MySql> {
+    type Error = Error;
+    const QUERY_TAKES_SEVERAL: bool = true;
+
+    async fn execute(&mut self, sql: &str) -> Result<(), Error> {
+        self.fetch_all(AssertSqlSafe(sql)).await.map(drop)
+    }
+
+    async fn query(&mut self, sql: &str) -> Result<Option<Vec<u8>>, Error> {
+        let rows = self.fetch_all(AssertSqlSafe(sql)).await?;
+        rows.first().map(|row| row.try_get(0)).transpose()
+    }
+
+    fn error_code(error: &Error) -> Option<u16> {
+        let error = error.as_database_error()?.try_downcast_ref();
+        error.map(MySqlDatabaseError::number)
+    }
+}

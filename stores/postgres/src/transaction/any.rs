@@ -1,0 +1,169 @@
+//! The same functions for every other driver, such as diesel or sqlx 0.8.
+//!
+//! Implement [`Statements`] for a wrapper around your connection, and call these functions **inside a transaction**. Outside one, a lock
+//! ends with its own statement. With sqlx 0.8:
+//!
+//! ```ignore
+//! use sqlx::{Executor, PgConnection};
+//! use tenure::postgres::transaction::any;
+//!
+//! struct Db<'a>(&'a mut PgConnection);
+//!
+//! impl any::Statements for Db<'_> {
+//!     type Error = sqlx::Error;
+//!
+//!     async fn execute(&mut self, sql: &str) -> sqlx::Result<()> {
+//!         self.0.execute(sql).await.map(drop)
+//!     }
+//!
+//!     async fn query(&mut self, sql: &str) -> sqlx::Result<Option<String>> {
+//!         sqlx::query_scalar(sql).persistent(false).fetch_optional(&mut *self.0).await
+//!     }
+//! }
+//!
+//! let mut transaction = pool.begin().await?;
+//! any::lock(&mut Db(&mut transaction), "order:42").await?;
+//! ```
+//!
+//! The futures wait only for your driver. If that blocks, as diesel does, run them with any `block_on`.
+
+use std::fmt::Display;
+
+use tenure_client::internal::TransactionRequest;
+use tenure_client::once::{InTransaction, Keep, Once, Value};
+use tenure_client::{Attempt, HoldTimer, TransactionLockOptions};
+
+use crate::message::hex;
+use crate::results::in_transaction::{claim_sql, record_sql, store_sql, undo_sql};
+use crate::session::lock_id;
+
+/// The kind of store that observers see.
+const STORE: &str = "postgres_transaction";
+
+/// Runs SQL in a transaction of your driver. The statements have no parameters, and contain names and results only as digits.
+pub trait Statements {
+    /// The error of the driver.
+    type Error: Display;
+
+    /// Whether [`query`](Statements::query) accepts several statements, of which one returns a row. That saves round trips.
+    const QUERY_TAKES_SEVERAL: bool = false;
+
+    /// Runs statements that are separated by `;`, without preparing them.
+    fn execute(&mut self, sql: &str) -> impl Future<Output = Result<(), Self::Error>>;
+
+    /// Runs a `select` of one column of the type `text`. Returns the value in its row, or `None` if it has no row.
+    fn query(&mut self, sql: &str) -> impl Future<Output = Result<Option<String>, Self::Error>>;
+}
+
+/// Locks a name until the transaction ends: see [`lock`](super::lock).
+///
+/// # Errors
+/// The error of the statement. Then the transaction can only be rolled back.
+pub async fn lock<S: Statements>(
+    transaction: &mut S,
+    name: impl AsRef<[u8]>,
+) -> Result<(), S::Error> {
+    let sql = format!("select pg_advisory_xact_lock('{}'::int8)", lock_id(name));
+    transaction.execute(&sql).await
+}
+
+/// Locks a name like [`lock`], but does not wait. Returns whether the name is locked now.
+///
+/// # Errors
+/// The error of the statement.
+pub async fn try_lock<S: Statements>(
+    transaction: &mut S,
+    name: impl AsRef<[u8]>,
+) -> Result<bool, S::Error> {
+    let sql = format!(
+        "select pg_try_advisory_xact_lock('{}'::int8)::text",
+        lock_id(name)
+    );
+    Ok(transaction.query(&sql).await?.as_deref() == Some("true"))
+}
+
+/// Locks a name with a time limit and observers: see [`lock_with`](super::lock_with).
+///
+/// # Errors
+/// See [`lock`].
+pub async fn lock_with<S: Statements>(
+    transaction: &mut S,
+    name: impl AsRef<[u8]>,
+    options: &TransactionLockOptions,
+) -> Result<Attempt<HoldTimer>, S::Error> {
+    let mut call = TransactionRequest::start(STORE, name.as_ref(), options);
+    loop {
+        let locked = lock_within(transaction, name.as_ref(), call.next_wait_ms()).await;
+        if let Some(attempt) = call.handle(locked)? {
+            return Ok(attempt);
+        }
+    }
+}
+
+async fn lock_within<S: Statements>(
+    transaction: &mut S,
+    name: &[u8],
+    wait_ms: u32,
+) -> Result<bool, S::Error> {
+    let is_locked = try_lock(transaction, name).await?;
+    if is_locked || wait_ms == 0 {
+        return Ok(is_locked);
+    }
+    transaction
+        .execute(&wait_sql(lock_id(name), wait_ms))
+        .await?;
+    try_lock(transaction, name).await
+}
+
+/// Returns a statement that waits for a lock. Its timeout does not abort the transaction.
+fn wait_sql(id: i64, wait_ms: u32) -> String {
+    format!(
+        "do $$ declare own_timeout text := current_setting('lock_timeout'); begin
+        perform set_config('lock_timeout', '{wait_ms}', true);
+        perform pg_advisory_xact_lock('{id}'::int8);
+        perform set_config('lock_timeout', own_timeout, true);
+        exception when lock_not_available then null; end $$"
+    )
+}
+
+/// Runs `work` exactly once, together with this transaction: see [`once`](super::once).
+///
+/// # Errors
+/// See [`once`](super::once).
+pub async fn once<S: Statements, T: Value, E: From<tenure_client::Error> + From<S::Error>>(
+    transaction: &mut S,
+    name: impl AsRef<[u8]>,
+    keep: impl Into<Keep>,
+    work: impl AsyncFnOnce(&mut S) -> Result<T, E>,
+) -> Result<Once<T>, E> {
+    let call = InTransaction::new(name.as_ref(), &keep.into())?;
+    if let Some(record) = call.done(claim(transaction, &call).await?) {
+        // Other callers need not wait for this transaction.
+        transaction.execute(&undo_sql(&call)).await?;
+        return Ok(record.replay()?);
+    }
+    let error = match work(transaction).await {
+        Ok(value) => match transaction.execute(&store_sql(&call, &value)).await {
+            Ok(()) => return Ok(InTransaction::ran(value)),
+            Err(error) => error.into(),
+        },
+        Err(error) => error,
+    };
+    // If this fails, the transaction cannot commit.
+    let _ = transaction.execute(&undo_sql(&call)).await;
+    Err(error)
+}
+
+/// Locks the row of the result, and returns its record.
+async fn claim<S: Statements>(
+    transaction: &mut S,
+    call: &InTransaction,
+) -> Result<Option<Vec<u8>>, S::Error> {
+    let mut sql = record_sql(call);
+    match S::QUERY_TAKES_SEVERAL {
+        true => sql = format!("{}; {sql}", claim_sql(call)),
+        false => transaction.execute(&claim_sql(call)).await?,
+    }
+    let digits = transaction.query(&sql).await?;
+    Ok(hex(digits.as_deref()).map(|record| record.to_vec()))
+}

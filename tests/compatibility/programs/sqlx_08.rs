@@ -1,0 +1,126 @@
+//! Uses transaction locks and `once` through sqlx 0.8, and the SQLite that this version of sqlx selects.
+//!
+//! Arguments: the URL of PostgreSQL for Tenure and for sqlx, and the same for MariaDB and for MySQL.
+
+use std::time::Duration;
+
+use sqlx::mysql::MySqlDatabaseError;
+use sqlx::{Executor, MySqlConnection, MySqlPool, PgConnection, PgPool};
+use tenure::TransactionLockOptions;
+use tenure::sqlite::{rusqlite, transaction};
+
+type Failure = Box<dyn std::error::Error + Send + Sync>;
+
+const DAY: Duration = Duration::from_secs(86_400);
+
+struct Postgres<'a>(&'a mut PgConnection);
+
+impl tenure::postgres::transaction::any::Statements for Postgres<'_> {
+    type Error = sqlx::Error;
+
+    async fn execute(&mut self, sql: &str) -> sqlx::Result<()> {
+        self.0.execute(sql).await.map(drop)
+    }
+
+    async fn query(&mut self, sql: &str) -> sqlx::Result<Option<String>> {
+        let query = sqlx::query_scalar(sql).persistent(false);
+        query.fetch_optional(&mut *self.0).await
+    }
+}
+
+struct MySql<'a>(&'a mut MySqlConnection);
+
+impl tenure::mysql::transaction::any::Statements for MySql<'_> {
+    type Error = sqlx::Error;
+
+    async fn execute(&mut self, sql: &str) -> sqlx::Result<()> {
+        self.0.execute(sql).await.map(drop)
+    }
+
+    async fn query(&mut self, sql: &str) -> sqlx::Result<Option<Vec<u8>>> {
+        let query = sqlx::query_scalar(sql).persistent(false);
+        query.fetch_optional(&mut *self.0).await
+    }
+
+    fn error_code(error: &sqlx::Error) -> Option<u16> {
+        let error = error.as_database_error()?.try_downcast_ref();
+        error.map(MySqlDatabaseError::number)
+    }
+}
+
+macro_rules! check {
+    ($store:ident, $pool:ty, $db:ident) => {
+        async fn $store(url: String, url_of_sqlx: String) -> Result<(), Failure> {
+            use tenure::$store::transaction::any;
+
+            // The client creates the tables.
+            let locks = tenure::connect(&url).await?;
+            locks.acquire("lease").await?.release().await?;
+            let pool = <$pool>::connect(&url_of_sqlx).await?;
+            pool.execute("create table payments (id int)").await?;
+
+            let mut first = pool.begin().await?;
+            let mut second = pool.begin().await?;
+            any::lock(&mut $db(&mut first), "a").await?;
+            assert!(!any::try_lock(&mut $db(&mut second), "a").await?);
+            let short = TransactionLockOptions::new().wait(Duration::from_millis(50));
+            let attempt = any::lock_with(&mut $db(&mut second), "a", &short).await?;
+            assert!(attempt.acquired().is_none());
+            first.commit().await?;
+            assert!(any::try_lock(&mut $db(&mut second), "a").await?);
+            second.commit().await?;
+
+            // The first receipt is no number, so that work fails after its write.
+            let mut receipts = Vec::new();
+            for receipt in ["none", "1", "2"] {
+                let mut transaction = pool.begin().await?;
+                let paid = any::once(&mut $db(&mut transaction), "it's", DAY, async |db| {
+                    db.0.execute("insert into payments values (1)").await?;
+                    Ok::<u64, Failure>(receipt.parse()?)
+                })
+                .await;
+                receipts.push(paid.ok().map(|paid| paid.value));
+                transaction.commit().await?;
+            }
+            assert_eq!(receipts, [None, Some(1), Some(1)]);
+            assert_eq!(pool.fetch_all("select id from payments").await?.len(), 1);
+            assert!(locks.last_run("it's").await?.is_some());
+            Ok(())
+        }
+    };
+}
+
+check!(postgres, PgPool, Postgres);
+check!(mysql, MySqlPool, MySql);
+
+async fn sqlite() -> Result<(), Failure> {
+    assert!(rusqlite::version().starts_with("3.46."));
+    let locks = tenure::connect("sqlite:locks.db").await?;
+    let rival = tenure::connect("sqlite:locks.db").await?;
+    let lock = locks.lock("a").fenced().acquire().await?;
+    lock.renew().await?;
+    assert!(rival.try_acquire("a").await?.acquired().is_none());
+    rival.force_release("a").await?;
+    assert_eq!(lock.lost().await.cause, tenure::Cause::Forced);
+    for receipt in [1, 2] {
+        let paid = locks.once("b", DAY, async |_| Ok::<u64, Failure>(receipt));
+        assert_eq!(paid.await?.value, 1);
+    }
+    let mut first = rusqlite::Connection::open("own.db")?;
+    let mut second = rusqlite::Connection::open("own.db")?;
+    let holder = first.transaction()?;
+    assert!(transaction::try_lock(&holder, "a")?);
+    assert!(!transaction::try_lock(&second.transaction()?, "a")?);
+    Ok(())
+}
+
+#[tokio::main]
+async fn main() -> Result<(), Failure> {
+    let url = |index| std::env::args().nth(index).unwrap();
+    // Web handlers need futures that can be sent to other threads.
+    tokio::spawn(postgres(url(1), url(2))).await??;
+    for index in [3, 5] {
+        tokio::spawn(mysql(url(index), url(index + 1))).await??;
+    }
+    sqlite().await
+}
