@@ -8,6 +8,7 @@
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")] async fn main() {
+//! # if !cfg!(feature = "axum") { return; }
 //! use std::time::Duration;
 //!
 //! use axum::Router;

@@ -9,7 +9,7 @@ use http::{HeaderValue, Response, StatusCode};
 use tenure_client::{Cause, Error};
 
 use crate::layer::LayerSettings;
-use crate::template::NameError;
+use crate::template::{NO_ROUTER, NameError};
 
 /// Why a request was refused.
 ///
@@ -109,7 +109,7 @@ impl Rejection {
                 return Rejection::new(settings, RejectionReason::InvalidName, None);
             }
             NameError::Value(detail) => (RejectionReason::InvalidName, detail),
-            NameError::NoRouter(detail) => (RejectionReason::Misconfigured, detail.into()),
+            NameError::NoRouter => (RejectionReason::Misconfigured, NO_ROUTER.into()),
         };
         Rejection {
             detail,

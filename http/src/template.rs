@@ -10,7 +10,7 @@ use tenure_client::{Escaped, MAX_NAME_LENGTH};
 
 use crate::router::{self, NoParameters};
 
-const NO_ROUTER: &str = "The lock layer sees no router: add the layer to a route of axum 0.8, or enable the feature `axum-07` of tenure-http for axum 0.7.";
+pub(crate) const NO_ROUTER: &str = "The lock layer sees no router: add the layer to a route of axum 0.8, or enable the feature `axum-07` of tenure-http for axum 0.7.";
 
 /// Computes a value from a request. `None` if the request has none.
 pub(crate) type ValueFn = Arc<dyn Fn(&Parts) -> Option<String> + Send + Sync>;
@@ -57,12 +57,12 @@ enum ValueError {
     NoRouter,
 }
 
-/// Why a request has no name. The texts are for the response.
+/// Why a request has no name.
 pub(crate) enum NameError {
     /// A value is missing or malformed. The text does not show it.
     Value(String),
     Length,
-    NoRouter(&'static str),
+    NoRouter,
 }
 
 impl Template {
@@ -175,7 +175,9 @@ impl PlaceholderSource {
                 Err(_) => Err(format!("`{name}` is not a valid header name")),
             },
             Some("path") if router::IS_SUPPORTED => Ok(PlaceholderSource::Path(name.into())),
-            Some("path") => Err("`{path.…}` needs the feature `axum` of tenure-http".into()),
+            Some("path") => {
+                Err("`{path.…}` needs the feature `axum` or `axum-07` of tenure-http".into())
+            }
             Some(source) => Err(format!(
                 "unknown source `{source}` in `{{{placeholder}}}`: use `path`, `query` or `header`"
             )),
@@ -264,7 +266,7 @@ impl ValueError {
             ValueError::Missing => "no value",
             ValueError::Repeated => "more than one value",
             ValueError::Malformed => "a malformed value",
-            ValueError::NoRouter => return NameError::NoRouter(NO_ROUTER),
+            ValueError::NoRouter => return NameError::NoRouter,
         };
         NameError::Value(format!("The request has {what} for {{{placeholder}}}."))
     }

@@ -115,7 +115,7 @@ pub fn connect_lazily(config: &Config) -> Result<Locks, Error> {
 ///
 /// ```no_run
 /// # async fn f() -> Result<(), tenure_client::Error> {
-/// use tenure_client::Config;
+/// use tenure::Config;
 ///
 /// let config = Config::from_url("redis://127.0.0.1/")?;
 /// # let executor = smol::Executor::new();
@@ -138,11 +138,11 @@ pub async fn connect_on(config: &Config, spawn: impl FnOnce(Driver)) -> Result<L
 ///
 /// ```
 /// # smol::block_on(async {
-/// use tenure_client::Config;
-/// use tenure_client::runtime::memory_with;
+/// use tenure::Config;
+/// use tenure::runtime::memory_with;
 ///
 /// let spawn = |driver| smol::spawn(driver).detach();
-/// let locks = tenure_smol::open_with(&Config::in_memory(), memory_with, spawn)?;
+/// let locks = tenure::smol::runtime::open_with(&Config::in_memory(), memory_with, spawn)?;
 /// assert!(locks.try_acquire("a").await?.acquired().is_some());
 /// # Ok::<(), tenure_client::Error>(()) }).unwrap();
 /// ```
@@ -194,11 +194,11 @@ pub fn memory_config(config: &Config) -> Result<Locks, Error> {
 ///
 /// ```
 /// # smol::block_on(async {
-/// use tenure_client::Config;
-/// use tenure_client::runtime::memory_with;
+/// use tenure::Config;
+/// use tenure::runtime::memory_with;
 ///
-/// let (locks, driver) = memory_with(tenure_smol::SmolRuntime::new(), &Config::in_memory())?;
-/// tenure_smol::spawn(driver);
+/// let (locks, driver) = memory_with(tenure::smol::runtime::SmolRuntime::new(), &Config::in_memory())?;
+/// tenure::smol::runtime::spawn(driver);
 /// assert!(locks.try_acquire("a").await?.acquired().is_some());
 /// # Ok::<(), tenure_client::Error>(()) }).unwrap();
 /// ```
@@ -214,9 +214,9 @@ pub fn spawn(driver: Driver) {
 /// goes back.
 ///
 /// ```
-/// use tenure_client::Config;
-/// use tenure_client::runtime::memory_with;
-/// use tenure_smol::SmolRuntime;
+/// use tenure::Config;
+/// use tenure::runtime::memory_with;
+/// use tenure::smol::runtime::SmolRuntime;
 ///
 /// let (locks, driver) = memory_with(SmolRuntime::new(), &Config::in_memory())?;
 /// let executor = smol::LocalExecutor::new();
@@ -225,7 +225,7 @@ pub fn spawn(driver: Driver) {
 ///     locks.acquire("a").await?.release().await?;
 ///     locks.close().await;
 ///     driving.await;
-///     Ok::<(), tenure_client::Error>(())
+///     Ok::<(), tenure::Error>(())
 /// }))?;
 /// # Ok::<(), tenure_client::Error>(())
 /// ```
@@ -248,10 +248,10 @@ impl SmolRuntime {
     /// use std::sync::Arc;
     /// use std::sync::atomic::{AtomicU64, Ordering};
     /// use std::time::Duration;
-    /// use tenure_client::runtime::Runtime;
+    /// use tenure::runtime::Runtime;
     ///
     /// let suspended = Arc::new(AtomicU64::new(0));
-    /// let runtime = tenure_smol::SmolRuntime::with_suspended({
+    /// let runtime = tenure::smol::runtime::SmolRuntime::with_suspended({
     ///     let suspended = Arc::clone(&suspended);
     ///     move || Duration::from_secs(suspended.load(Ordering::Relaxed))
     /// });
@@ -283,9 +283,9 @@ impl SmolRuntime {
     /// ```no_run
     /// use std::net::TcpStream;
     /// use async_io::Async;
-    /// use tenure_client::Config;
-    /// use tenure_client::runtime::connect_with;
-    /// use tenure_smol::SmolRuntime;
+    /// use tenure::Config;
+    /// use tenure::runtime::connect_with;
+    /// use tenure::smol::runtime::SmolRuntime;
     ///
     /// let runtime = SmolRuntime::new().over(|_endpoint| Async::<TcpStream>::connect(([127, 0, 0, 1], 7000)));
     /// let (locks, driver) = connect_with(runtime, &Config::from_url("redis://db.example/")?)?;

@@ -36,7 +36,7 @@ pub struct Inspection {
     /// client can take the lock one lease after it first saw it, even with a single attempt.
     pub remaining: Option<Duration>,
     /// The fencing token of the holder. `None` if the holder requested no fencing token. Also `None` if the lock has been held for more
-    /// than a day, because the server deletes its fence counter after a day.
+    /// than a day and the store has deleted its fence counter. On Redis and Valkey, renewals prevent that.
     pub fence: Option<u64>,
     /// Whether the lock was already released, but stays taken until its [minimum hold time](crate::LockOptions::min_hold) ends.
     pub released_early: bool,

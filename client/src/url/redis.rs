@@ -233,8 +233,7 @@ fn read(scheme: &str, pairs: &[pairs::Pair]) -> Result<Settings, String> {
         TlsMode::Off => return Ok(settings),
         TlsMode::Prefer => "a port of Redis has TLS or not, so TLS cannot be preferred; write rediss:// or redis://".into(),
         _ if cfg!(feature = "_tls") => return Ok(settings),
-        _ => "this URL needs TLS, which is not compiled in; enable the feature `tls` of tenure, or of the crate for the \
-              runtime, such as tenure-tokio".into(),
+        _ => "this URL needs TLS, which is not compiled in; enable the feature `tls-aws-lc` or `tls` of tenure or tenure-client".into(),
     })
 }
 

@@ -383,7 +383,7 @@ fn text_above_the_limit_is_refused() {
 fn error_for_a_tls_url_mentions_the_missing_feature() {
     for url in ["rediss://u:hunter2@h", "valkeys://u:hunter2@h?ca=x"] {
         let shown = parse(url).unwrap_err().to_string();
-        assert!(shown.contains("feature `tls`") && !shown.contains("hunter2"));
+        assert!(shown.contains("feature `tls-aws-lc`") && !shown.contains("hunter2"));
     }
 }
 

@@ -390,7 +390,7 @@ impl Node {
             );
             count << u8::from(!prefix.is_empty())
         });
-        if op.fenced {
+        if op.fenced && leases.extends_fence_counter(op) {
             self.extend_fence_counter(leases, op, timeout);
         }
     }

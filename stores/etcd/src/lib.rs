@@ -60,7 +60,7 @@ fn create(config: &Config, clock: SystemClock) -> Result<(impl Engine + use<>, L
         return refuse("these settings name no etcd cluster: use a URL such as etcd://a,b,c");
     };
     if tls_mode(url).uses_tls() && !cfg!(feature = "_tls") {
-        return refuse("the URL asks for TLS; enable the feature `tls`");
+        return refuse("the URL asks for TLS; enable the feature `tls-aws-lc` or `tls`");
     }
     let (logins, keys) = (LoginGate::new(config, url), keys::Keys::new(config)?);
     let store = store::Etcd::new(url.clone(), logins.clone(), keys, clock.clone());

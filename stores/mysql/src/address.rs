@@ -98,7 +98,7 @@ impl Address {
             #[cfg(not(feature = "_tls"))]
             TlsMode::EncryptOnly | TlsMode::VerifyChain | TlsMode::VerifyFull => {
                 return Err(input(
-                    "build tenure-mysql with the feature `tls`, which this URL needs".into(),
+                    "enable the feature `tls-aws-lc` or `tls`, which this URL needs".into(),
                 ));
             }
         };

@@ -122,7 +122,7 @@ use store::MySql;
 /// The URL is `mysql://user:password@host:port/database`, or the same with `mariadb://`. [`Config::from_url`] lists the parameters
 /// and the other forms. `socket=/path/to/socket` connects to a Unix socket.
 ///
-/// With the feature `tls`, the client encrypts the connection if the server offers it. It checks the server's certificate only if the URL
+/// With a feature for TLS, the client encrypts the connection if the server offers it. It checks the server's certificate only if the URL
 /// asks for that, for example with `tls=verify-full`. If the process has no default crypto provider for rustls, this function installs one.
 ///
 /// The client connects when the driver is first polled. [`Locks::ready`] returns the result.

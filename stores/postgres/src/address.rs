@@ -79,7 +79,7 @@ impl Address {
             };
             if mode == SslMode::Require && !cfg!(feature = "_tls") {
                 return Err(input(
-                    "TLS is not compiled in; enable the feature `tls` of the crate tenure-postgres",
+                    "TLS is not compiled in; enable the feature `tls-aws-lc` or `tls`",
                 ));
             }
             host.config.ssl_mode(mode);

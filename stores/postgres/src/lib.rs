@@ -61,7 +61,7 @@
 //!
 //! # Encryption
 //!
-//! With the feature `tls`, the client encrypts the connection if the server offers it, as psql does. It checks the server's certificate only
+//! With a feature for TLS, the client encrypts the connection if the server offers it, as psql does. It checks the server's certificate only
 //! if the URL asks for that, with `tls=verify-full` or `sslmode=require`. In psql, `require` checks nothing; here, that is
 //! `tls=encrypt-only`.
 

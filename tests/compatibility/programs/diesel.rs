@@ -32,6 +32,9 @@ fn main() -> Result<(), Failure> {
     first.batch_execute(tenure::postgres::CREATE_TABLES)?;
     first.batch_execute("create table payments (id int)")?;
 
+    assert!(block_on(any::lock(&mut Db(&mut first), "no transaction")).is_err());
+    assert!(block_on(any::try_lock(&mut Db(&mut first), "no transaction")).is_err());
+
     let mut is_free = || second.transaction(|it| block_on(any::try_lock(&mut Db(it), "a")));
     first.transaction(|connection| {
         block_on(any::lock(&mut Db(connection), "a"))?;

@@ -16,7 +16,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     let ours = new.lock(NAME).wait(MINUTE).acquire().await?;
     assert!(old.lock(NAME, MINUTE).await.is_err());
-    ours.renew().await?;
+    ours.renew_now().await?;
     ours.release().await?;
     old.lock(NAME, MINUTE).await?;
     Ok(())

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use sqlx::mysql::MySqlDatabaseError;
-use sqlx::{Executor, MySqlConnection, MySqlPool, PgConnection, PgPool};
+use sqlx::{Executor, MySqlPool, PgPool, Transaction};
 use tenure::TransactionLockOptions;
 use tenure::sqlite::{rusqlite, transaction};
 
@@ -13,9 +13,9 @@ type Failure = Box<dyn std::error::Error + Send + Sync>;
 
 const DAY: Duration = Duration::from_secs(86_400);
 
-struct Postgres<'a>(&'a mut PgConnection);
+struct Postgres(Transaction<'static, sqlx::Postgres>);
 
-impl tenure::postgres::transaction::any::Statements for Postgres<'_> {
+impl tenure::postgres::transaction::any::Statements for Postgres {
     type Error = sqlx::Error;
 
     async fn execute(&mut self, sql: &str) -> sqlx::Result<()> {
@@ -28,9 +28,9 @@ impl tenure::postgres::transaction::any::Statements for Postgres<'_> {
     }
 }
 
-struct MySql<'a>(&'a mut MySqlConnection);
+struct MySql(Transaction<'static, sqlx::MySql>);
 
-impl tenure::mysql::transaction::any::Statements for MySql<'_> {
+impl tenure::mysql::transaction::any::Statements for MySql {
     type Error = sqlx::Error;
 
     async fn execute(&mut self, sql: &str) -> sqlx::Result<()> {
@@ -59,28 +59,28 @@ macro_rules! check {
             let pool = <$pool>::connect(&url_of_sqlx).await?;
             pool.execute("create table payments (id int)").await?;
 
-            let mut first = pool.begin().await?;
-            let mut second = pool.begin().await?;
-            any::lock(&mut $db(&mut first), "a").await?;
-            assert!(!any::try_lock(&mut $db(&mut second), "a").await?);
+            let mut first = $db(pool.begin().await?);
+            let mut second = $db(pool.begin().await?);
+            any::lock(&mut first, "a").await?;
+            assert!(!any::try_lock(&mut second, "a").await?);
             let short = TransactionLockOptions::new().wait(Duration::from_millis(50));
-            let attempt = any::lock_with(&mut $db(&mut second), "a", &short).await?;
+            let attempt = any::lock_with(&mut second, "a", &short).await?;
             assert!(attempt.acquired().is_none());
-            first.commit().await?;
-            assert!(any::try_lock(&mut $db(&mut second), "a").await?);
-            second.commit().await?;
+            first.0.commit().await?;
+            assert!(any::try_lock(&mut second, "a").await?);
+            second.0.commit().await?;
 
             // The first receipt is no number, so that work fails after its write.
             let mut receipts = Vec::new();
             for receipt in ["none", "1", "2"] {
-                let mut transaction = pool.begin().await?;
-                let paid = any::once(&mut $db(&mut transaction), "it's", DAY, async |db| {
+                let mut transaction = $db(pool.begin().await?);
+                let paid = any::once(&mut transaction, "it's", DAY, async |db| {
                     db.0.execute("insert into payments values (1)").await?;
                     Ok::<u64, Failure>(receipt.parse()?)
                 })
                 .await;
                 receipts.push(paid.ok().map(|paid| paid.value));
-                transaction.commit().await?;
+                transaction.0.commit().await?;
             }
             assert_eq!(receipts, [None, Some(1), Some(1)]);
             assert_eq!(pool.fetch_all("select id from payments").await?.len(), 1);
@@ -98,7 +98,7 @@ async fn sqlite() -> Result<(), Failure> {
     let locks = tenure::connect("sqlite:locks.db").await?;
     let rival = tenure::connect("sqlite:locks.db").await?;
     let lock = locks.lock("a").fenced().acquire().await?;
-    lock.renew().await?;
+    lock.renew_now().await?;
     assert!(rival.try_acquire("a").await?.acquired().is_none());
     rival.force_release("a").await?;
     assert_eq!(lock.lost().await.cause, tenure::Cause::Forced);

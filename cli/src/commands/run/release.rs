@@ -4,6 +4,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 use std::sync::mpsc::Sender;
 use std::thread;
+use std::time::Duration;
 
 use tenure::blocking::BlockingLock;
 use tenure::{Cause, Error, Lost};
@@ -41,6 +42,14 @@ pub(super) fn release_all_without_min_hold(lock: BlockingLock, extra_locks: Vec<
     extra_locks
         .into_iter()
         .for_each(BlockingLock::release_unused);
+}
+
+/// Returns for how long the store still keeps a lock. A time limit ends the lock only for its holder.
+pub(super) fn rest_of_lease(lock: &BlockingLock) -> Duration {
+    match lock.check() {
+        Err(Error::Lost(lost)) if is_time_limit(&lost) => lock.stop_window(&lost),
+        _ => lock.remaining(),
+    }
 }
 
 /// Corrects the results of slow releases. `is_within_lease` says whether the client has closed before any lease ended.

@@ -23,7 +23,7 @@ use super::once::OnceRun;
 use super::patience::Patience;
 use super::release::{
     account_for_late_replies, is_time_limit, release_all, release_all_without_min_hold,
-    report_release_results,
+    report_release_results, rest_of_lease,
 };
 use super::terminal::{Terminal, shell_can_resume_this_process};
 use super::{RunEvent, RunResult, process_or_thread_error, run_cleanup, signals};
@@ -294,14 +294,10 @@ impl Supervisor<'_> {
             ..
         } = self;
         let (locks, sender) = (self.locks.clone(), self.sender.clone());
-        let leases = || {
-            extra_locks
-                .iter()
-                .chain([&lock])
-                .map(|lock| lock.remaining())
-        };
-        let (ended_at, shortest_lease) = (Instant::now(), leases().min().unwrap_or_default());
-        let has_lost_all = lock_was_lost && leases().all(|left| left.is_zero());
+        let all_locks = || extra_locks.iter().chain([&lock]);
+        let ended_at = Instant::now();
+        let shortest_lease = all_locks().map(rest_of_lease).min().unwrap_or_default();
+        let has_lost_all = lock_was_lost && all_locks().all(|lock| lock.remaining().is_zero());
         let patience = match has_lost_all {
             true => self.patience.shortened(),
             false if shutdown_requested => self.patience.with_failover().shortened(),
@@ -320,7 +316,7 @@ impl Supervisor<'_> {
             }
         });
         if self.locks.capabilities().survives_reconnect {
-            let is_within_lease = !will_lead_again && ended_at.elapsed() < shortest_lease;
+            let is_within_lease = ended_at.elapsed() < shortest_lease;
             account_for_late_replies(&mut cleanup, was_held_to_the_end, is_within_lease);
         }
         let mut found_loss_at_release = false;

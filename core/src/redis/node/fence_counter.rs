@@ -10,13 +10,10 @@ use crate::redis::request_tag::RequestTag;
 use crate::resp::{Arg, encode_to};
 
 impl Node {
-    /// Follows `op` with an extension, if one is due. It is a request of its own, so that its failure costs no lock.
+    /// Follows `op` with an extension. It is a request of its own, so that its failure costs no lock.
     #[cold]
     pub(super) fn extend_fence_counter(&mut self, leases: &LeaseTable, op: &Op, timeout: Duration) {
-        let Some(command) = leases
-            .command(op)
-            .filter(|_| leases.extends_fence_counter(op))
-        else {
+        let Some(command) = leases.command(op) else {
             return;
         };
         let counter = (command.tokens.names).helper_key_parts(command.key, FENCE_SUFFIX);

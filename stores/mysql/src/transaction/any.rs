@@ -4,12 +4,12 @@
 //!
 //! ```ignore
 //! use sqlx::mysql::MySqlDatabaseError;
-//! use sqlx::{Executor, MySqlConnection};
+//! use sqlx::{Executor, MySql, Transaction};
 //! use tenure::mysql::transaction::any;
 //!
-//! struct Db<'a>(&'a mut MySqlConnection);
+//! struct Db(Transaction<'static, MySql>);
 //!
-//! impl any::Statements for Db<'_> {
+//! impl any::Statements for Db {
 //!     type Error = sqlx::Error;
 //!
 //!     async fn execute(&mut self, sql: &str) -> sqlx::Result<()> {
@@ -25,8 +25,10 @@
 //!     }
 //! }
 //!
-//! let mut transaction = pool.begin().await?;
-//! any::lock(&mut Db(&mut transaction), "order:42").await?;
+//! let mut db = Db(pool.begin().await?);
+//! any::lock(&mut db, "order:42").await?;
+//! // ... read and write what belongs to the order ...
+//! db.0.commit().await?;
 //! ```
 //!
 //! The futures wait only for your driver. If that blocks, as diesel does, run them with any `block_on`.
@@ -138,6 +140,8 @@ async fn lock_within<S: Statements>(
 }
 
 /// Runs `work` exactly once, together with this transaction: see [`once`](super::once).
+///
+/// If your wrapper has a lifetime, write the work as `async |db: &mut Db<'_>| ..`. Otherwise the future is not `Send`.
 ///
 /// # Errors
 /// See [`once`](super::once).

@@ -1,15 +1,15 @@
 //! The same functions for every other driver, such as diesel or sqlx 0.8.
 //!
-//! Implement [`Statements`] for a wrapper around your connection, and call these functions **inside a transaction**. Outside one, a lock
-//! ends with its own statement. With sqlx 0.8:
+//! Implement [`Statements`] for a wrapper around your connection, and call these functions inside a transaction. Outside one, they
+//! fail. With sqlx 0.8:
 //!
 //! ```ignore
-//! use sqlx::{Executor, PgConnection};
+//! use sqlx::{Executor, Postgres, Transaction};
 //! use tenure::postgres::transaction::any;
 //!
-//! struct Db<'a>(&'a mut PgConnection);
+//! struct Db(Transaction<'static, Postgres>);
 //!
-//! impl any::Statements for Db<'_> {
+//! impl any::Statements for Db {
 //!     type Error = sqlx::Error;
 //!
 //!     async fn execute(&mut self, sql: &str) -> sqlx::Result<()> {
@@ -21,8 +21,10 @@
 //!     }
 //! }
 //!
-//! let mut transaction = pool.begin().await?;
-//! any::lock(&mut Db(&mut transaction), "order:42").await?;
+//! let mut db = Db(pool.begin().await?);
+//! any::lock(&mut db, "order:42").await?;
+//! // ... read and write what belongs to the order ...
+//! db.0.commit().await?;
 //! ```
 //!
 //! The futures wait only for your driver. If that blocks, as diesel does, run them with any `block_on`.
@@ -39,6 +41,9 @@ use crate::session::lock_id;
 
 /// The kind of store that observers see.
 const STORE: &str = "postgres_transaction";
+/// Fails outside a transaction, where a lock would end with its own statement.
+const CHECK_TRANSACTION: &str =
+    "savepoint tenure_open_transaction; release savepoint tenure_open_transaction";
 
 /// Runs SQL in a transaction of your driver. The statements have no parameters, and contain names and results only as digits.
 pub trait Statements {
@@ -64,7 +69,9 @@ pub async fn lock<S: Statements>(
     name: impl AsRef<[u8]>,
 ) -> Result<(), S::Error> {
     let sql = format!("select pg_advisory_xact_lock('{}'::int8)", lock_id(name));
-    transaction.execute(&sql).await
+    transaction
+        .execute(&format!("{CHECK_TRANSACTION}; {sql}"))
+        .await
 }
 
 /// Locks a name like [`lock`], but does not wait. Returns whether the name is locked now.
@@ -79,7 +86,8 @@ pub async fn try_lock<S: Statements>(
         "select pg_try_advisory_xact_lock('{}'::int8)::text",
         lock_id(name)
     );
-    Ok(transaction.query(&sql).await?.as_deref() == Some("true"))
+    let is_locked = select_after(transaction, CHECK_TRANSACTION, &sql).await?;
+    Ok(is_locked.as_deref() == Some("true"))
 }
 
 /// Locks a name with a time limit and observers: see [`lock_with`](super::lock_with).
@@ -128,6 +136,8 @@ fn wait_sql(id: i64, wait_ms: u32) -> String {
 
 /// Runs `work` exactly once, together with this transaction: see [`once`](super::once).
 ///
+/// If your wrapper has a lifetime, write the work as `async |db: &mut Db<'_>| ..`. Otherwise the future is not `Send`.
+///
 /// # Errors
 /// See [`once`](super::once).
 pub async fn once<S: Statements, T: Value, E: From<tenure_client::Error> + From<S::Error>>(
@@ -137,7 +147,8 @@ pub async fn once<S: Statements, T: Value, E: From<tenure_client::Error> + From<
     work: impl AsyncFnOnce(&mut S) -> Result<T, E>,
 ) -> Result<Once<T>, E> {
     let call = InTransaction::new(name.as_ref(), &keep.into())?;
-    if let Some(record) = call.done(claim(transaction, &call).await?) {
+    let digits = select_after(transaction, &claim_sql(&call), &record_sql(&call)).await?;
+    if let Some(record) = call.done(hex(digits.as_deref()).map(|record| record.to_vec())) {
         // Other callers need not wait for this transaction.
         transaction.execute(&undo_sql(&call)).await?;
         return Ok(record.replay()?);
@@ -154,16 +165,15 @@ pub async fn once<S: Statements, T: Value, E: From<tenure_client::Error> + From<
     Err(error)
 }
 
-/// Locks the row of the result, and returns its record.
-async fn claim<S: Statements>(
+/// Runs `before`, and returns the value of `select`.
+async fn select_after<S: Statements>(
     transaction: &mut S,
-    call: &InTransaction,
-) -> Result<Option<Vec<u8>>, S::Error> {
-    let mut sql = record_sql(call);
-    match S::QUERY_TAKES_SEVERAL {
-        true => sql = format!("{}; {sql}", claim_sql(call)),
-        false => transaction.execute(&claim_sql(call)).await?,
+    before: &str,
+    select: &str,
+) -> Result<Option<String>, S::Error> {
+    if S::QUERY_TAKES_SEVERAL {
+        return transaction.query(&format!("{before}; {select}")).await;
     }
-    let digits = transaction.query(&sql).await?;
-    Ok(hex(digits.as_deref()).map(|record| record.to_vec()))
+    transaction.execute(before).await?;
+    transaction.query(select).await
 }

@@ -90,7 +90,9 @@ fn timeout_keeps_the_transaction_with_its_locks_and_settings() {
         assert!(attempt.acquired().is_none() && begun.elapsed() >= limit);
     });
     std::thread::scope(|scope| {
-        let waiting = scope.spawn(|| runtime.block_on(transaction::lock_with(&ours, "a", &long)));
+        // This also checks that the future is `Send`.
+        let request = async { transaction::lock_with(&ours, "a", &long).await };
+        let waiting = scope.spawn(|| runtime.block_on(request));
         let waiters = "select count(*) from pg_stat_activity where pg_backend_pid() = any(pg_blocking_pids(pid))";
         wait_until("it waits", || admin.number(waiters) == 1);
         admin.run("select pg_advisory_unlock_all()");

@@ -146,7 +146,7 @@ fn sqlx_08_has_transaction_locks_beside_the_oldest_sqlite() {
     for server in &servers {
         urls.extend([server.url(), server.url().replace("mariadb:", "mysql:")]);
     }
-    let sqlx = "sqlx = { version = '0.8', default-features = false, features = ['runtime-tokio', 'postgres', 'mysql'] }";
+    let sqlx = "sqlx = { version = '0.8', default-features = false, features = ['runtime-tokio', 'postgres', 'mysql', 'sqlite'] }";
     let arguments = Vec::from_iter(urls.iter().map(String::as_str));
     run(
         "sqlx_08",
