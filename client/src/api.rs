@@ -16,4 +16,5 @@ pub(crate) mod keep;
 mod lead;
 pub(crate) mod queries;
 mod request_options;
+pub(crate) mod transaction;
 pub(crate) mod work_scope;

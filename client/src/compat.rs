@@ -131,7 +131,8 @@ pub mod binding {
 }
 
 pub(crate) mod engine {
-    use crate::engine::{KeyInfo, StoreError};
+    use crate::engine::KeyInfo;
+    use crate::types::store_error::StoreError;
 
     tenure_core::old_names! {
         type Found = KeyInfo;
@@ -169,11 +170,11 @@ pub(crate) mod system {
 
     use tenure_core::old_names;
 
+    use crate::os::system::{Clock, RunningClock, start_measuring_suspensions};
     use crate::runtime::Tick;
-    use crate::system::{Clock, RunningClock, start_measuring_suspensions};
 
     old_names! {
-        use Running = crate::system::RunningClock;
+        use Running = crate::os::system::RunningClock;
         fn suspended() -> impl Fn() -> Duration + Send + Sync + 'static = start_measuring_suspensions;
     }
 

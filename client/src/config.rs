@@ -1,5 +1,9 @@
 //! [`Config`]: the settings of a client.
 
+#[cfg(feature = "serde")]
+mod deserialize;
+pub(crate) mod session_timing;
+
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::sync::Arc;
@@ -11,17 +15,17 @@ use tenure_core::internal::MAX_REPLICAS;
 use tenure_core::names::{Names, escape, shorten_label};
 use tenure_core::redis::{NodeAddress, RedisClient, RedisConfig, Routing};
 
+use crate::config::session_timing::SessionTiming;
 use crate::credentials::provider::Provider;
 use crate::credentials::refusals::Schedule;
+use crate::credentials::succession::Succession;
 use crate::credentials::value::Credentials;
-use crate::engine::session_timing::SessionTiming;
-use crate::error::Error;
-use crate::observer::Observer;
-use crate::options::LockOptions;
-use crate::runtime::traits::Endpoint;
-use crate::succession::Succession;
 #[cfg(feature = "_tls")]
-use crate::tls::Tls;
+use crate::net::tls::Tls;
+use crate::observers::observer::Observer;
+use crate::os::runtime::Endpoint;
+use crate::types::error::Error;
+use crate::types::options::LockOptions;
 use crate::url::settings::MAX_TIMEOUT;
 use crate::url::tls_mode::TlsMode;
 use crate::url::topology::Topology;
@@ -813,7 +817,7 @@ pub(crate) fn host_label() -> String {
     let host = host_name();
     let mut host = shorten_label(if host.is_empty() { "unknown" } else { &host });
     loop {
-        let label = format!("{host}:{}", crate::process::process_id());
+        let label = format!("{host}:{}", crate::os::process::process_id());
         // If the label is too long, shorten the host name. The process ID must stay complete.
         if shorten_label(&label) == label || host.pop().is_none() {
             return label;

@@ -49,38 +49,20 @@
 //! # Ok(()) }
 //! ```
 
-mod awaited_keys;
-pub(crate) mod client;
-pub(crate) mod engine_trait;
-mod failed_writes;
-pub(crate) mod login_gate;
-mod one_session;
-mod pending;
-mod policy;
-pub(crate) mod postponed;
-mod queue;
-#[cfg(feature = "system")]
-mod server_clock;
-mod session;
-mod session_locks;
-pub(crate) mod session_timing;
-mod session_wait;
-mod side_by_side;
-pub(crate) mod virtual_time;
-
 pub use tenure_core::store::{
     Action, AfterRelease, Command, KeyHolder, KeyState, QueueOptions, Reply, TokenFactory, Waiter,
 };
 
-pub use crate::clock_comparison::ClockStep;
-pub use client::open_with;
-pub use engine_trait::{
-    Bytes, ChangeNotifier, Engine, KeyInfo, PollingSettings, QueueInfo, ResultChange, StoreError,
+pub use crate::backends::leases::client::open_with;
+pub use crate::backends::leases::engine_trait::{
+    Bytes, ChangeNotifier, Engine, KeyInfo, PollingSettings, QueueInfo, ResultChange,
 };
 #[cfg(feature = "system")]
-pub use server_clock::ServerClock;
-pub use session::{Owner, Session};
-pub use session_locks::SessionLocks;
+pub use crate::backends::leases::server_clock::ServerClock;
+pub use crate::backends::sessions::session::{Owner, Session};
+pub use crate::backends::sessions::session_locks::SessionLocks;
+pub use crate::observers::clock_comparison::ClockStep;
+pub use crate::types::store_error::StoreError;
 
 #[doc(hidden)]
 pub use crate::compat::engine::*;

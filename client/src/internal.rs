@@ -9,33 +9,34 @@ use std::time::Duration;
 use tenure_core::redis::NodeAddress;
 
 pub use crate::api::run_all::finish_all;
+pub use crate::api::transaction::TransactionRequest;
 pub use crate::api::work_scope::as_work_of;
+pub use crate::backends::leases::client::open_with_logins;
+pub use crate::backends::leases::login_gate::{LoginAttempt, LoginGate};
+pub use crate::backends::leases::postponed::Progress;
+pub use crate::backends::leases::virtual_time::open_in_virtual_time;
 use crate::config::Config;
-pub use crate::engine::client::open_with_logins;
-pub use crate::engine::login_gate::{LoginAttempt, LoginGate};
-pub use crate::engine::postponed::Progress;
-pub use crate::engine::session_timing::SessionTiming;
-pub use crate::engine::virtual_time::open_in_virtual_time;
-pub use crate::once::history::history_locks;
-#[cfg(feature = "calendar")]
-pub use crate::once::scheduler::{Admission, Scheduler, admit};
-#[cfg(feature = "calendar")]
-pub use crate::once::span::Span;
-#[cfg(feature = "calendar")]
-pub use crate::once::timetable::{Clocks, NotDue, Step, Timetable};
-use crate::runtime::traits::Endpoint;
-use crate::succession::Succession;
+pub use crate::config::session_timing::SessionTiming;
+use crate::credentials::succession::Succession;
 #[cfg(feature = "_tls")]
-pub use crate::tls::read_tls_file;
-pub use crate::transaction::TransactionRequest;
+pub use crate::net::tls::read_tls_file;
+use crate::os::runtime::Endpoint;
+pub use crate::types::texts::*;
 pub use crate::url::tls_mode::TlsMode;
 use crate::url::topology::Topology;
 use crate::url::{DatabaseUrl, StoreLocation};
+pub use crate::work::history::history_locks;
+#[cfg(feature = "calendar")]
+pub use crate::work::periods::span::Span;
+#[cfg(feature = "calendar")]
+pub use crate::work::schedules::scheduler::{Admission, Scheduler, admit};
+#[cfg(feature = "calendar")]
+pub use crate::work::schedules::timetable::{Clocks, NotDue, Step, Timetable};
 use crate::{Credentials, LockOptions, ObservedLock, Wait};
 
 /// How connections are opened.
 pub mod dial {
-    pub use crate::dial::*;
+    pub use crate::net::dial::*;
 }
 
 /// Returns how many replicas must confirm each lock of a client.
@@ -124,21 +125,3 @@ pub fn has_hold_limit(lock: &ObservedLock<'_>) -> bool {
     timing.is_some_and(|timing| timing.max_hold().is_some())
         || lock.details.has_time_limit.load(Ordering::Relaxed)
 }
-
-// Errors and facts cross released types that have room only for text. So the crate that writes
-// such a text and the crate that reads it share one constant, which is matched at the start.
-
-/// The start of a [`Reason::Input`](crate::Reason::Input) if the system refuses a runtime a thread
-/// or a socket.
-pub const SYSTEM_GIVES_NO: &str = "the system gives no";
-/// The start of a store's error if the system refuses the thread of its runtime.
-pub const NO_RUNTIME_THREAD: &str = "raise the limit for threads";
-/// The start of a store's error if the system refuses the thread of a connection.
-pub const NO_CONNECTION_THREAD: &str = "raise the limit on threads";
-/// The start of the fact about a host that accepts writes, but is not the chosen primary.
-pub const HOST_IS_SECOND_PRIMARY: &str = "second primary";
-/// The start of the fact about a host that has not answered.
-pub const HOST_IS_UNREACHABLE: &str = "unreachable";
-
-/// What stands between the address and the system's error if a client cannot connect to Redis.
-pub const AFTER_ADDRESS: &str = ": ";

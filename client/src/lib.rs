@@ -42,44 +42,37 @@
 //! - [`engine`] lets you store locks in another database or service.
 //! - [`runtime`] lets you run a client on another async runtime. [`system`] provides the clock and the random bytes that a runtime needs.
 
-mod api;
-mod capabilities;
-mod clock_comparison;
-mod compat;
-mod config;
-mod connect;
+// Each of these folders imports only from those before it: see `tests/layers.rs`.
+mod os;
+
+mod types;
+
+mod url;
+
+mod net;
+
 mod credentials;
-mod debug;
-#[cfg(feature = "serde")]
-mod deserialize;
-mod dial;
+
+mod observers;
+
+mod config;
+
+mod state;
+
+mod api;
+
+mod backends;
+
+mod work;
+
+// The public modules, and the old names.
+mod compat;
 pub mod engine;
-mod error;
-mod escape;
 pub mod fence;
 #[doc(hidden)]
 pub mod internal;
-mod memory;
-mod metric_name;
-mod observer;
 pub mod once;
-mod open;
-mod options;
-mod patience;
-mod process;
-mod redis;
 pub mod runtime;
-mod shared_state;
-mod succession;
-#[cfg(feature = "system")]
-pub mod system;
-#[cfg(any(feature = "metrics", feature = "opentelemetry", feature = "tracing"))]
-pub mod telemetry;
-#[cfg(feature = "_tls")]
-mod tls;
-mod token;
-mod transaction;
-mod url;
 
 pub use api::drain::Drained;
 pub use api::inspection::{Inspection, Listed, Removed, StoreInfo};
@@ -88,15 +81,18 @@ pub use api::lock_set::{LockSet, RequestAll};
 pub use api::locks::{Acquire, Attempt, Close, Locks, Ready, Request, TryAcquire};
 pub use api::queries::{ForceRelease, GetStoreInfo, Inspect, List};
 pub use api::run::RunError;
-pub use capabilities::Capabilities;
-pub use clock_comparison::ClockStep;
+pub use api::transaction::{HoldTimer, TransactionLockOptions};
 pub use config::Config;
 pub use credentials::value::Credentials;
-pub use error::{Error, Lost, Reason};
-#[doc(hidden)]
-pub use escape::Escaped;
-pub use observer::{Event, LockContext, ObservedLock, Observer};
-pub use options::LockOptions;
+#[cfg(feature = "_tls")]
+pub use net::tls::Tls;
+pub use observers::clock_comparison::ClockStep;
+pub use observers::observer::{Event, LockContext, ObservedLock, Observer}; // Its path is the target of its logs, by which users filter.
+#[cfg(any(feature = "metrics", feature = "opentelemetry", feature = "tracing"))]
+pub mod telemetry;
+
+#[cfg(feature = "system")]
+pub use os::system;
 pub use tenure_core::commands::Risk;
 pub use tenure_core::config::{MAX_NAME_LENGTH, Wait};
 pub use tenure_core::connection::{ServerInfo, ServerKind};
@@ -110,10 +106,12 @@ pub use tenure_core::queries::Warning;
 pub use tenure_core::redis::NoNotifications;
 pub use tenure_core::replicas::{Confirmed, Replicas, ReplicasFault};
 pub use tenure_core::resp::ProtocolError;
-#[cfg(feature = "_tls")]
-pub use tls::Tls;
-pub use token::OwnerToken;
-pub use transaction::{HoldTimer, TransactionLockOptions};
+pub use types::capabilities::Capabilities;
+pub use types::error::{Error, Lost, Reason};
+#[doc(hidden)]
+pub use types::escape::Escaped;
+pub use types::options::LockOptions;
+pub use types::token::OwnerToken;
 pub use url::DatabaseUrl;
 
 #[doc(hidden)]

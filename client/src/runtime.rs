@@ -23,13 +23,11 @@
 //! A runtime for blocking code also uses [`BlockingReader`], which lets a thread read the reply to its own request. [`OwnerProcess`]
 //! detects a forked process.
 
-pub(crate) mod traits;
-
 pub use tenure_core::time::Tick;
 
-pub use crate::connect::connect_with;
-pub use crate::memory::memory_with;
-pub use crate::process::OwnerProcess;
-pub use crate::shared_state::blocking_reader::{BlockingReader, SocketReadPermit};
-pub use crate::shared_state::driver::Driver;
-pub use traits::{Endpoint, Runtime, Stream, Timer};
+pub use crate::backends::connect::connect_with;
+pub use crate::backends::memory::memory_with;
+pub use crate::os::process::OwnerProcess;
+pub use crate::os::runtime::{Endpoint, Runtime, Stream, Timer};
+pub use crate::state::blocking_reader::{BlockingReader, SocketReadPermit};
+pub use crate::state::driver::Driver;

@@ -57,8 +57,8 @@ pub use self::tracing::Tracing;
 
 use std::time::Duration;
 
-use crate::error::Error;
-use crate::observer::Event;
+use crate::observers::observer::Event;
+use crate::types::error::Error;
 
 /// If the event ends a request, returns the value of the label `tenure.lock.outcome`, the value of the label `error.type`, and how long the
 /// request waited. Only a failed request has an error type.

@@ -25,8 +25,8 @@ pub(crate) mod topology;
 
 use std::path::PathBuf;
 
-use crate::error::Error;
-use crate::runtime::traits::Endpoint;
+use crate::os::runtime::Endpoint;
+use crate::types::error::Error;
 pub use database::DatabaseUrl;
 use settings::Settings;
 use topology::Topology;

@@ -7,7 +7,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use crate::api::locks::{Locks, Timeout};
-use crate::shared_state::handle::Handle;
+use crate::state::handle::Handle;
 
 /// How long a drain waits for the releases if the holders have used up its limit.
 const MIN_RELEASE_TIME: Duration = Duration::from_secs(1);

@@ -8,8 +8,8 @@ use std::time::Duration;
 use tenure_core::error::Failure;
 
 use crate::api::locks::{Locks, Timeout};
-use crate::error::Error;
-use crate::shared_state::without_blocking;
+use crate::state::without_blocking;
+use crate::types::error::Error;
 
 /// Half of the default timeout of a probe in Kubernetes.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(500);

@@ -2,7 +2,7 @@
 
 use crate::api::lock::Held;
 use crate::api::work_scope::as_work_of;
-use crate::error::Error;
+use crate::types::error::Error;
 
 impl Held {
     /// Wraps blocking work, so that the lock stays held until the work has returned. Pass the result to `spawn_blocking`, a thread or a

@@ -9,9 +9,9 @@ use tenure_core::config::Wait;
 use crate::api::lock::{Held, Lock};
 use crate::api::locks::Request;
 use crate::api::run::RunError;
-use crate::error::Error;
-use crate::metric_name::intern;
-use crate::options::OnDrain;
+use crate::types::error::Error;
+use crate::types::metric_name::intern;
+use crate::types::options::OnDrain;
 
 /// Each name of a leader in the metrics is a time series, and a program may have a leader for every customer.
 const MAX_METRIC_NAMES: usize = 100;

@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use crate::debug::opaque_debug;
-use crate::error::{Error, Lost};
-use crate::process::OwnerProcess;
-use crate::shared_state::handle::Handle;
-use crate::shared_state::lock_state::{EndAction, LockState};
-use crate::shared_state::watchers::WatcherId;
-use crate::token::OwnerToken;
+use crate::os::process::OwnerProcess;
+use crate::state::handle::Handle;
+use crate::state::lock_state::{EndAction, LockState};
+use crate::state::watchers::WatcherId;
+use crate::types::debug::opaque_debug;
+use crate::types::error::{Error, Lost};
+use crate::types::token::OwnerToken;
 
 /// The guard of an acquired lock. You hold the lock until you release it, lose it, or drop the guard.
 ///

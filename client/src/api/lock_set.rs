@@ -13,9 +13,9 @@ use tenure_core::leases::Holder;
 
 use crate::api::lock::{Held, Lock};
 use crate::api::locks::{Attempt, Locks, Request};
-use crate::error::{Error, Lost};
-use crate::options::LockOptions;
-use crate::shared_state::without_blocking;
+use crate::state::without_blocking;
+use crate::types::error::{Error, Lost};
+use crate::types::options::LockOptions;
 
 impl Locks {
     /// Waits until all these locks are acquired.

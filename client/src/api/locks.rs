@@ -17,14 +17,14 @@ use crate::api::queries::{
     DEFAULT_LIST_LIMIT, ForceRelease, GetStoreInfo, Inspect, List, QueryFuture,
 };
 use crate::api::work_scope::is_work_of;
-use crate::capabilities::Capabilities;
-use crate::debug::opaque_debug;
-use crate::error::Error;
-use crate::options::{LockOptions, OnDrain};
-use crate::shared_state::handle::Handle;
-use crate::shared_state::lock_state::{EndAction, LockState};
-use crate::shared_state::watchers::WatcherId;
-use crate::token::OwnerToken;
+use crate::state::handle::Handle;
+use crate::state::lock_state::{EndAction, LockState};
+use crate::state::watchers::WatcherId;
+use crate::types::capabilities::Capabilities;
+use crate::types::debug::opaque_debug;
+use crate::types::error::Error;
+use crate::types::options::{LockOptions, OnDrain};
+use crate::types::token::OwnerToken;
 
 /// Acquires locks by name. `Locks` is the entry point of a client.
 ///

@@ -8,9 +8,9 @@ use std::task::{Context, Poll, ready};
 use tenure_core::queries::{Answer, Query, QueryId, ResultChange};
 
 use crate::api::inspection::{Inspection, Listed, Removed, StoreInfo};
-use crate::debug::opaque_debug;
-use crate::error::Error;
-use crate::shared_state::handle::{AnyQuery, Handle};
+use crate::state::handle::{AnyQuery, Handle};
+use crate::types::debug::opaque_debug;
+use crate::types::error::Error;
 
 /// The maximum number of names that `list` returns by default.
 pub(crate) const DEFAULT_LIST_LIMIT: usize = 10_000;

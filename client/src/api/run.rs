@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::api::lock::{Held, Lock};
 use crate::api::locks::{Request, Timeout};
 use crate::api::work_scope::as_work_of;
-use crate::error::{Error, Lost};
+use crate::types::error::{Error, Lost};
 
 /// How long `run` waits for the server to confirm the release. After this time, `run` returns the work's result anyway.
 ///

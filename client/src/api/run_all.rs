@@ -7,7 +7,7 @@ use std::task::Poll;
 use crate::api::lock::{Held, Lock};
 use crate::api::lock_set::{LockSet, RequestAll};
 use crate::api::run::RunError;
-use crate::error::{Error, Lost};
+use crate::types::error::{Error, Lost};
 
 impl RequestAll {
     /// Acquires all locks, runs `work`, and releases them. Cancels the work if any of them is lost.

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::sync::Arc;
 
 use crate::api::lock::Held;
-use crate::shared_state::handle::{Handle, WholeClient};
+use crate::state::handle::{Handle, WholeClient};
 
 thread_local! {
     /// The clients under whose locks this thread works at the moment.

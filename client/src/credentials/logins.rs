@@ -18,10 +18,10 @@ use tenure_core::time::Tick;
 
 use super::provider::Provider;
 use super::refusals::{Refusal, Refusals, Schedule};
+use super::succession::Succession;
 use super::value::{Credentials, Login};
-use crate::patience;
-use crate::runtime::traits::{Runtime, Timer};
-use crate::succession::Succession;
+use crate::os::runtime::{Runtime, Timer};
+use crate::types::patience;
 
 /// The bounds of the pause between two calls. It doubles until a login succeeds.
 const PAUSE: [Duration; 2] = [Duration::from_millis(10), Duration::from_secs(1)];

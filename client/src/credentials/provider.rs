@@ -10,7 +10,7 @@ use futures_channel::oneshot;
 use futures_util::future::BoxFuture;
 
 use super::value::Credentials;
-use crate::debug::opaque_debug;
+use crate::types::debug::opaque_debug;
 
 /// A thread cannot be cancelled, so a function that hangs must not get ever more of them.
 const MAX_THREADS: usize = 16;

@@ -6,7 +6,7 @@ use tenure_core::error::StoreFault;
 use tenure_core::time::Tick;
 
 use super::value::Login;
-use crate::patience::{GRACE, PAUSE};
+use crate::types::patience::{GRACE, PAUSE};
 
 /// The slow schedule, in seconds after the first refusal: once while a lease can still be saved,
 /// and once just before the end of `GRACE`.

@@ -5,8 +5,8 @@ use std::time::{Duration, UNIX_EPOCH};
 use tenure_core::lease::Cause;
 
 use super::outcome;
-use crate::observer::{Event, ObservedLock};
-use crate::once::outcome::Origin;
+use crate::observers::observer::{Event, ObservedLock};
+use crate::types::outcome::Origin;
 
 /// Records values in the counters, gauges and histograms of a metrics library.
 pub(super) trait Instruments {

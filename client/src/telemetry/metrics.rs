@@ -5,7 +5,7 @@ use metrics::{counter, gauge, histogram};
 use super::instruments::{
     Instruments, Label, Metric, record, record_connections, record_request_start,
 };
-use crate::observer::{Event, LockContext, ObservedLock, Observer};
+use crate::observers::observer::{Event, LockContext, ObservedLock, Observer};
 
 /// Writes [metrics](crate::telemetry#metrics) to the global recorder of the crate [`metrics`](::metrics).
 ///

@@ -6,7 +6,7 @@ use opentelemetry::metrics::{Counter, Gauge, Histogram, Meter, UpDownCounter};
 use super::instruments::{
     Instruments, Label, Metric, record, record_connections, record_request_start,
 };
-use crate::observer::{Event, LockContext, ObservedLock, Observer};
+use crate::observers::observer::{Event, LockContext, ObservedLock, Observer};
 
 /// Writes [metrics](crate::telemetry#metrics) to an OpenTelemetry meter.
 ///

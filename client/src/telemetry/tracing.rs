@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use tracing::{Span, debug, field, info, info_span, warn};
 
 use super::outcome;
-use crate::error::Error;
-use crate::observer::{Event, LockContext, ObservedLock, Observer};
+use crate::observers::observer::{Event, LockContext, ObservedLock, Observer};
+use crate::types::error::Error;
 
 /// Writes spans and log events with the crate [`tracing`](::tracing).
 ///

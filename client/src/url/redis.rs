@@ -7,7 +7,7 @@ use super::text::{decode, parse_number, refuse_invisible, split_port};
 use super::tls_mode::{self, TlsMode};
 use super::topology::{self, SENTINEL_SYNTAX, Topology};
 use super::{Input, StoreLocation, Url, pairs, parameters};
-use crate::runtime::traits::Endpoint;
+use crate::os::runtime::Endpoint;
 
 const DEFAULT_PORT: u16 = 6379;
 /// The default of StackExchange.Redis with TLS.

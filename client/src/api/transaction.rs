@@ -1,0 +1,210 @@
+//! The time limit and the telemetry of locks on the caller's own database connection.
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::{Duration, Instant};
+
+use tenure_core::config::Wait;
+use tenure_core::error::{ConnectionFault, Failure, StoreFault};
+use tenure_core::leases::Holder;
+
+use super::locks::Attempt;
+use crate::observers::observer::{Event, LockDetails, ObservedLock, Observer, call_each};
+use crate::types::error::Error;
+
+/// The options of a transaction lock. Pass them to `transaction::lock_with` of your database.
+///
+/// ```
+/// # use tenure_client as tenure;
+/// use std::time::Duration;
+/// use tenure::TransactionLockOptions;
+///
+/// let options = TransactionLockOptions::new().wait(Duration::from_secs(2));
+/// ```
+#[derive(Clone, Debug, Default)]
+#[must_use]
+#[non_exhaustive]
+pub struct TransactionLockOptions {
+    wait: Wait,
+    metric_name: Option<&'static str>,
+    observers: Vec<Arc<dyn Observer>>,
+}
+
+impl TransactionLockOptions {
+    /// Returns options without a time limit and without observers.
+    pub fn new() -> TransactionLockOptions {
+        TransactionLockOptions::default()
+    }
+
+    /// Sets how long a request waits for a lock that is taken. Default: no limit.
+    ///
+    /// The database ends the wait, so this does not limit the wait for a server that is silent.
+    pub fn wait(mut self, wait: impl Into<Wait>) -> TransactionLockOptions {
+        self.wait = wait.into();
+        self
+    }
+
+    /// Sets the [metric name](crate::LockOptions::metric_name), such as `order:{id}`.
+    pub fn metric_name(mut self, name: &'static str) -> TransactionLockOptions {
+        self.metric_name = Some(name);
+        self
+    }
+
+    /// Adds an observer. It sees a [store](ObservedLock::store) such as `postgres_transaction`.
+    /// Every error of the driver reaches it as [`Error::Unavailable`].
+    pub fn observe(mut self, observer: impl Observer + 'static) -> TransactionLockOptions {
+        self.observers.push(Arc::new(observer));
+        self
+    }
+}
+
+/// Measures how long a lock on your own connection is held. **Dropping it releases nothing.**
+///
+/// Tenure does not see your commit. So observers count the lock as held until this value is
+/// dropped, and then receive [`Event::Dropped`].
+#[non_exhaustive]
+pub struct HoldTimer {
+    reporter: Arc<Reporter>,
+    acquired_at: Instant,
+}
+
+impl fmt::Debug for HoldTimer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let lock = self.reporter.lock();
+        f.debug_tuple("HoldTimer").field(&lock).finish()
+    }
+}
+
+impl Drop for HoldTimer {
+    fn drop(&mut self) {
+        let (lock, held) = (self.reporter.lock(), self.acquired_at.elapsed());
+        self.reporter.report(&Event::Dropped { lock, held });
+    }
+}
+
+/// A lock and its observers.
+struct Reporter {
+    name: Box<[u8]>,
+    details: LockDetails,
+    observers: Vec<Arc<dyn Observer>>,
+}
+
+impl Reporter {
+    fn lock(&self) -> ObservedLock<'_> {
+        let (name, details) = (&*self.name, &self.details);
+        ObservedLock {
+            name,
+            details,
+            fence: None,
+        }
+    }
+
+    fn report(&self, event: &Event<'_>) {
+        call_each(&self.observers, |observer| observer.event(event));
+    }
+}
+
+/// One request for a lock on the caller's connection. The store waits for `next_wait_ms`, and
+/// passes the result to `handle`, until that returns the outcome.
+pub struct TransactionRequest {
+    reporter: Arc<Reporter>,
+    limit: Duration,
+    started_at: Instant,
+    has_ended: bool,
+}
+
+impl TransactionRequest {
+    /// Reports the start of a request.
+    pub fn start(store: &'static str, name: &[u8], options: &TransactionLockOptions) -> Self {
+        let mut details = LockDetails {
+            store,
+            metric_name: options.metric_name,
+            contexts: Vec::new(),
+            limits: None,
+            has_time_limit: AtomicBool::new(false),
+        };
+        details.report_start(name, &options.observers);
+        let (name, observers) = (name.into(), options.observers.clone());
+        TransactionRequest {
+            reporter: Arc::new(Reporter {
+                name,
+                details,
+                observers,
+            }),
+            limit: match options.wait {
+                Wait::Now => Duration::ZERO,
+                Wait::For(limit) => limit,
+                Wait::Forever => Duration::MAX,
+            },
+            started_at: Instant::now(),
+            has_ended: false,
+        }
+    }
+
+    /// Returns how long the next statement may wait, rounded up. 0 means that it must not wait.
+    pub fn next_wait_ms(&self) -> u32 {
+        wait_ms(self.limit.saturating_sub(self.started_at.elapsed()))
+    }
+
+    /// Takes whether a statement has got the lock. Returns `None` if the store must wait again.
+    ///
+    /// # Errors
+    /// The error in `locked`.
+    pub fn handle<E: fmt::Display>(
+        &mut self,
+        locked: Result<bool, E>,
+    ) -> Result<Option<Attempt<HoldTimer>>, E> {
+        let (reporter, waited) = (&self.reporter, self.started_at.elapsed());
+        let (lock, holder) = (reporter.lock(), &Holder::UNKNOWN);
+        let report_failure = |error: &Error| {
+            reporter.report(&Event::Failed {
+                lock,
+                error,
+                waited,
+            })
+        };
+        match &locked {
+            Ok(true) => reporter.report(&Event::Acquired { lock, waited }),
+            Ok(false) if waited < self.limit => return Ok(None),
+            Ok(false) if self.limit.is_zero() => {
+                reporter.report(&Event::HeldByOther {
+                    lock,
+                    holder,
+                    waited,
+                });
+            }
+            Ok(false) => report_failure(&Error::TimedOut {
+                holder: Holder::UNKNOWN,
+            }),
+            Err(error) => {
+                let failure = Failure::Connection(ConnectionFault::Store(StoreFault::Io));
+                let text = error.to_string().escape_debug().to_string();
+                report_failure(&Error::from_failure(failure, Some(text.into())));
+            }
+        }
+        self.has_ended = true;
+        Ok(Some(match locked? {
+            true => Attempt::Acquired(HoldTimer {
+                reporter: Arc::clone(reporter),
+                acquired_at: Instant::now(),
+            }),
+            false => Attempt::Held(Holder::UNKNOWN),
+        }))
+    }
+}
+
+impl Drop for TransactionRequest {
+    fn drop(&mut self) {
+        if !self.has_ended {
+            let (lock, waited) = (self.reporter.lock(), self.started_at.elapsed());
+            self.reporter.report(&Event::Cancelled { lock, waited });
+        }
+    }
+}
+
+fn wait_ms(time_left: Duration) -> u32 {
+    /// Every database accepts this limit. Oracle has the lowest maximum, 32,766 s.
+    const LONGEST: Duration = Duration::from_secs(9 * 3_600);
+    time_left.min(LONGEST).as_nanos().div_ceil(1_000_000) as u32
+}

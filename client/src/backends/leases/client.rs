@@ -1,0 +1,661 @@
+//! The client for stores that implement `Engine`, such as files and databases. It passes commands from the `LeaseTable` to the store, and
+//! passes the replies back.
+
+use std::collections::{HashSet, VecDeque};
+use std::sync::Arc;
+use std::task::Context;
+use std::time::Duration;
+
+use tenure_core::commands::Risk;
+use tenure_core::connection::ServerInfo;
+use tenure_core::error::{ConfigError, ConnectionFault, Failure, StoreFault};
+use tenure_core::lease::OpKind;
+use tenure_core::leases::{LeaseId, LeaseRequest, LeaseTable, Op};
+use tenure_core::queries::{Queries, Query, QueryId, QueryReply, QueryStep, ResultChange};
+use tenure_core::redis::{ConnectionEvent, RedisConfig};
+use tenure_core::store::Reply;
+use tenure_core::time::Tick;
+
+use super::awaited_keys::AwaitedKeys;
+use super::engine_trait::{Engine, PollingSettings};
+use super::failed_writes::FailedWrites;
+use super::login_gate::LoginGate;
+use super::pending::{Job, Try};
+use super::policy::{Policy, StoreKind};
+use super::postponed::{Postponements, Progress};
+use super::queue::{FinishedJob, JobQueue, JobResult};
+use crate::api::locks::Locks;
+use crate::backends::assemble::open;
+use crate::config::Config;
+use crate::observers::clock_comparison::ClockComparison;
+use crate::os::runtime::Runtime;
+use crate::state::create_shared_state;
+use crate::state::driver::Driver;
+use crate::state::machine::{JobRunner, Machine, MachineEvent, ReceiveResult};
+use crate::types::capabilities::Capabilities;
+use crate::types::error::Error;
+use crate::types::store_error::StoreError;
+
+/// Creates a client whose locks are stored by `engine`. The caller must run the returned driver.
+///
+/// # Errors
+/// Returns [`Error::Misconfigured`] if the prefix, the label, a timeout or a default option is invalid.
+pub fn open_with<R: Runtime, E: Engine>(
+    runtime: R,
+    config: &Config,
+    engine: E,
+) -> Result<(Locks, Driver), Error> {
+    open_with_runner(runtime, config, engine, None, |jobs| jobs)
+}
+
+/// Like [`open_with`], for an engine whose connections pass `logins`.
+///
+/// # Errors
+/// Same as `open_with`.
+pub fn open_with_logins<R: Runtime, E: Engine>(
+    runtime: R,
+    config: &Config,
+    engine: E,
+    logins: LoginGate,
+) -> Result<(Locks, Driver), Error> {
+    open_with_runner(runtime, config, engine, Some(logins), |jobs| jobs)
+}
+
+/// Like [`open_with`]. `runner` says who executes the jobs of the queue.
+pub(super) fn open_with_runner<R: Runtime, E: Engine>(
+    runtime: R,
+    config: &Config,
+    engine: E,
+    logins: Option<LoginGate>,
+    runner: impl FnOnce(Arc<JobQueue<E>>) -> Arc<dyn JobRunner>,
+) -> Result<(Locks, Driver), Error> {
+    #[cfg(feature = "_tls")]
+    if config.tls.is_some() && config.database().is_some() {
+        return Err(Error::invalid_input(
+            "Config::tls works only with Redis and Valkey; for a database, add tls=verify-full to the URL",
+        ));
+    }
+    let settings = config.or_label(runtime.default_label()).redis_config()?;
+    let runtime = Arc::new(runtime);
+    let clock = Arc::clone(&runtime);
+    let now = Box::new(move || clock.now());
+    let kind = match engine.has_session_locks() {
+        true => StoreKind::Session,
+        false if engine.is_file() => StoreKind::File,
+        false => StoreKind::Server,
+    };
+    // The interface of an engine has no way to wait for replicas.
+    let capabilities = Capabilities {
+        replicas: false,
+        ..engine.capabilities()
+    };
+    let has_rights_per_lock = engine.has_rights_per_lock();
+    let jobs = JobQueue::new(engine, settings.names.clone(), now);
+    let runner = runner(Arc::clone(&jobs));
+    let task = |gate: &LoginGate| {
+        gate.logins
+            .task(Arc::clone(&runtime), settings.connect_timeout)
+    };
+    let provider_task = logins.as_ref().and_then(task);
+    let create_client = |seed| {
+        let mut client = EngineClient::new(
+            settings,
+            seed,
+            jobs,
+            runner,
+            capabilities,
+            kind,
+            has_rights_per_lock,
+        );
+        client.logins = logins;
+        client
+    };
+    let shared = create_shared_state(runtime, config, create_client)?;
+    shared.start_with(provider_task);
+    open(config, capabilities, shared, None)
+}
+
+/// The state of a client of a file or a database: its locks, its requests and its queued calls to the store.
+pub(super) struct EngineClient<E: Engine> {
+    leases: LeaseTable,
+    queries: Queries,
+    failed_writes: FailedWrites,
+    postponements: Postponements,
+    jobs: Arc<JobQueue<E>>,
+    runner: Arc<dyn JobRunner>,
+    policy: Policy,
+    settings: RedisConfig,
+    /// Results and events that have not been reported yet.
+    unreported_events: VecDeque<MachineEvent>,
+    /// The latest result of [`Engine::polling_settings`].
+    polling_settings: PollingSettings,
+    /// The requests that are waiting because their lock was taken. The client uses this set only if the store cannot report exactly which
+    /// keys have changed. Whenever another client changes any key, all these requests try again.
+    waiters_in_backoff: HashSet<LeaseId>,
+    /// When the client last checked for changes by other clients. `None` while a [`Job::CheckForChanges`] is queued or running.
+    last_checked_at: Option<Tick>,
+    clock_comparison: ClockComparison,
+    capabilities: Capabilities,
+    /// Whether the locks belong to a database session.
+    has_session_locks: bool,
+    /// Empty unless they do.
+    awaited_keys: AwaitedKeys,
+    has_rights_per_lock: bool,
+    reported_risk: Option<Risk>,
+    logins: Option<LoginGate>,
+}
+
+impl<E: Engine> EngineClient<E> {
+    fn new(
+        settings: RedisConfig,
+        seed: u64,
+        jobs: Arc<JobQueue<E>>,
+        runner: Arc<dyn JobRunner>,
+        capabilities: Capabilities,
+        kind: StoreKind,
+        has_rights_per_lock: bool,
+    ) -> EngineClient<E> {
+        let timeout = settings.connect_timeout + settings.reply_timeout;
+        EngineClient {
+            leases: LeaseTable::new(settings.names.clone(), seed)
+                .with_timeouts(settings.connect_timeout, settings.reply_timeout)
+                .with_max_poll_interval(settings.max_poll_interval),
+            queries: Queries::new(settings.names.clone(), timeout),
+            failed_writes: FailedWrites::default(),
+            postponements: Postponements::default(),
+            jobs,
+            runner,
+            policy: Policy::new(kind, &settings),
+            settings,
+            unreported_events: VecDeque::new(),
+            polling_settings: PollingSettings::default(),
+            waiters_in_backoff: HashSet::new(),
+            last_checked_at: Some(Tick::ZERO),
+            clock_comparison: ClockComparison::default(),
+            capabilities,
+            has_session_locks: kind == StoreKind::Session,
+            awaited_keys: AwaitedKeys::default(),
+            has_rights_per_lock,
+            reported_risk: None,
+            logins: None,
+        }
+    }
+
+    /// Queues a call to the store (a `Job`) for each operation and query that is due. Removes queued calls that are no longer needed.
+    fn queue_jobs(&mut self, now: Tick) {
+        if self.has_session_locks {
+            let is_poll_due = self.change_poll_due_at().is_some_and(|due| due <= now);
+            self.awaited_keys
+                .report_ended(is_poll_due, &self.leases, &self.jobs);
+        }
+        if (self.postponements.resume_at.take_if(|at| *at <= now)).is_some() {
+            self.jobs.resume();
+        }
+        if let Some(timeout) = self.policy.poll_open(now, &self.leases) {
+            self.logins.iter().for_each(|it| it.set_timeout(timeout));
+            self.jobs.push(Job::Open, timeout);
+        } else if !self.policy.is_open() {
+            return self.remove_cancelled_jobs(now);
+        }
+        let timeout = self.policy.call_timeout(now, &self.leases);
+        loop {
+            self.remove_cancelled_jobs(now);
+            let Some(op) = self.leases.poll_op(now) else {
+                break;
+            };
+            if let Some(command) = self.leases.command(&op) {
+                let timing = self.leases.lease(op.id).map(|lease| lease.timing());
+                let is_renewed = timing.is_some_and(|it| it.renew_every().is_some());
+                let job = Job::Execute(op, Box::new(command.to_owned()), is_renewed);
+                self.jobs
+                    .push(job, self.policy.op_timeout(now, &op, &self.leases));
+            }
+        }
+        // If the connection to the store has failed, hold back the queries until the client has reconnected.
+        while (self.policy.is_open() || self.policy.is_healthy())
+            && self.jobs.has_room_for_queries()
+        {
+            let Some(id) = self.queries.next_ready_query() else {
+                break;
+            };
+            if self.failed_writes.defer(now, id, &self.queries) {
+                continue;
+            }
+            if let Some(step) = self.queries.step(id).cloned() {
+                self.jobs.push(Job::Query(id, step), timeout);
+            } else if let Some(step) = self.queries.result_step(id).cloned() {
+                self.jobs.push(Job::Result(id, step, Try::First), timeout);
+            }
+        }
+        for &id in self.failed_writes.poll(now, &self.queries) {
+            if let Some(step) = self.queries.result_step(id).cloned() {
+                self.jobs
+                    .push(Job::Result(id, step, Try::AfterFailure), timeout);
+            }
+        }
+        let waits_until = self.leases.has_waiters_in_backoff();
+        let waits_until = waits_until.then(|| self.leases.timer().at(now).unwrap_or(Tick::MAX));
+        self.jobs.set_times(waits_until, timeout);
+        if self.change_poll_due_at().is_some_and(|due| due <= now) {
+            self.last_checked_at = None;
+            self.jobs.push(Job::CheckForChanges, timeout);
+        }
+    }
+
+    /// Removes cancelled operations from the queue of calls to the store. Calls that have already started are not affected.
+    fn remove_cancelled_jobs(&mut self, now: Tick) {
+        while let Some(op) = self.leases.poll_cancelled_op() {
+            let is_cancelled = |job: &Job| matches!(job, Job::Execute(queued, ..) if queued.id == op.id && queued.seq == op.seq);
+            if self.jobs.withdraw(is_cancelled) {
+                self.leases.handle_unsent_op(now, op);
+            }
+        }
+    }
+
+    /// Returns when to check for changes by other clients, or `None` if no check is needed.
+    fn change_poll_due_at(&self) -> Option<Tick> {
+        // If `poll_while_idle` is set, the store relies on calls to `Engine::changes` to release expired locks. So the client must call
+        // `Engine::changes` even if notifications are disabled.
+        let polling = &self.polling_settings;
+        let is_enabled = self.settings.notifications || polling.poll_while_idle;
+        let can_check = is_enabled && self.policy.is_open();
+        let last_checked_at = self.last_checked_at.filter(|_| can_check)?;
+        let checks_without_waiters = self.leases.holds_any_lock() || polling.poll_while_idle;
+        let interval = match (self.leases.has_waiters_in_backoff(), checks_without_waiters) {
+            (true, _) => polling.interval_while_waiting,
+            (false, true) => {
+                Duration::max(polling.interval_while_waiting, polling.interval_while_held)
+            }
+            (false, false) => return None,
+        };
+        Some(last_checked_at + interval)
+    }
+
+    /// Makes denials temporary while a new login may mend them.
+    fn doubt_denials(&mut self, now: Tick, result: &mut JobResult) {
+        let would_log_in = !self.has_session_locks && !self.has_rights_per_lock;
+        let Some(logins) = self.logins.as_ref().filter(|_| would_log_in) else {
+            return;
+        };
+        for error in result.errors_mut() {
+            let is_denial = matches!(error.fault, StoreFault::Denied | StoreFault::ResultsDenied);
+            if is_denial && logins.can_change() {
+                error.fault = logins.handle_denial(error.fault);
+                self.policy.handle_denial(now);
+            }
+        }
+    }
+
+    /// Processes the result of a call to the store.
+    fn handle_finished_job(&mut self, now: Tick, mut job: FinishedJob) {
+        self.polling_settings = job.polling_settings;
+        let (clock_readings, sent_at) = (job.clock_readings, job.clock_readings.0);
+        let margin = || self.leases.shortest_margin();
+        if let Some(step) = self.clock_comparison.detect_step(clock_readings, margin) {
+            self.report(MachineEvent::ClockStepped(step));
+            // The store's clock has jumped, so the stored expiry times are wrong. Renew every lock to correct them.
+            self.leases.handle_connection_up(now);
+        }
+        self.doubt_denials(now, &mut job.result);
+        let failed_login = self.logins.as_ref().and_then(LoginGate::take_failure);
+        let login_fault = failed_login.as_ref().map(|(fault, _)| *fault);
+        let has_failed_to_open = matches!(job.result, JobResult::Opened(Err(_)));
+        let failed_provider = || {
+            let text = self.logins.as_ref()?.logins.take_error()?;
+            Some((ConnectionFault::NoCredentials, text.into()))
+        };
+        let failed_login = failed_login.or_else(failed_provider);
+        // A store can do without a further connection, and then returns no error for it.
+        if let Some((fault, text)) = failed_login.filter(|_| !has_failed_to_open) {
+            let text = Some(text);
+            self.report(MachineEvent::Connection(ConnectionEvent::ConnectFailed {
+                fault,
+                text,
+            }));
+        }
+        match job.result {
+            JobResult::Opened(Ok(risk)) => {
+                if !self.policy.is_open() {
+                    let up = ConnectionEvent::Up(ServerInfo::default());
+                    self.report(MachineEvent::Connection(up));
+                }
+                self.policy.handle_opened();
+                let known = std::mem::replace(&mut self.reported_risk, risk.clone());
+                if let Some(risk) = risk.filter(|risk| known.as_ref() != Some(risk)) {
+                    self.report(MachineEvent::Connection(ConnectionEvent::Risk(risk)));
+                }
+                self.leases.handle_connection_up(now);
+                self.queries.handle_connection_up();
+            }
+            JobResult::Opened(Err(error)) => {
+                let fault = login_fault.filter(|_| error.fault == StoreFault::Io);
+                self.reopen(
+                    now,
+                    fault.unwrap_or(ConnectionFault::Store(error.fault)),
+                    error,
+                );
+            }
+            JobResult::ChangesChecked(changed) => {
+                self.last_checked_at = Some(now);
+                match changed {
+                    Ok(Some(changed)) => {
+                        for id in std::mem::take(&mut self.waiters_in_backoff) {
+                            self.leases.handle_key_changed_for_lease(now, id);
+                        }
+                        for key in changed {
+                            self.leases.handle_key_changed(now, &key);
+                        }
+                    }
+                    Ok(None) => {}
+                    Err(error) if error.fault == StoreFault::Busy => {}
+                    Err(error) => self.handle_broken_connection(now, error),
+                }
+            }
+            JobResult::Executed(replies) => {
+                let mut errors = Vec::new();
+                for (op, reply) in replies {
+                    match reply {
+                        Ok(Progress::Done(reply)) => self.handle_reply(now, &op, sent_at, reply),
+                        Ok(Progress::Postponed(pause)) => {
+                            let key = self.leases.key(op.id);
+                            self.postponements
+                                .add(key, now + pause, self.settings.reply_timeout);
+                        }
+                        Err(error) => {
+                            self.handle_error(now, &op, sent_at, &error);
+                            errors.push(error);
+                        }
+                    }
+                }
+                // A fault concerns all leases, so handle it only once for a batch.
+                errors.dedup_by_key(|error| error.fault);
+                for error in errors {
+                    self.handle_fault(now, error);
+                }
+            }
+            JobResult::ResultsFinished(ids, Ok(answers)) => {
+                self.policy.handle_reply();
+                for (id, answer) in ids.into_iter().zip(answers) {
+                    self.failed_writes.handle_reply(id, &self.queries);
+                    self.queries.handle_result_reply(id, answer);
+                }
+            }
+            JobResult::ResultsFinished(ids, Err(error)) => {
+                if self
+                    .failed_writes
+                    .handle_error(now, sent_at, &ids, error.fault, &self.queries)
+                {
+                    return;
+                }
+                for id in ids {
+                    self.handle_query_error(now, id, error.clone());
+                }
+            }
+            JobResult::QueriesFinished(replies) => {
+                for (id, step, reply) in replies {
+                    match reply {
+                        Ok(reply) => self.handle_query_reply(now, id, step, reply),
+                        Err(error) => self.handle_query_error(now, id, error),
+                    }
+                }
+            }
+        }
+    }
+
+    fn handle_query_reply(&mut self, now: Tick, id: QueryId, step: QueryStep, reply: QueryReply) {
+        self.policy.handle_reply();
+        if let (QueryStep::ForceRelease(release), QueryReply::ForceRelease(Some(_))) =
+            (step, &reply)
+        {
+            // This client may itself be holding or waiting for the lock. Notify its requests that the key has changed.
+            self.leases.handle_key_changed(now, &release.key);
+        }
+        self.queries.handle_reply(now, id, reply);
+    }
+
+    fn handle_query_error(&mut self, now: Tick, id: QueryId, error: StoreError) {
+        let (fault, text) = (ConnectionFault::Store(error.fault), error.text.as_bytes());
+        let queries = &mut self.queries;
+        match error.fault {
+            // The client reopens the store and retries the query. It does not retry a forced release that the store may already have
+            // executed.
+            StoreFault::Io => queries.handle_no_reply(id, error.maybe_executed, fault),
+            _ => queries.finish_with_error(id, Failure::Connection(fault), text),
+        }
+        self.handle_fault(now, error);
+    }
+
+    fn report(&mut self, event: MachineEvent) {
+        self.unreported_events.push_back(event);
+    }
+
+    fn handle_reply(&mut self, now: Tick, op: &Op, sent_at: Tick, mut reply: Reply) {
+        self.policy.handle_reply();
+        if let (Reply::Granted { .. }, Some(lease)) = (&reply, self.leases.lease(op.id)) {
+            self.policy.handle_grant(now, lease.timing(), &self.leases);
+        }
+        if let Reply::Refused(key_state) | Reply::QueueFull(key_state) = &mut reply {
+            if is_attempt(op) {
+                self.postponements.handle_refusal(self.leases.key(op.id));
+            }
+            key_state.will_notify = self.settings.notifications;
+            let is_waiter = op.waits && is_attempt(op);
+            if is_waiter && !self.polling_settings.reports_all_changed_keys {
+                self.waiters_in_backoff.insert(op.id);
+            }
+        }
+        let is_session_attempt = self.has_session_locks && is_attempt(op);
+        match reply {
+            _ if !is_session_attempt => {}
+            Reply::Granted { .. } => self.awaited_keys.handle_grant(self.leases.key(op.id)),
+            _ => {
+                let (key, may_wait) = (self.leases.key(op.id).into(), self.settings.notifications);
+                self.awaited_keys
+                    .handle_refusal(key, may_wait, &self.leases, &self.jobs);
+            }
+        }
+        self.leases.handle_reply(now, op, sent_at, reply);
+    }
+
+    fn handle_error(&mut self, now: Tick, op: &Op, sent_at: Tick, error: &StoreError) {
+        let failure = Failure::Connection(ConnectionFault::Store(error.fault));
+        let (text, maybe_executed) = (Some(error.text.as_str().into()), error.maybe_executed);
+        // `Reply::Unanswered` repeats a command as soon as the client has reconnected. This is right for every release. It is also right if
+        // the command was the first to notice a connection that had ended while the client was idle.
+        let needs_reconnect = error.fault == StoreFault::Io
+            && (op.kind == OpKind::Release
+                || !op.waits && is_attempt(op) && self.policy.is_healthy());
+        let reply = match maybe_executed || needs_reconnect {
+            true => Reply::Unanswered {
+                failure,
+                text,
+                maybe_executed,
+            },
+            false => Reply::Failed {
+                failure,
+                text,
+                maybe_executed,
+            },
+        };
+        self.leases.handle_reply(now, op, sent_at, reply);
+    }
+
+    fn handle_fault(&mut self, now: Tick, error: StoreError) {
+        match error.fault {
+            // The store is open, but temporarily unusable. Treat this like a lost connection, so that the client stops retrying a failed
+            // release once the lock has expired.
+            StoreFault::Busy | StoreFault::Full => self.leases.handle_connection_down(now),
+            StoreFault::Denied if self.has_rights_per_lock => {
+                self.leases.handle_connection_down(now)
+            }
+            StoreFault::Unsupported | StoreFault::ResultsDenied => {}
+            _ => self.handle_broken_connection(now, error),
+        }
+    }
+
+    /// Handles an error after which the connection is unusable, unless it is already closed.
+    fn handle_broken_connection(&mut self, now: Tick, error: StoreError) {
+        let fails_alone = error.fault == StoreFault::Denied && self.policy.handle_denial(now);
+        if self.policy.is_open() && !fails_alone {
+            self.reopen(now, ConnectionFault::Store(error.fault), error);
+        }
+    }
+
+    /// Marks the store as closed after an error, and schedules the next attempt to open it.
+    fn reopen(&mut self, now: Tick, fault: ConnectionFault, error: StoreError) {
+        let (was_open, text) = (self.policy.is_open(), error.text.as_bytes());
+        let failure = Failure::Connection(fault);
+        self.policy.handle_failure(now, &self.leases);
+        for job in self.jobs.withdraw_requests() {
+            match job {
+                Job::Execute(op, ..) => {
+                    let reply = Reply::Unanswered {
+                        failure,
+                        text: None,
+                        maybe_executed: false,
+                    };
+                    self.leases.handle_reply(now, &op, now, reply);
+                }
+                Job::Query(id, _) | Job::Result(id, ..) => {
+                    self.failed_writes.handle_no_reply(id);
+                    self.queries.handle_no_reply(id, false, fault)
+                }
+                Job::Open | Job::CheckForChanges => {}
+            }
+        }
+        // For each lock, set the deadline after which the client stops retrying a release. Do this even if the store failed to open.
+        // Queuing a renewal clears the deadline, and the client may have queued one while it was opening the store.
+        self.leases.handle_connection_down(now);
+        self.queries.handle_connection_failed(failure, text);
+        if !was_open || !fault.is_temporary() {
+            self.leases.handle_connection_failed(now, failure, text);
+        }
+        let text = Some(error.text.into());
+        self.report(MachineEvent::Connection(match was_open {
+            true => ConnectionEvent::Down(fault),
+            false => ConnectionEvent::ConnectFailed { fault, text },
+        }));
+    }
+}
+
+fn is_attempt(op: &Op) -> bool {
+    matches!(op.kind, OpKind::Acquire { .. })
+}
+
+/// Removes the pending step of a query from the queue `jobs`. Returns `false` if that step has already started to run.
+fn withdraw_query<E: Engine>(jobs: &JobQueue<E>, id: QueryId) -> bool {
+    let is_job_of_query =
+        |job: &Job| matches!(job, Job::Query(queued, _) | Job::Result(queued, ..) if *queued == id);
+    jobs.withdraw(is_job_of_query)
+}
+
+impl<E: Engine> Machine for EngineClient<E> {
+    fn leases(&self) -> &LeaseTable {
+        &self.leases
+    }
+
+    fn leases_mut(&mut self) -> &mut LeaseTable {
+        &mut self.leases
+    }
+
+    fn acquire(&mut self, now: Tick, request: &LeaseRequest<'_>) -> Result<LeaseId, Error> {
+        self.capabilities.check(request, self.has_session_locks)?;
+        Ok(self.leases.acquire(now, request)?)
+    }
+
+    fn start_query(&mut self, now: Tick, query: &Query) -> Result<QueryId, ConfigError> {
+        self.queries.start_query(now, query)
+    }
+
+    fn start_result_query(
+        &mut self,
+        now: Tick,
+        name: &[u8],
+        change: Option<ResultChange>,
+    ) -> Result<QueryId, ConfigError> {
+        self.queries.start_result_query(now, name, change)
+    }
+
+    fn cancel_query(&mut self, id: QueryId) {
+        self.queries
+            .cancel_query(id, withdraw_query(&self.jobs, id));
+    }
+
+    fn is_connected(&self) -> bool {
+        self.policy.is_open()
+    }
+
+    fn close(&mut self, now: Tick) {
+        self.leases.close(now);
+        self.queries.close(|id| withdraw_query(&self.jobs, id));
+    }
+
+    fn handle_timeout(&mut self, now: Tick) {
+        self.postponements.extend_waits(now, &mut self.leases);
+        self.leases.handle_timeout(now);
+        self.queries
+            .handle_timeout(now, |id| withdraw_query(&self.jobs, id));
+    }
+
+    fn deadline(&self, now: Tick) -> Tick {
+        let reopen_at = self.policy.opens_at(&self.leases);
+        let leases = self.leases.timer().at(now);
+        let queries = self.queries.timer().at(now);
+        let writes = self
+            .failed_writes
+            .due_at()
+            .filter(|_| self.policy.is_open());
+        let times = [
+            reopen_at,
+            self.change_poll_due_at(),
+            leases,
+            queries,
+            writes,
+            self.postponements.resume_at,
+        ];
+        times.into_iter().flatten().min().unwrap_or(Tick::MAX)
+    }
+
+    fn poll_machine_event(&mut self, now: Tick) -> Option<MachineEvent> {
+        self.queue_jobs(now);
+        let event = self.leases.poll_event().map(MachineEvent::Lease);
+        let query_result = || self.queries.poll_result().map(MachineEvent::Query);
+        event
+            .or_else(query_result)
+            .or_else(|| self.unreported_events.pop_front())
+    }
+
+    fn receive(&mut self, cx: Option<&mut Context<'_>>) -> ReceiveResult {
+        if let Some(cx) = cx {
+            self.jobs.register_driver_waker(cx);
+        }
+        let mut received_at = None;
+        while let Some(job) = self.jobs.next_finished() {
+            let now = self.jobs.now();
+            received_at = Some(now);
+            self.handle_finished_job(now, job);
+        }
+        ReceiveResult {
+            received_at,
+            may_have_more: false,
+        }
+    }
+
+    fn shut_down(&mut self) {
+        self.jobs.stop();
+    }
+
+    fn job_runner(&self) -> Option<Arc<dyn JobRunner>> {
+        Some(Arc::clone(&self.runner))
+    }
+
+    fn longest_overrun(&self) -> Duration {
+        self.policy.longest_overrun()
+    }
+}
+
+impl<E: Engine> Drop for EngineClient<E> {
+    fn drop(&mut self) {
+        self.jobs.stop();
+    }
+}

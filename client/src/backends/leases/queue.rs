@@ -1,0 +1,647 @@
+//! A queue of jobs. A job is a blocking call to a store, such as a database. A worker thread executes the jobs. A thread that uses the
+//! blocking API can also execute jobs while it waits for its reply.
+//!
+//! The calls to the store run one at a time. [`PendingJobs`] decides their order.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, TryLockError};
+use std::task::{Context, Waker};
+use std::time::Duration;
+use std::{iter, mem, thread};
+
+use tenure_core::commands::Risk;
+use tenure_core::error::StoreFault;
+use tenure_core::leases::Op;
+use tenure_core::names::Names;
+use tenure_core::queries::{Answer, QueryId, QueryReply, QueryStep, StoreFacts};
+use tenure_core::store::{Action, AfterRelease, Command};
+use tenure_core::time::Tick;
+
+use super::engine_trait::{Bytes, ChangeNotifier, Engine, KeyInfo, PollingSettings};
+use super::pending::{Job, PendingJobs};
+use super::postponed::Progress;
+use crate::os::process::OwnerProcess;
+use crate::state::machine::JobRunner;
+use crate::state::watchers;
+use crate::types::store_error::StoreError;
+
+/// The clock of the runtime.
+pub(super) type ClockFn = Box<dyn Fn() -> Tick + Send + Sync>;
+
+/// The result of a call to the store. There is one variant for each variant of `Job`.
+pub(super) enum JobResult {
+    Opened(Result<Option<Risk>, StoreError>),
+    ChangesChecked(Result<Option<Vec<Bytes>>, StoreError>),
+    Executed(Vec<(Op, Result<Progress, StoreError>)>),
+    QueriesFinished(Vec<(QueryId, QueryStep, Result<QueryReply, StoreError>)>),
+    ResultsFinished(Vec<QueryId>, Result<Vec<Answer>, StoreError>),
+}
+
+impl JobResult {
+    /// Returns the errors of a call on an open store.
+    pub(super) fn errors_mut(&mut self) -> Vec<&mut StoreError> {
+        match self {
+            JobResult::ChangesChecked(Err(error)) | JobResult::ResultsFinished(_, Err(error)) => {
+                vec![error]
+            }
+            JobResult::Executed(all) => all
+                .iter_mut()
+                .filter_map(|it| it.1.as_mut().err())
+                .collect(),
+            JobResult::QueriesFinished(all) => all
+                .iter_mut()
+                .filter_map(|it| it.2.as_mut().err())
+                .collect(),
+            _ => Vec::new(),
+        }
+    }
+}
+
+/// The result of a call to the store, and the clock readings that were taken just before the call.
+pub(super) struct FinishedJob {
+    pub(super) result: JobResult,
+    /// Three clock readings, taken just before the call to the store. In order: the runtime's clock, the store's clock, and the runtime's
+    /// clock again.
+    pub(super) clock_readings: (Tick, u64, Tick),
+    /// How often to check the store for changes. This is what [`Engine::polling_settings`] returned after the job.
+    pub(super) polling_settings: PollingSettings,
+}
+
+/// A store that implements `Engine`, and the queue of blocking calls (jobs) to that store.
+pub(super) struct JobQueue<E> {
+    /// The store. `None` once the queue has stopped and its last call has finished.
+    engine: Mutex<Option<E>>,
+    state: Arc<Mutex<QueueState>>,
+    /// Wakes the worker thread when a call to the store is waiting in the queue, or when the queue is stopped.
+    worker_condvar: Condvar,
+    names: Names,
+    clock: ClockFn,
+    owner_process: OwnerProcess,
+}
+
+/// The state of the queue. A thread locks this state only for a short time, and never keeps it locked during a call to the store.
+#[derive(Default)]
+struct QueueState {
+    jobs: PendingJobs,
+    /// While a request waits for a lock: when the client's next command is due.
+    waits_until: Option<Tick>,
+    /// The timeout for a check that a notification causes.
+    call_timeout: Duration,
+    /// The calls of [`Engine::set_awaited`] that precede the next job, each with the end of the wait.
+    awaited: Vec<(Bytes, Option<Tick>)>,
+    finished: VecDeque<FinishedJob>,
+    driver_waker: Option<Waker>,
+    /// Whether the store has reported a change since the last call of [`Engine::changes`].
+    was_notified: bool,
+    has_worker: bool,
+    is_stopped: bool,
+}
+
+impl QueueState {
+    /// Queues a check for changes, unless one is queued for an earlier notification. Returns whether it has.
+    fn queue_check(&mut self) -> bool {
+        let is_new = !mem::replace(&mut self.was_notified, true);
+        if is_new {
+            self.jobs.push(Job::CheckForChanges, self.call_timeout);
+        }
+        is_new
+    }
+}
+
+impl<E: Engine> JobQueue<E> {
+    pub(super) fn new(mut engine: E, names: Names, clock: ClockFn) -> Arc<JobQueue<E>> {
+        let state = Arc::default();
+        engine.set_change_notifier(create_change_notifier(Arc::clone(&state)));
+        Arc::new(JobQueue {
+            engine: Mutex::new(Some(engine)),
+            state,
+            worker_condvar: Condvar::new(),
+            names,
+            clock,
+            owner_process: OwnerProcess::current(),
+        })
+    }
+
+    pub(super) fn now(&self) -> Tick {
+        (self.clock)()
+    }
+
+    pub(super) fn has_room_for_queries(&self) -> bool {
+        lock(&self.state).jobs.has_room_for_queries()
+    }
+
+    pub(super) fn push(&self, job: Job, timeout: Duration) {
+        lock(&self.state).jobs.push(job, timeout);
+    }
+
+    /// Removes the first job for which `matches` returns `true`, unless it has started. Returns whether there was one.
+    pub(super) fn withdraw(&self, matches: impl Fn(&Job) -> bool) -> bool {
+        lock(&self.state).jobs.withdraw(matches)
+    }
+
+    /// Removes and returns all commands and queries that have not started.
+    pub(super) fn withdraw_requests(&self) -> Vec<Job> {
+        lock(&self.state).jobs.withdraw_requests()
+    }
+
+    /// Sets the times for the checks for changes. See the fields of [`QueueState`].
+    pub(super) fn set_times(&self, waits_until: Option<Tick>, call_timeout: Duration) {
+        let mut state = lock(&self.state);
+        (state.waits_until, state.call_timeout) = (waits_until, call_timeout);
+    }
+
+    /// Tells the store until when a key is awaited, before the next job. If this `is_urgent`, queues a check for changes.
+    pub(super) fn set_awaited(&self, key: Bytes, until: Option<Tick>, is_urgent: bool) {
+        let mut state = lock(&self.state);
+        state.awaited.push((key, until));
+        if is_urgent {
+            state.queue_check();
+        }
+    }
+
+    /// Queues the commands that the store has postponed.
+    pub(super) fn resume(&self) {
+        lock(&self.state).jobs.resume(&self.names);
+    }
+
+    pub(super) fn next_finished(&self) -> Option<FinishedJob> {
+        lock(&self.state).finished.pop_front()
+    }
+
+    /// Stores the driver's waker. The queue wakes the driver when the next call to the store has finished.
+    pub(super) fn register_driver_waker(&self, cx: &mut Context<'_>) {
+        let old_waker = watchers::replace_waker(&mut lock(&self.state).driver_waker, cx);
+        drop(old_waker);
+    }
+
+    /// Stops the queue. The queued calls to the store still run, and then the queue drops its `Engine`. Does nothing in a forked process,
+    /// because those calls could release the locks of the parent process.
+    pub(super) fn stop(&self) {
+        if !self.owner_process.is_current() {
+            return;
+        }
+        let mut state = lock(&self.state);
+        state.is_stopped = true;
+        self.worker_condvar.notify_all();
+        if !state.has_worker {
+            drop(state);
+            self.finish_and_drop_engine();
+        }
+    }
+
+    /// Executes the calls to the store that are still queued, then drops the store's `Engine`.
+    fn finish_and_drop_engine(&self) {
+        while self.run_one_job(true) {}
+        drop(lock(&self.engine).take());
+    }
+
+    /// The main loop of the worker thread. Executes the queued calls to the store until the queue is stopped.
+    fn run_worker(&self) {
+        loop {
+            while let Some(linger) = self.run_next_job(true, |job| self.finish(job)) {
+                wake_driver(lock(&self.state));
+                thread::sleep(linger);
+            }
+            let is_idle = |state: &mut QueueState| state.jobs.is_empty() && !state.is_stopped;
+            let state = self.worker_condvar.wait_while(lock(&self.state), is_idle);
+            let mut state = state.unwrap_or_else(PoisonError::into_inner);
+            if state.is_stopped {
+                state.has_worker = false;
+                drop(state);
+                return self.finish_and_drop_engine();
+            }
+        }
+    }
+
+    /// Executes the next queued call to the store, or several queued commands in one batch. If another thread is using the store and `wait`
+    /// is `false`, returns `None` instead of blocking. Also returns `None` if no call is queued.
+    pub(super) fn run_next_job<T>(
+        &self,
+        wait: bool,
+        finish: impl FnOnce(FinishedJob) -> T,
+    ) -> Option<T> {
+        let mut engine = match self.engine.try_lock() {
+            Ok(engine) => engine,
+            Err(TryLockError::WouldBlock) if !wait => return None,
+            Err(TryLockError::WouldBlock) => lock(&self.engine),
+            Err(TryLockError::Poisoned(error)) => error.into_inner(),
+        };
+        let engine = engine.as_mut()?;
+        let max_size = engine.max_batch_size().max(1);
+        let has_session_locks = engine.has_session_locks();
+        let mut state = lock(&self.state);
+        let (jobs, timeout) = state
+            .jobs
+            .next_batch(max_size, has_session_locks, &self.names)?;
+        // A notification or an update that comes after this point needs another check.
+        state.was_notified &= !matches!(jobs[0], Job::CheckForChanges);
+        let awaited = mem::take(&mut state.awaited);
+        drop(state);
+        for (key, until) in awaited {
+            engine.set_awaited(&key, until.map(|until| until.saturating_since(self.now())));
+        }
+        // Read the clocks before calling the store, because the client treats this time as the start of the lease. With a later start time,
+        // the client might keep using a lock that has already expired in the store.
+        let clock_readings = (self.now(), engine.unix_time_us(), self.now());
+        let result = match jobs[0] {
+            Job::Open => {
+                JobResult::Opened(catch_panic(|| engine.open(timeout).map(|()| engine.risk())))
+            }
+            Job::CheckForChanges => {
+                JobResult::ChangesChecked(catch_panic(|| self.check_for_changes(engine, timeout)))
+            }
+            Job::Execute(..) => self.execute_commands(engine, jobs, timeout),
+            Job::Query(..) => execute_queries(engine, jobs, timeout),
+            Job::Result(..) => execute_result_steps(engine, jobs, timeout),
+        };
+        let job = FinishedJob {
+            result,
+            clock_readings,
+            polling_settings: engine.polling_settings(),
+        };
+        // The engine is still locked, so the results keep their order.
+        Some(finish(job))
+    }
+
+    /// Keeps the result for the driver. Returns how long a worker waits before its next call.
+    fn finish(&self, job: FinishedJob) -> Duration {
+        let call = self.now().saturating_since(job.clock_readings.0);
+        let mut state = lock(&self.state);
+        state.finished.push_back(job);
+        state.jobs.time_to_linger(call)
+    }
+
+    /// Like [`finish`](JobQueue::finish), and wakes the driver.
+    pub(super) fn finish_and_wake_driver(&self, job: FinishedJob) -> Duration {
+        let linger = self.finish(job);
+        wake_driver(lock(&self.state));
+        linger
+    }
+
+    fn check_for_changes(
+        &self,
+        engine: &mut E,
+        timeout: Duration,
+    ) -> Result<Option<Vec<Bytes>>, StoreError> {
+        let changed = engine.changes(timeout)?;
+        let state = lock(&self.state);
+        let (waits_until, is_idle) = (state.waits_until, state.jobs.is_empty());
+        drop(state);
+        if let (Some(until), None) = (waits_until, &changed) {
+            let idle_time = is_idle.then(|| until.saturating_since(self.now()));
+            engine.start_waiting(idle_time.unwrap_or_default());
+        }
+        Ok(changed)
+    }
+
+    fn execute_commands(&self, engine: &mut E, jobs: Vec<Job>, timeout: Duration) -> JobResult {
+        let commands = jobs.iter().filter_map(|job| match job {
+            Job::Execute(op, command, is_renewed) => {
+                Some((*op, (command.borrow(&self.names), *is_renewed)))
+            }
+            _ => None,
+        });
+        let (ops, (commands, are_renewed)): (Vec<Op>, (Vec<_>, Vec<_>)) = commands.unzip();
+        let mut replies = execute_all(engine, &commands, &are_renewed, timeout);
+        self.repeat_denied(engine, (&commands, &are_renewed), &mut replies, timeout);
+        for (job, reply) in iter::zip(jobs, &replies) {
+            if let Ok(Progress::Postponed(_)) = reply {
+                lock(&self.state).jobs.postpone(job, timeout);
+            }
+        }
+        JobResult::Executed(iter::zip(ops, replies).collect())
+    }
+
+    /// A database denies a whole message if one statement lacks a right. So this repeats each kind
+    /// of command by itself. The commands for one key keep their order.
+    fn repeat_denied(
+        &self,
+        engine: &mut E,
+        (commands, are_renewed): (&[Command<'_>], &[bool]),
+        replies: &mut [Result<Progress, StoreError>],
+        timeout: Duration,
+    ) {
+        let is_denied = |at: &usize| matches!(&replies[*at], Err(error) if error.fault == StoreFault::Denied && !error.maybe_executed);
+        let mut denied = Vec::from_iter((0..commands.len()).filter(is_denied));
+        let kind = |at: usize| needed_rights(&commands[at]);
+        if denied.iter().all(|at| kind(*at) == kind(denied[0])) {
+            return;
+        }
+        // Renewals wait for these calls.
+        let until = self.now() + timeout / 2;
+        while let Some(&first) = denied.first().filter(|_| self.now() < until) {
+            let mut later_keys = BTreeSet::new();
+            let part: Vec<usize>;
+            (part, denied) = denied.iter().partition(|&&at| {
+                later_keys.extend((kind(at) != kind(first)).then_some(commands[at].key));
+                !later_keys.contains(commands[at].key)
+            });
+            let again = part.iter().map(|&at| (commands[at], are_renewed[at]));
+            let (again, are_renewed): (Vec<_>, Vec<_>) = again.unzip();
+            for (at, reply) in iter::zip(part, execute_all(engine, &again, &are_renewed, timeout)) {
+                replies[at] = reply;
+            }
+        }
+    }
+}
+
+impl<E: Engine> JobRunner for JobQueue<E> {
+    fn spawn_worker(self: Arc<Self>) {
+        let mut state = lock(&self.state);
+        if state.has_worker && !state.jobs.is_empty() {
+            self.worker_condvar.notify_one();
+        }
+        if state.has_worker || state.jobs.is_empty() || state.is_stopped {
+            return;
+        }
+        state.has_worker = true;
+        drop(state);
+        let queue = Arc::clone(&self);
+        let thread_builder = thread::Builder::new().name("tenure-store".to_owned());
+        if thread_builder.spawn(move || queue.run_worker()).is_err() {
+            // The worker thread could not be started, so the current thread executes the queued store calls.
+            lock(&self.state).has_worker = false;
+            while self.run_one_job(true) {}
+            wake_driver(lock(&self.state));
+        }
+    }
+
+    fn run_one_job(&self, wait: bool) -> bool {
+        self.run_next_job(wait, |job| self.finish(job)).is_some()
+    }
+
+    fn is_busy(&self) -> bool {
+        match self.engine.try_lock() {
+            Ok(engine) => engine.is_some() && !lock(&self.state).jobs.is_empty(),
+            Err(error) => matches!(error, TryLockError::WouldBlock),
+        }
+    }
+
+    fn resume_jobs(&self) -> bool {
+        self.resume();
+        !lock(&self.state).jobs.is_empty()
+    }
+}
+
+impl<E> Drop for JobQueue<E> {
+    fn drop(&mut self) {
+        // In a forked process, leak `self.engine`. It may own a database connection that the parent process still uses, and dropping it
+        // could close that connection.
+        if !self.owner_process.is_current() {
+            let engine = self.engine.get_mut();
+            let engine = engine.unwrap_or_else(PoisonError::into_inner);
+            mem::forget(engine.take());
+        }
+    }
+}
+
+/// Creates the [`ChangeNotifier`] of a store. When the store reports a change, the notifier queues a [`Job::CheckForChanges`], which asks
+/// the store what has changed. The notifier also wakes the driver, which makes sure that the queued call runs.
+fn create_change_notifier(state: Arc<Mutex<QueueState>>) -> ChangeNotifier {
+    ChangeNotifier::new(move || {
+        let mut state = lock(&state);
+        if state.queue_check() {
+            wake_driver(state);
+        }
+    })
+}
+
+/// Unlocks the state, and then wakes the driver.
+fn wake_driver(state: MutexGuard<'_, QueueState>) {
+    let driver_waker = state.driver_waker.clone();
+    drop(state);
+    driver_waker.into_iter().for_each(Waker::wake);
+}
+
+/// Returns a value that is the same for commands that use the same tables in the same way.
+fn needed_rights<'a>(command: &Command<'a>) -> impl PartialEq + use<'a> {
+    let uses_queue = match command.action {
+        Action::Acquire { queue, .. } => queue.is_some(),
+        Action::Release { after_release, .. } => {
+            matches!(after_release, AfterRelease::HandOver { .. })
+        }
+        _ => false,
+    };
+    (
+        mem::discriminant(&command.action),
+        command.sharing.is_shared(),
+        uses_queue,
+    )
+}
+
+/// Returns exactly one result for each command.
+fn execute_all(
+    engine: &mut impl Engine,
+    commands: &[Command<'_>],
+    are_renewed: &[bool],
+    timeout: Duration,
+) -> Vec<Result<Progress, StoreError>> {
+    let replies = catch_panic(|| Ok(engine.execute_or_postpone(commands, are_renewed, timeout)));
+    let mut replies = replies.unwrap_or_else(|error| vec![Err(error); commands.len()]);
+    replies.resize_with(commands.len(), || {
+        Err(engine_bug_error("it has not answered"))
+    });
+    replies
+}
+
+/// Executes one query, or several reads with one call.
+fn execute_queries(engine: &mut impl Engine, jobs: Vec<Job>, timeout: Duration) -> JobResult {
+    let queries = jobs.into_iter().filter_map(|job| match job {
+        Job::Query(id, step) => Some((id, step)),
+        _ => None,
+    });
+    let queries: Vec<(QueryId, QueryStep)> = queries.collect();
+    let keys = queries.iter().flat_map(|(_, step)| match step {
+        QueryStep::Read { keys } => &keys[..],
+        _ => &[],
+    });
+    let keys: Vec<Bytes> = keys.cloned().collect();
+    let found = match keys.is_empty() {
+        true => Ok(Vec::new()),
+        false => catch_panic(|| engine.inspect(&keys, timeout)),
+    };
+    let mut found = found.map(Vec::into_iter);
+    let finished = queries.into_iter().map(|(id, step)| {
+        let found = found.as_mut().map_err(|error| error.clone());
+        let reply = catch_panic(|| execute_query_step(engine, &step, found?, timeout));
+        (id, step, reply)
+    });
+    let mut finished: Vec<_> = finished.collect();
+    add_queues(engine, &mut finished, timeout);
+    JobResult::QueriesFinished(finished)
+}
+
+/// Adds the waiters and the limit to each reply that describes one held lock. Reads them with one call.
+fn add_queues(
+    engine: &mut impl Engine,
+    finished: &mut [(QueryId, QueryStep, Result<QueryReply, StoreError>)],
+    timeout: Duration,
+) {
+    let held = finished
+        .iter_mut()
+        .filter_map(|(_, step, reply)| match (step, &*reply) {
+            (QueryStep::Read { keys }, Ok(QueryReply::Read(locks)))
+                if matches!(locks[..], [Some(_)]) =>
+            {
+                Some((keys.first()?.clone(), reply))
+            }
+            _ => None,
+        });
+    let (keys, replies): (Vec<Bytes>, Vec<_>) = held.unzip();
+    if keys.is_empty() {
+        return;
+    }
+    match catch_panic(|| engine.inspect_queues(&keys, timeout)) {
+        Ok(queues) => {
+            for (reply, queue) in iter::zip(replies, queues) {
+                *reply = reply.clone().map(|found| found.with_queue(&queue));
+            }
+        }
+        // A user who may only read the holders still gets them.
+        Err(error) if error.fault == StoreFault::Denied => {}
+        Err(error) => replies
+            .into_iter()
+            .for_each(|reply| *reply = Err(error.clone())),
+    }
+}
+
+/// Executes a batch of reads of results, or a batch of changes.
+fn execute_result_steps(engine: &mut impl Engine, jobs: Vec<Job>, timeout: Duration) -> JobResult {
+    let (mut ids, mut keys, mut changes) = (Vec::new(), Vec::new(), Vec::new());
+    for job in jobs {
+        let Job::Result(id, step, _) = job else {
+            continue;
+        };
+        ids.push(id);
+        match step.change {
+            Some(change) => changes.push((step.key, change)),
+            None => keys.push(step.key),
+        }
+    }
+    let answers = catch_panic(|| match changes.is_empty() {
+        true => Ok(engine
+            .read_results(&keys, timeout)?
+            .into_iter()
+            .map(Answer::StoredResult)
+            .collect()),
+        false => Ok(engine
+            .change_results(&changes, timeout)?
+            .into_iter()
+            .map(Answer::ResultChanged)
+            .collect()),
+    });
+    JobResult::ResultsFinished(ids, answers)
+}
+
+/// `found` yields the states of the keys, if the step is a read.
+fn execute_query_step(
+    engine: &mut impl Engine,
+    step: &QueryStep,
+    found: impl Iterator<Item = KeyInfo>,
+    timeout: Duration,
+) -> Result<QueryReply, StoreError> {
+    Ok(match step {
+        QueryStep::Read { keys } => {
+            QueryReply::of_keys(found.take(keys.len()), engine.has_session_locks())
+        }
+        QueryStep::Scan { start, .. } => {
+            let keys = engine.list(start, timeout)?;
+            QueryReply::Scan { cursor: 0, keys }
+        }
+        QueryStep::ForceRelease(release) => {
+            let (by, expected_token) = (&release.released_by, release.expected_token.as_deref());
+            let token = engine.force_release(&release.key, by, expected_token, timeout)?;
+            QueryReply::of_removed_token(token.as_deref())
+        }
+        QueryStep::StoreInfo => {
+            let (pairs, mut facts) = (engine.facts(timeout)?, StoreFacts::default());
+            facts.add_facts(pairs.iter().map(|(name, value)| (&**name, &**value)));
+            QueryReply::StoreInfo(facts)
+        }
+    })
+}
+
+/// Runs a call to the store, and returns an error if the call panics. The error does not contain the panic message, because Rust has
+/// already printed that message.
+fn catch_panic<T>(call: impl FnOnce() -> Result<T, StoreError>) -> Result<T, StoreError> {
+    catch_unwind(AssertUnwindSafe(call))
+        .unwrap_or_else(|_| Err(engine_bug_error("it has panicked")))
+}
+
+/// Creates the error for a call to the store that panicked or returned too few replies. The call may still have taken effect.
+fn engine_bug_error(what: &str) -> StoreError {
+    let text = format!("{what}, which is a bug of the store");
+    StoreError {
+        maybe_executed: true,
+        ..StoreError::new(StoreFault::Io, text)
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU64, Ordering};
+
+    use tenure_core::queries::{Queries, Query};
+    use tenure_core::store::Reply;
+
+    use super::*;
+
+    /// Simulates a slow store: each call to `inspect` advances the test's clock by one second.
+    struct SlowEngine(Arc<AtomicU64>);
+
+    impl Engine for SlowEngine {
+        fn open(&mut self, _: Duration) -> Result<(), StoreError> {
+            Ok(())
+        }
+
+        fn execute(&mut self, _: &[Command<'_>], _: Duration) -> Vec<Result<Reply, StoreError>> {
+            Vec::new()
+        }
+
+        fn inspect(&mut self, _: &[Bytes], _: Duration) -> Result<Vec<KeyInfo>, StoreError> {
+            self.0.fetch_add(1_000_000, Ordering::Relaxed);
+            Ok(Vec::new())
+        }
+
+        fn list(&mut self, _: &[u8], _: Duration) -> Result<Vec<Bytes>, StoreError> {
+            Ok(Vec::new())
+        }
+
+        fn force_release(
+            &mut self,
+            _: &[u8],
+            _: &str,
+            _: Option<&[u8]>,
+            _: Duration,
+        ) -> Result<Option<Bytes>, StoreError> {
+            Ok(None)
+        }
+
+        fn unix_time_us(&self) -> u64 {
+            self.0.load(Ordering::Relaxed)
+        }
+    }
+
+    #[test]
+    fn rule_s1_lease_starts_when_a_slow_store_operation_begins() {
+        let clock = Arc::new(AtomicU64::new(7));
+        let clock_of_client = Arc::clone(&clock);
+        let now = move || Tick::from_micros(clock_of_client.load(Ordering::Relaxed));
+        let names = Names::new("lock:", "me").unwrap();
+        let jobs = JobQueue::new(SlowEngine(clock), names.clone(), Box::new(now));
+        let mut queries = Queries::new(names, Duration::MAX);
+        let query = Query::Inspect { name: b"a".into() };
+        let id = queries.start_query(Tick::ZERO, &query).unwrap();
+        let step = queries.step(id).unwrap().clone();
+        jobs.push(Job::Query(id, step), Duration::MAX);
+        assert!(jobs.run_one_job(true));
+        let job = jobs.next_finished().unwrap();
+        assert_eq!(job.clock_readings.0, Tick::from_micros(7));
+        assert_eq!(jobs.now(), Tick::from_micros(1_000_007));
+    }
+}

@@ -1,0 +1,79 @@
+//! Runs the calls to a store in a task instead of a thread, so that they can take virtual time.
+
+use std::future::{Future, poll_fn};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Poll, Waker};
+use std::time::Duration;
+
+use super::client::open_with_runner;
+use super::engine_trait::Engine;
+use crate::api::locks::Locks;
+use crate::config::Config;
+use crate::os::runtime::Runtime;
+use crate::state::driver::Driver;
+use crate::state::machine::JobRunner;
+use crate::types::error::Error;
+
+/// Like [`open_with`](crate::engine::open_with), for an engine whose calls return at once. Also returns the
+/// task that makes these calls. It sleeps for `duration_of_call` before it passes on each result.
+///
+/// # Errors
+/// If a setting is invalid.
+pub fn open_in_virtual_time<R, E, F, S, D>(
+    runtime: R,
+    config: &Config,
+    engine: E,
+    sleep: S,
+    mut duration_of_call: D,
+) -> Result<(Locks, Driver, impl Future<Output = ()> + use<R, E, F, S, D>), Error>
+where
+    R: Runtime,
+    E: Engine,
+    F: Future<Output = ()>,
+    S: Fn(Duration) -> F,
+    D: FnMut() -> Duration,
+{
+    let (task, mut queue) = (Arc::<Task>::default(), None);
+    let (locks, driver) = open_with_runner(runtime, config, engine, None, |jobs| {
+        queue = Some(jobs);
+        Arc::<Task>::clone(&task)
+    })?;
+    let worker = async move {
+        while let Some(jobs) = &queue {
+            let next = poll_fn(|cx| {
+                task.replace_waker(Some(cx.waker().clone()));
+                jobs.run_next_job(true, |job| job)
+                    .map_or(Poll::Pending, Poll::Ready)
+            });
+            let job = next.await;
+            sleep(duration_of_call()).await;
+            let linger = jobs.finish_and_wake_driver(job);
+            if !linger.is_zero() {
+                sleep(linger).await;
+            }
+        }
+    };
+    Ok((locks, driver, worker))
+}
+
+#[derive(Default)]
+struct Task(Mutex<Option<Waker>>);
+
+impl Task {
+    fn replace_waker(&self, waker: Option<Waker>) -> Option<Waker> {
+        std::mem::replace(
+            &mut self.0.lock().unwrap_or_else(PoisonError::into_inner),
+            waker,
+        )
+    }
+}
+
+impl JobRunner for Task {
+    fn spawn_worker(self: Arc<Self>) {
+        self.replace_waker(None).into_iter().for_each(Waker::wake);
+    }
+
+    fn run_one_job(&self, _: bool) -> bool {
+        false
+    }
+}

@@ -1,0 +1,272 @@
+//! Gives each connection its login, and sends new credentials to those that are open.
+
+use std::collections::BTreeMap;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use tenure_core::error::{ConnectionFault, ServerError};
+use tenure_core::redis::{NodeId, NodeLogin, RedisClient};
+use tenure_core::time::Tick;
+
+use crate::config::Config;
+use crate::credentials::logins::{Logins, NoLogin};
+use crate::credentials::refusals::{Refusal, Schedule};
+use crate::credentials::value::Login;
+use crate::os::runtime::{Endpoint, Runtime, Timer};
+
+/// A caller can read the reply to `AUTH` without waking the driver.
+const ANSWER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(super) struct ConnectionLogins {
+    of_servers: Logins,
+    of_sentinels: Logins,
+    user_of_url: Option<Box<str>>,
+    has_provider: bool,
+    /// `None` stands for the only server.
+    links: BTreeMap<Option<NodeId>, Link>,
+    /// Without a provider, this is `true` only during a handshake.
+    pub(super) needs_poll: bool,
+    /// Whether a link waits for the provider or for its server.
+    is_busy: bool,
+    ticket: u64,
+    due_at: Tick,
+    timer: Option<Pin<Box<dyn Timer>>>,
+}
+
+struct Link {
+    server: String,
+    logins: Logins,
+    phase: Phase,
+}
+
+enum Phase {
+    /// The transport is connected, and the handshake waits for credentials.
+    Asking {
+        ticket: u64,
+        since: Tick,
+        until: Tick,
+    },
+    Sent(Login),
+    /// Contains the last login, if the server has accepted it.
+    Answered(Option<Login>),
+}
+
+enum Progress {
+    /// The state machine has got an input.
+    Acted,
+    WaitsUntil(Tick),
+    Ended,
+}
+
+impl ConnectionLogins {
+    pub(super) fn new(config: &Config, of_servers: Logins, of_sentinels: Logins) -> Self {
+        ConnectionLogins {
+            of_servers,
+            of_sentinels,
+            user_of_url: config.redis.connection.user.clone(),
+            has_provider: config.provider.is_some(),
+            links: BTreeMap::new(),
+            needs_poll: false,
+            is_busy: false,
+            ticket: 0,
+            due_at: Tick::MAX,
+            timer: None,
+        }
+    }
+
+    /// Handles a transport that has connected. So a server that is down causes no calls of the
+    /// provider.
+    #[cold]
+    pub(super) fn handle_connected(
+        &mut self,
+        now: Tick,
+        redis: &mut RedisClient,
+        id: Option<NodeId>,
+        endpoint: &Endpoint,
+    ) {
+        let Some(mut node) = redis.login(id) else {
+            return;
+        };
+        let Some(until) = node.opening_until() else {
+            return;
+        };
+        if let Some(mut previous) = self.links.remove(&id) {
+            previous.take_answer(now, &mut node);
+        }
+        let (logins, has_provider) = match node.is_sentinel() {
+            true => (self.of_sentinels.clone(), false),
+            false => (self.of_servers.clone(), self.has_provider),
+        };
+        if !has_provider && !node.has_password() {
+            return node.start_handshake(false);
+        }
+        let (server, ticket, since) = (endpoint.to_string(), logins.ask(), now);
+        let phase = Phase::Asking {
+            ticket,
+            since,
+            until,
+        };
+        self.links.insert(
+            id,
+            Link {
+                server,
+                logins,
+                phase,
+            },
+        );
+        (self.needs_poll, self.is_busy) = (true, true);
+    }
+
+    /// Returns whether the driver has to run another round.
+    #[cold]
+    #[inline(never)]
+    pub(super) fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        redis: &mut RedisClient,
+        runtime: &impl Runtime,
+    ) -> bool {
+        let (now, mut runs_again) = (runtime.now(), false);
+        if let Poll::Ready(ticket) = self.of_servers.poll_answer(self.ticket, cx) {
+            // The next round registers the waker for the next answer.
+            runs_again = std::mem::replace(&mut self.ticket, ticket) != ticket;
+        }
+        if runs_again && redis.is_up() && redis.is_any_server_up() {
+            // Nothing has failed yet, but something will when the credentials end.
+            if let Some(error) = self.of_servers.last_error() {
+                redis.report_no_credentials(&error);
+            }
+        }
+        if runs_again || self.is_busy || self.due_at <= now {
+            (self.is_busy, self.due_at) = (false, Tick::MAX);
+            self.links.retain(|id, link| {
+                let user = self.user_of_url.as_deref();
+                match redis
+                    .login(*id)
+                    .map(|node| link.advance(now, cx, node, user))
+                {
+                    Some(Progress::Acted) => (runs_again, self.is_busy) = (true, true),
+                    Some(Progress::WaitsUntil(at)) => self.due_at = self.due_at.min(at),
+                    Some(Progress::Ended) | None => return false,
+                }
+                self.is_busy |= !matches!(link.phase, Phase::Answered(_));
+                true
+            });
+            self.needs_poll = self.has_provider || self.is_busy;
+        }
+        if self.due_at == Tick::MAX {
+            self.timer = None;
+            return runs_again;
+        }
+        let timer = self.timer.get_or_insert_with(|| Box::pin(runtime.timer()));
+        timer.as_mut().set(self.due_at);
+        runs_again || timer.as_mut().poll(cx).is_ready()
+    }
+
+    pub(super) fn shut_down(&mut self) {
+        self.timer = None;
+    }
+}
+
+impl Link {
+    fn advance(
+        &mut self,
+        now: Tick,
+        cx: &mut Context<'_>,
+        mut node: NodeLogin<'_>,
+        user_of_url: Option<&str>,
+    ) -> Progress {
+        self.take_answer(now, &mut node);
+        let newest = self.logins.newest();
+        let timeout = match self.phase {
+            Phase::Asking { since, until, .. } => until.saturating_since(since),
+            _ => Duration::MAX,
+        };
+        let allowed_at = |login| self.logins.allowed_at(&self.server, login, timeout);
+        let allowed_at = newest.as_ref().map_or(Tick::MAX, allowed_at);
+        let login = match self.phase {
+            Phase::Asking {
+                ticket,
+                since,
+                until,
+            } if node.opening_until() == Some(until) => {
+                let has_answer = self.logins.poll_answer(ticket, cx).is_ready();
+                // Stop before the attempt times out, so that the error names the right cause.
+                let latest = until - timeout / 10;
+                // A final refusal ends all requests, so it must not come from outdated credentials.
+                let earliest = match self.logins.is_refusal_temporary(now, &self.server) {
+                    true => latest.min(since + self.logins.time_for_answer(timeout)),
+                    false => latest,
+                };
+                if !has_answer && now < earliest {
+                    return Progress::WaitsUntil(earliest);
+                }
+                match self.logins.choose(now, &self.server, timeout) {
+                    Ok(login) => login,
+                    Err(_) if !has_answer && now < latest => {
+                        return Progress::WaitsUntil(latest.min(allowed_at));
+                    }
+                    Err(why) => {
+                        fail(now, node, why);
+                        self.phase = Phase::Answered(None);
+                        return Progress::Acted;
+                    }
+                }
+            }
+            Phase::Asking { .. } => return Progress::Ended,
+            _ if !node.is_open() => return Progress::Ended,
+            Phase::Sent(_) => return Progress::WaitsUntil(now + ANSWER_CHECK_INTERVAL),
+            Phase::Answered(ref last) if *last == newest => return Progress::WaitsUntil(Tick::MAX),
+            Phase::Answered(_) if now < allowed_at => return Progress::WaitsUntil(allowed_at),
+            Phase::Answered(_) => match self.logins.choose(now, &self.server, timeout) {
+                Ok(login) => login,
+                Err(_) => return Progress::WaitsUntil(now),
+            },
+        };
+        if let Some(credentials) = &login.0 {
+            let user = credentials.user.as_deref().or(user_of_url);
+            node.set_credentials(user, &credentials.secret);
+        }
+        if !node.is_open() {
+            node.start_handshake(self.logins.is_refusal_temporary(now, &self.server));
+        }
+        self.phase = Phase::Sent(login);
+        Progress::Acted
+    }
+
+    fn take_answer(&mut self, now: Tick, node: &mut NodeLogin<'_>) {
+        let Phase::Sent(login) = &self.phase else {
+            return;
+        };
+        self.phase = Phase::Answered(match node.take_answer() {
+            None => return,
+            Some(Ok(())) => {
+                self.logins.handle_accepted(&self.server, login);
+                Some(login.clone())
+            }
+            Some(Err(text)) => {
+                let refusal = Refusal::denied(&text);
+                (self.logins).handle_refused(now, &self.server, login, refusal, Schedule::Quick);
+                None
+            }
+        });
+    }
+}
+
+fn fail(now: Tick, node: NodeLogin<'_>, why: NoLogin) {
+    let (fault, text) = match why {
+        NoLogin::Missing(text) => (ConnectionFault::NoCredentials, text),
+        NoLogin::Refused {
+            refusal,
+            is_temporary,
+        } => match is_temporary {
+            true => (ConnectionFault::LoginRefused, refusal.text),
+            false => (
+                ConnectionFault::Handshake(ServerError::WrongPass),
+                refusal.text,
+            ),
+        },
+    };
+    node.fail(now, fault, &text);
+}

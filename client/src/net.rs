@@ -1,0 +1,5 @@
+//! How connections are opened and encrypted.
+
+pub(crate) mod dial;
+#[cfg(feature = "_tls")]
+pub(crate) mod tls;

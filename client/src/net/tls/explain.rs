@@ -1,0 +1,166 @@
+//! Error messages for TLS. Only the start of a long message reaches the caller.
+
+use std::io;
+use std::path::Path;
+
+use rustls::pki_types::ServerName;
+use rustls::{AlertDescription, CertificateError, Error, OtherError};
+
+use tenure_core::error::StoreFault;
+
+use crate::types::error::TlsError;
+use crate::types::store_error::StoreError;
+
+/// Two errors of the certificate parser, which rustls passes on without a type.
+pub(super) const IS_AUTHORITY: &str = "CaUsedAsEndEntity";
+pub(super) const OLD_VERSION: &str = "UnsupportedCertVersion";
+
+/// The alerts with which a server rejects the certificate of the client.
+const REJECTIONS: [AlertDescription; 8] = [
+    AlertDescription::BadCertificate,
+    AlertDescription::CertificateExpired,
+    AlertDescription::CertificateRevoked,
+    AlertDescription::CertificateUnknown,
+    AlertDescription::UnsupportedCertificate,
+    AlertDescription::UnknownCA,
+    AlertDescription::DecryptError,
+    AlertDescription::AccessDenied,
+];
+
+/// Returns whether this is the error [`IS_AUTHORITY`] or [`OLD_VERSION`].
+pub(super) fn has_cause(error: &Error, cause: &str) -> bool {
+    matches!(error, Error::InvalidCertificate(CertificateError::Other(other)) if other.to_string() == cause)
+}
+
+/// Explains a rustls error as a database does: with the advice first.
+pub(super) fn store_error(error: &Error, name: Option<&ServerName<'_>>) -> StoreError {
+    let explained = explain_error(error, name);
+    let Some(TlsError::Permanent(text)) = TlsError::inside(&explained) else {
+        return StoreError::new(
+            StoreFault::Io,
+            format!("check that the server is running; {explained}"),
+        );
+    };
+    let fault = match error {
+        Error::AlertReceived(alert)
+            if *alert == AlertDescription::CertificateRequired || REJECTIONS.contains(alert) =>
+        {
+            StoreFault::Denied
+        }
+        _ => StoreFault::WrongSettings,
+    };
+    let (problem, advice) = text
+        .split_once("; ")
+        .unwrap_or((text, "check the certificate of the server"));
+    StoreError::new(fault, format!("{advice}; {problem}"))
+}
+
+/// Creates an error for a problem that can go away even if the settings stay the same.
+pub(super) fn temporary_error(why: impl Into<String>) -> io::Error {
+    io::Error::other(TlsError::Temporary(why.into()))
+}
+
+/// Explains a rustls error. `name` is the name of the server, if it is known.
+///
+/// Most of these errors are permanent: the problem remains until the settings are changed.
+pub(super) fn explain_error(error: &Error, name: Option<&ServerName<'_>>) -> io::Error {
+    let name = name.map_or("the server".into(), ServerName::to_str);
+    let why = match error {
+        Error::InvalidCertificate(error) => &explain_certificate_error(error, &name),
+        Error::AlertReceived(alert) => match alert {
+            AlertDescription::CertificateRequired => {
+                "the server requires a client certificate; set cert and key"
+            }
+            alert if REJECTIONS.contains(alert) => &format!(
+                "the server rejected the client certificate ({alert:?}); check that it is valid, and that the server trusts its authority"
+            ),
+            // With TLS 1.2, a missing client certificate can also cause this alert.
+            AlertDescription::HandshakeFailure => {
+                "the server ended the handshake (HandshakeFailure); it may require a client certificate, or other ciphers"
+            }
+            AlertDescription::ProtocolVersion => "the server supports neither TLS 1.2 nor TLS 1.3",
+            AlertDescription::UnrecognisedName => {
+                &format!("the server does not know the name {name}; check server_name")
+            }
+            alert => return temporary_error(format!("the server says {alert:?}")),
+        },
+        Error::InvalidMessage(_) => {
+            "the server does not use TLS on this port; connect to its TLS port, or use redis:// or valkey://"
+        }
+        Error::PeerIncompatible(why) => {
+            &format!("the server supports no TLS settings that this client supports: {why:?}")
+        }
+        error => return temporary_error(error.to_string()),
+    };
+    permanent_error(why)
+}
+
+/// Creates an error for a problem that remains until the settings are changed.
+pub(super) fn permanent_error(why: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, TlsError::Permanent(why.into()))
+}
+
+fn explain_certificate_error(error: &CertificateError, name: &str) -> String {
+    const SET_SERVER_NAME: &str = "set server_name to a name in the certificate";
+    let wrong_name = |hint: &str| format!("the certificate is not valid for {name}; {hint}");
+    let what = match error {
+        // `BadSignature` usually means that the certificate authority was recreated with the same name but a new key.
+        CertificateError::UnknownIssuer | CertificateError::BadSignature => {
+            "is not signed by a trusted authority; set ca to the certificate of its authority (in psql: sslrootcert), or add tls=encrypt-only to skip the check"
+        }
+        CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
+            "has expired; renew it on the server, or correct the clock of this machine"
+        }
+        CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
+            "is not valid yet; correct the clock of this machine, or that of its authority"
+        }
+        CertificateError::NotValidForName => return wrong_name(SET_SERVER_NAME),
+        CertificateError::NotValidForNameContext { presented, .. } if presented.is_empty() => {
+            return wrong_name(
+                "it contains no name at all, so add tls=verify-chain to check only its authority",
+            );
+        }
+        CertificateError::NotValidForNameContext { presented, .. } => {
+            let names = presented.iter().map(|shown| extract_quoted_name(shown));
+            let names: Vec<&str> = names.take(3).collect();
+            return wrong_name(&format!(
+                "{SET_SERVER_NAME}: {}, or add tls=verify-chain to check only its authority",
+                names.join(", ")
+            ));
+        }
+        CertificateError::Revoked => "has been revoked",
+        CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
+            "is not a server certificate"
+        }
+        CertificateError::Other(OtherError(other)) => match &*other.to_string() {
+            IS_AUTHORITY => {
+                "is self-signed as an authority (CA:TRUE); set ca to it (in psql: sslrootcert; not possible on MySQL), or add tls=encrypt-only to skip the check"
+            }
+            OLD_VERSION => {
+                "has X.509 version 1, which cannot be checked; give the server one of version 3, or add tls=encrypt-only to skip the check"
+            }
+            other => &format!("cannot be used: {other}"),
+        },
+        other => &format!("cannot be used: {other}"),
+    };
+    format!("the certificate of {name} {what}")
+}
+
+/// Extracts the name from text such as `DnsName("a.example")`.
+fn extract_quoted_name(shown: &str) -> &str {
+    shown.split('"').nth(1).unwrap_or(shown)
+}
+
+/// Explains why a client certificate and its key cannot be used.
+pub(super) fn invalid_client_certificate(chain: &Path, key: &Path, error: &Error) -> String {
+    let (chain, key) = (chain.display(), key.display());
+    match error {
+        Error::InconsistentKeys(_) => {
+            format!("the key in {key} does not belong to the first certificate in {chain}")
+        }
+        error if has_cause(error, OLD_VERSION) => {
+            format!("{chain} has X.509 version 1, but a client certificate needs version 3")
+        }
+        error => format!("{chain} and {key} cannot be used: {error}"),
+    }
+}

@@ -1,0 +1,4 @@
+//! What a client reports to its observers.
+
+pub(crate) mod clock_comparison;
+pub(crate) mod observer;

@@ -1,0 +1,346 @@
+//! What callers do with the shared state: request and end locks, make queries, and read their own replies.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, TryLockError};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use tenure_core::config::Wait;
+use tenure_core::queries::{Answer, QueryId};
+use tenure_core::time::Tick;
+
+use super::blocking_reader::{SharedReader, SocketReadPermit};
+use super::client_state::PendingQuery;
+use super::handle::{AnyQuery, Store, Task};
+use super::lock_state::{EndAction, LockState};
+use super::machine::Machine;
+use super::observer_events::{LockChange, report_request_start};
+use super::watchers::{self, WatcherId};
+use super::{Shared, without_blocking};
+use crate::observers::observer::LockDetails;
+use crate::os::runtime::Runtime;
+use crate::types::error::Error;
+use crate::types::options::LockOptions;
+use crate::types::token::OwnerToken;
+
+impl<M: Machine, R: Runtime> Store for Shared<M, R> {
+    fn acquire(
+        &self,
+        options: &LockOptions,
+        lock_state: &Arc<LockState>,
+        cx: &mut Context<'_>,
+    ) -> Result<bool, Error> {
+        if !self.observers.is_empty() {
+            let details = LockDetails {
+                store: self.store_name,
+                metric_name: options.metric_name,
+                limits: Some((options.wait, options.lease)),
+                has_time_limit: false.into(),
+                contexts: Vec::new(),
+            };
+            report_request_start(&self.observers, details, lock_state);
+        }
+        let requested_at_ms = self.runtime.unix_ms();
+        let (result, driver_ended) = self.change(|state, now| {
+            if let Err(error) = state.acquire(options, lock_state, requested_at_ms, now) {
+                state.report(
+                    lock_state,
+                    Some(LockChange::Failed(error.clone())),
+                    Duration::ZERO,
+                );
+                return Err(error);
+            }
+            state.send_or_batch(now);
+            Ok(lock_state.is_pending() && state.try_read_own_reply(cx))
+        });
+        match options.wait {
+            Wait::For(limit) if limit < self.min_wait_for_own_jobs => {
+                without_blocking(|| self.run_jobs(driver_ended));
+            }
+            _ => self.run_jobs(driver_ended),
+        }
+        result
+    }
+
+    fn renew(&self, lock_state: &LockState, cx: &mut Context<'_>) -> bool {
+        let Some(id) = lock_state.id() else {
+            return false;
+        };
+        let previous_renewal = lock_state.last_renewal();
+        self.change_and_run_jobs(|state, now| {
+            state.machine.leases_mut().renew_now(now, id);
+            state.send_or_batch(now);
+            lock_state.last_renewal() == previous_renewal && state.try_read_own_reply(cx)
+        })
+    }
+
+    fn release(&self, lock_state: &Arc<LockState>, cx: &mut Context<'_>) -> bool {
+        self.change_and_run_jobs(|state, now| {
+            state.end(lock_state, EndAction::Release, now);
+            state.send_or_batch(now);
+            lock_state.is_releasing() && state.try_read_own_reply(cx)
+        })
+    }
+
+    fn try_read_own_reply(&self, cx: &mut Context<'_>) -> bool {
+        self.with_state(|state| state.try_read_own_reply(cx))
+    }
+
+    fn end(&self, lock_state: &Arc<LockState>, end_action: EndAction) {
+        // Do not leave the command to the driver, because the process could exit before the driver runs.
+        self.change_and_send(|state, now| state.end(lock_state, end_action, now));
+        // For the same reason, try to complete the release of a dropped guard on this thread, even if that means waiting for the store.
+        if end_action == EndAction::Drop {
+            self.complete_releases();
+        }
+    }
+
+    fn set_time_limit(&self, lock_state: &LockState, limit: Duration) {
+        if let Some(details) = lock_state.details() {
+            details.has_time_limit.store(true, Ordering::Relaxed);
+        }
+        if let Some(id) = lock_state.id() {
+            let end = self.runtime.now() + limit;
+            self.change_and_send(|state, now| {
+                state.machine.leases_mut().set_time_limit(now, id, end)
+            });
+        }
+    }
+
+    fn clear_time_limit(&self, lock_state: &LockState) {
+        if let Some(id) = lock_state.id().filter(|_| !lock_state.is_kept()) {
+            self.change_and_send(|state, now| state.machine.leases_mut().clear_time_limit(now, id));
+        }
+    }
+
+    fn complete_releases(&self) {
+        if self.job_runner.is_some() && self.may_block() && !self.lock().driver_ended {
+            self.run_jobs_on_this_thread(true);
+        }
+    }
+
+    fn flush(&self) {
+        self.change_and_send(|_, _| ());
+    }
+
+    fn token(&self, lock_state: &LockState) -> Option<OwnerToken> {
+        let token = self.lock().machine.leases().token(lock_state.id()?)?;
+        OwnerToken::from_bytes(token.as_bytes())
+    }
+
+    fn start_query(&self, query: AnyQuery) -> Result<QueryId, Error> {
+        self.change_and_send(|state, now| {
+            state.check_is_open()?;
+            let id = match query {
+                AnyQuery::Lock(query) => state.machine.start_query(now, &query)?,
+                AnyQuery::Result(name, change) => {
+                    state.machine.start_result_query(now, &name, change)?
+                }
+            };
+            state.queries.insert(id, PendingQuery::default());
+            Ok(id)
+        })
+    }
+
+    fn poll_query(&self, id: QueryId, cx: &mut Context<'_>) -> Poll<Result<Answer, Error>> {
+        let _dropped_after_unlock;
+        let mut state = self.lock();
+        if let Some(PendingQuery {
+            result: None,
+            waker,
+        }) = state.queries.get_mut(&id)
+        {
+            _dropped_after_unlock = watchers::replace_waker(waker, cx);
+            return Poll::Pending;
+        }
+        // A query is unknown only if the caller polls its future again after it was ready.
+        let result = state.queries.remove(&id).and_then(|query| query.result);
+        Poll::Ready(result.unwrap_or(Err(Error::NotHeld)))
+    }
+
+    fn cancel_query(&self, id: QueryId) {
+        let _dropped_after_unlock = self.change_and_send(|state, _| {
+            state.machine.cancel_query(id);
+            state.queries.remove(&id)
+        });
+    }
+
+    fn report_once(&self, name: &[u8], metric_name: Option<&'static str>, change: LockChange) {
+        if !self.observers.is_empty() {
+            let lock_state = Arc::new(LockState::new(name.into()));
+            lock_state.set_details(LockDetails {
+                store: self.store_name,
+                metric_name,
+                limits: None,
+                has_time_limit: false.into(),
+                contexts: Vec::new(),
+            });
+            self.with_state(|state| state.report(&lock_state, Some(change), Duration::ZERO));
+        }
+    }
+
+    fn finish_in_driver(&self, task: Task) {
+        let _dropped_after_unlock = self.with_state(|state| {
+            if state.driver_ended {
+                return Some(task);
+            }
+            state.new_tasks.push(task);
+            state.wake_driver_if(true);
+            None
+        });
+    }
+
+    fn unix_ms(&self) -> u64 {
+        self.runtime.unix_ms()
+    }
+
+    fn poll_running(&self, cx: &mut Context<'_>) -> Poll<u32> {
+        let running = self.runtime.poll_running(cx);
+        running.map(|()| self.runtime.simulated_pauses())
+    }
+
+    fn simulated_start_delay(&self) -> Option<Duration> {
+        self.runtime.simulated_start_delay()
+    }
+
+    fn now(&self) -> Tick {
+        self.runtime.now()
+    }
+
+    fn check_connection(&self) -> Result<(), Error> {
+        let state = self.lock();
+        state.check_is_open()?;
+        match state.connect_errors.last() {
+            _ if state.is_draining => Err(Error::Closed),
+            Some(error) if !state.machine.is_connected() => Err(error.clone()),
+            _ => Ok(()),
+        }
+    }
+
+    fn needs_replicas(&self) -> bool {
+        self.lock().machine.needs_replicas(self.runtime.now())
+    }
+
+    fn drain(&self) {
+        self.change_and_send(|state, now| state.drain(now));
+    }
+
+    fn is_draining(&self) -> bool {
+        self.lock().is_draining
+    }
+
+    fn drain_result(&self) -> Option<bool> {
+        self.lock().drain_result()
+    }
+
+    fn poll_ready(&self, id: &mut WatcherId, cx: &mut Context<'_>) -> Poll<Result<(), Error>> {
+        let _dropped_after_unlock;
+        let mut state = self.lock();
+        state.check_is_open()?;
+        if let Some(result) = &state.connect_result {
+            return Poll::Ready(result.clone());
+        }
+        _dropped_after_unlock = state.watchers.watch(id, Tick::MAX, cx);
+        Poll::Pending
+    }
+
+    fn poll_closed(&self, id: &mut WatcherId, cx: &mut Context<'_>) -> Poll<bool> {
+        let _dropped_after_unlock;
+        let mut state = self.lock();
+        if state.driver_ended || state.has_ended() {
+            return Poll::Ready(state.has_ended());
+        }
+        _dropped_after_unlock = state.watchers.watch(id, Tick::MAX, cx);
+        Poll::Pending
+    }
+
+    fn poll_deadline(&self, deadline: Tick, id: &mut WatcherId, cx: &mut Context<'_>) -> Poll<()> {
+        let mut _dropped_after_unlock = None;
+        self.with_state(|state| {
+            if state.driver_ended || self.runtime.now() >= deadline {
+                return Poll::Ready(());
+            }
+            _dropped_after_unlock = state.watchers.watch(id, deadline, cx);
+            state.wake_driver_if(deadline < state.timer_deadline);
+            Poll::Pending
+        })
+    }
+
+    fn unwatch(&self, id: WatcherId) {
+        let _dropped_after_unlock = self.lock().watchers.remove(id);
+    }
+
+    fn close(&self) {
+        self.change_and_send(|state, now| {
+            state.close(now);
+            // The client will not connect any more, so wake the futures that wait for the connection.
+            state.wake_watchers();
+        });
+    }
+
+    fn handle_last_drop(&self) {
+        // All guards and futures have been dropped, so no request or held lock still needs the client.
+        let (was_open, driver_ended) =
+            self.change_and_send(|state, now| (state.close(now), state.driver_ended));
+        if driver_ended || self.runtime.driver_is_detached() {
+            self.wait_for_releases();
+            // Do not wait again after an explicit close, because that could exceed the time limit given to `close_within`.
+            if was_open {
+                self.wait_for_release_jobs();
+            }
+        }
+    }
+}
+
+impl<M: Machine, R: Runtime> SharedReader for Shared<M, R> {
+    fn read_available_data(&self, permit: SocketReadPermit) -> bool {
+        self.with_state(|state| {
+            let (now, may_have_more) = state.receive();
+            let may_keep_reading = state.may_keep_reading(permit);
+            state.wake_driver_if(may_have_more);
+            state.wake_driver_if_needed(now);
+            may_keep_reading
+        })
+    }
+
+    fn may_keep_reading(&self, permit: SocketReadPermit) -> bool {
+        self.with_state(|state| {
+            let may_keep_reading = state.may_keep_reading(permit);
+            state.wake_driver_if(state.driver_must_read());
+            may_keep_reading
+        })
+    }
+
+    fn acquire_read_permit(&self) -> Option<SocketReadPermit> {
+        // Use `try_lock`, because `lock` could block forever in a forked child. If another thread holds the mutex, the client is busy, so
+        // return `None`. Only an idle client lets a caller read from the socket.
+        let mut state = match self.state.try_lock() {
+            Ok(state) => state,
+            Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
+            Err(TryLockError::WouldBlock) => return None,
+        };
+        let in_flight_count = state.machine.in_flight_count();
+        state.reader_selector.acquire_read_permit(in_flight_count)
+    }
+
+    fn return_read_permit(&self, permit: SocketReadPermit) {
+        // A forked process must neither wait for the mutex nor deliver the events of its parent.
+        if !self.owner_process.is_current() {
+            return;
+        }
+        self.with_state(|state| {
+            state.reader_selector.return_read_permit(permit);
+            state.wake_driver_if(state.driver_must_read());
+        });
+    }
+
+    fn pause_reading(&self) -> bool {
+        let state = &mut *self.lock();
+        let (machine, reader_selector) = (&state.machine, &mut state.reader_selector);
+        // Do not pause the driver while commands are waiting for the socket to become writable. Only the driver can send them.
+        let in_flight_count = machine
+            .in_flight_count()
+            .filter(|_| !machine.needs_driver());
+        reader_selector.pause_reading(in_flight_count, machine.leases().has_waiters_in_backoff())
+    }
+}

@@ -1,0 +1,476 @@
+//! The state of one request and its lock. The store updates this state, and the caller's futures wait for its changes.
+
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker};
+
+use tenure_core::lease::{Cause, Loss};
+use tenure_core::leases::{ErrorReport, EventKind, Holder, LeaseId};
+use tenure_core::time::Tick;
+
+use super::watchers::{self, WaitReason, Wakers, WatcherId, Watchers};
+use crate::observers::observer::LockDetails;
+use crate::types::error::{Error, Lost};
+use crate::types::options::OnDrain;
+
+/// The value that `LockState::id` has until the lease table assigns an id to the request.
+const NO_ID: u64 = u64::MAX;
+/// The value of `fence` for a lock without a fencing token.
+const NO_FENCE: u64 = 0;
+/// The value of `valid_until` while the lock is not held.
+const NOT_HELD: u64 = 0;
+
+/// The state of one request and, once it is granted, of its lock. Both the store and the caller have access to this state.
+pub(crate) struct LockState {
+    name: Box<[u8]>,
+    id: AtomicU64,
+    /// The time until which the lock is valid, in microseconds. Stored as time + 1, because zero means `NOT_HELD`.
+    valid_until: AtomicU64,
+    fence: AtomicU64,
+    /// Identifies the last finished renewal. The value increases with each renewal, and is odd if that renewal has failed. Change this
+    /// value only while `inner` is locked.
+    last_renewal: AtomicU32,
+    inner: Mutex<MutableLockState>,
+}
+
+/// The part of the state that is behind the mutex.
+struct MutableLockState {
+    phase: LockPhase,
+    /// Wakes the caller that is waiting for the result of `acquire` or `release`.
+    caller_waker: Option<Waker>,
+    /// The time at which the request started. Once the lock is acquired, this changes to the time of the acquisition.
+    began_at: Tick,
+    /// Fields that most locks do not need. They are allocated on first use, to save memory.
+    extras: Option<Box<LockExtras>>,
+}
+
+#[derive(Default)]
+struct LockExtras {
+    /// The futures that wait for a renewal or for the end of the lock.
+    watchers: Watchers,
+    /// The error of the last renewal that has failed.
+    renewal_error: Option<Error>,
+    /// Information about this lock for observers. `None` if the client has no observers.
+    details: Option<Arc<LockDetails>>,
+    on_drain: OnDrain,
+    /// How many pieces of [blocking work](crate::Held::keep_for) keep the lock.
+    keeper_count: usize,
+    /// Whether the work is done, so that a loss of the lock cancels nothing.
+    has_work_ended: bool,
+    /// How the guard has ended while the lock was kept.
+    postponed_end: Option<EndAction>,
+    outlasted: Option<Box<Outlasted>>,
+}
+
+/// The last error after which a waiter has gone on.
+#[derive(PartialEq)]
+pub(super) struct Outlasted {
+    pub(super) error: ErrorReport,
+    /// When the lock was last known to be taken before that error.
+    pub(super) taken_at: Tick,
+}
+
+impl MutableLockState {
+    fn extras(&mut self) -> &mut LockExtras {
+        self.extras.get_or_insert_default()
+    }
+
+    fn watchers(&mut self) -> &mut Watchers {
+        &mut self.extras().watchers
+    }
+
+    /// Takes the waker of each future that waits for `reason`, and adds it to `wakers`.
+    #[inline]
+    fn take_wakers(&mut self, reason: WaitReason, wakers: &mut Wakers) {
+        if let Some(extras) = &mut self.extras {
+            extras.watchers.take_wakers(reason, wakers);
+        }
+    }
+}
+
+/// The phase of a request or lock. Large variants are boxed to reduce the memory that each lock needs.
+enum LockPhase {
+    Pending,
+    Refused(Box<Holder>),
+    Failed(Box<Error>),
+    Held,
+    /// The release has been sent, but not confirmed.
+    Releasing,
+    Released {
+        confirmed: bool,
+    },
+    Lost(Box<Lost>),
+    Abandoned,
+}
+
+/// How a request or a lock ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum EndAction {
+    /// Release the lock, and write the result into its [`LockState`].
+    Release,
+    /// Stop renewing the lock, and let its lease expire.
+    Abandon,
+    /// The guard was dropped: release the lock. Nobody waits for the result.
+    Drop,
+    /// The request's future was dropped: cancel the request. If the lock was already granted, release it. The minimum hold time does not
+    /// apply, because the caller never used the lock.
+    Cancel,
+}
+
+/// The result of [`LockState::begin_release`]: the phase that the request or lock was in before the call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PhaseBeforeRelease {
+    /// The request was still waiting for the lock.
+    Request,
+    /// The lock was held.
+    Lock,
+    /// The lock was already lost.
+    Lost,
+    /// There was nothing to release, for example because the request had failed or the lock was already released.
+    Nothing,
+}
+
+impl LockState {
+    /// Creates the state of a request for `name`.
+    pub(crate) fn new(name: Box<[u8]>) -> LockState {
+        LockState {
+            name,
+            id: AtomicU64::new(NO_ID),
+            valid_until: AtomicU64::new(NOT_HELD),
+            fence: AtomicU64::new(NO_FENCE),
+            last_renewal: AtomicU32::new(0),
+            inner: Mutex::new(MutableLockState {
+                phase: LockPhase::Pending,
+                caller_waker: None,
+                began_at: Tick::ZERO,
+                extras: None,
+            }),
+        }
+    }
+
+    /// Sets the information that observers receive about this lock.
+    pub(crate) fn set_details(&self, details: LockDetails) {
+        self.inner().extras().details = Some(Arc::new(details));
+    }
+
+    /// Returns the information that observers receive about this lock. Returns `None` if there are no observers.
+    pub(crate) fn details(&self) -> Option<Arc<LockDetails>> {
+        self.inner().extras.as_ref()?.details.clone()
+    }
+
+    /// Returns the name of the lock.
+    pub(crate) fn name(&self) -> &[u8] {
+        &self.name
+    }
+
+    /// Returns the ID of the lease in the store's lease table, or `None` if the store has not accepted the request yet.
+    pub(crate) fn id(&self) -> Option<LeaseId> {
+        match self.id.load(Ordering::Acquire) {
+            NO_ID => None,
+            bits => Some(LeaseId::from_bits(bits)),
+        }
+    }
+
+    /// Records the ID that the `LeaseTable` has assigned to this request.
+    pub(crate) fn set_id(&self, id: LeaseId) {
+        self.id.store(id.to_bits(), Ordering::Release);
+    }
+
+    pub(crate) fn set_start_time(&self, now: Tick) {
+        self.inner().began_at = now;
+    }
+
+    pub(super) fn set_outlasted(&self, outlasted: Outlasted) {
+        self.inner().extras().outlasted = Some(Box::new(outlasted));
+    }
+
+    pub(super) fn take_outlasted(&self) -> Option<Outlasted> {
+        self.inner().extras.as_mut()?.outlasted.take().map(|it| *it)
+    }
+
+    /// Updates the state after an event, and adds the wakers of the affected futures to `wakers`. The store must unlock its mutexes before
+    /// it calls the wakers.
+    ///
+    /// Returns `(began_at, has_ended)`. If the lock was acquired before this event, `began_at` is the time of the grant. Otherwise, it is
+    /// the start time of the request. If `has_ended` is `true`, the store can drop this state.
+    #[inline(always)]
+    pub(crate) fn handle_event(
+        &self,
+        kind: &EventKind,
+        now: Tick,
+        wakers: &mut Wakers,
+    ) -> (Tick, bool) {
+        let mut inner = self.inner();
+        let (began_at, was_held) = (inner.began_at, matches!(inner.phase, LockPhase::Held));
+        inner.phase = match kind {
+            EventKind::Acquired { valid_until, fence } => {
+                inner.began_at = now;
+                self.fence
+                    .store(fence.unwrap_or(NO_FENCE), Ordering::Release);
+                self.set_valid_until(Some(*valid_until));
+                LockPhase::Held
+            }
+            EventKind::HeldByOther(holder) => LockPhase::Refused(Box::new(holder.clone())),
+            EventKind::TimedOut(holder) => {
+                let holder = holder.clone();
+                LockPhase::Failed(Box::new(Error::TimedOut { holder }))
+            }
+            EventKind::Failed(report) => LockPhase::Failed(Box::new(report.clone().into())),
+            // The reply to a renewal can arrive after the release has begun. Ignore such a reply, or the lock would appear held again.
+            EventKind::Renewed { .. } if !was_held => return (began_at, false),
+            EventKind::Renewed { valid_until } => {
+                self.set_valid_until(Some(*valid_until));
+                self.finish_renewal(&mut inner, false, wakers);
+                return (began_at, false);
+            }
+            EventKind::RenewalFailed(report) => {
+                inner.extras().renewal_error = Some(report.clone().into());
+                self.finish_renewal(&mut inner, true, wakers);
+                return (began_at, false);
+            }
+            // Make `is_held` return `false` at once. The phase stays `Held` until the `Lost` event arrives with the cause of the loss.
+            EventKind::NoLongerHeld => {
+                self.set_valid_until(None);
+                return (began_at, false);
+            }
+            EventKind::Lost { lost, by } => {
+                self.set_valid_until(None);
+                inner.take_wakers(WaitReason::End, wakers);
+                LockPhase::Lost(Box::new(Lost::new(*lost, by.clone())))
+            }
+            &EventKind::Released { confirmed } => LockPhase::Released { confirmed },
+            EventKind::Abandoned => LockPhase::Abandoned,
+        };
+        if let Some(waker) = inner.caller_waker.take() {
+            wakers.push(waker);
+        }
+        let has_ended = match inner.phase {
+            LockPhase::Held => false,
+            // If the lock was held, the caller still has the guard. The client must keep this `LockState` until the guard is dropped.
+            LockPhase::Lost(_) => !was_held,
+            _ => true,
+        };
+        (began_at, has_ended)
+    }
+
+    #[inline]
+    fn finish_renewal(&self, inner: &mut MutableLockState, has_failed: bool, wakers: &mut Wakers) {
+        // Advance to the next even number, and add one if the renewal has failed.
+        let renewal = (self.last_renewal() | 1).wrapping_add(1) | u32::from(has_failed);
+        self.last_renewal.store(renewal, Ordering::Release);
+        inner.take_wakers(WaitReason::Renewal, wakers);
+    }
+
+    /// Postpones the end of the guard until a matching call of [`stop_keeping`](LockState::stop_keeping).
+    pub(crate) fn keep(&self) {
+        self.inner().extras().keeper_count += 1;
+    }
+
+    pub(crate) fn is_kept(&self) -> bool {
+        self.inner().extras().keeper_count > 0
+    }
+
+    /// Returns the postponed end of the guard, if nothing else keeps the lock.
+    pub(crate) fn stop_keeping(&self) -> Option<EndAction> {
+        let mut inner = self.inner();
+        let extras = inner.extras();
+        extras.keeper_count -= 1;
+        extras.postponed_end.take_if(|_| extras.keeper_count == 0)
+    }
+
+    pub(crate) fn set_work_ended(&self) {
+        self.inner().extras().has_work_ended = true;
+    }
+
+    pub(crate) fn has_work_ended(&self) -> bool {
+        self.inner()
+            .extras
+            .as_ref()
+            .is_some_and(|it| it.has_work_ended)
+    }
+
+    pub(crate) fn set_on_drain(&self, on_drain: OnDrain) {
+        self.inner().extras().on_drain = on_drain;
+    }
+
+    /// Returns whether this request or lock has to end when the client begins to drain.
+    pub(crate) fn ends_on_drain(&self) -> bool {
+        let inner = self.inner();
+        let on_drain = inner.extras.as_ref().map(|extras| extras.on_drain);
+        match inner.phase {
+            LockPhase::Pending => on_drain != Some(OnDrain::Continue),
+            LockPhase::Held => on_drain == Some(OnDrain::StepDown),
+            _ => false,
+        }
+    }
+
+    /// Marks the lock as no longer held. Call this when the user releases or drops the lock. Returns the previous phase, and the time at
+    /// which the lock was acquired or the request started. Returns `None` if the end is postponed, because the lock is kept.
+    pub(crate) fn begin_release(
+        &self,
+        end_action: EndAction,
+        wakers: &mut Wakers,
+    ) -> Option<(PhaseBeforeRelease, Tick)> {
+        let mut inner = self.inner();
+        if let Some(extras) = inner
+            .extras
+            .as_mut()
+            .filter(|extras| extras.keeper_count > 0)
+        {
+            extras.postponed_end = Some(end_action);
+            return None;
+        }
+        self.set_valid_until(None);
+        let phase = match inner.phase {
+            LockPhase::Pending => PhaseBeforeRelease::Request,
+            LockPhase::Held => {
+                inner.phase = LockPhase::Releasing;
+                // Wake any pending `renew_now` calls. They would otherwise wait forever, because a released lock is not renewed.
+                inner.take_wakers(WaitReason::Renewal, wakers);
+                PhaseBeforeRelease::Lock
+            }
+            LockPhase::Lost(_) => PhaseBeforeRelease::Lost,
+            _ => PhaseBeforeRelease::Nothing,
+        };
+        Some((phase, inner.began_at))
+    }
+
+    /// Returns whether the request has no result yet.
+    pub(crate) fn is_pending(&self) -> bool {
+        matches!(self.inner().phase, LockPhase::Pending)
+    }
+
+    /// Returns whether a release has been sent but not confirmed.
+    pub(crate) fn is_releasing(&self) -> bool {
+        matches!(self.inner().phase, LockPhase::Releasing)
+    }
+
+    /// Returns the time until which the lock is valid, or `None` if the lock is not held.
+    pub(crate) fn valid_until(&self) -> Option<Tick> {
+        let micros = self.valid_until.load(Ordering::Acquire);
+        (micros != NOT_HELD).then(|| Tick::from_micros(micros - 1))
+    }
+
+    /// Returns the fencing token of the lock.
+    pub(crate) fn fence(&self) -> Option<u64> {
+        Some(self.fence.load(Ordering::Acquire)).filter(|fence| *fence != NO_FENCE)
+    }
+
+    /// Waits for the result of the request. Returns `None` if the lock was acquired, or the current holder if the request was refused.
+    pub(crate) fn poll_acquired(
+        &self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<Option<Holder>, Error>> {
+        let _dropped_after_unlock;
+        let mut inner = self.inner();
+        Poll::Ready(match &inner.phase {
+            LockPhase::Pending => {
+                _dropped_after_unlock = watchers::replace_waker(&mut inner.caller_waker, cx);
+                return Poll::Pending;
+            }
+            LockPhase::Refused(holder) => Ok(Some(Holder::clone(holder))),
+            LockPhase::Failed(error) => Err(Error::clone(error)),
+            // The lock was acquired. Report success even if the lock has been lost since then, because the guard reports the loss.
+            _ => Ok(None),
+        })
+    }
+
+    /// Waits for the result of the release. Returns whether the server has confirmed the release. Fails if the lock was already lost.
+    pub(crate) fn poll_released(&self, cx: &mut Context<'_>) -> Poll<Result<bool, Lost>> {
+        let _dropped_after_unlock;
+        let mut inner = self.inner();
+        Poll::Ready(match &inner.phase {
+            LockPhase::Released { confirmed } => Ok(*confirmed),
+            LockPhase::Lost(lost) => Err(Lost::clone(lost)),
+            LockPhase::Releasing | LockPhase::Held | LockPhase::Pending => {
+                _dropped_after_unlock = watchers::replace_waker(&mut inner.caller_waker, cx);
+                return Poll::Pending;
+            }
+            LockPhase::Refused(_) | LockPhase::Failed(_) | LockPhase::Abandoned => Ok(false),
+        })
+    }
+
+    /// Checks that the lock is held at `now`. If not, the error gives the reason.
+    pub(crate) fn check(&self, now: Tick) -> Result<(), Error> {
+        let (cause, stop_by) = match (&self.inner().phase, self.valid_until()) {
+            (LockPhase::Lost(lost), _) => return Err(Error::Lost(Lost::clone(lost))),
+            (LockPhase::Held, Some(until)) if now < until => return Ok(()),
+            // The lock has expired, but the driver has not reported the expiry yet.
+            (LockPhase::Held, Some(until)) => {
+                let late_by = now.saturating_since(until);
+                (Cause::Expired { late_by }, until)
+            }
+            // The key was deleted or replaced on the server. The exact cause arrives later, in the `Lost` event. Until then, report
+            // `Cause::Gone`.
+            (LockPhase::Held, None) => (Cause::Gone, now),
+            _ => return Err(Error::NotHeld),
+        };
+        Err(Error::Lost(Lost::new(Loss { cause, stop_by }, None)))
+    }
+
+    /// Waits until the lock is lost.
+    pub(crate) fn poll_lost(&self, id: &mut WatcherId, cx: &mut Context<'_>) -> Poll<Lost> {
+        let _dropped_after_unlock;
+        let mut inner = self.inner();
+        if let LockPhase::Lost(lost) = &inner.phase {
+            return Poll::Ready(Lost::clone(lost));
+        }
+        _dropped_after_unlock = inner.watchers().watch(id, WaitReason::End, cx);
+        Poll::Pending
+    }
+
+    /// Returns a number that changes whenever a renewal succeeds or fails.
+    pub(crate) fn last_renewal(&self) -> u32 {
+        self.last_renewal.load(Ordering::Acquire)
+    }
+
+    /// Waits for the next renewal to finish, and returns its result. Fails if the lock ends first. `previous` is the value of
+    /// `last_renewal` at the start of the wait.
+    #[inline]
+    pub(crate) fn poll_renewed(
+        &self,
+        previous: u32,
+        id: &mut WatcherId,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<(), Error>> {
+        let has_succeeded = |renewal: u32| renewal != previous && renewal % 2 == 0;
+        // A successful renewal is the usual result. Return it without locking the mutex.
+        if has_succeeded(self.last_renewal()) && self.valid_until().is_some() {
+            return Poll::Ready(Ok(()));
+        }
+        let _dropped_after_unlock;
+        let mut inner = self.inner();
+        Poll::Ready(match &inner.phase {
+            LockPhase::Lost(lost) => Err(Error::Lost(Lost::clone(lost))),
+            LockPhase::Held if has_succeeded(self.last_renewal()) => Ok(()),
+            LockPhase::Held if self.last_renewal() != previous => {
+                inner.extras().renewal_error.clone().map_or(Ok(()), Err)
+            }
+            LockPhase::Held => {
+                _dropped_after_unlock = inner.watchers().watch(id, WaitReason::Renewal, cx);
+                return Poll::Pending;
+            }
+            _ => Err(Error::NotHeld),
+        })
+    }
+
+    pub(crate) fn unwatch(&self, id: WatcherId) {
+        let _dropped_after_unlock = self.inner().watchers().remove(id);
+    }
+
+    /// Keeps the mutex locked until the result is dropped.
+    #[cfg(all(test, unix))]
+    pub(crate) fn lock_mutex(&self) -> impl Sized {
+        self.inner()
+    }
+
+    fn set_valid_until(&self, tick: Option<Tick>) {
+        let micros = tick.map_or(NOT_HELD, |tick| tick.as_micros().saturating_add(1));
+        self.valid_until.store(micros, Ordering::Release);
+    }
+
+    fn inner(&self) -> MutexGuard<'_, MutableLockState> {
+        // No code panics halfway through a change, so the state is valid even if the mutex is poisoned.
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

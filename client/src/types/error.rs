@@ -1,0 +1,305 @@
+//! [`Error`], [`Lost`] and [`Reason`]: what went wrong, and whether a retry can help.
+
+use std::{fmt, io};
+
+use tenure_core::error::{ConfigError, ConnectionFault, Failure, ServerError, StoreFault};
+use tenure_core::lease::{self, Cause};
+use tenure_core::leases::{ErrorReport, Holder};
+use tenure_core::replicas::ReplicasFault;
+use tenure_core::time::Tick;
+
+use super::outcome::NoResult;
+
+/// Why a request or a query failed, or why a lock was lost.
+///
+/// If another client holds the lock, `try_acquire` returns [`Attempt::Held`](crate::Attempt::Held), not an error. Error messages never
+/// contain a password or the secret part of a token.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Error {
+    /// The wait ended while another client still held the lock.
+    ///
+    /// If the server grants the lock after the timeout, the client releases the lock in the background.
+    TimedOut {
+        /// The last known holder.
+        holder: Holder,
+    },
+    /// The server cannot be reached, does not reply, or refuses writes at the moment. A retry can help.
+    ///
+    /// The server may have granted the lock although no reply arrived. In that case, the client releases the lock as soon as the server is
+    /// reachable again.
+    Unavailable(Reason),
+    /// The user name or the password is wrong, or this user lacks a permission on the server. A retry does not help.
+    Denied(Reason),
+    /// A setting of the client or the server is wrong. A retry does not help.
+    Misconfigured(Reason),
+    /// The server does not speak the expected protocol. Usual causes: the address belongs to another service, or only one side uses TLS.
+    Protocol(Reason),
+    /// A forced release was sent, but no reply arrived. It is not known whether the lock was released.
+    ///
+    /// The client does not retry, because a second forced release could remove the lock of a new holder. Before you try again,
+    /// [inspect](crate::Locks::inspect) the lock.
+    OutcomeUnknown(Reason),
+    /// The lock was held and then lost.
+    Lost(Lost),
+    /// The work passed to [`run`](crate::Request::run) finished, but the client lost the lock before it could release it. Another holder
+    /// may have been working at the same time. [`RunError`](crate::RunError) contains the result of your work.
+    FinishedAfterLoss(Lost),
+    /// The lock was already released or abandoned.
+    NotHeld,
+    /// The client was closed, or its runtime has ended.
+    Closed,
+    /// Too many requests already wait for the lock. See [`max_waiters`](crate::LockOptions::max_waiters).
+    QueueFull,
+    /// This process was forked after the client was created. A client works only in the process that created it. Create a new client in
+    /// this process.
+    Forked {
+        /// The ID of the process that created the client.
+        process: u32,
+    },
+    /// The work of [`once`](crate::Request::once) has already run, so it does not run again, but its result cannot be returned.
+    NoResult(NoResult),
+}
+
+/// Describes how a lock was lost.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Lost {
+    /// Why the lock was lost.
+    pub cause: Cause,
+    /// The label of the client that replaced or released the lock, if it is known.
+    pub by: Option<Box<str>>,
+    /// The time by which the work under the lock must stop. Before this time, no other client can acquire the lock, unless its key was
+    /// deleted or replaced on the server.
+    ///
+    /// [`Held::stop_window`](crate::Held::stop_window) returns how much time is left.
+    pub stop_by: Tick,
+}
+
+/// The details of an error.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Reason {
+    /// A setting is out of range. Nothing was sent.
+    Config(ConfigError),
+    /// A URL or option is malformed. The text says what is wrong and what is allowed.
+    Input(Box<str>),
+    /// The server, the connection or the store reported a failure.
+    Failure {
+        /// The kind of failure.
+        failure: Failure,
+        /// The error message from the server or the operating system, if there is one. Special characters are escaped.
+        text: Option<Box<str>>,
+    },
+}
+
+impl Error {
+    /// Returns whether the same call can succeed later without a change of settings.
+    pub fn is_retryable(&self) -> bool {
+        matches!(
+            self,
+            Error::TimedOut { .. } | Error::QueueFull | Error::Unavailable(_) | Error::Lost(_)
+        )
+    }
+
+    /// Turns a wait that ended before its first reply into a timeout, if an attempt just before the wait has found this `holder`.
+    #[doc(hidden)]
+    pub fn or_timed_out(self, holder: Option<Holder>) -> Error {
+        match (self, holder) {
+            (
+                Error::Unavailable(Reason::Failure {
+                    failure: Failure::NoReply,
+                    ..
+                }),
+                Some(holder),
+            ) => Error::TimedOut { holder },
+            (error, _) => error,
+        }
+    }
+
+    pub(crate) fn invalid_input(text: impl Into<Box<str>>) -> Error {
+        Error::Misconfigured(Reason::Input(text.into()))
+    }
+
+    pub(crate) fn from_failure(failure: Failure, text: Option<Box<str>>) -> Error {
+        use ConnectionFault::{Handshake, Protocol, Store, UnexpectedReply};
+        use Failure::{Connection, Server};
+        use ServerError::{Denied, NoAuth, NoPerm, WrongPass};
+
+        let text_contains = |words| text.as_ref().is_some_and(|text| text.contains(words));
+        // If a Lua script runs a forbidden command, the error code is just `ERR`, so check the error message. Different server versions use
+        // different messages.
+        let is_script_denied = text_contains("ACL failure in script")
+            || text_contains("user executing the script can");
+        let failure = match failure {
+            Connection(fault) => Connection(as_reported(fault)),
+            failure => failure,
+        };
+        let reason = Reason::Failure { failure, text };
+        match failure {
+            Failure::Closed => Error::Closed,
+            Failure::QueueFull => Error::QueueFull,
+            Failure::OutcomeUnknown => Error::OutcomeUnknown(reason),
+            Connection(Protocol(_) | UnexpectedReply) => Error::Protocol(reason),
+            Server(WrongPass | NoAuth | NoPerm | Denied)
+            | Connection(Handshake(WrongPass | NoAuth | NoPerm | Denied))
+            | Connection(Store(StoreFault::Denied | StoreFault::ResultsDenied))
+            | Failure::Replicas(ReplicasFault::NotPermitted) => Error::Denied(reason),
+            Server(ServerError::Other) if is_script_denied => Error::Denied(reason),
+            Failure::TooManyUnanswered => Error::Unavailable(reason),
+            _ if failure.is_temporary() => Error::Unavailable(reason),
+            _ => Error::Misconfigured(reason),
+        }
+    }
+}
+
+/// Hides a distinction that only the client needs. Programs match such errors as `Unusable`.
+pub(crate) fn as_reported(fault: ConnectionFault) -> ConnectionFault {
+    match fault {
+        ConnectionFault::Store(StoreFault::Unknown) => ConnectionFault::Store(StoreFault::Unusable),
+        fault => fault,
+    }
+}
+
+/// An error of TLS, with its explanation. Streams carry it inside an [`io::Error`].
+#[derive(Debug)]
+#[cfg_attr(not(feature = "_tls"), allow(dead_code))]
+pub(crate) enum TlsError {
+    /// The problem remains until the settings are changed.
+    Permanent(String),
+    /// The problem can go away even if the settings stay the same.
+    Temporary(String),
+}
+
+impl TlsError {
+    pub(crate) fn inside(error: &io::Error) -> Option<&TlsError> {
+        error.get_ref()?.downcast_ref()
+    }
+}
+
+impl fmt::Display for TlsError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            TlsError::Permanent(why) => write!(f, "TLS refused: {why}"),
+            TlsError::Temporary(why) => write!(f, "TLS failed: {why}"),
+        }
+    }
+}
+
+impl std::error::Error for TlsError {}
+
+impl From<ConfigError> for Error {
+    fn from(error: ConfigError) -> Error {
+        Error::Misconfigured(Reason::Config(error))
+    }
+}
+
+impl From<ErrorReport> for Error {
+    fn from(fault: ErrorReport) -> Error {
+        Error::from_failure(fault.failure, fault.text)
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Error::TimedOut { holder } => write!(f, "timed out: the lock is held by {holder}"),
+            Error::Unavailable(reason @ Reason::Failure { failure: Failure::Connection(ConnectionFault::Store(_)), .. }) => {
+                write!(f, "the store is unavailable: {reason}")
+            }
+            Error::Unavailable(reason) => write!(f, "the lock server is unavailable: {reason}"),
+            Error::Denied(reason) => write!(f, "access denied: {reason}"),
+            Error::Misconfigured(reason) => write!(f, "misconfigured: {reason}"),
+            Error::Protocol(reason) => write!(f, "protocol error: {reason}"),
+            Error::OutcomeUnknown(reason) => write!(f, "outcome unknown: {reason}"),
+            Error::Lost(lost) => write!(f, "the lock was lost: {lost}"),
+            Error::FinishedAfterLoss(lost) => {
+                write!(f, "the lock was lost before the work finished: {lost}")
+            }
+            Error::QueueFull => f.write_str("the queue for the lock is full: as many clients as max_waiters allows are already waiting"),
+            Error::NoResult(why) => write!(f, "the work has already run, but {why}"),
+            Error::NotHeld => f.write_str("the lock is no longer held: it was released or abandoned"),
+            Error::Closed => f.write_str("the client was closed, or its runtime has ended"),
+            Error::Forked { process } => write!(
+                f,
+                "this client was created in process {process} and does not work in a forked process; connect again in process {}",
+                crate::os::process::process_id()
+            ),
+        }
+    }
+}
+
+impl std::error::Error for Error {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        match self {
+            Error::Misconfigured(Reason::Config(error)) => Some(error),
+            _ => None,
+        }
+    }
+}
+
+impl fmt::Display for Reason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        use ConnectionFault::{
+            Closed, ConnectFailed, ConnectTimedOut, Handshake, Store, TlsRefused, UnsuitableServer,
+        };
+        use tenure_core::error::UnsuitableServer::DifferentClusters;
+
+        match self {
+            Reason::Config(error) => error.fmt(f),
+            Reason::Input(text) => f.write_str(text),
+            Reason::Failure { failure, text } => match (failure, text) {
+                (_, None) => failure.fmt(f),
+                (Failure::Connection(ConnectFailed | TlsRefused), Some(text)) => {
+                    write!(f, "cannot connect to {text}")
+                }
+                // Do not write "the server says" before the text, because the store may be a local file, or the text may be our own.
+                (
+                    Failure::Connection(
+                        Store(_)
+                        | Closed
+                        | ConnectionFault::LoginRefused
+                        | ConnectionFault::NoCredentials
+                        | ConnectTimedOut
+                        | Handshake(ServerError::ClusterDown)
+                        | UnsuitableServer(DifferentClusters),
+                    ),
+                    Some(text),
+                ) => {
+                    write!(f, "{failure} ({text})")
+                }
+                (Failure::Server(ServerError::Other), Some(text)) => write!(f, "{failure}: {text}"),
+                (_, Some(text)) => write!(f, "{failure} (the server says: {text})"),
+            },
+        }
+    }
+}
+
+impl Lost {
+    pub(crate) fn new(lost: lease::Loss, by: Option<Box<str>>) -> Lost {
+        Lost {
+            cause: lost.cause,
+            by,
+            stop_by: lost.stop_by,
+        }
+    }
+
+    /// Creates a `Lost` with [`Cause::Closed`]. It gives the work no time to stop, because another client could already hold the lock.
+    pub(crate) fn closed() -> Lost {
+        Lost {
+            cause: Cause::Closed,
+            by: None,
+            stop_by: Tick::ZERO,
+        }
+    }
+}
+
+impl fmt::Display for Lost {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.cause.fmt(f)?;
+        match &self.by {
+            Some(by) => write!(f, ": {by}"),
+            None => Ok(()),
+        }
+    }
+}

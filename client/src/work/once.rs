@@ -1,0 +1,7 @@
+//! Runs work once.
+
+mod methods;
+pub(crate) mod plan;
+pub(crate) mod spawned;
+#[cfg(feature = "system")]
+pub(crate) mod transaction;

@@ -1,0 +1,607 @@
+//! The steps of one call of `once`: read the record, acquire the lock, read again, and after the work write the record under the lock.
+//!
+//! Only the holder of the lock can write. So a caller that holds the lock and finds no record knows that no earlier holder can still
+//! write one.
+
+use std::future::{Future, poll_fn};
+use std::pin::{Pin, pin};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
+use std::task::Poll;
+use std::time::{Duration, UNIX_EPOCH};
+
+use tenure_core::config::Wait;
+use tenure_core::error::Failure;
+use tenure_core::names::Token;
+use tenure_core::queries::ResultChange;
+use tenure_core::store::Bytes;
+
+use crate::api::lock::{Held, Lock};
+use crate::api::locks::{Request, Timeout, sleep};
+use crate::state::admission::Place;
+use crate::state::handle::Handle;
+use crate::state::observer_events::LockChange;
+use crate::types::error::Error;
+#[cfg(feature = "calendar")]
+use crate::types::outcome::PeriodMismatch;
+use crate::types::outcome::{NoResult, Once, Origin};
+use crate::types::patience::PAUSE;
+use crate::work::history::recorder::{self, Recorder};
+use crate::work::history::runs::Attempts;
+#[cfg(feature = "calendar")]
+use crate::work::periods::span::Span;
+use crate::work::results::keep::Keep;
+use crate::work::results::late::Late;
+use crate::work::results::record::{LastRun, Record, Terms};
+use crate::work::results::stored::{check_store, read_bytes};
+use crate::work::results::value::Value;
+use crate::work::results::write::{Purpose, Write, Writing};
+
+/// The first read only saves work. If it takes longer, the request for the lock decides how long to wait for the store.
+const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(1);
+/// Waiters get the lock one after another, and each then finds the record. So that the last of many does not wait long, they also read it
+/// at intervals, which double within this range.
+const READ_INTERVALS: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(1)];
+/// How long a caller waits for a write. The client goes on writing afterwards.
+const WAIT_FOR_WRITE: Duration = Duration::from_secs(10);
+/// The same for a write to the history.
+const WAIT_FOR_HISTORY: Duration = Duration::from_secs(5);
+
+/// One call of `once`. Runtimes, the HTTP layer and the command use it to run the work in their own way.
+#[derive(Debug)]
+pub struct Plan {
+    request: Request,
+    terms: Terms,
+    /// The token of the lock, once it is held.
+    token: Bytes,
+    /// The record of an earlier period, which the record of a start has replaced.
+    replaced: Option<Bytes>,
+    /// The records that this call may have left so far. `None` stands for no record.
+    left: Vec<Option<Bytes>>,
+    /// The run whose record this call has found.
+    found: Option<LastRun>,
+    /// Set once a periodic job has begun. The boxes keep the auto trait `Freeze`.
+    recorder: Box<OnceLock<Recorder>>,
+    /// Why a record does not fit the period. The observers are told once.
+    #[cfg(feature = "calendar")]
+    mismatch: Box<OnceLock<PeriodMismatch>>,
+}
+
+/// What a caller finds.
+#[derive(Debug)]
+pub enum Claim {
+    /// The work must not run.
+    Done(Record),
+    /// The caller runs the work under this lock.
+    Granted(Lock),
+}
+
+impl Plan {
+    /// Checks the options, and decides to which period the call belongs.
+    ///
+    /// # Errors
+    /// [`Error::Misconfigured`] if the store, an option or `keep` does not fit.
+    pub fn new(request: Request, keep: Keep) -> Result<Plan, Error> {
+        check_store(request.can_store_results)?;
+        let options = &request.options.options;
+        if options.sharing.is_shared() || options.rotate_token {
+            return Err(Error::invalid_input(
+                "`once` needs one holder with one token; remove `shared`, `limit` and `rotate_token`",
+            ));
+        }
+        let terms = Terms::new(&keep, request.handle.store()?.unix_ms())?;
+        Ok(Plan {
+            request,
+            terms,
+            token: Bytes::default(),
+            replaced: None,
+            left: Vec::new(),
+            found: None,
+            recorder: Box::default(),
+            #[cfg(feature = "calendar")]
+            mismatch: Box::default(),
+        })
+    }
+
+    /// Waits until the work is done, or until this caller has to run it.
+    ///
+    /// # Errors
+    /// The errors of [`Request::acquire`].
+    pub async fn claim(&mut self) -> Result<Claim, Error> {
+        let lock = match self.wait_for_turn().await? {
+            Claim::Granted(lock) => lock,
+            done => return Ok(done),
+        };
+        let record = self.begin(&lock).await.transpose();
+        let Some(record) = record else {
+            return Ok(Claim::Granted(lock));
+        };
+        lock.release_unused();
+        record.map(Claim::Done)
+    }
+
+    /// Returns the period to which the call belongs.
+    #[cfg(feature = "calendar")]
+    pub fn period(&self) -> Option<&Span> {
+        self.terms.span.as_ref()
+    }
+
+    /// Returns why a record that was read does not fit the period, if it does not.
+    #[cfg(feature = "calendar")]
+    pub fn mismatch(&self) -> Option<PeriodMismatch> {
+        self.mismatch.get().copied()
+    }
+
+    async fn find_or_acquire(&self) -> Result<Claim, Error> {
+        if let Some(record) = self.find_quickly().await? {
+            return Ok(Claim::Done(record));
+        }
+        let (mut acquiring, mut finding) =
+            (self.request.clone().acquire(), pin!(self.find_repeatedly()));
+        poll_fn(|cx| match Pin::new(&mut acquiring).poll(cx) {
+            Poll::Ready(lock) => Poll::Ready(lock.map(Claim::Granted)),
+            Poll::Pending => finding.as_mut().poll(cx).map(|it| Ok(Claim::Done(it))),
+        })
+        .await
+    }
+
+    /// The first half of [`claim`](Plan::claim): waits for the record of a success, or for the lock.
+    pub(crate) async fn wait_for_turn(&mut self) -> Result<Claim, Error> {
+        let found = match self.find_or_acquire().await {
+            // The holder may be a waiter that only reads the record.
+            Err(error @ (Error::TimedOut { .. } | Error::QueueFull)) => {
+                Claim::Done(self.find_quickly().await?.ok_or(error)?)
+            }
+            found => found?,
+        };
+        if let Claim::Done(record) = &found {
+            self.found = Some(record.run.clone());
+        }
+        Ok(found)
+    }
+
+    /// Returns the record of a success that counts for this call. Returns `None` if there is none, or if the store is slow or away.
+    ///
+    /// # Errors
+    /// Errors that a retry does not fix.
+    pub async fn find_quickly(&self) -> Result<Option<Record>, Error> {
+        let handle = &self.request.handle;
+        let admission = &handle.client.backlog.admission;
+        let (mut place, mut finding) = (admission.join(), pin!(self.find()));
+        let (mut timeout, mut progress) = (
+            Timeout::new(handle, FIRST_READ_TIMEOUT),
+            admission.progress(),
+        );
+        let is_in_burst = matches!(place, Place::Waiting(_));
+        poll_fn(|cx| {
+            if place.poll(cx).is_ready() {
+                if let Poll::Ready(found) = finding.as_mut().poll(cx) {
+                    admission.count_answer();
+                    return Poll::Ready(found);
+                }
+            }
+            while timeout.poll(cx).is_ready() {
+                // In a burst, the call waits for as long as the store answers other calls.
+                let earlier = std::mem::replace(&mut progress, admission.progress());
+                if progress == earlier || !is_in_burst {
+                    return Poll::Ready(Ok(None));
+                }
+                timeout = Timeout::new(handle, FIRST_READ_TIMEOUT);
+            }
+            // A failed attempt to connect wakes the timeout too.
+            match handle.store()?.check_connection() {
+                Err(error) if error.is_retryable() => Poll::Ready(Ok(None)),
+                _ => Poll::Pending,
+            }
+        })
+        .await
+    }
+
+    async fn find_repeatedly(&self) -> Record {
+        let [mut interval, max_interval] = READ_INTERVALS;
+        loop {
+            sleep(&self.request.handle, interval).await;
+            interval = match self.find().await {
+                Ok(Some(record)) => return record,
+                Ok(None) => max_interval.min(2 * interval),
+                // The request for the lock decides whether the wait ends. If the error lasts, the
+                // read under the lock reports it.
+                Err(_) => PAUSE,
+            };
+        }
+    }
+
+    async fn read(&self) -> Result<Option<Record>, Error> {
+        let record = read(&self.request.handle, &self.request.name).await?;
+        #[cfg(feature = "calendar")]
+        if let (Some(record), Ok(store)) = (&record, self.request.handle.store()) {
+            let mismatch = self.terms.mismatch(record, store.unix_ms());
+            if let Some(why) = mismatch.filter(|why| self.mismatch.set(*why).is_ok()) {
+                let Request { name, options, .. } = &self.request;
+                store.report_once(name, options.metric_name, LockChange::PeriodMismatch(why));
+            }
+        }
+        Ok(record)
+    }
+
+    async fn find(&self) -> Result<Option<Record>, Error> {
+        match self.read().await {
+            Ok(record) => {
+                Ok(record.filter(|record| record.run.succeeded && self.terms.is_met_by(record)))
+            }
+            Err(error) if error.is_retryable() => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Call this under the lock, before the work. Returns the record that keeps the work from running, if there is one.
+    ///
+    /// # Errors
+    /// If the store fails or the lock is lost. The work must not run then.
+    pub async fn begin(&mut self, held: &Held) -> Result<Option<Record>, Error> {
+        match self.find_under(held).await? {
+            None => self.start(held).await.map(|()| None),
+            record => Ok(record),
+        }
+    }
+
+    /// The first half of [`begin`](Plan::begin), which only reads.
+    pub(crate) async fn find_under(&mut self, held: &Held) -> Result<Option<Record>, Error> {
+        // A lock that waits for replicas has its own connection.
+        self.request.handle = Arc::clone(&held.handle);
+        let token = held
+            .token()
+            .ok_or_else(|| held.check().err().unwrap_or(Error::NotHeld))?;
+        self.token = token.as_str().into();
+        let record = self.read().await?;
+        self.found = record.as_ref().map(|record| record.run.clone());
+        if record
+            .as_ref()
+            .is_some_and(|record| self.terms.is_met_by(record))
+        {
+            return Ok(record);
+        }
+        let found = record.map(|record| record.bytes);
+        self.replaced = found
+            .clone()
+            .filter(|_| self.request.options.is_at_most_once);
+        self.left = vec![found];
+        Ok(None)
+    }
+
+    /// The second half of [`begin`](Plan::begin), after which the work has to run.
+    pub(crate) async fn start(&mut self, held: &Held) -> Result<(), Error> {
+        if held.handle.client.backlog.is_full() {
+            let text = "too many results wait to be stored; check the store with tenure doctor";
+            return Err(Error::from_failure(Failure::NoReply, Some(text.into())));
+        }
+        if self.request.options.is_at_most_once {
+            let start = self.terms.start(self.label(), self.unix_ms());
+            self.left = vec![Some(start.0.clone())];
+            let limit = match self.request.options.wait {
+                Wait::For(limit) => limit.max(WAIT_FOR_WRITE),
+                _ => WAIT_FOR_WRITE,
+            };
+            // If this future is dropped, the work never begins, but the record may be written.
+            let mut undoing = self.undo_start(held);
+            let written = self
+                .write(held, Purpose::Start, Some(start))
+                .wait(limit)
+                .await;
+            if let Err(error) = or_no_reply(written).and_then(|()| held.check()) {
+                undoing.wait(WAIT_FOR_WRITE).await;
+                return Err(error);
+            }
+            undoing.tie_to_caller();
+            return Ok(());
+        }
+        held.check()
+    }
+
+    /// Returns the runs that have begun in the period of this call, on any host.
+    ///
+    /// # Errors
+    /// If the store fails.
+    pub async fn attempts(&self) -> Result<Attempts, Error> {
+        recorder::attempts(&self.request, &self.terms).await
+    }
+
+    /// Adds the start of a periodic job to its history. Call this right before the work. It takes
+    /// at most a tenth of the time that the work is sure to have.
+    pub async fn announce(&self, held: &Held) {
+        if self.is_periodic() {
+            let (found, now_ms) = (self.found.clone(), self.unix_ms());
+            let recorder = Recorder::new(&self.request, &self.terms, &self.token, found, now_ms);
+            let recorder = self.recorder.get_or_init(|| recorder);
+            let time_limit = self.request.options.time_limit.unwrap_or(Duration::MAX);
+            let share = held.remaining().min(time_limit) / 10;
+            recorder.begin().wait(share.min(WAIT_FOR_HISTORY)).await;
+            recorder.note_start_of_work(self.unix_ms());
+        }
+    }
+
+    /// Adds the end of an announced run to its history. Call this after the write of its result.
+    ///
+    /// # Errors
+    /// If the history is incomplete. That changes nothing for the job.
+    pub async fn announce_end(
+        &self,
+        has_succeeded: bool,
+        exit_status: Option<u8>,
+    ) -> Result<(), Error> {
+        match self.write_end(has_succeeded, exit_status) {
+            Some(mut writing) => or_no_reply(writing.wait(WAIT_FOR_HISTORY).await),
+            None => Ok(()),
+        }
+    }
+
+    fn write_end(&self, has_succeeded: bool, exit_status: Option<u8>) -> Option<Writing> {
+        Some(
+            self.recorder
+                .get()?
+                .end(has_succeeded, exit_status, self.unix_ms()),
+        )
+    }
+
+    #[cfg(feature = "calendar")]
+    fn is_periodic(&self) -> bool {
+        self.period().is_some()
+    }
+
+    #[cfg(not(feature = "calendar"))]
+    fn is_periodic(&self) -> bool {
+        false
+    }
+
+    /// Makes running work count as interrupted unless it ends, as if it had `at_most_once`.
+    pub async fn record_start(&mut self, held: &Held) {
+        if !std::mem::replace(&mut self.request.options.is_at_most_once, true) {
+            let start = self.terms.start(self.label(), self.unix_ms());
+            let record = Some(start.0.clone());
+            let mut writing = self.write(held, Purpose::Start, Some(start));
+            if writing.wait(WAIT_FOR_WRITE).await == Some(Ok(())) {
+                self.left.clear();
+            }
+            self.left.push(record);
+        }
+    }
+
+    /// Runs the work under its lock, and records how it has ended.
+    pub(crate) fn run<T: Value, E: From<Error>, Fut: Future<Output = Result<T, E>>>(
+        self,
+        lock: Lock,
+        work: impl FnOnce(Held) -> Fut,
+    ) -> impl Future<Output = Result<Once<T>, E>> {
+        // The future may be dropped, or the lock lost, before the work begins.
+        let undoing = self
+            .request
+            .options
+            .is_at_most_once
+            .then(|| self.undo_start(&lock));
+        async move {
+            let mut cut_off = CutOff(None);
+            let ended = lock
+                .run_until_lost(pin!(async {
+                    self.announce(&lock).await;
+                    undoing.into_iter().for_each(|mut it| it.tie_to_caller());
+                    cut_off.0 = Some(&self.request);
+                    work(lock.held()).await
+                }))
+                .await;
+            cut_off.0 = None;
+            match ended {
+                Ok(result) => self.conclude(lock, result).await,
+                Err(lost) => {
+                    // The driver finishes this write.
+                    drop(self.write_end(false, None));
+                    self.report(None);
+                    Err(Error::Lost(lock.release_within_timeout().await.unwrap_or(lost)).into())
+                }
+            }
+        }
+    }
+
+    /// Records how the work has ended, and releases the lock.
+    ///
+    /// # Errors
+    /// The error of the work.
+    pub async fn conclude<T: Value, E>(
+        &self,
+        lock: Lock,
+        result: Result<T, E>,
+    ) -> Result<Once<T>, E> {
+        let origin = match result.as_ref().ok().map(|value| self.success(value)) {
+            Some(record) => self.store(&lock, record).await,
+            None => {
+                self.fail(&lock).await;
+                Origin::RanNotStored
+            }
+        };
+        let _ = self.announce_end(result.is_ok(), None).await;
+        // Once the record is stored, no caller waits for the release.
+        if origin != Origin::Ran {
+            lock.release_within_timeout().await;
+        }
+        result.map(|value| Once { value, origin })
+    }
+
+    /// Stores the result of work that has succeeded. The lock stays held.
+    pub fn succeed<'a, T: Value>(
+        &'a self,
+        held: &'a Held,
+        value: &T,
+    ) -> impl Future<Output = Origin> + Send + use<'a, T> {
+        self.store(held, self.success(value))
+    }
+
+    /// Like [`succeed`](Plan::succeed), for a process that exits next: it waits until the write
+    /// ends or is refused, and nothing goes on afterwards. Calls `on_delay` if that takes long.
+    ///
+    /// # Errors
+    /// Why the store has not confirmed the record.
+    pub async fn succeed_before_exit(
+        &self,
+        held: &Held,
+        on_delay: impl FnOnce(),
+    ) -> Result<(), Error> {
+        let mut writing = self.write(held, Purpose::Success, Some(self.success(&())));
+        writing.tie_to_caller();
+        let mut written = writing.wait(WAIT_FOR_WRITE).await;
+        if written.is_none() {
+            on_delay();
+            written = writing.wait(self.terms.keep).await;
+        }
+        let written = or_no_reply(written);
+        self.report_write(written.clone());
+        written
+    }
+
+    /// Lets work that has failed run again. The lock stays held.
+    pub async fn fail(&self, held: &Held) {
+        // After a loss, the error may only say that the work has stopped halfway.
+        match held.is_held() {
+            true => self.withdraw(held).await,
+            false => self.report(None),
+        }
+    }
+
+    /// Lets work that has never begun run later. That is safe after a loss too, and works for as
+    /// long as the store has the token.
+    pub async fn withdraw(&self, held: &Held) {
+        if self.request.options.is_at_most_once {
+            self.undo_start(held).wait(WAIT_FOR_WRITE).await;
+        }
+        self.report(None);
+    }
+
+    /// Returns the result in the record that this call has found, and tells the observers.
+    ///
+    /// # Errors
+    /// See [`Record::replay`].
+    pub fn replay<T: Value>(&self, record: &Record) -> Result<Once<T>, Error> {
+        let result = record.replay();
+        self.report_found(match result {
+            Err(Error::NoResult(why)) => Some(why),
+            _ => None,
+        });
+        result
+    }
+
+    /// Tells the observers that this call has found a record, and why that has no result, if it has none.
+    pub fn report_found(&self, no_result: Option<NoResult>) {
+        match no_result {
+            Some(why) => self.report_with_error(None, Some(Error::NoResult(why))),
+            None => self.report(Some(Origin::Stored)),
+        }
+    }
+
+    /// Tells the observers how this call has ended.
+    pub fn report(&self, origin: Option<Origin>) {
+        self.report_with_error(origin, None);
+    }
+
+    fn report_with_error(&self, origin: Option<Origin>, error: Option<Error>) {
+        if let Ok(store) = self.request.handle.store() {
+            let last_success = match origin {
+                Some(Origin::Ran | Origin::RanNotStored) => {
+                    UNIX_EPOCH.checked_add(Duration::from_millis(store.unix_ms()))
+                }
+                _ => self
+                    .found
+                    .as_ref()
+                    .and_then(|run| run.at.filter(|_| run.succeeded)),
+            };
+            let last_success = last_success.filter(|_| self.is_periodic());
+            store.report_once(
+                &self.request.name,
+                self.request.options.metric_name,
+                LockChange::Once(origin, Box::new((error, last_success))),
+            );
+        }
+    }
+
+    fn success(&self, value: &impl Value) -> (Bytes, Duration) {
+        self.terms.success(self.label(), self.unix_ms(), value)
+    }
+
+    async fn store(&self, held: &Held, record: (Bytes, Duration)) -> Origin {
+        let written = self
+            .write(held, Purpose::Success, Some(record))
+            .wait(WAIT_FOR_WRITE)
+            .await;
+        self.report_write(or_no_reply(written))
+    }
+
+    fn report_write(&self, written: Result<(), Error>) -> Origin {
+        let origin = written
+            .as_ref()
+            .map_or(Origin::RanNotStored, |()| Origin::Ran);
+        self.report_with_error(Some(origin), written.err());
+        origin
+    }
+
+    fn undo_start(&self, held: &Held) -> Writing {
+        let replaced = self
+            .replaced
+            .clone()
+            .map(|record| (record, self.terms.keep));
+        self.write(held, Purpose::Undo, replaced)
+    }
+
+    fn write(&self, held: &Held, purpose: Purpose, record: Option<(Bytes, Duration)>) -> Writing {
+        // The time limit is for the work, which has ended.
+        if let (Purpose::Success, Ok(store)) = (purpose, held.handle.store()) {
+            store.clear_time_limit(&held.lock_state);
+            held.lock_state.set_work_ended();
+        }
+        let writes_late = self.request.options.writes_late && purpose != Purpose::Start;
+        let write = Write {
+            held: held.clone(),
+            change: ResultChange::by_holder(self.token.clone(), record),
+            purpose,
+            useless_at: held.handle.now() + self.terms.keep,
+            late: writes_late.then(|| Late {
+                request: self.request.clone(),
+                left: self.left.clone(),
+            }),
+        };
+        write.prepare()
+    }
+
+    fn label(&self) -> &str {
+        Token::label_of(&self.token).unwrap_or_default()
+    }
+
+    fn unix_ms(&self) -> u64 {
+        self.request
+            .handle
+            .store()
+            .map_or(0, |store| store.unix_ms())
+    }
+}
+
+/// Has the request while its work runs. If it is dropped then, the observers and a drain are told.
+struct CutOff<'a>(Option<&'a Request>);
+
+impl Drop for CutOff<'_> {
+    fn drop(&mut self) {
+        let Some((request, Ok(store))) = self.0.map(|it| (it, it.handle.store())) else {
+            return;
+        };
+        let has_cut_off_work = &request.handle.client.backlog.has_cut_off_work;
+        has_cut_off_work.fetch_or(store.is_draining(), Ordering::SeqCst);
+        store.report_once(
+            &request.name,
+            request.options.metric_name,
+            LockChange::CutOff,
+        );
+    }
+}
+
+fn or_no_reply(written: Option<Result<(), Error>>) -> Result<(), Error> {
+    written.unwrap_or_else(|| Err(Error::from_failure(Failure::NoReply, None)))
+}
+
+pub(crate) async fn read(handle: &Arc<Handle>, name: &[u8]) -> Result<Option<Record>, Error> {
+    Ok(read_bytes(handle, name).await?.map(Record::parse))
+}

@@ -1,0 +1,62 @@
+//! What `once` in a database transaction has in common on all databases. It has no client, so it uses the default prefix and label.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::UNIX_EPOCH;
+
+use tenure_core::store::Bytes;
+
+use crate::config::{Config, host_label};
+use crate::types::error::Error;
+use crate::types::outcome::{Once, Origin};
+use crate::work::results::keep::Keep;
+use crate::work::results::record::{Record, Terms};
+use crate::work::results::value::Value;
+
+/// One call of `once` in a transaction.
+#[derive(Debug)]
+pub struct InTransaction {
+    /// The key of the record.
+    pub key: Vec<u8>,
+    /// A name for the savepoint before the work. It is unique, because the work may call `once` too.
+    pub savepoint: String,
+    terms: Terms,
+}
+
+impl InTransaction {
+    /// Checks the arguments, and decides to which period the call belongs.
+    ///
+    /// # Errors
+    /// [`Error::Misconfigured`] if the name or `keep` is not valid.
+    pub fn new(name: &[u8], keep: &Keep) -> Result<InTransaction, Error> {
+        static CALLS: AtomicU64 = AtomicU64::new(0);
+        Ok(InTransaction {
+            key: Config::in_memory().key(name)?,
+            savepoint: format!("tenure_once_{}", CALLS.fetch_add(1, Ordering::Relaxed)),
+            terms: Terms::new(keep, unix_ms())?,
+        })
+    }
+
+    /// Returns the stored record if it keeps the work from running.
+    pub fn done(&self, stored: Option<Vec<u8>>) -> Option<Record> {
+        let record = stored.map(|bytes| Record::parse(bytes.into()));
+        record.filter(|record| self.terms.is_met_by(record))
+    }
+
+    /// Returns the record of a success, and for how many microseconds to keep it.
+    pub fn success(&self, value: &impl Value) -> (Bytes, i64) {
+        let (record, keep) = self.terms.success(&host_label(), unix_ms(), value);
+        (record, keep.as_micros() as i64)
+    }
+
+    /// Returns the result of a call that has run the work and stored its record.
+    pub fn ran<T>(value: T) -> Once<T> {
+        Once {
+            value,
+            origin: Origin::Ran,
+        }
+    }
+}
+
+fn unix_ms() -> u64 {
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
+}

@@ -1,0 +1,6 @@
+//! Days, months and cron expressions, and the period to which a time belongs.
+
+mod cron;
+pub(crate) mod period;
+mod rule;
+pub(crate) mod span;

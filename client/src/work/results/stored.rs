@@ -1,0 +1,69 @@
+//! Reads and changes stored results.
+
+use std::sync::Arc;
+
+use tenure_core::error::{ConnectionFault, Failure};
+use tenure_core::queries::{Answer, ResultChange};
+use tenure_core::store::Bytes;
+
+use crate::api::lock::Held;
+use crate::api::queries::QueryFuture;
+use crate::state::handle::Handle;
+use crate::types::error::{Error, Reason};
+
+/// The start of a store's error if it has no table for results. Work must not run then, but there
+/// is no run to show or to forget.
+pub const NO_TABLE: &str = "run the SQL from `tenure schema`, which creates tenure_results";
+
+pub(crate) async fn read_bytes(handle: &Arc<Handle>, name: &[u8]) -> Result<Option<Bytes>, Error> {
+    Ok(match QueryFuture::result(handle, name, None).await? {
+        Answer::StoredResult(bytes) => bytes,
+        _ => None,
+    })
+}
+
+/// Makes one attempt. With `needs_confirmation`, the record gets that of the replicas if its lock does.
+pub(crate) async fn change_record(
+    held: &Held,
+    change: &ResultChange,
+    needs_confirmation: bool,
+) -> Result<(), Error> {
+    let answer = QueryFuture::result(&held.handle, held.name(), Some(change.clone()));
+    if answer.await? != Answer::ResultChanged(true) {
+        // The renewal finds out who has the lock, and its error says so.
+        return Err(held.renew_now().await.err().unwrap_or(Error::NotHeld));
+    }
+    if !needs_confirmation || !held.handle.store()?.needs_replicas() {
+        return Ok(());
+    }
+    // Replicas apply writes in order, so a confirmed renewal confirms the record too, unless a
+    // failover came between the two.
+    held.renew_now().await?;
+    let written: Option<Bytes> = change.value.as_ref().map(|(bytes, _)| bytes.clone());
+    let found = QueryFuture::result(&held.handle, held.name(), None).await?;
+    match found == Answer::StoredResult(written) {
+        true => Ok(()),
+        false => Err(Error::from_failure(
+            Failure::Connection(ConnectionFault::Closed),
+            Some("the record of the run was lost in a failover".into()),
+        )),
+    }
+}
+
+pub(crate) fn check_store(can_store_results: bool) -> Result<(), Error> {
+    match can_store_results {
+        true => Ok(()),
+        false => Err(Error::invalid_input(
+            "this store cannot keep results, which `once` needs; session locks never can, so use leases",
+        )),
+    }
+}
+
+pub(crate) fn default_without_table<T: Default>(error: Error) -> Result<T, Error> {
+    match &error {
+        Error::Misconfigured(Reason::Failure {
+            text: Some(text), ..
+        }) if text.starts_with(NO_TABLE) => Ok(T::default()),
+        _ => Err(error),
+    }
+}

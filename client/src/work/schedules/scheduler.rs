@@ -1,0 +1,208 @@
+//! [`Request::schedule`]: a loop over `once`, which takes the steps of a [`Timetable`].
+
+use std::future::{Future, poll_fn};
+use std::task::Poll;
+use std::time::{Duration, UNIX_EPOCH};
+
+use tenure_core::config::Wait;
+
+use super::schedule::{Schedule, ScheduledRun};
+use super::timetable::{Clocks, NotDue, Step, Timetable};
+use crate::api::lock::{Held, Lock};
+use crate::api::locks::{Request, Timeout};
+use crate::state::handle::Store;
+use crate::types::error::Error;
+use crate::types::options::OnDrain;
+use crate::work::once::plan::{Claim, Plan};
+use crate::work::results::keep::Keep;
+use crate::work::results::record::Record;
+
+impl Request {
+    /// Runs `work` on a schedule, until the client [drains](crate::Locks::drain). Call this in every
+    /// replica: each period has one success, as with [`once`](Request::once). Needs the feature
+    /// `calendar`.
+    ///
+    /// - If `work` returns an error, loses its lock or dies with its process, some replica runs it
+    ///   again within the period. The [`Schedule`] has the pauses and the limit. The error is
+    ///   dropped, so log it in `work`. A panic ends the loop.
+    /// - Runs never overlap. A run can outlast its period, and then delays the next one. A
+    ///   [time limit](Request::time_limit) ends each run, but not the loop.
+    /// - Periods that have passed are not made up for.
+    /// - The loop waits for a store that is away. It notices within a minute that the clock was set,
+    ///   or that the host was suspended.
+    /// - A drain lets running work finish.
+    ///
+    /// The lock's name is also its [metric name](Request::metric_name), as in [`lead`](Request::lead).
+    ///
+    /// ```no_run
+    /// # use tenure_client as tenure;
+    /// use tenure::once::{Period, Schedule};
+    ///
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), tenure::Error> {
+    /// # let locks = tenure_tokio::memory();
+    /// # async fn report(_: std::time::SystemTime) -> std::io::Result<()> { Ok(()) }
+    /// let nightly = Schedule::new(Period::cron("30 2 * * *")?).start_within(std::time::Duration::from_secs(3_600));
+    /// locks.lock("report").schedule(nightly, |_held, run| report(run.period.start)).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// Errors that waiting cannot fix: [`Error::Denied`], [`Error::Misconfigured`],
+    /// [`Error::Protocol`], [`Error::Closed`] and [`Error::Forked`].
+    ///
+    /// # Cancellation
+    /// Dropping the future drops the work and releases the lock. That run counts as failed.
+    pub async fn schedule<E, Fut>(
+        self,
+        schedule: impl Into<Schedule>,
+        mut work: impl FnMut(Held, ScheduledRun) -> Fut,
+    ) -> Result<(), Error>
+    where
+        Fut: Future<Output = Result<(), E>>,
+    {
+        let mut scheduler = Scheduler::new(self, schedule.into())?;
+        while let Some((plan, lock, run)) = scheduler.next_run().await? {
+            let running = plan.run(lock, |held| {
+                let working = work(held, run);
+                async { working.await.map_err(|_| Failed) }
+            });
+            scheduler.end_run(running.await.is_ok())?;
+        }
+        Ok(())
+    }
+}
+
+/// The loop treats all errors of a run alike.
+struct Failed;
+
+impl From<Error> for Failed {
+    fn from(_: Error) -> Failed {
+        Failed
+    }
+}
+
+/// The part of the loop that lies between two runs, for tasks and threads.
+#[derive(Debug)]
+pub struct Scheduler {
+    request: Request,
+    timetable: Timetable,
+}
+
+impl Scheduler {
+    /// Checks the settings.
+    ///
+    /// # Errors
+    /// See [`Timetable::new`].
+    pub fn new(request: Request, schedule: Schedule) -> Result<Scheduler, Error> {
+        let mut request = request.wait(Wait::Forever).named_in_metrics("job");
+        request.options.on_drain = OnDrain::Refuse;
+        let timetable = Timetable::new(schedule)?;
+        Ok(Scheduler { request, timetable })
+    }
+
+    /// Waits until this replica has to run the job. Returns `None` if the client drains.
+    ///
+    /// # Errors
+    /// See [`Request::schedule`].
+    pub async fn next_run(&mut self) -> Result<Option<(Plan, Lock, ScheduledRun)>, Error> {
+        while !self.request.is_draining() {
+            let result = match self.timetable.step(clocks(self.request.handle.store()?))? {
+                Step::Sleep(time) => self.sleep(time).await.map(|()| None),
+                Step::Request(keep) => self.claim(keep).await,
+            };
+            match result {
+                Ok(None) => {}
+                Err(error) if error.is_retryable() || self.request.is_draining() => {}
+                result => return result,
+            }
+        }
+        Ok(None)
+    }
+
+    /// Notes how the run has ended.
+    ///
+    /// # Errors
+    /// [`Error::Forked`].
+    pub fn end_run(&mut self, has_succeeded: bool) -> Result<(), Error> {
+        let now = clocks(self.request.handle.store()?);
+        self.timetable.end_run(now, has_succeeded);
+        Ok(())
+    }
+
+    async fn sleep(&self, time: Duration) -> Result<(), Error> {
+        let mut timeout = Timeout::new(&self.request.handle, time);
+        poll_fn(|cx| {
+            // A drain and a close wake the timeout, so poll it first.
+            let polled = timeout.poll(cx);
+            match self.request.handle.store()?.check_connection() {
+                Err(Error::Closed) => Poll::Ready(Err(Error::Closed)),
+                _ => polled.map(Ok),
+            }
+        })
+        .await
+    }
+
+    async fn claim(&mut self, keep: Keep) -> Result<Option<(Plan, Lock, ScheduledRun)>, Error> {
+        let mut plan = Plan::new(self.request.clone(), keep)?;
+        let store = self.request.handle.store()?;
+        let lock = match plan.wait_for_turn().await? {
+            Claim::Granted(lock) => lock,
+            Claim::Done(record) => {
+                drop(plan.replay::<()>(&record));
+                self.timetable.handle_record(clocks(store), &record.run);
+                return Ok(None);
+            }
+        };
+        match admit(&mut self.timetable, &mut plan, &lock, || clocks(store)).await {
+            Ok(Admission::Run(run)) => Ok(Some((plan, lock, run))),
+            refused => {
+                lock.release_unused();
+                refused.map(|_| None)
+            }
+        }
+    }
+}
+
+/// What a loop finds under the lock.
+#[derive(Debug)]
+pub enum Admission {
+    /// It runs the job.
+    Run(ScheduledRun),
+    /// This record keeps the job from running in the period.
+    Done(Record),
+    /// It releases the lock.
+    NotDue(NotDue),
+}
+
+/// Takes the place of [`Plan::begin`] in a loop: tells the timetable what the store knows.
+///
+/// # Errors
+/// If the store fails or the lock is lost. The job must not run then.
+pub async fn admit(
+    timetable: &mut Timetable,
+    plan: &mut Plan,
+    held: &Held,
+    clocks: impl FnOnce() -> Clocks,
+) -> Result<Admission, Error> {
+    if let Some(record) = plan.find_under(held).await? {
+        drop(plan.replay::<()>(&record));
+        timetable.handle_record(clocks(), &record.run);
+        return Ok(Admission::Done(record));
+    }
+    let attempts = match plan.attempts().await {
+        Err(error) if error.is_retryable() => return Err(error),
+        // Without a history, each replica counts its own runs.
+        attempts => attempts.unwrap_or_default().count,
+    };
+    match timetable.admit(clocks(), attempts) {
+        Ok(run) => plan.start(held).await.map(|()| Admission::Run(run)),
+        Err(not_due) => Ok(Admission::NotDue(not_due)),
+    }
+}
+
+fn clocks(store: &dyn Store) -> Clocks {
+    Clocks {
+        wall: UNIX_EPOCH + Duration::from_millis(store.unix_ms()),
+        steady: Duration::from_micros(store.now().as_micros()),
+    }
+}

@@ -1,0 +1,181 @@
+//! Decides when a scheduled job runs, pauses and gives up. Performs no I/O and reads no clock.
+//!
+//! The wall clock only selects the period. A replica counts a pause on its own steady clock, from
+//! the moment at which it learns of a failed run. So the clocks of other hosts do not matter.
+
+use std::ops::Range;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use super::schedule::{Schedule, ScheduledRun};
+use crate::types::error::Error;
+use crate::work::results::keep::Keep;
+use crate::work::results::record::LastRun;
+
+/// No timer notices a step of the wall clock, and some stand still during a suspension.
+const MAX_SLEEP: Duration = Duration::from_secs(60);
+/// The shortest time between two requests for the same period.
+const MIN_PAUSE: Duration = Duration::from_secs(1);
+/// How soon a loop notices that a record was removed. Each look repeats a warning.
+const RECHECK_AFTER: Duration = Duration::from_secs(300);
+/// Pauses stop doubling here.
+const LONG_PAUSE: Duration = Duration::from_secs(3_600);
+/// The replica whose run has failed pauses half as long again, but at most this much longer. If the
+/// fault is its own, another replica then makes the next attempt.
+const MAX_HANDICAP: Duration = Duration::from_secs(60);
+
+/// A reading of both clocks of a host.
+#[derive(Clone, Copy, Debug)]
+pub struct Clocks {
+    /// The time of day, which can jump.
+    pub wall: SystemTime,
+    /// The time since any fixed moment, which never goes back.
+    pub steady: Duration,
+}
+
+/// What a loop does next.
+#[derive(Debug)]
+pub enum Step {
+    /// Waits, and asks again.
+    Sleep(Duration),
+    /// Waits until the job is done for this period, or until it has the lock.
+    Request(Keep),
+}
+
+/// Why the job does not run now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NotDue {
+    /// The job is done for the period.
+    Done,
+    /// The period has ended.
+    PeriodOver,
+    /// The time for the first run has passed.
+    TooLate,
+    /// A run has failed, and the next one follows after this time.
+    Pause(Duration),
+    /// This many runs have failed, and no more are allowed.
+    GivenUp(u32),
+}
+
+/// What one replica knows about the current period.
+#[derive(Debug)]
+pub struct Timetable {
+    schedule: Schedule,
+    period: Range<SystemTime>,
+    /// The runs that have begun in the period.
+    attempts: u32,
+    /// The steady time of the next request. `Duration::MAX` if the period needs none.
+    request_at: Duration,
+}
+
+impl Timetable {
+    /// Checks the settings.
+    ///
+    /// # Errors
+    /// [`Error::Misconfigured`] if the job could never run.
+    pub fn new(schedule: Schedule) -> Result<Timetable, Error> {
+        if schedule.attempts == 0 {
+            return Err(Error::invalid_input("a schedule needs at least 1 attempt"));
+        }
+        if schedule.start_within < MIN_PAUSE {
+            return Err(Error::invalid_input(
+                "a scheduled job needs at least 1 s to start; allow a later start",
+            ));
+        }
+        Ok(Timetable {
+            schedule,
+            period: UNIX_EPOCH..UNIX_EPOCH,
+            attempts: 0,
+            request_at: Duration::ZERO,
+        })
+    }
+
+    /// Returns the next step. A request that fails needs no report: it is repeated.
+    ///
+    /// # Errors
+    /// [`Error::Misconfigured`] if the period is invalid.
+    pub fn step(&mut self, now: Clocks) -> Result<Step, Error> {
+        // After a step back, the store says whether the earlier period is done.
+        if !self.period.contains(&now.wall) {
+            self.period = self.schedule.period.around(now.wall)?;
+            (self.attempts, self.request_at) = (0, now.steady);
+        }
+        let pause = self.request_at.saturating_sub(now.steady);
+        if !pause.is_zero() {
+            return Ok(Step::Sleep(pause.min(self.time_left(now)).min(MAX_SLEEP)));
+        }
+        self.request_at = now.steady + MIN_PAUSE;
+        let period = self.schedule.period.clone();
+        Ok(Step::Request(Keep::period_at(period, now.wall)))
+    }
+
+    /// Decides under the lock whether the job runs. The store has counted `attempts` in the period,
+    /// and has no success. So each of them has failed or was killed.
+    pub(super) fn admit(&mut self, now: Clocks, attempts: u32) -> Result<ScheduledRun, NotDue> {
+        if !self.period.contains(&now.wall) {
+            return Err(NotDue::PeriodOver);
+        }
+        if attempts > self.attempts {
+            self.attempts = attempts;
+            return Err(self.pause_or_give_up(now, Duration::ZERO));
+        }
+        let delay = now.wall.duration_since(self.period.start);
+        if self.attempts == 0 && delay.unwrap_or_default() > self.schedule.start_within {
+            self.finish_period();
+            return Err(NotDue::TooLate);
+        }
+        Ok(ScheduledRun {
+            period: self.period.clone(),
+            attempt: self.attempts + 1,
+        })
+    }
+
+    /// Notes how a run of this replica has ended, and returns what follows.
+    pub fn end_run(&mut self, now: Clocks, has_succeeded: bool) -> NotDue {
+        self.attempts += 1;
+        if has_succeeded {
+            self.finish_period();
+            return NotDue::Done;
+        }
+        self.pause_or_give_up(now, MAX_HANDICAP)
+    }
+
+    /// Notes a record that keeps the job from running. An operator may remove that of an
+    /// interrupted run, or one from the future, so the loop asks again.
+    pub fn handle_record(&mut self, now: Clocks, run: &LastRun) {
+        match run.succeeded && run.at.is_some_and(|at| at < self.period.end) {
+            true => self.finish_period(),
+            false => self.request_at = now.steady + RECHECK_AFTER,
+        }
+    }
+
+    /// Makes no more requests in this period.
+    fn finish_period(&mut self) {
+        self.request_at = Duration::MAX;
+    }
+
+    /// Returns when the next period begins.
+    pub fn period_end(&self) -> SystemTime {
+        self.period.end
+    }
+
+    fn pause_or_give_up(&mut self, now: Clocks, max_handicap: Duration) -> NotDue {
+        if self.attempts >= self.schedule.attempts {
+            self.finish_period();
+            return NotDue::GivenUp(self.attempts);
+        }
+        let (first, left) = (self.schedule.retry_after, self.time_left(now));
+        let doubled = first.saturating_mul(2_u32.saturating_pow(self.attempts - 1));
+        let longest = first.max(LONG_PAUSE).min(left / 2);
+        let pause = doubled.min(longest).max(MIN_PAUSE);
+        let pause = pause + max_handicap.min(pause / 2);
+        self.request_at = now.steady + pause;
+        match pause < left {
+            true => NotDue::Pause(pause),
+            false => NotDue::PeriodOver,
+        }
+    }
+
+    fn time_left(&self, now: Clocks) -> Duration {
+        self.period.end.duration_since(now.wall).unwrap_or_default()
+    }
+}
