@@ -1,5 +1,6 @@
 //! What the client needs from the operating system and from a runtime.
 
+pub(crate) mod host;
 pub(crate) mod process;
 pub(crate) mod runtime;
 #[cfg(feature = "system")]

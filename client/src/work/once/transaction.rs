@@ -5,7 +5,8 @@ use std::time::UNIX_EPOCH;
 
 use tenure_core::store::Bytes;
 
-use crate::config::{Config, host_label};
+use crate::config::Config;
+use crate::os::host::host_label;
 use crate::types::error::Error;
 use crate::types::outcome::{Once, Origin};
 use crate::work::results::keep::Keep;

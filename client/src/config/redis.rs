@@ -1,0 +1,229 @@
+//! The settings of Redis and Valkey.
+
+use std::time::Duration;
+
+use tenure_core::connection::ConnectionConfig;
+use tenure_core::driver::{Driver, Host};
+use tenure_core::names::escape;
+use tenure_core::redis::{NodeAddress, RedisClient, RedisConfig, Routing};
+
+use super::Config;
+use super::timeouts::{MIN_TIMEOUT, timeouts};
+#[cfg(feature = "_tls")]
+use crate::net::tls::Tls;
+use crate::os::runtime::Endpoint;
+use crate::types::error::Error;
+use crate::url::StoreLocation;
+use crate::url::settings::MAX_TIMEOUT;
+use crate::url::topology::Topology;
+
+impl Config {
+    /// Sets the name that the Redis command `CLIENT LIST` shows for the connections of this client. Default: `tenure`.
+    pub fn client_name(mut self, name: impl Into<String>) -> Config {
+        self.redis.connection.client_name = Some(name.into().into());
+        self
+    }
+
+    /// Acquires no lock on a Redis or Valkey server until it has run for longer than `longest_lease`. Default: no such wait.
+    ///
+    /// A server that restarts can forget locks whose holders still rely on them. With this setting, their leases end before anybody else
+    /// gets these locks. All clients must set it, to the longest lease that any of them uses. Renewals go on. In the meantime, `acquire`
+    /// waits, and `try_acquire` fails with [`Error::Unavailable`]. It does not help after a failover, a flush or an eviction.
+    pub fn wait_after_restart(mut self, longest_lease: Duration) -> Config {
+        self.wait_after_restart = Some(longest_lease);
+        self
+    }
+
+    /// Enables TLS with these settings, even if the URL has the scheme `redis://` or `valkey://`.
+    ///
+    /// The schemes `rediss://` and `valkeys://` enable TLS without this method, and take the settings from the parameters of the URL.
+    ///
+    /// This method is only for Redis and Valkey. For a database, put the TLS settings in the URL. If you call this method for a database,
+    /// creating the client fails.
+    ///
+    /// ```
+    /// # use tenure_client as tenure;
+    /// use tenure::{Config, Tls};
+    ///
+    /// let config = Config::from_url("valkeys://db.example")?.tls(Tls::new().ca("/etc/valkey/ca.pem"));
+    /// # Ok::<(), tenure::Error>(())
+    /// ```
+    #[cfg(feature = "_tls")]
+    pub fn tls(mut self, tls: Tls) -> Config {
+        self.tls = Some(tls);
+        self
+    }
+
+    /// Disables the check for server settings that can cause the loss of locks. The client then sends no `INFO` command and reports no
+    /// [`Event::Risk`](crate::Event::Risk).
+    ///
+    /// Use this if the client has no permission for `INFO`, to avoid permission errors in the server's log. If you also set
+    /// [`strict_server`](Config::strict_server), the client still sends `INFO` to check the eviction policy.
+    pub fn no_server_checks(mut self) -> Config {
+        self.redis.check_server_settings = false;
+        self
+    }
+
+    /// Makes the client refuse servers that may evict locks, or whose eviction policy cannot be read.
+    ///
+    /// If the client refuses the server, every request fails with [`Error::Misconfigured`]. The error message says what to change. Without
+    /// `strict_server`, the client accepts such a server, and reports a dangerous eviction policy as [`Event::Risk`](crate::Event::Risk).
+    ///
+    /// The client reads the eviction policy with `INFO memory` each time it connects, before it requests a lock. If eviction is enabled
+    /// later, the client refuses the server at the next reconnect. The client can then no longer renew its locks, and loses them.
+    ///
+    /// ```
+    /// # use tenure_client as tenure;
+    /// let config = tenure::Config::from_url("redis://db.example")?.strict_server();
+    /// # Ok::<(), tenure::Error>(())
+    /// ```
+    pub fn strict_server(mut self) -> Config {
+        self.redis.refuse_server_that_may_evict_keys = true;
+        self
+    }
+
+    /// Creates a driver with these settings, for a program that has its own event loop.
+    ///
+    /// `host` has to connect to the [`endpoint`](Config::endpoint). Observers and the defaults for
+    /// locks do not apply: each step returns its event, and each request names its lease.
+    ///
+    /// # Errors
+    /// Fails if a setting is not valid, or if the URL names another store, a cluster or sentinels.
+    /// TLS is refused too, because the driver cannot make `host` encrypt the password.
+    pub fn step_driver<H: Host>(&self, host: H) -> Result<Driver<H>, Error> {
+        if !matches!(self.location, StoreLocation::Server(_, Topology::Server)) {
+            return Err(Error::invalid_input(
+                "the step driver needs the URL of a single Redis or Valkey server",
+            ));
+        }
+        #[cfg(feature = "_tls")]
+        if self.tls.is_some() {
+            return Err(Error::invalid_input(
+                "the step driver has no TLS; encrypt in its Host, and begin the URL with redis://",
+            ));
+        }
+        if self.replicas > Some(0) {
+            return Err(Error::invalid_input(
+                "the step driver takes `replicas` from each request; remove it from the URL",
+            ));
+        }
+        if self.provider.is_some() {
+            return Err(Error::invalid_input(
+                "the step driver calls no provider of credentials; use its set_credentials",
+            ));
+        }
+        let driver = Driver::new(host, self.redis_config()?);
+        Ok(match self.wait_after_restart {
+            Some(longest_lease) => driver.with_wait_after_restart(longest_lease),
+            None => driver,
+        })
+    }
+
+    /// Returns the settings of a client that asks one node about itself. For the command `tenure`.
+    #[doc(hidden)]
+    pub fn for_node(&self, host: &str, port: u16) -> Config {
+        let mut config = self.clone();
+        if let StoreLocation::Server(_, topology) = &mut config.location {
+            let (node, seeds) = (NodeAddress::new(host, port), topology.hosts().to_vec());
+            *topology = Topology::OneNode { node, seeds };
+        }
+        config
+    }
+
+    /// Returns whether the URL names sentinels. For the command `tenure`.
+    #[doc(hidden)]
+    pub fn has_sentinels(&self) -> bool {
+        matches!(
+            self.location,
+            StoreLocation::Server(_, Topology::Sentinel { .. })
+        )
+    }
+
+    /// Returns the hosts of a cluster or the sentinels, as the URL names them.
+    #[cfg(feature = "_tls")]
+    pub(crate) fn hosts(&self) -> &[NodeAddress] {
+        match &self.location {
+            StoreLocation::Server(_, topology) => topology.hosts(),
+            _ => &[],
+        }
+    }
+
+    /// Tells a new client how to find its servers, and when to use them.
+    pub(crate) fn with_topology(&self, mut redis: RedisClient) -> RedisClient {
+        if let Some(longest_lease) = self.wait_after_restart {
+            redis = redis.with_wait_after_restart(longest_lease);
+        }
+        let StoreLocation::Server(Endpoint::Tcp { host, port }, topology) = &self.location else {
+            return redis;
+        };
+        let first = NodeAddress::new(host, *port);
+        redis.with_routing(match topology {
+            Topology::Server => Routing::server_or_cluster(first),
+            Topology::OneNode { node, .. } => Routing::one_node(node.clone()),
+            Topology::Cluster(seeds) => Routing::cluster(seeds.clone()),
+            Topology::Sentinel { sentinels, name } => {
+                let login = ConnectionConfig {
+                    client_name: self.redis.connection.client_name.clone(),
+                    ..self.sentinel_login.clone()
+                };
+                let routing = Routing::sentinel(sentinels.clone(), name, login);
+                match self.replicas {
+                    Some(0) => routing.trusting_the_primary(),
+                    _ => routing,
+                }
+            }
+        })
+    }
+
+    pub(crate) fn redis_config(&self) -> Result<RedisConfig, Error> {
+        if self.wait_after_restart.is_some() && self.endpoint().is_none() {
+            return Err(Error::invalid_input(
+                "wait_after_restart is only for Redis and Valkey; remove it",
+            ));
+        }
+        let mut redis = self.redis.clone();
+        let name = redis.connection.client_name.as_deref().unwrap_or_default();
+        if name.is_empty() || name.len() > 128 || !name.bytes().all(|b| b.is_ascii_graphic()) {
+            return Err(Error::invalid_input(format!(
+                "the client name `{}` ({} bytes) is not valid; use 1 to 128 printable ASCII characters without spaces",
+                escape(name.as_bytes(), 32),
+                name.len()
+            )));
+        }
+        redis.names = self.names()?;
+        for (setting, timeout) in timeouts(&mut redis) {
+            if !(MIN_TIMEOUT..=MAX_TIMEOUT).contains(timeout) {
+                return Err(Error::invalid_input(format!(
+                    "a {setting} of {timeout:?} is out of range; use {MIN_TIMEOUT:?} to {MAX_TIMEOUT:?}"
+                )));
+            }
+        }
+        Ok(redis)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn config_keeps_the_default_connection_limits() {
+        let config = Config::from_url("redis://h?client_name=x").unwrap();
+        let redis = config.redis_config().unwrap();
+        let names = Names::new("", "").unwrap();
+        assert_eq!(
+            redis.connection.limits,
+            RedisConfig::new(names).connection.limits
+        );
+    }
+
+    #[test]
+    fn wait_after_restart_can_be_long_and_is_only_for_redis() {
+        let config = Config::from_url("redis://h?wait_after_restart=10m").unwrap();
+        assert_eq!(config.wait_after_restart, Some(Duration::from_secs(600)));
+        assert!(config.redis_config().is_ok());
+        let config = Config::in_memory().wait_after_restart(Duration::from_secs(1));
+        let error = config.redis_config().unwrap_err().to_string();
+        assert!(error.contains("only for Redis"), "{error}");
+    }
+}
