@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use tenure_client::{Attempt, Error, Lock, Request};
 
-use crate::layer::LayerSettings;
 use crate::rejection::Rejection;
+use crate::settings::LayerSettings;
 
 const DEFAULT_MAX_HOLD: Duration = Duration::from_secs(600);
 

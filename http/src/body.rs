@@ -1,6 +1,5 @@
 //! The body that the layers pass on. It can keep a lock until it ends.
 
-use std::error::Error as StdError;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
@@ -10,10 +9,7 @@ use http_body_util::{BodyExt, Limited};
 use pin_project_lite::pin_project;
 
 use crate::guard::ResponseGuard;
-use crate::relay::Receiver;
-
-/// The error of [`ResponseBody`].
-pub(crate) type BoxError = Box<dyn StdError + Send + Sync>;
+use crate::relay::{BoxError, Receiver};
 
 /// The body of a request behind an [`IdempotencyLayer`](crate::IdempotencyLayer), which may have read it into memory.
 pub type RequestBody<B> = ResponseBody<B>;

@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 use http::Response;
 
 use crate::body::ResponseBody;
-use crate::layer::SpawnFn;
+use crate::settings::SpawnFn;
 
 /// The future of [`LockService`](crate::LockService) and [`IdempotencyService`](crate::IdempotencyService).
 ///

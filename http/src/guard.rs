@@ -8,7 +8,7 @@ use http::Extensions;
 use tenure_client::internal::as_work_of;
 use tenure_client::{Error, Lock, WaitLost};
 
-use crate::layer::HoldUntil;
+use crate::settings::HoldUntil;
 
 /// Holds the lock, and notices when it is lost.
 #[derive(Debug)]

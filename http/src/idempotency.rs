@@ -18,8 +18,9 @@ use http::{HeaderName, Response, StatusCode};
 use tenure_client::{LockOptions, Locks};
 use tower_layer::Layer;
 
-use crate::layer::{DisconnectedTask, LockLayer, SpawnFn};
+use crate::layer::LockLayer;
 use crate::rejection::Rejection;
+use crate::settings::{DisconnectedTask, SpawnFn};
 use crate::template::ValueFn;
 use fingerprint::NormalizeFn;
 pub use fingerprint::multipart_fingerprint;

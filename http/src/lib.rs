@@ -87,10 +87,12 @@ mod guard;
 mod held;
 mod idempotency;
 mod layer;
+mod refusal;
 mod rejection;
 mod relay;
 mod router;
 mod service;
+mod settings;
 mod template;
 
 pub use body::{RequestBody, ResponseBody};
@@ -100,6 +102,7 @@ pub use idempotency::{
     Fingerprinted, IdempotencyKey, IdempotencyLayer, IdempotencyService, KeyReused, OnRetry,
     multipart_fingerprint,
 };
-pub use layer::{DisconnectedTask, HoldUntil, LockLayer};
+pub use layer::LockLayer;
 pub use rejection::{Rejection, RejectionReason};
 pub use service::LockService;
+pub use settings::{DisconnectedTask, HoldUntil};

@@ -9,7 +9,8 @@ use futures_channel::mpsc;
 use futures_core::Stream;
 use http_body::{Body, Frame, SizeHint};
 
-use crate::body::BoxError;
+/// The error of [`ResponseBody`].
+pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// A frame, an error, or the end of a body.
 type Next = Option<Result<Frame<Bytes>, BoxError>>;

@@ -12,12 +12,14 @@ use http_body::Body;
 use tower_service::Service;
 
 use crate::acquire::acquire;
-use crate::body::{BoxError, ResponseBody};
+use crate::body::ResponseBody;
 use crate::future::ResponseFuture;
 use crate::guard::{OuterLocks, ResponseGuard};
 use crate::held::HeldLock;
-use crate::layer::{HoldUntil, LayerSettings};
-use crate::rejection::{Rejection, RejectionReason};
+use crate::refusal::refuse;
+use crate::rejection::Rejection;
+use crate::relay::BoxError;
+use crate::settings::{HoldUntil, LayerSettings};
 
 /// The service that a [`LockLayer`](crate::LockLayer) wraps around another service.
 #[derive(Clone, Debug)]
@@ -129,24 +131,4 @@ pub(crate) fn has_body<R: Body>(method: &Method, response: &Response<R>) -> bool
         || status.is_informational()
         || *method == Method::HEAD;
     !is_tunnel && !has_none && !response.body().is_end_stream()
-}
-
-/// Marks a response that comes from a layer of this crate, and not from the handler. It is an extension of the response.
-#[derive(Clone, Copy)]
-pub(crate) struct Refused(pub(crate) RejectionReason);
-
-pub(crate) fn refuse<R>(
-    settings: &LayerSettings,
-    rejection: &Rejection,
-) -> Response<ResponseBody<R>> {
-    refusal(settings, rejection).map(ResponseBody::full)
-}
-
-pub(crate) fn refusal(settings: &LayerSettings, rejection: &Rejection) -> Response<Bytes> {
-    let mut response = match &settings.on_reject {
-        Some(respond) => respond(rejection),
-        None => rejection.to_response(),
-    };
-    response.extensions_mut().insert(Refused(rejection.reason));
-    response
 }

@@ -10,10 +10,11 @@ use tenure_client::runtime::{Driver, OwnerProcess};
 use tenure_client::{Config, Error, Reason};
 
 use crate::connection::Connection;
-use crate::driver_thread::{self, BlockingRuntime, DriverThread};
+use crate::driver_thread::{self, DriverThread};
 use crate::parker;
 #[cfg(unix)]
 use crate::reader::Reader;
+use crate::runtime::BlockingRuntime;
 
 /// One client, shared by its handles.
 pub(crate) struct SharedClient {
@@ -43,7 +44,7 @@ impl SharedClient {
                 .endpoint()
                 .map(|_| Reader::new(driver.blocking_reader(), &connection)),
         };
-        driver_thread::spawn(driver, connection, poller)
+        driver_thread::spawn(driver, Arc::clone(&driver_thread), connection, poller)
             .map_err(|error| missing("thread", &error))?;
         Ok((locks, Arc::new(client)))
     }

@@ -1,20 +1,15 @@
 //! One of the connections that a driver's thread serves.
 
 use std::fmt;
-use std::io;
 use std::sync::{Arc, Mutex};
 use std::task::Waker;
 
-use mio::{Registry, Token};
-
-use crate::driver_thread::{DriverThread, lock};
+use crate::driver_thread::{DriverThread, EventReceiver, Registration, lock};
 use crate::socket::SharedSocket;
 
 /// The state of a connection. It lasts through reconnects, and has at most one socket at a time.
 pub(crate) struct Connection {
-    pub(crate) driver_thread: Arc<DriverThread>,
-    /// Identifies the events of this connection in the poller.
-    pub(crate) token: Token,
+    pub(crate) registration: Registration,
     /// The open socket.
     socket: Mutex<Option<Arc<SharedSocket>>>,
     /// The waker with which the dial or the stream was last polled.
@@ -25,48 +20,26 @@ impl Connection {
     /// Adds a connection to the thread. Dropping the connection removes it.
     pub(crate) fn new(driver_thread: &Arc<DriverThread>) -> Arc<Connection> {
         let connection = Arc::new(Connection {
-            driver_thread: Arc::clone(driver_thread),
-            token: driver_thread.new_token(),
+            registration: Registration {
+                driver_thread: Arc::clone(driver_thread),
+                token: driver_thread.new_token(),
+            },
             socket: Mutex::new(None),
             waker: Mutex::new(None),
         });
         let entry = Arc::downgrade(&connection);
-        driver_thread.connections().insert(connection.token, entry);
+        driver_thread
+            .connections()
+            .insert(connection.registration.token, entry);
         connection
-    }
-
-    /// Changes the sockets that the driver's thread waits on. `change` gets the token of this connection.
-    pub(crate) fn change_poller(
-        &self,
-        change: impl FnOnce(&Registry, Token) -> io::Result<()>,
-    ) -> io::Result<()> {
-        self.driver_thread
-            .change_poller(|registry| change(registry, self.token))
     }
 
     /// Sets the waker that each event of this connection calls. The thread that polls also handles the events, so none is missed.
     pub(crate) fn set_waker(&self, waker: &Waker) {
         let mut current = lock(&self.waker);
         if !current.as_ref().is_some_and(|old| old.will_wake(waker)) {
-            self.driver_thread.note_waker(waker);
+            self.registration.driver_thread.note_waker(waker);
             *current = Some(waker.clone());
-        }
-    }
-
-    /// Handles an event of the socket, or the end of the head start of an address.
-    pub(crate) fn handle_event(&self) {
-        if let Some(socket) = &*lock(&self.socket) {
-            socket.set_writable();
-        }
-        if let Some(waker) = &*lock(&self.waker) {
-            waker.wake_by_ref();
-        }
-    }
-
-    /// Adds the open socket to the driver's poller, or removes it.
-    pub(crate) fn watch(&self, watched: bool) {
-        if let Some(socket) = &*lock(&self.socket) {
-            socket.watch(watched, self);
         }
     }
 
@@ -84,16 +57,36 @@ impl Connection {
     pub(crate) fn forget(&self, socket: &Arc<SharedSocket>) {
         let mut open = lock(&self.socket);
         // Remove it from the poller explicitly, because a forked process may keep the connection open.
-        socket.watch(false, self);
+        socket.watch(false, &self.registration);
         open.take_if(|open| Arc::ptr_eq(open, socket));
         drop(open);
         socket.mark_unused();
     }
 }
 
+impl EventReceiver for Connection {
+    fn handle_event(&self) {
+        if let Some(socket) = &*lock(&self.socket) {
+            socket.set_writable();
+        }
+        if let Some(waker) = &*lock(&self.waker) {
+            waker.wake_by_ref();
+        }
+    }
+
+    fn watch(&self, watched: bool) {
+        if let Some(socket) = &*lock(&self.socket) {
+            socket.watch(watched, &self.registration);
+        }
+    }
+}
+
 impl Drop for Connection {
     fn drop(&mut self) {
-        self.driver_thread.connections().remove(&self.token);
+        self.registration
+            .driver_thread
+            .connections()
+            .remove(&self.registration.token);
     }
 }
 

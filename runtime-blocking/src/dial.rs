@@ -10,8 +10,9 @@ use tenure_client::internal::dial;
 use tenure_client::runtime::Endpoint;
 
 use crate::connection::Connection;
-use crate::driver_thread::Alarm;
-use crate::socket::{BlockingStream, SharedSocket};
+use crate::driver_thread::{Alarm, Registration};
+use crate::socket::SharedSocket;
+use crate::stream::BlockingStream;
 
 pub(crate) async fn dial(
     connection: Arc<Connection>,
@@ -44,11 +45,11 @@ struct Connecting(Option<SharedSocket>, Arc<Connection>);
 
 /// Waits until a socket is connected, and moves it to `owner`.
 async fn connect(
-    begin: impl FnOnce(&Connection) -> io::Result<SharedSocket>,
+    begin: impl FnOnce(&Registration) -> io::Result<SharedSocket>,
     owner: &Connection,
 ) -> io::Result<SharedSocket> {
-    let receiver = Connection::new(&owner.driver_thread);
-    let mut connecting = Connecting(Some(begin(&receiver)?), receiver);
+    let receiver = Connection::new(&owner.registration.driver_thread);
+    let mut connecting = Connecting(Some(begin(&receiver.registration)?), receiver);
     poll_fn(|cx| {
         let Connecting(socket, receiver) = &connecting;
         receiver.set_waker(cx.waker());
@@ -59,22 +60,25 @@ async fn connect(
     })
     .await?;
     let socket = connecting.0.take().expect("only this function takes it");
-    socket.watch(false, &connecting.1);
-    socket.watch(true, owner);
+    socket.watch(false, &connecting.1.registration);
+    socket.watch(true, &owner.registration);
     Ok(socket)
 }
 
 impl Drop for Connecting {
     fn drop(&mut self) {
         if let Some(socket) = &self.0 {
-            socket.watch(false, &self.1);
+            socket.watch(false, &self.1.registration);
         }
     }
 }
 
 async fn sleep(time: Duration, owner: &Connection) {
-    let receiver = Connection::new(&owner.driver_thread);
-    let mut alarm = Alarm::new(&owner.driver_thread, receiver.token);
+    let receiver = Connection::new(&owner.registration.driver_thread);
+    let mut alarm = Alarm::new(
+        &owner.registration.driver_thread,
+        receiver.registration.token,
+    );
     alarm.set_after(Some(time));
     poll_fn(|cx| {
         receiver.set_waker(cx.waker());

@@ -8,24 +8,19 @@ use std::io;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
-use std::task::{Context, Poll, Wake, Waker};
+use std::task::{Context, Wake, Waker};
 use std::thread;
 use std::time::Duration;
 
 use mio::{Events, Poll as Poller, Registry, Token};
-use tenure_client::runtime::{Driver, Endpoint, OwnerProcess, Runtime, Tick, Timer};
-use tenure_client::system::{self, Clock};
-
-use crate::connection::Connection;
-use crate::dial::dial;
-use crate::on_lost::LossCallback;
-use crate::socket::BlockingStream;
+use tenure_client::runtime::{Driver, OwnerProcess, Tick};
+use tenure_client::system::Clock;
 
 const WAKE: Token = Token(0);
 
 /// While callers read the replies themselves, the driver wakes this often to check whether they still do. In this case it may notice the
 /// end of an idle connection this much later.
-const CALLER_CHECK_EVERY: Duration = Duration::from_millis(10);
+pub(crate) const CALLER_CHECK_EVERY: Duration = Duration::from_millis(10);
 
 /// The thread polls the driver's future.
 const RUNNING: u8 = 0;
@@ -46,8 +41,8 @@ pub(crate) fn on_driver_thread() -> bool {
 /// The state that a driver's thread shares with its runtime and the callers.
 pub(crate) struct DriverThread {
     owner: OwnerProcess,
-    clock: Clock,
-    connections: Mutex<BTreeMap<Token, Weak<Connection>>>,
+    pub(crate) clock: Clock,
+    connections: Mutex<BTreeMap<Token, Weak<dyn EventReceiver>>>,
     next_token: AtomicUsize,
     /// Whether the driver polls some connection only after its waker was called, as it does with the nodes of a cluster.
     depends_on_events: AtomicBool,
@@ -59,13 +54,41 @@ pub(crate) struct DriverThread {
     /// The [alarms](Alarm) that have not fired yet.
     alarms: Mutex<BTreeSet<(Tick, Token)>>,
     /// Callbacks to be run on the driver's thread. `None` once the thread has ended.
-    lost_callbacks: Mutex<Option<Vec<Arc<LossCallback>>>>,
+    lost_callbacks: Mutex<Option<Vec<Callback>>>,
 }
 
 /// Access to the poller of the driver's thread.
 struct PollerHandle {
     registry: Registry,
     waker: mio::Waker,
+}
+
+type Callback = Box<dyn FnOnce() + Send>;
+
+/// Receives the events and alarms of one token.
+pub(crate) trait EventReceiver: Send + Sync {
+    /// Handles an event of the socket, or the end of the head start of an address.
+    fn handle_event(&self);
+
+    /// Adds the open socket to the driver's poller, or removes it.
+    fn watch(&self, watched: bool);
+}
+
+/// A token in the poller of a driver's thread.
+pub(crate) struct Registration {
+    pub(crate) driver_thread: Arc<DriverThread>,
+    pub(crate) token: Token,
+}
+
+impl Registration {
+    /// Changes the sockets that the driver's thread waits on. `change` gets the token of this connection.
+    pub(crate) fn change_poller(
+        &self,
+        change: impl FnOnce(&Registry, Token) -> io::Result<()>,
+    ) -> io::Result<()> {
+        self.driver_thread
+            .change_poller(|registry| change(registry, self.token))
+    }
 }
 
 impl DriverThread {
@@ -94,11 +117,11 @@ impl DriverThread {
         Token(self.next_token.fetch_add(1, Ordering::Relaxed))
     }
 
-    pub(crate) fn connections(&self) -> MutexGuard<'_, BTreeMap<Token, Weak<Connection>>> {
+    pub(crate) fn connections(&self) -> MutexGuard<'_, BTreeMap<Token, Weak<dyn EventReceiver>>> {
         lock(&self.connections)
     }
 
-    fn is_own_waker(&self, waker: &Waker) -> bool {
+    pub(crate) fn is_own_waker(&self, waker: &Waker) -> bool {
         std::ptr::eq(waker.data().cast(), self)
     }
 
@@ -139,7 +162,7 @@ impl DriverThread {
     }
 
     /// Returns how long the thread may sleep. `None`: until it is woken.
-    fn timeout(&self, is_reading_paused: bool) -> Option<Duration> {
+    pub(crate) fn timeout(&self, is_reading_paused: bool) -> Option<Duration> {
         let until = lock(&self.alarms).first().map(|(at, _)| *at);
         let left = until.map(|until| until.saturating_since(self.clock.now()));
         match is_reading_paused {
@@ -149,7 +172,7 @@ impl DriverThread {
     }
 
     /// Processes the events that ended the sleep.
-    fn handle_events(&self, events: &Events) {
+    pub(crate) fn handle_events(&self, events: &Events) {
         let now = self.clock.now();
         let due_alarms = std::iter::from_fn(|| {
             let mut alarms = lock(&self.alarms);
@@ -165,16 +188,16 @@ impl DriverThread {
     }
 
     /// Queues a callback for the driver's thread. Returns `false` if the thread has ended.
-    pub(crate) fn queue_callback(&self, callback: &Arc<LossCallback>) -> bool {
+    pub(crate) fn queue_callback(&self, callback: Callback) -> bool {
         match &mut *lock(&self.lost_callbacks) {
-            Some(lost_callbacks) => lost_callbacks.push(Arc::clone(callback)),
+            Some(lost_callbacks) => lost_callbacks.push(callback),
             None => return false,
         }
         self.wake();
         true
     }
 
-    fn take_lost_callbacks(&self) -> Vec<Arc<LossCallback>> {
+    fn take_lost_callbacks(&self) -> Vec<Callback> {
         let mut lost_callbacks = lock(&self.lost_callbacks);
         lost_callbacks
             .as_mut()
@@ -204,14 +227,25 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// Starts the driver's thread. It ends with the driver. Callers may read from the `first` connection themselves.
-pub(crate) fn spawn(driver: Driver, first: Arc<Connection>, poller: Poller) -> io::Result<()> {
+pub(crate) fn spawn(
+    driver: Driver,
+    driver_thread: Arc<DriverThread>,
+    first: Arc<dyn EventReceiver>,
+    poller: Poller,
+) -> io::Result<()> {
     let thread = thread::Builder::new().name("tenure-driver".to_owned());
-    thread.spawn(move || run(driver, &first, poller)).map(drop)
+    thread
+        .spawn(move || run(driver, &driver_thread, &*first, poller))
+        .map(drop)
 }
 
-fn run(mut driver: Driver, first: &Connection, mut poller: Poller) {
+fn run(
+    mut driver: Driver,
+    driver_thread: &Arc<DriverThread>,
+    first: &dyn EventReceiver,
+    mut poller: Poller,
+) {
     IS_DRIVER.set(true);
-    let driver_thread = &first.driver_thread;
     let waker = Waker::from(Arc::clone(driver_thread));
     let mut cx = Context::from_waker(&waker);
     let mut events = Events::with_capacity(64);
@@ -221,8 +255,8 @@ fn run(mut driver: Driver, first: &Connection, mut poller: Poller) {
         let over = Pin::new(&mut driver).poll(&mut cx).is_ready();
         driver_thread
             .take_lost_callbacks()
-            .iter()
-            .for_each(LossCallback::notify);
+            .into_iter()
+            .for_each(|callback| callback());
         if driver_thread.is_forked() {
             // A callback has forked the process. This is the only thread of the copy, and the driver belongs to the parent process.
             std::mem::forget(driver);
@@ -260,61 +294,7 @@ fn run(mut driver: Driver, first: &Connection, mut poller: Poller) {
     *lock(&driver_thread.poller) = None;
     // From now on, each callback runs on the thread that detects the loss.
     let last = lock(&driver_thread.lost_callbacks).take();
-    last.iter().flatten().for_each(LossCallback::notify);
-}
-
-/// The [`Runtime`] of this crate: non-blocking sockets, and a timer that is the timeout of the thread's poller.
-/// [`open_with`](crate::open_with) passes it to `open`.
-#[derive(Clone, Debug)]
-pub struct BlockingRuntime(pub(crate) Arc<Connection>);
-
-impl Runtime for BlockingRuntime {
-    type Stream = BlockingStream;
-    type Timer = BlockingTimer;
-
-    fn dial(
-        &self,
-        endpoint: &Endpoint,
-    ) -> impl Future<Output = io::Result<BlockingStream>> + Send + 'static {
-        dial(Arc::clone(&self.0), endpoint.clone())
-    }
-
-    fn timer(&self) -> BlockingTimer {
-        let driver_thread = &self.0.driver_thread;
-        // A connection without a socket passes the alarm on to a waker.
-        let receiver = Connection::new(driver_thread);
-        BlockingTimer((Alarm::new(driver_thread, receiver.token), receiver))
-    }
-
-    fn now(&self) -> Tick {
-        self.0.driver_thread.clock.now()
-    }
-
-    fn now_for_sending(&self) -> Tick {
-        self.0.driver_thread.clock.now_for_sending()
-    }
-
-    fn for_second_connection(&self) -> Option<BlockingRuntime> {
-        Some(BlockingRuntime(Connection::new(&self.0.driver_thread)))
-    }
-
-    fn entropy(&self, bytes: &mut [u8]) -> io::Result<()> {
-        system::entropy(bytes)
-    }
-
-    fn driver_is_detached(&self) -> bool {
-        true
-    }
-
-    fn may_block(&self) -> bool {
-        // The driver's thread must not block, because it keeps the time for all requests.
-        !on_driver_thread()
-            && !self
-                .0
-                .driver_thread
-                .has_async_callers
-                .load(Ordering::Relaxed)
-    }
+    last.into_iter().flatten().for_each(|callback| callback());
 }
 
 /// Ends the sleep of the driver's thread once, at a given time. That counts as an event of the connection with the same token, if any.
@@ -334,7 +314,7 @@ impl Alarm {
         }
     }
 
-    fn set(&mut self, at: Option<Tick>) {
+    pub(crate) fn set(&mut self, at: Option<Tick>) {
         let mut alarms = lock(&self.driver_thread.alarms);
         if let Some(old) = std::mem::replace(&mut self.at, at) {
             alarms.remove(&(old, self.token));
@@ -355,93 +335,5 @@ impl Alarm {
 impl Drop for Alarm {
     fn drop(&mut self) {
         self.set(None);
-    }
-}
-
-/// A timer that wakes the driver's thread.
-#[derive(Debug)]
-pub struct BlockingTimer((Alarm, Arc<Connection>));
-
-impl Timer for BlockingTimer {
-    fn set(mut self: Pin<&mut Self>, deadline: Tick) {
-        let (alarm, _) = &mut self.0;
-        alarm.set(Some(deadline).filter(|at| *at != Tick::MAX));
-    }
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        let (alarm, receiver) = &mut self.0;
-        if !alarm.is_due() {
-            // The thread polls the driver after each alarm, but a task within it needs its waker.
-            if !receiver.driver_thread.is_own_waker(cx.waker()) {
-                receiver.set_waker(cx.waker());
-            }
-            return Poll::Pending;
-        }
-        alarm.set(None);
-        Poll::Ready(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn rule_s17_driver_that_paused_reading_checks_again_soon() {
-        let (driver_thread, _poller) = DriverThread::new().unwrap();
-        assert_eq!(driver_thread.timeout(false), None);
-        assert_eq!(driver_thread.timeout(true), Some(CALLER_CHECK_EVERY));
-        let mut timer = BlockingRuntime(Connection::new(&driver_thread)).timer();
-        Pin::new(&mut timer).set(driver_thread.clock.now() + 100 * CALLER_CHECK_EVERY);
-        assert_eq!(driver_thread.timeout(true), Some(CALLER_CHECK_EVERY));
-        Pin::new(&mut timer).set(driver_thread.clock.now());
-        assert_eq!(driver_thread.timeout(true), Some(Duration::ZERO));
-    }
-
-    #[test]
-    fn timer_that_is_no_longer_polled_fires_only_once() {
-        let (driver_thread, _poller) = DriverThread::new().unwrap();
-        let mut timer = BlockingRuntime(Connection::new(&driver_thread)).timer();
-        let mut cx = Context::from_waker(Waker::noop());
-        assert_eq!(driver_thread.timeout(false), None);
-        Pin::new(&mut timer).set(driver_thread.clock.now());
-        assert_eq!(driver_thread.timeout(false), Some(Duration::ZERO));
-        driver_thread.handle_events(&Events::with_capacity(1));
-        assert_eq!(driver_thread.timeout(false), None);
-        // The timer still reports that it has fired.
-        assert!(Pin::new(&mut timer).poll(&mut cx).is_ready());
-        assert!(Pin::new(&mut timer).poll(&mut cx).is_pending());
-        Pin::new(&mut timer).set(driver_thread.clock.now());
-        assert_eq!(driver_thread.timeout(false), Some(Duration::ZERO));
-    }
-
-    #[test]
-    fn events_wake_only_their_own_connection() {
-        #[derive(Default)]
-        struct Flag(AtomicBool);
-        impl Wake for Flag {
-            fn wake(self: Arc<Self>) {
-                self.0.store(true, Ordering::Relaxed);
-            }
-        }
-
-        let (driver_thread, mut poller) = DriverThread::new().unwrap();
-        let connections = [(); 3].map(|()| Connection::new(&driver_thread));
-        let flags = [(); 3].map(|()| Arc::new(Flag::default()));
-        for (connection, flag) in connections.iter().zip(&flags) {
-            connection.set_waker(&Arc::clone(flag).into());
-        }
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let address = listener.local_addr().unwrap();
-        let _socket = crate::socket::SharedSocket::connect(address, &connections[1]).unwrap();
-        let mut alarm = Alarm::new(&driver_thread, connections[2].token);
-        alarm.set_after(Some(Duration::ZERO));
-        let mut events = Events::with_capacity(8);
-        poller.poll(&mut events, None).unwrap();
-        driver_thread.handle_events(&events);
-        let woken = flags.map(|flag| flag.0.load(Ordering::Relaxed));
-        assert_eq!(woken, [false, true, true]);
-        drop(connections);
-        assert!(driver_thread.connections().is_empty());
     }
 }

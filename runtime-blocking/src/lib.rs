@@ -58,17 +58,19 @@ mod once;
 mod parker;
 #[cfg(unix)]
 mod reader;
+mod runtime;
 #[cfg(feature = "calendar")]
 mod schedule;
 mod socket;
+mod stream;
 #[cfg(unix)]
 mod wake_flag;
 
-pub use driver_thread::{BlockingRuntime, BlockingTimer};
 pub use lock::{BlockingHeld, BlockingLock};
 pub use lock_set::{BlockingLockSet, BlockingRequestAll};
 pub use locks::{BlockingLocks, BlockingRequest};
-pub use socket::BlockingStream;
+pub use runtime::{BlockingRuntime, BlockingTimer};
+pub use stream::BlockingStream;
 #[cfg(feature = "tls")]
 pub use tenure_client::Tls;
 pub use tenure_client::{

@@ -11,9 +11,9 @@ use tenure_client::{
 };
 
 use crate::client::SharedClient;
-use crate::driver_thread::BlockingRuntime;
 use crate::lock::{BlockingHeld, BlockingLock};
 use crate::parker;
+use crate::runtime::BlockingRuntime;
 
 /// Creates locks. It is cheap to clone, and any number of threads can share it.
 ///

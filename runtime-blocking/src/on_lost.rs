@@ -95,10 +95,10 @@ impl LossCallback {
     }
 
     fn dispatch(self: &Arc<Self>) {
-        let is_dispatched = self
-            .driver_thread
-            .upgrade()
-            .is_some_and(|driver_thread| driver_thread.queue_callback(self));
+        let this = Arc::clone(self);
+        let notify = Box::new(move || this.notify());
+        let is_dispatched =
+            (self.driver_thread.upgrade()).is_some_and(|it| it.queue_callback(notify));
         if !is_dispatched {
             self.notify();
         }

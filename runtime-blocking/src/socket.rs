@@ -2,19 +2,16 @@
 
 use std::io::{self, Read, Write};
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Context, Poll};
 
 use mio::Interest;
 use mio::net::TcpStream;
 #[cfg(unix)]
 use mio::net::UnixStream;
 use tenure_client::internal::dial;
-use tenure_client::runtime::Stream;
 use tenure_client::system;
 
-use crate::connection::Connection;
+use crate::driver_thread::Registration;
 #[cfg(unix)]
 use crate::wake_flag::WakeFlags;
 
@@ -30,7 +27,7 @@ pub(crate) struct SharedSocket {
     /// Whether the driver's poller watches the socket.
     is_watched: AtomicBool,
     /// Whether the socket accepted the last write, or has become writable since.
-    is_writable: AtomicBool,
+    pub(crate) is_writable: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -44,21 +41,21 @@ impl SharedSocket {
     /// Starts to connect. The driver's poller watches the socket.
     pub(crate) fn connect(
         address: SocketAddr,
-        connection: &Connection,
+        registration: &Registration,
     ) -> io::Result<SharedSocket> {
-        SharedSocket::register(SocketKind::Tcp(TcpStream::connect(address)?), connection)
+        SharedSocket::register(SocketKind::Tcp(TcpStream::connect(address)?), registration)
     }
 
     #[cfg(unix)]
     pub(crate) fn connect_unix(
         path: &std::path::Path,
-        connection: &Connection,
+        registration: &Registration,
     ) -> io::Result<SharedSocket> {
-        SharedSocket::register(SocketKind::Unix(UnixStream::connect(path)?), connection)
+        SharedSocket::register(SocketKind::Unix(UnixStream::connect(path)?), registration)
     }
 
-    fn register(mut kind: SocketKind, connection: &Connection) -> io::Result<SharedSocket> {
-        connection.change_poller(|registry, token| match &mut kind {
+    fn register(mut kind: SocketKind, registration: &Registration) -> io::Result<SharedSocket> {
+        registration.change_poller(|registry, token| match &mut kind {
             SocketKind::Tcp(stream) => registry.register(stream, token, INTEREST),
             #[cfg(unix)]
             SocketKind::Unix(stream) => registry.register(stream, token, INTEREST),
@@ -99,7 +96,7 @@ impl SharedSocket {
     /// between.
     ///
     /// Callers can wait on the socket only on Unix. On other systems it always stays in the poller.
-    pub(crate) fn watch(&self, watched: bool, connection: &Connection) {
+    pub(crate) fn watch(&self, watched: bool, registration: &Registration) {
         #[cfg(unix)]
         {
             use mio::unix::SourceFd;
@@ -110,13 +107,13 @@ impl SharedSocket {
             }
             let fd = self.as_fd().as_raw_fd();
             // This fails only if memory runs out. Then the driver notices events when its timer fires.
-            let _ = connection.change_poller(|registry, token| match watched {
+            let _ = registration.change_poller(|registry, token| match watched {
                 true => registry.register(&mut SourceFd(&fd), token, INTEREST),
                 false => registry.deregister(&mut SourceFd(&fd)),
             });
         }
         #[cfg(not(unix))]
-        let _ = (watched, connection, &self.is_watched);
+        let _ = (watched, registration, &self.is_watched);
     }
 
     /// Marks the socket as unused, and wakes all threads that wait on it. It is closed when they have dropped it.
@@ -141,7 +138,7 @@ impl SharedSocket {
         self.is_writable.store(true, Ordering::Release);
     }
 
-    fn read(&self, bytes: &mut [u8]) -> io::Result<usize> {
+    pub(crate) fn read(&self, bytes: &mut [u8]) -> io::Result<usize> {
         loop {
             let read = match &self.kind {
                 SocketKind::Tcp(stream) => (&mut &*stream).read(bytes),
@@ -156,7 +153,7 @@ impl SharedSocket {
         }
     }
 
-    fn write(&self, bytes: &[u8]) -> io::Result<usize> {
+    pub(crate) fn write(&self, bytes: &[u8]) -> io::Result<usize> {
         match &self.kind {
             SocketKind::Tcp(stream) => (&mut &*stream).write(bytes),
             #[cfg(unix)]
@@ -165,7 +162,7 @@ impl SharedSocket {
     }
 
     /// Resets a TCP connection instead of closing it gracefully.
-    fn abort(&self) {
+    pub(crate) fn abort(&self) {
         match &self.kind {
             SocketKind::Tcp(stream) => system::reset_connection(stream),
             #[cfg(unix)]
@@ -183,75 +180,5 @@ impl std::os::fd::AsFd for SharedSocket {
             SocketKind::Tcp(stream) => stream.as_fd(),
             SocketKind::Unix(stream) => stream.as_fd(),
         }
-    }
-}
-
-/// The stream that the client reads and writes.
-#[derive(Debug)]
-pub struct BlockingStream {
-    socket: Arc<SharedSocket>,
-    connection: Arc<Connection>,
-}
-
-impl BlockingStream {
-    /// Wraps a connected socket. From now on, callers may wait on it.
-    pub(crate) fn new(socket: SharedSocket, connection: Arc<Connection>) -> BlockingStream {
-        let socket = Arc::new(socket);
-        connection.set_socket(&socket);
-        BlockingStream { socket, connection }
-    }
-
-    fn wait<T>(&self, cx: &Context<'_>) -> Poll<T> {
-        self.connection.set_waker(cx.waker());
-        Poll::Pending
-    }
-}
-
-impl Drop for BlockingStream {
-    fn drop(&mut self) {
-        self.connection.forget(&self.socket);
-    }
-}
-
-impl Stream for BlockingStream {
-    fn poll_read(&mut self, cx: &mut Context<'_>, bytes: &mut [u8]) -> Poll<io::Result<usize>> {
-        match self.socket.read(bytes) {
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.wait(cx),
-            read => Poll::Ready(read),
-        }
-    }
-
-    fn try_read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
-        self.socket.read(bytes)
-    }
-
-    fn can_read_without_runtime(&self) -> bool {
-        true
-    }
-
-    fn try_write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let would_block = |written: &io::Result<usize>| matches!(written, Err(error) if error.kind() == io::ErrorKind::WouldBlock);
-        let written = self.socket.write(bytes);
-        if !would_block(&written) {
-            return written;
-        }
-        // Clear the flag, then try again, so that an event that arrives in between is not lost.
-        self.socket.is_writable.store(false, Ordering::Release);
-        let written = self.socket.write(bytes);
-        if !would_block(&written) {
-            self.socket.set_writable();
-        }
-        written
-    }
-
-    fn poll_write_ready(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.socket.is_writable.load(Ordering::Acquire) {
-            true => Poll::Ready(Ok(())),
-            false => self.wait(cx),
-        }
-    }
-
-    fn abort(self) {
-        self.socket.abort();
     }
 }

@@ -15,12 +15,14 @@ use tenure_client::Error;
 use tenure_client::once::{MAX_RESULT_SIZE, Origin, Plan};
 
 use super::{IdempotencyKey, IdempotencyLayer, OnRetry, stored};
-use crate::body::{BoxError, ResponseBody};
+use crate::body::ResponseBody;
 use crate::guard::ResponseGuard;
-use crate::layer::HoldUntil;
+use crate::refusal::{Refused, refusal};
 use crate::rejection::{Rejection, RejectionReason};
+use crate::relay::BoxError;
 use crate::relay::{Sender, relay};
-use crate::service::{Refused, has_body, refusal};
+use crate::service::has_body;
+use crate::settings::HoldUntil;
 
 pub(super) struct Run {
     pub(super) layer: Arc<IdempotencyLayer>,

@@ -20,13 +20,14 @@ use super::fingerprint::Fingerprint;
 use super::run::Run;
 use super::{IdempotencyKey, IdempotencyLayer, key, stored};
 use crate::acquire::{self, WaitingSlot};
-use crate::body::{BoxError, RequestBody, ResponseBody};
+use crate::body::{RequestBody, ResponseBody};
 use crate::future::ResponseFuture;
 use crate::guard::{OuterLocks, ResponseGuard};
 use crate::held::HeldLock;
-use crate::layer::HoldUntil;
+use crate::refusal::refuse;
 use crate::rejection::{Rejection, RejectionReason};
-use crate::service::refuse;
+use crate::relay::BoxError;
+use crate::settings::HoldUntil;
 
 /// The service that an [`IdempotencyLayer`] wraps around another service.
 #[derive(Clone, Debug)]

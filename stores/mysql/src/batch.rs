@@ -6,14 +6,16 @@ use tenure_client::engine::{Action, Bytes, Command, Reply};
 use tenure_core::store::AfterRelease;
 
 use crate::cluster::{Cluster, claim};
-use crate::connection::BEGIN;
 use crate::error::MySqlError;
-use crate::fair::{self, AttemptParameters};
+use crate::fair::{self};
 use crate::key_row::MySqlKeyRow;
 use crate::plain::{self, new_token, tokens};
+use crate::queue::AttemptParameters;
 use crate::reply::{Answer, answer, key_state};
 use crate::shared;
-use crate::table::{Hex, MySqlTable, NOW, begin, column};
+use crate::sql::BEGIN;
+use crate::sql::{Hex, NOW, begin, column};
+use crate::table::MySqlTable;
 
 /// The answers to the commands of a message. `None` for a command that must be passed to [`execute`] afterwards.
 pub(crate) type Answers = Result<Vec<Option<Answer>>, MySqlError>;

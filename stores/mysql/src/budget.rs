@@ -5,7 +5,8 @@
 
 use std::time::{Duration, Instant};
 
-use crate::connection::MAX_ROW_WAIT;
+/// How long a statement can wait for a locked row. The limit on the server is 1 s, but MySQL checks it only once a second.
+pub(crate) const MAX_ROW_WAIT: Duration = Duration::from_millis(2_200);
 
 #[derive(Clone, Copy)]
 pub(crate) struct Budget {

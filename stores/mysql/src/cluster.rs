@@ -6,7 +6,7 @@
 
 use mysql_async::Row;
 
-use crate::table::{list, value};
+use crate::sql::{list, value};
 
 /// Selects the rows for [`Cluster::of`]. A `select` would fail on a server without these variables.
 pub(crate) const FIND_CLUSTER: &str = "show variables where variable_name in

@@ -17,12 +17,11 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::time;
 
 use crate::address::{Address, MAX_MESSAGE};
+use crate::budget::MAX_ROW_WAIT;
 use crate::cluster::{Cluster, all_or_nothing};
 use crate::error::{self, MySqlError};
 use crate::signal::Signals;
-
-/// The first statement of a message that writes in a single transaction.
-pub(crate) const BEGIN: &str = "start transaction;";
+use crate::sql::BEGIN;
 
 /// Reverts the settings of [`in_transaction`].
 const RESTORE_SETTINGS: &str =
@@ -31,9 +30,6 @@ const RESTORE_SETTINGS: &str =
 /// After this time without use, the server may have closed the connection. The client does not know, because nothing reads from the
 /// connection in the meantime.
 const MAY_BE_CLOSED_AFTER: Duration = Duration::from_secs(1);
-
-/// How long a statement can wait for a locked row. The limit on the server is 1 s, but MySQL checks it only once a second.
-pub(crate) const MAX_ROW_WAIT: Duration = Duration::from_millis(2_200);
 
 /// How long to wait when the connection is closed gracefully.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_millis(100);

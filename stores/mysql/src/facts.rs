@@ -7,7 +7,8 @@ use tenure_client::engine::Bytes;
 use crate::cluster::Cluster;
 use crate::error::MySqlError;
 use crate::schema::TABLES;
-use crate::table::{MySqlTable, bytes};
+use crate::sql::bytes;
+use crate::table::MySqlTable;
 
 /// Counts the replicas. Only MariaDB tells this to every user.
 pub(crate) const STANDBYS: &str =

@@ -6,7 +6,7 @@ use mysql_async::Row;
 use tenure_client::engine::Bytes;
 use tenure_core::names::{ALL_HOLDERS, Token};
 
-use crate::table::{NOW, bytes, list, number, unsigned};
+use crate::sql::{NOW, bytes, list, number, unsigned};
 
 /// The state of a key, as a [`Select`] returns it.
 #[derive(Debug, Default)]

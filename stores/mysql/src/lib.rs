@@ -90,6 +90,7 @@ mod link;
 mod long_key;
 pub mod named_lock;
 mod plain;
+mod queue;
 mod reply;
 mod results;
 mod retry;
@@ -97,6 +98,7 @@ mod schema;
 mod session;
 mod shared;
 mod signal;
+mod sql;
 mod store;
 mod table;
 #[cfg(feature = "_tls")]

@@ -6,7 +6,7 @@ use tenure_client::engine::{Action, Bytes, Command};
 use tenure_core::store::AfterRelease;
 
 use crate::key_row::Select;
-use crate::table::{DAY_US, Hex, NOW, clamp, list, micros};
+use crate::sql::{DAY_US, Hex, NOW, clamp, list, micros};
 
 /// Returns the statements for these commands, which must have different keys. They select one row for each key that has one: before a
 /// release, and after any other command.

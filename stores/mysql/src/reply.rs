@@ -6,7 +6,7 @@ use tenure_core::store::{AfterRelease, QueueOptions};
 
 use crate::key_row::MySqlKeyRow;
 use crate::plain::new_token;
-use crate::table::unsigned;
+use crate::sql::unsigned;
 
 /// The result of a command.
 #[derive(Clone)]

@@ -11,10 +11,11 @@ use tenure_client::StoreFault;
 use tenure_client::engine::{Bytes, ResultChange};
 
 use crate::cluster::claim;
-use crate::connection::BEGIN;
 use crate::error::{self, MySqlError};
 use crate::long_key::stored;
-use crate::table::{Hex, MySqlTable, NOW, bytes, column, list, micros, number};
+use crate::sql::BEGIN;
+use crate::sql::{Hex, NOW, bytes, column, list, micros, number};
+use crate::table::MySqlTable;
 
 /// How many results one statement of a sweep deletes.
 const SWEEP_STEP: usize = 500;

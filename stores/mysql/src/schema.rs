@@ -7,7 +7,8 @@ use crate::budget::Budget;
 use crate::cluster::{Cluster, FIND_CLUSTER};
 use crate::error::{self, MySqlError};
 use crate::results;
-use crate::table::{DAY_US, IS_READ_ONLY, MySqlTable, NOW, number, value};
+use crate::sql::{DAY_US, IS_READ_ONLY, NOW, number, value};
+use crate::table::MySqlTable;
 
 /// The statement that creates the table for [results](crate::results). Locks work without it.
 macro_rules! create_results {

@@ -17,7 +17,7 @@ use crate::connection::MySqlConnection;
 use crate::error::{self, MySqlError};
 use crate::facts::{STANDBYS, fact};
 use crate::signal::get_lock_within;
-use crate::table::{Hex, IS_READ_ONLY, number, value};
+use crate::sql::{Hex, IS_READ_ONLY, number, value};
 
 /// The longest name that the server accepts, in UTF-16 units.
 const MAX_NAME_LENGTH: usize = 64;

@@ -14,10 +14,11 @@ use tenure_core::store::Waiter;
 
 use crate::cluster::claim;
 use crate::error::MySqlError;
-use crate::fair::{AttemptParameters, first, join};
 use crate::key_row::Select;
 use crate::plain::{new_token, ttl_by_token};
-use crate::table::{DAY_US, Hex, MySqlTable, NOW, begin, bytes, clamp, column, list, value};
+use crate::queue::{AttemptParameters, first, join};
+use crate::sql::{DAY_US, Hex, NOW, begin, bytes, clamp, column, list, value};
+use crate::table::MySqlTable;
 
 /// Returns statements that acquire a share of the lock if there is room and no earlier waiter, or if the request was already admitted.
 /// Otherwise the request can join the queue. Rows that its `earlier` attempts have written are removed.
@@ -346,7 +347,8 @@ pub(crate) fn force_release(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::table::{micros, with_table};
+    use crate::sql::micros;
+    use crate::table::with_table;
     use std::time::Duration;
     use tenure_core::config::Sharing;
     use tenure_support::servers::mysql::{Server, on_both};

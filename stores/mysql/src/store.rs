@@ -24,7 +24,8 @@ use crate::reply::Answer;
 use crate::results;
 use crate::retry::{self, Message};
 use crate::shared;
-use crate::table::{MySqlTable, unsigned};
+use crate::sql::unsigned;
+use crate::table::MySqlTable;
 use crate::wait::WaitEnd;
 use crate::watch::{INTERVAL_WITH_SIGNAL, MIN_INTERVAL, WatchedKeys};
 

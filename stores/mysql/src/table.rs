@@ -1,4 +1,4 @@
-//! The rows of `tenure_locks`, and the parts that statements for all kinds of locks share.
+//! The rows of `tenure_locks`, and the connection through which they are read and written.
 //!
 //! `tenure_locks` has a row for each recently used name. The row stays after the release because it contains the last fencing token. It is
 //! deleted after a day. Times are Unix time in microseconds by the server's clock, at the start of the statement.
@@ -6,43 +6,20 @@
 //! The number of affected rows is not used. It depends on settings, and an upsert that changes nothing may count as one row.
 
 use std::collections::HashSet;
-use std::fmt;
 use std::ops::Deref;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use mysql_async::Row;
-use mysql_async::prelude::FromValue;
 use tenure_client::engine::{Bytes, ServerClock};
 
 use crate::budget::Budget;
-use crate::connection::{BEGIN, MySqlConnection};
+use crate::connection::MySqlConnection;
 use crate::error::{self, MySqlError};
 use crate::key_row::MySqlKeyRow;
-
-/// The server's clock at the start of the statement. `sysdate` would read the clock for each use, so that the same lease could appear both
-/// valid and expired.
-pub(crate) const NOW: &str = "timestampdiff(microsecond,'1970-01-01',utc_timestamp(6))";
-
-/// Whether the server is a replica. An Aurora reader sets only the second variable. Servers show the values as numbers or as words.
-pub(crate) const IS_READ_ONLY: &str = "(cast(@@global.read_only as char) not in ('0', 'OFF') or cast(@@global.innodb_read_only as char) not in ('0', 'OFF'))";
-
-/// By how much a fencing token may be ahead of the clock: a day, in microseconds.
-pub(crate) const DAY_US: u64 = 86_400_000_000;
+use crate::sql::{BEGIN, Hex, NOW, bytes, column, list, micros, number};
 
 /// How often a message is sent if the server rolls it back because of a conflict.
 const MAX_CONFLICTS: usize = 100;
-
-/// Returns statements that start a transaction and lock the rows of these keys.
-///
-/// The rows are locked in the order of their names, so that two clients cannot block each other. Later statements see all earlier changes,
-/// and read the clock only now. Otherwise, a renewal that has stalled on an old connection could overwrite the expiry of a later renewal
-/// with an earlier time.
-pub(crate) fn begin<'a>(keys: impl IntoIterator<Item = &'a [u8]>) -> String {
-    let keys = list(keys);
-    format!(
-        "{BEGIN}select count(*) into @locked from tenure_locks force index (primary) where name in ({keys}) for update;"
-    )
-}
 
 /// A connection on which statements are executed, and the time for them.
 pub(crate) struct MySqlTable<'a> {
@@ -171,61 +148,6 @@ fn refuse_after(deadline_us: i64) -> String {
     format!("set @late = if({NOW} > {deadline_us}, (select 1 union select 2), 0);")
 }
 
-/// Formats bytes as a hexadecimal literal, so that nothing needs to be escaped.
-pub(crate) struct Hex<'a>(pub(crate) &'a [u8]);
-
-impl fmt::Display for Hex<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        const DIGITS: &[u8; 16] = b"0123456789abcdef";
-        let digit = |digit: u8| char::from(DIGITS[usize::from(digit)]);
-        let mut digits = String::with_capacity(2 * self.0.len());
-        for byte in self.0 {
-            digits.push(digit(byte >> 4));
-            digits.push(digit(byte & 15));
-        }
-        write!(f, "x'{digits}'")
-    }
-}
-
-/// Formats values for `in (..)`. An empty list becomes `null`, because `in ()` is not allowed.
-pub(crate) fn list(values: impl IntoIterator<Item: Deref<Target = [u8]>>) -> String {
-    let literals = Vec::from_iter(values.into_iter().map(|value| Hex(&value).to_string()));
-    match literals.is_empty() {
-        true => "null".to_owned(),
-        false => literals.join(","),
-    }
-}
-
-pub(crate) fn micros(span: Duration) -> i64 {
-    i64::try_from(span.as_micros()).unwrap_or(i64::MAX / 4)
-}
-
-pub(crate) fn unsigned(value: i64) -> u64 {
-    u64::try_from(value).unwrap_or(0)
-}
-
-/// Limits a number, so that one can be added to it in SQL.
-pub(crate) fn clamp(floor: u64) -> u64 {
-    floor.min(i64::MAX as u64 - 1)
-}
-
-/// Returns the first column of all rows.
-pub(crate) fn column(rows: Vec<Row>) -> impl Iterator<Item = Bytes> {
-    rows.into_iter().filter_map(|mut row| bytes(&mut row, 0))
-}
-
-pub(crate) fn bytes(row: &mut Row, column: usize) -> Option<Bytes> {
-    value::<Vec<u8>>(row, column).map(Bytes::from)
-}
-
-pub(crate) fn number(row: &mut Row, column: usize) -> i64 {
-    value(row, column).unwrap_or(0)
-}
-
-pub(crate) fn value<T: FromValue>(row: &mut Row, column: usize) -> Option<T> {
-    row.take_opt::<Option<T>, usize>(column)?.ok().flatten()
-}
-
 /// Runs a test on a new connection.
 #[cfg(test)]
 pub(crate) fn with_table(
@@ -249,6 +171,7 @@ pub(crate) fn with_table(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::sql::begin;
     use tenure_client::StoreFault;
     use tenure_support::ServerVersion;
     use tenure_support::servers::mysql::{Server, on_both};

@@ -45,7 +45,7 @@ use tenure_client::{Attempt, HoldTimer, TransactionLockOptions};
 
 use crate::cluster::{Cluster, FIND_CLUSTER};
 use crate::results::Sweep;
-use crate::table::value;
+use crate::sql::value;
 use crate::{connection, warning};
 
 /// Locks a name until the transaction ends. Waits while another transaction has locked it.

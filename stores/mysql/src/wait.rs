@@ -12,7 +12,7 @@ use crate::address::Address;
 use crate::connection::MySqlConnection;
 use crate::error::{self, MySqlError};
 use crate::signal::Signal;
-use crate::table::number;
+use crate::sql::number;
 
 /// How a wait has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

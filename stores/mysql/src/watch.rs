@@ -15,7 +15,7 @@ use crate::plain::new_token;
 use crate::reply::Answer;
 use crate::shared;
 use crate::signal::Signal;
-use crate::table::list;
+use crate::sql::list;
 use crate::wait::WaitEnd;
 
 /// How much longer than its lease a key is checked, because the request may make its next attempt a little late.

@@ -9,7 +9,7 @@
 use tenure_client::once::{InTransaction, Value};
 
 use crate::long_key::stored;
-use crate::table::{Hex, NOW};
+use crate::sql::{Hex, NOW};
 
 /// Fails outside a transaction. After a deadlock, the server has ended the transaction, and a row lock would end with its own statement.
 pub(crate) const CHECK_TRANSACTION: &str =
