@@ -7,6 +7,7 @@
 //! commands in one batch.
 
 pub(crate) mod admission;
+pub(crate) mod backend;
 pub(crate) mod backlog;
 pub(crate) mod blocking_reader;
 mod callers;
@@ -14,7 +15,6 @@ mod client_state;
 pub(crate) mod driver;
 pub(crate) mod handle;
 pub(crate) mod lock_state;
-pub(crate) mod machine;
 pub(crate) mod observer_events;
 mod shutdown;
 pub(crate) mod watchers;
@@ -33,12 +33,12 @@ use crate::observers::observer::Observer;
 use crate::os::process::OwnerProcess;
 use crate::os::runtime::Runtime;
 use crate::types::error::Error;
+use backend::{Backend, CallRunner};
 use client_state::{ClientState, fill_random};
-use machine::{JobRunner, Machine};
 
-/// The maximum number of jobs (blocking calls to the store) that a caller's thread executes in a row. Without a limit, a caller that
-/// already has its result could stay busy with the jobs of other callers.
-const MAX_JOBS_PER_CALLER: u32 = 8;
+/// The maximum number of blocking calls to the store that a caller's thread executes in a row. Without a limit, a caller that
+/// already has its result could stay busy with the calls of other callers.
+const MAX_CALLS_PER_CALLER: u32 = 8;
 
 /// How long a caller's thread keeps executing queued calls to the store. After this time, the thread starts no further call.
 const MAX_JOB_TIME_PER_CALLER: Duration = Duration::from_millis(100);
@@ -52,7 +52,7 @@ thread_local! {
     static MUST_NOT_BLOCK: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Runs `calls`, and leaves their jobs to the worker thread, which executes many commands in one batch. A thread that executes its own jobs
+/// Runs a function, and leaves its calls to the store to the worker thread, which executes many commands in one batch. A thread that executes its own calls
 /// would wait for the reply to each command before it queues the next one.
 pub(crate) fn without_blocking(calls: impl FnOnce()) {
     struct Restore(bool);
@@ -72,9 +72,9 @@ pub(crate) struct Shared<M, R> {
     observers: Vec<Arc<dyn Observer>>,
     store_name: &'static str,
     /// Executes blocking calls if the store is a file or a database. `None` for Redis and for the in-memory store.
-    job_runner: Option<Arc<dyn JobRunner>>,
-    /// A request with a shorter wait leaves its jobs to the worker, so that it can end in time.
-    min_wait_for_own_jobs: Duration,
+    call_runner: Option<Arc<dyn CallRunner>>,
+    /// A request with a shorter wait leaves its calls to the worker, so that it can end in time.
+    min_wait_for_own_calls: Duration,
     /// How long a thread waits for the last releases.
     shutdown_wait: Duration,
     /// How much of that time threads have used up.
@@ -82,34 +82,34 @@ pub(crate) struct Shared<M, R> {
     state: Mutex<ClientState<M, R>>,
 }
 
-/// Creates the shared state of a client. `create_machine` receives a seed for random delays and returns the state machine.
-pub(crate) fn create_shared_state<M: Machine, R: Runtime>(
+/// Creates the shared state of a client. `create_backend` receives a seed for random delays.
+pub(crate) fn create_shared_state<M: Backend, R: Runtime>(
     runtime: Arc<R>,
     config: &Config,
-    create_machine: impl FnOnce(u64) -> M,
+    create_backend: impl FnOnce(u64) -> M,
 ) -> Result<Arc<Shared<M, R>>, Error> {
     let mut seed = [0; 8];
     fill_random(&*runtime, &mut seed)?;
-    let machine = create_machine(u64::from_le_bytes(seed));
+    let backend = create_backend(u64::from_le_bytes(seed));
     let is_observed = !config.observers.is_empty();
     Ok(Arc::new(Shared {
         owner_process: OwnerProcess::current(),
-        job_runner: machine.job_runner(),
+        call_runner: backend.call_runner(),
         // Only a driver with a thread of its own can end a wait during a call.
-        min_wait_for_own_jobs: match runtime.driver_is_detached() {
-            true => machine.longest_overrun(),
+        min_wait_for_own_calls: match runtime.driver_is_detached() {
+            true => backend.longest_overrun(),
             false => Duration::ZERO,
         },
         shutdown_wait: config.redis.reply_timeout.max(DEFAULT_REPLY_TIMEOUT),
         shutdown_waited: Mutex::default(),
         observers: config.observers.clone(),
         store_name: config.store_kind(),
-        state: Mutex::new(ClientState::new(machine, Arc::clone(&runtime), is_observed)),
+        state: Mutex::new(ClientState::new(backend, Arc::clone(&runtime), is_observed)),
         runtime,
     }))
 }
 
-impl<M: Machine, R: Runtime> Shared<M, R> {
+impl<M: Backend, R: Runtime> Shared<M, R> {
     /// Gives a task to a driver that has not started yet.
     pub(crate) fn start_with(&self, task: Option<handle::Task>) {
         self.lock().new_tasks.extend(task);
@@ -117,7 +117,7 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
 
     /// Runs `change` on the locked state, and sends the resulting commands immediately, if the socket accepts them.
     fn change_and_send<T>(&self, change: impl FnOnce(&mut ClientState<M, R>, Tick) -> T) -> T {
-        self.change_and_run_jobs(|state, now| {
+        self.change_and_run_calls(|state, now| {
             let result = change(state, now);
             state.send(now, None);
             result
@@ -126,9 +126,9 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
 
     /// Runs `change` on the locked state, and passes it the current time. Then executes the queued calls to a file or database.
     #[inline(always)]
-    fn change_and_run_jobs<T>(&self, change: impl FnOnce(&mut ClientState<M, R>, Tick) -> T) -> T {
+    fn change_and_run_calls<T>(&self, change: impl FnOnce(&mut ClientState<M, R>, Tick) -> T) -> T {
         let (result, driver_ended) = self.change(change);
-        self.run_jobs(driver_ended);
+        self.run_calls(driver_ended);
         result
     }
 
@@ -187,38 +187,38 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
         }
     }
 
-    /// Executes the queued jobs (blocking calls to the store), or starts a worker thread for them. If the current thread is allowed to
-    /// block, it executes a few jobs itself, including jobs that other callers have queued.
+    /// Executes the queued blocking calls to the store, or starts a worker thread for them. If the current thread is allowed to
+    /// block, it executes a few calls itself, including calls that other callers have queued.
     ///
     /// If the driver has ended, the current thread waits for the worker, because the process may be about to exit.
-    #[inline(always)] // Most stores have no jobs.
-    fn run_jobs(&self, driver_ended: bool) {
-        if let Some(job_runner) = &self.job_runner {
+    #[inline(always)] // Most stores have no calls.
+    fn run_calls(&self, driver_ended: bool) {
+        if let Some(call_runner) = &self.call_runner {
             if driver_ended {
-                self.wait_for_last_jobs(job_runner);
+                self.wait_for_last_calls(call_runner);
             } else if self.may_block() {
-                self.run_jobs_on_this_thread(false);
+                self.run_calls_on_this_thread(false);
             }
-            Arc::clone(job_runner).spawn_worker();
+            Arc::clone(call_runner).spawn_worker();
         }
     }
 
-    /// Returns whether this thread may execute jobs.
+    /// Returns whether this thread may execute calls.
     fn may_block(&self) -> bool {
         self.runtime.may_block() && !MUST_NOT_BLOCK.get()
     }
 
-    /// Uses this thread to execute the queued calls to the store. Stops after [`MAX_JOBS_PER_CALLER`] calls or after
+    /// Uses this thread to execute the queued calls to the store. Stops after [`MAX_CALLS_PER_CALLER`] calls or after
     /// [`MAX_JOB_TIME_PER_CALLER`]. If another thread is using the store, `wait` decides whether this method blocks or returns.
-    fn run_jobs_on_this_thread(&self, wait: bool) {
-        let Some(job_runner) = &self.job_runner else {
+    fn run_calls_on_this_thread(&self, wait: bool) {
+        let Some(call_runner) = &self.call_runner else {
             return;
         };
         let until = self.runtime.now() + MAX_JOB_TIME_PER_CALLER;
         let mut executed = 0;
-        while executed < MAX_JOBS_PER_CALLER
+        while executed < MAX_CALLS_PER_CALLER
             && self.runtime.now() < until
-            && job_runner.run_one_job(wait)
+            && call_runner.run_one_call(wait)
         {
             self.receive();
             executed += 1;

@@ -53,8 +53,8 @@ impl Locks {
     pub fn drain(&self, limit: Duration) -> impl Future<Output = Drained> + Send + use<> {
         let connections = self.handle.connections();
         connections
-            .flat_map(|handle| handle.store())
-            .for_each(|store| store.drain());
+            .flat_map(|handle| handle.ops())
+            .for_each(|ops| ops.drain());
         let (locks, deadline) = (self.clone(), self.now() + limit);
         let mut timeouts = Vec::from_iter(
             self.handle
@@ -62,11 +62,8 @@ impl Locks {
                 .map(|handle| Timeout::new(handle, limit)),
         );
         async move {
-            let result = |handle: &Arc<Handle>| {
-                handle
-                    .store()
-                    .map_or(Some(true), |store| store.drain_result())
-            };
+            let result =
+                |handle: &Arc<Handle>| handle.ops().map_or(Some(true), |ops| ops.drain_result());
             let backlog = &locks.handle.client.backlog;
             let finished = poll_fn(|cx| {
                 // The end of a guard wakes the timeout of its connection, so poll all of them first.

@@ -38,7 +38,7 @@ impl Locks {
         poll_fn(|cx| {
             // A failed attempt to connect wakes the timeout too.
             let timed_out = timeout.poll(cx);
-            self.handle.store()?.check_connection()?;
+            self.handle.ops()?.check_connection()?;
             let mut reply = Poll::Pending;
             without_blocking(|| reply = Pin::new(&mut probe).poll(cx));
             match reply {
@@ -47,7 +47,7 @@ impl Locks {
                 }
                 Poll::Ready(Err(error @ Error::Unavailable(_))) => Poll::Ready(Err(error)),
                 // A user who may lock but not inspect gets a refusal, which is an answer too.
-                Poll::Ready(_) => Poll::Ready(self.handle.store()?.check_connection()),
+                Poll::Ready(_) => Poll::Ready(self.handle.ops()?.check_connection()),
             }
         })
         .await

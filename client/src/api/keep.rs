@@ -50,7 +50,7 @@ pub(crate) struct Keeper(Held);
 impl Keeper {
     pub(crate) fn new(held: &Held) -> Keeper {
         // A forked process must not use the state of the lock.
-        if held.handle.store().is_ok() {
+        if held.handle.ops().is_ok() {
             held.lock_state.keep();
         }
         Keeper(held.clone())
@@ -60,7 +60,7 @@ impl Keeper {
 impl Drop for Keeper {
     fn drop(&mut self) {
         let Held { handle, lock_state } = &self.0;
-        if let Some(end_action) = handle.store().ok().and_then(|_| lock_state.stop_keeping()) {
+        if let Some(end_action) = handle.ops().ok().and_then(|_| lock_state.stop_keeping()) {
             handle.end(lock_state, end_action);
         }
     }

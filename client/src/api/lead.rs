@@ -201,6 +201,6 @@ impl Request {
     }
 
     pub(crate) fn is_draining(&self) -> bool {
-        self.handle.store().is_ok_and(|store| store.is_draining())
+        self.handle.ops().is_ok_and(|ops| ops.is_draining())
     }
 }

@@ -110,8 +110,8 @@ impl Lock {
     /// Starts the [time limit](crate::LockOptions::time_limit) of the request, if it has one.
     #[inline]
     pub(crate) fn start_time_limit(&self, limit: Option<Duration>) {
-        if let Some((limit, Ok(store))) = limit.map(|limit| (limit, self.handle.store())) {
-            store.set_time_limit(&self.lock_state, limit);
+        if let Some((limit, Ok(ops))) = limit.map(|limit| (limit, self.handle.ops())) {
+            ops.set_time_limit(&self.lock_state, limit);
         }
     }
 
@@ -158,7 +158,7 @@ impl Held {
     /// Returns [`Error::Lost`] with the cause if the lock was lost, and [`Error::NotHeld`] if it was released or abandoned. Returns
     /// [`Error::Forked`] in a forked process, which holds no locks.
     pub fn check(&self) -> Result<(), Error> {
-        self.lock_state.check(self.handle.store()?.now())
+        self.lock_state.check(self.handle.ops()?.now())
     }
 
     /// Reads the clock, and returns why the lock is no longer held. Returns `None` if it is held.
@@ -222,7 +222,7 @@ impl Held {
     /// # Ok(()) }
     /// ```
     pub fn token(&self) -> Option<OwnerToken> {
-        self.handle.store().ok()?.token(&self.lock_state)
+        self.handle.ops().ok()?.token(&self.lock_state)
     }
 
     /// Returns how much time is left to stop the work after a loss. During this time, no other client can acquire the lock, unless its key
@@ -269,11 +269,11 @@ impl Held {
         let renewal = std::future::poll_fn(move |cx| {
             // Make the closure own the whole watcher. Otherwise it would copy only `id`, and the waker would never be unregistered.
             let watcher = &mut watcher;
-            let store = self.handle.store()?;
+            let ops = self.handle.ops()?;
             let is_waiting = lock_state.last_renewal() == previous_renewal;
             let is_reading = match std::mem::replace(&mut is_sent, true) {
-                false => store.renew(lock_state, cx),
-                true => is_waiting && store.try_read_own_reply(cx),
+                false => ops.renew(lock_state, cx),
+                true => is_waiting && ops.try_read_own_reply(cx),
             };
             match is_reading {
                 true => Poll::Pending,
@@ -318,10 +318,10 @@ impl Future for Release {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Lock { held, has_ended } = &mut self.0;
-        let (lock_state, store) = (&held.lock_state, held.handle.store()?);
+        let (lock_state, ops) = (&held.lock_state, held.handle.ops()?);
         let is_reading = match std::mem::replace(has_ended, true) {
-            false => store.release(lock_state, cx),
-            true => lock_state.is_releasing() && store.try_read_own_reply(cx),
+            false => ops.release(lock_state, cx),
+            true => lock_state.is_releasing() && ops.try_read_own_reply(cx),
         };
         if is_reading {
             return Poll::Pending;
@@ -333,8 +333,8 @@ impl Future for Release {
 
 impl Drop for Release {
     fn drop(&mut self) {
-        match self.0.handle.store() {
-            Ok(store) if self.0.has_ended && self.0.lock_state.is_releasing() => store.flush(),
+        match self.0.handle.ops() {
+            Ok(ops) if self.0.has_ended && self.0.lock_state.is_releasing() => ops.flush(),
             _ => {}
         }
     }

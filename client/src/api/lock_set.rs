@@ -224,9 +224,9 @@ fn end_all(locks: Vec<Lock>, end: fn(Lock)) {
     };
     let count = locks.len();
     without_blocking(|| locks.into_iter().for_each(end));
-    if let Ok(store) = handle.store() {
-        // One call executes only a few jobs, and some stores need a job for each release.
-        (0..count).for_each(|_| store.complete_releases());
+    if let Ok(ops) = handle.ops() {
+        // This executes only a few calls, and some stores need a call for each release.
+        (0..count).for_each(|_| ops.complete_releases());
     }
 }
 

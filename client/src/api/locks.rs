@@ -491,11 +491,11 @@ impl Future for TryAcquire {
                 None => request.handle,
             };
             let lock_state = Arc::new(LockState::new(request.name));
-            is_reading = handle.store()?.acquire(&request.options, &lock_state, cx)?;
+            is_reading = handle.ops()?.acquire(&request.options, &lock_state, cx)?;
             self.pending = Some((lock_state, handle));
         } else if let Some((lock_state, handle)) = &self.pending {
-            let store = handle.store()?;
-            is_reading = lock_state.is_pending() && store.try_read_own_reply(cx);
+            let ops = handle.ops()?;
+            is_reading = lock_state.is_pending() && ops.try_read_own_reply(cx);
         }
         if is_reading {
             return Poll::Pending;
@@ -548,10 +548,10 @@ impl WakerRegistration {
     /// Waits until both the main store and the store for replicated locks (if there is one) are closed. Returns whether all locks were
     /// released.
     fn poll_closed(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
-        let Ok(store) = self.handle.store() else {
+        let Ok(ops) = self.handle.ops() else {
             return Poll::Ready(false);
         };
-        let all_released = ready!(store.poll_closed(&mut self.watcher_id, cx));
+        let all_released = ready!(ops.poll_closed(&mut self.watcher_id, cx));
         match self.handle.for_replicated_locks() {
             Some(second_connection) if all_released => {
                 *self = WakerRegistration::new(&second_connection);
@@ -564,8 +564,8 @@ impl WakerRegistration {
 
 impl Drop for WakerRegistration {
     fn drop(&mut self) {
-        if let (Some(_), Ok(store)) = (self.watcher_id, self.handle.store()) {
-            store.unwatch(self.watcher_id);
+        if let (Some(_), Ok(ops)) = (self.watcher_id, self.handle.ops()) {
+            ops.unwatch(self.watcher_id);
         }
     }
 }
@@ -586,9 +586,9 @@ impl Timeout {
 
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let WakerRegistration { handle, watcher_id } = &mut self.registration;
-        let store = handle.store();
-        store.map_or(Poll::Ready(()), |store| {
-            store.poll_deadline(self.deadline, watcher_id, cx)
+        let ops = handle.ops();
+        ops.map_or(Poll::Ready(()), |ops| {
+            ops.poll_deadline(self.deadline, watcher_id, cx)
         })
     }
 }
@@ -603,7 +603,7 @@ impl Future for Ready {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let WakerRegistration { handle, watcher_id } = &mut self.0;
-        handle.store()?.poll_ready(watcher_id, cx)
+        handle.ops()?.poll_ready(watcher_id, cx)
     }
 }
 

@@ -48,12 +48,12 @@ impl QueryFuture {
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<Answer, Error>> {
-        let store = self.handle.store()?;
+        let ops = self.handle.ops()?;
         if let Some(query) = self.unsent_query.take() {
-            self.pending_query = Some(store.start_query(query)?);
+            self.pending_query = Some(ops.start_query(query)?);
         }
         // If a caller polls the future again after it was ready, return an error.
-        let result = ready!(store.poll_query(self.pending_query.ok_or(Error::NotHeld)?, cx));
+        let result = ready!(ops.poll_query(self.pending_query.ok_or(Error::NotHeld)?, cx));
         self.pending_query = None;
         Poll::Ready(result)
     }
@@ -61,8 +61,8 @@ impl QueryFuture {
 
 impl Drop for QueryFuture {
     fn drop(&mut self) {
-        if let (Some(id), Ok(store)) = (self.pending_query, self.handle.store()) {
-            store.cancel_query(id);
+        if let (Some(id), Ok(ops)) = (self.pending_query, self.handle.ops()) {
+            ops.cancel_query(id);
         }
     }
 }

@@ -195,7 +195,7 @@ impl Lock {
     ) -> Result<F::Output, Lost> {
         let mut lost = self.lost();
         let mut known_pauses = None;
-        let delay = (self.handle.store().ok()).and_then(|it| it.simulated_start_delay());
+        let delay = (self.handle.ops().ok()).and_then(|it| it.simulated_start_delay());
         let mut start = delay.map(|delay| Box::new(Timeout::new(&self.handle, delay)));
         std::future::poll_fn(|cx| {
             let mut poll_work = |cx: &mut Context<'_>| {
@@ -205,8 +205,8 @@ impl Lock {
                 }
                 as_work_of(self, || work.as_mut().poll(cx))
             };
-            if let Ok(store) = self.handle.store() {
-                let pauses = ready!(store.poll_running(cx));
+            if let Ok(ops) = self.handle.ops() {
+                let pauses = ready!(ops.poll_running(cx));
                 // A real pause can begin between the checks below and the poll of the work. A
                 // simulated one begins between two polls, so it has to move behind the checks.
                 if known_pauses.replace(pauses).is_some_and(|it| it != pauses) {

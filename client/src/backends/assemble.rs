@@ -6,10 +6,10 @@ use crate::api::locks::Locks;
 use crate::config::Config;
 use crate::os::runtime::Runtime;
 use crate::state::Shared;
+use crate::state::backend::Backend;
 use crate::state::backlog::Backlog;
 use crate::state::driver::Driver;
 use crate::state::handle::{Handle, WholeClient};
-use crate::state::machine::Machine;
 use crate::types::capabilities::Capabilities;
 use crate::types::error::Error;
 use crate::types::options::MinReplicas;
@@ -18,7 +18,7 @@ use crate::types::options::MinReplicas;
 ///
 /// `second_connection` is the state for the locks that replicas must confirm. These locks need their own connection, because waiting for
 /// replicas blocks all other commands on a connection.
-pub(crate) fn open<M: Machine, R: Runtime>(
+pub(crate) fn open<M: Backend, R: Runtime>(
     config: &Config,
     capabilities: Capabilities,
     shared: Arc<Shared<M, R>>,

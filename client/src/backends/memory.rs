@@ -15,9 +15,9 @@ use super::assemble::open;
 use crate::api::locks::Locks;
 use crate::config::Config;
 use crate::os::runtime::Runtime;
+use crate::state::backend::{Backend, BackendEvent};
 use crate::state::create_shared_state;
 use crate::state::driver::Driver;
-use crate::state::machine::{Machine, MachineEvent};
 use crate::types::capabilities::Capabilities;
 use crate::types::error::Error;
 
@@ -50,7 +50,7 @@ pub(crate) struct Memory {
     was_connection_reported: bool,
 }
 
-impl Machine for Memory {
+impl Backend for Memory {
     fn leases(&self) -> &LeaseTable {
         &self.leases
     }
@@ -99,10 +99,10 @@ impl Machine for Memory {
         self.leases.timer().at(now).unwrap_or(Tick::MAX)
     }
 
-    fn poll_machine_event(&mut self, now: Tick) -> Option<MachineEvent> {
+    fn poll_backend_event(&mut self, now: Tick) -> Option<BackendEvent> {
         if !std::mem::replace(&mut self.was_connection_reported, true) {
             let event = ConnectionEvent::Up(Default::default());
-            return Some(MachineEvent::Connection(event));
+            return Some(BackendEvent::Connection(event));
         }
         loop {
             while let Some(op) = self.leases.poll_op(now) {
@@ -120,8 +120,8 @@ impl Machine for Memory {
                 }
                 continue;
             }
-            let query_result = self.queries.poll_result().map(MachineEvent::Query);
-            return query_result.or_else(|| self.leases.poll_event().map(MachineEvent::Lease));
+            let query_result = self.queries.poll_result().map(BackendEvent::Query);
+            return query_result.or_else(|| self.leases.poll_event().map(BackendEvent::Lease));
         }
     }
 

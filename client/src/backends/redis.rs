@@ -24,9 +24,9 @@ use crate::config::Config;
 use crate::credentials::logins::Logins;
 use crate::net::dial::overdue_look_up;
 use crate::os::runtime::{Endpoint, Runtime, Stream};
+use crate::state::backend::{Backend, BackendEvent, ReceiveResult};
 use crate::state::create_shared_state;
 use crate::state::driver::Driver;
-use crate::state::machine::{Machine, MachineEvent, ReceiveResult};
 use crate::types::capabilities::Capabilities;
 use crate::types::error::{Error, TlsError};
 use crate::types::texts::AFTER_ADDRESS;
@@ -240,11 +240,11 @@ impl<R: Runtime, S: Stream> Redis<R, S> {
     /// Executes the instructions of the router. Returns the next event or result.
     #[cold] // A client of one server never gets here.
     #[inline(never)]
-    fn poll_nodes(&mut self, now: Tick) -> Option<MachineEvent> {
+    fn poll_nodes(&mut self, now: Tick) -> Option<BackendEvent> {
         let (redis, runtime) = (&mut self.redis, &self.dialler.runtime);
         let event = self.nodes.poll_event(now, redis, runtime);
         self.has_unsent_data = self.nodes.needs_driver();
-        if self.has_unsent_data || matches!(event, Some(MachineEvent::Connection(_))) {
+        if self.has_unsent_data || matches!(event, Some(BackendEvent::Connection(_))) {
             self.share_cluster_nodes();
         }
         event
@@ -306,7 +306,7 @@ impl<R: Runtime, S: Stream> Redis<R, S> {
     }
 }
 
-impl<R: Runtime, S: Stream> Machine for Redis<R, S> {
+impl<R: Runtime, S: Stream> Backend for Redis<R, S> {
     fn leases(&self) -> &LeaseTable {
         self.redis.leases()
     }
@@ -365,13 +365,13 @@ impl<R: Runtime, S: Stream> Machine for Redis<R, S> {
     }
 
     /// Executes the instructions of the protocol state machine: sends data, connects and disconnects. Returns the next event or result.
-    fn poll_machine_event(&mut self, now: Tick) -> Option<MachineEvent> {
+    fn poll_backend_event(&mut self, now: Tick) -> Option<BackendEvent> {
         self.has_unsent_data = false;
         loop {
             match self.redis.poll_output(now) {
-                Output::Lease(event) => return Some(MachineEvent::Lease(event)),
-                Output::Query(answer) => return Some(MachineEvent::Query(answer)),
-                Output::Connection(event) => return Some(MachineEvent::Connection(event)),
+                Output::Lease(event) => return Some(BackendEvent::Lease(event)),
+                Output::Query(answer) => return Some(BackendEvent::Query(answer)),
+                Output::Connection(event) => return Some(BackendEvent::Connection(event)),
                 Output::Disconnect => self.transport.disconnect(&self.redis, None),
                 Output::Connect => self.request_connection(),
                 Output::Transmit(bytes) => {

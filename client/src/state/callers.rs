@@ -9,11 +9,11 @@ use tenure_core::config::Wait;
 use tenure_core::queries::{Answer, QueryId};
 use tenure_core::time::Tick;
 
+use super::backend::Backend;
 use super::blocking_reader::{SharedReader, SocketReadPermit};
 use super::client_state::PendingQuery;
-use super::handle::{AnyQuery, Store, Task};
+use super::handle::{AnyQuery, ClientOps, Task};
 use super::lock_state::{EndAction, LockState};
-use super::machine::Machine;
 use super::observer_events::{LockChange, report_request_start};
 use super::watchers::{self, WatcherId};
 use super::{Shared, without_blocking};
@@ -23,7 +23,7 @@ use crate::types::error::Error;
 use crate::types::options::LockOptions;
 use crate::types::token::OwnerToken;
 
-impl<M: Machine, R: Runtime> Store for Shared<M, R> {
+impl<M: Backend, R: Runtime> ClientOps for Shared<M, R> {
     fn acquire(
         &self,
         options: &LockOptions,
@@ -54,10 +54,10 @@ impl<M: Machine, R: Runtime> Store for Shared<M, R> {
             Ok(lock_state.is_pending() && state.try_read_own_reply(cx))
         });
         match options.wait {
-            Wait::For(limit) if limit < self.min_wait_for_own_jobs => {
-                without_blocking(|| self.run_jobs(driver_ended));
+            Wait::For(limit) if limit < self.min_wait_for_own_calls => {
+                without_blocking(|| self.run_calls(driver_ended));
             }
-            _ => self.run_jobs(driver_ended),
+            _ => self.run_calls(driver_ended),
         }
         result
     }
@@ -67,15 +67,15 @@ impl<M: Machine, R: Runtime> Store for Shared<M, R> {
             return false;
         };
         let previous_renewal = lock_state.last_renewal();
-        self.change_and_run_jobs(|state, now| {
-            state.machine.leases_mut().renew_now(now, id);
+        self.change_and_run_calls(|state, now| {
+            state.backend.leases_mut().renew_now(now, id);
             state.send_or_batch(now);
             lock_state.last_renewal() == previous_renewal && state.try_read_own_reply(cx)
         })
     }
 
     fn release(&self, lock_state: &Arc<LockState>, cx: &mut Context<'_>) -> bool {
-        self.change_and_run_jobs(|state, now| {
+        self.change_and_run_calls(|state, now| {
             state.end(lock_state, EndAction::Release, now);
             state.send_or_batch(now);
             lock_state.is_releasing() && state.try_read_own_reply(cx)
@@ -102,20 +102,20 @@ impl<M: Machine, R: Runtime> Store for Shared<M, R> {
         if let Some(id) = lock_state.id() {
             let end = self.runtime.now() + limit;
             self.change_and_send(|state, now| {
-                state.machine.leases_mut().set_time_limit(now, id, end)
+                state.backend.leases_mut().set_time_limit(now, id, end)
             });
         }
     }
 
     fn clear_time_limit(&self, lock_state: &LockState) {
         if let Some(id) = lock_state.id().filter(|_| !lock_state.is_kept()) {
-            self.change_and_send(|state, now| state.machine.leases_mut().clear_time_limit(now, id));
+            self.change_and_send(|state, now| state.backend.leases_mut().clear_time_limit(now, id));
         }
     }
 
     fn complete_releases(&self) {
-        if self.job_runner.is_some() && self.may_block() && !self.lock().driver_ended {
-            self.run_jobs_on_this_thread(true);
+        if self.call_runner.is_some() && self.may_block() && !self.lock().driver_ended {
+            self.run_calls_on_this_thread(true);
         }
     }
 
@@ -124,7 +124,7 @@ impl<M: Machine, R: Runtime> Store for Shared<M, R> {
     }
 
     fn token(&self, lock_state: &LockState) -> Option<OwnerToken> {
-        let token = self.lock().machine.leases().token(lock_state.id()?)?;
+        let token = self.lock().backend.leases().token(lock_state.id()?)?;
         OwnerToken::from_bytes(token.as_bytes())
     }
 
@@ -132,9 +132,9 @@ impl<M: Machine, R: Runtime> Store for Shared<M, R> {
         self.change_and_send(|state, now| {
             state.check_is_open()?;
             let id = match query {
-                AnyQuery::Lock(query) => state.machine.start_query(now, &query)?,
+                AnyQuery::Lock(query) => state.backend.start_query(now, &query)?,
                 AnyQuery::Result(name, change) => {
-                    state.machine.start_result_query(now, &name, change)?
+                    state.backend.start_result_query(now, &name, change)?
                 }
             };
             state.queries.insert(id, PendingQuery::default());
@@ -160,7 +160,7 @@ impl<M: Machine, R: Runtime> Store for Shared<M, R> {
 
     fn cancel_query(&self, id: QueryId) {
         let _dropped_after_unlock = self.change_and_send(|state, _| {
-            state.machine.cancel_query(id);
+            state.backend.cancel_query(id);
             state.queries.remove(&id)
         });
     }
@@ -212,13 +212,13 @@ impl<M: Machine, R: Runtime> Store for Shared<M, R> {
         state.check_is_open()?;
         match state.connect_errors.last() {
             _ if state.is_draining => Err(Error::Closed),
-            Some(error) if !state.machine.is_connected() => Err(error.clone()),
+            Some(error) if !state.backend.is_connected() => Err(error.clone()),
             _ => Ok(()),
         }
     }
 
     fn needs_replicas(&self) -> bool {
-        self.lock().machine.needs_replicas(self.runtime.now())
+        self.lock().backend.needs_replicas(self.runtime.now())
     }
 
     fn drain(&self) {
@@ -286,13 +286,13 @@ impl<M: Machine, R: Runtime> Store for Shared<M, R> {
             self.wait_for_releases();
             // Do not wait again after an explicit close, because that could exceed the time limit given to `close_within`.
             if was_open {
-                self.wait_for_release_jobs();
+                self.wait_for_release_calls();
             }
         }
     }
 }
 
-impl<M: Machine, R: Runtime> SharedReader for Shared<M, R> {
+impl<M: Backend, R: Runtime> SharedReader for Shared<M, R> {
     fn read_available_data(&self, permit: SocketReadPermit) -> bool {
         self.with_state(|state| {
             let (now, may_have_more) = state.receive();
@@ -319,7 +319,7 @@ impl<M: Machine, R: Runtime> SharedReader for Shared<M, R> {
             Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
             Err(TryLockError::WouldBlock) => return None,
         };
-        let in_flight_count = state.machine.in_flight_count();
+        let in_flight_count = state.backend.in_flight_count();
         state.reader_selector.acquire_read_permit(in_flight_count)
     }
 
@@ -336,11 +336,11 @@ impl<M: Machine, R: Runtime> SharedReader for Shared<M, R> {
 
     fn pause_reading(&self) -> bool {
         let state = &mut *self.lock();
-        let (machine, reader_selector) = (&state.machine, &mut state.reader_selector);
+        let (backend, reader_selector) = (&state.backend, &mut state.reader_selector);
         // Do not pause the driver while commands are waiting for the socket to become writable. Only the driver can send them.
-        let in_flight_count = machine
+        let in_flight_count = backend
             .in_flight_count()
-            .filter(|_| !machine.needs_driver());
-        reader_selector.pause_reading(in_flight_count, machine.leases().has_waiters_in_backoff())
+            .filter(|_| !backend.needs_driver());
+        reader_selector.pause_reading(in_flight_count, backend.leases().has_waiters_in_backoff())
     }
 }

@@ -16,10 +16,10 @@ use tenure_core::queries::{Answer, QueryId, QueryResult};
 use tenure_core::redis::ConnectionEvent;
 use tenure_core::time::Tick;
 
+use super::backend::{Backend, BackendEvent};
 use super::blocking_reader::{SocketReadPermit, SocketReaderSelector};
 use super::handle::Task;
 use super::lock_state::{EndAction, LockState, PhaseBeforeRelease};
-use super::machine::{Machine, MachineEvent};
 use super::observer_events::{LockChange, ObserverEvent};
 use super::watchers::{Sleepers, Wakers};
 use crate::os::runtime::Runtime;
@@ -44,7 +44,7 @@ const MAX_TOKEN_SECRETS_PER_BATCH: usize = 16;
 const MAX_CONNECT_ERRORS: usize = 64;
 
 pub(super) struct ClientState<M, R> {
-    pub(super) machine: M,
+    pub(super) backend: M,
     pub(super) runtime: Arc<R>,
     /// The state of each lock. A lock has the same index here as in the `LeaseTable`.
     locks: Vec<Option<Arc<LockState>>>,
@@ -115,10 +115,10 @@ pub(super) struct PendingQuery {
     pub(super) waker: Option<Waker>,
 }
 
-impl<M: Machine, R: Runtime> ClientState<M, R> {
-    pub(super) fn new(machine: M, runtime: Arc<R>, is_observed: bool) -> Self {
+impl<M: Backend, R: Runtime> ClientState<M, R> {
+    pub(super) fn new(backend: M, runtime: Arc<R>, is_observed: bool) -> Self {
         ClientState {
-            machine,
+            backend,
             runtime,
             locks: Vec::new(),
             interrupted_waits: VecDeque::new(),
@@ -152,7 +152,7 @@ impl<M: Machine, R: Runtime> ClientState<M, R> {
     // ---- requests ----
 
     pub(super) fn check_is_open(&self) -> Result<(), Error> {
-        match self.machine.leases().is_closed() || self.driver_ended {
+        match self.backend.leases().is_closed() || self.driver_ended {
             true => Err(Error::Closed),
             false => Ok(()),
         }
@@ -187,7 +187,7 @@ impl<M: Machine, R: Runtime> ClientState<M, R> {
             secret: self.new_secret()?,
             requested_at_ms,
         };
-        let id = self.machine.acquire(now, &request)?;
+        let id = self.backend.acquire(now, &request)?;
         lock_state.set_start_time(now);
         self.register(id, lock_state);
         Ok(())
@@ -234,7 +234,7 @@ impl<M: Machine, R: Runtime> ClientState<M, R> {
             self.wake_watchers();
         }
         let was_lost = phase == PhaseBeforeRelease::Lost;
-        let leases = self.machine.leases_mut();
+        let leases = self.backend.leases_mut();
         match end_action {
             EndAction::Release if !was_lost => leases.release(now, id),
             // If the lock is already lost, `release` returns an error without waiting for the server. Continue as if the caller had dropped
@@ -276,7 +276,7 @@ impl<M: Machine, R: Runtime> ClientState<M, R> {
             .flatten()
             .filter(|lock| lock.ends_on_drain());
         for id in ending.filter_map(|lock| lock.id()) {
-            self.machine.leases_mut().close_lease(now, id);
+            self.backend.leases_mut().close_lease(now, id);
         }
     }
 
@@ -287,9 +287,9 @@ impl<M: Machine, R: Runtime> ClientState<M, R> {
 
     /// Closes the client. Returns `false` if it was closed already.
     pub(super) fn close(&mut self, now: Tick) -> bool {
-        let was_open = !self.machine.leases().is_closed();
+        let was_open = !self.backend.leases().is_closed();
         if was_open {
-            self.machine.close(now);
+            self.backend.close(now);
             self.close_waits(now, |_| true);
         }
         was_open
@@ -297,7 +297,7 @@ impl<M: Machine, R: Runtime> ClientState<M, R> {
 
     /// Returns whether the client is closed and all its leases have ended.
     pub(super) fn has_ended(&self) -> bool {
-        self.machine.leases().is_finished()
+        self.backend.leases().is_finished()
     }
 
     /// Reports all pending releases as unconfirmed, because the driver has ended and can no longer read the server's replies.
@@ -324,11 +324,11 @@ impl<M: Machine, R: Runtime> ClientState<M, R> {
     pub(super) fn send_or_batch(&mut self, now: Tick) {
         // Flush at once if the lease table has an undelivered event, for example because a request failed immediately. `flush` must deliver
         // the event before a new request reuses the failed request's slot in the table.
-        let should_batch = self.machine.in_flight_count() > Some(0)
+        let should_batch = self.backend.in_flight_count() > Some(0)
             && self.batched_request_count + 1 < MAX_REQUESTS_PER_WRITE
             && !self.driver_ended
             && self.driver_waker.is_some()
-            && !self.machine.leases().has_events();
+            && !self.backend.leases().has_events();
         if !should_batch {
             return self.send(now, Some(now));
         }
@@ -347,7 +347,7 @@ impl<M: Machine, R: Runtime> ClientState<M, R> {
 
     /// Processes received data without registering a waker. Returns the current time, and whether there could be more data to read.
     pub(super) fn receive(&mut self) -> (Tick, bool) {
-        let received = self.machine.receive(None);
+        let received = self.backend.receive(None);
         let now = received.received_at.unwrap_or_else(|| self.runtime.now());
         self.flush(now);
         (now, received.may_have_more)
@@ -363,12 +363,12 @@ impl<M: Machine, R: Runtime> ClientState<M, R> {
         // Leave the reading to the driver if another task or a query expects a reply. If this task were slow, it would delay that reply.
         let would_delay_others =
             self.reader_task_waker.as_ref().is_some_and(is_other_task) || !self.queries.is_empty();
-        let may_read = !self.driver_ended && !would_delay_others && self.machine.caller_may_read();
+        let may_read = !self.driver_ended && !would_delay_others && self.backend.caller_may_read();
         let Some(last_request_at) = self.last_request_at.filter(|_| may_read) else {
             self.wake_driver_if(!self.is_driver_reading);
             return false;
         };
-        let received_at = self.machine.read_once(cx);
+        let received_at = self.backend.read_once(cx);
         self.is_driver_reading = false;
         // The driver resumes reading from the socket at this time, even if the calling task is still waiting for its reply.
         self.wake_driver_by(last_request_at + MAX_READ_TIME_PER_CALLER);
@@ -378,7 +378,7 @@ impl<M: Machine, R: Runtime> ClientState<M, R> {
         };
         (self.last_request_at, self.reader_task_waker) = (None, None);
         self.flush(now);
-        self.wake_driver_if(self.machine.in_flight_count() != Some(0));
+        self.wake_driver_if(self.backend.in_flight_count() != Some(0));
         self.wake_driver_if_needed(now);
         false
     }
@@ -391,7 +391,7 @@ impl<M: Machine, R: Runtime> ClientState<M, R> {
 
     /// Returns whether the thread that has `permit` should keep waiting on the socket in place of the driver.
     pub(super) fn may_keep_reading(&mut self, permit: SocketReadPermit) -> bool {
-        let in_flight_count = self.machine.in_flight_count();
+        let in_flight_count = self.backend.in_flight_count();
         self.reader_selector
             .may_keep_reading(permit, in_flight_count)
     }
@@ -402,25 +402,25 @@ impl<M: Machine, R: Runtime> ClientState<M, R> {
     /// copied with a snapshot of the virtual machine, and both copies would then create the same token.
     pub(super) fn flush(&mut self, now: Tick) {
         self.spare_secrets.clear();
-        if self.machine.leases().needs_random_bytes() && self.machine.is_connected() {
+        if self.backend.leases().needs_random_bytes() && self.backend.is_connected() {
             let mut random_bytes = [0; 16];
             let result = self.runtime.entropy(&mut random_bytes);
             let random_bytes = result.is_ok().then_some(random_bytes);
-            self.machine.leases_mut().provide_random_bytes(random_bytes);
+            self.backend.leases_mut().provide_random_bytes(random_bytes);
         }
-        // Most events come from the lease table. It is faster to take them from there than through the machine.
-        while let Some(event) = self.machine.leases_mut().poll_event() {
+        // Most events come from the lease table. It is faster to take them from there than through the backend.
+        while let Some(event) = self.backend.leases_mut().poll_event() {
             self.handle_lease_event(event, now);
         }
-        while let Some(event) = self.machine.poll_machine_event(now) {
+        while let Some(event) = self.backend.poll_backend_event(now) {
             match event {
-                MachineEvent::Lease(event) => self.handle_lease_event(event, now),
-                MachineEvent::Query(result) => self.handle_query_result(result),
-                MachineEvent::Connection(event) => self.handle_connection_event(event),
-                MachineEvent::ClockStepped(step) => self.observe(ObserverEvent::ClockStepped(step)),
+                BackendEvent::Lease(event) => self.handle_lease_event(event, now),
+                BackendEvent::Query(result) => self.handle_query_result(result),
+                BackendEvent::Connection(event) => self.handle_connection_event(event),
+                BackendEvent::ClockStepped(step) => self.observe(ObserverEvent::ClockStepped(step)),
             }
         }
-        let in_flight_count = || self.machine.in_flight_count();
+        let in_flight_count = || self.backend.in_flight_count();
         self.reader_selector.handle_command_sent(in_flight_count);
         if self.has_ended() {
             self.wake_watchers();
@@ -448,7 +448,7 @@ impl<M: Machine, R: Runtime> ClientState<M, R> {
         let was_valid_until = lock_state.valid_until();
         let (began_at, has_ended) = lock_state.handle_event(&kind, now, &mut self.wakers);
         if self.is_observed {
-            let change = match (kind, was_valid_until, self.machine.leases().lease(id)) {
+            let change = match (kind, was_valid_until, self.backend.leases().lease(id)) {
                 (EventKind::Renewed { .. }, Some(until), Some(lease)) => {
                     Some(LockChange::renewal(lease.timing(), until, now))
                 }
@@ -506,7 +506,7 @@ impl<M: Machine, R: Runtime> ClientState<M, R> {
 
     /// Tells the observers if the client has gained or lost its connection.
     fn report_connection_count(&mut self) {
-        let is_connected = self.machine.has_connection() && !self.driver_ended;
+        let is_connected = self.backend.has_connection() && !self.driver_ended;
         let was_connected = self.was_connected.replace(is_connected);
         if was_connected != Some(is_connected) {
             let change = i8::from(is_connected) - i8::from(was_connected == Some(true));
@@ -546,12 +546,12 @@ impl<M: Machine, R: Runtime> ClientState<M, R> {
     /// Wakes the driver if it has to run because of a change that a caller made.
     #[inline(always)]
     pub(super) fn wake_driver_if_needed(&mut self, now: Tick) {
-        self.wake_driver_by(self.machine.deadline(now));
+        self.wake_driver_by(self.backend.deadline(now));
         // Only the driver reads the replies to queries.
         let has_unread_query = !self.is_driver_reading && !self.queries.is_empty();
         let is_needed = self.reader_task_waker.is_some()
             || has_unread_query
-            || self.machine.needs_driver()
+            || self.backend.needs_driver()
             || self.has_ended()
             || self.driver_must_read();
         self.wake_driver_if(is_needed);
@@ -574,8 +574,8 @@ impl<M: Machine, R: Runtime> ClientState<M, R> {
 
     /// Returns whether the driver must resume reading, because no caller is reading from the connection.
     pub(super) fn driver_must_read(&self) -> bool {
-        let has_waiters_in_backoff = self.machine.leases().has_waiters_in_backoff();
-        let in_flight_count = || self.machine.in_flight_count();
+        let has_waiters_in_backoff = self.backend.leases().has_waiters_in_backoff();
+        let in_flight_count = || self.backend.in_flight_count();
         self.reader_selector
             .needs_driver(in_flight_count, has_waiters_in_backoff)
     }

@@ -11,9 +11,9 @@ use std::time::Duration;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tenure_core::time::Tick;
 
+use super::backend::Backend;
 use super::blocking_reader::BlockingReader;
 use super::handle::Task;
-use super::machine::Machine;
 use super::watchers;
 use super::{ClientState, Shared};
 use crate::os::runtime::{Runtime, Timer};
@@ -52,7 +52,7 @@ pub struct Driver {
 }
 
 impl Driver {
-    pub(crate) fn new<M: Machine, R: Runtime>(
+    pub(crate) fn new<M: Backend, R: Runtime>(
         shared: Arc<Shared<M, R>>,
         second_connection: Option<Arc<Shared<M, R>>>,
     ) -> Driver {
@@ -109,7 +109,7 @@ impl Future for Driver {
 opaque_debug! { Driver }
 
 /// The driver of one connection.
-struct ConnectionDriver<M: Machine, R: Runtime> {
+struct ConnectionDriver<M: Backend, R: Runtime> {
     shared: Arc<Shared<M, R>>,
     /// `None` until the first poll, because the timer must be created inside the runtime.
     timer: Option<Pin<Box<R::Timer>>>,
@@ -120,7 +120,7 @@ struct ConnectionDriver<M: Machine, R: Runtime> {
     tasks: FuturesUnordered<Task>,
 }
 
-impl<M: Machine, R: Runtime> Future for ConnectionDriver<M, R> {
+impl<M: Backend, R: Runtime> Future for ConnectionDriver<M, R> {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
@@ -152,25 +152,25 @@ impl<M: Machine, R: Runtime> Future for ConnectionDriver<M, R> {
             run_event_loop(state, &shared.runtime, timer, cx)
         });
         while !tasks.is_empty() && tasks.poll_next_unpin(cx).is_ready() {}
-        shared.run_jobs(false);
+        shared.run_calls(false);
         poll
     }
 }
 
 /// Reads, handles timeouts and writes until there is nothing left to do. Returns `Ready` when the client has ended.
-fn run_event_loop<M: Machine, R: Runtime>(
+fn run_event_loop<M: Backend, R: Runtime>(
     state: &mut ClientState<M, R>,
     runtime: &R,
     timer: &mut Pin<Box<R::Timer>>,
     cx: &mut Context<'_>,
 ) -> Poll<()> {
     for _ in 0..MAX_ROUNDS_BEFORE_YIELD {
-        let mut received = state.machine.receive(Some(cx));
+        let mut received = state.backend.receive(Some(cx));
         let mut now = received.received_at.unwrap_or_else(|| runtime.now());
-        if !received.may_have_more && state.machine.deadline(now) <= now {
+        if !received.may_have_more && state.backend.deadline(now) <= now {
             // A timeout is due. After a pause of the process, the socket can contain a reply that the runtime has not reported yet. Read
             // the socket directly, so that this reply is processed before the timeout (rule S2 in `docs/safety.md`).
-            let direct_read = state.machine.receive(None);
+            let direct_read = state.backend.receive(None);
             if let Some(received_at) = direct_read.received_at {
                 (received, now) = (direct_read, received_at);
             }
@@ -184,24 +184,24 @@ fn run_event_loop<M: Machine, R: Runtime>(
             state.flush(now);
             continue;
         }
-        state.machine.handle_timeout(now);
+        state.backend.handle_timeout(now);
         state.flush(now);
         if state.next_resumption() <= now {
             state.resume_waits(now);
         }
         if state.has_ended() {
             state.driver_ended = true;
-            state.machine.shut_down();
+            state.backend.shut_down();
             return Poll::Ready(());
         }
-        if state.machine.poll_send(cx).is_ready() {
+        if state.backend.poll_send(cx).is_ready() {
             continue;
         }
         let requested_wake_time = replace(&mut state.requested_wake_time, Tick::MAX);
-        let due = state.machine.deadline(now).min(requested_wake_time);
+        let due = state.backend.deadline(now).min(requested_wake_time);
         let due = due.min(state.next_resumption());
         let mut due = due.min(state.watchers.take_due_wakers(now, &mut state.wakers));
-        if state.machine.leases().holds_any_lock() {
+        if state.backend.leases().holds_any_lock() {
             due = due.min(now + CLOCK_CHECK_INTERVAL);
         }
         // If the timer is already set to an earlier time, do not reset it. An early wake-up costs only one extra check, and most deadlines
@@ -222,7 +222,7 @@ fn run_event_loop<M: Machine, R: Runtime>(
     Poll::Pending
 }
 
-impl<M: Machine, R: Runtime> Drop for ConnectionDriver<M, R> {
+impl<M: Backend, R: Runtime> Drop for ConnectionDriver<M, R> {
     fn drop(&mut self) {
         if !self.shared.owner_process.is_current() {
             // Leak the state, so that a forked child never drops the socket. `Handle::drop` explains why.

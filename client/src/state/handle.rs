@@ -1,6 +1,6 @@
-//! The internal interface between [`Locks`](crate::Locks) and every store.
+//! The internal interface between [`Locks`](crate::Locks) and the shared state.
 //!
-//! The interface is not async. [`Locks`](crate::Locks) and its guards call a [`Store`], and the store writes the result into a
+//! The interface is not async. [`Locks`](crate::Locks) and its guards call [`ClientOps`], and the client writes the result into a
 //! [`LockState`]. The future that the caller polls waits for this result.
 
 use std::future::Future;
@@ -25,7 +25,7 @@ use crate::types::token::OwnerToken;
 
 /// The handle to a client, which [`Locks`](crate::Locks) and its guards share. Dropping the handle closes the client and ends the driver.
 pub(crate) struct Handle {
-    store: Arc<dyn Store>,
+    ops: Arc<dyn ClientOps>,
     pub(crate) owner_process: OwnerProcess,
     pub(crate) client: Arc<WholeClient>,
     /// The handle to the connection for locks that replicas must confirm, and whether any request has used that connection.
@@ -42,14 +42,14 @@ pub(crate) struct WholeClient {
 /// A future that runs without a caller.
 pub(crate) type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// One client's interface to a store. It manages all locks of the client.
+/// What callers can ask of a client, whatever its backend and runtime are.
 ///
 /// Every method can be called from any thread, even outside a runtime. A method can block only if
 /// [`Runtime::may_block`](crate::runtime::Runtime::may_block) returns `true` or the driver has ended.
 ///
 /// `acquire`, `renew` and `release` write their results into `lock_state`. They return whether the calling future is now waiting on the
-/// socket, as [`try_read_own_reply`](Store::try_read_own_reply) does.
-pub(crate) trait Store: Send + Sync + 'static {
+/// socket, as [`try_read_own_reply`](ClientOps::try_read_own_reply) does.
+pub(crate) trait ClientOps: Send + Sync + 'static {
     /// Requests the lock that is named in `lock_state`. Fails if the client is closed or an option is invalid.
     fn acquire(
         &self,
@@ -126,14 +126,14 @@ pub(crate) trait Store: Send + Sync + 'static {
     fn is_draining(&self) -> bool;
 
     /// Returns `None` while a caller still has a request or a guard, and then whether no holder has lost its lock during the drain. The
-    /// end of each request and guard wakes the futures that wait in [`poll_deadline`](Store::poll_deadline).
+    /// end of each request and guard wakes the futures that wait in [`poll_deadline`](ClientOps::poll_deadline).
     fn drain_result(&self) -> Option<bool>;
 
     /// Waits until the store is connected, or the first attempt to connect has failed.
     fn poll_ready(&self, id: &mut WatcherId, cx: &mut Context<'_>) -> Poll<Result<(), Error>>;
 
     /// Waits until all locks are released or have expired, and then returns `true`. Returns `false` if the driver exits before that
-    /// happens. Call this after [`close`](Store::close).
+    /// happens. Call this after [`close`](ClientOps::close).
     fn poll_closed(&self, id: &mut WatcherId, cx: &mut Context<'_>) -> Poll<bool>;
 
     /// Waits until `deadline`. Returns early if the driver stops, because the driver runs the timer.
@@ -158,13 +158,13 @@ pub(crate) enum AnyQuery {
 
 impl Handle {
     pub(crate) fn new(
-        store: Arc<dyn Store>,
+        ops: Arc<dyn ClientOps>,
         client: &Arc<WholeClient>,
         second_connection: Option<(Arc<Handle>, Arc<AtomicBool>)>,
     ) -> Arc<Handle> {
         Arc::new(Handle {
             client: Arc::clone(client),
-            store,
+            ops,
             owner_process: OwnerProcess::current(),
             second_connection,
         })
@@ -175,17 +175,17 @@ impl Handle {
     /// A forked process must use neither the store nor a [`LockState`]: the socket belongs to the parent, and a mutex that was locked
     /// during the fork stays locked forever.
     #[inline]
-    pub(crate) fn store(&self) -> Result<&dyn Store, Error> {
+    pub(crate) fn ops(&self) -> Result<&dyn ClientOps, Error> {
         let process = self.owner_process.id();
         match self.owner_process.is_current() {
-            true => Ok(&*self.store),
+            true => Ok(&*self.ops),
             false => Err(Error::Forked { process }),
         }
     }
 
     /// Returns the current time. In a forked process, returns [`Tick::MAX`], so that every lock appears expired.
     pub(crate) fn now(&self) -> Tick {
-        self.store().map_or(Tick::MAX, Store::now)
+        self.ops().map_or(Tick::MAX, ClientOps::now)
     }
 
     /// Returns the separate handle for locks that replicas must confirm, if there is one. All operations on such a lock must use it.
@@ -198,8 +198,8 @@ impl Handle {
 
     /// Ends a request or a lock. In a forked process, leaves the lock unchanged.
     pub(crate) fn end(&self, lock_state: &Arc<LockState>, end_action: EndAction) {
-        if let Ok(store) = self.store() {
-            store.end(lock_state, end_action);
+        if let Ok(ops) = self.ops() {
+            ops.end(lock_state, end_action);
         }
     }
 
@@ -211,7 +211,7 @@ impl Handle {
 
     /// Closes both connections of the client.
     pub(crate) fn close(&self) {
-        self.store().into_iter().for_each(Store::close);
+        self.ops().into_iter().for_each(ClientOps::close);
         if let Some((handle, _)) = &self.second_connection {
             handle.close();
         }
@@ -220,11 +220,11 @@ impl Handle {
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        match self.store() {
-            Ok(store) => store.handle_last_drop(),
+        match self.ops() {
+            Ok(ops) => ops.handle_last_drop(),
             // Leak the store, so that a forked child never drops the socket. Parent and child share one poller, such as `epoll`. Dropping
             // the socket in the child would remove it from that poller, and the parent would receive no more data.
-            Err(_) => std::mem::forget(Arc::clone(&self.store)),
+            Err(_) => std::mem::forget(Arc::clone(&self.ops)),
         }
     }
 }

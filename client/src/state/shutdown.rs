@@ -5,7 +5,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::Shared;
-use super::machine::{JobRunner, Machine};
+use super::backend::{Backend, CallRunner};
 use crate::os::process::HAS_CLOCK;
 use crate::os::runtime::Runtime;
 
@@ -14,32 +14,32 @@ const POLL_DELAYS: [Duration; 2] = [Duration::from_micros(50), Duration::from_mi
 /// The pause before a release that the store has postponed is repeated.
 const POSTPONED_RELEASE_PAUSE: Duration = Duration::from_millis(100);
 
-impl<M: Machine, R: Runtime> Shared<M, R> {
+impl<M: Backend, R: Runtime> Shared<M, R> {
     /// Blocks until a file or a database has executed the queued calls.
     ///
     /// While other guards are left, only a fifth of the budget is used. The releases then gather in
     /// batches, and the last guard waits for all of them.
-    pub(super) fn wait_for_last_jobs(&self, job_runner: &Arc<dyn JobRunner>) {
+    pub(super) fn wait_for_last_calls(&self, call_runner: &Arc<dyn CallRunner>) {
         let share = match self.lock().drain_result() {
             Some(_) => 1,
             None => 5,
         };
         self.wait_until_spent(self.shutdown_wait / share, |deadline| {
-            self.wait_for_worker(job_runner, deadline);
+            self.wait_for_worker(call_runner, deadline);
         });
     }
 
     /// If the store is a file or a database, blocks until it has executed the pending releases.
-    pub(super) fn wait_for_release_jobs(&self) {
-        let Some(job_runner) = &self.job_runner else {
+    pub(super) fn wait_for_release_calls(&self) {
+        let Some(call_runner) = &self.call_runner else {
             return;
         };
-        let has_releases = || !self.lock().machine.leases().is_empty();
+        let has_releases = || !self.lock().backend.leases().is_empty();
         self.wait_until_spent(self.shutdown_wait, |deadline| {
             while has_releases() && Instant::now() < deadline {
-                self.wait_for_worker(job_runner, deadline);
+                self.wait_for_worker(call_runner, deadline);
                 // No timer of the driver may be left to repeat a postponed release.
-                if !has_releases() || !job_runner.resume_jobs() {
+                if !has_releases() || !call_runner.resume_calls() {
                     return;
                 }
                 thread::sleep(POSTPONED_RELEASE_PAUSE);
@@ -48,14 +48,14 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
     }
 
     /// The worker makes the calls, because a call on this thread could outlast the deadline.
-    fn wait_for_worker(&self, job_runner: &Arc<dyn JobRunner>, deadline: Instant) {
+    fn wait_for_worker(&self, call_runner: &Arc<dyn CallRunner>, deadline: Instant) {
         let [mut pause, longest_pause] = POLL_DELAYS;
         loop {
-            let was_busy = job_runner.is_busy();
+            let was_busy = call_runner.is_busy();
             // A result can lead to another call.
             self.receive();
-            Arc::clone(job_runner).spawn_worker();
-            if !was_busy && !job_runner.is_busy() || Instant::now() >= deadline {
+            Arc::clone(call_runner).spawn_worker();
+            if !was_busy && !call_runner.is_busy() || Instant::now() >= deadline {
                 return;
             }
             thread::sleep(pause);
@@ -74,7 +74,7 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
             let (mut awaited, mut give_up_at) = (None, deadline);
             let [mut pause, longest_pause] = POLL_DELAYS;
             loop {
-                let missing_replies = self.lock().machine.replies_needed_before_close();
+                let missing_replies = self.lock().backend.replies_needed_before_close();
                 if missing_replies.is_none() {
                     return;
                 }
@@ -84,7 +84,7 @@ impl<M: Machine, R: Runtime> Shared<M, R> {
                     give_up_at = deadline.min(now + self.shutdown_wait / 5);
                 }
                 if now >= give_up_at {
-                    return self.lock().machine.give_up_replies();
+                    return self.lock().backend.give_up_replies();
                 }
                 thread::sleep(pause);
                 pause = longest_pause.min(2 * pause);

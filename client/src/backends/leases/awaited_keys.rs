@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use tenure_core::leases::LeaseTable;
 
 use super::engine_trait::{Bytes, Engine};
-use super::queue::JobQueue;
+use super::queue::CallQueue;
 
 /// With up to this many keys, the store learns of each change at once. With more, it learns of them with its next poll.
 const FEW_KEYS: usize = 16;
@@ -23,14 +23,14 @@ impl AwaitedKeys {
         key: Bytes,
         may_wait: bool,
         leases: &LeaseTable,
-        jobs: &JobQueue<impl Engine>,
+        calls: &CallQueue<impl Engine>,
     ) {
         let ends = leases.wait_ends(&key).take(MAX_REQUESTS);
         let until = ends.max().filter(|_| may_wait);
         if until.is_some() {
             self.0.insert(key.clone());
         }
-        jobs.set_awaited(key, until, until.is_some() && self.0.len() <= FEW_KEYS);
+        calls.set_awaited(key, until, until.is_some() && self.0.len() <= FEW_KEYS);
     }
 
     /// Forgets a key whose lock was granted. The store does so itself.
@@ -45,13 +45,13 @@ impl AwaitedKeys {
         &mut self,
         is_poll_due: bool,
         leases: &LeaseTable,
-        jobs: &JobQueue<impl Engine>,
+        calls: &CallQueue<impl Engine>,
     ) {
         if is_poll_due || self.0.len() <= FEW_KEYS {
             self.0.retain(|key| {
                 let is_awaited = leases.wait_ends(key).next().is_some();
                 if !is_awaited {
-                    jobs.set_awaited(key.clone(), None, true);
+                    calls.set_awaited(key.clone(), None, true);
                 }
                 is_awaited
             });

@@ -20,18 +20,18 @@ use super::awaited_keys::AwaitedKeys;
 use super::engine_trait::{Engine, PollingSettings};
 use super::failed_writes::FailedWrites;
 use super::login_gate::LoginGate;
-use super::pending::{Job, Try};
-use super::policy::{Policy, StoreKind};
+use super::pending::{Call, Try};
+use super::policy::{ConnectionKind, Policy};
 use super::postponed::{Postponements, Progress};
-use super::queue::{FinishedJob, JobQueue, JobResult};
+use super::queue::{CallQueue, CallResult, FinishedCall};
 use crate::api::locks::Locks;
 use crate::backends::assemble::open;
 use crate::config::Config;
 use crate::observers::clock_comparison::ClockComparison;
 use crate::os::runtime::Runtime;
+use crate::state::backend::{Backend, BackendEvent, CallRunner, ReceiveResult};
 use crate::state::create_shared_state;
 use crate::state::driver::Driver;
-use crate::state::machine::{JobRunner, Machine, MachineEvent, ReceiveResult};
 use crate::types::capabilities::Capabilities;
 use crate::types::error::Error;
 use crate::types::store_error::StoreError;
@@ -45,7 +45,7 @@ pub fn open_with<R: Runtime, E: Engine>(
     config: &Config,
     engine: E,
 ) -> Result<(Locks, Driver), Error> {
-    open_with_runner(runtime, config, engine, None, |jobs| jobs)
+    open_with_runner(runtime, config, engine, None, |calls| calls)
 }
 
 /// Like [`open_with`], for an engine whose connections pass `logins`.
@@ -58,16 +58,16 @@ pub fn open_with_logins<R: Runtime, E: Engine>(
     engine: E,
     logins: LoginGate,
 ) -> Result<(Locks, Driver), Error> {
-    open_with_runner(runtime, config, engine, Some(logins), |jobs| jobs)
+    open_with_runner(runtime, config, engine, Some(logins), |calls| calls)
 }
 
-/// Like [`open_with`]. `runner` says who executes the jobs of the queue.
+/// Like [`open_with`]. `runner` says who executes the calls of the queue.
 pub(super) fn open_with_runner<R: Runtime, E: Engine>(
     runtime: R,
     config: &Config,
     engine: E,
     logins: Option<LoginGate>,
-    runner: impl FnOnce(Arc<JobQueue<E>>) -> Arc<dyn JobRunner>,
+    runner: impl FnOnce(Arc<CallQueue<E>>) -> Arc<dyn CallRunner>,
 ) -> Result<(Locks, Driver), Error> {
     #[cfg(feature = "_tls")]
     if config.tls.is_some() && config.database().is_some() {
@@ -80,9 +80,9 @@ pub(super) fn open_with_runner<R: Runtime, E: Engine>(
     let clock = Arc::clone(&runtime);
     let now = Box::new(move || clock.now());
     let kind = match engine.has_session_locks() {
-        true => StoreKind::Session,
-        false if engine.is_file() => StoreKind::File,
-        false => StoreKind::Server,
+        true => ConnectionKind::Session,
+        false if engine.is_file() => ConnectionKind::File,
+        false => ConnectionKind::Server,
     };
     // The interface of an engine has no way to wait for replicas.
     let capabilities = Capabilities {
@@ -90,8 +90,8 @@ pub(super) fn open_with_runner<R: Runtime, E: Engine>(
         ..engine.capabilities()
     };
     let has_rights_per_lock = engine.has_rights_per_lock();
-    let jobs = JobQueue::new(engine, settings.names.clone(), now);
-    let runner = runner(Arc::clone(&jobs));
+    let calls = CallQueue::new(engine, settings.names.clone(), now);
+    let runner = runner(Arc::clone(&calls));
     let task = |gate: &LoginGate| {
         gate.logins
             .task(Arc::clone(&runtime), settings.connect_timeout)
@@ -101,7 +101,7 @@ pub(super) fn open_with_runner<R: Runtime, E: Engine>(
         let mut client = EngineClient::new(
             settings,
             seed,
-            jobs,
+            calls,
             runner,
             capabilities,
             kind,
@@ -121,18 +121,18 @@ pub(super) struct EngineClient<E: Engine> {
     queries: Queries,
     failed_writes: FailedWrites,
     postponements: Postponements,
-    jobs: Arc<JobQueue<E>>,
-    runner: Arc<dyn JobRunner>,
+    calls: Arc<CallQueue<E>>,
+    runner: Arc<dyn CallRunner>,
     policy: Policy,
     settings: RedisConfig,
     /// Results and events that have not been reported yet.
-    unreported_events: VecDeque<MachineEvent>,
+    unreported_events: VecDeque<BackendEvent>,
     /// The latest result of [`Engine::polling_settings`].
     polling_settings: PollingSettings,
     /// The requests that are waiting because their lock was taken. The client uses this set only if the store cannot report exactly which
     /// keys have changed. Whenever another client changes any key, all these requests try again.
     waiters_in_backoff: HashSet<LeaseId>,
-    /// When the client last checked for changes by other clients. `None` while a [`Job::CheckForChanges`] is queued or running.
+    /// When the client last checked for changes by other clients. `None` while a [`Call::CheckForChanges`] is queued or running.
     last_checked_at: Option<Tick>,
     clock_comparison: ClockComparison,
     capabilities: Capabilities,
@@ -149,10 +149,10 @@ impl<E: Engine> EngineClient<E> {
     fn new(
         settings: RedisConfig,
         seed: u64,
-        jobs: Arc<JobQueue<E>>,
-        runner: Arc<dyn JobRunner>,
+        calls: Arc<CallQueue<E>>,
+        runner: Arc<dyn CallRunner>,
         capabilities: Capabilities,
-        kind: StoreKind,
+        kind: ConnectionKind,
         has_rights_per_lock: bool,
     ) -> EngineClient<E> {
         let timeout = settings.connect_timeout + settings.reply_timeout;
@@ -163,7 +163,7 @@ impl<E: Engine> EngineClient<E> {
             queries: Queries::new(settings.names.clone(), timeout),
             failed_writes: FailedWrites::default(),
             postponements: Postponements::default(),
-            jobs,
+            calls,
             runner,
             policy: Policy::new(kind, &settings),
             settings,
@@ -173,7 +173,7 @@ impl<E: Engine> EngineClient<E> {
             last_checked_at: Some(Tick::ZERO),
             clock_comparison: ClockComparison::default(),
             capabilities,
-            has_session_locks: kind == StoreKind::Session,
+            has_session_locks: kind == ConnectionKind::Session,
             awaited_keys: AwaitedKeys::default(),
             has_rights_per_lock,
             reported_risk: None,
@@ -181,39 +181,39 @@ impl<E: Engine> EngineClient<E> {
         }
     }
 
-    /// Queues a call to the store (a `Job`) for each operation and query that is due. Removes queued calls that are no longer needed.
-    fn queue_jobs(&mut self, now: Tick) {
+    /// Queues a [`Call`] for each operation and query that is due. Removes queued calls that are no longer needed.
+    fn queue_calls(&mut self, now: Tick) {
         if self.has_session_locks {
             let is_poll_due = self.change_poll_due_at().is_some_and(|due| due <= now);
             self.awaited_keys
-                .report_ended(is_poll_due, &self.leases, &self.jobs);
+                .report_ended(is_poll_due, &self.leases, &self.calls);
         }
         if (self.postponements.resume_at.take_if(|at| *at <= now)).is_some() {
-            self.jobs.resume();
+            self.calls.resume();
         }
         if let Some(timeout) = self.policy.poll_open(now, &self.leases) {
             self.logins.iter().for_each(|it| it.set_timeout(timeout));
-            self.jobs.push(Job::Open, timeout);
+            self.calls.push(Call::Open, timeout);
         } else if !self.policy.is_open() {
-            return self.remove_cancelled_jobs(now);
+            return self.remove_cancelled_calls(now);
         }
         let timeout = self.policy.call_timeout(now, &self.leases);
         loop {
-            self.remove_cancelled_jobs(now);
+            self.remove_cancelled_calls(now);
             let Some(op) = self.leases.poll_op(now) else {
                 break;
             };
             if let Some(command) = self.leases.command(&op) {
                 let timing = self.leases.lease(op.id).map(|lease| lease.timing());
                 let is_renewed = timing.is_some_and(|it| it.renew_every().is_some());
-                let job = Job::Execute(op, Box::new(command.to_owned()), is_renewed);
-                self.jobs
-                    .push(job, self.policy.op_timeout(now, &op, &self.leases));
+                let call = Call::Execute(op, Box::new(command.to_owned()), is_renewed);
+                self.calls
+                    .push(call, self.policy.op_timeout(now, &op, &self.leases));
             }
         }
         // If the connection to the store has failed, hold back the queries until the client has reconnected.
         while (self.policy.is_open() || self.policy.is_healthy())
-            && self.jobs.has_room_for_queries()
+            && self.calls.has_room_for_queries()
         {
             let Some(id) = self.queries.next_ready_query() else {
                 break;
@@ -222,31 +222,31 @@ impl<E: Engine> EngineClient<E> {
                 continue;
             }
             if let Some(step) = self.queries.step(id).cloned() {
-                self.jobs.push(Job::Query(id, step), timeout);
+                self.calls.push(Call::Query(id, step), timeout);
             } else if let Some(step) = self.queries.result_step(id).cloned() {
-                self.jobs.push(Job::Result(id, step, Try::First), timeout);
+                self.calls.push(Call::Result(id, step, Try::First), timeout);
             }
         }
         for &id in self.failed_writes.poll(now, &self.queries) {
             if let Some(step) = self.queries.result_step(id).cloned() {
-                self.jobs
-                    .push(Job::Result(id, step, Try::AfterFailure), timeout);
+                self.calls
+                    .push(Call::Result(id, step, Try::AfterFailure), timeout);
             }
         }
         let waits_until = self.leases.has_waiters_in_backoff();
         let waits_until = waits_until.then(|| self.leases.timer().at(now).unwrap_or(Tick::MAX));
-        self.jobs.set_times(waits_until, timeout);
+        self.calls.set_times(waits_until, timeout);
         if self.change_poll_due_at().is_some_and(|due| due <= now) {
             self.last_checked_at = None;
-            self.jobs.push(Job::CheckForChanges, timeout);
+            self.calls.push(Call::CheckForChanges, timeout);
         }
     }
 
     /// Removes cancelled operations from the queue of calls to the store. Calls that have already started are not affected.
-    fn remove_cancelled_jobs(&mut self, now: Tick) {
+    fn remove_cancelled_calls(&mut self, now: Tick) {
         while let Some(op) = self.leases.poll_cancelled_op() {
-            let is_cancelled = |job: &Job| matches!(job, Job::Execute(queued, ..) if queued.id == op.id && queued.seq == op.seq);
-            if self.jobs.withdraw(is_cancelled) {
+            let is_cancelled = |call: &Call| matches!(call, Call::Execute(queued, ..) if queued.id == op.id && queued.seq == op.seq);
+            if self.calls.withdraw(is_cancelled) {
                 self.leases.handle_unsent_op(now, op);
             }
         }
@@ -272,7 +272,7 @@ impl<E: Engine> EngineClient<E> {
     }
 
     /// Makes denials temporary while a new login may mend them.
-    fn doubt_denials(&mut self, now: Tick, result: &mut JobResult) {
+    fn doubt_denials(&mut self, now: Tick, result: &mut CallResult) {
         let would_log_in = !self.has_session_locks && !self.has_rights_per_lock;
         let Some(logins) = self.logins.as_ref().filter(|_| would_log_in) else {
             return;
@@ -287,19 +287,19 @@ impl<E: Engine> EngineClient<E> {
     }
 
     /// Processes the result of a call to the store.
-    fn handle_finished_job(&mut self, now: Tick, mut job: FinishedJob) {
-        self.polling_settings = job.polling_settings;
-        let (clock_readings, sent_at) = (job.clock_readings, job.clock_readings.0);
+    fn handle_finished_call(&mut self, now: Tick, mut call: FinishedCall) {
+        self.polling_settings = call.polling_settings;
+        let (clock_readings, sent_at) = (call.clock_readings, call.clock_readings.0);
         let margin = || self.leases.shortest_margin();
         if let Some(step) = self.clock_comparison.detect_step(clock_readings, margin) {
-            self.report(MachineEvent::ClockStepped(step));
+            self.report(BackendEvent::ClockStepped(step));
             // The store's clock has jumped, so the stored expiry times are wrong. Renew every lock to correct them.
             self.leases.handle_connection_up(now);
         }
-        self.doubt_denials(now, &mut job.result);
+        self.doubt_denials(now, &mut call.result);
         let failed_login = self.logins.as_ref().and_then(LoginGate::take_failure);
         let login_fault = failed_login.as_ref().map(|(fault, _)| *fault);
-        let has_failed_to_open = matches!(job.result, JobResult::Opened(Err(_)));
+        let has_failed_to_open = matches!(call.result, CallResult::Opened(Err(_)));
         let failed_provider = || {
             let text = self.logins.as_ref()?.logins.take_error()?;
             Some((ConnectionFault::NoCredentials, text.into()))
@@ -308,26 +308,26 @@ impl<E: Engine> EngineClient<E> {
         // A store can do without a further connection, and then returns no error for it.
         if let Some((fault, text)) = failed_login.filter(|_| !has_failed_to_open) {
             let text = Some(text);
-            self.report(MachineEvent::Connection(ConnectionEvent::ConnectFailed {
+            self.report(BackendEvent::Connection(ConnectionEvent::ConnectFailed {
                 fault,
                 text,
             }));
         }
-        match job.result {
-            JobResult::Opened(Ok(risk)) => {
+        match call.result {
+            CallResult::Opened(Ok(risk)) => {
                 if !self.policy.is_open() {
                     let up = ConnectionEvent::Up(ServerInfo::default());
-                    self.report(MachineEvent::Connection(up));
+                    self.report(BackendEvent::Connection(up));
                 }
                 self.policy.handle_opened();
                 let known = std::mem::replace(&mut self.reported_risk, risk.clone());
                 if let Some(risk) = risk.filter(|risk| known.as_ref() != Some(risk)) {
-                    self.report(MachineEvent::Connection(ConnectionEvent::Risk(risk)));
+                    self.report(BackendEvent::Connection(ConnectionEvent::Risk(risk)));
                 }
                 self.leases.handle_connection_up(now);
                 self.queries.handle_connection_up();
             }
-            JobResult::Opened(Err(error)) => {
+            CallResult::Opened(Err(error)) => {
                 let fault = login_fault.filter(|_| error.fault == StoreFault::Io);
                 self.reopen(
                     now,
@@ -335,7 +335,7 @@ impl<E: Engine> EngineClient<E> {
                     error,
                 );
             }
-            JobResult::ChangesChecked(changed) => {
+            CallResult::ChangesChecked(changed) => {
                 self.last_checked_at = Some(now);
                 match changed {
                     Ok(Some(changed)) => {
@@ -351,7 +351,7 @@ impl<E: Engine> EngineClient<E> {
                     Err(error) => self.handle_broken_connection(now, error),
                 }
             }
-            JobResult::Executed(replies) => {
+            CallResult::Executed(replies) => {
                 let mut errors = Vec::new();
                 for (op, reply) in replies {
                     match reply {
@@ -373,14 +373,14 @@ impl<E: Engine> EngineClient<E> {
                     self.handle_fault(now, error);
                 }
             }
-            JobResult::ResultsFinished(ids, Ok(answers)) => {
+            CallResult::ResultsFinished(ids, Ok(answers)) => {
                 self.policy.handle_reply();
                 for (id, answer) in ids.into_iter().zip(answers) {
                     self.failed_writes.handle_reply(id, &self.queries);
                     self.queries.handle_result_reply(id, answer);
                 }
             }
-            JobResult::ResultsFinished(ids, Err(error)) => {
+            CallResult::ResultsFinished(ids, Err(error)) => {
                 if self
                     .failed_writes
                     .handle_error(now, sent_at, &ids, error.fault, &self.queries)
@@ -391,7 +391,7 @@ impl<E: Engine> EngineClient<E> {
                     self.handle_query_error(now, id, error.clone());
                 }
             }
-            JobResult::QueriesFinished(replies) => {
+            CallResult::QueriesFinished(replies) => {
                 for (id, step, reply) in replies {
                     match reply {
                         Ok(reply) => self.handle_query_reply(now, id, step, reply),
@@ -425,7 +425,7 @@ impl<E: Engine> EngineClient<E> {
         self.handle_fault(now, error);
     }
 
-    fn report(&mut self, event: MachineEvent) {
+    fn report(&mut self, event: BackendEvent) {
         self.unreported_events.push_back(event);
     }
 
@@ -451,7 +451,7 @@ impl<E: Engine> EngineClient<E> {
             _ => {
                 let (key, may_wait) = (self.leases.key(op.id).into(), self.settings.notifications);
                 self.awaited_keys
-                    .handle_refusal(key, may_wait, &self.leases, &self.jobs);
+                    .handle_refusal(key, may_wait, &self.leases, &self.calls);
             }
         }
         self.leases.handle_reply(now, op, sent_at, reply);
@@ -506,9 +506,9 @@ impl<E: Engine> EngineClient<E> {
         let (was_open, text) = (self.policy.is_open(), error.text.as_bytes());
         let failure = Failure::Connection(fault);
         self.policy.handle_failure(now, &self.leases);
-        for job in self.jobs.withdraw_requests() {
-            match job {
-                Job::Execute(op, ..) => {
+        for call in self.calls.withdraw_requests() {
+            match call {
+                Call::Execute(op, ..) => {
                     let reply = Reply::Unanswered {
                         failure,
                         text: None,
@@ -516,11 +516,11 @@ impl<E: Engine> EngineClient<E> {
                     };
                     self.leases.handle_reply(now, &op, now, reply);
                 }
-                Job::Query(id, _) | Job::Result(id, ..) => {
+                Call::Query(id, _) | Call::Result(id, ..) => {
                     self.failed_writes.handle_no_reply(id);
                     self.queries.handle_no_reply(id, false, fault)
                 }
-                Job::Open | Job::CheckForChanges => {}
+                Call::Open | Call::CheckForChanges => {}
             }
         }
         // For each lock, set the deadline after which the client stops retrying a release. Do this even if the store failed to open.
@@ -531,7 +531,7 @@ impl<E: Engine> EngineClient<E> {
             self.leases.handle_connection_failed(now, failure, text);
         }
         let text = Some(error.text.into());
-        self.report(MachineEvent::Connection(match was_open {
+        self.report(BackendEvent::Connection(match was_open {
             true => ConnectionEvent::Down(fault),
             false => ConnectionEvent::ConnectFailed { fault, text },
         }));
@@ -542,14 +542,13 @@ fn is_attempt(op: &Op) -> bool {
     matches!(op.kind, OpKind::Acquire { .. })
 }
 
-/// Removes the pending step of a query from the queue `jobs`. Returns `false` if that step has already started to run.
-fn withdraw_query<E: Engine>(jobs: &JobQueue<E>, id: QueryId) -> bool {
-    let is_job_of_query =
-        |job: &Job| matches!(job, Job::Query(queued, _) | Job::Result(queued, ..) if *queued == id);
-    jobs.withdraw(is_job_of_query)
+/// Removes the pending step of a query from the queue `calls`. Returns `false` if that step has already started to run.
+fn withdraw_query<E: Engine>(calls: &CallQueue<E>, id: QueryId) -> bool {
+    let is_call_of_query = |call: &Call| matches!(call, Call::Query(queued, _) | Call::Result(queued, ..) if *queued == id);
+    calls.withdraw(is_call_of_query)
 }
 
-impl<E: Engine> Machine for EngineClient<E> {
+impl<E: Engine> Backend for EngineClient<E> {
     fn leases(&self) -> &LeaseTable {
         &self.leases
     }
@@ -578,7 +577,7 @@ impl<E: Engine> Machine for EngineClient<E> {
 
     fn cancel_query(&mut self, id: QueryId) {
         self.queries
-            .cancel_query(id, withdraw_query(&self.jobs, id));
+            .cancel_query(id, withdraw_query(&self.calls, id));
     }
 
     fn is_connected(&self) -> bool {
@@ -587,14 +586,14 @@ impl<E: Engine> Machine for EngineClient<E> {
 
     fn close(&mut self, now: Tick) {
         self.leases.close(now);
-        self.queries.close(|id| withdraw_query(&self.jobs, id));
+        self.queries.close(|id| withdraw_query(&self.calls, id));
     }
 
     fn handle_timeout(&mut self, now: Tick) {
         self.postponements.extend_waits(now, &mut self.leases);
         self.leases.handle_timeout(now);
         self.queries
-            .handle_timeout(now, |id| withdraw_query(&self.jobs, id));
+            .handle_timeout(now, |id| withdraw_query(&self.calls, id));
     }
 
     fn deadline(&self, now: Tick) -> Tick {
@@ -616,10 +615,10 @@ impl<E: Engine> Machine for EngineClient<E> {
         times.into_iter().flatten().min().unwrap_or(Tick::MAX)
     }
 
-    fn poll_machine_event(&mut self, now: Tick) -> Option<MachineEvent> {
-        self.queue_jobs(now);
-        let event = self.leases.poll_event().map(MachineEvent::Lease);
-        let query_result = || self.queries.poll_result().map(MachineEvent::Query);
+    fn poll_backend_event(&mut self, now: Tick) -> Option<BackendEvent> {
+        self.queue_calls(now);
+        let event = self.leases.poll_event().map(BackendEvent::Lease);
+        let query_result = || self.queries.poll_result().map(BackendEvent::Query);
         event
             .or_else(query_result)
             .or_else(|| self.unreported_events.pop_front())
@@ -627,13 +626,13 @@ impl<E: Engine> Machine for EngineClient<E> {
 
     fn receive(&mut self, cx: Option<&mut Context<'_>>) -> ReceiveResult {
         if let Some(cx) = cx {
-            self.jobs.register_driver_waker(cx);
+            self.calls.register_driver_waker(cx);
         }
         let mut received_at = None;
-        while let Some(job) = self.jobs.next_finished() {
-            let now = self.jobs.now();
+        while let Some(call) = self.calls.next_finished() {
+            let now = self.calls.now();
             received_at = Some(now);
-            self.handle_finished_job(now, job);
+            self.handle_finished_call(now, call);
         }
         ReceiveResult {
             received_at,
@@ -642,10 +641,10 @@ impl<E: Engine> Machine for EngineClient<E> {
     }
 
     fn shut_down(&mut self) {
-        self.jobs.stop();
+        self.calls.stop();
     }
 
-    fn job_runner(&self) -> Option<Arc<dyn JobRunner>> {
+    fn call_runner(&self) -> Option<Arc<dyn CallRunner>> {
         Some(Arc::clone(&self.runner))
     }
 
@@ -656,6 +655,6 @@ impl<E: Engine> Machine for EngineClient<E> {
 
 impl<E: Engine> Drop for EngineClient<E> {
     fn drop(&mut self) {
-        self.jobs.stop();
+        self.calls.stop();
     }
 }

@@ -1,6 +1,6 @@
-//! The order in which queued jobs run, and which of them share a call to the store.
+//! The order in which queued calls run, and which of them share a batch.
 //!
-//! Renewals go first, so a renewal waits for at most one call with other jobs. All other commands
+//! Renewals go first, so a renewal waits for at most one batch of other calls. All other commands
 //! keep their order, with session locks only for each key. A command can overtake a query. A step of a
 //! result overtakes the commands for other keys, and other queries only a [postponed](super::postponed) command.
 
@@ -16,12 +16,12 @@ use tenure_core::store::OwnedCommand;
 
 use crate::types::outcome::MAX_RESULT_SIZE;
 
-/// The largest batch of other jobs than renewals. This limits how long a renewal has to wait.
-const MAX_OTHER_JOBS: usize = 256;
-/// With a short timeout, such a batch has one job for each `TIME_PER_JOB`, but at least this many.
+/// The largest batch of other calls than renewals. This limits how long a renewal has to wait.
+const MAX_OTHER_CALLS: usize = 256;
+/// With a short timeout, such a batch has one call for each `TIME_PER_CALL`, but at least this many.
 /// A batch that a busy server cannot finish in time costs the connection, and then forms again.
-const MIN_OTHER_JOBS: usize = 48;
-const TIME_PER_JOB: Duration = Duration::from_millis(19);
+const MIN_OTHER_CALLS: usize = 48;
+const TIME_PER_CALL: Duration = Duration::from_millis(19);
 /// A batch of results ends at this size. Stores copy them several times, often as hexadecimal text.
 const MAX_WRITTEN_BYTES: usize = 1 << 20;
 /// The same for reads, each of which counts as the largest result. Few of them are that large.
@@ -33,7 +33,7 @@ const MAX_LINGER: Duration = Duration::from_millis(2);
 const MIN_CALL_TO_LINGER: Duration = Duration::from_millis(1);
 
 /// A blocking call to the store. The store can be a file or a database, for example.
-pub(super) enum Job {
+pub(super) enum Call {
     Open,
     /// Check whether other clients have changed anything.
     CheckForChanges,
@@ -50,9 +50,9 @@ pub(super) enum Try {
     AfterFailure,
 }
 
-impl Job {
+impl Call {
     fn written_bytes(&self) -> usize {
-        let Job::Result(_, step, _) = self else {
+        let Call::Result(_, step, _) = self else {
             return 0;
         };
         let value = step
@@ -62,52 +62,54 @@ impl Job {
         value.map_or(0, |(value, _)| value.len())
     }
 
-    /// Returns the bytes of the result that this job may transfer, and the limit for its batch.
+    /// Returns the bytes of the result that this call may transfer, and the limit for its batch.
     fn size_and_limit(&self) -> (usize, usize) {
         match self {
-            Job::Result(_, step, _) if step.change.is_none() => (MAX_RESULT_SIZE, MAX_READ_BYTES),
+            Call::Result(_, step, _) if step.change.is_none() => (MAX_RESULT_SIZE, MAX_READ_BYTES),
             _ => (self.written_bytes(), MAX_WRITTEN_BYTES),
         }
     }
 
-    /// Returns whether the jobs that join this one may run before `other`.
-    fn overtakes(&self, other: &Job) -> bool {
+    /// Returns whether the calls that join this one may run before `other`.
+    fn overtakes(&self, other: &Call) -> bool {
         match self {
-            Job::Result(..) => !matches!(other, Job::Open | Job::Query(..)),
+            Call::Result(..) => !matches!(other, Call::Open | Call::Query(..)),
             _ => self.is_command(),
         }
     }
 
     fn is_renewal(&self) -> bool {
-        let Job::Execute(op, ..) = self else {
+        let Call::Execute(op, ..) = self else {
             return false;
         };
         matches!(op.kind, OpKind::Renew { .. } | OpKind::RotateToken { .. })
     }
 
     fn is_release(&self) -> bool {
-        matches!(self, Job::Execute(op, ..) if op.kind == OpKind::Release)
+        matches!(self, Call::Execute(op, ..) if op.kind == OpKind::Release)
     }
 
     fn is_command(&self) -> bool {
-        matches!(self, Job::Execute(..))
+        matches!(self, Call::Execute(..))
     }
 
     /// Returns the key of a command that must keep its order.
     fn ordered_key<'a>(&'a self, names: &'a Names) -> Option<&'a [u8]> {
         match self {
-            Job::Execute(_, command, _) if !self.is_renewal() => Some(command.borrow(names).key),
+            Call::Execute(_, command, _) if !self.is_renewal() => Some(command.borrow(names).key),
             _ => None,
         }
     }
 
-    /// Returns whether both jobs can be in one call to the store.
-    fn joins(&self, next: &Job) -> bool {
+    /// Returns whether both calls can be in one batch.
+    fn joins(&self, next: &Call) -> bool {
         match (self, next) {
-            (Job::Execute(..), Job::Execute(..)) => true,
-            (Job::Query(_, QueryStep::Read { .. }), Job::Query(_, QueryStep::Read { .. })) => true,
-            (Job::Result(.., first), Job::Result(.., next)) if first != next => false,
-            (Job::Result(_, first, _), Job::Result(_, next, _)) => {
+            (Call::Execute(..), Call::Execute(..)) => true,
+            (Call::Query(_, QueryStep::Read { .. }), Call::Query(_, QueryStep::Read { .. })) => {
+                true
+            }
+            (Call::Result(.., first), Call::Result(.., next)) if first != next => false,
+            (Call::Result(_, first, _), Call::Result(_, next, _)) => {
                 match (&first.change, &next.change) {
                     // Changes fail together, and a removal that fails must not cost a holder its result.
                     (Some(first), Some(next)) => first.token.is_some() && next.token.is_some(),
@@ -119,99 +121,100 @@ impl Job {
     }
 }
 
-/// The jobs that have not started, each with its timeout.
+/// The calls that have not started, each with its timeout.
 #[derive(Default)]
-pub(super) struct PendingJobs {
-    renewals: VecDeque<(Job, Duration)>,
-    others: VecDeque<(Job, Duration)>,
+pub(super) struct PendingCalls {
+    renewals: VecDeque<(Call, Duration)>,
+    others: VecDeque<(Call, Duration)>,
     /// The commands that the store has postponed, and the later ones for their keys.
-    postponed: VecDeque<(Job, Duration)>,
+    postponed: VecDeque<(Call, Duration)>,
     /// Whether the last batch contained all renewals that were due. With many locks, the next one is due before the reply arrives, so the
-    /// other jobs need a turn.
+    /// other calls need a turn.
     is_turn_of_others: bool,
     /// The size of the results that `others` write.
     written_bytes: usize,
 }
 
-impl PendingJobs {
+impl PendingCalls {
     pub(super) fn is_empty(&self) -> bool {
         self.renewals.is_empty() && self.others.is_empty()
     }
 
     /// Returns whether less than a batch of results is queued. More would delay later commands, and
-    /// each job has a copy of its result.
+    /// each call has a copy of its result.
     pub(super) fn has_room_for_queries(&self) -> bool {
         self.written_bytes < MAX_WRITTEN_BYTES
     }
 
     /// Returns how long to wait after a call that took `call`, so that its callers can add their next
-    /// steps. Otherwise each step would just miss the batch of the jobs that wait already.
+    /// steps. Otherwise each step would just miss the batch of the calls that wait already.
     pub(super) fn time_to_linger(&self, call: Duration) -> Duration {
-        let has_room = (1..MIN_OTHER_JOBS).contains(&self.others.len());
+        let has_room = (1..MIN_OTHER_CALLS).contains(&self.others.len());
         match has_room && self.renewals.is_empty() && call >= MIN_CALL_TO_LINGER {
             true => MAX_LINGER.min(call / 8),
             false => Duration::ZERO,
         }
     }
 
-    pub(super) fn push(&mut self, job: Job, timeout: Duration) {
-        self.written_bytes += job.written_bytes();
-        match job.is_renewal() {
-            true => self.renewals.push_back((job, timeout)),
-            false => self.others.push_back((job, timeout)),
+    pub(super) fn push(&mut self, call: Call, timeout: Duration) {
+        self.written_bytes += call.written_bytes();
+        match call.is_renewal() {
+            true => self.renewals.push_back((call, timeout)),
+            false => self.others.push_back((call, timeout)),
         }
     }
 
-    /// Keeps a command that the store has postponed until [`resume`](PendingJobs::resume).
-    pub(super) fn postpone(&mut self, job: Job, timeout: Duration) {
-        debug_assert!(job.is_command());
-        self.postponed.push_back((job, timeout));
+    /// Keeps a command that the store has postponed until [`resume`](PendingCalls::resume).
+    pub(super) fn postpone(&mut self, call: Call, timeout: Duration) {
+        debug_assert!(call.is_command());
+        self.postponed.push_back((call, timeout));
     }
 
-    /// Queues the postponed commands again, behind the other jobs.
+    /// Queues the postponed commands again, behind the other calls.
     pub(super) fn resume(&mut self, names: &Names) {
         self.keep_behind_postponed(names);
-        for (job, timeout) in mem::take(&mut self.postponed) {
-            self.push(job, timeout);
+        for (call, timeout) in mem::take(&mut self.postponed) {
+            self.push(call, timeout);
         }
     }
 
     /// Otherwise an attempt could overtake a release, and be refused because of it.
     fn keep_behind_postponed(&mut self, names: &Names) {
         let postponed = self.postponed.iter();
-        let keys = BTreeSet::from_iter(postponed.filter_map(|(job, _)| job.ordered_key(names)));
+        let keys = BTreeSet::from_iter(postponed.filter_map(|(call, _)| call.ordered_key(names)));
         if !keys.is_empty() {
-            let is_behind = |job: &Job| job.ordered_key(names).is_some_and(|it| keys.contains(it));
-            let (mut behind, others) = self.others.drain(..).partition(|(job, _)| is_behind(job));
+            let is_behind =
+                |call: &Call| call.ordered_key(names).is_some_and(|it| keys.contains(it));
+            let (mut behind, others) = self.others.drain(..).partition(|(call, _)| is_behind(call));
             self.others = others;
             self.postponed.append(&mut behind);
         }
     }
 
-    /// Removes the first job for which `matches` returns `true`. Returns whether there was one.
-    pub(super) fn withdraw(&mut self, matches: impl Fn(&Job) -> bool) -> bool {
+    /// Removes the first call for which `matches` returns `true`. Returns whether there was one.
+    pub(super) fn withdraw(&mut self, matches: impl Fn(&Call) -> bool) -> bool {
         [&mut self.renewals, &mut self.others, &mut self.postponed]
             .into_iter()
-            .any(|jobs| {
-                let index = jobs.iter().position(|(job, _)| matches(job));
-                let removed = index.and_then(|index| jobs.remove(index));
-                self.written_bytes -= removed.as_ref().map_or(0, |(job, _)| job.written_bytes());
+            .any(|calls| {
+                let index = calls.iter().position(|(call, _)| matches(call));
+                let removed = index.and_then(|index| calls.remove(index));
+                self.written_bytes -= removed.as_ref().map_or(0, |(call, _)| call.written_bytes());
                 removed.is_some()
             })
     }
 
     /// Removes and returns all commands and queries.
-    pub(super) fn withdraw_requests(&mut self) -> Vec<Job> {
-        let jobs = (self.renewals.drain(..).chain(self.postponed.drain(..)))
+    pub(super) fn withdraw_requests(&mut self) -> Vec<Call> {
+        let calls = (self.renewals.drain(..).chain(self.postponed.drain(..)))
             .chain(mem::take(&mut self.others));
-        let (requests, kept): (VecDeque<_>, _) = jobs.partition(|(job, _)| {
-            matches!(job, Job::Execute(..) | Job::Query(..) | Job::Result(..))
+        let (requests, kept): (VecDeque<_>, _) = calls.partition(|(call, _)| {
+            matches!(call, Call::Execute(..) | Call::Query(..) | Call::Result(..))
         });
         (self.others, self.written_bytes) = (kept, 0);
-        requests.into_iter().map(|(job, _)| job).collect()
+        requests.into_iter().map(|(call, _)| call).collect()
     }
 
-    /// Removes the jobs for the next call to the store: up to `max_size` commands or reads, or one other job. Returns them with the longest
+    /// Removes the calls of the next batch: up to `max_size` commands or reads, or one other call. Returns them with the longest
     /// of their timeouts, so that one with a short timeout cannot make the others fail.
     ///
     /// A session needs one round trip for releases, and another for attempts. With
@@ -221,12 +224,12 @@ impl PendingJobs {
         max_size: usize,
         has_session_locks: bool,
         names: &Names,
-    ) -> Option<(Vec<Job>, Duration)> {
+    ) -> Option<(Vec<Call>, Duration)> {
         self.keep_behind_postponed(names);
         let others_go_first = mem::take(&mut self.is_turn_of_others) && !self.others.is_empty();
         let batch: Vec<_> = if self.renewals.is_empty() || others_go_first {
-            let in_time = self.others.front()?.1.div_duration_f32(TIME_PER_JOB) as usize;
-            let size = in_time.clamp(MIN_OTHER_JOBS, MAX_OTHER_JOBS);
+            let in_time = self.others.front()?.1.div_duration_f32(TIME_PER_CALL) as usize;
+            let size = in_time.clamp(MIN_OTHER_CALLS, MAX_OTHER_CALLS);
             self.next_others(max_size.min(size), has_session_locks, names)
         } else {
             self.is_turn_of_others = self.renewals.len() <= max_size;
@@ -234,7 +237,7 @@ impl PendingJobs {
             self.renewals.drain(..size).collect()
         };
         let timeout = batch.iter().map(|(_, timeout)| *timeout).max()?;
-        Some((batch.into_iter().map(|(job, _)| job).collect(), timeout))
+        Some((batch.into_iter().map(|(call, _)| call).collect(), timeout))
     }
 
     fn next_others(
@@ -242,26 +245,26 @@ impl PendingJobs {
         max_size: usize,
         has_session_locks: bool,
         names: &Names,
-    ) -> Vec<(Job, Duration)> {
+    ) -> Vec<(Call, Duration)> {
         let (mut batch, mut overtaken) = (Vec::from_iter(self.others.pop_front()), Vec::new());
         let mut overtaken_keys = BTreeSet::new();
         let (mut bytes, max_bytes) = batch
             .first()
-            .map_or((0, 0), |(job, _)| job.size_and_limit());
+            .map_or((0, 0), |(call, _)| call.size_and_limit());
         while let (Some((first, _)), Some((next, _))) = (batch.first(), self.others.front()) {
             let mut joins = first.joins(next);
             match (first, next) {
-                (Job::Execute(..), Job::Execute(_, command, _)) if has_session_locks => {
+                (Call::Execute(..), Call::Execute(_, command, _)) if has_session_locks => {
                     let key = command.borrow(names).key;
                     if first.is_release() != next.is_release() {
                         overtaken_keys.insert(key.to_vec());
                     }
                     joins = !overtaken_keys.contains(key);
                 }
-                (Job::Result(..), Job::Execute(_, command, _)) => {
+                (Call::Result(..), Call::Execute(_, command, _)) => {
                     overtaken_keys.insert(command.borrow(names).key.to_vec());
                 }
-                (_, Job::Result(_, step, _)) => joins &= !overtaken_keys.contains(&*step.key),
+                (_, Call::Result(_, step, _)) => joins &= !overtaken_keys.contains(&*step.key),
                 _ => {}
             }
             match joins {
@@ -276,10 +279,10 @@ impl PendingJobs {
             }
         }
         let overtaken = overtaken.into_iter().rev();
-        overtaken.for_each(|job| self.others.push_front(job));
+        overtaken.for_each(|call| self.others.push_front(call));
         self.written_bytes -= batch
             .iter()
-            .map(|(job, _)| job.written_bytes())
+            .map(|(call, _)| call.written_bytes())
             .sum::<usize>();
         batch
     }
@@ -299,11 +302,11 @@ mod tests {
         let query = Query::Inspect { name: b"a".into() };
         let id = queries.start_query(Tick::ZERO, &query).unwrap();
         let sizes = [0, 2, 5].map(Duration::from_secs).map(|timeout| {
-            let mut jobs = PendingJobs::default();
+            let mut calls = PendingCalls::default();
             for _ in 0..300 {
-                jobs.push(Job::Query(id, queries.step(id).unwrap().clone()), timeout);
+                calls.push(Call::Query(id, queries.step(id).unwrap().clone()), timeout);
             }
-            jobs.next_batch(1_000, false, &names).unwrap().0.len()
+            calls.next_batch(1_000, false, &names).unwrap().0.len()
         });
         assert_eq!(sizes, [48, 105, 256]);
     }
@@ -314,18 +317,18 @@ mod tests {
         let mut queries = Queries::new(names.clone(), Duration::MAX);
         let value = (vec![0; MAX_RESULT_SIZE].into(), Duration::MAX);
         let write = ResultChange::by_holder("token".into(), Some(value));
-        let mut jobs = PendingJobs::default();
+        let mut calls = PendingCalls::default();
         for change in [Some(write), None].into_iter().cycle().take(200) {
             let id = queries
                 .start_result_query(Tick::ZERO, b"a", change)
                 .unwrap();
             let step = queries.result_step(id).unwrap().clone();
-            jobs.push(Job::Result(id, step, Try::First), Duration::MAX);
+            calls.push(Call::Result(id, step, Try::First), Duration::MAX);
         }
-        let sizes = [(); 2].map(|()| jobs.next_batch(1_000, false, &names).unwrap().0.len());
+        let sizes = [(); 2].map(|()| calls.next_batch(1_000, false, &names).unwrap().0.len());
         assert_eq!(sizes, [16, 64]);
-        assert!(!jobs.has_room_for_queries());
-        while jobs.withdraw(|_| true) {}
-        assert_eq!(jobs.written_bytes, 0);
+        assert!(!calls.has_room_for_queries());
+        while calls.withdraw(|_| true) {}
+        assert_eq!(calls.written_bytes, 0);
     }
 }

@@ -22,7 +22,7 @@ const MIN_WAIT_FOR_FILE: Duration = Duration::from_millis(100);
 
 /// What a client gains and loses if it gives up a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum StoreKind {
+pub(super) enum ConnectionKind {
     /// It loses its connection, but can renew its leases on a new one.
     Server,
     /// It gains nothing, because a new connection would not have the locks.
@@ -41,7 +41,7 @@ enum Connection {
 
 /// The state of the connection, and what the timeouts depend on.
 pub(super) struct Policy {
-    kind: StoreKind,
+    kind: ConnectionKind,
     connect_timeout: Duration,
     reply_timeout: Duration,
     max_reconnect_delay: Duration,
@@ -57,7 +57,7 @@ pub(super) struct Policy {
 }
 
 impl Policy {
-    pub(super) fn new(kind: StoreKind, settings: &RedisConfig) -> Policy {
+    pub(super) fn new(kind: ConnectionKind, settings: &RedisConfig) -> Policy {
         Policy {
             kind,
             connect_timeout: settings.connect_timeout,
@@ -113,7 +113,7 @@ impl Policy {
     /// Returns whether the store stays open for other requests after it has denied one. The client
     /// still connects again, because only a new session shows some changes of the user's rights.
     pub(super) fn handle_denial(&mut self, now: Tick) -> bool {
-        let stays_open = self.kind == StoreKind::Server;
+        let stays_open = self.kind == ConnectionKind::Server;
         if stays_open {
             self.refresh_at.get_or_insert(now.max(self.may_refresh_at));
         }
@@ -133,7 +133,7 @@ impl Policy {
         if !self.renewed.contains_key(&longest_call) {
             self.renewed.retain(|_, until| *until > now);
         }
-        if timing.renew_every().is_some() && self.kind != StoreKind::Session {
+        if timing.renew_every().is_some() && self.kind != ConnectionKind::Session {
             let until = self.renewed.entry(longest_call).or_insert(now);
             *until = (now + span).max(*until);
         }
@@ -172,14 +172,19 @@ impl Policy {
     /// Returns the longest time that a call can last beyond the wait of a request.
     pub(super) fn longest_overrun(&self) -> Duration {
         match self.kind {
-            StoreKind::File => Duration::ZERO,
-            StoreKind::Server | StoreKind::Session => self.connect_timeout.max(self.reply_timeout),
+            ConnectionKind::File => Duration::ZERO,
+            ConnectionKind::Server | ConnectionKind::Session => {
+                self.connect_timeout.max(self.reply_timeout)
+            }
         }
     }
 
     /// A wait for a file ends with the caller's wait, so that the caller learns the cause.
     fn wait_for_file(&self, now: Tick, deadline: Deadline) -> Duration {
-        match deadline.at(now).filter(|_| self.kind == StoreKind::File) {
+        match deadline
+            .at(now)
+            .filter(|_| self.kind == ConnectionKind::File)
+        {
             Some(end) => end.saturating_since(now).max(MIN_WAIT_FOR_FILE),
             None => Duration::MAX,
         }

@@ -1,7 +1,7 @@
-//! A queue of jobs. A job is a blocking call to a store, such as a database. A worker thread executes the jobs. A thread that uses the
-//! blocking API can also execute jobs while it waits for its reply.
+//! A queue of blocking calls to a store, such as a database. A worker thread executes the calls. A thread that uses the
+//! blocking API can also execute calls while it waits for its reply.
 //!
-//! The calls to the store run one at a time. [`PendingJobs`] decides their order.
+//! The calls to the store run one at a time. [`PendingCalls`] decides their order.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -19,18 +19,18 @@ use tenure_core::store::{Action, AfterRelease, Command};
 use tenure_core::time::Tick;
 
 use super::engine_trait::{Bytes, ChangeNotifier, Engine, KeyInfo, PollingSettings};
-use super::pending::{Job, PendingJobs};
+use super::pending::{Call, PendingCalls};
 use super::postponed::Progress;
 use crate::os::process::OwnerProcess;
-use crate::state::machine::JobRunner;
+use crate::state::backend::CallRunner;
 use crate::state::watchers;
 use crate::types::store_error::StoreError;
 
 /// The clock of the runtime.
 pub(super) type ClockFn = Box<dyn Fn() -> Tick + Send + Sync>;
 
-/// The result of a call to the store. There is one variant for each variant of `Job`.
-pub(super) enum JobResult {
+/// The result of a call to the store. There is one variant for each variant of `Call`.
+pub(super) enum CallResult {
     Opened(Result<Option<Risk>, StoreError>),
     ChangesChecked(Result<Option<Vec<Bytes>>, StoreError>),
     Executed(Vec<(Op, Result<Progress, StoreError>)>),
@@ -38,18 +38,18 @@ pub(super) enum JobResult {
     ResultsFinished(Vec<QueryId>, Result<Vec<Answer>, StoreError>),
 }
 
-impl JobResult {
+impl CallResult {
     /// Returns the errors of a call on an open store.
     pub(super) fn errors_mut(&mut self) -> Vec<&mut StoreError> {
         match self {
-            JobResult::ChangesChecked(Err(error)) | JobResult::ResultsFinished(_, Err(error)) => {
+            CallResult::ChangesChecked(Err(error)) | CallResult::ResultsFinished(_, Err(error)) => {
                 vec![error]
             }
-            JobResult::Executed(all) => all
+            CallResult::Executed(all) => all
                 .iter_mut()
                 .filter_map(|it| it.1.as_mut().err())
                 .collect(),
-            JobResult::QueriesFinished(all) => all
+            CallResult::QueriesFinished(all) => all
                 .iter_mut()
                 .filter_map(|it| it.2.as_mut().err())
                 .collect(),
@@ -59,17 +59,17 @@ impl JobResult {
 }
 
 /// The result of a call to the store, and the clock readings that were taken just before the call.
-pub(super) struct FinishedJob {
-    pub(super) result: JobResult,
+pub(super) struct FinishedCall {
+    pub(super) result: CallResult,
     /// Three clock readings, taken just before the call to the store. In order: the runtime's clock, the store's clock, and the runtime's
     /// clock again.
     pub(super) clock_readings: (Tick, u64, Tick),
-    /// How often to check the store for changes. This is what [`Engine::polling_settings`] returned after the job.
+    /// How often to check the store for changes. This is what [`Engine::polling_settings`] returned after the call.
     pub(super) polling_settings: PollingSettings,
 }
 
-/// A store that implements `Engine`, and the queue of blocking calls (jobs) to that store.
-pub(super) struct JobQueue<E> {
+/// A store that implements `Engine`, and the queue of blocking calls to that store.
+pub(super) struct CallQueue<E> {
     /// The store. `None` once the queue has stopped and its last call has finished.
     engine: Mutex<Option<E>>,
     state: Arc<Mutex<QueueState>>,
@@ -83,14 +83,14 @@ pub(super) struct JobQueue<E> {
 /// The state of the queue. A thread locks this state only for a short time, and never keeps it locked during a call to the store.
 #[derive(Default)]
 struct QueueState {
-    jobs: PendingJobs,
+    calls: PendingCalls,
     /// While a request waits for a lock: when the client's next command is due.
     waits_until: Option<Tick>,
     /// The timeout for a check that a notification causes.
     call_timeout: Duration,
-    /// The calls of [`Engine::set_awaited`] that precede the next job, each with the end of the wait.
+    /// The calls of [`Engine::set_awaited`] that precede the next call, each with the end of the wait.
     awaited: Vec<(Bytes, Option<Tick>)>,
-    finished: VecDeque<FinishedJob>,
+    finished: VecDeque<FinishedCall>,
     driver_waker: Option<Waker>,
     /// Whether the store has reported a change since the last call of [`Engine::changes`].
     was_notified: bool,
@@ -103,17 +103,17 @@ impl QueueState {
     fn queue_check(&mut self) -> bool {
         let is_new = !mem::replace(&mut self.was_notified, true);
         if is_new {
-            self.jobs.push(Job::CheckForChanges, self.call_timeout);
+            self.calls.push(Call::CheckForChanges, self.call_timeout);
         }
         is_new
     }
 }
 
-impl<E: Engine> JobQueue<E> {
-    pub(super) fn new(mut engine: E, names: Names, clock: ClockFn) -> Arc<JobQueue<E>> {
+impl<E: Engine> CallQueue<E> {
+    pub(super) fn new(mut engine: E, names: Names, clock: ClockFn) -> Arc<CallQueue<E>> {
         let state = Arc::default();
         engine.set_change_notifier(create_change_notifier(Arc::clone(&state)));
-        Arc::new(JobQueue {
+        Arc::new(CallQueue {
             engine: Mutex::new(Some(engine)),
             state,
             worker_condvar: Condvar::new(),
@@ -128,21 +128,21 @@ impl<E: Engine> JobQueue<E> {
     }
 
     pub(super) fn has_room_for_queries(&self) -> bool {
-        lock(&self.state).jobs.has_room_for_queries()
+        lock(&self.state).calls.has_room_for_queries()
     }
 
-    pub(super) fn push(&self, job: Job, timeout: Duration) {
-        lock(&self.state).jobs.push(job, timeout);
+    pub(super) fn push(&self, call: Call, timeout: Duration) {
+        lock(&self.state).calls.push(call, timeout);
     }
 
-    /// Removes the first job for which `matches` returns `true`, unless it has started. Returns whether there was one.
-    pub(super) fn withdraw(&self, matches: impl Fn(&Job) -> bool) -> bool {
-        lock(&self.state).jobs.withdraw(matches)
+    /// Removes the first call for which `matches` returns `true`, unless it has started. Returns whether there was one.
+    pub(super) fn withdraw(&self, matches: impl Fn(&Call) -> bool) -> bool {
+        lock(&self.state).calls.withdraw(matches)
     }
 
     /// Removes and returns all commands and queries that have not started.
-    pub(super) fn withdraw_requests(&self) -> Vec<Job> {
-        lock(&self.state).jobs.withdraw_requests()
+    pub(super) fn withdraw_requests(&self) -> Vec<Call> {
+        lock(&self.state).calls.withdraw_requests()
     }
 
     /// Sets the times for the checks for changes. See the fields of [`QueueState`].
@@ -151,7 +151,7 @@ impl<E: Engine> JobQueue<E> {
         (state.waits_until, state.call_timeout) = (waits_until, call_timeout);
     }
 
-    /// Tells the store until when a key is awaited, before the next job. If this `is_urgent`, queues a check for changes.
+    /// Tells the store until when a key is awaited, before the next call. If this `is_urgent`, queues a check for changes.
     pub(super) fn set_awaited(&self, key: Bytes, until: Option<Tick>, is_urgent: bool) {
         let mut state = lock(&self.state);
         state.awaited.push((key, until));
@@ -162,10 +162,10 @@ impl<E: Engine> JobQueue<E> {
 
     /// Queues the commands that the store has postponed.
     pub(super) fn resume(&self) {
-        lock(&self.state).jobs.resume(&self.names);
+        lock(&self.state).calls.resume(&self.names);
     }
 
-    pub(super) fn next_finished(&self) -> Option<FinishedJob> {
+    pub(super) fn next_finished(&self) -> Option<FinishedCall> {
         lock(&self.state).finished.pop_front()
     }
 
@@ -192,18 +192,18 @@ impl<E: Engine> JobQueue<E> {
 
     /// Executes the calls to the store that are still queued, then drops the store's `Engine`.
     fn finish_and_drop_engine(&self) {
-        while self.run_one_job(true) {}
+        while self.run_one_call(true) {}
         drop(lock(&self.engine).take());
     }
 
     /// The main loop of the worker thread. Executes the queued calls to the store until the queue is stopped.
     fn run_worker(&self) {
         loop {
-            while let Some(linger) = self.run_next_job(true, |job| self.finish(job)) {
+            while let Some(linger) = self.run_next_call(true, |call| self.finish(call)) {
                 wake_driver(lock(&self.state));
                 thread::sleep(linger);
             }
-            let is_idle = |state: &mut QueueState| state.jobs.is_empty() && !state.is_stopped;
+            let is_idle = |state: &mut QueueState| state.calls.is_empty() && !state.is_stopped;
             let state = self.worker_condvar.wait_while(lock(&self.state), is_idle);
             let mut state = state.unwrap_or_else(PoisonError::into_inner);
             if state.is_stopped {
@@ -216,10 +216,10 @@ impl<E: Engine> JobQueue<E> {
 
     /// Executes the next queued call to the store, or several queued commands in one batch. If another thread is using the store and `wait`
     /// is `false`, returns `None` instead of blocking. Also returns `None` if no call is queued.
-    pub(super) fn run_next_job<T>(
+    pub(super) fn run_next_call<T>(
         &self,
         wait: bool,
-        finish: impl FnOnce(FinishedJob) -> T,
+        finish: impl FnOnce(FinishedCall) -> T,
     ) -> Option<T> {
         let mut engine = match self.engine.try_lock() {
             Ok(engine) => engine,
@@ -231,11 +231,11 @@ impl<E: Engine> JobQueue<E> {
         let max_size = engine.max_batch_size().max(1);
         let has_session_locks = engine.has_session_locks();
         let mut state = lock(&self.state);
-        let (jobs, timeout) = state
-            .jobs
+        let (calls, timeout) = state
+            .calls
             .next_batch(max_size, has_session_locks, &self.names)?;
         // A notification or an update that comes after this point needs another check.
-        state.was_notified &= !matches!(jobs[0], Job::CheckForChanges);
+        state.was_notified &= !matches!(calls[0], Call::CheckForChanges);
         let awaited = mem::take(&mut state.awaited);
         drop(state);
         for (key, until) in awaited {
@@ -244,37 +244,37 @@ impl<E: Engine> JobQueue<E> {
         // Read the clocks before calling the store, because the client treats this time as the start of the lease. With a later start time,
         // the client might keep using a lock that has already expired in the store.
         let clock_readings = (self.now(), engine.unix_time_us(), self.now());
-        let result = match jobs[0] {
-            Job::Open => {
-                JobResult::Opened(catch_panic(|| engine.open(timeout).map(|()| engine.risk())))
+        let result = match calls[0] {
+            Call::Open => {
+                CallResult::Opened(catch_panic(|| engine.open(timeout).map(|()| engine.risk())))
             }
-            Job::CheckForChanges => {
-                JobResult::ChangesChecked(catch_panic(|| self.check_for_changes(engine, timeout)))
+            Call::CheckForChanges => {
+                CallResult::ChangesChecked(catch_panic(|| self.check_for_changes(engine, timeout)))
             }
-            Job::Execute(..) => self.execute_commands(engine, jobs, timeout),
-            Job::Query(..) => execute_queries(engine, jobs, timeout),
-            Job::Result(..) => execute_result_steps(engine, jobs, timeout),
+            Call::Execute(..) => self.execute_commands(engine, calls, timeout),
+            Call::Query(..) => execute_queries(engine, calls, timeout),
+            Call::Result(..) => execute_result_steps(engine, calls, timeout),
         };
-        let job = FinishedJob {
+        let call = FinishedCall {
             result,
             clock_readings,
             polling_settings: engine.polling_settings(),
         };
         // The engine is still locked, so the results keep their order.
-        Some(finish(job))
+        Some(finish(call))
     }
 
     /// Keeps the result for the driver. Returns how long a worker waits before its next call.
-    fn finish(&self, job: FinishedJob) -> Duration {
-        let call = self.now().saturating_since(job.clock_readings.0);
+    fn finish(&self, call: FinishedCall) -> Duration {
+        let call = self.now().saturating_since(call.clock_readings.0);
         let mut state = lock(&self.state);
-        state.finished.push_back(job);
-        state.jobs.time_to_linger(call)
+        state.finished.push_back(call);
+        state.calls.time_to_linger(call)
     }
 
-    /// Like [`finish`](JobQueue::finish), and wakes the driver.
-    pub(super) fn finish_and_wake_driver(&self, job: FinishedJob) -> Duration {
-        let linger = self.finish(job);
+    /// Like [`finish`](CallQueue::finish), and wakes the driver.
+    pub(super) fn finish_and_wake_driver(&self, call: FinishedCall) -> Duration {
+        let linger = self.finish(call);
         wake_driver(lock(&self.state));
         linger
     }
@@ -286,7 +286,7 @@ impl<E: Engine> JobQueue<E> {
     ) -> Result<Option<Vec<Bytes>>, StoreError> {
         let changed = engine.changes(timeout)?;
         let state = lock(&self.state);
-        let (waits_until, is_idle) = (state.waits_until, state.jobs.is_empty());
+        let (waits_until, is_idle) = (state.waits_until, state.calls.is_empty());
         drop(state);
         if let (Some(until), None) = (waits_until, &changed) {
             let idle_time = is_idle.then(|| until.saturating_since(self.now()));
@@ -295,9 +295,9 @@ impl<E: Engine> JobQueue<E> {
         Ok(changed)
     }
 
-    fn execute_commands(&self, engine: &mut E, jobs: Vec<Job>, timeout: Duration) -> JobResult {
-        let commands = jobs.iter().filter_map(|job| match job {
-            Job::Execute(op, command, is_renewed) => {
+    fn execute_commands(&self, engine: &mut E, calls: Vec<Call>, timeout: Duration) -> CallResult {
+        let commands = calls.iter().filter_map(|call| match call {
+            Call::Execute(op, command, is_renewed) => {
                 Some((*op, (command.borrow(&self.names), *is_renewed)))
             }
             _ => None,
@@ -305,12 +305,12 @@ impl<E: Engine> JobQueue<E> {
         let (ops, (commands, are_renewed)): (Vec<Op>, (Vec<_>, Vec<_>)) = commands.unzip();
         let mut replies = execute_all(engine, &commands, &are_renewed, timeout);
         self.repeat_denied(engine, (&commands, &are_renewed), &mut replies, timeout);
-        for (job, reply) in iter::zip(jobs, &replies) {
+        for (call, reply) in iter::zip(calls, &replies) {
             if let Ok(Progress::Postponed(_)) = reply {
-                lock(&self.state).jobs.postpone(job, timeout);
+                lock(&self.state).calls.postpone(call, timeout);
             }
         }
-        JobResult::Executed(iter::zip(ops, replies).collect())
+        CallResult::Executed(iter::zip(ops, replies).collect())
     }
 
     /// A database denies a whole message if one statement lacks a right. So this repeats each kind
@@ -346,13 +346,13 @@ impl<E: Engine> JobQueue<E> {
     }
 }
 
-impl<E: Engine> JobRunner for JobQueue<E> {
+impl<E: Engine> CallRunner for CallQueue<E> {
     fn spawn_worker(self: Arc<Self>) {
         let mut state = lock(&self.state);
-        if state.has_worker && !state.jobs.is_empty() {
+        if state.has_worker && !state.calls.is_empty() {
             self.worker_condvar.notify_one();
         }
-        if state.has_worker || state.jobs.is_empty() || state.is_stopped {
+        if state.has_worker || state.calls.is_empty() || state.is_stopped {
             return;
         }
         state.has_worker = true;
@@ -362,29 +362,29 @@ impl<E: Engine> JobRunner for JobQueue<E> {
         if thread_builder.spawn(move || queue.run_worker()).is_err() {
             // The worker thread could not be started, so the current thread executes the queued store calls.
             lock(&self.state).has_worker = false;
-            while self.run_one_job(true) {}
+            while self.run_one_call(true) {}
             wake_driver(lock(&self.state));
         }
     }
 
-    fn run_one_job(&self, wait: bool) -> bool {
-        self.run_next_job(wait, |job| self.finish(job)).is_some()
+    fn run_one_call(&self, wait: bool) -> bool {
+        self.run_next_call(wait, |call| self.finish(call)).is_some()
     }
 
     fn is_busy(&self) -> bool {
         match self.engine.try_lock() {
-            Ok(engine) => engine.is_some() && !lock(&self.state).jobs.is_empty(),
+            Ok(engine) => engine.is_some() && !lock(&self.state).calls.is_empty(),
             Err(error) => matches!(error, TryLockError::WouldBlock),
         }
     }
 
-    fn resume_jobs(&self) -> bool {
+    fn resume_calls(&self) -> bool {
         self.resume();
-        !lock(&self.state).jobs.is_empty()
+        !lock(&self.state).calls.is_empty()
     }
 }
 
-impl<E> Drop for JobQueue<E> {
+impl<E> Drop for CallQueue<E> {
     fn drop(&mut self) {
         // In a forked process, leak `self.engine`. It may own a database connection that the parent process still uses, and dropping it
         // could close that connection.
@@ -396,7 +396,7 @@ impl<E> Drop for JobQueue<E> {
     }
 }
 
-/// Creates the [`ChangeNotifier`] of a store. When the store reports a change, the notifier queues a [`Job::CheckForChanges`], which asks
+/// Creates the [`ChangeNotifier`] of a store. When the store reports a change, the notifier queues a [`Call::CheckForChanges`], which asks
 /// the store what has changed. The notifier also wakes the driver, which makes sure that the queued call runs.
 fn create_change_notifier(state: Arc<Mutex<QueueState>>) -> ChangeNotifier {
     ChangeNotifier::new(move || {
@@ -446,9 +446,9 @@ fn execute_all(
 }
 
 /// Executes one query, or several reads with one call.
-fn execute_queries(engine: &mut impl Engine, jobs: Vec<Job>, timeout: Duration) -> JobResult {
-    let queries = jobs.into_iter().filter_map(|job| match job {
-        Job::Query(id, step) => Some((id, step)),
+fn execute_queries(engine: &mut impl Engine, calls: Vec<Call>, timeout: Duration) -> CallResult {
+    let queries = calls.into_iter().filter_map(|call| match call {
+        Call::Query(id, step) => Some((id, step)),
         _ => None,
     });
     let queries: Vec<(QueryId, QueryStep)> = queries.collect();
@@ -469,7 +469,7 @@ fn execute_queries(engine: &mut impl Engine, jobs: Vec<Job>, timeout: Duration) 
     });
     let mut finished: Vec<_> = finished.collect();
     add_queues(engine, &mut finished, timeout);
-    JobResult::QueriesFinished(finished)
+    CallResult::QueriesFinished(finished)
 }
 
 /// Adds the waiters and the limit to each reply that describes one held lock. Reads them with one call.
@@ -507,10 +507,14 @@ fn add_queues(
 }
 
 /// Executes a batch of reads of results, or a batch of changes.
-fn execute_result_steps(engine: &mut impl Engine, jobs: Vec<Job>, timeout: Duration) -> JobResult {
+fn execute_result_steps(
+    engine: &mut impl Engine,
+    calls: Vec<Call>,
+    timeout: Duration,
+) -> CallResult {
     let (mut ids, mut keys, mut changes) = (Vec::new(), Vec::new(), Vec::new());
-    for job in jobs {
-        let Job::Result(id, step, _) = job else {
+    for call in calls {
+        let Call::Result(id, step, _) = call else {
             continue;
         };
         ids.push(id);
@@ -531,7 +535,7 @@ fn execute_result_steps(engine: &mut impl Engine, jobs: Vec<Job>, timeout: Durat
             .map(Answer::ResultChanged)
             .collect()),
     });
-    JobResult::ResultsFinished(ids, answers)
+    CallResult::ResultsFinished(ids, answers)
 }
 
 /// `found` yields the states of the keys, if the step is a read.
@@ -633,15 +637,15 @@ mod tests {
         let clock_of_client = Arc::clone(&clock);
         let now = move || Tick::from_micros(clock_of_client.load(Ordering::Relaxed));
         let names = Names::new("lock:", "me").unwrap();
-        let jobs = JobQueue::new(SlowEngine(clock), names.clone(), Box::new(now));
+        let calls = CallQueue::new(SlowEngine(clock), names.clone(), Box::new(now));
         let mut queries = Queries::new(names, Duration::MAX);
         let query = Query::Inspect { name: b"a".into() };
         let id = queries.start_query(Tick::ZERO, &query).unwrap();
         let step = queries.step(id).unwrap().clone();
-        jobs.push(Job::Query(id, step), Duration::MAX);
-        assert!(jobs.run_one_job(true));
-        let job = jobs.next_finished().unwrap();
-        assert_eq!(job.clock_readings.0, Tick::from_micros(7));
-        assert_eq!(jobs.now(), Tick::from_micros(1_000_007));
+        calls.push(Call::Query(id, step), Duration::MAX);
+        assert!(calls.run_one_call(true));
+        let call = calls.next_finished().unwrap();
+        assert_eq!(call.clock_readings.0, Tick::from_micros(7));
+        assert_eq!(calls.now(), Tick::from_micros(1_000_007));
     }
 }

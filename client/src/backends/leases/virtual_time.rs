@@ -10,8 +10,8 @@ use super::engine_trait::Engine;
 use crate::api::locks::Locks;
 use crate::config::Config;
 use crate::os::runtime::Runtime;
+use crate::state::backend::CallRunner;
 use crate::state::driver::Driver;
-use crate::state::machine::JobRunner;
 use crate::types::error::Error;
 
 /// Like [`open_with`](crate::engine::open_with), for an engine whose calls return at once. Also returns the
@@ -34,20 +34,21 @@ where
     D: FnMut() -> Duration,
 {
     let (task, mut queue) = (Arc::<Task>::default(), None);
-    let (locks, driver) = open_with_runner(runtime, config, engine, None, |jobs| {
-        queue = Some(jobs);
+    let (locks, driver) = open_with_runner(runtime, config, engine, None, |calls| {
+        queue = Some(calls);
         Arc::<Task>::clone(&task)
     })?;
     let worker = async move {
-        while let Some(jobs) = &queue {
+        while let Some(calls) = &queue {
             let next = poll_fn(|cx| {
                 task.replace_waker(Some(cx.waker().clone()));
-                jobs.run_next_job(true, |job| job)
+                calls
+                    .run_next_call(true, |call| call)
                     .map_or(Poll::Pending, Poll::Ready)
             });
-            let job = next.await;
+            let call = next.await;
             sleep(duration_of_call()).await;
-            let linger = jobs.finish_and_wake_driver(job);
+            let linger = calls.finish_and_wake_driver(call);
             if !linger.is_zero() {
                 sleep(linger).await;
             }
@@ -68,12 +69,12 @@ impl Task {
     }
 }
 
-impl JobRunner for Task {
+impl CallRunner for Task {
     fn spawn_worker(self: Arc<Self>) {
         self.replace_waker(None).into_iter().for_each(Waker::wake);
     }
 
-    fn run_one_job(&self, _: bool) -> bool {
+    fn run_one_call(&self, _: bool) -> bool {
         false
     }
 }

@@ -15,7 +15,7 @@ use tenure_core::time::Tick;
 use super::logins::ConnectionLogins;
 use super::{ConnectFailure, Dialler, MAX_READS_PER_ROUND, Transport};
 use crate::os::runtime::{Endpoint, Runtime, Stream};
-use crate::state::machine::{MachineEvent, ReceiveResult};
+use crate::state::backend::{BackendEvent, ReceiveResult};
 use crate::state::watchers;
 use crate::types::error::TlsError;
 
@@ -92,17 +92,17 @@ impl<R: Runtime, S: Stream> Nodes<R, S> {
         now: Tick,
         redis: &mut RedisClient,
         runtime: &R,
-    ) -> Option<MachineEvent> {
+    ) -> Option<BackendEvent> {
         loop {
             match redis.poll_node_output(now) {
                 NodeOutput::Client(Output::Lease(event)) => {
-                    return Some(MachineEvent::Lease(event));
+                    return Some(BackendEvent::Lease(event));
                 }
                 NodeOutput::Client(Output::Query(answer)) => {
-                    return Some(MachineEvent::Query(answer));
+                    return Some(BackendEvent::Query(answer));
                 }
                 NodeOutput::Client(Output::Connection(event)) => {
-                    return Some(MachineEvent::Connection(event));
+                    return Some(BackendEvent::Connection(event));
                 }
                 NodeOutput::Connect(id, address) => {
                     let (host, port) = (address.host.to_string(), address.port);

@@ -14,8 +14,8 @@ use tenure_core::time::Tick;
 
 use super::ClientState;
 use crate::os::runtime::Runtime;
+use crate::state::backend::Backend;
 use crate::state::lock_state::{LockState, Outlasted};
-use crate::state::machine::Machine;
 use crate::state::observer_events::LockChange;
 use crate::types::patience::{GRACE, PAUSE, outlasts};
 
@@ -28,7 +28,7 @@ pub(crate) struct InterruptedWait {
     gives_up_at: Tick,
 }
 
-impl<M: Machine, R: Runtime> ClientState<M, R> {
+impl<M: Backend, R: Runtime> ClientState<M, R> {
     /// Handles a request that has failed or timed out. Returns the event for its caller, or `None`
     /// if the wait goes on.
     #[cold]
@@ -40,7 +40,7 @@ impl<M: Machine, R: Runtime> ClientState<M, R> {
         lock_state: &Arc<LockState>,
         kind: EventKind,
     ) -> Option<EventKind> {
-        let Some(request) = EndedWait::of(self.machine.leases(), id) else {
+        let Some(request) = EndedWait::of(self.backend.leases(), id) else {
             return Some(kind);
         };
         let earlier = lock_state.take_outlasted();
@@ -99,7 +99,7 @@ impl<M: Machine, R: Runtime> ClientState<M, R> {
             let Some(mut wait) = self.interrupted_waits.pop_front() else {
                 return;
             };
-            let leases = self.machine.leases();
+            let leases = self.backend.leases();
             if now >= wait.gives_up_at {
                 self.fail_wait(now, wait);
             } else if wait
@@ -129,7 +129,7 @@ impl<M: Machine, R: Runtime> ClientState<M, R> {
             secret: self.new_secret().ok()?,
             requested_at_ms: self.runtime.unix_ms(),
         };
-        let id = self.machine.acquire(now, &request).ok()?;
+        let id = self.backend.acquire(now, &request).ok()?;
         self.register(id, &wait.lock_state);
         // The request may have ended at once, and the next one would reuse its slot.
         self.flush(now);

@@ -97,7 +97,7 @@ impl Recorder {
 /// Rounds up, so that all writes of a day expire together. On etcd, they then share one lease.
 fn to_end_of_day(keep: Duration, handle: &Handle) -> Duration {
     const DAY_MS: u64 = 86_400_000;
-    let now_ms = handle.store().map_or(0, |store| store.unix_ms());
+    let now_ms = handle.ops().map_or(0, |ops| ops.unix_ms());
     let end_ms = (now_ms + keep.as_millis() as u64).next_multiple_of(DAY_MS);
     Duration::from_millis(end_ms - now_ms)
 }
@@ -115,7 +115,7 @@ async fn list(
     keep: Duration,
     listed: Option<Bytes>,
 ) -> Result<(), Error> {
-    let now_ms = handle.store()?.unix_ms();
+    let now_ms = handle.ops()?.unix_ms();
     let add = |stored: Option<Bytes>| {
         // A wrong clock must not remove other jobs, so expired ones stay while there is room.
         let whole = Index::parse(stored.as_deref(), 0).filter(|index| !index.is_full());

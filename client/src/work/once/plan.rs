@@ -89,7 +89,7 @@ impl Plan {
                 "`once` needs one holder with one token; remove `shared`, `limit` and `rotate_token`",
             ));
         }
-        let terms = Terms::new(&keep, request.handle.store()?.unix_ms())?;
+        let terms = Terms::new(&keep, request.handle.ops()?.unix_ms())?;
         Ok(Plan {
             request,
             terms,
@@ -189,7 +189,7 @@ impl Plan {
                 timeout = Timeout::new(handle, FIRST_READ_TIMEOUT);
             }
             // A failed attempt to connect wakes the timeout too.
-            match handle.store()?.check_connection() {
+            match handle.ops()?.check_connection() {
                 Err(error) if error.is_retryable() => Poll::Ready(Ok(None)),
                 _ => Poll::Pending,
             }
@@ -214,11 +214,11 @@ impl Plan {
     async fn read(&self) -> Result<Option<Record>, Error> {
         let record = read(&self.request.handle, &self.request.name).await?;
         #[cfg(feature = "calendar")]
-        if let (Some(record), Ok(store)) = (&record, self.request.handle.store()) {
-            let mismatch = self.terms.mismatch(record, store.unix_ms());
+        if let (Some(record), Ok(ops)) = (&record, self.request.handle.ops()) {
+            let mismatch = self.terms.mismatch(record, ops.unix_ms());
             if let Some(why) = mismatch.filter(|why| self.mismatch.set(*why).is_ok()) {
                 let Request { name, options, .. } = &self.request;
-                store.report_once(name, options.metric_name, LockChange::PeriodMismatch(why));
+                ops.report_once(name, options.metric_name, LockChange::PeriodMismatch(why));
             }
         }
         Ok(record)
@@ -501,10 +501,10 @@ impl Plan {
     }
 
     fn report_with_error(&self, origin: Option<Origin>, error: Option<Error>) {
-        if let Ok(store) = self.request.handle.store() {
+        if let Ok(ops) = self.request.handle.ops() {
             let last_success = match origin {
                 Some(Origin::Ran | Origin::RanNotStored) => {
-                    UNIX_EPOCH.checked_add(Duration::from_millis(store.unix_ms()))
+                    UNIX_EPOCH.checked_add(Duration::from_millis(ops.unix_ms()))
                 }
                 _ => self
                     .found
@@ -512,7 +512,7 @@ impl Plan {
                     .and_then(|run| run.at.filter(|_| run.succeeded)),
             };
             let last_success = last_success.filter(|_| self.is_periodic());
-            store.report_once(
+            ops.report_once(
                 &self.request.name,
                 self.request.options.metric_name,
                 LockChange::Once(origin, Box::new((error, last_success))),
@@ -550,8 +550,8 @@ impl Plan {
 
     fn write(&self, held: &Held, purpose: Purpose, record: Option<(Bytes, Duration)>) -> Writing {
         // The time limit is for the work, which has ended.
-        if let (Purpose::Success, Ok(store)) = (purpose, held.handle.store()) {
-            store.clear_time_limit(&held.lock_state);
+        if let (Purpose::Success, Ok(ops)) = (purpose, held.handle.ops()) {
+            ops.clear_time_limit(&held.lock_state);
             held.lock_state.set_work_ended();
         }
         let writes_late = self.request.options.writes_late && purpose != Purpose::Start;
@@ -573,10 +573,7 @@ impl Plan {
     }
 
     fn unix_ms(&self) -> u64 {
-        self.request
-            .handle
-            .store()
-            .map_or(0, |store| store.unix_ms())
+        self.request.handle.ops().map_or(0, |ops| ops.unix_ms())
     }
 }
 
@@ -585,12 +582,12 @@ struct CutOff<'a>(Option<&'a Request>);
 
 impl Drop for CutOff<'_> {
     fn drop(&mut self) {
-        let Some((request, Ok(store))) = self.0.map(|it| (it, it.handle.store())) else {
+        let Some((request, Ok(ops))) = self.0.map(|it| (it, it.handle.ops())) else {
             return;
         };
         let has_cut_off_work = &request.handle.client.backlog.has_cut_off_work;
-        has_cut_off_work.fetch_or(store.is_draining(), Ordering::SeqCst);
-        store.report_once(
+        has_cut_off_work.fetch_or(ops.is_draining(), Ordering::SeqCst);
+        ops.report_once(
             &request.name,
             request.options.metric_name,
             LockChange::CutOff,

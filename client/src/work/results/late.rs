@@ -62,7 +62,7 @@ impl Late {
         let found = read_bytes(&lock.handle, lock.name()).await?;
         let record = change.value.as_ref().map(|(bytes, _)| bytes.clone());
         // If they are equal, only the reply to an earlier write was lost.
-        let is_unchanged = found == record || self.has_left(&found, lock.handle.store()?.unix_ms());
+        let is_unchanged = found == record || self.has_left(&found, lock.handle.ops()?.unix_ms());
         let rest_of_keep = useless_at.saturating_since(lock.handle.now());
         if !is_unchanged || rest_of_keep.is_zero() {
             return Ok(false);
@@ -105,8 +105,8 @@ impl Drop for Awaited<'_> {
     fn drop(&mut self) {
         let was_last = self.0.client.backlog.late_writes.fetch_sub(1, SeqCst) == 1;
         // To begin a drain again only wakes those who wait for it.
-        match self.0.store() {
-            Ok(store) if was_last && store.is_draining() => store.drain(),
+        match self.0.ops() {
+            Ok(ops) if was_last && ops.is_draining() => ops.drain(),
             _ => {}
         }
     }

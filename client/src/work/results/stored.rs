@@ -33,7 +33,7 @@ pub(crate) async fn change_record(
         // The renewal finds out who has the lock, and its error says so.
         return Err(held.renew_now().await.err().unwrap_or(Error::NotHeld));
     }
-    if !needs_confirmation || !held.handle.store()?.needs_replicas() {
+    if !needs_confirmation || !held.handle.ops()?.needs_replicas() {
         return Ok(());
     }
     // Replicas apply writes in order, so a confirmed renewal confirms the record too, unless a

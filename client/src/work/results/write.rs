@@ -158,20 +158,20 @@ impl Unstored {
 impl Drop for Unstored {
     fn drop(&mut self) {
         let Held { handle, lock_state } = &self.held;
-        let (Ok(store), backlog) = (handle.store(), &handle.client.backlog) else {
+        let (Ok(ops), backlog) = (handle.ops(), &handle.client.backlog) else {
             return;
         };
         if self.error.is_some() {
             backlog.remove_failing(self.size);
         }
         // A drain reports the results that it has waited for in vain.
-        if self.is_stored || !store.is_draining() {
+        if self.is_stored || !ops.is_draining() {
             backlog.unstored_results.fetch_sub(1, SeqCst);
         }
         if !self.is_stored {
             let error = self.error.take().unwrap_or(Error::Closed);
             let metric_name = lock_state.details().and_then(|it| it.metric_name);
-            store.report_once(
+            ops.report_once(
                 self.held.name(),
                 metric_name,
                 LockChange::ResultDropped(error),
@@ -220,8 +220,8 @@ impl Writing {
 impl Drop for Writing {
     fn drop(&mut self) {
         let attempts = self.attempts.take().filter(|_| self.outlives_caller);
-        if let (Some(attempts), Ok(store)) = (attempts, self.handle.store()) {
-            store.finish_in_driver(Box::pin(async { drop(attempts.await) }));
+        if let (Some(attempts), Ok(ops)) = (attempts, self.handle.ops()) {
+            ops.finish_in_driver(Box::pin(async { drop(attempts.await) }));
         }
     }
 }

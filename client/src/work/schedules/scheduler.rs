@@ -10,7 +10,7 @@ use super::schedule::{Schedule, ScheduledRun};
 use super::timetable::{Clocks, NotDue, Step, Timetable};
 use crate::api::lock::{Held, Lock};
 use crate::api::locks::{Request, Timeout};
-use crate::state::handle::Store;
+use crate::state::handle::ClientOps;
 use crate::types::error::Error;
 use crate::types::options::OnDrain;
 use crate::work::once::plan::{Claim, Plan};
@@ -106,7 +106,7 @@ impl Scheduler {
     /// See [`Request::schedule`].
     pub async fn next_run(&mut self) -> Result<Option<(Plan, Lock, ScheduledRun)>, Error> {
         while !self.request.is_draining() {
-            let result = match self.timetable.step(clocks(self.request.handle.store()?))? {
+            let result = match self.timetable.step(clocks(self.request.handle.ops()?))? {
                 Step::Sleep(time) => self.sleep(time).await.map(|()| None),
                 Step::Request(keep) => self.claim(keep).await,
             };
@@ -124,7 +124,7 @@ impl Scheduler {
     /// # Errors
     /// [`Error::Forked`].
     pub fn end_run(&mut self, has_succeeded: bool) -> Result<(), Error> {
-        let now = clocks(self.request.handle.store()?);
+        let now = clocks(self.request.handle.ops()?);
         self.timetable.end_run(now, has_succeeded);
         Ok(())
     }
@@ -134,7 +134,7 @@ impl Scheduler {
         poll_fn(|cx| {
             // A drain and a close wake the timeout, so poll it first.
             let polled = timeout.poll(cx);
-            match self.request.handle.store()?.check_connection() {
+            match self.request.handle.ops()?.check_connection() {
                 Err(Error::Closed) => Poll::Ready(Err(Error::Closed)),
                 _ => polled.map(Ok),
             }
@@ -144,16 +144,16 @@ impl Scheduler {
 
     async fn claim(&mut self, keep: Keep) -> Result<Option<(Plan, Lock, ScheduledRun)>, Error> {
         let mut plan = Plan::new(self.request.clone(), keep)?;
-        let store = self.request.handle.store()?;
+        let ops = self.request.handle.ops()?;
         let lock = match plan.wait_for_turn().await? {
             Claim::Granted(lock) => lock,
             Claim::Done(record) => {
                 drop(plan.replay::<()>(&record));
-                self.timetable.handle_record(clocks(store), &record.run);
+                self.timetable.handle_record(clocks(ops), &record.run);
                 return Ok(None);
             }
         };
-        match admit(&mut self.timetable, &mut plan, &lock, || clocks(store)).await {
+        match admit(&mut self.timetable, &mut plan, &lock, || clocks(ops)).await {
             Ok(Admission::Run(run)) => Ok(Some((plan, lock, run))),
             refused => {
                 lock.release_unused();
@@ -200,9 +200,9 @@ pub async fn admit(
     }
 }
 
-fn clocks(store: &dyn Store) -> Clocks {
+fn clocks(ops: &dyn ClientOps) -> Clocks {
     Clocks {
-        wall: UNIX_EPOCH + Duration::from_millis(store.unix_ms()),
-        steady: Duration::from_micros(store.now().as_micros()),
+        wall: UNIX_EPOCH + Duration::from_millis(ops.unix_ms()),
+        steady: Duration::from_micros(ops.now().as_micros()),
     }
 }

@@ -15,7 +15,7 @@ use crate::types::error::Error;
 
 /// The state machine of a client. It contains the client's leases and the connection to the store. There are three implementations: for
 /// Redis, for the in-memory store, and for stores that implement [`Engine`](crate::engine::Engine).
-pub(crate) trait Machine: Send + 'static {
+pub(crate) trait Backend: Send + 'static {
     fn leases(&self) -> &LeaseTable;
     fn leases_mut(&mut self) -> &mut LeaseTable;
     /// Adds a request to the lease table. Fails if the request is invalid, or has an option that this store does not support.
@@ -43,7 +43,7 @@ pub(crate) trait Machine: Send + 'static {
         false
     }
     /// Sends or executes commands until there is an event to return. Never blocks. Returns `None` if there is nothing more to do for now.
-    fn poll_machine_event(&mut self, now: Tick) -> Option<MachineEvent>;
+    fn poll_backend_event(&mut self, now: Tick) -> Option<BackendEvent>;
     /// Processes received data. If `cx` is given, its task is woken when more data arrives. Only the driver passes its `cx`.
     fn receive(&mut self, _cx: Option<&mut Context<'_>>) -> ReceiveResult {
         ReceiveResult::default()
@@ -81,7 +81,7 @@ pub(crate) trait Machine: Send + 'static {
     /// Closes the connection. The driver calls this when all requests and locks have ended.
     fn shut_down(&mut self);
     /// Returns the runner that makes blocking calls to a file or a database. Returns `None` for Redis and for the in-memory store.
-    fn job_runner(&self) -> Option<Arc<dyn JobRunner>> {
+    fn call_runner(&self) -> Option<Arc<dyn CallRunner>> {
         None
     }
     /// Returns the longest time that a blocking call can last beyond the wait of a request.
@@ -90,21 +90,21 @@ pub(crate) trait Machine: Send + 'static {
     }
 }
 
-/// Executes jobs without holding the client's mutex. A job is a blocking call to an engine, such as a database. The state machine processes
+/// Executes calls without holding the client's mutex. A call is a blocking call to an engine, such as a database. The state machine processes
 /// the results later.
-pub(crate) trait JobRunner: Send + Sync {
+pub(crate) trait CallRunner: Send + Sync {
     /// Starts the worker thread, unless it is already running. The worker makes the queued calls to the store, and wakes the driver when
     /// results are ready.
     fn spawn_worker(self: Arc<Self>);
     /// Makes the next queued call to the store, using the current thread. Returns whether a call was made. If another thread is using the
     /// store, `wait` decides whether this method blocks or returns `false` at once.
-    fn run_one_job(&self, wait: bool) -> bool;
+    fn run_one_call(&self, wait: bool) -> bool;
     /// Returns whether a call is queued or running on a thread.
     fn is_busy(&self) -> bool {
         false
     }
-    /// Queues the commands that the store has postponed. Returns whether any job is queued now.
-    fn resume_jobs(&self) -> bool {
+    /// Queues the commands that the store has postponed. Returns whether any call is queued now.
+    fn resume_calls(&self) -> bool {
         false
     }
 }
@@ -120,7 +120,7 @@ pub(crate) struct ReceiveResult {
 
 /// A result or event that the state machine reports to the client.
 #[derive(Debug)]
-pub(crate) enum MachineEvent {
+pub(crate) enum BackendEvent {
     Lease(leases::LockEvent),
     Query(QueryResult),
     Connection(ConnectionEvent),
