@@ -29,6 +29,7 @@ use crate::net::tls::Tls;
 use crate::observers::observer::Observer;
 use crate::types::options::LockOptions;
 use crate::url::StoreLocation;
+use timeouts::Timeouts;
 
 /// The settings of a client: where the server is, and the defaults for all locks.
 ///
@@ -64,6 +65,7 @@ pub struct Config {
     /// The settings for a Redis or Valkey server. Other stores use some of these settings too, such as the timeouts. The field
     /// `redis.names` is filled in only when a client is created, from `prefix` and `label`.
     pub(crate) redis: RedisConfig,
+    pub(crate) timeouts: Timeouts,
     /// Only its user and password count.
     sentinel_login: ConnectionConfig,
     pub(crate) provider: Option<Provider>,
@@ -115,6 +117,7 @@ impl Config {
             check_every: None,
             label: None,
             sentinel_login: redis.connection.clone(),
+            timeouts: Timeouts::of(&redis),
             redis,
             provider: None,
             succession: None,

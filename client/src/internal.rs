@@ -56,7 +56,7 @@ pub fn tls_mode(url: &DatabaseUrl) -> TlsMode {
 
 /// Returns the setting `connect_timeout`.
 pub fn connect_timeout(config: &Config) -> Duration {
-    config.redis.connect_timeout
+    config.timeouts.connect
 }
 
 /// Returns the user and the password of the URL, if it has a password in UTF-8.
@@ -95,7 +95,7 @@ pub fn without_late_writes(mut options: LockOptions) -> LockOptions {
 
 /// Returns the setting `reply_timeout`.
 pub fn reply_timeout(config: &Config) -> Duration {
-    config.redis.reply_timeout
+    config.timeouts.reply
 }
 
 /// Returns the addresses in the URL that can be nodes of a cluster.

@@ -100,7 +100,7 @@ pub(crate) fn create_shared_state<M: Backend, R: Runtime>(
             true => backend.longest_overrun(),
             false => Duration::ZERO,
         },
-        shutdown_wait: config.redis.reply_timeout.max(DEFAULT_REPLY_TIMEOUT),
+        shutdown_wait: config.timeouts.reply.max(DEFAULT_REPLY_TIMEOUT),
         shutdown_waited: Mutex::default(),
         observers: config.observers.clone(),
         store_name: config.store_kind(),

@@ -3,8 +3,10 @@
 //! This module is outside the compatibility promise: any release can change or remove its items.
 
 pub use crate::commands::scripts::EXTEND_FENCE_COUNTER;
+use crate::error::StoreFault;
 use crate::leases::LeaseTable;
 pub use crate::leases::ended_wait::EndedWait;
+pub use crate::reconnect::longest_reconnect_delay;
 use crate::redis::{NodeId, RedisClient};
 use crate::time::Tick;
 
@@ -42,4 +44,10 @@ pub fn may_close_normally(client: &RedisClient, node: Option<NodeId>) -> bool {
 /// Returns whether a connection has a command without a reply that could take a lock.
 pub fn has_unanswered_attempt(client: &RedisClient, node: Option<NodeId>) -> bool {
     client.has_unanswered_attempt(node)
+}
+
+/// Returns whether a connection stays in use after this fault. After `Denied`, that depends on the store.
+pub fn keeps_connection(fault: StoreFault) -> bool {
+    use StoreFault::{Busy, Full, ResultsDenied, Unsupported};
+    matches!(fault, Busy | Full | Unsupported | ResultsDenied)
 }

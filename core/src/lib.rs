@@ -86,6 +86,8 @@ pub mod names;
 #[cfg(feature = "alloc")]
 pub mod queries;
 #[cfg(feature = "alloc")]
+mod reconnect;
+#[cfg(feature = "alloc")]
 pub mod record;
 #[cfg(feature = "alloc")]
 pub mod redis;

@@ -34,7 +34,7 @@ pub(crate) fn open<M: Backend, R: Runtime>(
             .filter(|count| *count > 0)
             .map(|count| MinReplicas {
                 count,
-                reply_timeout: config.redis.reply_timeout,
+                reply_timeout: config.timeouts.reply,
             }),
         backlog: Backlog::default(),
     });

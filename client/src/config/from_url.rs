@@ -5,7 +5,6 @@ use std::str::FromStr;
 use tenure_core::internal::MAX_REPLICAS;
 
 use super::Config;
-use super::timeouts::timeouts;
 use crate::credentials::refusals::Schedule;
 #[cfg(feature = "_tls")]
 use crate::net::tls::Tls;
@@ -159,7 +158,7 @@ impl Config {
             config = config.client_name(name);
         }
         config.label = settings.get("label").map(Into::into);
-        for (name, timeout) in timeouts(&mut config.redis) {
+        for (name, timeout) in config.timeouts.by_name() {
             *timeout = settings.duration(name)?.unwrap_or(*timeout);
         }
         Ok(config)

@@ -8,7 +8,7 @@ use tenure_core::names::escape;
 use tenure_core::redis::{NodeAddress, RedisClient, RedisConfig, Routing};
 
 use super::Config;
-use super::timeouts::{MIN_TIMEOUT, timeouts};
+use super::timeouts::MIN_TIMEOUT;
 #[cfg(feature = "_tls")]
 use crate::net::tls::Tls;
 use crate::os::runtime::Endpoint;
@@ -191,13 +191,17 @@ impl Config {
             )));
         }
         redis.names = self.names()?;
-        for (setting, timeout) in timeouts(&mut redis) {
+        for (setting, timeout) in { self.timeouts }.by_name() {
             if !(MIN_TIMEOUT..=MAX_TIMEOUT).contains(timeout) {
                 return Err(Error::invalid_input(format!(
                     "a {setting} of {timeout:?} is out of range; use {MIN_TIMEOUT:?} to {MAX_TIMEOUT:?}"
                 )));
             }
         }
+        redis.connect_timeout = self.timeouts.connect;
+        redis.reply_timeout = self.timeouts.reply;
+        redis.max_reconnect_delay = self.timeouts.max_reconnect_delay;
+        redis.max_poll_interval = self.timeouts.max_poll_interval;
         Ok(redis)
     }
 }

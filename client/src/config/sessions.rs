@@ -54,9 +54,9 @@ impl Config {
     pub(crate) fn session_timing(&self) -> SessionTiming {
         let clamp = |time: Duration| time.clamp(MIN_TIMEOUT, MAX_SESSION_TIME);
         SessionTiming {
-            connect_timeout: self.redis.connect_timeout,
+            connect_timeout: self.timeouts.connect,
             max_silence: self.max_silence.map_or(DEFAULT_MAX_SILENCE, clamp),
-            reply_timeout: self.redis.reply_timeout,
+            reply_timeout: self.timeouts.reply,
             keep_place_for: self.keep_place_for.map(clamp),
             check_every: self.check_every.map(clamp),
         }

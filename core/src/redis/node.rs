@@ -18,6 +18,7 @@ use crate::lease::OpKind;
 use crate::leases::{LeaseTable, Op};
 use crate::names::escape_text;
 use crate::queries::QueryId;
+use crate::reconnect::longest_reconnect_delay;
 use crate::resp::{Arg, Buffer, Value, encode_to};
 use crate::rng::Rng;
 use crate::store::Reply;
@@ -510,13 +511,13 @@ impl Node {
         }
     }
 
-    /// Returns how long to wait before reconnecting. The delay is random, and its maximum doubles with every failure. If the client holds
-    /// locks, the delay is at most a quarter of their shortest reply timeout.
     fn reconnect_delay(&mut self, tables: &Tables) -> Duration {
-        let max_delay = INITIAL_RECONNECT_BACKOFF * (1 << self.failed_connection_count.min(7));
-        let max_delay = max_delay
-            .min(tables.config.max_reconnect_delay)
-            .min(tables.leases.shortest_reply_timeout() / 4);
+        let max_delay = longest_reconnect_delay(
+            INITIAL_RECONNECT_BACKOFF,
+            self.failed_connection_count,
+            tables.config.max_reconnect_delay,
+            &tables.leases,
+        );
         self.failed_connection_count = self.failed_connection_count.saturating_add(1);
         self.rng.duration_up_to(max_delay)
     }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tenure_client::engine::{Bytes, ChangeNotifier};
+use tenure_swap::internal::with_jitter;
 use tenure_swap::{Change, Clock, Loaded, SystemClock};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
@@ -126,7 +127,7 @@ impl Watcher {
             // A stream ends after a compaction or a restore, when the login has expired, and when
             // the member or its leader is gone.
             while !wanted.is_empty() {
-                tokio::time::sleep(pause).await;
+                tokio::time::sleep(with_jitter(pause)).await;
                 pause = MAX_PAUSE.min(2 * pause);
                 let revision = self.connection.revision(&self.keys.timer(0)).await;
                 wanted.extend(std::iter::from_fn(|| orders.try_recv().ok()));

@@ -12,6 +12,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use http_body_util::BodyExt;
 use serde_json::Value;
 use tenure_client::engine::{Bytes, ChangeNotifier, StoreError};
+use tenure_swap::internal::with_jitter;
 use tenure_swap::{Change, Loaded};
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
@@ -116,7 +117,7 @@ impl Watcher {
             if started_at.elapsed() > MAX_PAUSE {
                 pause = FIRST_PAUSE;
             }
-            sleep(pause).await;
+            sleep(with_jitter(pause)).await;
             pause = MAX_PAUSE.min(2 * pause);
         }
     }

@@ -13,6 +13,7 @@ use tenure_client::engine::{
 };
 use tenure_client::internal::dial;
 use tenure_client::{Capabilities, Risk, StoreFault};
+use tenure_core::internal::keeps_connection;
 
 use crate::address::Address;
 use crate::batch::{self, SHORT_LOCK_TIMEOUT};
@@ -190,16 +191,8 @@ impl Postgres {
             // A restore grants the privileges last.
             error.fault = StoreFault::Io;
         }
-        if self.connection.is_ok()
-            && !matches!(
-                error.fault,
-                StoreFault::Busy
-                    | StoreFault::Full
-                    | StoreFault::Unsupported
-                    | StoreFault::Denied
-                    | StoreFault::ResultsDenied
-            )
-        {
+        let stays_open = keeps_connection(error.fault) || error.fault == StoreFault::Denied;
+        if self.connection.is_ok() && !stays_open {
             self.connection = Err(error.clone());
         }
     }

@@ -15,6 +15,7 @@ mod draft;
 mod engine;
 mod format;
 mod gaps;
+pub mod internal;
 mod known;
 mod place;
 mod records;

@@ -9,8 +9,10 @@ use std::time::Duration;
 use tenure_core::commands::Risk;
 use tenure_core::connection::ServerInfo;
 use tenure_core::error::{ConfigError, ConnectionFault, Failure, StoreFault};
+use tenure_core::internal::keeps_connection;
 use tenure_core::lease::OpKind;
 use tenure_core::leases::{LeaseId, LeaseRequest, LeaseTable, Op};
+use tenure_core::names::Names;
 use tenure_core::queries::{Queries, Query, QueryId, QueryReply, QueryStep, ResultChange};
 use tenure_core::redis::{ConnectionEvent, RedisConfig};
 use tenure_core::store::Reply;
@@ -27,6 +29,7 @@ use super::queue::{CallQueue, CallResult, FinishedCall};
 use crate::api::locks::Locks;
 use crate::backends::assemble::open;
 use crate::config::Config;
+use crate::config::timeouts::Timeouts;
 use crate::observers::clock_comparison::ClockComparison;
 use crate::os::runtime::Runtime;
 use crate::state::backend::{Backend, BackendEvent, CallRunner, ReceiveResult};
@@ -75,7 +78,13 @@ pub(super) fn open_with_runner<R: Runtime, E: Engine>(
             "Config::tls works only with Redis and Valkey; for a database, add tls=verify-full to the URL",
         ));
     }
-    let settings = config.or_label(runtime.default_label()).redis_config()?;
+    // This also checks the settings that all stores have.
+    let checked = config.or_label(runtime.default_label()).redis_config()?;
+    let settings = Settings {
+        names: checked.names,
+        timeouts: config.timeouts,
+        notifications: checked.notifications,
+    };
     let runtime = Arc::new(runtime);
     let clock = Arc::clone(&runtime);
     let now = Box::new(move || clock.now());
@@ -94,7 +103,7 @@ pub(super) fn open_with_runner<R: Runtime, E: Engine>(
     let runner = runner(Arc::clone(&calls));
     let task = |gate: &LoginGate| {
         gate.logins
-            .task(Arc::clone(&runtime), settings.connect_timeout)
+            .task(Arc::clone(&runtime), settings.timeouts.connect)
     };
     let provider_task = logins.as_ref().and_then(task);
     let create_client = |seed| {
@@ -115,6 +124,12 @@ pub(super) fn open_with_runner<R: Runtime, E: Engine>(
     open(config, capabilities, shared, None)
 }
 
+struct Settings {
+    names: Names,
+    timeouts: Timeouts,
+    notifications: bool,
+}
+
 /// The state of a client of a file or a database: its locks, its requests and its queued calls to the store.
 pub(super) struct EngineClient<E: Engine> {
     leases: LeaseTable,
@@ -124,7 +139,7 @@ pub(super) struct EngineClient<E: Engine> {
     calls: Arc<CallQueue<E>>,
     runner: Arc<dyn CallRunner>,
     policy: Policy,
-    settings: RedisConfig,
+    settings: Settings,
     /// Results and events that have not been reported yet.
     unreported_events: VecDeque<BackendEvent>,
     /// The latest result of [`Engine::polling_settings`].
@@ -147,7 +162,7 @@ pub(super) struct EngineClient<E: Engine> {
 
 impl<E: Engine> EngineClient<E> {
     fn new(
-        settings: RedisConfig,
+        settings: Settings,
         seed: u64,
         calls: Arc<CallQueue<E>>,
         runner: Arc<dyn CallRunner>,
@@ -155,17 +170,17 @@ impl<E: Engine> EngineClient<E> {
         kind: ConnectionKind,
         has_rights_per_lock: bool,
     ) -> EngineClient<E> {
-        let timeout = settings.connect_timeout + settings.reply_timeout;
+        let timeout = settings.timeouts.connect + settings.timeouts.reply;
         EngineClient {
             leases: LeaseTable::new(settings.names.clone(), seed)
-                .with_timeouts(settings.connect_timeout, settings.reply_timeout)
-                .with_max_poll_interval(settings.max_poll_interval),
+                .with_timeouts(settings.timeouts.connect, settings.timeouts.reply)
+                .with_max_poll_interval(settings.timeouts.max_poll_interval),
             queries: Queries::new(settings.names.clone(), timeout),
             failed_writes: FailedWrites::default(),
             postponements: Postponements::default(),
             calls,
             runner,
-            policy: Policy::new(kind, &settings),
+            policy: Policy::new(kind, settings.timeouts, seed),
             settings,
             unreported_events: VecDeque::new(),
             polling_settings: PollingSettings::default(),
@@ -359,7 +374,7 @@ impl<E: Engine> EngineClient<E> {
                         Ok(Progress::Postponed(pause)) => {
                             let key = self.leases.key(op.id);
                             self.postponements
-                                .add(key, now + pause, self.settings.reply_timeout);
+                                .add(key, now + pause, self.settings.timeouts.reply);
                         }
                         Err(error) => {
                             self.handle_error(now, &op, sent_at, &error);
@@ -481,15 +496,13 @@ impl<E: Engine> EngineClient<E> {
     }
 
     fn handle_fault(&mut self, now: Tick, error: StoreError) {
-        match error.fault {
-            // The store is open, but temporarily unusable. Treat this like a lost connection, so that the client stops retrying a failed
+        let is_denied_for_one = error.fault == StoreFault::Denied && self.has_rights_per_lock;
+        if !keeps_connection(error.fault) && !is_denied_for_one {
+            self.handle_broken_connection(now, error);
+        } else if error.fault.is_temporary() || is_denied_for_one {
+            // The store is open, but unusable for now. Treat this like a lost connection, so that the client stops retrying a failed
             // release once the lock has expired.
-            StoreFault::Busy | StoreFault::Full => self.leases.handle_connection_down(now),
-            StoreFault::Denied if self.has_rights_per_lock => {
-                self.leases.handle_connection_down(now)
-            }
-            StoreFault::Unsupported | StoreFault::ResultsDenied => {}
-            _ => self.handle_broken_connection(now, error),
+            self.leases.handle_connection_down(now);
         }
     }
 

@@ -81,7 +81,7 @@ impl LoginGate {
             url: Arc::new(url.clone()),
             created_at: Instant::now(),
             state: Arc::new(Mutex::new(State {
-                timeout: config.redis.connect_timeout,
+                timeout: config.timeouts.connect,
                 ..State::default()
             })),
         }

@@ -8,11 +8,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tenure_core::config::{LeaseConfig, Timing};
+use tenure_core::internal::longest_reconnect_delay;
 use tenure_core::lease::Lease;
 use tenure_core::leases::{LeaseTable, Op};
-use tenure_core::redis::RedisConfig;
+use tenure_core::rng::Rng;
 use tenure_core::time::{Deadline, DeadlineReason, Tick};
 
+use crate::config::timeouts::Timeouts;
 use crate::types::patience::PAUSE;
 
 /// The first pause before the store is opened again. It doubles after each failure.
@@ -42,9 +44,8 @@ enum Connection {
 /// The state of the connection, and what the timeouts depend on.
 pub(super) struct Policy {
     kind: ConnectionKind,
-    connect_timeout: Duration,
-    reply_timeout: Duration,
-    max_reconnect_delay: Duration,
+    timeouts: Timeouts,
+    rng: Rng,
     connection: Connection,
     /// When to replace the open connection, and the earliest time for that.
     refresh_at: Option<Tick>,
@@ -57,12 +58,11 @@ pub(super) struct Policy {
 }
 
 impl Policy {
-    pub(super) fn new(kind: ConnectionKind, settings: &RedisConfig) -> Policy {
+    pub(super) fn new(kind: ConnectionKind, timeouts: Timeouts, seed: u64) -> Policy {
         Policy {
             kind,
-            connect_timeout: settings.connect_timeout,
-            reply_timeout: settings.reply_timeout,
-            max_reconnect_delay: settings.max_reconnect_delay,
+            timeouts,
+            rng: Rng::new(!seed),
             connection: Connection::Closed(Tick::ZERO),
             refresh_at: None,
             may_refresh_at: Tick::ZERO,
@@ -98,7 +98,7 @@ impl Policy {
             Connection::Open => self.may_refresh_at = now + PAUSE,
             _ => self.connection = Connection::Opening,
         }
-        let timeout = self.connect_timeout.min(leases.max_connect_time(now));
+        let timeout = self.timeouts.connect.min(leases.max_connect_time(now));
         Some(timeout.min(self.wait_for_file(now, leases.earliest_caller_deadline())))
     }
 
@@ -141,9 +141,11 @@ impl Policy {
 
     /// Schedules the next attempt to open the store. With held locks, the pause stays short.
     pub(super) fn handle_failure(&mut self, now: Tick, leases: &LeaseTable) {
-        let delay = (FIRST_REOPEN_DELAY * (1 << self.failures.min(10)))
-            .min(FIRST_REOPEN_DELAY.max(leases.shortest_reply_timeout() / 4))
-            .min(self.max_reconnect_delay);
+        let max = self.timeouts.max_reconnect_delay;
+        let longest = longest_reconnect_delay(FIRST_REOPEN_DELAY, self.failures, max, leases);
+        // A login is costly for a database, so the pause is never near zero.
+        let half = longest.max(FIRST_REOPEN_DELAY.min(max)) / 2;
+        let delay = half + self.rng.duration_up_to(half);
         self.failures = self.failures.saturating_add(1);
         self.connection = Connection::Closed(now + delay);
     }
@@ -153,8 +155,8 @@ impl Policy {
     pub(super) fn call_timeout(&self, now: Tick, leases: &LeaseTable) -> Duration {
         let shortest = self.renewed.iter().find(|(_, until)| **until > now);
         match shortest.filter(|_| leases.holds_any_lock()) {
-            Some((longest_call, _)) => self.reply_timeout.min(*longest_call),
-            None => self.reply_timeout,
+            Some((longest_call, _)) => self.timeouts.reply.min(*longest_call),
+            None => self.timeouts.reply,
         }
     }
 
@@ -174,7 +176,7 @@ impl Policy {
         match self.kind {
             ConnectionKind::File => Duration::ZERO,
             ConnectionKind::Server | ConnectionKind::Session => {
-                self.connect_timeout.max(self.reply_timeout)
+                self.timeouts.connect.max(self.timeouts.reply)
             }
         }
     }
@@ -202,5 +204,33 @@ fn renewal_timeout(now: Tick, lease: &Lease) -> Duration {
     match default.is_some_and(|default| default.reply_timeout() == timing.reply_timeout()) {
         true => lease.max_connect_time(now),
         false => timing.reply_timeout(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use tenure_core::names::Names;
+
+    use super::*;
+    use crate::Config;
+
+    #[test]
+    fn clients_do_not_reconnect_in_step() {
+        let leases = LeaseTable::new(Names::new("", "").unwrap(), 1);
+        let opens_at = |seed| {
+            let mut policy =
+                Policy::new(ConnectionKind::Server, Config::in_memory().timeouts, seed);
+            policy.handle_failure(Tick::ZERO, &leases);
+            policy
+                .opens_at(&leases)
+                .unwrap()
+                .saturating_since(Tick::ZERO)
+        };
+        let pauses = BTreeSet::from_iter((0..20).map(opens_at));
+        assert!(pauses.len() > 15, "{pauses:?}");
+        let allowed = FIRST_REOPEN_DELAY / 2..=FIRST_REOPEN_DELAY;
+        assert!(pauses.iter().all(|pause| allowed.contains(pause)));
     }
 }

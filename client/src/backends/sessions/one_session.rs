@@ -5,6 +5,7 @@ use std::iter::zip;
 use std::time::Duration;
 
 use tenure_core::error::StoreFault;
+use tenure_core::internal::keeps_connection;
 use tenure_core::names::{Token, escape};
 use tenure_core::store::{Action, Command, KeyHolder, KeyState, Reply};
 use tenure_core::time::Tick;
@@ -460,7 +461,8 @@ impl<S: Session> OneSession<S> {
         self.lost_keys.extend(held_locks.map(|locked| locked.key));
         self.lost_keys_expire_at = now + LOST_KEY_RETENTION;
         self.has_just_ended = true;
-        if matches!(error.fault, StoreFault::Busy | StoreFault::Full) {
+        // The client must open a new session.
+        if keeps_connection(error.fault) && error.fault.is_temporary() {
             error.fault = StoreFault::Io;
         }
         self.session_error = Some(StoreError::new(error.fault, &error.text));
