@@ -45,6 +45,7 @@ mod event;
 mod fence_counter;
 mod heap;
 mod index;
+mod invariants;
 mod per_node;
 mod queue;
 mod replica_waits;
@@ -436,6 +437,7 @@ impl LeaseTable {
         if let Some((waiter, wake)) = wake_up {
             self.update_lease(now, waiter, wake);
         }
+        self.debug_check();
     }
 
     /// Handles an operation that was [cancelled](LeaseTable::poll_cancelled_op) before its first byte was sent.
@@ -510,6 +512,7 @@ impl LeaseTable {
             is_batching |= matches!(lease.state(), State::Renewing | State::Checking);
             self.update_table(now, index);
         }
+        self.debug_check();
     }
 
     // ---- helpers ----

@@ -80,7 +80,10 @@ macro_rules! futures {
             fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
                 self.0.poll(cx).map_ok(|answer| match answer {
                     Answer::$variant($content) => $value,
-                    _ => Default::default(),
+                    _ => {
+                        debug_assert!(false, "a query gets an answer of its own kind");
+                        Default::default()
+                    }
                 })
             }
         }

@@ -28,6 +28,11 @@ impl DeadlineHeap {
     pub(super) fn set(&mut self, lease: u32, deadline: Deadline) {
         resize_to_contain(&mut self.positions, lease, NOT_IN_HEAP);
         let position = self.positions[lease as usize] as usize;
+        debug_assert!(
+            self.entries
+                .get(position)
+                .is_none_or(|entry| entry.1 == lease)
+        );
         match (position < self.entries.len(), deadline) {
             (true, Deadline::At(tick, reason)) => self.place(position, (tick, lease, reason)),
             (false, Deadline::At(tick, reason)) => {

@@ -32,6 +32,10 @@ impl KeyIndex {
 
     /// Adds a lease to the end of its lock's queue, which begins with `first`. If `first` is `None`, creates that queue.
     pub(super) fn add_to_queue(&mut self, slots: &mut [Slot], first: Option<u32>, index: u32) {
+        debug_assert!(
+            slots[index as usize].place.is_none(),
+            "a request is in one queue at most"
+        );
         let next = first.unwrap_or(index);
         let previous = first.map_or(index, |first| place(slots, first).previous);
         let is_first = first.is_none();

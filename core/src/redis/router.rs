@@ -228,6 +228,10 @@ impl Router {
         }
         self.run_discovery(now, tables);
         self.fail_overdue_queries(now, tables);
+        debug_assert!(
+            self.slots.owners().all(|id| self.has_node(id)),
+            "every owner of a slot is a member"
+        );
     }
 
     /// Ends the connection of a node, or its attempt to connect.

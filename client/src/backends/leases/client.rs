@@ -14,7 +14,7 @@ use tenure_core::lease::OpKind;
 use tenure_core::leases::{LeaseId, LeaseRequest, LeaseTable, Op};
 use tenure_core::names::Names;
 use tenure_core::queries::{Queries, Query, QueryId, QueryReply, QueryStep, ResultChange};
-use tenure_core::redis::{ConnectionEvent, RedisConfig};
+use tenure_core::redis::ConnectionEvent;
 use tenure_core::store::Reply;
 use tenure_core::time::Tick;
 

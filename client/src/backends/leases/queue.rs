@@ -266,10 +266,10 @@ impl<E: Engine> CallQueue<E> {
 
     /// Keeps the result for the driver. Returns how long a worker waits before its next call.
     fn finish(&self, call: FinishedCall) -> Duration {
-        let call = self.now().saturating_since(call.clock_readings.0);
+        let duration = self.now().saturating_since(call.clock_readings.0);
         let mut state = lock(&self.state);
         state.finished.push_back(call);
-        state.calls.time_to_linger(call)
+        state.calls.time_to_linger(duration)
     }
 
     /// Like [`finish`](CallQueue::finish), and wakes the driver.
@@ -310,6 +310,11 @@ impl<E: Engine> CallQueue<E> {
                 lock(&self.state).calls.postpone(call, timeout);
             }
         }
+        debug_assert_eq!(
+            ops.len(),
+            replies.len(),
+            "each command gets a reply or an error"
+        );
         CallResult::Executed(iter::zip(ops, replies).collect())
     }
 

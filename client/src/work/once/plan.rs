@@ -48,6 +48,16 @@ const WAIT_FOR_WRITE: Duration = Duration::from_secs(10);
 const WAIT_FOR_HISTORY: Duration = Duration::from_secs(5);
 
 /// One call of `once`. Runtimes, the HTTP layer and the command use it to run the work in their own way.
+///
+/// All of them take its steps in this order:
+///
+/// 1. [`claim`](Plan::claim) finds the record, or acquires the lock and calls [`begin`](Plan::begin). A caller that acquires the lock
+///    itself calls `begin` under it. A record ends the call, through [`replay`](Plan::replay).
+/// 2. [`announce`](Plan::announce), and then the work.
+/// 3. [`succeed`](Plan::succeed) or [`fail`](Plan::fail), or [`withdraw`](Plan::withdraw) if the work never began.
+/// 4. [`announce_end`](Plan::announce_end), the release, and [`report`](Plan::report).
+///
+/// [`conclude`](Plan::conclude) takes steps 3 and 4.
 #[derive(Debug)]
 pub struct Plan {
     request: Request,

@@ -103,7 +103,9 @@ impl Awaited<'_> {
 
 impl Drop for Awaited<'_> {
     fn drop(&mut self) {
-        let was_last = self.0.client.backlog.late_writes.fetch_sub(1, SeqCst) == 1;
+        let count = self.0.client.backlog.late_writes.fetch_sub(1, SeqCst);
+        debug_assert!(count > 0);
+        let was_last = count == 1;
         // To begin a drain again only wakes those who wait for it.
         match self.0.ops() {
             Ok(ops) if was_last && ops.is_draining() => ops.drain(),

@@ -18,7 +18,10 @@ pub const NO_TABLE: &str = "run the SQL from `tenure schema`, which creates tenu
 pub(crate) async fn read_bytes(handle: &Arc<Handle>, name: &[u8]) -> Result<Option<Bytes>, Error> {
     Ok(match QueryFuture::result(handle, name, None).await? {
         Answer::StoredResult(bytes) => bytes,
-        _ => None,
+        _ => {
+            debug_assert!(false, "a read is answered with a result");
+            None
+        }
     })
 }
 

@@ -145,6 +145,8 @@ impl Members {
         self.by_address
             .remove(&(member.address().clone(), is_sentinel));
         self.timers.remove(&(member.timer.unwrap_or(Tick::MAX), id));
+        debug_assert_eq!(self.by_id.len(), self.by_address.len());
+        debug_assert!(self.timers.iter().all(|(_, node)| *node != id));
         self.removed.push(id);
         member.waiting
     }
@@ -196,6 +198,7 @@ impl Members {
     pub(super) fn take_due(&mut self, now: Tick) -> Option<NodeId> {
         let (_, id) = self.timers.first().copied().filter(|(at, _)| *at <= now)?;
         self.timers.pop_first();
+        debug_assert!(self.get(id).is_some_and(|member| member.timer.is_some()));
         self.wake(id)?.timer = None;
         Some(id)
     }

@@ -78,6 +78,10 @@ impl SlotMap {
     }
 
     fn count_move(&mut self, from: Option<NodeId>, to: Option<NodeId>) {
+        debug_assert!(
+            from.is_none_or(|id| self.owners().any(|owner| owner == id)),
+            "every owner is counted"
+        );
         let counts = &mut self.counts;
         if let Some(Ok(index)) = from.map(|id| counts.binary_search_by_key(&id, |it| it.0)) {
             counts[index].1 -= 1;

@@ -1,0 +1,44 @@
+//! What must hold between two calls of a lease table. Only debug builds check it.
+
+use super::{LeaseTable, queue};
+use crate::lease::State;
+
+/// The check visits every slot, so it leaves out larger tables.
+const MAX_CHECKED_SLOTS: usize = 16;
+
+impl LeaseTable {
+    #[inline]
+    pub(super) fn debug_check(&self) {
+        if !cfg!(debug_assertions) || self.slots.len() > MAX_CHECKED_SLOTS {
+            return;
+        }
+        let mut held_count = 0;
+        for (index, slot) in (0..).zip(&self.slots) {
+            let is_done = slot.state == State::Done;
+            let is_in_backoff = slot.state == State::Backoff;
+            held_count += usize::from(slot.state.is_held());
+            debug_assert_eq!(slot.state, slot.lease.state(), "every change is recorded");
+            debug_assert_eq!(is_done, self.free_slots.contains(&index));
+            debug_assert_eq!(is_in_backoff, self.waiters_in_backoff.contains(&index));
+            debug_assert!(
+                !is_done || slot.place.is_none(),
+                "an ended request is in no queue"
+            );
+            if slot.place.is_some() {
+                let first = self.first_in_queue(&slot.key);
+                let mut queue = first
+                    .into_iter()
+                    .flat_map(|it| queue::requests(&self.slots, it));
+                debug_assert!(
+                    queue.any(|queued| core::ptr::eq(queued, slot)),
+                    "a request is in the queue of its key"
+                );
+            }
+            debug_assert!(
+                slot.state != State::Queued || slot.place.is_some(),
+                "something can wake a queued request"
+            );
+        }
+        debug_assert_eq!(held_count, self.held_count);
+    }
+}
