@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::iter::successors;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::LazyLock;
@@ -54,6 +55,9 @@ fn breaking_changes_are_found_and_additions_are_not() {
         pub mod time { pub struct Tick; }
         pub use time::Tick as OldTick;
         pub fn wait(_until: time::Tick) {}
+        mod plan { pub struct Plan; impl Plan { pub fn claim(&self) {} } }
+        #[doc(hidden)] pub use plan::Plan;
+        #[doc(hidden)] pub mod internal { pub fn dial() {} }
         pub enum Closed { One }
         #[non_exhaustive] pub enum Open { One }
         impl Lock { pub fn fence(&self) -> u64 { 0 } pub fn renew(&self, _other: &Lock) {} }";
@@ -85,7 +89,20 @@ fn breaking_changes_are_found_and_additions_are_not() {
     assert!(report.contains("enum_variant_added"), "{report}");
     let report = after("type", &[("-> u64", "-> i64")]);
     assert!(report.contains("Lock::fence(&self) -> u64"), "{report}");
+    let hidden = [
+        ("pub fn claim", "pub fn announce(&self) {} pub fn claim"),
+        (
+            "pub fn wait",
+            "#[doc(hidden)] pub fn secret() {} pub fn wait",
+        ),
+    ];
+    let report = after("hidden", &hidden);
+    assert!(
+        report.contains("Plan::announce") && report.contains("secret"),
+        "{report}"
+    );
     let additions = [
+        ("pub fn dial", "pub fn race() {} pub fn dial"),
         ("inner", "moved"),
         (
             "pub struct Tick;",
@@ -132,6 +149,10 @@ fn breaks(released: &Path, current: &Path) -> String {
     for signature in signatures(released).difference(&signatures(current)) {
         report += &format!("changed or removed: {signature}\n");
     }
+    let hidden = signatures_of(current, hidden_items(current));
+    for signature in hidden.difference(&signatures(released)) {
+        report += &format!("new and hidden, so it belongs in `internal`: {signature}\n");
+    }
     report
 }
 
@@ -150,12 +171,44 @@ fn semver_checks() -> PathBuf {
 }
 
 fn signatures(description: &Path) -> BTreeSet<String> {
+    signatures_of(description, |_| true)
+}
+
+/// Returns the signatures of the promised items that are selected, or whose type or module is.
+fn signatures_of(description: &Path, is_selected: impl Fn(u32) -> bool) -> BTreeSet<String> {
     let api = public_api::Builder::from_rustdoc_json(description);
     // A blanket implementation follows from the others.
     let api = api.omit_blanket_impls(true).build().unwrap();
-    let is_promised = |item: &&PublicItem| !item.to_string().contains("::internal::");
-    let (items, names) = (api.items().filter(is_promised), real_names(description));
+    let parent_of = |item: &PublicItem| Some((item.id().0, item.parent_id()?.0));
+    let parents = BTreeMap::from_iter(api.items().filter_map(parent_of));
+    let is_promised = |item: &&PublicItem| {
+        let ancestors = successors(Some(item.id().0), |id| parents.get(id).copied());
+        // Re-exports can form a circle.
+        !item.to_string().contains("::internal::") && ancestors.take(8).any(&is_selected)
+    };
+    let names = real_names(description);
+    let items = api.items().filter(is_promised);
     items.map(|item| signature(item, &names)).collect()
+}
+
+/// Returns whether the item with an id has `#[doc(hidden)]`, or is exported only with it.
+fn hidden_items(description: &Path) -> impl Fn(u32) -> bool {
+    let json: Value = serde_json::from_slice(&fs::read(description).unwrap()).unwrap();
+    let mut hidden = BTreeSet::new();
+    let mut shown = BTreeSet::new();
+    for item in json["index"].as_object().unwrap().values() {
+        let is_hidden = item["attrs"].to_string().contains("doc(hidden)");
+        let file = item["span"]["filename"].as_str().unwrap_or_default();
+        match item["inner"]["use"]["id"].as_u64() {
+            // The old names are hidden exports of visible items.
+            Some(_) if file.contains("compat") => {}
+            Some(exported) if is_hidden => _ = hidden.insert(exported),
+            Some(exported) => _ = shown.insert(exported),
+            None if is_hidden => _ = hidden.insert(item["id"].as_u64().unwrap()),
+            None => {}
+        }
+    }
+    move |id| hidden.contains(&id.into()) && !shown.contains(&id.into())
 }
 
 /// Returns the real name for each other name under which an item is exported.
