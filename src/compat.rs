@@ -1,4 +1,4 @@
-//! The names of release 22098952, deprecated and hidden from the documentation.
+//! The names of the first release, deprecated and hidden from the documentation.
 //!
 //! An item that has only moved is a re-export, so a program may import it from both places.
 

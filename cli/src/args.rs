@@ -1,6 +1,7 @@
 //! Defines and parses the command line.
 
 use std::ffi::{OsStr, OsString};
+use std::sync::LazyLock;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgAction, Command, CommandFactory as _, FromArgMatches as _, Parser};
@@ -19,9 +20,29 @@ use crate::commands::status::StatusArgs;
 use crate::commands::wait::WaitArgs;
 use crate::commands::watch::WatchArgs;
 
+/// What `--version` prints after the name. `-V` prints only its first line.
+static LONG_VERSION: LazyLock<String> = LazyLock::new(|| {
+    let stores = [
+        ("redis, valkey", true),
+        ("sqlite", cfg!(feature = "sqlite")),
+        ("postgres", cfg!(feature = "postgres")),
+        ("mysql, mariadb", cfg!(feature = "mysql")),
+        ("sqlserver", cfg!(feature = "sqlserver")),
+        ("oracle", cfg!(feature = "oracle")),
+        ("etcd", cfg!(feature = "etcd")),
+        ("kubernetes", cfg!(feature = "kubernetes")),
+    ];
+    let built_in = Vec::from_iter(stores.iter().filter(|it| it.1).map(|it| it.0));
+    format!(
+        "{}\nstores: {}",
+        env!("CARGO_PKG_VERSION"),
+        built_in.join(", ")
+    )
+});
+
 /// Run commands under a distributed lock.
 #[derive(Debug, Parser)]
-#[command(name = "tenure", version, max_term_width = 80)]
+#[command(name = "tenure", version, long_version = LONG_VERSION.as_str(), max_term_width = 80)]
 #[command(before_help = "Example: tenure run nightly-report --wait 30s -- ./report.sh")]
 #[command(help_template = "{before-help}{about}\n{usage-heading} {usage}\n\n{all-args}")]
 pub(crate) struct Args {

@@ -1,4 +1,4 @@
-//! The names of release 22098952, deprecated and hidden from the documentation.
+//! The names of the first release, deprecated and hidden from the documentation.
 
 use crate::{TokioOverStream, TokioRuntime};
 

@@ -3,8 +3,10 @@
 #![forbid(unsafe_code)]
 
 mod apt;
+mod book;
 mod builds;
 mod core_rules;
+mod dist;
 mod fetch;
 mod freestanding;
 mod fuzz;
@@ -44,7 +46,10 @@ For everybody:
                           platforms      a type check for macOS and Windows
                           macro          the compiler messages of `#[locked]`
                           compatibility  the API, the command, the data and the programs of the releases
-                          packages       a program and the command, installed from the packages and from git
+                          packages       a program and the command, installed in each way, and applications with other
+                                         libraries; not in `ci`
+                          archive        the archive of `dist`, in an empty root folder; needs root; not in `ci`
+                          book           the manual and its links
                           recipes        the crontabs, systemd units and manifests in the recipes
                           stores         the scenarios and races on every store, and all tests that need a database, etcd or Kubernetes
                           servers        the tests of `test` on another version of Redis and Valkey
@@ -64,6 +69,8 @@ For everybody:
                           small          firmware in QEMU, with its size, and WebAssembly in Node; both are installed if missing
                           ci             `lint`, `stores`, `cluster`, `searches`, `histories`, `compatibility`, and a fifth of the
                                          others, which the commit selects
+  dist                  build an archive with the static command for Linux, in target/dist
+  book                  build the manual, in target/book
   servers [--on SERVERS]
                         find or fetch the servers
   servers sql           find or fetch MariaDB, MySQL, Galera, etcd and Kubernetes, and find or install PostgreSQL, PgBouncer,
@@ -126,6 +133,8 @@ fn run(arguments: &[String]) -> Result<(), String> {
         ["test"] => test::test(&root, builds::QUICK, selected.as_deref()),
         ["test", "--all-features"] => test::test(&root, builds::FULL, selected.as_deref()),
         ["verify", parts @ ..] => verify::verify(&root, parts, selected.as_deref()),
+        ["dist"] => dist::build(&root).map_err(|error| error.to_string()),
+        ["book"] => book::build(&root).map_err(|error| error.to_string()),
         ["servers"] => fetch::servers(selected.as_deref().unwrap_or(&ServerVersion::ALL)),
         ["servers", "sql"] => fetch::databases(),
         ["outcomes"] => outcomes(&root, false),

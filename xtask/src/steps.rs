@@ -23,6 +23,7 @@ pub(crate) struct Steps {
     logs: PathBuf,
     began: Instant,
     failed: Vec<String>,
+    passed_tests: usize,
     commit_number: usize,
 }
 
@@ -36,6 +37,7 @@ impl Steps {
             logs,
             began: Instant::now(),
             failed: Vec::new(),
+            passed_tests: 0,
             commit_number: workspace::commit_number(root)?,
         })
     }
@@ -58,6 +60,7 @@ impl Steps {
         let seconds = began.elapsed().as_secs_f64();
         let output = fs::read(&log).unwrap_or_default();
         let output = String::from_utf8_lossy(&output);
+        self.passed_tests += passed_tests(&output);
         let why = match result {
             Ok(status) if status.success() => {
                 println!("{seconds:>7.1} s");
@@ -136,7 +139,7 @@ impl Steps {
         }
     }
 
-    /// Prints the time of all steps.
+    /// Prints the time of all steps, and how many tests have passed.
     ///
     /// # Errors
     /// If a step failed.
@@ -146,11 +149,30 @@ impl Steps {
             "in all",
             self.began.elapsed().as_secs_f64()
         );
+        if self.passed_tests > 0 {
+            println!("{} tests passed", self.passed_tests);
+        }
         match self.failed.is_empty() {
             true => Ok(()),
             false => Err(format!("failed: {}", self.failed.join(", "))),
         }
     }
+}
+
+/// Adds up the summaries of nextest and of Cargo. nextest indents those that it only quotes.
+fn passed_tests(output: &str) -> usize {
+    let is_summary = |line: &&str| {
+        line.starts_with("test result: ") || line.trim_start().starts_with("Summary [")
+    };
+    let count = |line: &str| {
+        line.split_once(" passed")?
+            .0
+            .rsplit(' ')
+            .next()?
+            .parse::<usize>()
+            .ok()
+    };
+    output.lines().filter(is_summary).filter_map(count).sum()
 }
 
 fn split(line: &str) -> Vec<String> {
@@ -166,6 +188,13 @@ fn split(line: &str) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn passed_tests_of_both_runners_are_counted_once() {
+        let nextest = "    test result: FAILED. 7 passed\n  Summary [ 3.5s] 12 tests run: 11 passed (2 slow), 1 failed";
+        let cargo = "test result: ok. 3 passed; 0 failed\ntest result: ok. 4 passed; 0 failed";
+        assert_eq!([nextest, cargo].map(passed_tests), [11, 7]);
+    }
 
     #[test]
     fn quoted_arguments_are_not_split() {

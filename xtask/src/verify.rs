@@ -35,7 +35,7 @@ enum When {
 type Part = fn(&mut Steps, Option<&[ServerVersion]>);
 
 /// The parts, in order.
-const PARTS: [(&str, When, Part); 25] = [
+const PARTS: [(&str, When, Part); 27] = [
     ("lint", When::Always, lint),
     ("stores", When::Always, stores),
     ("rough", When::Always, rough),
@@ -46,7 +46,8 @@ const PARTS: [(&str, When, Part); 25] = [
     ("compatibility", When::Always, compatibility),
     ("features", When::Turn(0), features),
     ("platforms", When::Turn(1), platforms),
-    ("packages", When::Turn(1), packages),
+    ("book", When::Turn(1), book),
+    ("small", When::Turn(1), small),
     ("macro", When::Turn(2), attribute),
     ("fuzz", When::Turn(2), fuzz),
     ("budgets", When::Turn(2), budgets),
@@ -56,7 +57,8 @@ const PARTS: [(&str, When, Part); 25] = [
     ("servers", When::Turn(4), servers),
     ("runtimes", When::Turn(4), runtimes),
     ("browser", When::Turn(4), browser),
-    ("small", When::Turn(4), small),
+    ("packages", When::OutsideCi, packages),
+    ("archive", When::OutsideCi, archive),
     ("doctests", When::OutsideCi, doctests),
     ("year", When::OutsideCi, year),
     ("balancer", When::OutsideCi, balancer),
@@ -226,6 +228,17 @@ fn packages(steps: &mut Steps, _: Option<&[ServerVersion]>) {
         let line = &format!("cargo test {FULL} --test packages");
         steps.run("packages, git and applications", &[], line);
     }
+}
+
+fn archive(steps: &mut Steps, _: Option<&[ServerVersion]>) {
+    if fetch(steps, NEWEST.id()) && steps.run("static command", &[], "cargo xtask dist") {
+        let line = &format!("cargo test {FULL} --test archive");
+        steps.run("command in an empty root folder", &[], line);
+    }
+}
+
+fn book(steps: &mut Steps, _: Option<&[ServerVersion]>) {
+    steps.run("manual", &[], "cargo xtask book");
 }
 
 fn recipes(steps: &mut Steps, _: Option<&[ServerVersion]>) {

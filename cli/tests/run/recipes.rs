@@ -163,7 +163,17 @@ fn page_has_only_languages_that_are_checked() {
     for block in PAGES.split("```").skip(1).step_by(2) {
         let language = block.lines().next().unwrap();
         assert!(
-            ["sh", "crontab", "ini", "yaml", "rust", "sql", "python"].contains(&language),
+            [
+                "sh",
+                "crontab",
+                "ini",
+                "yaml",
+                "rust",
+                "sql",
+                "python",
+                "dockerfile"
+            ]
+            .contains(&language),
             "{block}"
         );
     }
@@ -255,4 +265,45 @@ fn kubernetes_recipes_run_their_jobs() {
             leader => assert_eq!(host.count_runs(&leader, 2), 2),
         }
     }
+}
+
+#[test]
+fn recipes_copy_the_command_from_the_image_of_this_version() {
+    let containerfile = include_str!("../../../Containerfile");
+    let image = concat!("tenure:", env!("CARGO_PKG_VERSION"));
+    let path = "/usr/local/bin/tenure";
+    assert!(containerfile.contains(image) && containerfile.contains(path));
+    for block in blocks("dockerfile") {
+        assert_eq!(block, format!("COPY --from={image} {path} {path}\n"));
+    }
+}
+
+#[test]
+fn commands_of_the_readme_work_on_a_server() {
+    let lines = include_str!("../../../README.md").lines();
+    let commands = lines.filter(|line| line.starts_with("tenure "));
+    let commands = Vec::from_iter(commands.map(|line| line.split(" #").next().unwrap().trim()));
+    assert_eq!(commands.len(), 5);
+    for command in commands {
+        let host = Host::new();
+        assert!(command.contains("--store redis://db1/"), "{command}");
+        let command = command.replace("redis://db1/", &host.store.url());
+        match command.split(' ').nth(1).unwrap() {
+            "schedule" => host.assert_loop_runs_its_job(&command),
+            "status" => assert!(host.shell(&format!("{command}; true")).contains("free")),
+            _ => assert_eq!(host.count_runs(&command, 1), 1, "{command}"),
+        }
+    }
+}
+
+#[test]
+fn long_version_names_the_stores() {
+    let host = Host::new();
+    let short = concat!("tenure ", env!("CARGO_PKG_VERSION"), "\n");
+    assert_eq!(host.shell("tenure -V"), short);
+    let long = host.shell("tenure --version");
+    assert!(
+        long.starts_with(&format!("{short}stores: redis, valkey, sqlite")),
+        "{long}"
+    );
 }

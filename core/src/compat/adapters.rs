@@ -1,4 +1,4 @@
-//! The types that event loops of release 22098952 need in their old shape. An alias cannot give a field or a variant its old name.
+//! The types that event loops of the first release need in their old shape. An alias cannot give a field or a variant its old name.
 
 use alloc::borrow::ToOwned;
 use alloc::vec::Vec;

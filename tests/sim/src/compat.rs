@@ -1,4 +1,4 @@
-//! The names of release 22098952, deprecated and hidden from the documentation.
+//! The names of the first release, deprecated and hidden from the documentation.
 //!
 //! The crate root re-exports the public items of this module. `checker` and `history` re-export the module of their name.
 

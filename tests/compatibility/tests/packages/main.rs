@@ -1,4 +1,4 @@
-//! Installs Tenure as a user would, from its packages and from a git URL: `cargo xtask verify packages`.
+//! Installs Tenure as a user would, from its packages, a git URL and a clone: `cargo xtask verify packages`.
 
 mod applications;
 
@@ -94,20 +94,39 @@ fn program_and_command_from_the_packages_take_a_lock() {
 
 /// Git has only what is committed, so this tests the last commit.
 #[test]
-fn program_and_command_from_a_git_url_take_a_lock() {
+fn program_from_a_git_url_takes_a_lock() {
     let _turn = ONE_AT_A_TIME.lock();
     let outside = tempfile::tempdir().unwrap();
     let url = format!("file://{}", repository().display());
     let tenure = format!("tenure = {{ git = {url:?}, features = ['sqlite'] }}\n");
     check_program(outside.path(), &(tenure + TOKIO));
-    // `cargo install --git` would take the builds of an earlier commit for current ones.
-    let builds = fs::read_dir(work_folder().join("target/debug/.fingerprint")).unwrap();
-    for build in builds.map(Result::unwrap) {
-        if build.file_name().to_string_lossy().starts_with("tenure") {
-            fs::remove_dir_all(build.path()).unwrap();
-        }
-    }
-    check_command(outside.path(), &["--git", &url, "tenure-cli"]);
+}
+
+#[test]
+fn install_lines_of_the_readme_work_beside_a_clone() {
+    let _turn = ONE_AT_A_TIME.lock();
+    let readme = fs::read_to_string(repository().join("README.md")).unwrap();
+    let between = |start, end| {
+        readme
+            .split_once(start)
+            .unwrap()
+            .1
+            .split_once(end)
+            .unwrap()
+            .0
+    };
+    let outside = tempfile::tempdir().unwrap();
+    std::os::unix::fs::symlink(repository(), outside.path().join("tenure")).unwrap();
+    let folder = outside.path().join("program");
+    new_package(
+        &folder,
+        between("[dependencies]\n", "```"),
+        between("```rust\n", "```"),
+    );
+    assert_eq!(output(cargo().arg("run").current_dir(folder)), "42 pages\n");
+
+    assert!(readme.contains("\ncargo install --locked --path cli"));
+    check_command(outside.path(), &["--path", "tenure/cli"]);
 }
 
 fn check_contents(package: &Path) {

@@ -19,7 +19,7 @@ const ALL: usize = RELEASES.len();
 /// Stands for all releases on a store whose rights have never changed.
 const NEWEST: usize = ALL - 1;
 
-/// The rights for plain locks on Redis 8.4 and newer. For 22098952, the last four were optional. It
+/// The rights for plain locks on Redis 8.4 and newer. For the first release, the last four were optional. It
 /// renewed with a command that can crash Redis 8.6, so `docs/upgrading.md` tells its users to add them.
 const REDIS_LOCKS: &str = "+set +delex +eval +evalsha +get +pexpire";
 const REDIS_FAIR: &str = "+eval +evalsha +get +set +del +time +pttl +zrange +zrangebyscore +zscore +zadd +zrem +pexpireat";
