@@ -1,4 +1,6 @@
 //! Executes many commands with one message, which takes one round trip and one write to the disk.
+//!
+//! The statements of a message talk through session variables. `statements.sql` of this crate lists them, and shows each message.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
@@ -100,7 +102,7 @@ fn states(
         .collect())
 }
 
-fn message(commands: &[&Command<'_>], cluster: Option<Cluster>) -> String {
+pub(crate) fn message(commands: &[&Command<'_>], cluster: Option<Cluster>) -> String {
     // The positions of the commands for each key.
     let mut uses = BTreeMap::<&[u8], Vec<usize>>::new();
     for (index, command) in commands.iter().enumerate() {
@@ -129,7 +131,7 @@ fn message(commands: &[&Command<'_>], cluster: Option<Cluster>) -> String {
         let joins = only_joins[index]
             .as_ref()
             .map_or("false".to_owned(), |_| format!("@joins{index}"));
-        sql += &format!("set @us = {NOW}, @joins = {joins};{statements}");
+        sql += &format!("set @now_us = {NOW}, @joins = {joins};{statements}");
         if let Some(condition) = needs_claim(command) {
             sql += &claim(cluster, [command.key], condition);
         }
@@ -186,7 +188,7 @@ fn needs_claim(command: &Command<'_>) -> Option<&'static str> {
         Action::Acquire { .. } if !command.unanswered_attempts.is_empty() => "not @joins",
         // The request may have taken the last place in the queue.
         Action::Acquire { queue, .. } if queue?.max_waiters.is_some() => {
-            "@grants or @waiters <> (select count(*) from tenure_queue q where q.name = tenure_locks.name and q.alive_us > @us)"
+            "@grants or @waiters <> (select count(*) from tenure_queue waiter where waiter.name = tenure_locks.name and waiter.alive_us > @now_us)"
         }
         Action::Acquire { .. } => "@grants",
     })
@@ -195,6 +197,7 @@ fn needs_claim(command: &Command<'_>) -> Option<&'static str> {
 /// Like [`begin`], but creates missing rows. Each row is a key, the position of its first command, and the condition under which that command
 /// only joins the queue. They must be sorted.
 fn begin_with_new_rows(rows: &[(Hex<'_>, usize, Option<&str>)]) -> String {
+    debug_assert!(rows.is_sorted_by(|one, next| one.0.0 < next.0.0));
     let runs = rows.chunk_by(|one, next| one.2.is_none() && next.2.is_none());
     let statements = runs.map(|run| {
         let (set, rows) = match run {

@@ -1,6 +1,6 @@
 //! Fair locks, which are granted in the order of the requests.
 //!
-//! The statements run in a transaction that has [locked](crate::sql::begin) the row of the lock, and after `@us` was set to the time. They store what they have read in session
+//! The statements run in a transaction that has [locked](crate::sql::begin) the row of the lock, and after `@now_us` was set to the time. They store what they have read in session
 //! variables.
 //!
 //! An attempt that can [only join the queue](AttemptParameters::only_joins) does not lock that row, so that the holder never waits behind a
@@ -22,15 +22,15 @@ pub(crate) fn acquire(request: &AttemptParameters<'_>) -> String {
     let (fence, fence_ok) = match request.floor.map(clamp) {
         None => ("fence".to_owned(), "true".to_owned()),
         Some(floor) => (
-            format!("if(@grants, greatest(fence + 1, @us, {floor} + 1), fence)"),
-            format!("greatest(@fence, {floor}) <= @us + {DAY_US}"),
+            format!("if(@grants, greatest(fence + 1, @now_us, {floor} + 1), fence)"),
+            format!("greatest(@fence, {floor}) <= @now_us + {DAY_US}"),
         ),
     };
     let came = request.came();
     // If this message hands the lock over to the first waiter, that waiter no longer counts.
     let full = request.full("@waiters - (not @taken)");
     let select = Select {
-        now: "@us",
+        now: "@now_us",
         is_own: "@grants",
         is_turn: "@turn",
         is_full: &full,
@@ -39,21 +39,21 @@ pub(crate) fn acquire(request: &AttemptParameters<'_>) -> String {
     };
     let locked = format!("if(@joins, null, {name})");
     format!(
-        "select l.token, l.until_us > @us, l.fence, f.token, f.came_us, f.lease_us, m.came_us,
-            (select count(*) from tenure_queue where name = {name} and alive_us > @us)
+        "select lock_row.token, lock_row.until_us > @now_us, lock_row.fence, first_waiter.token, first_waiter.came_us, first_waiter.lease_us, own_place.came_us,
+            (select count(*) from tenure_queue where name = {name} and alive_us > @now_us)
           into @token, @taken, @fence, @first, @first_came, @first_lease, @since, @waiters
-          from tenure_locks l left join {first} f on true
-          left join tenure_queue m on m.name = {name} and m.token = {waiting} and m.alive_us > @us
-          where l.name = {name};
+          from tenure_locks lock_row left join {first} first_waiter on true
+          left join tenure_queue own_place on own_place.name = {name} and own_place.token = {waiting} and own_place.alive_us > @now_us
+          where lock_row.name = {name};
         set @turn = not @joins and ifnull(if(@taken, @token in ({token}, {waiting}), @first is null or @first = {waiting}
           or ({waiting} is not null and {came} < @first_came)), false);
         set @grants = @turn and {fence_ok};
         update tenure_locks set fence = {fence}, token = if(@grants, {token}, if(@turn, '', @first)),
-            until_us = if(@grants, @us + {ttl}, if(@turn, 0, @us + @first_lease))
+            until_us = if(@grants, @now_us + {ttl}, if(@turn, 0, @now_us + @first_lease))
           where name = {locked} and (@grants or not @taken);
         delete from tenure_queue where name = {locked}
-          and (alive_us <= @us or token = if(@turn, if({fence_ok}, {waiting}, null), if(@taken, null, @first)));
-        delete from tenure_holders where name = if(left(@token, 1) = '*', {locked}, null) and until_us <= @us;
+          and (alive_us <= @now_us or token = if(@turn, if({fence_ok}, {waiting}, null), if(@taken, null, @first)));
+        delete from tenure_holders where name = if(left(@token, 1) = '*', {locked}, null) and until_us <= @now_us;
         {join}{select}",
         first = first(request.key),
         join = request.join(&full),
@@ -71,19 +71,19 @@ pub(crate) fn release(
 ) -> String {
     let (name, leaving) = (Hex(key), Hex(leaving));
     let select = Select {
-        now: "@us",
+        now: "@now_us",
         // The request was only waiting. Without it, the waiters behind it may be able to share the lock.
-        admits: "left(l.token, 1) = '*' and l.until_us > @us",
+        admits: "left(lock_row.token, 1) = '*' and lock_row.until_us > @now_us",
         ..Select::ROW
     };
     format!(
-        "delete from tenure_queue where name = {name} and (alive_us <= @us or token = {leaving});
+        "delete from tenure_queue where name = {name} and (alive_us <= @now_us or token = {leaving});
         {join}
-        select l.token in ({own}) or (l.token = {leaving} and l.until_us > @us), f.token, f.lease_us into @gives, @first, @lease
-          from tenure_locks l left join {first} f on true where l.name = {name};
+        select lock_row.token in ({own}) or (lock_row.token = {leaving} and lock_row.until_us > @now_us), first_waiter.token, first_waiter.lease_us into @gives, @first, @lease
+          from tenure_locks lock_row left join {first} first_waiter on true where lock_row.name = {name};
         {select}
         delete from tenure_queue where name = {name} and token = if(@gives, @first, null);
-        update tenure_locks set token = ifnull(@first, ''), until_us = if(@first is null, 0, @us + @lease)
+        update tenure_locks set token = ifnull(@first, ''), until_us = if(@first is null, 0, @now_us + @lease)
           where name = {name} and @gives;",
         join = join(key, next, "true"),
         first = first(key),

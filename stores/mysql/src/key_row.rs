@@ -76,7 +76,7 @@ impl MySqlKeyRow {
     }
 }
 
-/// The SQL expressions for the fields of a [`MySqlKeyRow`] that depend on the command. They can refer to the row `l` of `tenure_locks`.
+/// The SQL expressions for the fields of a [`MySqlKeyRow`] that depend on the command. They can refer to the row `lock_row` of `tenure_locks`.
 pub(crate) struct Select<'a> {
     pub(crate) now: &'a str,
     pub(crate) is_own: &'a str,
@@ -108,8 +108,8 @@ impl Select<'_> {
             ahead,
         } = self;
         format!(
-            "select l.name, l.token, l.until_us, l.fence, if(l.note_until_us > {now}, l.note, null), {now},
-              {is_own}, {is_turn}, {is_full}, {admits}, {ahead} from tenure_locks l where l.name in ({});",
+            "select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock_row.note_until_us > {now}, lock_row.note, null), {now},
+              {is_own}, {is_turn}, {is_full}, {admits}, {ahead} from tenure_locks lock_row where lock_row.name in ({});",
             list(keys)
         )
     }

@@ -98,6 +98,8 @@ mod schema;
 mod session;
 mod shared;
 mod signal;
+#[cfg(test)]
+mod snapshot;
 mod sql;
 mod store;
 mod table;

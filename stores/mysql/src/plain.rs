@@ -1,6 +1,6 @@
 //! The statements for exclusive locks without a queue. Commands of the same kind share a statement.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tenure_client::engine::{Action, Bytes, Command};
 use tenure_core::store::AfterRelease;
@@ -11,6 +11,10 @@ use crate::sql::{DAY_US, Hex, NOW, clamp, list, micros};
 /// Returns the statements for these commands, which must have different keys. They select one row for each key that has one: before a
 /// release, and after any other command.
 pub(crate) fn statements(commands: &[&Command<'_>]) -> String {
+    debug_assert_eq!(
+        BTreeSet::from_iter(commands.iter().map(|it| it.key)).len(),
+        commands.len()
+    );
     let (mut attempts, mut renewals, mut deletions) = (Vec::new(), Vec::new(), Vec::new());
     let mut writes = String::new();
     for &command in commands {

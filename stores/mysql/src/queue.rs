@@ -44,13 +44,13 @@ impl<'a> AttemptParameters<'a> {
     pub(crate) fn ahead(&self) -> String {
         let (name, waiting) = (Hex(self.key), self.waiting());
         let (kind, offset) = match self.sharing.max_holders() {
-            u32::MAX => (" and q.most = 1", 0),
+            u32::MAX => (" and waiter.most = 1", 0),
             most => ("", most.saturating_sub(1)),
         };
         format!(
-            "(select q.token from tenure_queue m join tenure_queue q on q.name = {name} and (q.came_us, q.token) < (m.came_us, m.token)
-              where m.name = {name} and m.token = {waiting} and q.alive_us > @us{kind}
-              order by q.came_us desc, q.token desc limit 1 offset {offset})"
+            "(select waiter.token from tenure_queue own_place join tenure_queue waiter on waiter.name = {name} and (waiter.came_us, waiter.token) < (own_place.came_us, own_place.token)
+              where own_place.name = {name} and own_place.token = {waiting} and waiter.alive_us > @now_us{kind}
+              order by waiter.came_us desc, waiter.token desc limit 1 offset {offset})"
         )
     }
 
@@ -91,7 +91,7 @@ impl<'a> AttemptParameters<'a> {
             .waiter
             .as_ref()
             .map_or(0, |(_, waiter)| micros(waiter.waited));
-        format!("least(ifnull(@since, @us), @us - {waiting})")
+        format!("least(ifnull(@since, @now_us), @now_us - {waiting})")
     }
 
     /// Returns the condition, as SQL, that the request cannot join the queue because it is full. `others` is the number of other waiters.
@@ -113,7 +113,7 @@ impl<'a> AttemptParameters<'a> {
 pub(crate) fn first(key: &[u8]) -> String {
     let name = Hex(key);
     format!(
-        "(select * from tenure_queue where name = {name} and alive_us > @us order by came_us, token limit 1)"
+        "(select * from tenure_queue where name = {name} and alive_us > @now_us order by came_us, token limit 1)"
     )
 }
 
@@ -123,11 +123,11 @@ pub(crate) fn join(key: &[u8], waiter: Option<&(Bytes, Waiter)>, condition: &str
         return String::new();
     };
     let (name, token, lease) = (Hex(key), Hex(token), micros(waiter.lease));
-    let came = format!("@us - {}", micros(waiter.waited));
+    let came = format!("@now_us - {}", micros(waiter.waited));
     let most = waiter.sharing.max_holders();
     format!(
         "insert into tenure_queue (name, token, came_us, alive_us, lease_us, most)
-          select {name}, {token}, {came}, @us + {lease}, {lease}, {most} from dual where {condition}
-          on duplicate key update came_us = least(came_us, {came}), alive_us = @us + {lease};"
+          select {name}, {token}, {came}, @now_us + {lease}, {lease}, {most} from dual where {condition}
+          on duplicate key update came_us = least(came_us, {came}), alive_us = @now_us + {lease};"
     )
 }

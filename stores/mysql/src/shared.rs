@@ -40,8 +40,8 @@ pub(crate) fn acquire(request: &AttemptParameters<'_>, earlier: &[Bytes]) -> Str
         Some(floor) => {
             let common = format!("(@holders > 0 and length(@token) > 1 and @fence > {floor})");
             (
-                format!("if({common}, fence, greatest(fence + 1, @us, {floor} + 1))"),
-                format!("({common} or greatest(@fence, {floor}) <= @us + {DAY_US})"),
+                format!("if({common}, fence, greatest(fence + 1, @now_us, {floor} + 1))"),
+                format!("({common} or greatest(@fence, {floor}) <= @now_us + {DAY_US})"),
                 "concat('*', fence)",
             )
         }
@@ -49,7 +49,7 @@ pub(crate) fn acquire(request: &AttemptParameters<'_>, earlier: &[Bytes]) -> Str
     let came = request.came();
     let full = request.full("@waiters - @passes");
     let select = Select {
-        now: "@us",
+        now: "@now_us",
         is_own: "@grants",
         is_turn: "@turn",
         is_full: &full,
@@ -58,12 +58,12 @@ pub(crate) fn acquire(request: &AttemptParameters<'_>, earlier: &[Bytes]) -> Str
     };
     let locked = format!("if(@joins, null, {name})");
     format!(
-        "select l.token, l.fence, l.until_us > @us and left(l.token, 1) = '*', l.until_us > @us and left(l.token, 1) <> '*',
-            f.token, f.came_us, f.lease_us, m.came_us, (select count(*) from tenure_queue where name = {name} and alive_us > @us)
+        "select lock_row.token, lock_row.fence, lock_row.until_us > @now_us and left(lock_row.token, 1) = '*', lock_row.until_us > @now_us and left(lock_row.token, 1) <> '*',
+            first_waiter.token, first_waiter.came_us, first_waiter.lease_us, own_place.came_us, (select count(*) from tenure_queue where name = {name} and alive_us > @now_us)
           into @token, @fence, @shared, @alone, @first, @first_came, @first_lease, @since, @waiters
-          from tenure_locks l left join {first} f on true
-          left join tenure_queue m on m.name = {name} and m.token = {waiting} and m.alive_us > @us
-          where l.name = {name};
+          from tenure_locks lock_row left join {first} first_waiter on true
+          left join tenure_queue own_place on own_place.name = {name} and own_place.token = {waiting} and own_place.alive_us > @now_us
+          where lock_row.name = {name};
         {remove_ended}
         delete from tenure_holders where name = {locked} and token in ({earlier});
         select count(*), ifnull(min(most), {most}), ifnull(sum(token in ({token}, {waiting})), 0) into @holders, @most, @has_place
@@ -73,15 +73,15 @@ pub(crate) fn acquire(request: &AttemptParameters<'_>, earlier: &[Bytes]) -> Str
         set @grants = @turn and {fence_ok};
         set @passes = not @turn and not @alone and @holders = 0;
         delete from tenure_holders where name = if(@grants, {name}, null) and token in ({token}, {waiting});
-        insert into tenure_holders (name, token, until_us, most) select {name}, {token}, @us + {ttl}, {most} from dual where @grants;
-        delete from tenure_queue where name = {locked} and (alive_us <= @us or token = if(@grants, {waiting}, if(@passes, @first, null)));
+        insert into tenure_holders (name, token, until_us, most) select {name}, {token}, @now_us + {ttl}, {most} from dual where @grants;
+        delete from tenure_queue where name = {locked} and (alive_us <= @now_us or token = if(@grants, {waiting}, if(@passes, @first, null)));
         update tenure_locks set fence = if(@grants, {fence}, fence),
             token = case when @grants then {shared} when @passes then @first when @alone or @holders > 0 then token else '' end,
-            until_us = case when @passes then @us + @first_lease when @alone and not @grants then until_us else {last} end
+            until_us = case when @passes then @now_us + @first_lease when @alone and not @grants then until_us else {last} end
           where name = {locked};
         {join}{select}",
         first = first(request.key),
-        remove_ended = remove_ended(request.key, "if(@joins, 0, if(@shared, @us, 9223372036854775807))"),
+        remove_ended = remove_ended(request.key, "if(@joins, 0, if(@shared, @now_us, 9223372036854775807))"),
         last = last(request.key),
         join = request.join(&full),
         select = select.of([request.key]),
@@ -100,19 +100,19 @@ pub(crate) fn release(
     let held = &own[..holder_token_count.min(own.len())];
     let [own, held] = [own, held].map(|tokens| list(tokens.to_vec()));
     let places = format!(
-        "from tenure_holders where name = if(@shared, {name}, null) and token in ({own}, {leaving}) and (token <> {leaving} or until_us > @us)"
+        "from tenure_holders where name = if(@shared, {name}, null) and token in ({own}, {leaving}) and (token <> {leaving} or until_us > @now_us)"
     );
     let select = Select {
-        now: "@us",
+        now: "@now_us",
         is_own: "@was_held",
-        admits: &format!("@last > @us and {}", is_awaited(key)),
+        admits: &format!("@last > @now_us and {}", is_awaited(key)),
         ..Select::ROW
     };
     format!(
-        "delete from tenure_queue where name = {name} and (alive_us <= @us or token = {leaving});
+        "delete from tenure_queue where name = {name} and (alive_us <= @now_us or token = {leaving});
         {join}
-        select l.token, l.until_us > @us, left(l.token, 1) = '*', f.token, f.lease_us into @token, @taken, @shared, @first, @first_lease
-          from tenure_locks l left join {first} f on true where l.name = {name};
+        select lock_row.token, lock_row.until_us > @now_us, left(lock_row.token, 1) = '*', first_waiter.token, first_waiter.lease_us into @token, @taken, @shared, @first, @first_lease
+          from tenure_locks lock_row left join {first} first_waiter on true where lock_row.name = {name};
         select count(*), ifnull(sum(token in ({held})), 0) into @leaving, @was_held {places};
         delete {places};
         {remove_ended}
@@ -120,12 +120,12 @@ pub(crate) fn release(
         set @passes = if(@shared, @last = 0 and (@taken or @leaving > 0), @taken and @token = {leaving});
         delete from tenure_queue where name = {name} and token = if(@passes, @first, null);
         update tenure_locks set token = if(@passes, ifnull(@first, ''), token),
-            until_us = if(@passes, ifnull(@us + @first_lease, 0), @last)
+            until_us = if(@passes, ifnull(@now_us + @first_lease, 0), @last)
           where name = if(@passes or @shared, {name}, null);
         {select}",
         join = join(key, next, "true"),
         first = first(key),
-        remove_ended = remove_ended(key, "if(@taken, @us, 0)"),
+        remove_ended = remove_ended(key, "if(@taken, @now_us, 0)"),
         last = last(key),
         select = select.of([key]),
     )
@@ -149,7 +149,10 @@ fn last(key: &[u8]) -> String {
 /// Returns the condition, as SQL, that the first waiter wants to share the lock. If it wants an exclusive lock, the waiters behind it must
 /// wait too.
 fn is_awaited(key: &[u8]) -> String {
-    format!("ifnull((select most > 1 from {} f), false)", first(key))
+    format!(
+        "ifnull((select most > 1 from {} first_waiter), false)",
+        first(key)
+    )
 }
 
 /// Returns statements that grant the lock to the next waiters that can share it, up to 100 at once, if `condition` is true. In rare cases a
@@ -157,23 +160,23 @@ fn is_awaited(key: &[u8]) -> String {
 pub(crate) fn admit(key: &[u8], condition: &str) -> String {
     let name = Hex(key);
     let admitted = format!(
-        "tenure_queue where name = if(@last is null, null, {name}) and alive_us > @us and (came_us, token) <= (@last_came, @last)"
+        "tenure_queue where name = if(@last is null, null, {name}) and alive_us > @now_us and (came_us, token) <= (@last_came, @last)"
     );
     format!(
-        "set @us = {NOW}, @last = null;
-        set @shared = {condition} and (select until_us > @us and left(token, 1) = '*' from tenure_locks where name = {name});
+        "set @now_us = {NOW}, @last = null;
+        set @shared = {condition} and (select until_us > @now_us and left(token, 1) = '*' from tenure_locks where name = {name});
         {remove_ended}
         select count(*), min(most) into @holders, @most from tenure_holders where name = {name};
         select came_us, token into @last_came, @last from (
-            select q.came_us, q.token, min(q.most) over o lowest, count(*) over o - count(h.token) over o - (h.token is null) before_it
-            from (select * from tenure_queue where name = if(@shared, {name}, null) and alive_us > @us order by came_us, token limit 100) q
-            left join tenure_holders h on h.name = q.name and h.token = q.token window o as (order by q.came_us, q.token)) q
+            select waiter.came_us, waiter.token, min(waiter.most) over earlier lowest, count(*) over earlier - count(holder.token) over earlier - (holder.token is null) before_it
+            from (select * from tenure_queue where name = if(@shared, {name}, null) and alive_us > @now_us order by came_us, token limit 100) waiter
+            left join tenure_holders holder on holder.name = waiter.name and holder.token = waiter.token window earlier as (order by waiter.came_us, waiter.token)) waiter
           where @holders + before_it < least(@most, lowest) order by came_us desc, token desc limit 1;
-        insert into tenure_holders (name, token, until_us, most) select name, token, @us + lease_us, most from {admitted}
+        insert into tenure_holders (name, token, until_us, most) select name, token, @now_us + lease_us, most from {admitted}
           on duplicate key update until_us = values(until_us);
         delete from {admitted};
         update tenure_locks set until_us = {last} where name = if(@shared, {name}, null);",
-        remove_ended = remove_ended(key, "if(@shared, @us, 0)"),
+        remove_ended = remove_ended(key, "if(@shared, @now_us, 0)"),
         last = last(key),
     )
 }
@@ -211,8 +214,7 @@ pub(crate) fn renew(commands: &[&Command<'_>]) -> String {
 }
 
 /// The condition that the lock of a row in `tenure_holders` is still shared.
-const IS_SHARED: &str =
-    "(select left(l.token, 1) = '*' from tenure_locks l where l.name = tenure_holders.name)";
+const IS_SHARED: &str = "(select left(lock_row.token, 1) = '*' from tenure_locks lock_row where lock_row.name = tenure_holders.name)";
 
 /// Returns the condition, as SQL, that a row of `tenure_holders` is the valid share of one of these commands.
 pub(crate) fn places(commands: &[&Command<'_>]) -> String {
@@ -243,8 +245,8 @@ pub(crate) fn holders(
     keys: &[Bytes],
 ) -> Result<Vec<(Bytes, Bytes)>, MySqlError> {
     let rows = table.query(format!(
-        "select l.name, h.token from tenure_locks l join tenure_holders h on h.name = l.name
-          where l.name in ({}) and left(l.token, 1) = '*' and h.until_us > {NOW}",
+        "select lock_row.name, holder.token from tenure_locks lock_row join tenure_holders holder on holder.name = lock_row.name
+          where lock_row.name in ({}) and left(lock_row.token, 1) = '*' and holder.until_us > {NOW}",
         list(keys.to_vec())
     ))?;
     let read = |mut row| Some((bytes(&mut row, 0)?, bytes(&mut row, 1)?));
@@ -267,17 +269,17 @@ pub(crate) fn queues(
         }
     }
     // Tables of an earlier version have no shared locks, and lack `tenure_holders`.
-    let shared = format!("l.name in ({names}) and left(l.token, 1) = '*'");
+    let shared = format!("lock_row.name in ({names}) and left(lock_row.token, 1) = '*'");
     let mut limits = BTreeMap::new();
     if !table
         .query(format!(
-            "select 1 from tenure_locks l where {shared} limit 1"
+            "select 1 from tenure_locks lock_row where {shared} limit 1"
         ))?
         .is_empty()
     {
         let rows = table.query(format!(
-            "select l.name, min(h.most) from tenure_locks l join tenure_holders h on h.name = l.name
-              where {shared} and h.until_us > {NOW} group by l.name"
+            "select lock_row.name, min(holder.most) from tenure_locks lock_row join tenure_holders holder on holder.name = lock_row.name
+              where {shared} and holder.until_us > {NOW} group by lock_row.name"
         ))?;
         let read = |mut row| Some((bytes(&mut row, 0)?, value::<u32>(&mut row, 1)?));
         limits.extend(rows.into_iter().filter_map(read));
@@ -291,10 +293,10 @@ pub(crate) fn queues(
     Ok(keys.iter().map(info).collect())
 }
 
-/// Returns the condition, as SQL, that one of these waiters holds a share of the lock `l`.
+/// Returns the condition, as SQL, that one of these waiters holds a share of the lock `lock_row`.
 fn has_place(waiting: &str) -> String {
     format!(
-        "left(l.token, 1) = '*' and exists (select 1 from tenure_holders h where h.name = l.name and h.token in ({waiting}))"
+        "left(lock_row.token, 1) = '*' and exists (select 1 from tenure_holders holder where holder.name = lock_row.name and holder.token in ({waiting}))"
     )
 }
 
@@ -302,10 +304,10 @@ fn has_place(waiting: &str) -> String {
 /// lease has ended.
 pub(crate) fn finds_room(waiting: &str) -> String {
     format!(
-        "{has_place} or exists (select 1 from tenure_queue q where q.name = l.name and q.token in ({waiting}) and q.most > 1
-            and not exists (select 1 from tenure_queue o where o.name = q.name and o.alive_us > {NOW}
-              and (o.came_us, o.token) < (q.came_us, q.token))
-            and (select count(*) < least(min(h.most), q.most) from tenure_holders h where h.name = q.name and h.until_us > {NOW}))",
+        "{has_place} or exists (select 1 from tenure_queue waiter where waiter.name = lock_row.name and waiter.token in ({waiting}) and waiter.most > 1
+            and not exists (select 1 from tenure_queue earlier where earlier.name = waiter.name and earlier.alive_us > {NOW}
+              and (earlier.came_us, earlier.token) < (waiter.came_us, waiter.token))
+            and (select count(*) < least(min(holder.most), waiter.most) from tenure_holders holder where holder.name = waiter.name and holder.until_us > {NOW}))",
         has_place = has_place(waiting)
     )
 }
@@ -328,12 +330,12 @@ pub(crate) fn force_release(
     let expected_token = expected_token.unwrap_or_default();
     let rows = table.query(format!(
         "{begin}
-        set @us = {NOW}, @removed = null;
-        set @shared = (select until_us > @us and left(token, 1) = '*' from tenure_locks where name = {name});
+        set @now_us = {NOW}, @removed = null;
+        set @shared = (select until_us > @now_us and left(token, 1) = '*' from tenure_locks where name = {name});
         select token into @removed from tenure_holders where name = if(@shared, {name}, null) {expected_token} order by until_us desc limit 1;
         delete from tenure_holders where name = if(@removed is null, null, {name}) {expected_token};
         update tenure_locks set note = concat({note}, {whose}),
-            note_until_us = @us + least(greatest(until_us - @us, 60000000), 2592000000000),
+            note_until_us = @now_us + least(greatest(until_us - @now_us, 60000000), 2592000000000),
             until_us = {last}, token = if(until_us = 0, '', token)
           where name = if(@removed is null, null, {name});
         select @removed;
@@ -397,7 +399,7 @@ mod tests {
                     };
                     table
                         .states(format!(
-                            "set @us = {NOW}, @joins = false;{}",
+                            "set @now_us = {NOW}, @joins = false;{}",
                             acquire(&request, &[])
                         ))
                         .unwrap()[0]

@@ -7,6 +7,8 @@
 
 use std::collections::HashSet;
 use std::ops::Deref;
+#[cfg(test)]
+use std::time::Duration;
 use std::time::Instant;
 
 use mysql_async::Row;

@@ -23,7 +23,7 @@ const ALWAYS_FITS: usize = 2_400;
 
 /// The last statement of a message. The commit waits for the disk only if a statement has granted or renewed a lock. At worst, a crash
 /// undoes a release, and the lock is free when its lease ends.
-const SKIP_DISK: &str = "select set_config('synchronous_commit', 'off', true) where current_setting('tenure.durable', true) is distinct from 'on'";
+pub(crate) const SKIP_DISK: &str = "select set_config('synchronous_commit', 'off', true) where current_setting('tenure.durable', true) is distinct from 'on'";
 
 /// A key, and the positions of its commands in the batch.
 type KeyCommands<'a> = (&'a [u8], Vec<usize>);
@@ -144,6 +144,10 @@ impl<'a> Layout<'a> {
         keys: &'a [KeyCommands<'a>],
         waiting: Waiting,
     ) -> Layout<'a> {
+        debug_assert!(
+            keys.is_sorted_by(|one, next| one.0 < next.0),
+            "rows are locked in the order of their keys"
+        );
         let only_reads_held_lock = |at: &usize| {
             matches!(
                 commands[*at].action,
@@ -229,7 +233,10 @@ impl<'a> Layout<'a> {
     /// Stores the replies for each key whose commands all have one. Returns the time of the server.
     fn read(&self, commands: &[Command<'_>], rows: &[Rows], replies: &mut Replies) -> i64 {
         let (bits, time) = match self.marks.map(|statement| &rows[statement][0]) {
-            Some(marks) => (marks.get(0).unwrap_or_default(), integer(marks.get(1))),
+            Some(marks) => (
+                marks.get("locked").unwrap_or_default(),
+                integer(marks.get("now_us")),
+            ),
             None => ("0", plain::time(&rows[0][0])),
         };
         for (((_, positions), outputs), bit) in

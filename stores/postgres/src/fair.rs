@@ -10,36 +10,58 @@ use crate::message::{Message, Parameter, Rows, bytes, hex, list, number};
 use crate::shared;
 use crate::table::{day, durable, is_shared, micros, now, signed};
 
-const ACQUIRE: &str = concat!(
-    "with p as materialized (select TOKEN t, WAITING w, TTL ttl, FLOOR floor, AGE age, LEASE lease, WAITERS waiters, ", now!(), " us),
-    l as materialized (select l.*, l.until_us <= p.us free from tenure_locks l, p where l.key = KEY),
-    q as materialized (select q.* from tenure_queue q, p where q.key = KEY and q.alive_us > p.us),
-    f as materialized (select * from q order by came_us, token limit 1),
-    m as materialized (select least(min(q.came_us) filter (where q.token = p.w), p.us - p.age) came,
-        count(*) filter (where q.token = p.w) > 0 waits, count(q.token) waiters
-      from p left join q on true group by p.us, p.age),
-    d as materialized (select case when l.free then f.token is null or coalesce(f.token = p.w or (p.w is not null and m.came < f.came_us), false)
-          else coalesce(l.token = p.w, false) end turn,
-        p.floor is null or greatest(l.fence, p.floor) <= p.us + ", day!(), " fence_ok
-      from p, l, m left join f on true),
-    g as (update tenure_locks x set token = case when not d.turn then f.token when d.fence_ok then p.t end,
-        until_us = case when not d.turn then p.us + f.lease_us when d.fence_ok then p.us + p.ttl else 0 end,
-        fence = case when d.turn and d.fence_ok and p.floor is not null then greatest(x.fence + 1, p.us, p.floor + 1) else x.fence end
-      from p, l, d left join f on true
-      where x.key = KEY and (l.free or d.turn and d.fence_ok)
-      returning x.token, x.until_us, x.fence, case when not (select turn from d)
-        then pg_notify('tenure_released', encode(x.key, 'hex') || '=' || encode(x.token, 'hex')) end),
-    o as (delete from tenure_queue x using p, l, d where x.key = KEY and (x.alive_us <= p.us and x.token is distinct from p.w
-        or case when d.turn then d.fence_ok and x.token = p.w else l.free and x.token = (select token from f) end)),
-    j as (insert into tenure_queue as x select KEY, p.w, m.came, p.us + p.lease, p.lease from p, l, d, m
-      where p.w is not null and not d.turn and (m.waits or p.waiters is null or m.waiters - l.free::int < p.waiters)
+/// Grants a free lock to the request if it is first, and otherwise to the first waiter. A request that does not get the lock joins the queue.
+pub(crate) const ACQUIRE: &str = concat!(
+    "with request as materialized (
+      select TOKEN as new_token, WAITING as waiter_token, TTL as ttl_us, FLOOR as floor, AGE as age_us, LEASE as lease_us,
+        WAITERS as max_waiters, ", now!(), " as now_us),
+    lock as materialized (
+      select stored.*, stored.until_us <= request.now_us as is_free from tenure_locks stored, request where stored.key = KEY),
+    queue as materialized (
+      select waiter.* from tenure_queue waiter, request where waiter.key = KEY and waiter.alive_us > request.now_us),
+    first as materialized (select * from queue order by came_us, token limit 1),
+    own as materialized (
+      select least(min(queue.came_us) filter (where queue.token = request.waiter_token), request.now_us - request.age_us) as came_us,
+        count(*) filter (where queue.token = request.waiter_token) > 0 as waits, count(queue.token) as waiters
+      from request left join queue on true group by request.now_us, request.age_us),
+    decision as materialized (
+      select case when lock.is_free then first.token is null or coalesce(first.token = request.waiter_token
+            or (request.waiter_token is not null and own.came_us < first.came_us), false)
+          else coalesce(lock.token = request.waiter_token, false) end as has_turn,
+        request.floor is null or greatest(lock.fence, request.floor) <= request.now_us + ", day!(), " as has_fence
+      from request, lock, own left join first on true),
+    changed as (
+      update tenure_locks stored set
+        token = case when not decision.has_turn then first.token when decision.has_fence then request.new_token end,
+        until_us = case when not decision.has_turn then request.now_us + first.lease_us
+          when decision.has_fence then request.now_us + request.ttl_us else 0 end,
+        fence = case when decision.has_turn and decision.has_fence and request.floor is not null
+          then greatest(stored.fence + 1, request.now_us, request.floor + 1) else stored.fence end
+      from request, lock, decision left join first on true
+      where stored.key = KEY and (lock.is_free or decision.has_turn and decision.has_fence)
+      returning stored.token, stored.until_us, stored.fence, case when not (select has_turn from decision)
+        then pg_notify('tenure_released', encode(stored.key, 'hex') || '=' || encode(stored.token, 'hex')) end),
+    gone as (
+      delete from tenure_queue waiter using request, lock, decision
+      where waiter.key = KEY and (waiter.alive_us <= request.now_us and waiter.token is distinct from request.waiter_token
+        or case when decision.has_turn then decision.has_fence and waiter.token = request.waiter_token
+          else lock.is_free and waiter.token = (select token from first) end)),
+    joined as (
+      insert into tenure_queue
+      select KEY, request.waiter_token, own.came_us, request.now_us + request.lease_us, request.lease_us from request, lock, decision, own
+      where request.waiter_token is not null and not decision.has_turn
+        and (own.waits or request.max_waiters is null or own.waiters - lock.is_free::int < request.max_waiters)
       on conflict (key, token) do update set came_us = excluded.came_us, alive_us = excluded.alive_us returning 1),
-    c as (delete from tenure_holders x using p, l where ", is_shared!("l"), " and x.key = KEY and x.until_us <= p.us)
-    select d.turn, d.fence_ok, p.w is not null and not d.turn and not exists (select from j),
-      encode(coalesce(g.token, case when not l.free then l.token end), 'hex'), coalesce(g.until_us, l.until_us), coalesce(g.fence, l.fence),
-      encode(case when l.note_until_us > p.us then l.note end, 'hex'), p.us,
-      case when g.token is not null then ", durable!(), " end
-    from p, l, d left join g on true"
+    ended as (
+      delete from tenure_holders holder using request, lock
+      where ", is_shared!("lock"), " and holder.key = KEY and holder.until_us <= request.now_us)
+    select decision.has_turn, decision.has_fence,
+      request.waiter_token is not null and not decision.has_turn and not exists (select from joined) as is_full,
+      encode(coalesce(changed.token, case when not lock.is_free then lock.token end), 'hex') as token,
+      coalesce(changed.until_us, lock.until_us) as until_us, coalesce(changed.fence, lock.fence) as fence,
+      encode(case when lock.note_until_us > request.now_us then lock.note end, 'hex') as note, request.now_us,
+      case when changed.token is not null then ", durable!(), " end
+    from request, lock, decision left join changed on true"
 );
 
 /// Adds the statements that acquire the lock if it is the turn of this request, and otherwise add the request to the queue. Returns the
@@ -73,8 +95,9 @@ pub(crate) fn add_acquire(
 }
 
 pub(crate) fn acquire_reply(command: &Command<'_>, row: &SimpleQueryRow) -> Option<Reply> {
-    let [has_turn, has_fence, is_full] = [0, 1, 2].map(|column| row.get(column) == Some("t"));
-    let state = PostgresKeyRow::of(row, 3);
+    let [has_turn, has_fence, is_full] =
+        ["has_turn", "has_fence", "is_full"].map(|column| row.get(column) == Some("t"));
+    let state = PostgresKeyRow::of(row);
     Some(match has_turn {
         true if has_fence => Reply::Granted {
             fence: command.fence.map(|_| state.fence),
@@ -120,12 +143,12 @@ pub(crate) fn release_reply(command: &Command<'_>, results: &[Rows]) -> Option<R
     let (share, lock) = (results[0].first()?, results[1].first()?);
     // Which of the attempts held the lock, counted from 1.
     let place = share
-        .get(0)
-        .or(lock.get(0))
+        .get("own_place")
+        .or(lock.get("own_place"))
         .and_then(|place| place.parse().ok());
     Some(Reply::Released {
         was_held: place.is_some_and(|place: usize| place <= holder_token_count),
-        force_release_marker: hex(lock.get(1)),
+        force_release_marker: hex(lock.get("note")),
     })
 }
 

@@ -10,21 +10,13 @@ use tokio_postgres::SimpleQueryRow;
 use crate::message::{hex, integer};
 use crate::table::unsigned;
 
-/// The columns that `PostgresKeyRow` reads. `c.us` is the time.
+/// The columns that `PostgresKeyRow` reads. The statement needs a table `clock`.
+#[rustfmt::skip]
 macro_rules! state {
     ($row:literal) => {
         concat!(
-            "encode(",
-            $row,
-            ".token, 'hex'), ",
-            $row,
-            ".until_us, ",
-            $row,
-            ".fence, encode(case when ",
-            $row,
-            ".note_until_us > c.us then ",
-            $row,
-            ".note end, 'hex'), c.us"
+            "encode(", $row, ".token, 'hex') as token, ", $row, ".until_us, ", $row, ".fence,
+      encode(case when ", $row, ".note_until_us > clock.now_us then ", $row, ".note end, 'hex') as note, clock.now_us"
         )
     };
 }
@@ -44,14 +36,13 @@ pub(crate) struct PostgresKeyRow {
 }
 
 impl PostgresKeyRow {
-    /// Reads the columns, starting at the column `first`.
-    pub(crate) fn of(row: &SimpleQueryRow, first: usize) -> PostgresKeyRow {
+    pub(crate) fn of(row: &SimpleQueryRow) -> PostgresKeyRow {
         PostgresKeyRow {
-            token: hex(row.get(first)),
-            until_us: integer(row.get(first + 1)),
-            fence: unsigned(integer(row.get(first + 2))),
-            note: hex(row.get(first + 3)),
-            now_us: integer(row.get(first + 4)),
+            token: hex(row.get("token")),
+            until_us: integer(row.get("until_us")),
+            fence: unsigned(integer(row.get("fence"))),
+            note: hex(row.get("note")),
+            now_us: integer(row.get("now_us")),
         }
     }
 

@@ -86,6 +86,8 @@ mod runtime;
 mod schema;
 mod session;
 mod shared;
+#[cfg(test)]
+mod snapshot;
 mod socket;
 mod store;
 mod sweep;

@@ -22,7 +22,7 @@ pub(crate) const MAX_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 ///
 /// The statistics of these tables are often missing or old, and a plan outlives the small table for which it was made. So the planner
 /// may only use indexes. It also overestimates the statements, and would compile them for seconds while rows are locked.
-const SETTINGS: &str = "set transaction isolation level read committed; set local jit = off; set local enable_seqscan = off; \
+pub(crate) const SETTINGS: &str = "set transaction isolation level read committed; set local jit = off; set local enable_seqscan = off; \
     set local enable_bitmapscan = off; set local plan_cache_mode = force_generic_plan";
 
 /// Returns the statements that apply the settings to the whole session.

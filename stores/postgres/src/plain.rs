@@ -16,35 +16,53 @@ use crate::table::{day, durable, is_shared, micros, now, signed, write_time};
 ///
 /// If the message has [locked no rows](crate::row_locks), there must be only one key, and it is replaced only if its row has not changed
 /// since the statement began. A row that was deleted meanwhile is not inserted again. Unlike an update, an upsert needs no join, for which the planner might read the whole index.
-const REPLACE: &str = concat!(
-    "with c as materialized (select ", now!(), " us, nullif(current_setting('tenure.locked', true), '')::varbit as locked),
-    r as materialized (select r.*, l.*, coalesce(get_bit(c.locked, r.place::int), 1) = 1
-        and case when r.old is null then coalesce(l.until_us, 0) <= c.us else l.token = r.old end
-        and (r.floor is null or greatest(l.fence, r.floor) <= c.us + ", day!(), ") matches,
-        case when r.floor is null then coalesce(l.fence, 0) else greatest(least(coalesce(l.fence, 0), c.us + ", day!(), ") + 1, c.us, r.floor + 1) end new_fence
-      from c, unnest(KEYS, PLACES, OLD, NEW, TTLS, FLOORS, RELEASES) with ordinality r (k, place, old, new, ttl, floor, releases, n)
-      left join lateral (select * from tenure_locks where key = r.k limit 1) l on true),
-    w as (insert into tenure_locks as l (key, token, until_us, fence)
-      select k, new, case when new is null then 0 when old is null or releases then c.us + ttl else ", write_time!(), " + ttl end, new_fence
-      from c, r where case when matches is not true then false when old is null or c.locked is not null then true
-        else exists (select from tenure_locks where key = k for update) end
+pub(crate) const REPLACE: &str = concat!(
+    "with clock as materialized (
+      select ", now!(), " as now_us, nullif(current_setting('tenure.locked', true), '')::varbit as locked),
+    request as materialized (
+      select asked.*, lock.*,
+        coalesce(get_bit(clock.locked, asked.place::int), 1) = 1
+          and case when asked.old_token is null then coalesce(lock.until_us, 0) <= clock.now_us
+            else lock.token = asked.old_token end
+          and (asked.floor is null or greatest(lock.fence, asked.floor) <= clock.now_us + ", day!(), ")
+          as matches,
+        case when asked.floor is null then coalesce(lock.fence, 0)
+          else greatest(least(coalesce(lock.fence, 0), clock.now_us + ", day!(), ") + 1, clock.now_us, asked.floor + 1) end
+          as new_fence
+      from clock, unnest(KEYS, PLACES, OLD, NEW, TTLS, FLOORS, RELEASES) with ordinality
+        asked (asked_key, place, old_token, new_token, ttl_us, floor, releases, ordinal)
+      left join lateral (select * from tenure_locks where key = asked.asked_key limit 1) lock on true),
+    written as (
+      insert into tenure_locks as existing (key, token, until_us, fence)
+      select asked_key, new_token,
+        case when new_token is null then 0
+          when old_token is null or releases then clock.now_us + ttl_us
+          else ", write_time!(), " + ttl_us end,
+        new_fence
+      from clock, request
+      where case when matches is not true then false
+        when old_token is null or clock.locked is not null then true
+        else exists (select from tenure_locks where key = asked_key for update) end
       on conflict (key, slot) do update set token = excluded.token, until_us = excluded.until_us, fence = excluded.fence
       where nullif(current_setting('tenure.locked', true), '') is not null
-        or exists (select from r where (r.token, r.until_us, r.fence) is not distinct from (l.token, l.until_us, l.fence))
+        or exists (select from request
+          where (request.token, request.until_us, request.fence) is not distinct from (existing.token, existing.until_us, existing.fence))
       returning 1)
-    select ", state!("r"), ", matches and has_written, new_fence, case when matches and has_written then
-      case when releases then pg_notify('tenure_released', encode(k, 'hex'))::text else ", durable!(), " end end
-    from c, (select count(*) > 0 has_written from w) w, r order by n"
+    select ", state!("request"), ",
+      matches and has_written as is_replaced, new_fence,
+      case when matches and has_written then
+        case when releases then pg_notify('tenure_released', encode(asked_key, 'hex'))::text else ", durable!(), " end end
+    from clock, (select count(*) > 0 as has_written from written) outcome, request order by ordinal"
 );
 
 /// Reads the state of a key. If `OWN` is one of several holders, its lease is shown without an end, because it does not say when other
 /// requests can join.
-const READ: &str = concat!(
-    "with c as materialized (select ", now!(), " us),
-    s as (select coalesce(h.token, l.token) token, case when h.token is null then l.until_us else 9223372036854775807 end until_us,
-        l.fence, l.note, l.note_until_us
-      from tenure_locks l left join tenure_holders h on h.key = KEY and h.token = OWN and ", is_shared!("l"), " where l.key = KEY)
-    select ", state!("s"), " from c left join s on true"
+pub(crate) const READ: &str = concat!(
+    "with clock as materialized (select ", now!(), " as now_us),
+    found as (select coalesce(holder.token, lock.token) token, case when holder.token is null then lock.until_us else 9223372036854775807 end until_us,
+        lock.fence, lock.note, lock.note_until_us
+      from tenure_locks lock left join tenure_holders holder on holder.key = KEY and holder.token = OWN and ", is_shared!("lock"), " where lock.key = KEY)
+    select ", state!("found"), " from clock left join found on true"
 );
 
 /// Returns whether a command is one of this module.
@@ -61,7 +79,7 @@ pub(crate) fn is_plain(command: &Command<'_>) -> bool {
 
 /// Returns the time of the server from a row of `REPLACE` or `READ`.
 pub(crate) fn time(row: &SimpleQueryRow) -> i64 {
-    integer(row.get(4))
+    integer(row.get("now_us"))
 }
 
 /// One row of `REPLACE`.
@@ -163,10 +181,11 @@ pub(crate) fn reply(
     is_locked: bool,
 ) -> Option<Reply> {
     let row = rows.first()?;
-    let state = PostgresKeyRow::of(row, 0);
-    let is_replaced = rows
-        .iter()
-        .any(|row| row.try_get(5).is_ok_and(|flag| flag == Some("t")));
+    let state = PostgresKeyRow::of(row);
+    let is_replaced = rows.iter().any(|row| {
+        row.try_get("is_replaced")
+            .is_ok_and(|flag| flag == Some("t"))
+    });
     let has_token_of = |attempt| state.has_token(&command.tokens.token(attempt));
     Some(match command.action {
         Action::Read { attempt } if has_token_of(attempt) => Reply::Refused(state.for_holder()),
@@ -176,7 +195,7 @@ pub(crate) fn reply(
         Action::Acquire { .. } | Action::Swap { .. } if is_replaced => Reply::Granted {
             fence: command
                 .fence
-                .and(row.get(6))
+                .and(row.get("new_fence"))
                 .and_then(|fence| fence.parse().ok()),
         },
         Action::Swap { old_attempt, .. } if !has_token_of(old_attempt) => {

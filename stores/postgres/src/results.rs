@@ -16,11 +16,11 @@ use crate::table::{PostgresTable, micros, now};
 /// them for long, all other commands wait meanwhile, and the holder tries again anyway.
 const HOLDER_LOCK_TIMEOUT: Duration = Duration::from_millis(20);
 
-const READ: &str = concat!(
-    "select (select encode(value, 'hex') from tenure_results where key = k.key and until_us > ",
+pub(crate) const READ: &str = concat!(
+    "select (select encode(value, 'hex') from tenure_results where key = asked.key and until_us > ",
     now!(),
     ")
-    from unnest(KEYS) with ordinality k (key, place) order by k.place"
+    from unnest(KEYS) with ordinality asked (key, place) order by asked.place"
 );
 
 /// Selects a row if `TOKEN` holds the lock. The row stays locked, so the next holder gets the lock only after the commit.
@@ -32,17 +32,17 @@ macro_rules! holder {
 
 // Each of the next statements selects a row if its reply is `true`.
 
-const STORE: &str = concat!(
+pub(crate) const STORE: &str = concat!(
     holder!(), " insert into tenure_results (key, value, until_us) select KEY, RECORD, ", now!(), " + KEEP from holder
     on conflict (key) do update set value = excluded.value, until_us = excluded.until_us returning 1"
 );
 
-const REMOVE: &str = concat!(
+pub(crate) const REMOVE: &str = concat!(
     holder!(),
-    ", d as (delete from tenure_results where key = KEY and exists (select from holder)) select 1 from holder"
+    ", removed as (delete from tenure_results where key = KEY and exists (select from holder)) select 1 from holder"
 );
 
-const FORGET: &str = concat!(
+pub(crate) const FORGET: &str = concat!(
     "delete from tenure_results where key = KEY and until_us > ",
     now!(),
     " returning 1"

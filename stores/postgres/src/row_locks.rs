@@ -26,17 +26,17 @@ pub(crate) const LOCK_ONE: &str = lock_one!("KEY");
 /// Creates the rows that are missing. This waits for other transactions that create them. If `WAITS` is 1, also locks the other rows.
 ///
 /// The row of a held lock is only needed with `ALWAYS`. So a refused attempt only reads.
-const CREATE: &str = concat!(
-    "insert into tenure_locks (key) select r.key from unnest(KEYS, ALWAYS) r (key, always)
-      left join lateral (select until_us from tenure_locks where key = r.key limit 1) l on true
-    where l.until_us is null or WAITS = 1 and (r.always or l.until_us <= ",
+pub(crate) const CREATE: &str = concat!(
+    "insert into tenure_locks (key) select asked.key from unnest(KEYS, ALWAYS) asked (key, always)
+      left join lateral (select until_us from tenure_locks where key = asked.key limit 1) lock on true
+    where lock.until_us is null or WAITS = 1 and (asked.always or lock.until_us <= ",
     now!(),
     ")
-    order by r.key on conflict (key, slot) do update set key = excluded.key where false"
+    order by asked.key on conflict (key, slot) do update set key = excluded.key where false"
 );
 
 /// Creates and locks rows for up to `MS` milliseconds, and skips those that stay locked. Each row may use half of the remaining time.
-const WAIT: &str =
+pub(crate) const WAIT: &str =
     concat!(
     "do $w$ declare k bytea; ms int; ends timestamptz := clock_timestamp() + MS * interval '1 ms';
       usual text := current_setting('lock_timeout');
@@ -49,14 +49,14 @@ const WAIT: &str =
 );
 
 /// Locks the rows that no other transaction has locked. Selects `tenure.locked` and the time.
-const MARK: &str = concat!(
-    "select set_config('tenure.locked', string_agg(case when l.key is null then '0' else '1' end, '' order by r.place), true), ",
+pub(crate) const MARK: &str = concat!(
+    "select set_config('tenure.locked', string_agg(case when lock.key is null then '0' else '1' end, '' order by asked.place), true) as locked, ",
     now!(),
-    "
-    from unnest(KEYS, ALWAYS) with ordinality r (key, always, place) left join lateral (
-      select key from tenure_locks where key = r.key and (r.always or until_us <= ",
+    " as now_us
+    from unnest(KEYS, ALWAYS) with ordinality asked (key, always, place) left join lateral (
+      select key from tenure_locks where key = asked.key and (asked.always or until_us <= ",
     now!(),
-    ") for update skip locked) l on true"
+    ") for update skip locked) lock on true"
 );
 
 /// What a message does about rows that another transaction has locked.

@@ -140,21 +140,21 @@ pub(crate) const PROBE_CLIENT: &str = "select set_config(name, most::text, false
 // With `limit 1`, the server looks up each key in the index. For a join, it might read the whole index of a table that it believes empty.
 
 const INSPECT: &str = concat!(
-    "with c as materialized (select ", now!(), " us) select ", state!("l"), ", case when ", is_shared!("l"), "
-      then (select string_agg(encode(h.token, 'hex'), ',') from tenure_holders h where h.key = k.key and h.until_us > c.us)
-      when l.until_us > c.us then encode(l.token, 'hex') end
-    from c, unnest(KEYS) with ordinality k (key, place) left join lateral (select * from tenure_locks where key = k.key limit 1) l on true
-    order by k.place"
+    "with clock as materialized (select ", now!(), " as now_us) select ", state!("lock"), ", case when ", is_shared!("lock"), "
+      then (select string_agg(encode(holder.token, 'hex'), ',') from tenure_holders holder where holder.key = asked.key and holder.until_us > clock.now_us)
+      when lock.until_us > clock.now_us then encode(lock.token, 'hex') end as holders
+    from clock, unnest(KEYS) with ordinality asked (key, place) left join lateral (select * from tenure_locks where key = asked.key limit 1) lock on true
+    order by asked.place"
 );
 
 /// Selects the waiters and the lowest limit for each of the `KEYS`.
 const INSPECT_QUEUES: &str = concat!(
-    "with c as materialized (select ", now!(), " us) select
-      (select string_agg(encode(q.token, 'hex'), ',' order by q.came_us, q.token) from tenure_queue q
-        where q.key = k.key and q.alive_us > c.us),
-      case when ", is_shared!("l"), " then (select min(h.most) from tenure_holders h where h.key = k.key and h.until_us > c.us) end
-    from c, unnest(KEYS) with ordinality k (key, place) left join lateral (select * from tenure_locks where key = k.key limit 1) l on true
-    order by k.place"
+    "with clock as materialized (select ", now!(), " as now_us) select
+      (select string_agg(encode(waiter.token, 'hex'), ',' order by waiter.came_us, waiter.token) from tenure_queue waiter
+        where waiter.key = asked.key and waiter.alive_us > clock.now_us),
+      case when ", is_shared!("lock"), " then (select min(holder.most) from tenure_holders holder where holder.key = asked.key and holder.until_us > clock.now_us) end
+    from clock, unnest(KEYS) with ordinality asked (key, place) left join lateral (select * from tenure_locks where key = asked.key limit 1) lock on true
+    order by asked.place"
 );
 
 /// Selects the keys from `START` up to, but not including, `END`.
@@ -167,10 +167,10 @@ const LIST: &str = concat!(
 /// Selects those of the `KEYS` that are free, or that were handed over to the token at the same position of `WAITING`. A request without a
 /// token is also reported if the lock is shared, because it must join the queue.
 const FREED: &str = concat!(
-    "select encode(k.key, 'hex') from unnest(KEYS, WAITING) k (key, waiting)
-      left join lateral (select * from tenure_locks where key = k.key limit 1) l on true
-    where l.key is null or l.token = k.waiting or l.until_us <= (select ", now!(), ") or ", is_shared!("l"), "
-      and (k.waiting is null or (select true from tenure_holders h where h.key = k.key and h.token = k.waiting limit 1))"
+    "select encode(asked.key, 'hex') from unnest(KEYS, WAITING) asked (key, waiting)
+      left join lateral (select * from tenure_locks where key = asked.key limit 1) lock on true
+    where lock.key is null or lock.token = asked.waiting or lock.until_us <= (select ", now!(), ") or ", is_shared!("lock"), "
+      and (asked.waiting is null or (select true from tenure_holders holder where holder.key = asked.key and holder.token = asked.waiting limit 1))"
 );
 
 /// What a new client must know about the server.
@@ -232,8 +232,11 @@ impl PostgresTable<'_> {
             &[list("KEYS", keys.iter().map(|key| Some(&**key)))],
         )?;
         let info = |row: &SimpleQueryRow| {
-            let state = PostgresKeyRow::of(row, 0);
-            let tokens = row.get(5).into_iter().flat_map(|tokens| tokens.split(','));
+            let state = PostgresKeyRow::of(row);
+            let tokens = row
+                .get("holders")
+                .into_iter()
+                .flat_map(|tokens| tokens.split(','));
             let tokens: Vec<Bytes> = tokens.filter_map(|token| hex(Some(token))).collect();
             KeyInfo {
                 remaining: state.remaining().filter(|_| !tokens.is_empty()),

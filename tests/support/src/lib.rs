@@ -22,6 +22,7 @@ pub mod race;
 pub mod refuser;
 pub mod retry;
 pub mod servers;
+mod snapshot;
 #[cfg(feature = "redis")]
 mod stalls;
 pub mod wait;
@@ -47,6 +48,7 @@ pub use servers::redis::{
     sentinels::Sentinels,
     tenure::{CommandLog, Observed, Recorder, TestClient, key_of},
 };
+pub use snapshot::assert_snapshot;
 #[cfg(feature = "redis")]
 pub use stalls::Stalls;
 pub use wait::{eventually, out_of_time, wait_until};

@@ -1,4 +1,4 @@
-//! The same functions for transactions of [sqlx](::sqlx) 0.9. For other versions, see [`any`](super::any).
+//! The same functions for transactions of sqlx 0.9. For other versions, see [`any`].
 //!
 //! ```no_run
 //! use tenure::postgres::transaction;
