@@ -48,7 +48,7 @@
 //! - **No panics**, for any bytes and any order of calls.
 //! - **No secrets in `Debug` output.** Bulk strings and text arguments may contain the token of a lock, so only their length is shown.
 //!
-//! `docs/architecture.md` describes what the parser accepts.
+//! [`Value`] and [`ProtocolError`] describe what the parser accepts.
 
 #[cfg(feature = "alloc")]
 mod buffer;

@@ -6,6 +6,8 @@ use tenure_core::config::Wait;
 
 use crate::api::lock_set::RequestAll;
 use crate::api::locks::Request;
+#[cfg(doc)]
+use crate::types::options::LockOptions;
 
 impl Request {
     crate::request_options!(options);

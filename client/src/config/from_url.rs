@@ -9,6 +9,7 @@ use crate::credentials::refusals::Schedule;
 #[cfg(feature = "_tls")]
 use crate::net::tls::Tls;
 use crate::types::error::Error;
+#[cfg(feature = "_tls")]
 use crate::url::tls_mode::TlsMode;
 use crate::url::{Url, kinds, schemes};
 
@@ -56,7 +57,7 @@ impl Config {
     /// | `db` | `2` | the number of the database, for the URL of a Unix socket | Redis, Valkey |
     /// | `client_name` | `billing` | [`client_name`](Config::client_name) | Redis, Valkey |
     /// | `sentinel_username`, `sentinel_password` | `watcher` | the login of the sentinels. They never get that of the servers | Redis, Valkey |
-    /// | `replicas` | `1` | at least so many [replicas](LockOptions::replicas) confirm each lock. `0` trusts a primary whose sentinels are silent | Redis, Valkey |
+    /// | `replicas` | `1` | at least so many [replicas](crate::LockOptions::replicas) confirm each lock. `0` trusts a primary whose sentinels are silent | Redis, Valkey |
     /// | `wait_after_restart` | `30s`, `10m` | [`wait_after_restart`](Config::wait_after_restart) | Redis, Valkey |
     /// | `mode` | `session` | locks belong to a database session, and their names have no prefix unless you set one | databases |
     /// | `keep_place_for` | `30s`, `60m` | [`keep_place_for`](Config::keep_place_for) | databases |

@@ -208,6 +208,8 @@ impl Config {
 
 #[cfg(test)]
 mod tests {
+    use tenure_core::names::Names;
+
     use super::*;
 
     #[test]

@@ -49,7 +49,7 @@ impl Config {
 
     /// Sets the timeout for each reply. Default: 5 s.
     ///
-    /// [`LockOptions::reply_timeout`] can set a shorter timeout for renewals.
+    /// [`LockOptions::reply_timeout`](crate::LockOptions::reply_timeout) can set a shorter timeout for renewals.
     pub fn reply_timeout(mut self, timeout: Duration) -> Config {
         self.timeouts.reply = timeout;
         self

@@ -133,7 +133,7 @@ pub trait Stream: Send + 'static {
     }
 
     /// Reads bytes that have arrived, without waiting and without registering a task.
-    /// [`BlockingReader`](super::BlockingReader) uses this method.
+    /// [`BlockingReader`](crate::runtime::BlockingReader) uses this method.
     ///
     /// # Errors
     /// Returns `WouldBlock` if no bytes have arrived, or if only the driver can read.

@@ -274,7 +274,7 @@ impl LockOptions {
     /// Makes the server grant the lock in the order of the requests, across all processes.
     ///
     /// A released lock goes directly to the request that has waited longest, so no later request can take it.
-    /// [`try_acquire`](crate::Request::try_acquire) gets the lock only if no other request is waiting. Use this option for all requests
+    /// [`try_acquire`](crate::Request::try_acquire) gets the lock only if no other request is waiting. Use this option for all exclusive requests
     /// for the same lock. A non-fair request can bypass the queue when the lock expires, or when a non-fair holder releases the lock.
     /// `docs/safety.md` lists the other exceptions to the order.
     ///

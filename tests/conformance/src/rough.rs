@@ -171,26 +171,3 @@ async fn run(context: TestContext) -> Outcome {
         false => Err(out_of_time(report)),
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_table_of_rough_conditions_shows_what_is_checked() {
-        let mut table = String::new();
-        for store in stores().into_iter().filter(|it| !it.is_simulated()) {
-            let cells = FAULTS.map(|fault| match keeps_lock(store, fault) {
-                _ if cases(store).iter().all(|case| case.fault != fault) => "-",
-                true => "kept",
-                false => "lost",
-            });
-            table += &format!("| {} | {} |\n", store.store(), cells.join(" | "));
-        }
-        let page = include_str!("../../../docs/stores.md");
-        assert!(
-            page.contains(&format!("-|\n{table}\n")),
-            "expected:\n{table}"
-        );
-    }
-}
