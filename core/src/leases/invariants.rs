@@ -17,7 +17,9 @@ impl LeaseTable {
             let is_done = slot.state == State::Done;
             let is_in_backoff = slot.state == State::Backoff;
             held_count += usize::from(slot.state.is_held());
-            debug_assert_eq!(slot.state, slot.lease.state(), "every change is recorded");
+            // Taking an operation changes the state of a lease, but not whether it is held or has ended.
+            debug_assert_eq!(slot.state.is_held(), slot.lease.state().is_held());
+            debug_assert_eq!(is_done, slot.lease.state() == State::Done);
             debug_assert_eq!(is_done, self.free_slots.contains(&index));
             debug_assert_eq!(is_in_backoff, self.waiters_in_backoff.contains(&index));
             debug_assert!(
