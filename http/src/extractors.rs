@@ -19,7 +19,7 @@ macro_rules! implement_for {
         impl<S: Sync> $axum::extract::FromRequestParts<S> for HeldLock {
             type Rejection = (StatusCode, &'static str);
 
-            async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Self::Rejection> {
+            async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<HeldLock, Self::Rejection> {
                 let lock = parts.extensions.get().cloned();
                 lock.ok_or((StatusCode::INTERNAL_SERVER_ERROR, NO_LOCK))
             }
@@ -29,7 +29,7 @@ macro_rules! implement_for {
         impl<S: Sync> $axum::extract::FromRequestParts<S> for IdempotencyKey {
             type Rejection = (StatusCode, &'static str);
 
-            async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Self::Rejection> {
+            async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<IdempotencyKey, Self::Rejection> {
                 let key = parts.extensions.get().cloned();
                 key.ok_or((StatusCode::INTERNAL_SERVER_ERROR, NO_KEY))
             }
@@ -41,7 +41,7 @@ macro_rules! implement_for {
             fn into_response_parts(
                 self,
                 mut parts: $axum::response::ResponseParts,
-            ) -> Result<$axum::response::ResponseParts, Infallible> {
+            ) -> Result<$axum::response::ResponseParts, Self::Error> {
                 parts.extensions_mut().insert(self);
                 Ok(parts)
             }
@@ -59,7 +59,10 @@ implement_for!(axum_07, axum_07::async_trait);
 impl<S: Sync> axum::extract::OptionalFromRequestParts<S> for IdempotencyKey {
     type Rejection = Infallible;
 
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Option<Self>, Infallible> {
+    async fn from_request_parts(
+        parts: &mut Parts,
+        _: &S,
+    ) -> Result<Option<IdempotencyKey>, Self::Rejection> {
         Ok(parts.extensions.get().cloned())
     }
 }

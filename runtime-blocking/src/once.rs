@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tenure_client::internal::as_work_of;
+use tenure_client::internal::{as_work_of, replay};
 use tenure_client::once::{Claim, History, Jobs, Keep, LastRun, Once, Plan, Value};
 use tenure_client::{Error, Lock};
 
@@ -91,7 +91,7 @@ impl BlockingRequest {
         client.check_may_wait()?;
         let mut plan = Plan::new(request, keep.into())?;
         let lock = match client.wait_for_steps(plan.claim())? {
-            Claim::Done(record) => return Ok(plan.replay(&record)?),
+            Claim::Done(record) => return Ok(replay(&plan, &record)?),
             Claim::Granted(lock) => lock,
         };
         run_claimed(&client, &plan, lock, work)?

@@ -211,9 +211,12 @@ fn replay(
             Some(NoResult::Unreadable),
         ),
     };
-    plan.report_found(match response {
-        Err(RejectionReason::Interrupted) => Some(NoResult::Interrupted),
-        _ => no_result,
-    });
+    tenure_client::internal::report_found(
+        plan,
+        match response {
+            Err(RejectionReason::Interrupted) => Some(NoResult::Interrupted),
+            _ => no_result,
+        },
+    );
     response
 }

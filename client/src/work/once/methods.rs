@@ -4,7 +4,7 @@ use std::future::Future;
 
 use tenure_core::queries::{Answer, ResultChange};
 
-use super::plan::{self, Claim, Plan};
+use super::plan::{self, Claim, Plan, replay};
 use crate::api::lock::Held;
 use crate::api::locks::{Locks, Request};
 use crate::api::queries::QueryFuture;
@@ -90,7 +90,7 @@ impl Request {
     {
         let mut plan = Plan::new(self, keep.into())?;
         match plan.claim().await? {
-            Claim::Done(record) => Ok(plan.replay(&record)?),
+            Claim::Done(record) => Ok(replay(&plan, &record)?),
             Claim::Granted(lock) => plan.run(lock, work).await,
         }
     }

@@ -52,7 +52,7 @@ const WAIT_FOR_HISTORY: Duration = Duration::from_secs(5);
 /// All of them take its steps in this order:
 ///
 /// 1. [`claim`](Plan::claim) finds the record, or acquires the lock and calls [`begin`](Plan::begin). A caller that acquires the lock
-///    itself calls `begin` under it. A record ends the call, through [`replay`](Plan::replay).
+///    itself calls `begin` under it. A record ends the call, through `internal::replay`.
 /// 2. [`announce`](Plan::announce), and then the work.
 /// 3. [`succeed`](Plan::succeed) or [`fail`](Plan::fail), or [`withdraw`](Plan::withdraw) if the work never began.
 /// 4. [`announce_end`](Plan::announce_end), the release, and [`report`](Plan::report).
@@ -484,27 +484,6 @@ impl Plan {
         self.report(None);
     }
 
-    /// Returns the result in the record that this call has found, and tells the observers.
-    ///
-    /// # Errors
-    /// See [`Record::replay`].
-    pub fn replay<T: Value>(&self, record: &Record) -> Result<Once<T>, Error> {
-        let result = record.replay();
-        self.report_found(match result {
-            Err(Error::NoResult(why)) => Some(why),
-            _ => None,
-        });
-        result
-    }
-
-    /// Tells the observers that this call has found a record, and why that has no result, if it has none.
-    pub fn report_found(&self, no_result: Option<NoResult>) {
-        match no_result {
-            Some(why) => self.report_with_error(None, Some(Error::NoResult(why))),
-            None => self.report(Some(Origin::Stored)),
-        }
-    }
-
     /// Tells the observers how this call has ended.
     pub fn report(&self, origin: Option<Origin>) {
         self.report_with_error(origin, None);
@@ -611,4 +590,26 @@ fn or_no_reply(written: Option<Result<(), Error>>) -> Result<(), Error> {
 
 pub(crate) async fn read(handle: &Arc<Handle>, name: &[u8]) -> Result<Option<Record>, Error> {
     Ok(read_bytes(handle, name).await?.map(Record::parse))
+}
+
+/// Returns the result in the record that a call has found, and tells the observers.
+///
+/// # Errors
+/// See [`Record::replay`].
+pub fn replay<T: Value>(plan: &Plan, record: &Record) -> Result<Once<T>, Error> {
+    let result = record.replay();
+    let no_result = match result {
+        Err(Error::NoResult(why)) => Some(why),
+        _ => None,
+    };
+    report_found(plan, no_result);
+    result
+}
+
+/// Tells the observers that a call has found a record, and why that has no result, if it has none.
+pub fn report_found(plan: &Plan, no_result: Option<NoResult>) {
+    match no_result {
+        Some(why) => plan.report_with_error(None, Some(Error::NoResult(why))),
+        None => plan.report(Some(Origin::Stored)),
+    }
 }

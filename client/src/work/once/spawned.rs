@@ -7,7 +7,7 @@ use std::thread;
 
 use futures_channel::oneshot;
 
-use super::plan::{Claim, Plan};
+use super::plan::{Claim, Plan, replay};
 use crate::api::lock::Held;
 use crate::api::locks::Request;
 use crate::state::handle::Task;
@@ -69,7 +69,7 @@ impl Spawning {
     {
         let mut plan = Plan::new(self.request, keep.into())?;
         let run = match plan.claim().await? {
-            Claim::Done(record) => return Ok(plan.replay(&record)?),
+            Claim::Done(record) => return Ok(replay(&plan, &record)?),
             Claim::Granted(lock) => plan.run(lock, work),
         };
         let (sender, receiver) = oneshot::channel();

@@ -150,6 +150,8 @@ fn breaks(released: &Path, current: &Path) -> String {
         report += &format!("changed or removed: {signature}\n");
     }
     let hidden = signatures_of(current, hidden_items(current));
+    // The simulator overrides these methods of `Runtime`, so they cannot stand anywhere else.
+    let hidden = BTreeSet::from_iter(hidden.into_iter().filter(|it| !it.contains("::simulated_")));
     for signature in hidden.difference(&signatures(released)) {
         report += &format!("new and hidden, so it belongs in `internal`: {signature}\n");
     }
@@ -199,9 +201,11 @@ fn hidden_items(description: &Path) -> impl Fn(u32) -> bool {
     for item in json["index"].as_object().unwrap().values() {
         let is_hidden = item["attrs"].to_string().contains("doc(hidden)");
         let file = item["span"]["filename"].as_str().unwrap_or_default();
+        // The old names are hidden exports of visible items. `tenure-swap` is internal as a whole.
+        if file.contains("compat") || item["name"] == "internal" || item["name"] == "tenure_swap" {
+            continue;
+        }
         match item["inner"]["use"]["id"].as_u64() {
-            // The old names are hidden exports of visible items.
-            Some(_) if file.contains("compat") => {}
             Some(exported) if is_hidden => _ = hidden.insert(exported),
             Some(exported) => _ = shown.insert(exported),
             None if is_hidden => _ = hidden.insert(item["id"].as_u64().unwrap()),
