@@ -388,9 +388,9 @@ fn searches(steps: &mut Steps, _: Option<&[ServerVersion]>) {
 /// Runs new random histories. The log has the seeds. `--seed` repeats a history that failed.
 fn histories(steps: &mut Steps, _: Option<&[ServerVersion]>) {
     if steps.run(
-        "release build of the simulator",
+        "optimized build of the simulator",
         &[],
-        "cargo build --release -p tenure-sim",
+        "cargo build --profile checked -p tenure-sim",
     ) {
         let since = SystemTime::now().duration_since(UNIX_EPOCH);
         // Each second has its own range of a million seeds. No run can use them all, so the histories are always new.
@@ -398,7 +398,7 @@ fn histories(steps: &mut Steps, _: Option<&[ServerVersion]>) {
         let to = from + 1_000_000;
         for (level, minutes) in [("client", 0.25), ("core", 0.125)] {
             let arguments = format!("--level {level} --seeds {from}..{to} --minutes {minutes}");
-            let line = format!("{} {arguments}", program("torture"));
+            let line = format!("{} {arguments}", program("checked/torture"));
             steps.run(&format!("new histories of the {level}"), &[], &line);
         }
     }
@@ -406,14 +406,14 @@ fn histories(steps: &mut Steps, _: Option<&[ServerVersion]>) {
 
 /// `cargo xtask test` runs each corrected service only with the seed that has found its mistake.
 fn services(steps: &mut Steps, _: Option<&[ServerVersion]>) {
-    let line =
-        "cargo test --release -p tenure-sim --features turmoil --test tokio_faults -- --ignored";
+    let line = "cargo test --profile checked -p tenure-sim --features turmoil --test tokio_faults -- --ignored";
     steps.run("correct services with 200 seeds", &[], line);
 }
 
 /// `cargo xtask test` simulates only the days around the changes of summer time.
 fn year(steps: &mut Steps, _: Option<&[ServerVersion]>) {
-    let line = "cargo test --release -p tenure-sim --test schedule -- --ignored --nocapture";
+    let line =
+        "cargo test --profile checked -p tenure-sim --test schedule -- --ignored --nocapture";
     steps.run("a year of scheduled jobs", &[], line);
 }
 
@@ -439,7 +439,7 @@ fn budgets(steps: &mut Steps, _: Option<&[ServerVersion]>) {
         steps.run(
             "budgets",
             &[],
-            &format!("{} --check", program("tenure-bench")),
+            &format!("{} --check", program("release/tenure-bench")),
         );
     }
 }
@@ -487,8 +487,8 @@ fn databases(steps: &mut Steps) -> bool {
     steps.run("databases", &[], "cargo xtask servers sql")
 }
 
-/// Returns the path of a program in the release build.
+/// Returns the path of a program in the target folder.
 fn program(name: &str) -> String {
     let target = env::var("CARGO_TARGET_DIR").unwrap_or_else(|_| "target".to_owned());
-    format!("{target}/release/{name}")
+    format!("{target}/{name}")
 }

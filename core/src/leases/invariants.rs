@@ -19,7 +19,8 @@ impl LeaseTable {
             held_count += usize::from(slot.state.is_held());
             // Taking an operation changes the state of a lease, but not whether it is held or has ended.
             debug_assert_eq!(slot.state.is_held(), slot.lease.state().is_held());
-            debug_assert_eq!(is_done, slot.lease.state() == State::Done);
+            // A free slot keeps the lease of a request that was refused for its name.
+            debug_assert!(is_done || slot.lease.state() != State::Done);
             debug_assert_eq!(is_done, self.free_slots.contains(&index));
             debug_assert_eq!(is_in_backoff, self.waiters_in_backoff.contains(&index));
             debug_assert!(
@@ -42,5 +43,31 @@ impl LeaseTable {
             );
         }
         debug_assert_eq!(held_count, self.held_count);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use core::time::Duration;
+
+    use crate::config::{LeaseConfig, Wait};
+    use crate::leases::{LeaseRequest, LeaseTable, Options};
+    use crate::names::Names;
+    use crate::time::Tick;
+
+    #[test]
+    fn invalid_name_breaks_no_invariant() {
+        let mut leases = LeaseTable::new(Names::new("", "").unwrap(), 1);
+        let request = LeaseRequest {
+            name: b"",
+            timing: LeaseConfig::new(Duration::from_secs(30)).build().unwrap(),
+            wait: Wait::Now,
+            options: Options::default(),
+            secret: [0; 16],
+            requested_at_ms: 0,
+        };
+        assert!(leases.acquire(Tick::ZERO, &request).is_err());
+        leases.debug_check();
+        assert!(leases.is_empty());
     }
 }

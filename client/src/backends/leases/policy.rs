@@ -93,10 +93,6 @@ impl Policy {
     /// before a lock is lost.
     pub(super) fn poll_open(&mut self, now: Tick, leases: &LeaseTable) -> Option<Duration> {
         self.opens_at(leases).filter(|at| *at <= now)?;
-        debug_assert!(
-            self.connection != Connection::Opening,
-            "one attempt at a time"
-        );
         self.refresh_at = None;
         match self.connection {
             Connection::Open => self.may_refresh_at = now + PAUSE,

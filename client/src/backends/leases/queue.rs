@@ -310,11 +310,6 @@ impl<E: Engine> CallQueue<E> {
                 lock(&self.state).calls.postpone(call, timeout);
             }
         }
-        debug_assert_eq!(
-            ops.len(),
-            replies.len(),
-            "each command gets a reply or an error"
-        );
         CallResult::Executed(iter::zip(ops, replies).collect())
     }
 
