@@ -62,8 +62,7 @@ pub struct Config {
     max_silence: Option<Duration>,
     check_every: Option<Duration>,
     label: Option<String>,
-    /// The settings for a Redis or Valkey server. Other stores use some of these settings too, such as the timeouts. The field
-    /// `redis.names` is filled in only when a client is created, from `prefix` and `label`.
+    /// The settings for a Redis or Valkey server. `redis_config` fills in their names and timeouts.
     pub(crate) redis: RedisConfig,
     pub(crate) timeouts: Timeouts,
     /// Only its user and password count.

@@ -14,6 +14,6 @@ pub fn longest_reconnect_delay(
     max: Duration,
     leases: &LeaseTable,
 ) -> Duration {
-    let doubled = first * (1 << failures.min(7));
+    let doubled = first * (1 << failures.min(10));
     doubled.min(max).min(leases.shortest_reply_timeout() / 4)
 }

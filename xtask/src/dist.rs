@@ -18,6 +18,9 @@ const COMPLETIONS: [(&str, &str); 3] = [
     ("zsh", "zsh/site-functions/_tenure"),
 ];
 
+/// Debian and its relatives have this file.
+const LGPL: &str = "/usr/share/common-licenses/LGPL-2.1";
+
 type Outcome<T> = Result<T, Box<dyn std::error::Error>>;
 
 /// Writes the archive and its checksum into `target/dist`. The archive unpacks into a prefix, such as `/usr/local`.
@@ -127,7 +130,7 @@ fn copy_licences(root: &Path, to: &Path) -> Outcome<()> {
         }
     }
     notices += "\n======== the GNU C Library: LGPL-2.1-or-later\n";
-    notices += &fs::read_to_string("/usr/share/common-licenses/LGPL-2.1").unwrap_or_default();
+    notices += &fs::read_to_string(LGPL).map_err(|error| format!("{LGPL}: {error}"))?;
     write(&to.join("THIRD-PARTY"), &notices)?;
     for name in ["LICENSE-APACHE", "LICENSE-MIT"] {
         fs::copy(root.join(name), to.join(name))?;

@@ -225,7 +225,7 @@ fn end_all(locks: Vec<Lock>, end: fn(Lock)) {
     let count = locks.len();
     without_blocking(|| locks.into_iter().for_each(end));
     if let Ok(ops) = handle.ops() {
-        // This executes only a few calls, and some stores need a call for each release.
+        // `complete_releases` executes only a few calls, and some stores need one for each release.
         (0..count).for_each(|_| ops.complete_releases());
     }
 }

@@ -90,7 +90,7 @@ pub(crate) trait Backend: Send + 'static {
     }
 }
 
-/// Executes calls without holding the client's mutex. A call is a blocking call to an engine, such as a database. The state machine processes
+/// Executes the blocking calls to an engine without holding the client's mutex. The backend processes
 /// the results later.
 pub(crate) trait CallRunner: Send + Sync {
     /// Starts the worker thread, unless it is already running. The worker makes the queued calls to the store, and wakes the driver when

@@ -515,7 +515,7 @@ impl Node {
         let max_delay = longest_reconnect_delay(
             INITIAL_RECONNECT_BACKOFF,
             self.failed_connection_count,
-            tables.config.max_reconnect_delay,
+            (tables.config.max_reconnect_delay).min(INITIAL_RECONNECT_BACKOFF * 128),
             &tables.leases,
         );
         self.failed_connection_count = self.failed_connection_count.saturating_add(1);

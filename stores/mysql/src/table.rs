@@ -7,8 +7,6 @@
 
 use std::collections::HashSet;
 use std::ops::Deref;
-#[cfg(test)]
-use std::time::Duration;
 use std::time::Instant;
 
 use mysql_async::Row;
@@ -158,7 +156,7 @@ pub(crate) fn with_table(
 ) {
     let (mut address, timeout) = (
         crate::Address::parse(&server.url()),
-        Duration::from_secs(60),
+        std::time::Duration::from_secs(60),
     );
     let mut table = MySqlTable {
         connection: &mut MySqlConnection::open(&mut address, timeout).unwrap(),
@@ -172,6 +170,8 @@ pub(crate) fn with_table(
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
     use crate::sql::begin;
     use tenure_client::StoreFault;

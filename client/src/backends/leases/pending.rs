@@ -30,7 +30,7 @@ const MAX_READ_BYTES: usize = 4 << 20;
 /// The longest time for which a batch waits for the callers that the last one has woken.
 const MAX_LINGER: Duration = Duration::from_millis(2);
 /// After a shorter call, a missed batch costs less than the wait.
-const MIN_CALL_TO_LINGER: Duration = Duration::from_millis(1);
+const MIN_BATCH_TO_LINGER: Duration = Duration::from_millis(1);
 
 /// A blocking call to the store. The store can be a file or a database, for example.
 pub(super) enum Call {
@@ -146,12 +146,12 @@ impl PendingCalls {
         self.written_bytes < MAX_WRITTEN_BYTES
     }
 
-    /// Returns how long to wait after a call that took `call`, so that its callers can add their next
+    /// Returns how long to wait after a batch that took `batch`, so that its callers can add their next
     /// steps. Otherwise each step would just miss the batch of the calls that wait already.
-    pub(super) fn time_to_linger(&self, call: Duration) -> Duration {
+    pub(super) fn time_to_linger(&self, batch: Duration) -> Duration {
         let has_room = (1..MIN_OTHER_CALLS).contains(&self.others.len());
-        match has_room && self.renewals.is_empty() && call >= MIN_CALL_TO_LINGER {
-            true => MAX_LINGER.min(call / 8),
+        match has_room && self.renewals.is_empty() && batch >= MIN_BATCH_TO_LINGER {
+            true => MAX_LINGER.min(batch / 8),
             false => Duration::ZERO,
         }
     }
