@@ -13,7 +13,7 @@ use crate::api::locks::{Request, Timeout};
 use crate::state::handle::ClientOps;
 use crate::types::error::Error;
 use crate::types::options::OnDrain;
-use crate::work::once::plan::{Claim, Plan};
+use crate::work::once::plan::{Claim, Plan, replay};
 use crate::work::results::keep::Keep;
 use crate::work::results::record::Record;
 
@@ -148,7 +148,7 @@ impl Scheduler {
         let lock = match plan.wait_for_turn().await? {
             Claim::Granted(lock) => lock,
             Claim::Done(record) => {
-                drop(plan.replay::<()>(&record));
+                drop(replay::<()>(&plan, &record));
                 self.timetable.handle_record(clocks(ops), &record.run);
                 return Ok(None);
             }
@@ -185,7 +185,7 @@ pub async fn admit(
     clocks: impl FnOnce() -> Clocks,
 ) -> Result<Admission, Error> {
     if let Some(record) = plan.find_under(held).await? {
-        drop(plan.replay::<()>(&record));
+        drop(replay::<()>(plan, &record));
         timetable.handle_record(clocks(), &record.run);
         return Ok(Admission::Done(record));
     }
