@@ -281,7 +281,7 @@ fn recipes_copy_the_command_from_the_image_of_this_version() {
 #[test]
 fn commands_of_the_readme_work_on_a_server() {
     let lines = include_str!("../../../README.md").lines();
-    let commands = lines.filter(|line| line.starts_with("tenure "));
+    let commands = lines.filter(|line| line.starts_with("tenure ") && !line.contains(" = "));
     let commands = Vec::from_iter(commands.map(|line| line.split(" #").next().unwrap().trim()));
     assert_eq!(commands.len(), 5);
     for command in commands {
