@@ -374,6 +374,9 @@ impl Node {
         exchange: &Exchange,
         prefix: &[u8],
     ) {
+        if exchange.op.fenced {
+            self.extend_fence_counter(leases, &exchange.op);
+        }
         let replica_delay_us = self.replica_delay_us(exchange.replicas);
         let op = &exchange.op;
         let (Some(lease), Some(command)) = (leases.lease(op.id), &leases.command(op)) else {
@@ -391,9 +394,6 @@ impl Node {
             );
             count << u8::from(!prefix.is_empty())
         });
-        if op.fenced && leases.extends_fence_counter(op) {
-            self.extend_fence_counter(leases, op, timeout);
-        }
     }
 
     /// Submits the next commands of an operation that needs several round trips.

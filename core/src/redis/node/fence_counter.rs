@@ -10,12 +10,17 @@ use crate::redis::request_tag::RequestTag;
 use crate::resp::{Arg, encode_to};
 
 impl Node {
-    /// Follows `op` with an extension. It is a request of its own, so that its failure costs no lock.
+    /// Sends an extension ahead of `op`, if one is due. It is a request of its own, so that its failure costs no lock.
     #[cold]
-    pub(super) fn extend_fence_counter(&mut self, leases: &LeaseTable, op: &Op, timeout: Duration) {
-        let Some(command) = leases.command(op) else {
+    #[inline(never)] // Inlining would slow down the commands of all locks.
+    pub(super) fn extend_fence_counter(&mut self, leases: &LeaseTable, op: &Op) {
+        if !leases.extends_fence_counter(op) {
+            return;
+        }
+        let (Some(lease), Some(command)) = (leases.lease(op.id), leases.command(op)) else {
             return;
         };
+        let timeout = lease.reply_timeout() + Duration::from_micros(self.replica_delay_us(None));
         let counter = (command.tokens.names).helper_key_parts(command.key, FENCE_SUFFIX);
         let script = EXTEND_FENCE_COUNTER.into();
         let args = ["EVAL".into(), script, Arg::Int(1), Arg::Parts(&counter)];
