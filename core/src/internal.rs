@@ -3,7 +3,7 @@
 //! This module is outside the compatibility promise: any release can change or remove its items.
 
 pub use crate::commands::scripts::EXTEND_FENCE_COUNTER;
-use crate::error::StoreFault;
+use crate::error::{Failure, StoreFault};
 use crate::leases::LeaseTable;
 pub use crate::leases::ended_wait::EndedWait;
 pub use crate::reconnect::longest_reconnect_delay;
@@ -50,4 +50,14 @@ pub fn has_unanswered_attempt(client: &RedisClient, node: Option<NodeId>) -> boo
 pub fn keeps_connection(fault: StoreFault) -> bool {
     use StoreFault::{Busy, Full, ResultsDenied, Unsupported};
     matches!(fault, Busy | Full | Unsupported | ResultsDenied)
+}
+
+/// Lets the waiting requests go on, and report this failure if their time runs out before a reply.
+pub fn note_failure(table: &mut LeaseTable, now: Tick, failure: Failure, text: &[u8]) {
+    table.set_error_text_for(|_| true, text);
+    table.update_leases_of(
+        now,
+        |_| true,
+        |lease, _| _ = lease.note_connection_failure(failure),
+    );
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tenure_core::commands::Risk;
 use tenure_core::connection::ServerInfo;
 use tenure_core::error::{ConfigError, ConnectionFault, Failure, StoreFault};
-use tenure_core::internal::keeps_connection;
+use tenure_core::internal::{keeps_connection, note_failure};
 use tenure_core::lease::OpKind;
 use tenure_core::leases::{LeaseId, LeaseRequest, LeaseTable, Op};
 use tenure_core::names::Names;
@@ -139,6 +139,8 @@ pub(super) struct EngineClient<E: Engine> {
     calls: Arc<CallQueue<E>>,
     runner: Arc<dyn CallRunner>,
     policy: Policy,
+    /// An error that has ended two connections in a row, such as that of a read-only server. A new login does not show that it is over.
+    lasting_error: Option<(Failure, String)>,
     settings: Settings,
     /// Results and events that have not been reported yet.
     unreported_events: VecDeque<BackendEvent>,
@@ -181,6 +183,7 @@ impl<E: Engine> EngineClient<E> {
             calls,
             runner,
             policy: Policy::new(kind, settings.timeouts, seed),
+            lasting_error: None,
             settings,
             unreported_events: VecDeque::new(),
             polling_settings: PollingSettings::default(),
@@ -340,6 +343,9 @@ impl<E: Engine> EngineClient<E> {
                     self.report(BackendEvent::Connection(ConnectionEvent::Risk(risk)));
                 }
                 self.leases.handle_connection_up(now);
+                if let Some((failure, text)) = self.lasting_error.take() {
+                    note_failure(&mut self.leases, now, failure, text.as_bytes());
+                }
                 self.queries.handle_connection_up();
             }
             CallResult::Opened(Err(error)) => {
@@ -518,6 +524,8 @@ impl<E: Engine> EngineClient<E> {
     fn reopen(&mut self, now: Tick, fault: ConnectionFault, error: StoreError) {
         let (was_open, text) = (self.policy.is_open(), error.text.as_bytes());
         let failure = Failure::Connection(fault);
+        let is_repeated = was_open && !self.policy.is_healthy();
+        self.lasting_error = is_repeated.then(|| (failure, error.text.clone()));
         self.policy.handle_failure(now, &self.leases);
         for call in self.calls.withdraw_requests() {
             match call {
