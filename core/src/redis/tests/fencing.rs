@@ -6,6 +6,7 @@ use std::vec::Vec;
 
 use super::server::{Server, StoredValue};
 use super::world::{World, ms, timing};
+use crate::commands::scripts::EXTEND_FENCE_COUNTER;
 use crate::config::Wait;
 use crate::error::{ConfigError, Failure, ServerError};
 use crate::fence::{DAY_US, FenceFault, MAX_FENCE};
@@ -306,4 +307,18 @@ fn rule_s14_fenced_waiter_is_notified_when_the_lock_is_free() {
     world.run(ms(5));
     assert!(world.is_held(id));
     assert_eq!(world.server.count_commands_containing("EVAL"), attempts + 1);
+}
+
+#[test]
+fn refused_extension_of_the_counter_costs_no_lock() {
+    for error in ["NOPERM no", "OOM no memory", "WRONGTYPE no", "ERR no"] {
+        let mut world = World::new(Server::redis());
+        world.server.extension_error = error;
+        let id = world.acquire_with_fence(Some(0), "a", timing(ms(1_800_000)), Wait::Forever);
+        world.run(Duration::from_micros(10 * HOUR_US));
+        let server = &world.server;
+        assert_eq!(server.count_commands_containing(EXTEND_FENCE_COUNTER), 3);
+        assert_eq!(server.count_commands_containing("HELLO"), 1, "{error}");
+        assert!(world.is_held(id), "{error}: {:?}", world.events_of(id));
+    }
 }

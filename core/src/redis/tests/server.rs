@@ -43,6 +43,8 @@ pub(super) struct Server {
     pub(super) next_script_error: Option<&'static str>,
     /// If set, the server executes the next command, but a proxy replies with this error.
     pub(super) next_reply_error: Option<&'static str>,
+    /// The error reply to the script that extends the counter of a fence. This server cannot execute that script.
+    pub(super) extension_error: &'static str,
     pub(super) cached_scripts: BTreeSet<String>,
     /// The Unix time on the server at the start of the simulation, in microseconds.
     pub(super) start_time_us: u64,
@@ -92,6 +94,7 @@ impl Server {
             command_error: None,
             next_script_error: None,
             next_reply_error: None,
+            extension_error: "ERR unknown script",
             cached_scripts: BTreeSet::new(),
             start_time_us: 1_796_000_000_000_000,
             tracking_error: None,
@@ -295,6 +298,7 @@ impl Server {
                 .into_bytes(),
             },
             "SET" | "EVAL" if self.is_read_only => error_reply("READONLY You can't write against a read only replica."),
+            "EVAL" if words[1] == commands::scripts::EXTEND_FENCE_COUNTER => error_reply(self.extension_error),
             "PTTL" if self.denies_pttl_command => error_reply("NOPERM no"),
             "GET" if self.denies_get_command => error_reply("NOPERM no"),
             "SET" => self.run_set(now, &words, args),
