@@ -28,7 +28,7 @@ fn run(program: &str, features: &[&str], lines: &str, arguments: &[&str]) -> [St
         &dependencies,
         &fs::read_to_string(source).unwrap(),
     );
-    if program == "sqlx_08" {
+    if ["sqlx_08", "rusqlite_037"].contains(&program) {
         // The repository has locked a newer SQLite.
         fs::remove_file(folder.path().join("Cargo.lock")).unwrap();
     }
@@ -87,15 +87,19 @@ fn program_with_its_own_tls_works_with_either_provider() {
         ),
         &format!("mysql://app:secret@localhost:{mysql_port}/tenure?{tls}"),
     ];
-    let ring =
-        "rustls = { version = '0.23', default-features = false, features = ['ring', 'std'] }";
-    for (feature, rustls) in [("tls-aws-lc", "rustls = '0.23'"), ("tls", ring)] {
-        run(
-            "own_tls",
-            &[feature, "postgres", "mysql"],
-            rustls,
-            &arguments,
-        );
+    let aws_lc = "rustls = '0.23'
+        [features]
+        ring = []";
+    let ring = "rustls = { version = '0.23', default-features = false, features = ['std'] }
+        [features]
+        default = ['ring']
+        ring = ['rustls/ring']";
+    for (feature, lines, uses_installed) in [("tls-aws-lc", aws_lc, true), ("tls", ring, false)] {
+        let features = [feature, "postgres", "mysql"];
+        run("own_tls", &features, lines, &arguments);
+        // The driver of MySQL always uses the installed provider.
+        let [used, _] = run("own_provider", &features, lines, &arguments[2..4]);
+        assert_eq!(used, format!("{uses_installed}\n").repeat(2), "{feature}");
     }
 }
 
@@ -154,6 +158,12 @@ fn sqlx_08_has_transaction_locks_beside_the_oldest_sqlite() {
         sqlx,
         &arguments,
     );
+}
+
+#[test]
+fn sqlite_shares_the_rusqlite_of_a_program() {
+    let lines = "rusqlite = '0.37'";
+    run("rusqlite_037", &["sqlite"], lines, &[]);
 }
 
 #[test]

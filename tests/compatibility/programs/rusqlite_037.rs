@@ -1,0 +1,16 @@
+//! Takes a lease in SQLite, and a transaction lock with a connection of the program's own rusqlite.
+
+use tenure::sqlite::transaction;
+
+#[tokio::main]
+async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let locks = tenure::connect("sqlite:locks.db").await?;
+    let rival = tenure::connect("sqlite:locks.db").await?;
+    let lock = locks.acquire("a").await?;
+    assert!(rival.try_acquire("a").await?.acquired().is_none());
+    lock.release().await?;
+
+    let mut own = rusqlite::Connection::open("own.db")?;
+    assert!(transaction::try_lock(&own.transaction()?, "a")?);
+    Ok(())
+}
