@@ -69,7 +69,10 @@ fn build_command(root: &Path) -> Outcome<PathBuf> {
         "--target",
         &target,
     ]);
-    cargo.env("RUSTFLAGS", "-Ctarget-feature=+crt-static -Cstrip=symbols");
+    // A static program cannot look up `getrandom` at run time, and would need `/dev/urandom` instead.
+    let random = r#"--cfg=getrandom_backend="linux_getrandom""#;
+    let flags = format!("-Ctarget-feature=+crt-static -Cstrip=symbols {random}");
+    cargo.env("RUSTFLAGS", flags);
     output(cargo.args(COMMAND).current_dir(root))?;
     Ok(root.join(format!("target/{target}/release/tenure")))
 }
