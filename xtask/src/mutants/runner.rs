@@ -118,6 +118,10 @@ struct BuildFolders<'a> {
 fn link_files(from: &Path, to: &Path) {
     let _ = fs::create_dir_all(to);
     for entry in fs::read_dir(from).into_iter().flatten().flatten() {
+        // Cargo rewrites the fingerprints of our own packages in place, which would outdate the original build.
+        if entry.file_name().to_string_lossy().starts_with("tenure") {
+            continue;
+        }
         let (from, to) = (entry.path(), to.join(entry.file_name()));
         match from.is_dir() {
             true => link_files(&from, &to),
