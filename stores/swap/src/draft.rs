@@ -214,7 +214,9 @@ impl<'a, V: Clone> Draft<'a, V> {
             ];
             self.store(before, record, &restarted);
             let mut holders = self.known.stored.holders.iter_mut();
-            if let Some(own) = holders.find(|it| Some(&it.value) == granted_token.as_ref()) {
+            let own = holders.find(|it| Some(&it.value) == granted_token.as_ref());
+            debug_assert_eq!(own.is_some(), granted_token.is_some(), "a grant is written");
+            if let Some(own) = own {
                 own.started_at_us =
                     is_renewed.then(|| (self.real_wall_time - self.delay).as_micros());
             }
