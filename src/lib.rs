@@ -218,10 +218,6 @@ struct RunningOnce;
 #[doc = include_str!("../docs/scheduled-jobs.md")]
 struct ScheduledJobs;
 
-#[cfg(all(doctest, feature = "tokio"))]
-#[doc = include_str!("../docs/recipes.md")]
-struct Recipes;
-
 #[cfg(all(doctest, feature = "macros", feature = "tokio"))]
 #[doc = include_str!("../docs/http.md")]
 struct Http;

@@ -27,7 +27,7 @@ use crate::time::{Deadline, DeadlineReason, Tick, micros};
 /// When the transmit buffer reaches this size, further operations wait in their queue, where they are easier to cancel.
 pub(super) const MAX_UNSENT_BYTES: usize = 16 * 1024;
 /// The maximum delay before the first attempt to reconnect. The maximum doubles with each failure, up to
-/// [`RedisConfig::max_reconnect_delay`](super::RedisConfig::max_reconnect_delay).
+/// [`RedisConfig::max_reconnect_delay`](super::RedisConfig::max_reconnect_delay), and at most seven times.
 const INITIAL_RECONNECT_BACKOFF: Duration = Duration::from_millis(10);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
