@@ -35,22 +35,19 @@ pub(crate) struct MySqlKeyRow {
 
 impl MySqlKeyRow {
     pub(crate) fn of(mut row: Row) -> MySqlKeyRow {
-        let [is_own, is_turn, is_full, admits] = [6, 7, 8, 9].map(|at| number(&mut row, at) != 0);
-        let [until_us, fence, now_us] = [2, 3, 5].map(|at| number(&mut row, at));
-        let [key, token, note, ahead] =
-            [0, 1, 4, 10].map(|at| bytes(&mut row, at).filter(|bytes| !bytes.is_empty()));
+        let mut text = |column| bytes(&mut row, column).filter(|bytes| !bytes.is_empty());
         MySqlKeyRow {
-            key: key.unwrap_or_default(),
-            token,
-            until_us,
-            fence,
-            note,
-            now_us,
-            is_own,
-            is_turn,
-            is_full,
-            admits,
-            ahead,
+            key: text("name").unwrap_or_default(),
+            token: text("token"),
+            note: text("note"),
+            ahead: text("ahead"),
+            until_us: number(&mut row, "until_us"),
+            fence: number(&mut row, "fence"),
+            now_us: number(&mut row, "now_us"),
+            is_own: number(&mut row, "is_own") != 0,
+            is_turn: number(&mut row, "is_turn") != 0,
+            is_full: number(&mut row, "is_full") != 0,
+            admits: number(&mut row, "admits") != 0,
         }
     }
 
@@ -108,8 +105,9 @@ impl Select<'_> {
             ahead,
         } = self;
         format!(
-            "select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock_row.note_until_us > {now}, lock_row.note, null), {now},
-              {is_own}, {is_turn}, {is_full}, {admits}, {ahead} from tenure_locks lock_row where lock_row.name in ({});",
+            "select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock_row.note_until_us > {now}, lock_row.note, null) as note,
+              {now} as now_us, {is_own} as is_own, {is_turn} as is_turn, {is_full} as is_full, {admits} as admits, {ahead} as ahead
+              from tenure_locks lock_row where lock_row.name in ({});",
             list(keys)
         )
     }

@@ -5,7 +5,7 @@ use std::ops::Deref;
 use std::time::Duration;
 
 use mysql_async::Row;
-use mysql_async::prelude::FromValue;
+use mysql_async::prelude::{ColumnIndex, FromValue};
 use tenure_client::engine::Bytes;
 
 /// The first statement of a message that writes in a single transaction.
@@ -76,14 +76,14 @@ pub(crate) fn column(rows: Vec<Row>) -> impl Iterator<Item = Bytes> {
     rows.into_iter().filter_map(|mut row| bytes(&mut row, 0))
 }
 
-pub(crate) fn bytes(row: &mut Row, column: usize) -> Option<Bytes> {
+pub(crate) fn bytes(row: &mut Row, column: impl ColumnIndex) -> Option<Bytes> {
     value::<Vec<u8>>(row, column).map(Bytes::from)
 }
 
-pub(crate) fn number(row: &mut Row, column: usize) -> i64 {
+pub(crate) fn number(row: &mut Row, column: impl ColumnIndex) -> i64 {
     value(row, column).unwrap_or(0)
 }
 
-pub(crate) fn value<T: FromValue>(row: &mut Row, column: usize) -> Option<T> {
-    row.take_opt::<Option<T>, usize>(column)?.ok().flatten()
+pub(crate) fn value<T: FromValue>(row: &mut Row, column: impl ColumnIndex) -> Option<T> {
+    row.take_opt::<Option<T>, _>(column)?.ok().flatten()
 }
