@@ -64,7 +64,7 @@ pub(crate) fn run(root: &Path, arguments: &[&str]) -> Result<(), String> {
     for rule in RULES {
         mutants.extend(load(root, rule)?);
     }
-    let chosen = match arguments {
+    let mut chosen = match arguments {
         ["--check"] => return check(&workspace, &mutants),
         ["--part", text, names @ ..] => {
             let (part, parts) = text
@@ -77,6 +77,8 @@ pub(crate) fn run(root: &Path, arguments: &[&str]) -> Result<(), String> {
         }
         names => choose(&mutants, names)?,
     };
+    // A change of the crate rebuilds both the old one and the new one.
+    chosen.sort_by_key(|mutant| (&mutant.edit.package, &mutant.test));
     runner::run(&workspace, &chosen)
 }
 
