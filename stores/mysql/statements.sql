@@ -31,47 +31,54 @@ insert into tenure_locks (name, token, until_us, fence) values (KEY, TOKEN, NOW 
   token = if(until_us <= NOW and values(token) <> '' and (values(fence) = 0 or fence <= NOW + 86400000000), values(token), token),
   fence = if(token = values(token) and values(fence) > 0, greatest(fence + 1, values(fence)), fence),
   until_us = if(token = values(token), greatest(until_us, values(until_us)), until_us);
-select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock_row.note_until_us > NOW, lock_row.note, null), NOW,
-      0, 0, 0, 0, null from tenure_locks lock_row where lock_row.name in (KEY);
+select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock_row.note_until_us > NOW, lock_row.note, null) as note,
+      NOW as now_us, 0 as is_own, 0 as is_turn, 0 as is_full, 0 as admits, null as ahead
+      from tenure_locks lock_row where lock_row.name in (KEY);
 
 -- Acquire it with a fence
 insert into tenure_locks (name, token, until_us, fence) values (KEY, if(0 <= NOW + 86400000000, TOKEN, ''), if(0 <= NOW + 86400000000, NOW + 30000000, 0), if(0 <= NOW + 86400000000, greatest(NOW, 0 + 1), 0)) on duplicate key update
   token = if(until_us <= NOW and values(token) <> '' and (values(fence) = 0 or fence <= NOW + 86400000000), values(token), token),
   fence = if(token = values(token) and values(fence) > 0, greatest(fence + 1, values(fence)), fence),
   until_us = if(token = values(token), greatest(until_us, values(until_us)), until_us);
-select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock_row.note_until_us > NOW, lock_row.note, null), NOW,
-      0, 0, 0, 0, null from tenure_locks lock_row where lock_row.name in (KEY);
+select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock_row.note_until_us > NOW, lock_row.note, null) as note,
+      NOW as now_us, 0 as is_own, 0 as is_turn, 0 as is_full, 0 as admits, null as ahead
+      from tenure_locks lock_row where lock_row.name in (KEY);
 
 -- Renew an exclusive lock
 start transaction;
 select count(*) into @locked from tenure_locks force index (primary) where name in (KEY) for update;
 update tenure_locks set until_us = NOW + 30000000 where name in (KEY) and token in (TOKEN);
-select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock_row.note_until_us > NOW, lock_row.note, null), NOW,
-      0, 0, 0, 0, null from tenure_locks lock_row where lock_row.name in (KEY);
+select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock_row.note_until_us > NOW, lock_row.note, null) as note,
+      NOW as now_us, 0 as is_own, 0 as is_turn, 0 as is_full, 0 as admits, null as ahead
+      from tenure_locks lock_row where lock_row.name in (KEY);
 commit;
 
 -- Replace its token
 start transaction;
 select count(*) into @locked from tenure_locks force index (primary) where name in (KEY) for update;
 update tenure_locks set token = NEW, until_us = NOW + 30000000 where name = KEY and token = TOKEN;
-select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock_row.note_until_us > NOW, lock_row.note, null), NOW,
-      0, 0, 0, 0, null from tenure_locks lock_row where lock_row.name in (KEY);
+select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock_row.note_until_us > NOW, lock_row.note, null) as note,
+      NOW as now_us, 0 as is_own, 0 as is_turn, 0 as is_full, 0 as admits, null as ahead
+      from tenure_locks lock_row where lock_row.name in (KEY);
 commit;
 
 -- Read it
-select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock_row.note_until_us > NOW, lock_row.note, null), NOW,
-      0, 0, 0, 0, null from tenure_locks lock_row where lock_row.name in (KEY);
+select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock_row.note_until_us > NOW, lock_row.note, null) as note,
+      NOW as now_us, 0 as is_own, 0 as is_turn, 0 as is_full, 0 as admits, null as ahead
+      from tenure_locks lock_row where lock_row.name in (KEY);
 
 -- Release a plain lock
-select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock_row.note_until_us > NOW, lock_row.note, null), NOW,
-      0, 0, 0, 0, null from tenure_locks lock_row where lock_row.name in (KEY);
+select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock_row.note_until_us > NOW, lock_row.note, null) as note,
+      NOW as now_us, 0 as is_own, 0 as is_turn, 0 as is_full, 0 as admits, null as ahead
+      from tenure_locks lock_row where lock_row.name in (KEY);
 update tenure_locks set token = '', until_us = 0 where name in (KEY) and token in (TOKEN);
 
 -- Release it before its minimum hold time
 start transaction;
 insert into tenure_locks (name) values (KEY) on duplicate key update fence = fence;
-select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock_row.note_until_us > NOW, lock_row.note, null), NOW,
-      0, 0, 0, 0, null from tenure_locks lock_row where lock_row.name in (KEY);
+select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock_row.note_until_us > NOW, lock_row.note, null) as note,
+      NOW as now_us, 0 as is_own, 0 as is_turn, 0 as is_full, 0 as admits, null as ahead
+      from tenure_locks lock_row where lock_row.name in (KEY);
 update tenure_locks set token = if(token in (TOKEN), COOLING, ''), until_us = if(token = '', 0, NOW + 30000000)
               where name = KEY and token in (TOKEN);
 commit;
@@ -104,10 +111,11 @@ delete from tenure_holders where name = if(left(@token, 1) = '*', if(@joins, nul
 insert into tenure_queue (name, token, came_us, alive_us, lease_us, most)
   select KEY, WAITING, @now_us - 0, @now_us + 30000000, 30000000, 1 from dual where not @turn and not false
   on duplicate key update came_us = least(came_us, @now_us - 0), alive_us = @now_us + 30000000;
-select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock_row.note_until_us > @now_us, lock_row.note, null), @now_us,
-      @grants, @turn, false, 0, (select waiter.token from tenure_queue own_place join tenure_queue waiter on waiter.name = KEY and (waiter.came_us, waiter.token) < (own_place.came_us, own_place.token)
+select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock_row.note_until_us > @now_us, lock_row.note, null) as note,
+      @now_us as now_us, @grants as is_own, @turn as is_turn, false as is_full, 0 as admits, (select waiter.token from tenure_queue own_place join tenure_queue waiter on waiter.name = KEY and (waiter.came_us, waiter.token) < (own_place.came_us, own_place.token)
       where own_place.name = KEY and own_place.token = WAITING and waiter.alive_us > @now_us
-      order by waiter.came_us desc, waiter.token desc limit 1 offset 0) from tenure_locks lock_row where lock_row.name in (KEY);
+      order by waiter.came_us desc, waiter.token desc limit 1 offset 0) as ahead
+      from tenure_locks lock_row where lock_row.name in (KEY);
 commit;
 
 -- Release a fair lock
@@ -117,8 +125,9 @@ set @now_us = NOW, @joins = false;
 delete from tenure_queue where name = KEY and (alive_us <= @now_us or token = WAITING);
 select lock_row.token in (TOKEN) or (lock_row.token = WAITING and lock_row.until_us > @now_us), first_waiter.token, first_waiter.lease_us into @gives, @first, @lease
   from tenure_locks lock_row left join (select * from tenure_queue where name = KEY and alive_us > @now_us order by came_us, token limit 1) first_waiter on true where lock_row.name = KEY;
-select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock_row.note_until_us > @now_us, lock_row.note, null), @now_us,
-      0, 0, 0, left(lock_row.token, 1) = '*' and lock_row.until_us > @now_us, null from tenure_locks lock_row where lock_row.name in (KEY);
+select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock_row.note_until_us > @now_us, lock_row.note, null) as note,
+      @now_us as now_us, 0 as is_own, 0 as is_turn, 0 as is_full, left(lock_row.token, 1) = '*' and lock_row.until_us > @now_us as admits, null as ahead
+      from tenure_locks lock_row where lock_row.name in (KEY);
 delete from tenure_queue where name = KEY and token = if(@gives, @first, null);
 update tenure_locks set token = ifnull(@first, ''), until_us = if(@first is null, 0, @now_us + @lease)
   where name = KEY and @gives;
@@ -160,10 +169,11 @@ update tenure_locks set fence = if(@grants, if((@holders > 0 and length(@token) 
 insert into tenure_queue (name, token, came_us, alive_us, lease_us, most)
   select KEY, WAITING, @now_us - 0, @now_us + 30000000, 30000000, 3 from dual where not @turn and not false
   on duplicate key update came_us = least(came_us, @now_us - 0), alive_us = @now_us + 30000000;
-select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock_row.note_until_us > @now_us, lock_row.note, null), @now_us,
-      @grants, @turn, false, @grants and ifnull((select most > 1 from (select * from tenure_queue where name = KEY and alive_us > @now_us order by came_us, token limit 1) first_waiter), false), (select waiter.token from tenure_queue own_place join tenure_queue waiter on waiter.name = KEY and (waiter.came_us, waiter.token) < (own_place.came_us, own_place.token)
+select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock_row.note_until_us > @now_us, lock_row.note, null) as note,
+      @now_us as now_us, @grants as is_own, @turn as is_turn, false as is_full, @grants and ifnull((select most > 1 from (select * from tenure_queue where name = KEY and alive_us > @now_us order by came_us, token limit 1) first_waiter), false) as admits, (select waiter.token from tenure_queue own_place join tenure_queue waiter on waiter.name = KEY and (waiter.came_us, waiter.token) < (own_place.came_us, own_place.token)
       where own_place.name = KEY and own_place.token = WAITING and waiter.alive_us > @now_us
-      order by waiter.came_us desc, waiter.token desc limit 1 offset 2) from tenure_locks lock_row where lock_row.name in (KEY);
+      order by waiter.came_us desc, waiter.token desc limit 1 offset 2) as ahead
+      from tenure_locks lock_row where lock_row.name in (KEY);
 commit;
 
 -- Renew a permit
@@ -172,8 +182,9 @@ select count(*) into @locked from tenure_locks force index (primary) where name 
 set @now_us = NOW, @joins = false;
 update tenure_holders set until_us = NOW + 30000000 where (name = KEY and token = TOKEN) and (select left(lock_row.token, 1) = '*' from tenure_locks lock_row where lock_row.name = tenure_holders.name);
 update tenure_locks set until_us = case name when KEY then ifnull((select max(until_us) from tenure_holders where name = KEY), 0) end where name in (KEY) and left(token, 1) = '*';
-select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock_row.note_until_us > NOW, lock_row.note, null), NOW,
-      left(lock_row.token, 1) = '*' and exists (select 1 from tenure_holders holder where holder.name = lock_row.name and holder.token in (TOKEN)), 0, 0, 0, null from tenure_locks lock_row where lock_row.name in (KEY);
+select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock_row.note_until_us > NOW, lock_row.note, null) as note,
+      NOW as now_us, left(lock_row.token, 1) = '*' and exists (select 1 from tenure_holders holder where holder.name = lock_row.name and holder.token in (TOKEN)) as is_own, 0 as is_turn, 0 as is_full, 0 as admits, null as ahead
+      from tenure_locks lock_row where lock_row.name in (KEY);
 commit;
 
 -- Release a permit
@@ -193,17 +204,19 @@ delete from tenure_queue where name = KEY and token = if(@passes, @first, null);
 update tenure_locks set token = if(@passes, ifnull(@first, ''), token),
     until_us = if(@passes, ifnull(@now_us + @first_lease, 0), @last)
   where name = if(@passes or @shared, KEY, null);
-select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock_row.note_until_us > @now_us, lock_row.note, null), @now_us,
-      @was_held, 0, 0, @last > @now_us and ifnull((select most > 1 from (select * from tenure_queue where name = KEY and alive_us > @now_us order by came_us, token limit 1) first_waiter), false), null from tenure_locks lock_row where lock_row.name in (KEY);
+select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock_row.note_until_us > @now_us, lock_row.note, null) as note,
+      @now_us as now_us, @was_held as is_own, 0 as is_turn, 0 as is_full, @last > @now_us and ifnull((select most > 1 from (select * from tenure_queue where name = KEY and alive_us > @now_us order by came_us, token limit 1) first_waiter), false) as admits, null as ahead
+      from tenure_locks lock_row where lock_row.name in (KEY);
 commit;
 
 -- Keep a place in the queue
 update tenure_queue set alive_us = NOW + lease_us where (name = KEY and token = WAITING) and alive_us > NOW;
-select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock_row.note_until_us > NOW, lock_row.note, null), NOW,
-      exists (select 1 from tenure_queue where name = KEY and token = WAITING and alive_us > NOW), 0, 0, left(lock_row.token, 1) = '*' and exists (select 1 from tenure_holders holder where holder.name = lock_row.name and holder.token in (WAITING)) or exists (select 1 from tenure_queue waiter where waiter.name = lock_row.name and waiter.token in (WAITING) and waiter.most > 1
+select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock_row.note_until_us > NOW, lock_row.note, null) as note,
+      NOW as now_us, exists (select 1 from tenure_queue where name = KEY and token = WAITING and alive_us > NOW) as is_own, 0 as is_turn, 0 as is_full, left(lock_row.token, 1) = '*' and exists (select 1 from tenure_holders holder where holder.name = lock_row.name and holder.token in (WAITING)) or exists (select 1 from tenure_queue waiter where waiter.name = lock_row.name and waiter.token in (WAITING) and waiter.most > 1
     and not exists (select 1 from tenure_queue earlier where earlier.name = waiter.name and earlier.alive_us > NOW
       and (earlier.came_us, earlier.token) < (waiter.came_us, waiter.token))
-    and (select count(*) < least(min(holder.most), waiter.most) from tenure_holders holder where holder.name = waiter.name and holder.until_us > NOW)), null from tenure_locks lock_row where lock_row.name in (KEY);
+    and (select count(*) < least(min(holder.most), waiter.most) from tenure_holders holder where holder.name = waiter.name and holder.until_us > NOW)) as admits, null as ahead
+      from tenure_locks lock_row where lock_row.name in (KEY);
 
 -- Admit waiters, after the row is locked
 set @now_us = NOW, @last = null;
