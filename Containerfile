@@ -2,8 +2,6 @@
 #
 #   cargo xtask dist
 #   docker build --file Containerfile --tag tenure:0.1.1 target/dist
-#
-# The image has no certificate authorities. For TLS, mount a file, and name it with `ca=` in the URL.
 FROM scratch
 ADD tenure-*-linux.tar.gz /usr/local/
 USER 65532:65532
