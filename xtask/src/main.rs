@@ -63,7 +63,7 @@ For everybody:
                           histories      new random histories in the simulated world
                           fuzz           the inputs that fuzzing found
                           doctests       the documentation tests of all crates
-                          mutants        break safety rules and see that the tests fail; the commit selects an eighth
+                          mutants        break safety rules and see that the tests fail; the commit selects a sixteenth
                           budgets        instructions, allocations and system calls of a lock
                           browser        the example `11_shop` in Chromium, which is installed if it is missing
                           small          firmware in QEMU, with its size, and WebAssembly in Node; both are installed if missing

@@ -14,7 +14,7 @@ use crate::test::{Tests, fetch, ids, succeeds};
 const NEWEST: ServerVersion = ServerVersion::Redis86;
 
 /// The number of parts into which the mutants are split. `cargo xtask verify` runs one part.
-const MUTANT_PARTS: usize = 8;
+const MUTANT_PARTS: usize = 16;
 
 /// The number of turns. It has no divisor in common with the number of variants of any part, so
 /// that each turn gets all its variants.
