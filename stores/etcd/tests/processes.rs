@@ -62,7 +62,8 @@ fn rule_s14_locks_stay_exclusive_and_held_while_the_etcd_leader_fails() {
             let read = member.ctl_command().args(["get", "any"]).output();
             read.unwrap().status.success()
         };
-        assert!(eventually(LONG, has_rejoined));
+        let has_rejoined = eventually(LONG, has_rejoined);
+        assert!(has_rejoined, "after fault {fault}:\n{}", member.log());
         // A lock survives each single fault, but not an endless series in which every renewal meets the next one.
         racers.iter().for_each(|racer| racer.tell(""));
         wait_for_notes("recovered", (fault + 1) * PROCESSES);
