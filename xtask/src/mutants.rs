@@ -77,7 +77,7 @@ pub(crate) fn run(root: &Path, arguments: &[&str]) -> Result<(), String> {
         }
         names => choose(&mutants, names)?,
     };
-    // A change of the crate rebuilds both the old one and the new one.
+    // Mutants of one crate follow each other. Going on to another crate rebuilds two: the restored one and the mutated one.
     chosen.sort_by_key(|mutant| (&mutant.edit.package, &mutant.test));
     runner::run(&workspace, &chosen)
 }
