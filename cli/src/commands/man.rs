@@ -165,7 +165,8 @@ const EXAMPLES: [Definition; 5] = [
 pub(crate) fn man(args: &ManArgs, mut tenure: Command) -> Result<u8, ExitError> {
     tenure.build();
     let command = match &args.verb {
-        None => tenure,
+        // The page lists the other pages, and none is installed for `help`.
+        None => tenure.mut_subcommand("help", |help| help.hide(true)),
         Some(verb) => {
             // The call of `build` above has set the title of each subcommand's manual page, such as `tenure-run`.
             let subcommand = tenure.find_subcommand(verb).cloned();

@@ -135,6 +135,7 @@ fn tenure_and_every_subcommand_have_a_manual_page() {
     let (status, page, err) = output_of(&mut tenure(&["man"]));
     assert_eq!((status, &*err), (0, ""));
     assert!(page.contains(".TH tenure 1") && page.contains(r"tenure\-doctor(1)"));
+    assert!(!page.contains(r"tenure\-help(1)"));
     let (status, page, _) = output_of(&mut tenure(&["man", "release"]));
     assert_eq!(status, 0);
     assert!(page.contains(".TH tenure-release 1") && page.contains("token\\-stdin"));
