@@ -15,7 +15,7 @@ use super::{Mutant, Test};
 use crate::builds;
 use crate::workspace::Workspace;
 
-/// A test that takes longer than this is stuck. Without a mutant, the slowest takes less than half a minute.
+/// A test that takes longer than this is stuck. Without a mutant, the slowest takes about two minutes.
 const TEST_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// How a test ended.
