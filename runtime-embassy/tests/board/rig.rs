@@ -90,7 +90,7 @@ pub(crate) fn on_board_within(
     let limited = select(smol::Timer::after(limit), scenario(&rig));
     let Either::Second(outcome) = smol::block_on(rig.tasks.run(limited)) else {
         // This is final, because a holder that is never told of its loss hangs in the same way.
-        return Err("the scenario has not ended".into());
+        panic!("the scenario has not ended");
     };
     outcome.map_err(|error| match error.downcast_ref() {
         Some(Error::Lost(Cause::Expired { .. })) => out_of_time(error),
