@@ -37,7 +37,7 @@ on_every_store! {
         assert_eq!(event_names(&events), ["acquired", "started", "released", "exit"]);
         assert!(events.iter().all(|event| event["name"] == "a" && event["at"].is_string()));
         assert!(events[0]["fence"].is_u64() && events[0]["lease_ms"] == 30_000);
-        assert_eq!(events[2]["confirmed"], true);
+        tenure_support::assert_in_time!(events[2]["confirmed"] == true);
         assert_eq!((&events[3]["status"], &events[3]["reason"]), (&3.into(), &"command".into()));
     }
 

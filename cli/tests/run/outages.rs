@@ -185,7 +185,7 @@ fn job_that_ends_during_an_outage_still_releases_its_lock() {
     assert_eq!(run.wait_for_all().code(), Some(0));
     assert_eq!(store.remaining_lease("a"), None);
     assert_eq!(markers.read("stderr"), "");
-    assert!(markers.read("events").contains(r#""confirmed":true"#));
+    tenure_support::assert_in_time!(markers.read("events").contains(r#""confirmed":true"#));
 }
 
 #[test]

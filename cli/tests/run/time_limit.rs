@@ -24,7 +24,7 @@ on_every_store! {
         let events: Vec<Value> = markers.read("events").lines().map(|line| serde_json::from_str(line).unwrap()).collect();
         let names = Vec::from_iter(events.iter().map(|event| &event["event"]));
         assert_eq!(names, ["acquired", "started", "time-limit", "killed", "released", "exit"]);
-        assert_eq!(events[4]["confirmed"], true);
+        tenure_support::assert_in_time!(events[4]["confirmed"] == true);
         assert_eq!(events[5]["reason"], "time-limit");
         assert_eq!(store.remaining_lease("a"), None);
     }

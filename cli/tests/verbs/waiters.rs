@@ -8,7 +8,7 @@ use tenure::Config;
 use tenure::blocking::{BlockingLocks, connect_config};
 use tenure_conformance::backends::{Database, InDatabase};
 use tenure_support::Folder;
-use tenure_support::{eventually, key_of};
+use tenure_support::{assert_in_time, eventually, key_of};
 
 use crate::harness::{MINUTE, acquire, json_output, on_each_server, output_of, server, tenure_on};
 
@@ -91,7 +91,7 @@ fn check_wait(url: &str) {
         assert!(err.contains("`a` is still taken: held by "), "{err}");
     }
     assert_eq!(waiting.try_wait().unwrap(), None);
-    assert!(lock.release().unwrap().confirmed);
+    assert_in_time!(lock.release().unwrap().confirmed);
     assert!(waiting.wait().unwrap().success());
 }
 

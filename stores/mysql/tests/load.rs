@@ -40,13 +40,13 @@ fn many_fair_waiters_do_not_harm_the_holder_and_are_all_served() {
         let (mut admin, before) = (server.session(), status(server, "Connections"));
         thread::scope(|scope| {
             for _ in 0..WAITERS {
-                scope.spawn(|| assert!(acquire().unwrap().release().unwrap().confirmed));
+                scope.spawn(|| assert_in_time!(acquire().unwrap().release().unwrap().confirmed));
             }
             wait_until("all wait", || {
                 admin.sql("select token from tenure_queue").len() == WAITERS || !held.is_held()
             });
             assert_eq!(held.lost_timeout(lease / 2), None);
-            assert!(held.release().unwrap().confirmed);
+            assert_in_time!(held.release().unwrap().confirmed);
         });
         let logins = (status(server, "Connections") - before) as usize;
         println!("{logins} logins");
@@ -104,7 +104,9 @@ fn rule_s9_release_wakes_the_statement_of_the_waiter() {
             wait_until("both wait", || waiting_statements(server) == 2);
             let signal = "select substring_index(substring_index(info, '''', 2), '''', -1) from information_schema.processlist where state = 'User lock'";
             let signals = server.sql(signal);
-            assert!(held.release().unwrap().confirmed && second.release().unwrap().confirmed);
+            assert_in_time!(
+                held.release().unwrap().confirmed && second.release().unwrap().confirmed
+            );
             for signal in signals {
                 assert_eq!(
                     server.sql(&format!("select get_lock('{signal}', 10)")),

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use tenure_blocking::{Attempt, BlockingLocks, Cause, Config, Error, Event, Observer, open_with};
 use tenure_conformance::backends::{Database, InDatabase};
-use tenure_support::{Cut, Proxy, Side, eventually};
+use tenure_support::{Cut, Proxy, Side, assert_in_time, eventually};
 use tokio::runtime::Builder;
 
 /// The timeout for anything that a test expects to happen.
@@ -135,7 +135,7 @@ fn lock_survives_while_another_transaction_locks_its_row() {
         assert_eq!(held.lost_timeout(lease / 3), None);
         database.run("commit").unwrap();
         assert_eq!(held.lost_timeout(lease), None);
-        assert!(held.release().unwrap().confirmed);
+        assert_in_time!(held.release().unwrap().confirmed);
     });
 }
 
@@ -178,7 +178,7 @@ fn postgresql_grants_no_lock_while_its_synchronous_standby_is_missing() {
     assert!(error.to_string().contains("synchronous standby"), "{error}");
     wait_for("");
     assert!(locks.lock("a").wait(LONG).acquire().is_ok());
-    assert!(held.release().unwrap().confirmed);
+    assert_in_time!(held.release().unwrap().confirmed);
 }
 
 #[test]
@@ -193,7 +193,7 @@ fn dropped_tables_end_their_locks_and_are_created_again() {
         let lost = held.lost_timeout(LONG).expect("it is gone");
         assert_eq!(lost.cause, Cause::Gone);
         let lock = locks.lock("a").wait(LONG).acquire().unwrap();
-        assert!(lock.release().unwrap().confirmed);
+        assert_in_time!(lock.release().unwrap().confirmed);
     });
 }
 

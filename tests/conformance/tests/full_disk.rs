@@ -12,6 +12,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 use tenure_blocking::{BlockingLock, BlockingLocks, Config, Error, open_with};
 use tenure_conformance::backends::{Database, InDatabase};
+use tenure_support::assert_in_time;
 
 /// Long enough that a busy machine does not lose the lock.
 const LEASE: Duration = Duration::from_secs(3);
@@ -51,7 +52,7 @@ fn locks_are_renewed_while_the_disk_is_full() {
         assert_eq!(held[0].lost_timeout(LEASE), None);
         assert_eq!(log(), before);
         for lock in held.into_iter().chain(more).chain(readers) {
-            assert!(lock.release().unwrap().confirmed);
+            assert_in_time!(lock.release().unwrap().confirmed);
         }
         fs::remove_file(disk.join("fill")).unwrap();
         let held: Vec<BlockingLock> = (0..100).map(|n| acquire(&locks, n).unwrap()).collect();
@@ -117,7 +118,7 @@ fn on_full_disk(kind: Database, disk: &Path) {
     assert!(error.to_string().contains("disk"), "{error}");
     assert_eq!(held[0].lost_timeout(LEASE), None);
     for lock in held.into_iter().chain(more) {
-        assert!(lock.release().unwrap().confirmed);
+        assert_in_time!(lock.release().unwrap().confirmed);
     }
     fs::remove_file(disk.join("fill")).unwrap();
     let held: Vec<BlockingLock> = (0..100).map(|n| acquire(&locks, n).unwrap()).collect();

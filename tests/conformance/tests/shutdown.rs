@@ -16,7 +16,7 @@ use tenure_conformance::runtime::TestRuntime;
 use tenure_conformance::test_client::ClientApi;
 use tenure_conformance::{Boxed, Failure, Guard, Outcome, runtimes};
 use tenure_support::free_address;
-use tenure_support::{Client, Server, ServerVersion};
+use tenure_support::{Client, Server, ServerVersion, assert_in_time};
 
 /// The first argument of a child process.
 const RUN_ON: &str = "run-on";
@@ -138,7 +138,7 @@ impl Fixture {
             for name in NAMES {
                 let name = format!("{client} {name}");
                 let guard = self.take(&**api, &name).await?;
-                assert!(guard.release().await?.confirmed);
+                assert_in_time!(guard.release().await?.confirmed);
                 guards.push(self.take(&**api, &name).await?);
                 // Cancel a request that waits behind the guard.
                 poll_and_drop(api.locks().acquire(&name));
@@ -169,7 +169,7 @@ impl Fixture {
             End::Released => {
                 drop(waiting);
                 for guard in guards {
-                    assert!(guard.release().await?.confirmed);
+                    assert_in_time!(guard.release().await?.confirmed);
                 }
                 drop(clients);
             }

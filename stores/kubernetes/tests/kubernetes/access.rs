@@ -7,7 +7,7 @@ use tenure_blocking::{Config, Credentials, open_with};
 use tenure_support::clients::{ENDLESS, LONG, hold, is_refused};
 use tenure_support::servers::kubernetes::Server;
 use tenure_support::wait_until;
-use tenure_support::{Authority, Cut, Proxy};
+use tenure_support::{Authority, Cut, Proxy, assert_in_time};
 
 use crate::{
     allow_certificates, connect, leases, namespace, queued, try_connect, url_with_login,
@@ -153,7 +153,7 @@ fn release_of_a_changed_lease_is_repeated_at_once() {
     let locks = connect(&namespace.url());
     let lock = hold(&locks, "job");
     namespace.kubectl(&["label", "lease", "job", "team=billing"]);
-    assert!(lock.release().unwrap().confirmed);
+    assert_in_time!(lock.release().unwrap().confirmed);
     assert_eq!(leases(&namespace), [""; 0]);
 }
 
@@ -317,7 +317,7 @@ fn provider_replaces_the_login_of_the_kubeconfig_and_a_revoked_token() {
     wait_until("the token is refused", || locks.inspect("job").is_err());
     namespace.renew_token(&[]);
     wait_until("the new token is used", || locks.inspect("job").is_ok());
-    assert!(lock.release().unwrap().confirmed);
+    assert_in_time!(lock.release().unwrap().confirmed);
 }
 
 fn is_denial(error: tenure_blocking::Error) -> bool {

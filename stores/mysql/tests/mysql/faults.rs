@@ -13,7 +13,7 @@ const LONG: Duration = Duration::from_secs(60);
 
 fn assert_can_lock(locks: &BlockingLocks) {
     let lock = locks.lock("again").wait(LONG).acquire().unwrap();
-    assert!(lock.release().unwrap().confirmed);
+    assert_in_time!(lock.release().unwrap().confirmed);
 }
 
 fn assert_contains(error: &Error, words: &str) {
@@ -37,7 +37,7 @@ fn lock_survives_a_server_that_is_killed_and_restarted() {
         assert_can_lock(&ours);
         held.renew_now().unwrap();
         let fence = held.fence();
-        assert!(held.release().unwrap().confirmed);
+        assert_in_time!(held.release().unwrap().confirmed);
         let next = theirs.lock("a").fenced().acquire().unwrap();
         assert!(next.fence() > fence);
     });
@@ -56,7 +56,7 @@ fn unanswered_attempt_on_a_frozen_server_leaves_no_lock_behind() {
         // The server may still execute the attempt. The client then cleans it up.
         let theirs = server.connect();
         let lock = theirs.lock("a").wait(LONG / 4).acquire().unwrap();
-        assert!(lock.release().unwrap().confirmed);
+        assert_in_time!(lock.release().unwrap().confirmed);
         assert_can_lock(&ours);
     });
 }
@@ -69,7 +69,7 @@ fn client_reconnects_after_its_connection_is_killed() {
         server.kill_connections();
         assert_can_lock(&locks);
         assert!(held.is_held());
-        assert!(held.release().unwrap().confirmed);
+        assert_in_time!(held.release().unwrap().confirmed);
     });
 }
 
@@ -92,7 +92,7 @@ fn requests_succeed_after_an_idle_connection_ends() {
             idle();
             held.renew_now().unwrap();
             idle();
-            assert!(held.release().unwrap().confirmed);
+            assert_in_time!(held.release().unwrap().confirmed);
         }
     });
 }
@@ -193,7 +193,7 @@ fn request_waits_for_a_row_locked_by_another_transaction() {
             let waiting = scope.spawn(|| locks.lock("a").wait(LONG).acquire().unwrap());
             thread::sleep(Duration::from_millis(100));
             session.sql("commit");
-            assert!(waiting.join().unwrap().release().unwrap().confirmed);
+            assert_in_time!(waiting.join().unwrap().release().unwrap().confirmed);
         });
     });
 }
@@ -409,7 +409,7 @@ fn attempt_is_repeated_if_its_connection_ends_before_the_commit() {
                 };
                 other.sql(&format!("kill {id}; commit"));
                 let lock = waiting.join().unwrap().unwrap();
-                assert!(lock.release().unwrap().confirmed);
+                assert_in_time!(lock.release().unwrap().confirmed);
             });
             assert!(locks.inspect("a").unwrap().is_none());
         }

@@ -45,7 +45,7 @@ fn second_client_waits_until_the_first_releases_the_lock() {
             thread::scope(|scope| {
                 let waiting = scope.spawn(|| request_on(&theirs).acquire().unwrap());
                 let first = held.fence();
-                assert!(held.release().unwrap().confirmed);
+                assert_in_time!(held.release().unwrap().confirmed);
                 let next = waiting.join().unwrap();
                 assert!(next.fence() > first);
                 next.renew_now().unwrap();
@@ -53,7 +53,7 @@ fn second_client_waits_until_the_first_releases_the_lock() {
                 let seen = ours.inspect("a").unwrap().unwrap();
                 assert!(seen.remaining > Some(Duration::ZERO));
                 assert_eq!(seen.fence, next.fence());
-                assert!(next.release().unwrap().confirmed);
+                assert_in_time!(next.release().unwrap().confirmed);
             });
             assert!(ours.inspect("a").unwrap().is_none());
         }
@@ -68,7 +68,7 @@ async fn store_works_on_a_tokio_runtime() {
         let config = Config::from_url(&server.url()).unwrap();
         let locks = tenure_tokio::open_with(&config, tenure_mysql::open).unwrap();
         let lock = locks.acquire("a").await.unwrap();
-        assert!(lock.release().await.unwrap().confirmed);
+        assert_in_time!(lock.release().await.unwrap().confirmed);
         locks.close().await;
         drop(locks);
     }
@@ -79,14 +79,14 @@ fn min_hold_keeps_a_released_lock_taken() {
     on_shared(|server| {
         let (ours, theirs) = (server.connect(), server.connect());
         let held = ours.lock("a").min_hold(LONG).acquire().unwrap();
-        assert!(held.release().unwrap().confirmed);
+        assert_in_time!(held.release().unwrap().confirmed);
         assert!(ours.inspect("a").unwrap().unwrap().released_early);
         assert!(held_by_another(&theirs, "a"));
 
         let short = Duration::from_millis(300);
         let begin = Instant::now();
         let held = ours.lock("b").min_hold(short).acquire().unwrap();
-        assert!(held.release().unwrap().confirmed);
+        assert_in_time!(held.release().unwrap().confirmed);
         theirs.acquire("b").unwrap().release().unwrap();
         assert!(begin.elapsed() >= short);
     });
@@ -156,7 +156,7 @@ fn locks_can_be_listed_and_force_released() {
         assert!(theirs.release_by_token("job:2", &token).unwrap().is_some());
         assert!(held[1].held().lost_timeout(LONG).is_some());
         assert!(held[2].is_held());
-        assert!(held.pop().unwrap().release().unwrap().confirmed);
+        assert_in_time!(held.pop().unwrap().release().unwrap().confirmed);
         assert!(theirs.list("").unwrap().names.is_empty());
     });
 }

@@ -1,6 +1,7 @@
 //! Tests of servers with unusual settings.
 
 use tenure_support::ServerVersion;
+use tenure_support::assert_in_time;
 use tenure_support::servers::mysql::{Server, on_both};
 
 #[test]
@@ -24,7 +25,7 @@ fn tables_are_created_whatever_the_default_row_format_is() {
     on_both(|server| {
         server.sql("set global innodb_default_row_format = compact");
         let lock = server.connect().lock("a").shared().acquire();
-        assert!(lock.unwrap().release().unwrap().confirmed);
+        assert_in_time!(lock.unwrap().release().unwrap().confirmed);
         let slots = server.sql(
             "select concat(count(*), ' ', min(slot), ' ', max(slot)) from tenure_transactions",
         );

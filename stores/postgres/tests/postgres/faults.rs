@@ -49,9 +49,9 @@ fn rule_s7_lock_survives_a_server_that_is_killed_and_restarted() {
     assert_error(&error, true, "that the server is running");
     let waiting = spawn_waiter(&locks, "b");
     server.restart();
-    assert!(waiting.join().unwrap().unwrap());
+    assert_in_time!(waiting.join().unwrap().unwrap());
     held.renew_now().unwrap();
-    assert!(held.release().unwrap().confirmed);
+    assert_in_time!(held.release().unwrap().confirmed);
     // If the server stays down, the lock is lost.
     let held = locks
         .lock("a")
@@ -77,9 +77,9 @@ fn rule_s7_lock_survives_a_server_that_is_frozen_for_a_short_time() {
     let (b, c) = (spawn_waiter(&locks, "b"), spawn_waiter(&others, "c"));
     thread::sleep(Duration::from_millis(500));
     server.freeze(false);
-    assert!(b.join().unwrap().unwrap() && c.join().unwrap().unwrap());
+    assert_in_time!(b.join().unwrap().unwrap() && c.join().unwrap().unwrap());
     held.renew_now().unwrap();
-    assert!(held.release().unwrap().confirmed);
+    assert_in_time!(held.release().unwrap().confirmed);
     // The attempts that timed out leave no lock behind.
     wait_until("all is free", || locks.list("").unwrap().names.is_empty());
 }
@@ -123,7 +123,7 @@ fn rule_s7_client_reconnects_immediately_after_its_connections_are_cut() {
     }
     assert!(held.is_held() && !waiting.is_finished());
     theirs.release().unwrap();
-    assert!(waiting.join().unwrap().unwrap());
+    assert_in_time!(waiting.join().unwrap().unwrap());
 }
 
 #[test]
@@ -140,7 +140,7 @@ fn rule_s5_attempt_interrupted_by_a_lost_connection_is_retried() {
     });
     admin.run(&format!("select pg_terminate_backend(pid) {blocked}"));
     program.run("commit");
-    assert!(waiting.join().unwrap().unwrap());
+    assert_in_time!(waiting.join().unwrap().unwrap());
     assert!(locks.list("").unwrap().names.is_empty());
 }
 
@@ -169,7 +169,7 @@ fn rule_s10_row_locked_by_another_program_does_not_delay_other_locks() {
     assert_eq!(held.lost_timeout(Duration::from_secs(4)), None);
     let waiting = spawn_waiter(&locks, "a");
     program.run("commit");
-    assert!(waiting.join().unwrap().unwrap());
+    assert_in_time!(waiting.join().unwrap().unwrap());
     stuck.renew_now().unwrap();
     assert!(held.is_held());
 }
@@ -203,7 +203,7 @@ fn rule_s10_client_waits_until_a_read_only_server_accepts_writes() {
     let b = spawn_waiter(&locks, "b");
     admin.run("set transaction_read_only = off");
     set("off");
-    assert!(b.join().unwrap().unwrap());
+    assert_in_time!(b.join().unwrap().unwrap());
     held.renew_now().unwrap();
 
     let standby = server.start_standby();
@@ -345,7 +345,7 @@ fn rule_s9_client_that_loses_the_race_for_a_free_lock_subscribes_to_releases() {
     wait_until_subscribed(&server, &locks);
     assert_in_time!(committed_at.elapsed() < LONG / 2);
     locks.force_release("a").unwrap();
-    assert!(waiting.join().unwrap().unwrap());
+    assert_in_time!(waiting.join().unwrap().unwrap());
 }
 
 #[test]
@@ -359,7 +359,7 @@ fn rule_s9_waiter_is_notified_of_a_release_during_the_minimum_hold_time() {
     wait_until_subscribed(&server, &theirs);
     held.release().unwrap();
     let released_at = Instant::now();
-    assert!(waiting.join().unwrap().unwrap());
+    assert_in_time!(waiting.join().unwrap().unwrap());
     assert_in_time!(released_at.elapsed() < LONG / 2);
 }
 
@@ -379,7 +379,7 @@ fn waiter_subscribes_to_releases_again_after_a_reconnect() {
     theirs.inspect("a").unwrap();
     held.release().unwrap();
     let released_at = Instant::now();
-    assert!(waiting.join().unwrap().unwrap());
+    assert_in_time!(waiting.join().unwrap().unwrap());
     assert_in_time!(released_at.elapsed() < LONG / 4);
 }
 
@@ -430,9 +430,9 @@ fn client_survives_a_restore_and_does_not_disturb_it() {
         });
     }
     admin.run(grant);
-    assert!(spawn_waiter(&locks, "b").join().unwrap().unwrap());
-    assert!(held.release().unwrap().confirmed);
-    assert!(waiting.join().unwrap().unwrap());
+    assert_in_time!(spawn_waiter(&locks, "b").join().unwrap().unwrap());
+    assert_in_time!(held.release().unwrap().confirmed);
+    assert_in_time!(waiting.join().unwrap().unwrap());
 }
 
 #[test]

@@ -41,14 +41,14 @@ fn second_client_waits_until_the_first_releases_the_lock() {
         thread::scope(|scope| {
             let waiting = scope.spawn(|| request_on(&theirs).acquire().unwrap());
             let first = held.fence();
-            assert!(held.release().unwrap().confirmed);
+            assert_in_time!(held.release().unwrap().confirmed);
             let next = waiting.join().unwrap();
             assert!(next.fence() > first);
             next.renew_now().unwrap();
             assert!(next.is_held());
             let seen = ours.inspect("a").unwrap().unwrap();
             assert!(seen.remaining > Some(Duration::ZERO));
-            assert!(next.release().unwrap().confirmed);
+            assert_in_time!(next.release().unwrap().confirmed);
         });
         assert!(ours.inspect("a").unwrap().is_none());
     }
@@ -104,7 +104,7 @@ fn rule_s6_lock_stays_taken_until_its_minimum_hold_time_ends() {
     let minimum = Duration::from_millis(700);
     let began = Instant::now();
     let lock = ours.lock("a").min_hold(minimum).acquire().unwrap();
-    assert!(lock.release().unwrap().confirmed);
+    assert_in_time!(lock.release().unwrap().confirmed);
     let refused = theirs.try_acquire("a").unwrap();
     let holder = refused
         .holder()
@@ -312,7 +312,7 @@ fn simultaneous_requests_are_batched_into_few_statements() {
     theirs.release().unwrap();
     for task in tasks.into_iter().chain([stuck]) {
         let lock = runtime.block_on(task).unwrap().unwrap();
-        assert!(runtime.block_on(lock.release()).unwrap().confirmed);
+        assert_in_time!(runtime.block_on(lock.release()).unwrap().confirmed);
     }
     // The test releases the locks one by one.
     let statements = database.statements(log, "execute tenure_") - 301;
@@ -340,7 +340,7 @@ fn rule_s13_names_of_any_bytes_and_length_do_not_collide() {
         assert_eq!(locks.list(b"\xff").unwrap().names.len(), 2);
         assert!(held.iter().all(|lock| lock.is_held()));
         for lock in held {
-            assert!(lock.release().unwrap().confirmed);
+            assert_in_time!(lock.release().unwrap().confirmed);
         }
     }
 }

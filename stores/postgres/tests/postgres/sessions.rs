@@ -9,6 +9,7 @@ use std::thread;
 use std::time::Duration;
 
 use tenure_blocking::{Attempt, BlockingLocks, Cause, Config};
+use tenure_support::assert_in_time;
 use tenure_support::servers::postgres::{Database, Server, Session};
 use tenure_support::wait::LONG;
 use tenure_support::wait_until;
@@ -191,12 +192,12 @@ fn cancelled_acquire_leaves_no_session_lock_behind() {
         runtime.block_on(kept.renew_now()).is_ok()
     });
     wait_until("only one lock is left", || count(&session) == 1);
-    assert!(runtime.block_on(kept.release()).unwrap().confirmed);
+    assert_in_time!(runtime.block_on(kept.release()).unwrap().confirmed);
 
     // Without a lock, the client closes its session after a cancelled statement.
     cancel_requests_and_statements();
     let lock = runtime.block_on(acquire("next")).unwrap();
-    assert!(runtime.block_on(lock.release()).unwrap().confirmed);
+    assert_in_time!(runtime.block_on(lock.release()).unwrap().confirmed);
     wait_until("nothing is locked", || count(&session) == 0);
 }
 

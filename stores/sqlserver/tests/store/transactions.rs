@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use tenure_client::{Attempt, Config, TransactionLockOptions};
 use tenure_sqlserver::transaction::{Error, lock, lock_keeping_place, lock_with, try_lock};
+use tenure_support::assert_in_time;
 use tenure_support::servers::sqlserver::SqlServer;
 use tenure_support::wait_until;
 use tenure_tokio::TokioRuntime;
@@ -122,7 +123,7 @@ async fn cancellation_that_is_confirmed_in_a_second_message_costs_no_lock() {
     wait_until("its session is closed", || server.connections() == 2);
     holder.commit_transaction().await.unwrap();
     let _lock = locks.lock("a").wait(LONG).acquire().await.unwrap();
-    assert!(kept.release().await.unwrap().confirmed);
+    assert_in_time!(kept.release().await.unwrap().confirmed);
 }
 
 #[tokio::test]

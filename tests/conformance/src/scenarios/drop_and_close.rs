@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use tenure_client::{Cause, Error, Wait};
+use tenure_support::assert_in_time;
 
 use super::{poll_once, scenarios};
 use crate::test_client::TestAttempt;
@@ -39,7 +40,7 @@ async fn dropping_the_guard_releases_the_lock(test: TestContext) -> Outcome {
     assert!(!held.is_held());
     // The wait is shorter than the lease, so an expiry cannot explain success.
     let guard = b.acquire(&name, test.options()).await?;
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
     Ok(())
 }
 
@@ -68,7 +69,7 @@ async fn abandoned_lock_stays_taken_until_its_lease_ends(test: TestContext) -> O
         took >= LEASE * 9 / 10,
         "the lock was free only {took:?} after the grant"
     );
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
     Ok(())
 }
 
@@ -77,7 +78,7 @@ async fn request_is_not_sent_before_its_future_is_polled(test: TestContext) -> O
     let name = test.name("n");
     let locks = client.locks();
     let unpolled = locks.lock(&name).lease(LEASE).acquire();
-    assert!(
+    assert_in_time!(
         client
             .acquire_free(&name, test.options())
             .await?
@@ -109,7 +110,7 @@ async fn rule_s6_cancelled_request_does_not_block_the_lock(test: TestContext) ->
         }
         drop(acquiring);
         let guard = client.acquire(&name, test.options()).await?;
-        assert!(guard.release().await?.confirmed);
+        assert_in_time!(guard.release().await?.confirmed);
     }
     Ok(())
 }
@@ -128,7 +129,7 @@ async fn rule_s6_cancelled_request_leaves_no_key_behind(test: TestContext) -> Ou
     }
     // Commands on one connection are executed in order, so this waits for all earlier attempts.
     let last = test.name("last");
-    assert!(
+    assert_in_time!(
         client
             .acquire_free(&last, test.options())
             .await?
@@ -161,8 +162,8 @@ async fn cancelled_request_leaves_the_queue(test: TestContext) -> Outcome {
         Ok::<_, crate::Failure>(guard.release().await?)
     };
     let (second, released) = tokio::join!(second, leaving);
-    assert!(released?.confirmed);
-    assert!(second?.release().await?.confirmed);
+    assert_in_time!(released?.confirmed);
+    assert_in_time!(second?.release().await?.confirmed);
     Ok(())
 }
 
@@ -178,7 +179,7 @@ async fn release_completes_after_its_future_is_dropped(test: TestContext) -> Out
         }
         drop(releasing);
         let guard = client.acquire(&name, test.options()).await?;
-        assert!(guard.release().await?.confirmed);
+        assert_in_time!(guard.release().await?.confirmed);
     }
     Ok(())
 }
@@ -253,7 +254,7 @@ async fn dropping_one_of_several_client_handles_keeps_the_lock(test: TestContext
     drop(client.locks());
     test.sleep(LEASE * 3 / 2).await;
     guard.held().check()?;
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
     Ok(())
 }
 
@@ -268,8 +269,8 @@ async fn the_guard_keeps_its_client_alive(test: TestContext) -> Outcome {
         b.try_acquire(&name, test.options()).await?,
         TestAttempt::Held(_)
     ));
-    assert!(guard.release().await?.confirmed);
-    assert!(
+    assert_in_time!(guard.release().await?.confirmed);
+    assert_in_time!(
         b.acquire(&name, test.options())
             .await?
             .release()
@@ -310,10 +311,10 @@ async fn rule_s6_wait_that_is_cancelled_around_a_release_leaves_no_lock_behind(
             assert!(poll_once(&mut waiting).is_pending());
             test.sleep(SOON / 4).await;
             let waiting = (turn > 1).then_some(waiting);
-            assert!(guard.release().await?.confirmed);
+            assert_in_time!(guard.release().await?.confirmed);
             test.sleep(Duration::from_micros(turn / 4 * 500)).await;
             drop(waiting);
-            assert!(
+            assert_in_time!(
                 a.acquire(&name, options())
                     .await?
                     .release()
@@ -322,7 +323,7 @@ async fn rule_s6_wait_that_is_cancelled_around_a_release_leaves_no_lock_behind(
             );
         }
         if let Some(kept) = kept {
-            assert!(kept.release().await?.confirmed);
+            assert_in_time!(kept.release().await?.confirmed);
         }
     }
     Ok(())

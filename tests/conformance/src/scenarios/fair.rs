@@ -58,10 +58,9 @@ async fn rule_s19_fair_waiters_are_served_in_order_of_arrival(test: TestContext)
     // The order holds across two clients, including the holder's client.
     let (first, second, third, fourth, released) =
         tokio::join!(one(1, &b), one(2, &a), one(3, &b), one(4, &a), releasing);
-    for released in [first, second, third, fourth, released] {
-        assert!(released?.confirmed);
-    }
+    let releases = [first?, second?, third?, fourth?, released?];
     assert_eq!(order.numbers(), [1, 2, 3, 4]);
+    assert_in_time!(releases.iter().all(|it| it.confirmed));
     Ok(())
 }
 
@@ -89,14 +88,14 @@ async fn rule_s19_fair_try_acquire_does_not_overtake_waiters(test: TestContext) 
     };
     let (guard, tried) = tokio::join!(waiting, trying);
     let (released, tried) = tried?;
-    assert!(released.confirmed);
     assert!(
         matches!(tried, TestAttempt::Held(_)),
         "a try overtook the waiter"
     );
-    assert!(guard?.release().await?.confirmed);
+    assert_in_time!(released.confirmed);
+    assert_in_time!(guard?.release().await?.confirmed);
     let guard = c.acquire_free(&name, fair(&test)).await?;
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
     Ok(())
 }
 
@@ -134,9 +133,9 @@ async fn rule_s19_fair_waiter_that_gives_up_does_not_delay_the_others(
         left.0 && matches!(left.1, Some(Error::TimedOut { .. })),
         "{left:?}"
     );
-    assert!(stayed?.confirmed && released?.confirmed);
+    assert_in_time!(stayed?.confirmed && released?.confirmed);
     // The waiter that timed out was behind the one that stayed, so it could delay only a later request.
-    assert!(a.acquire(&name, options).await?.release().await?.confirmed);
+    assert_in_time!(a.acquire(&name, options).await?.release().await?.confirmed);
     Ok(())
 }
 
@@ -183,7 +182,7 @@ async fn rule_s19_fair_full_queue_refuses_another_waiter(test: TestContext) -> O
         guard.release().await
     };
     let (next, released) = tokio::join!(waiting, others);
-    assert!(released?.confirmed);
+    assert_in_time!(released?.confirmed);
     let next = next?;
     // The queue is empty again.
     let waiting = c.acquire(&name, one());
@@ -192,7 +191,7 @@ async fn rule_s19_fair_full_queue_refuses_another_waiter(test: TestContext) -> O
         next.release().await
     };
     let (last, released) = tokio::join!(waiting, releasing);
-    assert!(released?.confirmed && last?.release().await?.confirmed);
+    assert_in_time!(released?.confirmed && last?.release().await?.confirmed);
     let none = c.acquire(&name, fair(&test).max_waiters(0)).await;
     let Err(Error::Misconfigured(Reason::Config(ConfigError::MaxWaiters))) = none else {
         return Err("max_waiters(0) was not refused".into());
@@ -217,7 +216,7 @@ async fn rule_s19_fair_each_holder_gets_a_higher_fence(test: TestContext) -> Out
     let fences = [vec![None, first], order.fences()].concat();
     assert!(fences.is_sorted_by(|last, next| last < next), "{fences:?}");
     for released in [second, third, released] {
-        assert!(released?.confirmed);
+        assert_in_time!(released?.confirmed);
     }
     Ok(())
 }

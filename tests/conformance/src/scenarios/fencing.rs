@@ -1,6 +1,7 @@
 //! Fences, which increase from each holder to the next.
 
 use tenure_client::{ConfigError, Error, Failure as ClientFailure, FenceFault, Reason};
+use tenure_support::assert_in_time;
 
 use super::scenarios;
 use crate::backend::{NetworkFault, ServerEvent};
@@ -72,10 +73,10 @@ async fn rule_s14_fenced_and_unfenced_holders_exclude_each_other(test: TestConte
         }
         let waiting = b.acquire(&name, options(second));
         let (released, guard) = tokio::join!(guard.release(), waiting);
-        assert!(released?.confirmed);
+        assert_in_time!(released?.confirmed);
         let guard = guard?;
         assert_eq!(guard.held().fence().is_some(), second);
-        assert!(guard.release().await?.confirmed);
+        assert_in_time!(guard.release().await?.confirmed);
     }
     Ok(())
 }
@@ -90,7 +91,7 @@ async fn rule_s14_inspect_shows_the_fence_of_the_holder(test: TestContext) -> Ou
     let listed = b.list(&name).await?;
     assert_eq!(listed.names[0].1.fence, Some(fence));
     assert_eq!(listed.names.len(), 1);
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
     // The counter still exists, but it does not belong to this holder.
     let _guard = a.acquire_free(&name, test.options()).await?;
     let found = b.inspect(&name).await?.ok_or("no holder")?;
@@ -107,7 +108,7 @@ async fn rule_s14_renewals_do_not_change_the_fence(test: TestContext) -> Outcome
     }
     assert_eq!(guard.held().fence(), Some(fence));
     let held = guard.held().clone();
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
     // The fence is still available after the release.
     assert_eq!(held.fence(), Some(fence));
     let (_guard, next) = acquire_fenced(&client, &test, &name).await?;
@@ -136,7 +137,7 @@ async fn rule_s14_fence_above_refuses_a_value_far_in_the_future(test: TestContex
     let client = test.client("a").await?;
     let name = test.name("n");
     let (guard, fence) = acquire_fenced(&client, &test, &name).await?;
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
     let far = fence + 2 * 86_400_000_000;
     let refused = client.acquire(&name, test.options().fence_above(far)).await;
     let Err(Error::Misconfigured(Reason::Failure { failure, .. })) = &refused else {
@@ -194,10 +195,11 @@ async fn rule_s14_fences_keep_growing_after_the_server_loses_its_data(
     let client = test.client("a").await?;
     let name = test.name("n");
     let (guard, before) = acquire_fenced(&client, &test, &name).await?;
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
     test.server(ServerEvent::Flush).await?;
     let (guard, flushed) = acquire_fenced(&client, &test, &name).await?;
-    assert!(flushed > before && guard.release().await?.confirmed);
+    assert!(flushed > before);
+    assert_in_time!(guard.release().await?.confirmed);
     test.server(ServerEvent::Restart { with_data: false })
         .await?;
     let (_guard, restarted) = acquire_fenced(&client, &test, &name).await?;

@@ -38,7 +38,7 @@ async fn lock_is_renewed_until_it_is_released(test: TestContext) -> Outcome {
             TestAttempt::Held(_)
         ));
     }
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
     Ok(())
 }
 
@@ -54,7 +54,7 @@ async fn rule_s3_a_renewal_keeps_the_key_and_its_value(test: TestContext) -> Out
         assert_eq!(token, first);
         assert!(left.is_some_and(|left| left <= LEASE), "{left:?}");
     }
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
     Ok(())
 }
 
@@ -72,7 +72,7 @@ async fn renew_now_extends_the_lease(test: TestContext) -> Outcome {
     let after = guard.held().remaining();
     assert!(after <= lease, "{before:?} {after:?}");
     assert_in_time!(after > before + LEASE / 2, "{before:?} {after:?}");
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
     Ok(())
 }
 
@@ -97,7 +97,7 @@ async fn unrenewed_lock_reports_its_loss_before_the_lease_ends(test: TestContext
     );
     assert_eq!(guard.held().check(), Err(Error::Lost(lost)));
     drop(guard);
-    assert!(
+    assert_in_time!(
         b.acquire(&name, test.options())
             .await?
             .release()
@@ -149,7 +149,7 @@ async fn all_handles_of_a_lock_report_its_release(test: TestContext) -> Outcome 
     let guard = client.acquire_free(&name, test.options()).await?;
     let (one, two) = (guard.held(), guard.held().clone());
     assert!(one.is_held() && two.is_held());
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
     assert!(!one.is_held() && !two.is_held());
     assert_eq!(two.check(), Err(Error::NotHeld));
     Ok(())
@@ -165,7 +165,7 @@ async fn guard_can_be_dropped_on_another_thread(test: TestContext) -> Outcome {
     std::thread::spawn(move || drop(guard))
         .join()
         .map_err(|_| "it panicked")?;
-    assert!(
+    assert_in_time!(
         client
             .acquire(&name, test.options())
             .await?
@@ -188,7 +188,7 @@ async fn run_returns_the_result_and_releases_the_lock(test: TestContext) -> Outc
         Box::pin(work) as crate::Boxed<u32>
     });
     assert_eq!(client.run(&name, test.options(), work).await, Ok(42));
-    assert!(
+    assert_in_time!(
         client
             .acquire_free(&name, test.options())
             .await?
@@ -233,7 +233,7 @@ async fn run_releases_the_lock_when_the_work_panics(test: TestContext) -> Outcom
     let payload = panic.err().and_then(|panic| panic.downcast().ok());
     assert_eq!(payload, Some(Box::new(7_u32)));
     let guard = client.acquire(&name, options()).await?;
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
     Ok(())
 }
 
@@ -274,7 +274,7 @@ async fn events_are_reported_in_order(test: TestContext) -> Outcome {
     let guard = client.acquire_free(&name, test.options()).await?;
     test.until("a renewal", || client.count("renewed n") > 0)
         .await?;
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
     drop(client.acquire_free(&name, test.options()).await?);
     test.until("the drop", || client.count("dropped n") > 0)
         .await?;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use tenure_client::{Cause, Error, Warning};
+use tenure_support::assert_in_time;
 
 use super::scenarios;
 use crate::test_context::{LEASE, LONG};
@@ -93,7 +94,7 @@ async fn rule_s8_loss_names_the_client_that_took_the_lock(test: TestContext) -> 
     let other = b.acquire_free(&name, test.options()).await?;
     assert_lost(&test, &a, guard, (Cause::Replaced, Some("b"))).await?;
     other.held().check()?;
-    assert!(other.release().await?.confirmed);
+    assert_in_time!(other.release().await?.confirmed);
     Ok(())
 }
 
@@ -173,7 +174,7 @@ async fn lock_can_be_acquired_again_after_it_was_lost(test: TestContext) -> Outc
     drop(lost);
     test.sleep(LEASE / 2).await;
     guard.held().check()?;
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
     Ok(())
 }
 

@@ -1,6 +1,7 @@
 //! The minimum hold time, and token rotation.
 
 use tenure_client::{Error, RunError};
+use tenure_support::assert_in_time;
 
 use super::scenarios;
 use crate::backend::NetworkFault;
@@ -30,7 +31,7 @@ async fn rule_s6_released_lock_stays_taken_until_its_minimum_hold_time_ends(
     let guard = a
         .acquire_free(&name, test.options().min_hold(LONG * 10))
         .await?;
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
     let TestAttempt::Held(holder) = b.try_acquire(&name, test.options()).await? else {
         return Err("granted".into());
     };
@@ -69,11 +70,11 @@ async fn rule_s6_waiter_gets_the_lock_when_the_minimum_hold_time_ends(
     let options = || test.options().min_hold(LEASE * 2);
     let guard = a.acquire_free(&name, options()).await?;
     let granted = test.now();
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
     let guard = b.acquire(&name, options()).await?;
     let passed = test.now() - granted;
     assert!(passed >= LEASE * 2 * 9 / 10, "{passed:?}");
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
     Ok(())
 }
 
@@ -130,7 +131,7 @@ async fn rule_s6_lock_of_a_dead_holder_is_free_after_its_lease_not_its_minimum_h
     assert!(!holder.released_early);
     let next = b.acquire(&name, test.options()).await?;
     drop(guard);
-    assert!(next.release().await?.confirmed);
+    assert_in_time!(next.release().await?.confirmed);
     Ok(())
 }
 
@@ -143,7 +144,7 @@ async fn rule_s6_release_after_the_minimum_hold_time_frees_the_lock_at_once(
         .acquire_free(&name, test.options().min_hold(LEASE / 4))
         .await?;
     test.sleep(LEASE / 2).await;
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
     assert!(matches!(
         b.try_acquire(&name, test.options()).await?,
         TestAttempt::Acquired(_)
@@ -157,7 +158,7 @@ async fn rule_s6_force_release_ends_the_minimum_hold_time(test: TestContext) -> 
     let guard = a
         .acquire_free(&name, test.options().min_hold(LONG * 10))
         .await?;
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
     let removed = b.force_release(&name).await?.ok_or("nothing")?;
     assert_eq!(removed.label.as_deref(), Some("a"));
     assert!(matches!(
@@ -185,12 +186,12 @@ async fn assumption_a5_lock_with_rotating_tokens_is_renewed_and_released(
                 .await?;
             guard.held().check()?;
         }
-        assert!(guard.release().await?.confirmed);
+        assert_in_time!(guard.release().await?.confirmed);
         let tried = b.try_acquire(&name, test.options()).await?;
         let TestAttempt::Acquired(guard) = tried else {
             return Err("still taken".into());
         };
-        assert!(guard.release().await?.confirmed);
+        assert_in_time!(guard.release().await?.confirmed);
     }
     Ok(())
 }
@@ -211,6 +212,6 @@ async fn assumption_a5_rotate_token_writes_a_new_token_at_each_renewal(
         guard.renew_now().await?;
         guard.held().check()?;
     }
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
     test.wait_until_free(&name).await
 }

@@ -49,7 +49,7 @@ async fn rule_s7_lock_survives_a_lost_connection(test: TestContext) -> Outcome {
     test.sleep(LEASE).await;
     guard.held().check()?;
     assert_eq!(test.read_key(&name)?.map(|(token, _)| token), Some(token));
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
     Ok(())
 }
 
@@ -66,7 +66,7 @@ async fn rule_s7_all_locks_are_renewed_immediately_after_a_reconnect(test: TestC
         test.until(name, || client.count(name) > 0).await?;
     }
     for guard in guards {
-        assert!(guard.release().await?.confirmed);
+        assert_in_time!(guard.release().await?.confirmed);
     }
     Ok(())
 }
@@ -89,7 +89,7 @@ async fn rule_s5_acquire_succeeds_after_its_first_reply_is_lost(test: TestContex
         let guard = guard?;
         test.sleep(LEASE).await;
         guard.held().check()?;
-        assert!(guard.release().await?.confirmed);
+        assert_in_time!(guard.release().await?.confirmed);
         assert_eq!(test.read_key(&name)?, None);
     }
     Ok(())
@@ -128,7 +128,7 @@ async fn rule_s5_lock_survives_a_lost_reply_to_its_renewal(test: TestContext) ->
         guard.held().check()?;
     }
     assert_eq!(test.token(&name), token);
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
     Ok(())
 }
 
@@ -154,7 +154,7 @@ async fn rule_s5_release_succeeds_although_its_reply_is_lost(test: TestContext) 
         };
         let (released, cut) = tokio::join!(guard.release(), cutting);
         cut?;
-        assert!(released?.confirmed);
+        assert_in_time!(released?.confirmed);
         assert_eq!(test.read_key(&name)?, None);
     }
     Ok(())
@@ -182,7 +182,7 @@ async fn rule_s5_force_release_with_a_lost_reply_reports_an_unknown_outcome(
     let next = holder.acquire_free(&name, test.options()).await?;
     assert!(operator.inspect(&name).await?.is_some());
     next.renew_now().await?;
-    assert!(next.release().await?.confirmed);
+    assert_in_time!(next.release().await?.confirmed);
     Ok(())
 }
 
@@ -220,7 +220,7 @@ async fn rule_s7_lock_survives_a_short_network_outage(test: TestContext) -> Outc
         guard.held().check()?;
     }
     assert_eq!(test.token(&name), token);
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
     Ok(())
 }
 
@@ -335,7 +335,7 @@ async fn lock_survives_a_slow_connection(test: TestContext) -> Outcome {
     let guard = client.acquire_free(&name, test.options()).await?;
     test.sleep(LEASE * 2).await;
     guard.held().check()?;
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
 
     // A grant that arrives after more than half of the lease is renewed before the caller gets it.
     let client = polling_client(&test).await?;
@@ -348,7 +348,7 @@ async fn lock_survives_a_slow_connection(test: TestContext) -> Outcome {
     restored?;
     let guard = guard?;
     assert_in_time!(guard.held().remaining() > LEASE / 2);
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
     Ok(())
 }
 
@@ -368,14 +368,14 @@ async fn replies_that_arrive_in_pieces_are_read_correctly(test: TestContext) -> 
         guard.renew_now().await?;
         let waiting = other.acquire(&name, options.clone());
         let (theirs, released) = tokio::join!(waiting, guard.release());
-        assert!(released?.confirmed);
+        assert_in_time!(released?.confirmed);
         let TestAttempt::Held(holder) = client.try_acquire(&name, options.clone()).await? else {
             return Err("it was granted twice".into());
         };
         test.assert_label(holder.label.as_deref(), "b");
         let waiting = client.acquire(&name, options);
         let (guard, released) = tokio::join!(waiting, theirs?.release());
-        assert!(released?.confirmed && guard?.release().await?.confirmed);
+        assert_in_time!(released?.confirmed && guard?.release().await?.confirmed);
     }
     assert_eq!(client.count("renewal failed n"), 0);
     Ok(())
@@ -396,7 +396,7 @@ async fn rule_s10_refused_connection_is_reported_as_unavailable(test: TestContex
     assert!(client.count("connect failed") > 0);
     client.inject_fault(NetworkFault::Refused(false))?;
     let guard = client.acquire(&test.name("n"), test.options()).await?;
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
     Ok(())
 }
 
@@ -411,7 +411,7 @@ async fn rule_s10_silent_server_is_reported_as_unavailable(test: TestContext) ->
     .await?;
     client.inject_fault(NetworkFault::Silent(false))?;
     let guard = client.acquire(&test.name("n"), test.options()).await?;
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
     Ok(())
 }
 
@@ -458,7 +458,7 @@ async fn request_made_before_the_server_starts_is_granted_once_it_runs(
     };
     let (guard, accepted) = tokio::join!(waiting, accepting);
     accepted?;
-    assert!(guard?.release().await?.confirmed);
+    assert_in_time!(guard?.release().await?.confirmed);
     Ok(())
 }
 

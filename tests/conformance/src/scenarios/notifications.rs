@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use tenure_client::{Cause, LockOptions};
+use tenure_support::assert_in_time;
 
 use super::scenarios;
 use crate::backend::{NetworkFault, ServerEvent};
@@ -54,12 +55,12 @@ async fn rule_s9_release_wakes_the_next_waiter(test: TestContext) -> Outcome {
             guard.release().await
         };
         let (next, released) = tokio::join!(to.acquire(&name, long_lease(&test)), releasing);
-        assert!(released?.confirmed, "{turn}");
+        assert_in_time!(released?.confirmed, "{turn}");
         assert!(!held.is_held());
         guard = next.map_err(|error| format!("hand-over {turn} was missed: {error}"))?;
         assert_eq!(from.count("lost n"), 0);
     }
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
     Ok(())
 }
 
@@ -74,7 +75,7 @@ async fn rule_s9_deleting_the_key_wakes_a_waiter(test: TestContext) -> Outcome {
         };
         let (guard, deleted) = tokio::join!(client.acquire(&name, long_lease(&test)), deleting);
         deleted?;
-        assert!(guard?.release().await?.confirmed);
+        assert_in_time!(guard?.release().await?.confirmed);
     }
     Ok(())
 }
@@ -92,7 +93,7 @@ async fn rule_s9_flushing_the_server_wakes_a_waiter(test: TestContext) -> Outcom
     match guard?.release().await {
         // The flush ends all sessions in turn, so it can reach the waiter's after the grant.
         Err(tenure_client::Error::Lost(_)) if test.can(crate::Need::Session) => {}
-        released => assert!(released?.confirmed),
+        released => assert_in_time!(released?.confirmed),
     }
     Ok(())
 }
@@ -111,7 +112,7 @@ async fn rule_s9_waiter_is_woken_after_several_reconnects(test: TestContext) -> 
     };
     let (guard, done) = tokio::join!(client.acquire(&name, long_lease(&test)), meanwhile);
     done?;
-    assert!(guard?.release().await?.confirmed);
+    assert_in_time!(guard?.release().await?.confirmed);
     Ok(())
 }
 
@@ -131,7 +132,7 @@ async fn rule_s9_waiter_gets_a_lock_that_was_freed_while_it_was_disconnected(
     };
     let (guard, done) = tokio::join!(client.acquire(&name, long_lease(&test)), meanwhile);
     done?;
-    assert!(guard?.release().await?.confirmed);
+    assert_in_time!(guard?.release().await?.confirmed);
     Ok(())
 }
 
@@ -162,7 +163,7 @@ async fn rule_s9_every_waiter_gets_its_turn(test: TestContext) -> Outcome {
     );
     let (a, b, c, d, e, f, g) = turns;
     for turn in [a, b, c, d, e, f, g] {
-        assert!(turn?.confirmed);
+        assert_in_time!(turn?.confirmed);
     }
     Ok(())
 }
@@ -180,7 +181,7 @@ async fn rule_s9_waiter_without_notifications_gets_the_lock_by_polling(
     };
     let (guard, deleted) = tokio::join!(client.acquire(&name, long_lease(&test)), deleting);
     deleted?;
-    assert!(guard?.release().await?.confirmed);
+    assert_in_time!(guard?.release().await?.confirmed);
     Ok(())
 }
 

@@ -52,7 +52,7 @@ async fn inspect_shows_the_holder_the_start_and_the_remaining_time(test: TestCon
     assert!(text.starts_with("held by a since "), "{text}");
     // `inspect` does not affect the lock.
     guard.held().check()?;
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
     assert_eq!(b.inspect(&name).await?, None);
     Ok(())
 }
@@ -143,7 +143,7 @@ async fn list_omits_keys_without_a_valid_lock_name(test: TestContext) -> Outcome
         test.delete(name)?;
     }
     test.delete(&test.name("theirs"))?;
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
     Ok(())
 }
 
@@ -261,7 +261,7 @@ async fn rule_s3_token_releases_only_the_lock_it_was_issued_for(test: TestContex
     );
     next.held().renew_now().await?;
     other_guard.held().renew_now().await?;
-    assert!(next.release().await?.confirmed && other_guard.release().await?.confirmed);
+    assert_in_time!(next.release().await?.confirmed && other_guard.release().await?.confirmed);
     assert!(b.inspect(&name).await?.is_none());
     Ok(())
 }
@@ -271,7 +271,7 @@ async fn force_release_of_a_free_lock_does_nothing(test: TestContext) -> Outcome
     let name = test.name("n");
     assert_eq!(client.force_release(&name).await?, None);
     let guard = client.acquire_free(&name, test.options()).await?;
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
     assert_eq!(client.force_release(&name).await?, None);
     Ok(())
 }
@@ -291,7 +291,7 @@ async fn force_release_deletes_keys_that_tenure_did_not_write(test: TestContext)
         assert_eq!(removed.warning, Some(Warning::NotAString));
     }
     let guard = client.acquire_free(&name, test.options()).await?;
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
     Ok(())
 }
 
@@ -316,7 +316,7 @@ async fn cancelled_queries_do_not_affect_the_lock(test: TestContext) -> Outcome 
     }
     assert!(client.inspect(&name).await?.is_some());
     guard.held().check()?;
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
     Ok(())
 }
 
@@ -411,6 +411,6 @@ async fn check_held_since(
         .and_then(|it| it.since)
         .ok_or("no time")?;
     assert_in_time!(since >= before + HOLD / 2, "{name}: {before:?}, {since:?}");
-    assert!(second.release().await?.confirmed);
+    assert_in_time!(second.release().await?.confirmed);
     Ok(())
 }

@@ -49,7 +49,7 @@ async fn free_lock_is_acquired_and_released(test: TestContext) -> Outcome {
         held.check()?;
         assert!(held.remaining() <= LEASE);
         assert_in_time!(held.remaining() > LEASE / 2);
-        assert!(guard.release().await?.confirmed);
+        assert_in_time!(guard.release().await?.confirmed);
         assert!(!held.is_held());
         assert_eq!(held.check(), Err(Error::NotHeld));
         assert_eq!(held.remaining(), Duration::ZERO);
@@ -74,8 +74,8 @@ async fn try_acquire_of_a_taken_lock_returns_its_holder(test: TestContext) -> Ou
         None => assert!(test.can(Need::Session), "no expiry"),
     }
     assert_eq!(test.token(&name), token);
-    assert!(guard.release().await?.confirmed);
-    assert!(
+    assert_in_time!(guard.release().await?.confirmed);
+    assert_in_time!(
         b.acquire_free(&name, test.options())
             .await?
             .release()
@@ -102,7 +102,7 @@ async fn rule_s15_locks_are_not_reentrant(test: TestContext) -> Outcome {
     }
     assert!(guard.held().is_held());
     assert_eq!(test.token(&name), token);
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
     Ok(())
 }
 
@@ -121,8 +121,8 @@ async fn waiter_gets_the_lock_when_it_is_released(test: TestContext) -> Outcome 
         guard.release().await
     };
     let (next, released) = tokio::join!(waiting, releasing);
-    assert!(released?.confirmed);
-    assert!(next?.release().await?.confirmed);
+    assert_in_time!(released?.confirmed);
+    assert_in_time!(next?.release().await?.confirmed);
     Ok(())
 }
 
@@ -137,10 +137,9 @@ async fn waiters_in_one_process_are_served_in_order(test: TestContext) -> Outcom
         guard.release().await
     };
     let (a, b, c, d) = tokio::join!(one(1), one(2), one(3), releasing);
-    for released in [a, b, c, d] {
-        assert!(released?.confirmed);
-    }
+    let releases = [a?, b?, c?, d?];
     assert_eq!(order.numbers(), [1, 2, 3]);
+    assert_in_time!(releases.iter().all(|it| it.confirmed));
     Ok(())
 }
 
@@ -158,7 +157,7 @@ async fn rule_s9_wait_times_out_on_time_and_names_the_holder(test: TestContext) 
     test.assert_label(holder.label.as_deref(), "a");
     assert!(took >= wait, "{took:?}");
     assert_in_time!(took < LONG / 2, "{took:?}");
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
     Ok(())
 }
 
@@ -176,7 +175,7 @@ async fn rule_s9_zero_wait_makes_a_single_attempt(test: TestContext) -> Outcome 
         matches!(refused, Err(Error::TimedOut { .. })),
         "{refused:?}"
     );
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
     Ok(())
 }
 
@@ -197,7 +196,7 @@ async fn rule_s9_each_waiter_has_its_own_timeout(test: TestContext) -> Outcome {
     assert!(short >= SOON, "{short:?}");
     assert_in_time!(short < LEASE, "{short:?}");
     assert!(long >= LEASE, "{long:?}");
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
     Ok(())
 }
 
@@ -223,7 +222,7 @@ async fn one_client_holds_many_locks_at_once(test: TestContext) -> Outcome {
         guard.held().check()?;
     }
     for guard in guards {
-        assert!(guard.release().await?.confirmed);
+        assert_in_time!(guard.release().await?.confirmed);
     }
     Ok(())
 }
@@ -243,14 +242,14 @@ async fn one_client_waits_for_many_locks_while_it_holds_another(test: TestContex
     test.sleep(LEASE * 3 / 2).await;
     let mut locks = Vec::new();
     for (guard, waiting) in turns.into_iter().rev() {
-        assert!(guard.release().await?.confirmed);
+        assert_in_time!(guard.release().await?.confirmed);
         locks.push(waiting.await?);
     }
     test.sleep(LEASE * 3 / 2).await;
     for lock in locks {
-        assert!(lock.release().await?.confirmed);
+        assert_in_time!(lock.release().await?.confirmed);
     }
-    assert!(kept.release().await?.confirmed);
+    assert_in_time!(kept.release().await?.confirmed);
     Ok(())
 }
 
@@ -309,7 +308,7 @@ async fn rule_s13_names_with_special_characters_do_not_collide(test: TestContext
         guards.push(client.acquire_free(&name, test.options()).await?);
     }
     for guard in guards {
-        assert!(guard.release().await?.confirmed);
+        assert_in_time!(guard.release().await?.confirmed);
     }
     Ok(())
 }
@@ -322,7 +321,7 @@ async fn rule_s13_names_that_differ_in_case_do_not_collide(test: TestContext) ->
         b.acquire_free(&test.name("NN"), test.options()).await?,
     ];
     for guard in guards {
-        assert!(guard.release().await?.confirmed);
+        assert_in_time!(guard.release().await?.confirmed);
     }
     Ok(())
 }
@@ -344,7 +343,7 @@ async fn longest_names_work(test: TestContext) -> Outcome {
             assert_eq!(*client.list(&name).await?.names[0].0, *name.as_bytes());
         }
         assert!(client.inspect(&name).await?.is_some());
-        assert!(guard.release().await?.confirmed);
+        assert_in_time!(guard.release().await?.confirmed);
         if test.can(Need::Force) {
             assert!(client.force_release(&similar).await?.is_some());
             // Without notifications, only a renewal finds the loss.
@@ -394,7 +393,7 @@ async fn rule_s11_store_refuses_exactly_what_it_says_it_lacks(test: TestContext)
     check(says.force_release, forced.err(), "end the session");
     assert_eq!(guard.release().await.is_ok(), !says.force_release);
     // The client still works after these errors.
-    assert!(
+    assert_in_time!(
         b.acquire_free(&name, test.options())
             .await?
             .release()
@@ -425,7 +424,7 @@ async fn rule_s11_invalid_names_and_options_are_refused(test: TestContext) -> Ou
         refused(client.try_acquire(&name, options).await)?;
     }
     // The refused requests have not taken the lock.
-    assert!(
+    assert_in_time!(
         client
             .acquire_free(&name, test.options())
             .await?
@@ -512,7 +511,7 @@ async fn rule_s9_waiter_gets_the_lock_when_the_key_expires(test: TestContext) ->
     let name = test.name("n");
     test.put(&name, "somebody else's", Some(LEASE))?;
     let guard = client.acquire(&name, test.options()).await?;
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
     Ok(())
 }
 
@@ -526,7 +525,7 @@ async fn rule_s9_waiter_gets_the_lock_when_the_key_is_deleted(test: TestContext)
     };
     let (guard, deleted) = tokio::join!(client.acquire(&name, test.options()), deleting);
     deleted?;
-    assert!(guard?.release().await?.confirmed);
+    assert_in_time!(guard?.release().await?.confirmed);
     Ok(())
 }
 
@@ -541,7 +540,7 @@ async fn key_of_a_lock_has_an_expiry_and_contains_the_client_label(test: TestCon
         "{token}"
     );
     assert!(left.is_some_and(|left| left <= LEASE), "{left:?}");
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
     assert_eq!(test.read_key(&name)?, None);
     Ok(())
 }

@@ -1,6 +1,7 @@
 //! Servers that restart, lose their data, or refuse commands.
 
 use tenure_client::{Cause, Config, Error};
+use tenure_support::assert_in_time;
 
 use super::scenarios;
 use crate::backend::ServerEvent;
@@ -38,7 +39,7 @@ async fn lock_survives_a_server_restart_that_keeps_the_data(test: TestContext) -
         .await?;
     guard.held().check()?;
     assert_eq!(test.token(&name), token);
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
     Ok(())
 }
 
@@ -55,7 +56,7 @@ async fn lock_is_reported_lost_after_a_server_restart_without_data(test: TestCon
     assert_eq!(guard.release().await.err(), Some(Error::Lost(lost)));
     assert_eq!(test.read_key(&name)?, None);
     let guard = client.acquire(&name, test.options()).await?;
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
     Ok(())
 }
 
@@ -92,7 +93,7 @@ async fn waiter_gets_the_lock_after_a_server_restart(test: TestContext) -> Outco
         };
         let (next, restarted) = tokio::join!(waiting, restarting);
         restarted?;
-        assert!(next?.release().await?.confirmed);
+        assert_in_time!(next?.release().await?.confirmed);
     }
     Ok(())
 }
@@ -137,7 +138,7 @@ async fn waiter_gets_the_lock_after_the_server_was_frozen(test: TestContext) -> 
     test.sleep(LEASE).await;
     next.held().check()?;
     assert_eq!(test.token(&name), token);
-    assert!(next.release().await?.confirmed && guard.release().await?.confirmed);
+    assert_in_time!(next.release().await?.confirmed && guard.release().await?.confirmed);
     test.sleep(SOON).await;
     assert_eq!(test.read_key(&name)?, None);
     Ok(())
@@ -154,7 +155,7 @@ async fn scripts_missing_on_the_server_are_sent_again(test: TestContext) -> Outc
         test.until("a renewal", || client.count("renewed n") > renewals)
             .await?;
         test.server(ServerEvent::ForgetScripts).await?;
-        assert!(guard.release().await?.confirmed);
+        assert_in_time!(guard.release().await?.confirmed);
         assert_eq!(test.read_key(&name)?, None);
     }
     assert_eq!(client.count("renewal failed n"), 0);
@@ -180,7 +181,7 @@ async fn rule_s7_lock_survives_a_server_that_refuses_commands_for_a_short_time(
             .await?;
         guard.held().check()?;
         assert_eq!(test.token(&name), token);
-        assert!(guard.release().await?.confirmed);
+        assert_in_time!(guard.release().await?.confirmed);
     }
     Ok(())
 }
@@ -205,7 +206,7 @@ async fn rule_s1_lock_is_lost_when_the_server_refuses_its_renewals(test: TestCon
     test.wait_until_free(&name).await?;
     test.server(fault(false)).await?;
     let guard = client.acquire(&name, test.options()).await?;
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
     Ok(())
 }
 
@@ -220,7 +221,7 @@ async fn rule_s7_lock_is_renewed_while_the_server_is_out_of_memory(test: TestCon
     assert_eq!(test.token(&name), token);
     assert_eq!(client.count("renewal failed n"), 0);
     test.server(ServerEvent::OutOfMemory(false)).await?;
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
     Ok(())
 }
 
@@ -250,7 +251,7 @@ async fn rule_s10_temporary_server_error_is_retried_and_named_on_timeout(
         };
         let (guard, recovered) = tokio::join!(client.acquire(&name, test.options()), recovering);
         recovered?;
-        assert!(guard?.release().await?.confirmed);
+        assert_in_time!(guard?.release().await?.confirmed);
     }
     Ok(())
 }
@@ -262,7 +263,7 @@ async fn rule_s6_lock_is_released_while_the_server_is_out_of_memory(test: TestCo
         .acquire_free(&name, test.options().lease(LONG_LEASE))
         .await?;
     test.server(ServerEvent::OutOfMemory(true)).await?;
-    assert!(guard.release().await?.confirmed);
+    assert_in_time!(guard.release().await?.confirmed);
     assert_eq!(test.read_key(&name)?, None);
     test.server(ServerEvent::OutOfMemory(false)).await
 }

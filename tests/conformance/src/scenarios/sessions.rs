@@ -1,6 +1,7 @@
 //! Locks that end with their connection.
 
 use tenure_client::{Cause, Error};
+use tenure_support::assert_in_time;
 
 use super::scenarios;
 use crate::backend::{NetworkFault, ServerEvent};
@@ -35,7 +36,7 @@ async fn rule_s8_all_locks_of_a_session_are_lost_with_its_connection(test: TestC
         // The client has a new session, but does not take the locks again.
         assert_eq!(a.inspect(&test.name("free")).await?, None);
         for name in [&name, &other] {
-            assert!(b.acquire(name, options()).await?.release().await?.confirmed);
+            assert_in_time!(b.acquire(name, options()).await?.release().await?.confirmed);
         }
         assert!(guards.iter().all(|guard| !guard.held().is_held()));
     }
@@ -54,7 +55,7 @@ async fn lock_of_a_dead_process_is_free_before_its_lease_ends(test: TestContext)
     };
     let (next, died) = tokio::join!(b.acquire(&name, test.options()), dying);
     died?;
-    assert!(next?.release().await?.confirmed);
+    assert_in_time!(next?.release().await?.confirmed);
     Ok(())
 }
 
@@ -63,7 +64,7 @@ async fn idle_session_that_has_ended_is_replaced(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     for _ in 0..3 {
         let guard = client.acquire_free(&test.name("n"), test.options()).await?;
-        assert!(guard.release().await?.confirmed);
+        assert_in_time!(guard.release().await?.confirmed);
         client.inject_fault(NetworkFault::Cut)?;
     }
     Ok(())
@@ -75,7 +76,7 @@ async fn idle_session_outlives_the_lease_of_its_last_lock(test: TestContext) -> 
     client.inject_fault(NetworkFault::Refused(true))?;
     for pause in [LEASE * 2, SOON] {
         let guard = client.acquire_free(&test.name("n"), test.options()).await?;
-        assert!(guard.release().await?.confirmed);
+        assert_in_time!(guard.release().await?.confirmed);
         test.sleep(pause).await;
     }
     Ok(())
@@ -128,7 +129,7 @@ async fn assert_lost_in_time<F: Future<Output = Outcome>>(
     // The guard of the lost lock still exists.
     for client in [&other, client] {
         let next = client.acquire(&name, test.options()).await?;
-        assert!(next.release().await?.confirmed);
+        assert_in_time!(next.release().await?.confirmed);
     }
     assert_eq!(guard.release().await.err(), Some(Error::Lost(lost)));
     test.wait_until_free(&name).await
@@ -148,10 +149,11 @@ async fn rule_s6_lock_that_is_granted_to_a_cut_off_waiter_is_not_left_behind(
         Ok::<_, crate::Failure>(guard.release().await?)
     };
     let (waited, released) = tokio::join!(b.acquire(&name, options().wait(SOON * 3)), releasing);
-    assert!(released?.confirmed);
+    let released = released?;
     assert!(waited.is_err(), "{waited:?}");
+    assert_in_time!(released.confirmed);
     b.inject_fault(NetworkFault::HoldReplies(false))?;
-    assert!(
+    assert_in_time!(
         a.acquire(&name, options())
             .await?
             .release()

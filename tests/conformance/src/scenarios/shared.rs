@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use tenure_client::{Cause, ConfigError, Error, LockOptions, Reason};
+use tenure_support::assert_in_time;
 
 use super::scenarios;
 use crate::backend::{NetworkFault, ServerEvent};
@@ -71,7 +72,7 @@ async fn rule_s20_shared_a_writer_waits_for_the_last_reader(test: TestContext) -
         let ((guard, written), released) = (written?, released?);
         assert!(written >= released, "it did not wait");
         assert!(!is_free(&a, &name, shared(&test)).await?);
-        assert!(guard.release().await?.confirmed);
+        assert_in_time!(guard.release().await?.confirmed);
         assert!(is_free(&a, &name, test.options()).await?);
     }
     Ok(())
@@ -96,10 +97,9 @@ async fn rule_s20_shared_new_readers_wait_behind_a_waiting_writer(test: TestCont
         order.acquire_in_turn(&test, 2, (&c, shared(&test)), &name),
         releasing
     );
-    for released in [writing, reading, released] {
-        assert!(released?.confirmed);
-    }
+    let releases = [writing?, reading?, released?];
     assert_eq!(order.numbers(), [1, 2]);
+    assert_in_time!(releases.iter().all(|it| it.confirmed));
     Ok(())
 }
 
@@ -113,12 +113,12 @@ async fn rule_s20_shared_waiting_readers_get_the_lock_together(test: TestContext
     };
     let (one, two, three, four, released) =
         tokio::join!(read(&a), read(&b), read(&a), read(&b), releasing);
-    assert!(released?.confirmed);
+    assert_in_time!(released?.confirmed);
     // All readers hold the lock at the same time.
     let readers = [one?, two?, three?, four?];
     assert!(readers.iter().all(|reader| reader.held().is_held()));
     for reader in readers {
-        assert!(reader.release().await?.confirmed);
+        assert_in_time!(reader.release().await?.confirmed);
     }
     Ok(())
 }
@@ -136,11 +136,11 @@ async fn rule_s20_shared_lowest_limit_of_all_holders_applies(test: TestContext) 
         high.release().await
     };
     let (next, released) = tokio::join!(waiting, releasing);
-    assert!(released?.confirmed);
+    assert_in_time!(released?.confirmed);
     let next = next?;
     assert!(low.held().is_held() && !is_free(&a, &name, shared(&test)).await?);
     for guard in [low, next] {
-        assert!(guard.release().await?.confirmed);
+        assert_in_time!(guard.release().await?.confirmed);
     }
     Ok(())
 }
@@ -157,7 +157,7 @@ async fn rule_s20_shared_one_client_can_hold_several_permits(test: TestContext) 
     assert!(held.iter().all(|guard| guard.held().is_held()));
     assert!(!is_free(&b, &name, limit(&test, 3)).await?);
     for guard in held {
-        assert!(guard.release().await?.confirmed);
+        assert_in_time!(guard.release().await?.confirmed);
         assert!(is_free(&b, &name, limit(&test, 3)).await?);
     }
     Ok(())
@@ -319,7 +319,7 @@ async fn rule_s20_shared_permits_survive_a_server_restart(test: TestContext) -> 
     ));
     for guard in held {
         assert!(guard.held().is_held());
-        assert!(guard.release().await?.confirmed);
+        assert_in_time!(guard.release().await?.confirmed);
     }
     Ok(())
 }

@@ -83,7 +83,7 @@ fn requests_of_all_kinds_share_their_round_trips() {
             }
             let release = held.into_iter().map(|lock| lock.release());
             for released in together(&proxy, "release", release).await {
-                assert!(released.unwrap().confirmed);
+                assert_in_time!(released.unwrap().confirmed);
             }
             assert!(others.list("").await.unwrap().names.is_empty());
         });

@@ -2,6 +2,7 @@
 
 use tenure_client::engine::{Engine, ResultChange};
 use tenure_client::once::{MAX_RESULT_SIZE, Origin};
+use tenure_support::assert_in_time;
 
 use super::*;
 
@@ -70,7 +71,7 @@ fn once_works_on_the_tables_of_an_earlier_version_or_says_what_to_do() {
         for locks in [&guest, &reader] {
             assert_eq!(once(locks, "a", "2"), Ok(("1".into(), Origin::Stored)));
         }
-        assert!(held.release().unwrap().confirmed);
+        assert_in_time!(held.release().unwrap().confirmed);
 
         let (name, value) = ("{%}".repeat(341), "x".repeat(MAX_RESULT_SIZE));
         assert_eq!(once(&owner, &name, &value).unwrap().1, Origin::Ran);

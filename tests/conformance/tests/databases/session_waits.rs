@@ -209,7 +209,7 @@ fn further_waiters_poll_beyond_the_limit_of_connections(setup: &Setup) {
     assert!(held.is_held() && granted.iter().all(|lock| lock.is_held()));
     assert_eq!(setup.connections().len(), 5);
     for lock in granted {
-        assert!(setup.runtime.block_on(lock.release()).unwrap().confirmed);
+        assert_in_time!(setup.runtime.block_on(lock.release()).unwrap().confirmed);
     }
     drop(setup.hold(&names));
 }

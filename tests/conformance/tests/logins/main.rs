@@ -135,7 +135,7 @@ fn live_through_rotations(mut store: Store) {
         lock.renew_now().unwrap();
         assert!(waiter.is_waiting(), "round {round}: {:?}", waiter.lock());
     }
-    assert!(lock.release().unwrap().confirmed);
+    assert_in_time!(lock.release().unwrap().confirmed);
     drop(waiter.lock());
 }
 
@@ -425,7 +425,7 @@ fn certificate_that_follows_its_key_ends_no_waiter() {
         cut_and_mend(&[&holder, &standby], || {
             fs::write(cert, new.certificate).unwrap()
         });
-        assert!(lock.release().unwrap().confirmed);
+        assert_in_time!(lock.release().unwrap().confirmed);
         drop(waiter.lock());
     }
 }

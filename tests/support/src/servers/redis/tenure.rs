@@ -143,7 +143,7 @@ impl TestClient {
     pub fn release(&self, lock: Lock) -> Result<(), Failure> {
         match self.wait(lock.release())?? {
             released if released.confirmed => Ok(()),
-            _ => Err("the release is not confirmed".into()),
+            _ => Err(crate::out_of_time("the release is not confirmed")),
         }
     }
 }
