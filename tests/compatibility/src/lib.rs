@@ -12,7 +12,33 @@ use std::sync::LazyLock;
 use serde_json::Value;
 
 /// The released commits, the oldest first.
-pub const RELEASES: [&str; 4] = ["22098952", "67530cce", "29930ec2", "fb5e5aa0"];
+pub const RELEASES: [&str; 5] = ["22098952", "67530cce", "29930ec2", "fb5e5aa0", "f7046c88"];
+
+/// The format of stored data that each of the [`RELEASES`] writes.
+pub const FORMATS: [usize; RELEASES.len()] = [1, 2, 3, 4, 4];
+
+/// The index of the newest release.
+pub const NEWEST: usize = RELEASES.len() - 1;
+
+/// Returns the indexes of the releases to compare with, from `first` on.
+///
+/// That is only the newest, so that CI does not grow with each release. `--include-ignored` adds
+/// the earlier ones, just as it adds the tests that concern only them.
+pub fn releases_since(first: usize) -> impl Iterator<Item = usize> {
+    (first..=NEWEST).filter(|release| *release == NEWEST || includes_earlier_releases())
+}
+
+/// Like [`releases_since`], but always includes the last release of each format.
+pub fn writers_since(first_format: usize) -> impl Iterator<Item = usize> {
+    (0..=NEWEST).filter(move |&release| {
+        let is_last = release == NEWEST || FORMATS[release] != FORMATS[release + 1];
+        FORMATS[release] >= first_format && (is_last || includes_earlier_releases())
+    })
+}
+
+fn includes_earlier_releases() -> bool {
+    env::args().any(|argument| argument == "--include-ignored")
+}
 
 /// Returns the root of this repository.
 pub fn repository() -> PathBuf {

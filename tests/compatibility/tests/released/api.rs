@@ -13,7 +13,8 @@ use public_api::PublicItem;
 use public_api::tokens::Token;
 use serde_json::Value;
 use tenure_compatibility::{
-    RELEASES, cargo, cargo_in, cargo_of, checkout, kept, output, published, repository, work_folder,
+    NEWEST, RELEASES, cargo, cargo_in, cargo_of, checkout, kept, output, published, repository,
+    work_folder,
 };
 
 const SEMVER_CHECKS: &str = "0.51.0";
@@ -26,7 +27,7 @@ const RUSTDOC: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/rustdoc-json");
 /// The newest release has passed this test, so it contains the API of the earlier ones.
 #[test]
 fn published_crates_have_their_released_api() {
-    let release = RELEASES[RELEASES.len() - 1];
+    let release = RELEASES[NEWEST];
     let released = kept(release, "api", |folder| document(cargo_of(release), folder));
     let current = work_folder().join("api");
     document(cargo_in(&repository()), &current);
@@ -116,8 +117,9 @@ fn breaking_changes_are_found_and_additions_are_not() {
 
 /// Lets rustdoc describe the libraries of a workspace, with one JSON file for each in `folder`.
 fn document(mut cargo: Command, folder: &Path) {
-    // `cargo xtask verify lint` has checked the dependencies with these features.
     cargo.args("doc --locked --workspace --all-features --no-deps --lib".split(' '));
+    // With an example, the dependencies get the features with which `verify lint` has checked them.
+    cargo.arg("--example=01_first_lock");
     let target = tempfile::tempdir_in(work_folder()).unwrap();
     output(
         cargo

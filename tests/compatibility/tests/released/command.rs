@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::process::Command;
 
 use serde_json::Value;
-use tenure_compatibility::{RELEASES, output};
+use tenure_compatibility::{RELEASES, output, releases_since};
 use tenure_support::free_address;
 use tenure_support::servers::oracle::Oracle;
 use tenure_support::servers::sqlserver::SqlServer;
@@ -114,6 +114,10 @@ const SCRIPTS: [&[Script]; RELEASES.len()] = [
         ("tenure run a --store \"$POSTGRES?mode=session&keep_place_for=1s&check_every=1s\" -- true", 0),
         ("tenure run a --store \"$SQLSERVER&max_silence=20s\" -- true; tenure list --store \"$MYSQL&cleartext_token=false\"", 0),
     ],
+    &[
+        ("tenure schedule a --once-per 1d --drain --grace 100ms --events-fd 3 -c 'kill $PPID; sleep 60' 3>&1 || exit", 143),
+        ("tenure run a --store \"$SENTINELS?replicas=0\" -- true; tenure list --store \"redis://$REDIS?login_retry=slow\"", 0),
+    ],
 ];
 
 /// The JSON fields whose values are fixed words, which scripts compare.
@@ -121,7 +125,7 @@ const WORDS: [&str; 5] = ["check", "event", "reason", "state", "warnings"];
 
 #[test]
 fn every_released_command_and_flag_exists() {
-    for release in RELEASES {
+    for release in releases_since(0).map(|index| RELEASES[index]) {
         let (released, current) = (flags(release), flags(CURRENT));
         assert!(released.contains("run --wait VALUE"), "{released:?}");
         let gone: Vec<_> = released.difference(&current).collect();
@@ -204,9 +208,11 @@ fn scripts_get_the_released_statuses_variables_and_fields_from_the_released_urls
             };
             let current = run(CURRENT);
             // Only the second release refuses the first one's names of the timeouts.
-            let accepts = |commit: &&&str| **commit != RELEASES[1] || !script.contains("_limit=");
-            let releases = RELEASES[since..].iter().filter(accepts);
-            let released: BTreeSet<_> = releases.flat_map(|commit| run(commit)).collect();
+            let accepts = |commit: &&str| *commit != RELEASES[1] || !script.contains("_limit=");
+            let releases = releases_since(since)
+                .map(|index| RELEASES[index])
+                .filter(accepts);
+            let released: BTreeSet<_> = releases.flat_map(run).collect();
             let gone = released.difference(&current);
             complaints.extend(gone.map(|name| format!("{script}\n  gone: {name}")));
         }

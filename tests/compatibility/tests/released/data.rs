@@ -1,7 +1,7 @@
 //! Lets each released command write locks, and checks that this command finds all of them and can go on from there.
 
 use serde_json::Value;
-use tenure_compatibility::RELEASES;
+use tenure_compatibility::{FORMATS, NEWEST, RELEASES, writers_since};
 use tenure_support::servers::{etcd, kubernetes, mysql, postgres};
 use tenure_support::{Server, ServerVersion};
 
@@ -96,47 +96,22 @@ const READ_FORMAT_4: &str = r#"
     new list --jobs --json
 "#;
 
-/// What each of the [`RELEASES`] writes and how it is read, and the names of its locks.
-const FORMATS: [(&[&str], &[&str]); RELEASES.len()] = [
-    (&[WRITE_FORMAT_1, READ_FORMAT_1], &["cooling", "held"]),
-    (
-        &[WRITE_FORMAT_1, WRITE_FORMAT_2, READ_FORMAT_1, READ_FORMAT_2],
-        &["cooling", "held", "shared"],
-    ),
-    (
-        &[
-            WRITE_FORMAT_1,
-            WRITE_FORMAT_2,
-            WRITE_FORMAT_3,
-            READ_FORMAT_1,
-            READ_FORMAT_2,
-            READ_FORMAT_3,
-        ],
-        &["cooling", "held", "shared"],
-    ),
-    (
-        &[
-            WRITE_FORMAT_1,
-            WRITE_FORMAT_2,
-            WRITE_FORMAT_3,
-            WRITE_FORMAT_4,
-            READ_FORMAT_1,
-            READ_FORMAT_2,
-            READ_FORMAT_3,
-            READ_FORMAT_4,
-        ],
-        &["cooling", "held", "shared"],
-    ),
+/// What each format adds: the script that writes it, and the one that reads it.
+const SCRIPTS: [(&str, &str); FORMATS[NEWEST]] = [
+    (WRITE_FORMAT_1, READ_FORMAT_1),
+    (WRITE_FORMAT_2, READ_FORMAT_2),
+    (WRITE_FORMAT_3, READ_FORMAT_3),
+    (WRITE_FORMAT_4, READ_FORMAT_4),
 ];
 
 #[test]
 fn released_sqlite_files_open_whole() {
-    (0..RELEASES.len()).for_each(|release| check(release, "sqlite:locks.db".into()));
+    writers_since(1).for_each(|release| check(release, "sqlite:locks.db".into()));
 }
 
 #[test]
 fn released_redis_keys_open_whole() {
-    for release in 0..RELEASES.len() {
+    for release in writers_since(1) {
         let server = Server::start(ServerVersion::Redis86, &[]).unwrap();
         check(release, server.url());
     }
@@ -145,28 +120,29 @@ fn released_redis_keys_open_whole() {
 #[test]
 fn released_postgres_tables_open_whole() {
     let server = postgres::Server::start(&[]);
-    (1..RELEASES.len()).for_each(|release| check(release, server.database().url()));
+    writers_since(2).for_each(|release| check(release, server.database().url()));
 }
 
 #[test]
 fn released_mysql_tables_open_whole() {
-    (1..RELEASES.len()).for_each(|release| mysql::on_both(|server| check(release, server.url())));
+    writers_since(2).for_each(|release| mysql::on_both(|server| check(release, server.url())));
 }
 
 #[test]
 fn released_etcd_records_open_whole() {
-    (2..RELEASES.len()).for_each(|release| check(release, etcd::Server::start(&[]).url()));
+    writers_since(3).for_each(|release| check(release, etcd::Server::start(&[]).url()));
 }
 
 /// No time passes for etcd, so the test makes leases overdue, and ends the laps of the stopwatch.
 #[test]
 fn released_etcd_sweep_is_continued() {
-    for commit in &RELEASES[3..] {
+    for release in writers_since(4) {
+        let commit = RELEASES[release];
         let server = etcd::Server::start(&[]);
         // A new client waits for its sweep for a part of this time.
         let url = format!("{}?connect_timeout=5m&reply_timeout=1m", server.url());
         let run = |script| {
-            let programs = [("old", *commit), ("new", CURRENT)];
+            let programs = [("old", commit), ("new", CURRENT)];
             let ended = shell::run(script, &programs, &[("TENURE_STORE", url.clone())]);
             assert!(ended.status.success(), "{commit}: {script}: {ended:?}");
         };
@@ -198,16 +174,23 @@ fn released_etcd_sweep_is_continued() {
 #[test]
 fn released_kubernetes_leases_open_whole_and_released_roles_suffice() {
     let server = kubernetes::Server::start(&[]);
-    for release in 2..RELEASES.len() {
+    for release in writers_since(3) {
         check(release, server.namespace(kubernetes::ALL_RIGHTS).url());
     }
     rights::check_kubernetes(&server);
 }
 
 fn check(release: usize, url: String) {
-    let (commit, (scripts, names)) = (RELEASES[release], FORMATS[release]);
+    let commit = RELEASES[release];
+    let format = FORMATS[release];
+    let names: &[&str] = match format {
+        1 => &["cooling", "held"],
+        _ => &["cooling", "held", "shared"],
+    };
+
+    let (write, read): (String, String) = SCRIPTS[..format].iter().copied().unzip();
     let programs = [("old", commit), ("new", CURRENT)];
-    let script = format!("set -x\n{}", scripts.concat());
+    let script = format!("set -x\n{write}{read}");
     let ended = shell::run(&script, &programs, &[("TENURE_STORE", url)]);
     let trace = String::from_utf8_lossy(&ended.stderr);
     assert!(ended.status.success(), "{commit}: {trace}");
@@ -230,7 +213,7 @@ fn check(release: usize, url: String) {
         }
     }
 
-    if scripts.contains(&READ_FORMAT_4) {
+    if format >= 4 {
         let output = String::from_utf8_lossy(&ended.stdout);
         let mut lines = output.lines().rev();
         let mut previous = || serde_json::from_str::<Value>(lines.next().unwrap()).unwrap();

@@ -26,11 +26,13 @@ redis = { version = "1", default-features = false, features = ["tokio-comp"] }
 redis-protocol = { version = "6", features = ["bytes"] }
 rusqlite = { version = "0.43", default-features = false, features = ["bundled"] }
 rustix = { version = "1", default-features = false, features = ["std", "event", "net"] }
+rustls = { version = "0.23", default-features = false, features = ["ring", "std"] }
 tempfile = "3"
 tokio = { version = "1", features = ["macros", "rt-multi-thread", "time", "test-util"] }
 "#;
 
 #[test]
+#[ignore = "an earlier release"]
 fn programs_of_the_first_release_run() {
     let old = checkout(RELEASES[0]);
     let loops = old.join("event-loops/src");
@@ -88,11 +90,13 @@ fn programs_of_the_first_release_run() {
 }
 
 #[test]
+#[ignore = "an earlier release"]
 fn programs_of_the_second_release_run_without_deprecation_warnings() {
     run_programs("second", &checkout(RELEASES[1]));
 }
 
 #[test]
+#[ignore = "an earlier release"]
 fn programs_of_the_third_release_run_without_deprecation_warnings() {
     let old = checkout(RELEASES[2]);
     let mut package = run_programs("third", &old);
@@ -114,6 +118,7 @@ fn programs_of_the_third_release_run_without_deprecation_warnings() {
 
 /// Its other programs are those of the third release.
 #[test]
+#[ignore = "an earlier release"]
 fn programs_of_the_fourth_release_run_without_deprecation_warnings() {
     let old = checkout(RELEASES[3]);
     let loops = old.join("examples/event-loops/src");
@@ -129,6 +134,35 @@ fn programs_of_the_fourth_release_run_without_deprecation_warnings() {
     assert!(!report.contains(" 0 passed"), "{report}");
 }
 
+#[test]
+fn programs_of_the_fifth_release_run_without_deprecation_warnings() {
+    let old = checkout(RELEASES[4]);
+    let loops = old.join("examples/event-loops/src");
+    let mut package = Package::on_this_commit("fifth", "deny", &loops);
+    for name in [
+        "cluster",
+        "embedded",
+        "own_connection",
+        "own_frames",
+        "poll",
+        "thousand",
+        "tls",
+    ] {
+        package.add("bin", name, &loops.join(format!("bin/{name}.rs")));
+    }
+    package.add_kits_and_examples(&old);
+    package.add("test", "once", &old.join("tests/attribute/once.rs"));
+    package.add("test", "work", &old.join("runtime-tokio/tests/work.rs"));
+
+    package.cargo(&["build", "--bins", "--examples"]);
+    package.run_kits();
+    package.run_event_loops(Server::url);
+    for name in ["once", "work"] {
+        let report = package.cargo(&["test", "--test", &package.target(name)]);
+        assert!(!report.contains(" 0 passed"), "{name}: {report}");
+    }
+}
+
 /// Runs the programs that the second and the third release have.
 fn run_programs(name: &'static str, old: &Path) -> Package {
     let loops = old.join("examples/event-loops/src");
@@ -137,26 +171,7 @@ fn run_programs(name: &'static str, old: &Path) -> Package {
     for name in ["own_connection", "own_frames", "poll", "thousand"] {
         package.add("bin", name, &loops.join(format!("bin/{name}.rs")));
     }
-    for name in ["kit_plain", "kit_service"] {
-        package.add(
-            "test",
-            name,
-            &old.join(format!("tests/sim/tests/{name}.rs")),
-        );
-    }
-    package.add(
-        "test",
-        "kit_paused",
-        &old.join("runtime-tokio/tests/kit_paused.rs"),
-    );
-    // The examples are only compiled. The shop and the dashboard are left out, because each needs a web server's dependencies.
-    for entry in fs::read_dir(old.join("examples")).unwrap() {
-        let path = entry.unwrap().path();
-        let name = path.file_stem().unwrap().to_str().unwrap();
-        if path.is_file() && name.starts_with(char::is_numeric) {
-            package.add("example", name, &path);
-        }
-    }
+    package.add_kits_and_examples(old);
 
     package.cargo(&["build", "--bins", "--examples"]);
     package.run_kits();
@@ -166,6 +181,7 @@ fn run_programs(name: &'static str, old: &Path) -> Package {
 
 /// Otherwise `old_names.rs` could expect a name or a behaviour that was never released.
 #[test]
+#[ignore = "an earlier release"]
 fn old_names_are_those_of_the_first_release() {
     let old = checkout(RELEASES[0]);
     let crates = [
@@ -260,6 +276,30 @@ impl Package {
         let path = self.folder.join(name).with_extension("rs");
         fs::write(&path, text).unwrap();
         self.add(kind, name, &path);
+    }
+
+    /// Adds the tests that the manual of a release shows, and its examples.
+    fn add_kits_and_examples(&mut self, old: &Path) {
+        for name in ["kit_plain", "kit_service"] {
+            self.add(
+                "test",
+                name,
+                &old.join(format!("tests/sim/tests/{name}.rs")),
+            );
+        }
+        self.add(
+            "test",
+            "kit_paused",
+            &old.join("runtime-tokio/tests/kit_paused.rs"),
+        );
+        // The examples are only compiled. The shop and the dashboard are left out, because each needs a web server's dependencies.
+        for entry in fs::read_dir(old.join("examples")).unwrap() {
+            let path = entry.unwrap().path();
+            let name = path.file_stem().unwrap().to_str().unwrap();
+            if path.is_file() && name.starts_with(char::is_numeric) {
+                self.add("example", name, &path);
+            }
+        }
     }
 
     fn target(&self, name: &str) -> String {

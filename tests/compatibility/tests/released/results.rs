@@ -6,7 +6,7 @@ use std::thread;
 use std::time::Duration;
 
 use tenure_blocking::{Config, Error, open_with};
-use tenure_compatibility::RELEASES;
+use tenure_compatibility::{RELEASES, releases_since};
 use tenure_support::servers::{mysql, postgres};
 use tenure_support::{Cut, Proxy, Server, ServerVersion};
 
@@ -69,7 +69,8 @@ const AUTUMN: &str = r#"
 "#;
 
 #[test]
-fn job_beside_the_newest_release_runs_again_in_the_repeated_hour_and_only_once() {
+#[ignore = "an earlier release"]
+fn job_beside_the_fourth_release_runs_again_in_the_repeated_hour_and_only_once() {
     let server = Server::start(ServerVersion::Redis86, &[]).unwrap();
     let programs = [("old", RELEASES[3]), ("new", shell::CURRENT)];
     let ended = shell::run(AUTUMN, &programs, &[("TENURE_STORE", server.url())]);
@@ -80,13 +81,17 @@ fn job_beside_the_newest_release_runs_again_in_the_repeated_hour_and_only_once()
 }
 
 #[test]
-fn late_result_serves_the_newest_release_and_leaves_its_runs_alone() {
+fn late_result_serves_a_release_and_leaves_its_runs_alone() {
+    releases_since(3).for_each(|release| check_late_result(RELEASES[release]));
+}
+
+fn check_late_result(commit: &'static str) {
     let server = Server::start(ServerVersion::Redis86, &[]).unwrap();
     let proxy = Proxy::start(server.addr()).unwrap();
     let old = |script| {
         shell::run(
             script,
-            &[("old", RELEASES[3])],
+            &[("old", commit)],
             &[("TENURE_STORE", server.url())],
         )
     };

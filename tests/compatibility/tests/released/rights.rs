@@ -7,17 +7,15 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use tenure_blocking::{BlockingLocks, Config, Error, LockOptions, open_with};
-use tenure_compatibility::RELEASES;
+use tenure_compatibility::{NEWEST, RELEASES, releases_since};
 use tenure_support::servers::{etcd, kubernetes, mysql, postgres};
-use tenure_support::{Server, ServerVersion};
+use tenure_support::{Server, ServerVersion, assert_in_time};
 
 use crate::command::names;
 use crate::shell::{self, CURRENT};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 const ALL: usize = RELEASES.len();
-/// Stands for all releases on a store whose rights have never changed.
-const NEWEST: usize = ALL - 1;
 
 /// The rights for plain locks on Redis 8.4 and newer. For the first release, the last four were optional. It
 /// renewed with a command that can crash Redis 8.6, so `docs/upgrading.md` tells its users to add them.
@@ -143,7 +141,7 @@ static FEATURES: [Feature; 10] = [
 fn hold(app: &BlockingLocks, name: &str, options: LockOptions) -> Result<(), Error> {
     let lock = app.lock(name).options(options).acquire()?;
     lock.renew_now()?;
-    assert!(lock.release()?.confirmed);
+    assert_in_time!(lock.release()?.confirmed);
     Ok(())
 }
 
@@ -152,7 +150,7 @@ fn released_rights_suffice_on_redis() {
     let server = Server::start(ServerVersion::Redis86, &[]).unwrap();
     let mut client = server.client().unwrap();
     let app = format!("redis://app:secret@{}", server.addr());
-    for release in 0..ALL {
+    for release in releases_since(0) {
         for feature in features(release) {
             let mut rights = vec!["ACL SETUSER app reset on >secret ~lock:*"];
             rights.extend(feature.takes_locks.then_some(REDIS_LOCKS));
@@ -168,7 +166,7 @@ fn released_rights_suffice_on_redis() {
 fn released_grants_suffice_on_postgres() {
     let server = postgres::Server::start(&[]);
     server.session("tenure", "postgres").run("create user app");
-    for release in 1..ALL {
+    for release in releases_since(1) {
         let database = server.database();
         database.session().run(&schema(release, "postgres"));
         check_database(release, &database.url_of("app"), &database.url());
@@ -179,7 +177,7 @@ fn released_grants_suffice_on_postgres() {
 fn released_grants_suffice_on_mariadb() {
     let server = mysql::Server::start(ServerVersion::MariaDb);
     server.sql("create user app");
-    for release in 1..ALL {
+    for release in releases_since(1) {
         let database = format!("release{release}");
         server.sql(&format!("create database {database}"));
         server.session_in(&database).sql(&schema(release, "mysql"));
@@ -188,6 +186,7 @@ fn released_grants_suffice_on_mariadb() {
     }
 }
 
+/// The rights on etcd and Kubernetes have never changed, so the newest release stands for all.
 #[test]
 fn released_role_suffices_on_etcd() {
     let server = etcd::Server::start(&["--bcrypt-cost=4"]);
