@@ -42,7 +42,7 @@
 //! - [`engine`] lets you store locks in another database or service.
 //! - [`runtime`] lets you run a client on another async runtime. [`system`] provides the clock and the random bytes that a runtime needs.
 
-// Each of these folders imports only from those before it: see `tests/layers.rs`.
+// Each of these folders imports only from those before it: see `tests/client/layers.rs`.
 mod os;
 
 mod types;

@@ -41,34 +41,36 @@ For everybody:
                         with --all-features, in the build that `verify` uses too
   verify [PART]... [--on SERVERS]
                         run the slow tests and the other checks, or these parts of them
-                          lint           format, clippy, documentation, and the Python code of the stand-ins
-                          features       builds with fewer features, with the oldest Rust, and without a standard library
+                          ci             the parts that CI runs for every commit:
+                            lint           format, clippy, documentation, and the Python code of the stand-ins
+                            no-std         the core without a standard library
+                            book           the manual and its links
+                            searches       every interleaving of a few leases
+                            histories      new random histories in the simulated world
+                            compatibility  the API, programs and rights of the newest release, and data of every format
+                            stores         the scenarios and races on every store, and all tests that need a database, etcd or Kubernetes
+                            rough          delays, loads and faults together, on every store
+                            networks       partitions, name servers and firewalls in network namespaces; needs root
+                            cluster        migrations and failovers on real clusters and behind real sentinels
+                          releases       `compatibility` with every release
+                          features       builds with fewer features, and with the oldest Rust
                           platforms      a type check for macOS and Windows
-                          macro          the compiler messages of `#[locked]`
-                          compatibility  the API, the command, the data and the programs of the releases
-                          packages       a program and the command, installed in each way, and applications with other
-                                         libraries; not in `ci`
-                          archive        the archive of `dist`, in an empty root folder; needs root; not in `ci`
-                          book           the manual and its links
-                          recipes        the crontabs, systemd units and manifests in the recipes
-                          stores         the scenarios and races on every store, and all tests that need a database, etcd or Kubernetes
-                          servers        the tests of `test` on another version of Redis and Valkey
-                          runtimes       the runtimes that `test` leaves out; the commit selects their server
-                          cluster        migrations and failovers on real clusters and behind real sentinels
-                          networks       partitions, name servers and firewalls in network namespaces; needs root
-                          year           a simulated year of scheduled jobs; not in `ci`
-                          balancer       two API servers of Kubernetes that fail in turn; not in `ci`
-                          databases      the scenarios of `stores` with the other runtimes; only if it is named
-                          searches       every interleaving of a few leases
-                          histories      new random histories in the simulated world
-                          fuzz           the inputs that fuzzing found
-                          doctests       the documentation tests of all crates
-                          mutants        break safety rules and see that the tests fail; the commit selects a sixteenth
-                          budgets        instructions, allocations and system calls of a lock
-                          browser        the example `11_shop` in Chromium, which is installed if it is missing
                           small          firmware in QEMU, with its size, and WebAssembly in Node; both are installed if missing
-                          ci             `lint`, `stores`, `cluster`, `searches`, `histories`, `compatibility`, and a fifth of the
-                                         others, which the commit selects
+                          macro          the compiler messages of `#[locked]`
+                          fuzz           the inputs that fuzzing found
+                          budgets        instructions, allocations and system calls of a lock
+                          services       correct services under simulated faults
+                          recipes        the crontabs, systemd units and manifests in the recipes
+                          servers        the tests of `test` on the other versions of Redis and Valkey
+                          runtimes       the runtimes that `test` leaves out
+                          browser        the example `11_shop` in Chromium, which is installed if it is missing
+                          packages       a program and the command, installed in each way, and applications with other libraries
+                          archive        the archive of `dist`, in an empty root folder; needs root
+                          doctests       the documentation tests of all crates
+                          year           a simulated year of scheduled jobs
+                          balancer       two API servers of Kubernetes that fail in turn
+                          mutants        break safety rules and see that the tests fail
+                          databases      the scenarios of `stores` with the other runtimes; only if it is named
   dist                  build an archive with the static command for Linux, in target/dist
   book                  build the manual, in target/book
   servers [--on SERVERS]

@@ -33,7 +33,7 @@ pub(crate) fn check(root: &Path) -> Result<(), String> {
 }
 
 fn compare_periods_with_systemd(root: &Path) -> Result<(), String> {
-    let arguments = "test -p tenure-sim --test periods -- --ignored --nocapture";
+    let arguments = "test -p tenure-sim --test sim -- --ignored --nocapture periods::";
     let mut cargo = Command::new("cargo");
     match cargo.args(arguments.split(' ')).current_dir(root).status() {
         Ok(status) if status.success() => Ok(()),

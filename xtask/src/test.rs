@@ -5,9 +5,9 @@ use std::process::{Command, Stdio};
 
 use tenure_support::installed::{KINDS_VARIABLE, ServerVersion};
 
-use crate::builds::{QUICK, quick_packages};
+use crate::builds::{OPTIMIZED, QUICK, quick_packages};
 use crate::fetch::default_server;
-use crate::steps::Steps;
+use crate::steps::{Step, Steps};
 
 /// smol and async-std have one executor for the whole process, and scenarios block its threads while they wait for a store.
 const THREADS: [(&str, &str); 2] = [("SMOL_THREADS", "16"), ("ASYNC_STD_THREAD_COUNT", "16")];
@@ -27,17 +27,21 @@ pub(crate) fn test(
     let build = if has_nextest() { build } else { QUICK };
     let mut steps = Steps::new(root)?;
     let ready = fetch(&mut steps, &selected)
-        && steps.run("build", &[], &format!("cargo test {build} --no-run"));
+        && steps.run(
+            "build",
+            &[],
+            &format!("cargo test {build} {OPTIMIZED} --no-run"),
+        );
     if ready {
         let tests = Tests {
             build,
             servers: &selected,
         };
-        tests.apart(&mut steps, "tests", "--tests", &quick_packages());
+        steps.run_alone(tests.apart(&steps, "tests", "--tests", &quick_packages()));
         steps.run(
             "documentation tests",
             &[],
-            &format!("cargo test {build} --doc"),
+            &format!("cargo test {build} {OPTIMIZED} --doc"),
         );
         steps.run("table of outcomes", &[], "cargo xtask outcomes --check");
         steps.run("list of mutants", &[], "cargo xtask mutants --check");
@@ -54,26 +58,28 @@ pub(crate) struct Tests<'a> {
 }
 
 impl Tests<'_> {
-    /// Runs each test that passes the filter in its own process. Without nextest, runs all tests.
-    pub(crate) fn apart(&self, steps: &mut Steps, name: &str, targets: &str, filter: &str) {
+    /// Returns a step that runs each test that passes the filter in its own process. Without
+    /// nextest, it runs all tests.
+    pub(crate) fn apart(&self, steps: &Steps, name: &str, targets: &str, filter: &str) -> Step {
         if !has_nextest() {
             return self.together(steps, name, targets);
         }
-        let (build, retries) = (self.build, steps.with_retries());
-        let line =
-            format!("cargo nextest run {build} {retries} --retries 0 -E '{filter}' {targets}");
-        steps.run(name, &[(KINDS_VARIABLE, self.servers)], &line);
+        let options = self.options(steps, name);
+        let line = format!("cargo nextest run {options} --retries 0 -E '{filter}' {targets}");
+        Step::new(name, &[(KINDS_VARIABLE, self.servers)], &line)
     }
 
-    /// Runs the tests of each program in one process, so that they can share servers.
-    pub(crate) fn together(&self, steps: &mut Steps, name: &str, arguments: &str) {
-        let (build, retries) = (self.build, steps.with_retries());
-        let line = format!("cargo test {build} {retries} --no-fail-fast {arguments}");
-        steps.run(
-            name,
-            &[THREADS[0], THREADS[1], (KINDS_VARIABLE, self.servers)],
-            &line,
-        );
+    /// Returns a step that runs the tests of each program in one process, so that they can share
+    /// servers.
+    pub(crate) fn together(&self, steps: &Steps, name: &str, arguments: &str) -> Step {
+        let options = self.options(steps, name);
+        let line = format!("cargo test {options} --no-fail-fast {arguments}");
+        let variables = [THREADS[0], THREADS[1], (KINDS_VARIABLE, self.servers)];
+        Step::new(name, &variables, &line)
+    }
+
+    fn options(&self, steps: &Steps, name: &str) -> String {
+        format!("{} {OPTIMIZED} {}", self.build, steps.with_retries(name))
     }
 }
 

@@ -6,62 +6,55 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use tenure_support::ServerVersion;
 
-use crate::builds::{ALL, FULL, QUICK, quick_packages};
-use crate::steps::Steps;
+use crate::builds::{ALL, FULL, OPTIMIZED, QUICK, quick_packages};
+use crate::steps::{Step, Steps};
 use crate::test::{Tests, fetch, ids, succeeds};
 
 /// The server on which `cargo xtask test` runs on Debian.
 const NEWEST: ServerVersion = ServerVersion::Redis86;
-
-/// The number of parts into which the mutants are split. `cargo xtask verify` runs one part.
-const MUTANT_PARTS: usize = 16;
-
-/// The number of turns. It has no divisor in common with the number of variants of any part, so
-/// that each turn gets all its variants.
-const TURNS: usize = 5;
 
 /// When a part runs without being named.
 #[derive(Clone, Copy)]
 enum When {
     /// For every commit. This holds for all parts that are there to check exclusion.
     Always,
-    /// In CI, only if the commit selects this turn.
-    Turn(usize),
-    /// Outside CI. It is too slow for CI, or `cargo xtask test` includes it there.
+    /// Before a release. It is too slow for CI, or `cargo xtask test` includes it there.
     OutsideCi,
     Never,
 }
 
 type Part = fn(&mut Steps, Option<&[ServerVersion]>);
 
-/// The parts, in order.
-const PARTS: [(&str, When, Part); 27] = [
+/// The parts, in order. The steps that they defer start in this order too, so long ones come first.
+const PARTS: [(&str, When, Part); 29] = [
     ("lint", When::Always, lint),
-    ("stores", When::Always, stores),
-    ("rough", When::Always, rough),
-    ("cluster", When::Always, cluster),
-    ("networks", When::Always, networks),
+    ("no-std", When::Always, no_std),
+    ("book", When::Always, book),
     ("searches", When::Always, searches),
     ("histories", When::Always, histories),
     ("compatibility", When::Always, compatibility),
-    ("features", When::Turn(0), features),
-    ("platforms", When::Turn(1), platforms),
-    ("book", When::Turn(1), book),
-    ("small", When::Turn(1), small),
-    ("macro", When::Turn(2), attribute),
-    ("fuzz", When::Turn(2), fuzz),
-    ("budgets", When::Turn(2), budgets),
-    ("services", When::Turn(2), services),
-    ("mutants", When::Turn(3), run_mutants),
-    ("recipes", When::Turn(3), recipes),
-    ("servers", When::Turn(4), servers),
-    ("runtimes", When::Turn(4), runtimes),
-    ("browser", When::Turn(4), browser),
+    ("stores", When::Always, stores),
+    ("rough", When::Always, rough),
+    ("networks", When::Always, networks),
+    ("cluster", When::Always, cluster),
+    ("releases", When::OutsideCi, releases),
+    ("features", When::OutsideCi, features),
+    ("platforms", When::OutsideCi, platforms),
+    ("small", When::OutsideCi, small),
+    ("macro", When::OutsideCi, attribute),
+    ("fuzz", When::OutsideCi, fuzz),
+    ("budgets", When::OutsideCi, budgets),
+    ("services", When::OutsideCi, services),
+    ("recipes", When::OutsideCi, recipes),
+    ("servers", When::OutsideCi, servers),
+    ("runtimes", When::OutsideCi, runtimes),
+    ("browser", When::OutsideCi, browser),
     ("packages", When::OutsideCi, packages),
     ("archive", When::OutsideCi, archive),
     ("doctests", When::OutsideCi, doctests),
     ("year", When::OutsideCi, year),
     ("balancer", When::OutsideCi, balancer),
+    ("mutants", When::OutsideCi, run_mutants),
     ("databases", When::Never, all_on_databases),
 ];
 
@@ -76,12 +69,10 @@ pub(crate) fn verify(
         return Err(format!("verify {unknown}: there is no such part"));
     }
     let mut steps = Steps::new(root)?;
-    let (is_all, is_ci) = (parts.is_empty(), parts.contains(&"ci"));
     for (name, when, run) in PARTS {
         let is_due = match when {
-            When::Always => is_all || is_ci,
-            When::Turn(turn) => is_all || is_ci && turn == steps.choice(TURNS),
-            When::OutsideCi => is_all,
+            When::Always => parts.is_empty() || parts.contains(&"ci"),
+            When::OutsideCi => parts.is_empty(),
             When::Never => false,
         };
         if is_due || parts.contains(&name) {
@@ -103,11 +94,11 @@ fn lint(steps: &mut Steps, _: Option<&[ServerVersion]>) {
     let line = format!("cargo clippy {ALL} --test '*' -- -D warnings");
     steps.run("clippy on the slow tests", &[], &line);
     let warnings = [("RUSTDOCFLAGS", "-Dwarnings")];
-    steps.run(
-        "documentation",
-        &warnings,
-        &format!("cargo doc {ALL} --no-deps"),
-    );
+    // All but `tenure`, whose pages would replace those of the library.
+    let programs = "--bin [!t]* --bin t[!e]* --bin tenure-*";
+    // With an example, the dependencies get the features with which clippy has checked them.
+    let line = format!("cargo doc {ALL} --no-deps --lib {programs} --example 01_first_lock");
+    steps.run("documentation", &warnings, &line);
     steps.run("rules of the core", &[], "cargo xtask core-rules");
     steps.run("Python of the stand-ins", &[], "cargo xtask python");
 }
@@ -161,10 +152,6 @@ fn features(steps: &mut Steps, _: Option<&[ServerVersion]>) {
             "metrics alone",
             "clippy -p tenure-client --features metrics",
         ),
-        (
-            "core without an allocator",
-            "clippy -p tenure-core --no-default-features",
-        ),
     ] {
         steps.run(name, &[], &format!("cargo {line} -- -D warnings"));
     }
@@ -179,19 +166,24 @@ fn features(steps: &mut Steps, _: Option<&[ServerVersion]>) {
             build: QUICK,
             ..on(NEWEST.id())
         };
-        tests.apart(
+        steps.run_alone(tests.apart(
             steps,
             "TLS and command with default stores",
-            "--test tls --test verbs",
-            "all()",
-        );
+            "--test system --test verbs",
+            "binary(=verbs) or test(/^tls::/)",
+        ));
     }
+    steps.run("oldest Rust", &[], "cargo xtask oldest-rust");
+}
+
+fn no_std(steps: &mut Steps, _: Option<&[ServerVersion]>) {
+    let line = "cargo clippy -p tenure-core --no-default-features -- -D warnings";
+    steps.run("core without an allocator", &[], line);
     steps.run(
         "core without a standard library",
         &[],
         "cargo xtask freestanding",
     );
-    steps.run("oldest Rust", &[], "cargo xtask oldest-rust");
 }
 
 fn platforms(steps: &mut Steps, _: Option<&[ServerVersion]>) {
@@ -203,7 +195,7 @@ fn attribute(steps: &mut Steps, _: Option<&[ServerVersion]>) {
     steps.run(
         "messages of the macro",
         &[],
-        &format!("cargo test {FULL} --test errors"),
+        &format!("cargo test {FULL} {OPTIMIZED} --test errors"),
     );
 }
 
@@ -211,28 +203,35 @@ fn doctests(steps: &mut Steps, _: Option<&[ServerVersion]>) {
     steps.run(
         "documentation tests of all crates",
         &[],
-        &format!("cargo test {FULL} --doc"),
+        &format!("cargo test {FULL} {OPTIMIZED} --doc"),
     );
 }
 
-/// Compares this checkout with the released commits.
+/// Compares this checkout with the newest release, and opens stored data of every format.
 fn compatibility(steps: &mut Steps, _: Option<&[ServerVersion]>) {
     if fetch(steps, NEWEST.id()) && databases(steps) && build(steps) {
-        let line = &format!("cargo test {FULL} --test released");
-        steps.run("released API, command, data and programs", &[], line);
+        let line = &format!("cargo test {FULL} {OPTIMIZED} --test released");
+        steps.run("newest release, and data of every format", &[], line);
+    }
+}
+
+fn releases(steps: &mut Steps, _: Option<&[ServerVersion]>) {
+    if fetch(steps, NEWEST.id()) && databases(steps) && build(steps) {
+        let line = &format!("cargo test {FULL} {OPTIMIZED} --test released -- --include-ignored");
+        steps.run("all releases", &[], line);
     }
 }
 
 fn packages(steps: &mut Steps, _: Option<&[ServerVersion]>) {
     if fetch(steps, NEWEST.id()) && databases(steps) {
-        let line = &format!("cargo test {FULL} --test packages");
+        let line = &format!("cargo test {FULL} {OPTIMIZED} --test packages");
         steps.run("packages, git and applications", &[], line);
     }
 }
 
 fn archive(steps: &mut Steps, _: Option<&[ServerVersion]>) {
     if fetch(steps, NEWEST.id()) && steps.run("static command", &[], "cargo xtask dist") {
-        let line = &format!("cargo test {FULL} --test archive");
+        let line = &format!("cargo test {FULL} {OPTIMIZED} --test archive");
         steps.run("command in an empty root folder", &[], line);
     }
 }
@@ -253,64 +252,63 @@ fn stores(steps: &mut Steps, selected: Option<&[ServerVersion]>) {
         return;
     }
     let tests = on(&selected);
-    // The unit tests of the scenarios' crate check the pages, now with every store.
+
+    // These race with short leases, or run hundreds of clients, and so need the whole machine.
+    // The matrix of the scenarios is checked again, now with every store.
     let filter = format!(
-        "not ({} or binary(/^(errors|etcd|mysql|postgres)$/)) or binary_id(tenure-conformance)",
+        "not ({} or binary(/^(etcd|mysql|postgres)$/)) or binary_id(tenure-conformance::matrix)",
         quick_packages()
     );
-    tests.apart(steps, "crates of the stores", "--tests", &filter);
-    tests.together(
-        steps,
-        "stores on shared servers",
-        "--test etcd --test mysql --test postgres -- --test-threads 8",
-    );
-    tests.together(steps, "logins", "--test logins -- --test-threads 4");
-    tests.together(steps, "Kubernetes", "--test kubernetes -- --test-threads 4");
-    tests.apart(
-        steps,
-        "tests for all stores",
-        "--test databases --test full_disk --test urls",
-        "all()",
-    );
-    tests.apart(
-        steps,
-        "random commands and races",
-        "--test commands --test race",
-        "all()",
-    );
-    tests.apart(
-        steps,
-        "command on databases",
-        "--test verbs --test run -- --ignored",
-        "all()",
-    );
-    scenarios(steps, "scenarios on every store", &selected, "stores::");
+    steps.run_alone(tests.apart(steps, "crates of the stores", "--tests", &filter));
+    let targets = "--test commands --test race";
+    steps.run_alone(tests.apart(steps, "random commands and races", targets, "all()"));
+    // Beside other steps, a few scenarios on the databases lose their locks to the load.
+    let name = "scenarios on every store";
+    steps.run_alone(scenarios(steps, name, &selected, "stores::"));
+
+    for (name, arguments) in [
+        (
+            "stores on shared servers",
+            "--test etcd --test mysql --test postgres -- --test-threads 8",
+        ),
+        ("Kubernetes", "--test kubernetes -- --test-threads 4"),
+        ("logins", "--test logins -- --test-threads 4"),
+    ] {
+        steps.defer(tests.together(steps, name, arguments));
+    }
+    for (name, targets) in [
+        (
+            "tests for all stores",
+            "--test databases --test full_disk --test urls",
+        ),
+        (
+            "command on databases",
+            "--test verbs --test run -- --ignored",
+        ),
+    ] {
+        steps.defer(tests.apart(steps, name, targets, "all()"));
+    }
 }
 
-/// Runs the tests that need a server, on one of the servers that `cargo xtask test` leaves out.
+/// Runs the tests that need a server, on the servers that `cargo xtask test` leaves out.
 fn servers(steps: &mut Steps, selected: Option<&[ServerVersion]>) {
     let mut rest = Vec::from(ServerVersion::ALL);
     rest.retain(|kind| *kind != NEWEST);
-    let selected = ids(selected.unwrap_or(&[rest[steps.choice(rest.len())]]));
+    let selected = ids(selected.unwrap_or(&rest));
     if fetch(steps, &selected) {
         let filter = "package(/^tenure-(system|support|event-loops|cli|conformance)$/) and kind(test) \
-            and not binary(/^(bad_input|sqlite_processes|bad_servers)$/) and not test(/^simulated::|::(memory|SQLite|file)::/)";
-        on(&selected).apart(steps, "tests on other servers", "--tests", filter);
+            and not binary(=sqlite_processes) and not test(/^(simulated|bad_input|bad_servers)::|::(memory|SQLite|file)::/)";
+        steps.run_alone(on(&selected).apart(steps, "tests on other servers", "--tests", filter));
     }
 }
 
 /// Tests the runtimes that `cargo xtask test` leaves out, on its stores.
 fn runtimes(steps: &mut Steps, selected: Option<&[ServerVersion]>) {
     // A runtime does not know the version of its server, so one of them is enough.
-    let versions = [NEWEST, ServerVersion::Valkey91, ServerVersion::Redis70];
-    let selected = ids(selected.unwrap_or(&[versions[steps.choice(versions.len())]]));
+    let selected = ids(selected.unwrap_or(&[NEWEST]));
     if fetch(steps, &selected) {
-        on(&selected).apart(
-            steps,
-            "other runtimes",
-            "--test conformance -- --ignored runtimes::",
-            "all()",
-        );
+        let targets = "--test conformance -- --ignored runtimes::";
+        steps.run_alone(on(&selected).apart(steps, "other runtimes", targets, "all()"));
     }
 }
 
@@ -325,26 +323,29 @@ fn all_on_databases(steps: &mut Steps, _: Option<&[ServerVersion]>) {
             "async-std",
             "threads",
         ] {
-            scenarios(
+            let name = format!("databases on {runtime}");
+            steps.run_alone(scenarios(
                 steps,
-                &format!("databases on {runtime}"),
+                &name,
                 &all,
                 &format!("databases::{runtime}::"),
-            );
+            ));
         }
     }
 }
 
-fn scenarios(steps: &mut Steps, name: &str, servers: &str, prefix: &str) {
+fn scenarios(steps: &Steps, name: &str, servers: &str, prefix: &str) -> Step {
     let arguments = format!("--test conformance -- --ignored --test-threads 16 {prefix}");
-    on(servers).together(steps, name, &arguments);
+    on(servers).together(steps, name, &arguments)
 }
 
 /// Combines delays, loads and faults on every store. Each test pauses its own process.
+///
+/// It runs alone, because its locks must survive their own load, and no other.
 fn rough(steps: &mut Steps, _: Option<&[ServerVersion]>) {
     if fetch(steps, NEWEST.id()) & databases(steps) && build(steps) {
         let targets = "--test conformance -- --ignored rough::";
-        on(NEWEST.id()).apart(steps, "rough conditions", targets, "all()");
+        steps.run_alone(on(NEWEST.id()).apart(steps, "rough conditions", targets, "all()"));
     }
 }
 
@@ -352,15 +353,15 @@ fn rough(steps: &mut Steps, _: Option<&[ServerVersion]>) {
 fn balancer(steps: &mut Steps, _: Option<&[ServerVersion]>) {
     if databases(steps) {
         let targets = "--test kubernetes -- --ignored --nocapture failover::";
-        on(NEWEST.id()).together(steps, "API servers behind a balancer", targets);
+        steps.run_alone(on(NEWEST.id()).together(steps, "API servers behind a balancer", targets));
     }
 }
 
 /// Lets processes compete on real clusters and behind real sentinels, while these change.
 fn cluster(steps: &mut Steps, _: Option<&[ServerVersion]>) {
     let all = ids(&ServerVersion::ALL);
-    if fetch(steps, &all) {
-        on(&all).apart(steps, "migrations and failovers", "--test cluster", "all()");
+    if fetch(steps, &all) && build(steps) {
+        steps.defer(on(&all).apart(steps, "migrations and failovers", "--test cluster", "all()"));
     }
 }
 
@@ -368,52 +369,45 @@ fn cluster(steps: &mut Steps, _: Option<&[ServerVersion]>) {
 fn networks(steps: &mut Steps, _: Option<&[ServerVersion]>) {
     let has_tools = install(steps, "nft", "nftables") && install(steps, "ss", "iproute2");
     if has_tools && fetch(steps, NEWEST.id()) & databases(steps) && build(steps) {
-        let line = &format!("cargo test {FULL} --test networks");
-        steps.run("partitions, name servers and firewalls", &[], line);
+        let line = &format!("cargo test {FULL} {OPTIMIZED} --test networks");
+        steps.defer(Step::new(
+            "partitions, name servers and firewalls",
+            &[],
+            line,
+        ));
     }
 }
 
 /// Searches every interleaving of a few leases, up to a limited length.
 fn searches(steps: &mut Steps, _: Option<&[ServerVersion]>) {
-    let build = "-p tenure-core --config profile.dev.package.tenure-core.opt-level=1";
-    let tests = Tests { build, servers: "" };
-    tests.apart(
-        steps,
-        "exhaustive searches",
-        "--test 'exhaustive*'",
-        "all()",
-    );
+    steps.run_alone(on("").apart(steps, "exhaustive searches", "--test searches", "all()"));
 }
 
 /// Runs new random histories. The log has the seeds. `--seed` repeats a history that failed.
 fn histories(steps: &mut Steps, _: Option<&[ServerVersion]>) {
-    if steps.run(
-        "optimized build of the simulator",
-        &[],
-        "cargo build --profile checked -p tenure-sim",
-    ) {
-        let since = SystemTime::now().duration_since(UNIX_EPOCH);
-        // Each second has its own range of a million seeds. No run can use them all, so the histories are always new.
-        let from = since.map_or(0, |since| since.as_secs()) * 1_000_000;
-        let to = from + 1_000_000;
-        for (level, minutes) in [("client", 0.25), ("core", 0.125)] {
-            let arguments = format!("--level {level} --seeds {from}..{to} --minutes {minutes}");
-            let line = format!("{} {arguments}", program("checked/torture"));
-            steps.run(&format!("new histories of the {level}"), &[], &line);
-        }
+    if !build(steps) {
+        return;
+    }
+    let since = SystemTime::now().duration_since(UNIX_EPOCH);
+    // Each second has its own range of a million seeds, so the histories are always new.
+    let from = since.map_or(0, |since| since.as_secs()) * 1_000_000;
+    for (level, count) in [("client", 12_000), ("core", 55_000)] {
+        let arguments = format!("--level {level} --seeds {from}..{}", from + count);
+        let line = format!("{} {arguments}", program("debug/torture"));
+        steps.run(&format!("new histories of the {level}"), &[], &line);
     }
 }
 
 /// `cargo xtask test` runs each corrected service only with the seed that has found its mistake.
 fn services(steps: &mut Steps, _: Option<&[ServerVersion]>) {
-    let line = "cargo test --profile checked -p tenure-sim --features turmoil --test tokio_faults -- --ignored";
-    steps.run("correct services with 200 seeds", &[], line);
+    let targets = "--test sim -- --ignored tokio_faults::";
+    steps.run_alone(on("").apart(steps, "correct services with 200 seeds", targets, "all()"));
 }
 
 /// `cargo xtask test` simulates only the days around the changes of summer time.
 fn year(steps: &mut Steps, _: Option<&[ServerVersion]>) {
     let line =
-        "cargo test --profile checked -p tenure-sim --test schedule -- --ignored --nocapture";
+        "cargo test --profile checked -p tenure-sim --test sim -- --ignored --nocapture schedule::";
     steps.run("a year of scheduled jobs", &[], line);
 }
 
@@ -422,15 +416,9 @@ fn fuzz(steps: &mut Steps, _: Option<&[ServerVersion]>) {
 }
 
 fn run_mutants(steps: &mut Steps, _: Option<&[ServerVersion]>) {
-    if !(fetch(steps, &ids(&ServerVersion::ALL)) && databases(steps)) {
-        return;
+    if fetch(steps, &ids(&ServerVersion::ALL)) && databases(steps) {
+        steps.run("mutants", &[], "cargo xtask mutants");
     }
-    let part = format!("{}/{MUTANT_PARTS}", steps.choice(MUTANT_PARTS) + 1);
-    steps.run(
-        &format!("mutants {}", part.replace('/', " of ")),
-        &[],
-        &format!("cargo xtask mutants --part {part}"),
-    );
 }
 
 fn budgets(steps: &mut Steps, _: Option<&[ServerVersion]>) {
@@ -447,7 +435,7 @@ fn budgets(steps: &mut Steps, _: Option<&[ServerVersion]>) {
 /// Tests the page of the example `11_shop` in a browser.
 fn browser(steps: &mut Steps, _: Option<&[ServerVersion]>) {
     if install(steps, "chromium", "chromium") && build(steps) {
-        on("").together(steps, "shop in a browser", "--test browser");
+        steps.run_alone(on("").together(steps, "shop in a browser", "--test browser"));
     }
 }
 
@@ -459,7 +447,11 @@ fn small(steps: &mut Steps, _: Option<&[ServerVersion]>) {
         && fetch(steps, NEWEST.id())
         && build(steps)
     {
-        on(NEWEST.id()).together(steps, "firmware and WebAssembly", "--test small");
+        steps.run_alone(on(NEWEST.id()).together(
+            steps,
+            "firmware and WebAssembly",
+            "--test small",
+        ));
     }
 }
 
@@ -477,9 +469,16 @@ fn on(servers: &str) -> Tests<'_> {
     }
 }
 
-/// Builds the tests, the examples and the command.
+/// Builds the tests, the examples and the command, so that no later step starts a compiler.
 fn build(steps: &mut Steps) -> bool {
-    steps.run("build", &[], &format!("cargo test {FULL} --no-run"))
+    let line = format!("cargo test {FULL} {OPTIMIZED} --no-run");
+    // Without being named, the tests with `test = false` are left out.
+    steps.run("build", &[], &line)
+        && steps.run(
+            "build of the slow tests",
+            &[],
+            &format!("{line} --test '*'"),
+        )
 }
 
 /// Finds, installs or downloads the databases and PgBouncer. Returns whether all of them are available.

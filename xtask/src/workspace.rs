@@ -1,4 +1,4 @@
-//! The files, packages and commit of the workspace.
+//! The files and packages of the workspace.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -55,13 +55,6 @@ impl Workspace {
 /// Reads a text file. The error names the file.
 pub(crate) fn read(root: &Path, file: &str) -> Result<String, String> {
     fs::read_to_string(root.join(file)).map_err(|error| format!("{file}: {error}"))
-}
-
-/// Returns a number that follows from the hash of the current commit.
-pub(crate) fn commit_number(root: &Path) -> Result<usize, String> {
-    let hash = git(root, "rev-parse HEAD")?;
-    let digits = hash.get(..7).unwrap_or_default();
-    usize::from_str_radix(digits, 16).map_err(|error| format!("the commit {hash}: {error}"))
 }
 
 fn setting(root: &Path, file: &str, [table, key]: [&str; 2]) -> Result<Value, String> {

@@ -61,7 +61,7 @@ const SERVER_MODELS: [ServerModel; 3] = [
 ];
 
 /// The runtimes that `cargo xtask test` covers.
-const DEFAULT_RUNTIMES: [&str; 2] = ["tokio, threads", "threads"];
+pub const DEFAULT_RUNTIMES: [&str; 2] = ["tokio, threads", "threads"];
 
 /// Returns all combinations.
 #[must_use]
@@ -302,39 +302,5 @@ impl Combination {
             Combination::Server(kind, server) => (kind, Arc::new(RealServer::start(server)?)),
         };
         (kind.run)(Box::new(move |runtime| run(runtime, backend)))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn every_store_and_every_runtime_is_in_test_or_in_stores() {
-        let mut checked = all();
-        checked.retain(|it| matches!(it.group(), None | Some("stores")));
-        for wanted in all() {
-            assert!(
-                checked.iter().any(|it| it.store() == wanted.store()),
-                "{wanted:?}"
-            );
-            assert!(
-                checked.iter().any(|it| it.runtime() == wanted.runtime()),
-                "{wanted:?}"
-            );
-        }
-    }
-
-    /// With a misspelt name, `cargo xtask test` would silently skip the runtime.
-    #[test]
-    fn the_default_runtimes_exist() {
-        for name in DEFAULT_RUNTIMES {
-            assert!(
-                all()
-                    .iter()
-                    .any(|combination| combination.runtime() == name),
-                "{name}"
-            );
-        }
     }
 }

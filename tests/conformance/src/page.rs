@@ -145,28 +145,3 @@ fn table(page: &mut String, head: &[&str]) {
 fn line(page: &mut String, cells: &[&str]) {
     let _ = writeln!(page, "| {} |", cells.join(" | "));
 }
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn the_page_is_up_to_date() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/README.md");
-        assert!(
-            std::fs::read_to_string(path).unwrap() == super::page(),
-            "tests/conformance/README.md is out of date: run `cargo run -p tenure-conformance --bin runtimes`"
-        );
-    }
-
-    #[test]
-    fn scenario_names_are_unique() {
-        let mut names: Vec<_> = crate::scenarios::all()
-            .iter()
-            .map(|each| each.name)
-            .collect();
-        assert!(names.len() >= 40, "{}", names.len());
-        names.sort_unstable();
-        let all = names.len();
-        names.dedup();
-        assert_eq!(names.len(), all);
-    }
-}

@@ -125,7 +125,7 @@ fn open_files() -> io::Result<usize> {
 
 fn acquire_and_release(locks: &BlockingLocks, count: usize) -> Outcome {
     for _ in 0..count {
-        assert!(locks.acquire("a")?.release()?.confirmed);
+        assert_in_time!(locks.acquire("a")?.release()?.confirmed);
     }
     Ok(())
 }
@@ -191,7 +191,7 @@ fn client_leaks_no_resources() -> Outcome {
             drop(lock);
             locks.close();
         },
-        |_, lock| assert!(lock.release().unwrap().confirmed),
+        |_, lock| assert_in_time!(lock.release().unwrap().confirmed),
         |_, lock| drop(lock),
         |_, lock| {
             lock.on_lost(|_| unreachable!("it is not lost"));
@@ -398,7 +398,7 @@ fn fork_does_not_affect_parent_locks_on_smol() -> Outcome {
 /// Checks that the key still exists, and that the holder still receives replies.
 async fn assert_still_held(lock: tenure_client::Lock) -> Outcome {
     lock.renew_now().await?;
-    assert!(lock.release().await?.confirmed);
+    assert_in_time!(lock.release().await?.confirmed);
     Ok(())
 }
 
@@ -456,8 +456,8 @@ fn check_fork(server: &Server, url: &str) -> Outcome {
     // The parent still has its locks and its connection.
     assert!(lock.is_held());
     lock.renew_now()?;
-    assert!(spare.release()?.confirmed);
-    assert!(lock.release()?.confirmed);
+    assert_in_time!(spare.release()?.confirmed);
+    assert_in_time!(lock.release()?.confirmed);
     acquire_and_release(&locks, 20)?;
     assert_eq!(connections(server)?, connections_before);
     locks.close();
@@ -493,7 +493,7 @@ fn in_the_child(
     // A new client works in the child, and finds the parent's lock taken.
     let new_locks = tenure_blocking::connect(url)?;
     assert!(new_locks.try_acquire("a")?.holder().is_some());
-    assert!(new_locks.acquire("b")?.release()?.confirmed);
+    assert_in_time!(new_locks.acquire("b")?.release()?.confirmed);
     new_locks.close();
     drop(lock);
     Ok(())

@@ -252,7 +252,7 @@ fn caller_needs_no_other_thread() -> Outcome {
     };
     let before = ours()?;
     for _ in 0..PAIRS {
-        assert!(locks.acquire("a")?.release()?.confirmed);
+        assert_in_time!(locks.acquire("a")?.release()?.confirmed);
     }
     let woken = ours()? - before;
     assert_in_time!(woken < PAIRS / 4, "{woken} times");
@@ -356,7 +356,7 @@ fn forked() -> Outcome {
     }
     lock.check()?;
     lock.renew_now()?;
-    assert!(lock.release()?.confirmed);
+    assert_in_time!(lock.release()?.confirmed);
     // The file is not damaged.
     let mut header = [0; 15];
     File::open(folder.path().join("locks.db"))?.read_exact(&mut header)?;

@@ -1,0 +1,12 @@
+//! The tests of this crate that can share a process.
+
+mod engine;
+mod layers;
+mod sessions;
+#[cfg(all(
+    feature = "calendar",
+    feature = "metrics",
+    feature = "opentelemetry",
+    feature = "tracing"
+))]
+mod telemetry;

@@ -1,0 +1,6 @@
+//! Tests of the RESP codec.
+
+mod differential;
+mod stream;
+mod tree;
+mod vectors;

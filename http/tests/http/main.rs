@@ -1,0 +1,9 @@
+//! Tests of the layers. Only `cost.rs` is apart, because it sets the global allocator.
+
+mod answers;
+mod common;
+mod disconnects;
+mod idempotency;
+mod names;
+mod options;
+mod responses;

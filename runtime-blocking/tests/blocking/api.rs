@@ -1,0 +1,421 @@
+//! Tests of the blocking API on the store in memory.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, Barrier};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use tenure_blocking::{
+    Attempt, BlockingHeld, BlockingLock, BlockingLocks, BlockingRequest, Cause, Config, Error,
+    LockOptions, Lost, RunError, Wait,
+};
+use tenure_support::assert_in_time;
+
+const LEASE: Duration = Duration::from_secs(30);
+/// A short lease. Without renewals, it soon expires.
+const SHORT: Duration = Duration::from_millis(250);
+/// Every wait ends after this time. Nothing takes this long unless it never happens.
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+fn acquire_short(locks: &BlockingLocks) -> BlockingLock {
+    locks.lock("a").lease(SHORT).no_renew().acquire().unwrap()
+}
+
+/// A lost lock, and the name of the thread that called the callback.
+type LossReport = (Lost, String);
+
+fn loss_channel() -> (Sender<LossReport>, Receiver<LossReport>) {
+    channel()
+}
+
+fn send_loss(sender: Sender<LossReport>) -> impl FnOnce(Lost) + Send + 'static {
+    move |lost| {
+        let name = thread::current().name().unwrap_or_default().to_owned();
+        let _ = sender.send((lost, name));
+    }
+}
+
+#[test]
+fn public_types_can_be_shared_between_threads() {
+    fn shared<T: Send + Sync + 'static>() {}
+    shared::<BlockingLocks>();
+    shared::<BlockingRequest>();
+    shared::<BlockingLock>();
+    shared::<BlockingHeld>();
+    shared::<Attempt>();
+}
+
+#[test]
+fn blocking_client_supports_every_basic_operation() {
+    let config = Config::in_memory().label("me");
+    let locks = tenure_blocking::memory_config(&config).unwrap();
+    locks.ready().unwrap();
+    let lock = locks.acquire("a").unwrap();
+    assert!(lock.is_held());
+    assert_eq!(lock.name(), b"a");
+    assert_in_time!(lock.remaining() > LEASE / 2);
+    lock.check().unwrap();
+    let attempt = locks.try_acquire("a").unwrap();
+    assert_eq!(attempt.holder().unwrap().label.as_deref(), Some("me"));
+    assert!(attempt.acquired().is_none());
+    lock.renew_now().unwrap();
+    let held = lock.held();
+    assert_in_time!(lock.release().unwrap().confirmed);
+    assert!(!held.is_held());
+    assert_eq!(held.renew_now(), Err(Error::NotHeld));
+    assert_eq!(held.lost_timeout(Duration::ZERO), None);
+
+    let options = LockOptions::new().lease(SHORT).no_renew();
+    let request = locks.lock("b").options(options).wait(Wait::Forever);
+    let began = Instant::now();
+    request.clone().acquire().unwrap().abandon();
+    assert!(request.lease(LEASE).acquire().unwrap().is_held());
+    assert!(began.elapsed() >= SHORT / 2);
+    assert!(matches!(locks.acquire(""), Err(Error::Misconfigured(_))));
+    locks.close();
+    assert!(matches!(locks.acquire("a"), Err(Error::Closed)));
+    assert!(matches!(locks.ready(), Err(Error::Closed)));
+}
+
+#[test]
+fn blocking_request_has_the_options_of_the_async_request() {
+    let locks = tenure_blocking::memory();
+    let request = locks.lock("a").min_hold(LEASE).rotate_token();
+    request.acquire().unwrap().release().unwrap();
+    let attempt = locks.try_acquire("a").unwrap();
+    assert!(attempt.holder().is_some_and(|holder| holder.released_early));
+}
+
+#[test]
+fn wait_ends_at_its_time_limit_or_when_the_lock_is_free() {
+    let locks = tenure_blocking::memory();
+    let lock = locks.acquire("a").unwrap();
+    let wait = Duration::from_millis(50);
+    let began = Instant::now();
+    let error = locks.lock("a").wait(wait).acquire().unwrap_err();
+    assert!(matches!(error, Error::TimedOut { .. }), "{error}");
+    assert!(began.elapsed() >= wait);
+
+    let waiting = thread::spawn({
+        let locks = locks.clone();
+        move || locks.acquire("a").map(|lock| lock.is_held())
+    });
+    thread::sleep(wait);
+    drop(lock);
+    assert!(waiting.join().unwrap().unwrap());
+}
+
+#[test]
+fn threads_exclude_each_other() {
+    const THREADS: usize = 8;
+    const PAIRS: usize = 50;
+    let locks = tenure_blocking::memory();
+    let (inside, done) = (AtomicUsize::new(0), AtomicUsize::new(0));
+    thread::scope(|scope| {
+        for _ in 0..THREADS {
+            scope.spawn(|| {
+                for _ in 0..PAIRS {
+                    let lock = locks.acquire("a").unwrap();
+                    assert_eq!(inside.fetch_add(1, Ordering::SeqCst), 0);
+                    thread::yield_now();
+                    assert_eq!(inside.fetch_sub(1, Ordering::SeqCst), 1);
+                    assert_in_time!(lock.release().unwrap().confirmed);
+                    done.fetch_add(1, Ordering::SeqCst);
+                }
+            });
+        }
+    });
+    assert_eq!(done.into_inner(), THREADS * PAIRS);
+}
+
+#[test]
+fn run_releases_the_lock_and_returns_the_result() {
+    let locks = tenure_blocking::memory();
+    let here = thread::current().id();
+    let request = locks.lock("a");
+    let result = request.clone().run(|held| {
+        assert!(held.is_held());
+        assert_eq!(thread::current().id(), here);
+        assert!(locks.try_acquire("a").unwrap().acquired().is_none());
+        7
+    });
+    assert_eq!(result, Ok(7));
+    assert!(locks.try_acquire("a").unwrap().acquired().is_some());
+    // An error that the closure returns is returned unchanged.
+    let result = request.run(|_| Err::<(), _>("mine"));
+    assert_eq!(result, Ok(Err("mine")));
+}
+
+#[test]
+fn run_returns_a_result_that_was_finished_after_the_loss() {
+    let locks = tenure_blocking::memory();
+    let request = locks.lock("a").lease(SHORT).no_renew();
+    let ran = request.run(|held| {
+        held.lost_timeout(TIMEOUT).unwrap();
+        "done"
+    });
+    assert!(matches!(
+        ran,
+        Err(RunError::FinishedAfterLoss { result: "done", .. })
+    ));
+    assert!(locks.try_acquire("a").unwrap().acquired().is_some());
+}
+
+#[test]
+fn panic_releases_the_lock_and_continues_unwinding() {
+    let locks = tenure_blocking::memory();
+    let work = || locks.lock("a").run(|_| panic!("on purpose")).map(drop);
+    let panicked = catch_unwind(AssertUnwindSafe(work)).unwrap_err();
+    assert_eq!(panicked.downcast_ref(), Some(&"on purpose"));
+    assert!(locks.try_acquire("a").unwrap().acquired().is_some());
+    // If a thread panics, a lock on its stack is released, too.
+    let panicked = thread::spawn({
+        let locks = locks.clone();
+        move || {
+            let _lock = locks.acquire("a").unwrap();
+            panic!("on purpose");
+        }
+    });
+    panicked.join().unwrap_err();
+    assert!(locks.try_acquire("a").unwrap().acquired().is_some());
+}
+
+#[test]
+fn lock_in_a_thread_local_is_released_when_the_thread_ends() {
+    struct ReleaseOnDrop(Option<BlockingLock>);
+
+    impl Drop for ReleaseOnDrop {
+        fn drop(&mut self) {
+            // The release may wait even here, although the thread's other variables may already be gone.
+            self.0.take().unwrap().release().unwrap();
+        }
+    }
+
+    thread_local! {
+        static LOCK_OF_THREAD: std::cell::RefCell<Option<ReleaseOnDrop>> = const { std::cell::RefCell::new(None) };
+    }
+    let locks = tenure_blocking::memory();
+    thread::spawn({
+        let locks = locks.clone();
+        move || LOCK_OF_THREAD.set(Some(ReleaseOnDrop(Some(locks.acquire("a").unwrap()))))
+    })
+    .join()
+    .unwrap();
+    assert!(locks.try_acquire("a").unwrap().acquired().is_some());
+}
+
+#[test]
+fn every_thread_that_waits_for_the_loss_is_notified() {
+    let locks = tenure_blocking::memory();
+    let lock = acquire_short(&locks);
+    assert_eq!(lock.lost_timeout(Duration::from_millis(1)), None);
+    let held = lock.held();
+    let waiting = thread::spawn(move || held.wait_lost().unwrap());
+    let lost = lock.lost_timeout(TIMEOUT).unwrap();
+    assert!(matches!(lost.cause, Cause::Expired { .. }));
+    assert_eq!(waiting.join().unwrap(), lost);
+    assert!(!lock.is_held());
+    assert!(matches!(lock.release(), Err(Error::Lost(_))));
+}
+
+#[test]
+fn loss_callbacks_run_once_on_the_driver_thread() {
+    let locks = tenure_blocking::memory();
+    let lock = acquire_short(&locks);
+    let (sender, losses) = loss_channel();
+    lock.on_lost(|_| panic!("on purpose"));
+    lock.on_lost(send_loss(sender.clone()));
+    let (lost, thread) = losses.recv_timeout(TIMEOUT).unwrap();
+    assert!(matches!(lost.cause, Cause::Expired { .. }));
+    assert_eq!(thread, "tenure-driver");
+    // After the loss, a new callback is called at once, on the same thread.
+    lock.on_lost(send_loss(sender));
+    let (_, thread) = losses.recv_timeout(TIMEOUT).unwrap();
+    assert_eq!(thread, "tenure-driver");
+    // All senders have been dropped, so nothing more can arrive.
+    losses.recv_timeout(TIMEOUT).unwrap_err();
+    // The driver still works after the panic.
+    drop(lock);
+    locks.acquire("a").unwrap().release().unwrap();
+}
+
+#[test]
+fn loss_callback_of_a_released_lock_is_never_called() {
+    let locks = tenure_blocking::memory();
+    for end in [
+        |lock: BlockingLock| lock.release().map(drop).unwrap(),
+        |lock: BlockingLock| drop(lock),
+        |lock: BlockingLock| lock.abandon(),
+        |lock: BlockingLock| drop(lock.into_async()),
+    ] {
+        let (sender, losses) = loss_channel();
+        let lock = locks.lock("a").lease(SHORT).acquire().unwrap();
+        lock.on_lost(send_loss(sender));
+        end(lock);
+        // The channel is closed, so the callback has been dropped.
+        losses.recv_timeout(TIMEOUT).unwrap_err();
+    }
+}
+
+#[test]
+fn blocking_calls_in_a_loss_callback_fail_instead_of_waiting() {
+    let locks = tenure_blocking::memory();
+    let lock = acquire_short(&locks);
+    let other = locks.acquire("other").unwrap();
+    let held = other.held();
+    let (sender, results) = channel();
+    lock.on_lost({
+        let locks = locks.clone();
+        move |_| {
+            assert!(other.is_held());
+            let began = Instant::now();
+            let lost = held.lost_timeout(TIMEOUT);
+            assert!(lost.is_none());
+            assert_in_time!(began.elapsed() < TIMEOUT / 2);
+            let acquired = locks.acquire("b").map(drop);
+            let released = other.release().map(drop);
+            sender.send((acquired, released)).unwrap();
+        }
+    });
+    let (acquired, released) = results.recv_timeout(TIMEOUT).unwrap();
+    assert!(matches!(acquired, Err(Error::Misconfigured(_))));
+    assert!(matches!(released, Err(Error::Misconfigured(_))));
+    // The lock was released all the same.
+    let request = locks.lock("other").wait(TIMEOUT);
+    request.acquire().unwrap().release().unwrap();
+}
+
+#[test]
+fn close_ends_waits_and_notifies_holders() {
+    let locks = tenure_blocking::memory();
+    let lock = locks.acquire("a").unwrap();
+    let (sender, losses) = loss_channel();
+    lock.on_lost(send_loss(sender));
+    let held = lock.held();
+    let barrier = Arc::new(Barrier::new(2));
+    let waiting = thread::spawn({
+        let (locks, barrier) = (locks.clone(), Arc::clone(&barrier));
+        move || {
+            barrier.wait();
+            locks.acquire("a").map(drop)
+        }
+    });
+    barrier.wait();
+    thread::sleep(Duration::from_millis(20));
+    let closing = thread::spawn({
+        let locks = locks.clone();
+        move || locks.close()
+    });
+    assert!(matches!(waiting.join().unwrap(), Err(Error::Closed)));
+    let (lost, _) = losses.recv_timeout(TIMEOUT).unwrap();
+    assert_eq!(lost.cause, Cause::Closed);
+    assert!(!held.is_held());
+    drop(lock);
+    closing.join().unwrap();
+}
+
+#[test]
+fn close_within_returns_whether_every_lock_was_released() {
+    let locks = tenure_blocking::memory();
+    // For as long as the guard lives, the lock is not released.
+    let lock = locks.acquire("a").unwrap();
+    let began = Instant::now();
+    assert!(!locks.close_within(SHORT));
+    assert!(began.elapsed() >= SHORT);
+    drop(lock);
+    assert!(locks.close_within(TIMEOUT));
+}
+
+#[test]
+fn async_client_can_be_converted_to_blocking_and_back() {
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_time()
+        .build()
+        .unwrap();
+    let inner = runtime.block_on(async { tenure_tokio::memory() });
+    let locks = BlockingLocks::from_async(inner.clone());
+    locks.ready().unwrap();
+    let lock = locks.lock("a").lease(SHORT).no_renew().acquire().unwrap();
+    let (sender, losses) = loss_channel();
+    lock.on_lost(send_loss(sender));
+    losses.recv_timeout(TIMEOUT).unwrap();
+    assert!(lock.lost_timeout(TIMEOUT).is_some());
+    drop(lock);
+    let lock = runtime.block_on(inner.acquire("b")).unwrap();
+    let lock = BlockingLock::from_async(lock);
+    assert!(locks.try_acquire("b").unwrap().acquired().is_none());
+    assert_in_time!(lock.release().unwrap().confirmed);
+
+    // A blocking client also works on the executor of a runtime.
+    let locks = tenure_blocking::memory();
+    let inner = locks.clone().into_async();
+    let lock = runtime.block_on(inner.acquire("a")).unwrap();
+    assert!(locks.try_acquire("a").unwrap().acquired().is_none());
+    runtime.block_on(lock.release()).unwrap();
+    assert!(locks.try_acquire("a").unwrap().acquired().is_some());
+    runtime.block_on(inner.close());
+}
+
+#[test]
+fn held_handle_can_outlive_the_client_and_the_guard() {
+    let locks = tenure_blocking::memory();
+    let lock = locks.acquire("a").unwrap();
+    let held = lock.held();
+    drop(locks);
+    drop(lock);
+    assert!(!held.is_held());
+    assert_eq!(held.check(), Err(Error::NotHeld));
+}
+
+#[test]
+fn leading_thread_leads_again_after_a_loss_until_it_is_stopped() {
+    let locks = tenure_blocking::memory();
+    let terms = AtomicUsize::new(0);
+    let result = locks.lock("scheduler").lead(
+        || terms.load(Ordering::Relaxed) == 3,
+        |term| {
+            terms.fetch_add(1, Ordering::Relaxed);
+            locks.force_release("scheduler").unwrap().unwrap();
+            term.lost_timeout(TIMEOUT).unwrap().cause
+        },
+    );
+    assert_eq!(result, Ok(None));
+    let result = locks
+        .lock("scheduler")
+        .lead(|| false, |term| term.is_held());
+    assert_eq!(result, Ok(Some(true)));
+}
+
+#[test]
+fn several_locks_are_held_together() {
+    let locks = tenure_blocking::memory();
+    let held = locks.acquire_all(["b", "a"]).unwrap();
+    assert!(held.is_held() && held.get("a").is_some());
+    let request = locks.lock_all(["b", "c"]);
+    assert!(request.clone().try_acquire().unwrap().holder().is_some());
+    let waiting = request.wait(Duration::from_millis(1)).acquire();
+    assert!(matches!(waiting, Err(Error::TimedOut { .. })));
+    locks.force_release("b").unwrap().unwrap();
+    let (which, _) = held.lost_timeout(TIMEOUT).unwrap();
+    assert_eq!(which.name(), b"b");
+    assert!(matches!(held.release(), Err(Error::Lost(_))));
+    assert!(locks.try_acquire("a").unwrap().acquired().is_some());
+}
+
+#[test]
+fn work_under_several_locks_learns_of_the_loss_of_any() {
+    let locks = tenure_blocking::memory();
+    assert_eq!(locks.lock_all(["a", "b"]).run(|held| held.len()), Ok(2));
+    let ended = locks.lock_all(["a", "b"]).run(|held| {
+        locks.force_release("b").unwrap();
+        held[1].wait_lost().unwrap();
+    });
+    assert!(matches!(
+        ended,
+        Err(tenure_blocking::RunError::FinishedAfterLoss { .. })
+    ));
+    assert!(locks.try_acquire("a").unwrap().acquired().is_some());
+}

@@ -1,0 +1,11 @@
+//! Tests of the client on tokio. Only `stream.rs` is apart, because it handles a signal.
+
+mod api;
+mod custom_transport;
+mod kit_paused;
+mod lead;
+mod lock_set;
+mod observer;
+mod shared;
+mod time;
+mod work;

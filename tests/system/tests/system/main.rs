@@ -1,0 +1,22 @@
+//! The tests on real Redis and Valkey servers that can share a process.
+
+mod bad_input;
+mod bad_servers;
+mod blocking;
+mod cancellation;
+mod connections;
+mod fair;
+mod fake_server;
+mod fencing;
+mod interop;
+mod lead;
+mod min_hold;
+mod notifications;
+mod operator;
+mod paused_process;
+mod permissions;
+mod replicas;
+mod rotation;
+mod secrets;
+mod tls;
+mod tracking;
