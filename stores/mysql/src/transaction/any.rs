@@ -58,10 +58,14 @@ pub trait Statements {
     /// The error of the driver.
     type Error: Display;
 
-    /// Whether [`query`](Statements::query) accepts several statements, of which one returns a row. That saves round trips.
+    /// Whether both methods accept several statements that are separated by `;`, and return the
+    /// error of any of them. For [`query`](Statements::query), one of them returns a row.
+    ///
+    /// That saves round trips. Do not set it for the crate `mysql`, whose `query_drop` and
+    /// `query_first` report only on the first statement.
     const QUERY_TAKES_SEVERAL: bool = false;
 
-    /// Runs statements that are separated by `;`, without preparing them. Returns the error of any of them.
+    /// Runs a statement without preparing it.
     fn execute(&mut self, sql: &str) -> impl Future<Output = Result<(), Self::Error>>;
 
     /// Runs a `select` of one binary column. Returns the value in its row, or `None` if it has no row.
@@ -81,7 +85,7 @@ pub async fn lock<S: Statements>(
     transaction: &mut S,
     name: impl AsRef<[u8]>,
 ) -> Result<(), S::Error> {
-    transaction.execute(&lock_sql(name)).await
+    execute_all(transaction, &lock_sql(name)).await
 }
 
 /// Locks a name like [`lock`], but does not wait. Returns whether the name is locked now.
@@ -130,18 +134,23 @@ async fn lock_within<S: Statements>(
     if is_locked || wait_ms == 0 {
         return Ok(is_locked);
     }
-    match transaction.execute(&wait_sql(name, wait_ms)).await {
-        Err(error) if S::error_code(&error).is_some_and(|code| TIMEOUTS.contains(&code)) => {}
-        result => return result.map(|()| true),
+
+    match execute_all(transaction, &wait_sql(name, wait_ms)).await {
+        Err(error) if S::error_code(&error).is_some_and(|code| TIMEOUTS.contains(&code)) => {
+            transaction.execute(END_WAIT).await?;
+        }
+        result => result?,
     }
-    transaction.execute(END_WAIT).await?;
-    // The server can grant the lock while it ends the statement.
+
+    // Only the row shows a grant. A driver can drop the error of a timeout, and the server can
+    // grant the lock while it ends the statement.
     try_lock(transaction, name).await
 }
 
 /// Runs `work` exactly once, together with this transaction: see [`once`](super::once).
 ///
-/// If your wrapper has a lifetime, write the work as `async |db: &mut Db<'_>| ..`. Otherwise the future is not `Send`.
+/// If your wrapper has a lifetime, the future is not `Send` with a closure as the work. Pass an
+/// `async fn` instead, or let the wrapper own its transaction.
 ///
 /// # Errors
 /// See [`once`](super::once).
@@ -160,7 +169,7 @@ pub async fn once<S: Statements, T: Value, E: From<tenure_client::Error> + From<
         return Ok(record.replay()?);
     }
     let error = match work(transaction).await {
-        Ok(value) => match transaction.execute(&store_sql(&call, &value)).await {
+        Ok(value) => match execute_all(transaction, &store_sql(&call, &value)).await {
             Ok(()) => return Ok(InTransaction::ran(value)),
             Err(error) => error.into(),
         },
@@ -169,6 +178,18 @@ pub async fn once<S: Statements, T: Value, E: From<tenure_client::Error> + From<
     // This fails only if the transaction has already ended.
     let _ = transaction.execute(&undo_sql(&call)).await;
     Err(error)
+}
+
+/// Runs statements that are separated by `;`. Some drivers drop the errors of all but the first, so
+/// by default each gets its own call.
+async fn execute_all<S: Statements>(transaction: &mut S, statements: &str) -> Result<(), S::Error> {
+    if S::QUERY_TAKES_SEVERAL {
+        return transaction.execute(statements).await;
+    }
+    for statement in statements.split(';') {
+        transaction.execute(statement.trim()).await?;
+    }
+    Ok(())
 }
 
 /// Returns the value of `select`. `before` may be empty.
@@ -181,10 +202,10 @@ async fn select_between<S: Statements>(
         return transaction.query(all.trim_start_matches("; ")).await;
     }
     if !before.is_empty() {
-        transaction.execute(before).await?;
+        execute_all(transaction, before).await?;
     }
     let value = transaction.query(select).await?;
-    transaction.execute(after).await?;
+    execute_all(transaction, after).await?;
     Ok(value)
 }
 

@@ -4,6 +4,7 @@ mod earlier_version;
 mod faults;
 mod galera;
 mod leases;
+mod other_driver;
 mod sessions;
 mod settings;
 mod shared;

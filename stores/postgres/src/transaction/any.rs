@@ -136,7 +136,8 @@ fn wait_sql(id: i64, wait_ms: u32) -> String {
 
 /// Runs `work` exactly once, together with this transaction: see [`once`](super::once).
 ///
-/// If your wrapper has a lifetime, write the work as `async |db: &mut Db<'_>| ..`. Otherwise the future is not `Send`.
+/// If your wrapper has a lifetime, the future is not `Send` with a closure as the work. Pass an
+/// `async fn` instead, or let the wrapper own its transaction.
 ///
 /// # Errors
 /// See [`once`](super::once).
