@@ -71,6 +71,11 @@ impl BlockingRequest {
     ///
     /// A thread cannot be cancelled, so `work` has to check its lock, as in [`run`](BlockingRequest::run).
     ///
+    /// **Work that stops early must return `Err`,** as `held.check()?` does. After a time limit or
+    /// a drain, an `Ok` is stored as a success. After a loss it is not: the caller gets the value
+    /// with [`RanNotStored`](tenure_client::once::Origin::RanNotStored), and the work runs again or
+    /// counts as interrupted.
+    ///
     /// ```
     /// # fn main() -> Result<(), tenure_blocking::Error> {
     /// # let locks = tenure_blocking::memory();

@@ -2,6 +2,7 @@
 
 use tenure_client::Error;
 use tenure_client::internal::Scheduler;
+use tenure_client::internal::may_have_stopped_at_loss;
 use tenure_client::once::{Schedule, ScheduledRun};
 
 use crate::lock::BlockingHeld;
@@ -16,6 +17,7 @@ impl BlockingRequest {
     ///
     /// A thread cannot be cancelled, so `work` has to check its lock, as in
     /// [`run`](BlockingRequest::run). Otherwise it can overlap with a retry after a loss.
+    /// **Work that stops early must return `Err`,** as in [`once`](BlockingRequest::once).
     ///
     /// # Errors
     /// Same as [`tenure_client::Request::schedule`].
@@ -28,7 +30,11 @@ impl BlockingRequest {
         client.check_may_wait()?;
         let mut scheduler = Scheduler::new(request, schedule.into())?;
         while let Some((plan, lock, run)) = parker::wait(scheduler.next_run())? {
-            let result = run_claimed(&client, &plan, lock, |held| work(held, run));
+            let view = lock.held();
+            let result = run_claimed(&client, &plan, lock, |held| match work(held, run) {
+                Ok(()) if !may_have_stopped_at_loss(&view) => Ok(()),
+                _ => Err(()),
+            });
             scheduler.end_run(matches!(result, Ok(Ok(_))))?;
         }
         Ok(())

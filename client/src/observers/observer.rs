@@ -326,8 +326,8 @@ pub enum Event<'a> {
         /// What does not fit.
         mismatch: PeriodMismatch,
     },
-    /// The work of [`once`](crate::Request::once) was dropped halfway, or has panicked. It runs again,
-    /// or counts as interrupted.
+    /// The work of [`once`](crate::Request::once) was dropped halfway, has panicked, or has
+    /// returned `Ok` after the loss of its lock. It runs again, or counts as interrupted.
     #[non_exhaustive]
     CutOff {
         /// The lock. It has no [context](ObservedLock::context).

@@ -89,6 +89,12 @@ impl Observer for Tracing {
                 error: Some(error @ crate::Error::NoResult(_)),
                 ..
             } => warn!(parent: None, %lock, %error, "the work has run, but has no result"),
+            // A slow store needs nobody, but a refusal does.
+            Event::Once {
+                lock,
+                error: Some(error @ (crate::Error::Denied(_) | crate::Error::Misconfigured(_))),
+                ..
+            } => warn!(parent: None, %lock, %error, "the store refuses the result"),
             Event::CutOff { lock } => {
                 warn!(parent: None, %lock, "the work was cut off halfway; it runs again, or counts as interrupted");
             }

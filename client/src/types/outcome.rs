@@ -21,8 +21,11 @@ pub enum Origin {
     Ran,
     /// Another call ran the work.
     Stored,
-    /// This call ran the work, but the lock was lost or the store has not confirmed the record within 10 s. The client goes on
-    /// writing, and takes the lock again if its lease has run out. If that ends [in vain](crate::Event::ResultDropped), the work may run again.
+    /// This call ran the work, but its result is not stored, so the work may run again.
+    ///
+    /// If the lock was lost before the work ended, it is never stored. Otherwise the store has not
+    /// confirmed the record within 10 s. The client goes on writing, takes the lock again if its
+    /// lease has run out, and [reports](crate::Event::ResultDropped) if it gives up.
     RanNotStored,
 }
 

@@ -12,6 +12,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use tenure_core::config::Wait;
 use tenure_core::error::Failure;
+use tenure_core::lease::Cause;
 use tenure_core::names::Token;
 use tenure_core::queries::ResultChange;
 use tenure_core::store::Bytes;
@@ -420,14 +421,22 @@ impl Plan {
         lock: Lock,
         result: Result<T, E>,
     ) -> Result<Once<T>, E> {
-        let origin = match result.as_ref().ok().map(|value| self.success(value)) {
+        let mut success = result.as_ref().ok().map(|value| self.success(value));
+        if success.is_some() && may_have_stopped_at_loss(&lock) {
+            report_cut_off(&self.request);
+            success = None;
+        }
+
+        let has_succeeded = success.is_some();
+        let origin = match success {
             Some(record) => self.store(&lock, record).await,
             None => {
                 self.fail(&lock).await;
                 Origin::RanNotStored
             }
         };
-        let _ = self.announce_end(result.is_ok(), None).await;
+        let _ = self.announce_end(has_succeeded, None).await;
+
         // Once the record is stored, no caller waits for the release.
         if origin != Origin::Ran {
             lock.release_within_timeout().await;
@@ -571,17 +580,32 @@ struct CutOff<'a>(Option<&'a Request>);
 
 impl Drop for CutOff<'_> {
     fn drop(&mut self) {
-        let Some((request, Ok(ops))) = self.0.map(|it| (it, it.handle.ops())) else {
-            return;
-        };
-        let has_cut_off_work = &request.handle.client.backlog.has_cut_off_work;
-        has_cut_off_work.fetch_or(ops.is_draining(), Ordering::SeqCst);
-        ops.report_once(
-            &request.name,
-            request.options.metric_name,
-            LockChange::CutOff,
-        );
+        if let Some(request) = self.0 {
+            report_cut_off(request);
+        }
     }
+}
+
+fn report_cut_off(request: &Request) {
+    let Ok(ops) = request.handle.ops() else {
+        return;
+    };
+    let has_cut_off_work = &request.handle.client.backlog.has_cut_off_work;
+    has_cut_off_work.fetch_or(ops.is_draining(), Ordering::SeqCst);
+    ops.report_once(
+        &request.name,
+        request.options.metric_name,
+        LockChange::CutOff,
+    );
+}
+
+/// Returns whether an `Ok` of work that has just ended must not count as a success (rule S25).
+///
+/// Work that is not cancelled learns of a loss from `is_held`, and may then return early. After a
+/// time limit, or when the client closes, no other holder can have begun, and the result counts.
+pub fn may_have_stopped_at_loss(held: &Held) -> bool {
+    let loss = held.loss();
+    loss.is_some_and(|lost| !matches!(lost.cause, Cause::TimeLimit | Cause::Closed))
 }
 
 fn or_no_reply(written: Option<Result<(), Error>>) -> Result<(), Error> {

@@ -13,7 +13,7 @@ use crate::api::locks::{Request, Timeout};
 use crate::state::handle::ClientOps;
 use crate::types::error::Error;
 use crate::types::options::OnDrain;
-use crate::work::once::plan::{Claim, Plan, replay};
+use crate::work::once::plan::{Claim, Plan, may_have_stopped_at_loss, replay};
 use crate::work::results::keep::Keep;
 use crate::work::results::record::Record;
 
@@ -63,8 +63,13 @@ impl Request {
         let mut scheduler = Scheduler::new(self, schedule.into())?;
         while let Some((plan, lock, run)) = scheduler.next_run().await? {
             let running = plan.run(lock, |held| {
-                let working = work(held, run);
-                async { working.await.map_err(|_| Failed) }
+                let working = work(held.clone(), run);
+                async move {
+                    match working.await {
+                        Ok(()) if !may_have_stopped_at_loss(&held) => Ok(()),
+                        _ => Err(Failed),
+                    }
+                }
             });
             scheduler.end_run(running.await.is_ok())?;
         }

@@ -1,0 +1,56 @@
+//! What the log says if the store refuses a result of `once`.
+
+use std::io;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tenure_client::once::Origin;
+use tenure_client::{Config, Error, telemetry};
+use tenure_support::{Server, ServerVersion};
+
+#[derive(Clone, Default)]
+struct Log(Arc<Mutex<Vec<u8>>>);
+
+impl io::Write for Log {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.lock().unwrap().write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+#[tokio::test]
+async fn refused_result_is_one_warning_that_names_the_cause() {
+    let log = Log::default();
+    let writer = log.clone();
+    let subscriber = tracing_subscriber::fmt().with_max_level(tracing::Level::WARN);
+    let subscriber = subscriber.with_writer(move || writer.clone()).finish();
+    let _subscriber = tracing::subscriber::set_default(subscriber);
+
+    // Otherwise the client also warns that the server may forget locks.
+    let server = Server::start(ServerVersion::selected()[0], &["--appendonly", "yes"]).unwrap();
+    let rights =
+        "ACL SETUSER app on >secret +@all ~lock:allowed ~lock:{lock:allowed}* ~lock:refused %R~*";
+    let rights = Vec::from_iter(rights.split(' '));
+    server.client().unwrap().ok(&rights).unwrap();
+    let config = Config::from_url(&format!("redis://app:secret@{}", server.addr())).unwrap();
+    let config = config.observe(telemetry::Tracing);
+    let locks = tenure_tokio::connect_config(&config).await.unwrap();
+
+    for (name, origin) in [("allowed", Origin::Ran), ("refused", Origin::RanNotStored)] {
+        let once = locks.once(name, Duration::from_secs(60), async |_| {
+            Ok::<_, Error>(1u32)
+        });
+        assert_eq!(once.await.unwrap().origin, origin);
+    }
+    let log = String::from_utf8(log.0.lock().unwrap().clone()).unwrap();
+    let [warning] = Vec::from_iter(log.lines())[..] else {
+        panic!("not one warning: {log}");
+    };
+    assert!(
+        warning.contains("lock=refused") && warning.contains("NOPERM"),
+        "{warning}"
+    );
+}
