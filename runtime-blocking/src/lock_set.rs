@@ -73,7 +73,8 @@ impl BlockingRequestAll {
         Ok(BlockingLockSet { inner, client })
     }
 
-    /// Makes one attempt for each lock, all at the same time. If any lock is taken, none of them is held afterwards.
+    /// Makes one attempt for each lock, as in [`tenure_client::RequestAll::try_acquire`]. If any
+    /// lock is taken, none of them is held afterwards.
     ///
     /// # Errors
     /// Same as [`BlockingRequest::try_acquire`](crate::BlockingRequest::try_acquire).

@@ -126,8 +126,11 @@ impl RequestAll {
         Ok(locks.into_lock_set(self.options.time_limit))
     }
 
-    /// Makes one attempt for each lock, all at the same time. If any lock is taken, the client releases the locks that it has just
-    /// acquired.
+    /// Makes one attempt for the first lock in the order of the names, and then one for each of the
+    /// others. If any lock is taken, the client releases the locks that it has just acquired.
+    ///
+    /// Of several requests for the same free names, one gets them. Requests for different sets that
+    /// overlap can all be refused.
     ///
     /// Dropping the future releases the locks that were acquired so far.
     ///
@@ -147,10 +150,15 @@ impl RequestAll {
     /// See [`Request::try_acquire`].
     pub async fn try_acquire(self) -> Result<Attempt<LockSet>, Error> {
         let mut locks = AcquiredSoFar(Vec::with_capacity(self.names.len()));
-        Ok(match self.try_next(usize::MAX, &mut locks).await? {
-            Some(holder) => Attempt::Held(holder),
-            None => Attempt::Acquired(locks.into_lock_set(self.options.time_limit)),
-        })
+        // The first name decides between requests for the same names. Otherwise each could get
+        // some of them, and all would give up.
+        for count in [1, usize::MAX] {
+            if let Some(holder) = self.try_next(count, &mut locks).await? {
+                return Ok(Attempt::Held(holder));
+            }
+        }
+        let set = locks.into_lock_set(self.options.time_limit);
+        Ok(Attempt::Acquired(set))
     }
 
     /// Makes one attempt for each lock, all at the same time. Returns the locks that come before the first one that was not acquired, and

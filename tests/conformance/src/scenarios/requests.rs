@@ -23,6 +23,7 @@ scenarios! {
     one_client_holds_many_locks_at_once: [];
     one_client_waits_for_many_locks_while_it_holds_another: [];
     try_acquire_of_several_locks_takes_all_or_none: [];
+    one_of_two_clients_that_try_the_same_free_names_gets_them: [];
     lock_has_only_one_holder_at_a_time: [];
     rule_s13_names_with_special_characters_do_not_collide: [];
     rule_s13_names_that_differ_in_case_do_not_collide: [Case];
@@ -250,6 +251,24 @@ async fn one_client_waits_for_many_locks_while_it_holds_another(test: TestContex
         assert_in_time!(lock.release().await?.confirmed);
     }
     assert_in_time!(kept.release().await?.confirmed);
+    Ok(())
+}
+
+async fn one_of_two_clients_that_try_the_same_free_names_gets_them(test: TestContext) -> Outcome {
+    let clients = [test.client("a").await?, test.client("b").await?];
+    for round in 0..10 {
+        let names = [1, 2, 3, 4].map(|number| test.name(&format!("{round}-{number}")));
+        let [first, second] = clients.each_ref().map(|client| {
+            let request = client.locks().lock_all(&names);
+            request.lease(LEASE * 40).try_acquire()
+        });
+        let attempts = tokio::join!(first, second);
+        let sets = [attempts.0?, attempts.1?].map(|attempt| attempt.acquired());
+        assert_eq!(sets.iter().flatten().count(), 1, "round {round}");
+        for set in sets.into_iter().flatten() {
+            set.release().await?;
+        }
+    }
     Ok(())
 }
 

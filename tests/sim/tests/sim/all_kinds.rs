@@ -156,3 +156,30 @@ impl Witness {
         assert!(same_name().all(|(_, limit)| count <= *limit), "{holders:?}");
     }
 }
+
+/// Commands arrive in pieces, so those of both clients alternate on the server.
+#[test]
+fn one_of_two_replicas_runs_the_job_for_the_same_free_names() {
+    for seed in 0..40 {
+        let mut sim = Sim::new(seed);
+        let world = sim.world();
+        let server = world.server("db", ServerModel::Redis8);
+        sim.block_on(async move {
+            let mut replicas = Vec::new();
+            for _ in 0..2 {
+                let client = world.client();
+                client.link(&server, |link| link.max_chunk = 40);
+                replicas.push(client.connect(&server).await.unwrap());
+            }
+            let calls = replicas.iter().map(|locks| {
+                let request = locks.lock_all(["a", "b", "c", "d", "e"]);
+                request.run_or_skip(|_| async {
+                    world.sleep(Duration::from_secs(1)).await;
+                    Ok::<_, tenure_client::Error>(())
+                })
+            });
+            let ended = futures_util::future::try_join_all(calls).await.unwrap();
+            assert_eq!(ended.iter().flatten().count(), 1, "seed {seed}");
+        });
+    }
+}
