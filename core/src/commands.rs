@@ -95,6 +95,8 @@ pub struct Capabilities {
     pub(crate) follows_redirects: bool,
     /// When the last write was sent, if it has passed its `WAIT`.
     pub(crate) confirmed_at: Option<Tick>,
+    /// Whether the router doubted this primary when its last bytes arrived.
+    pub(crate) is_in_doubt: bool,
     tracking: Tracking,
     scripts: CachedScripts,
 }
@@ -141,6 +143,7 @@ impl Capabilities {
             native_release_command,
             follows_redirects: false,
             confirmed_at: None,
+            is_in_doubt: false,
             tracking: Tracking::Off,
             scripts: CachedScripts::default(),
         }

@@ -189,10 +189,12 @@ impl Router {
     }
 
     pub(super) fn received(&mut self, now: Tick, tables: &mut Tables, id: NodeId, n: usize) {
+        let is_in_doubt = self.doubts(now, id);
         let Some(member) = self.members.wake(id) else {
             return;
         };
         member.received_at = Some(now);
+        member.node.capabilities.is_in_doubt = is_in_doubt;
         member.node.received(now, n, tables, &mut member.inbox);
         let fault = member.node.pending_fault.take();
         if member.node.connection.unsent_len() > 0 {

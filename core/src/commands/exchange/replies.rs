@@ -372,6 +372,8 @@ impl ReplyReader<'_> {
             failure if lease.is_none_or(Lease::has_replicas) => failure,
             // The router has added this `WAIT`. A user who may not send it keeps working.
             None | Some(Failure::Replicas(_)) => None,
+            // Most sentinels have answered during the `WAIT`, so they were only slow.
+            Some(_) if !self.capabilities.is_in_doubt && value.error().is_none() => return reply,
             Some(_) => Some(Failure::PrimaryMayBeCutOff),
         };
         self.capabilities.confirmed_at = failure.is_none().then_some(sent_at);

@@ -29,6 +29,8 @@ pub(super) struct View {
     pub(super) epoch: u64,
     pub(super) primary: NodeAddress,
     pub(super) watched: Watched,
+    /// When the question was sent. The answer may have waited in the socket of a frozen process.
+    pub(super) asked_at: Tick,
 }
 
 /// The figures in a reply to `SENTINEL MASTER`, besides the epoch.
@@ -146,6 +148,7 @@ impl Inbox {
                     epoch,
                     primary,
                     watched,
+                    asked_at: reply.sent_at,
                 };
                 primary_address(value, sender).map(view).map(Message::View)
             }

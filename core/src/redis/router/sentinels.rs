@@ -19,7 +19,7 @@ const TIME_FOR_OTHERS: Duration = Duration::from_millis(200);
 /// Sentinels exchange their views every 2 s, so one that is only out of date catches up sooner.
 const STEADY_TIME: Duration = Duration::from_secs(3);
 /// For how long an answer of a sentinel, or a confirmation of a replica, shows that the primary is
-/// not cut off. Sentinels are asked every 2 s.
+/// not cut off. Both count from when their command was sent. Sentinels are asked every 2 s.
 const MAX_SILENCE: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Debug)]
@@ -67,7 +67,7 @@ impl Sentinels {
     pub(super) fn doubt(&self, now: Tick, members: &Members, primary: &Member) -> bool {
         let is_old = |at: Option<Tick>| at.is_none_or(|at| now >= at + MAX_SILENCE);
         let sentinels = self.ids.iter().filter_map(|id| members.get(*id));
-        let silent = sentinels.filter(|it| it.view.is_none() || is_old(it.received_at));
+        let silent = sentinels.filter(|it| is_old(it.view.as_ref().map(|view| view.asked_at)));
         self.has_replicas
             && !self.trusts_primary
             && is_old(primary.node.capabilities.confirmed_at)

@@ -22,6 +22,21 @@ impl Watched {
         (client, locks)
     }
 
+    /// Like [`with_replica`](Self::with_replica), but most sentinels are this far away.
+    async fn with_distant_sentinels(&self, round_trip: Duration) -> (Client, Locks) {
+        self.old.add_replica(ms(1));
+        self.sentinels.iter().for_each(|it| it.report_replicas(1));
+        let client = self.world.client();
+        for sentinel in &self.sentinels[1..] {
+            client.link(sentinel.server(), |link| {
+                link.latency = (round_trip / 2, round_trip / 2)
+            });
+        }
+        let config = Config::from_url(SENTINELS).unwrap();
+        let locks = client.connect_config(&config).await.unwrap();
+        (client, locks)
+    }
+
     fn silence_most_sentinels(&self, client: &Client, is_silent: bool) {
         for sentinel in &self.sentinels[1..] {
             client.link(sentinel.server(), |link| link.silent = is_silent);
@@ -124,6 +139,78 @@ fn rule_s23_result_on_a_primary_that_is_cut_off_does_not_count_as_stored() {
         let once = locks.lock("pay").once(secs(600), |_| work).await.unwrap();
         assert_eq!(once.origin, Origin::RanNotStored);
     });
+}
+
+#[test]
+fn rule_s23_answers_that_have_waited_for_a_frozen_client_are_not_fresh() {
+    // The sentinels are asked every 2 s, so some of these times fall between question and answer.
+    for frozen_after in (0..40).map(|step| secs(4) + ms(50) * step) {
+        behind_sentinels(|it| async move {
+            let (client, locks) = it.with_distant_sentinels(ms(300)).await;
+            it.world.sleep(frozen_after).await;
+            client.pause();
+            it.world.sleep(secs(1)).await;
+            it.cut_off(&client);
+            it.world.sleep(LEASE).await;
+            let _new = it.fail_over().await.acquire("n").await.unwrap();
+
+            client.resume();
+            it.world.sleep(ms(1)).await;
+            let old = locks.try_acquire("n").await;
+            assert!(old.is_err(), "frozen after {frozen_after:?}: {old:?}");
+        });
+    }
+}
+
+#[test]
+fn rule_s23_new_client_that_is_cut_off_with_the_primary_gets_no_lock() {
+    behind_sentinels(|it| async move {
+        it.old.add_replica(ms(1));
+        it.sentinels.iter().for_each(|it| it.report_replicas(1));
+        let client = it.world.client();
+        it.cut_off(&client);
+        let locks = client.connect_config(&config(SENTINELS)).await.unwrap();
+        let error = locks.try_acquire("n").await.unwrap_err();
+        assert!(is_due_to_the_doubt(&error), "{error}");
+    });
+}
+
+#[test]
+fn distant_sentinels_cost_no_request_while_the_only_replica_is_down() {
+    for round_trip in [ms(150), ms(300)] {
+        behind_sentinels(|it| async move {
+            let (_, locks) = it.with_distant_sentinels(round_trip).await;
+            it.old.freeze_replica(0);
+            let first = locks.try_acquire("n").await.unwrap();
+            first.acquired().unwrap().release().await.unwrap();
+            let once = locks.once("pay", LEASE, async |_| Ok::<_, Error>(1u32));
+            assert_eq!(once.await.unwrap().origin, Origin::Ran);
+        });
+    }
+}
+
+/// Their answers are old when they arrive, and the replica cannot confirm anything.
+#[test]
+fn very_slow_sentinels_and_pauses_cost_no_request_while_the_only_replica_is_down() {
+    for round_trip in [ms(300), ms(900), ms(1_500)] {
+        behind_sentinels(|it| async move {
+            let (client, locks) = it.with_distant_sentinels(round_trip).await;
+            it.old.freeze_replica(0);
+            it.world.sleep(secs(10)).await;
+            let held = locks.acquire("held").await.unwrap();
+            for step in 0..100 {
+                if step % 10 == 0 && round_trip < secs(1) {
+                    client.pause();
+                    it.world.sleep(secs(4)).await;
+                    client.resume();
+                }
+                it.world.sleep(ms(130)).await;
+                let attempt = locks.try_acquire("n").await.unwrap();
+                attempt.acquired().unwrap().release().await.unwrap();
+            }
+            assert!(held.is_held());
+        });
+    }
 }
 
 #[test]
