@@ -1,12 +1,13 @@
 //! What a client's kernel, its name servers and its firewall can do to its locks.
 
+use std::net::IpAddr;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use libtest_mimic::Trial;
 use tenure_support::eventually;
 
-use crate::client::Client;
+use crate::client::{Client, tenure};
 use crate::network::{Host, NAME_SERVERS, SILENT, UNREACHABLE};
 use crate::stores::Store::{self, *};
 use crate::stores::{POSTGRES, SERVERS};
@@ -39,6 +40,8 @@ pub(crate) fn trials() -> Vec<Trial> {
         silent_name_servers_are_named_and_no_old_address_is_used: DIALLERS,
         silent_first_address_costs_no_lock: DIALLERS,
         first_address_keeps_trying_after_lost_packets: DIALLERS,
+        second_address_does_not_hide_a_wrong_password: [Postgres],
+        longer_connect_timeout_is_advised_for_a_silent_first_name_server: [Redis, Postgres, MariaDb, Etcd],
         firewall_does_not_forget_an_idle_client: DIALLERS,
         outage_of_nine_seconds_costs_no_session_lock: [PostgresSessions, MariaDbSessions],
         program_with_many_locks_exits_in_time: [Redis, Postgres, PostgresSessions, MariaDb, MariaDbSessions, Etcd, Kubernetes],
@@ -209,6 +212,45 @@ fn first_address_keeps_trying_after_lost_packets(case: &Case) {
     names::set(&case.name, &[SERVERS.address, UNREACHABLE]);
     let _losses = case.host.lose_two_syns(SERVERS.address);
     case.client("").expect(&case.command("try"), "granted");
+}
+
+fn second_address_does_not_hide_a_wrong_password(case: &Case) {
+    // The other cases are starting their servers and clients.
+    pass(LEASE);
+    let url = case.url.replace("tenure@", "secret:wrong@");
+    let without_route: IpAddr = "2001:db8::1".parse().unwrap();
+    let without_server = Host::new();
+    for (other, status, other_cause) in [
+        (without_route, 77, ""),
+        (without_server.address.into(), 69, "Connection refused"),
+        (UNREACHABLE.into(), 69, "unreachable"),
+        (SILENT.into(), 69, "no reply"),
+    ] {
+        names::set(&case.name, &[SERVERS.address.into(), other]);
+        let run = tenure(&case.host, &url, &["run", "a", "/bin/true"]);
+        let error = String::from_utf8_lossy(&run.stderr);
+        assert_eq!(run.status.code(), Some(status), "{other}: {error}");
+        assert!(
+            error.contains("password authentication failed"),
+            "{other}: {error}"
+        );
+        assert!(error.contains(other_cause), "{other}: {error}");
+    }
+}
+
+fn longer_connect_timeout_is_advised_for_a_silent_first_name_server(case: &Case) {
+    // The other cases are starting their servers and clients.
+    pass(LEASE);
+    let _outage = case.host.cut_from(&NAME_SERVERS[..1]);
+    let run = |more: &str| {
+        let url = format!("{}&{more}", case.url);
+        tenure(&case.host, &url, &["run", &case.name, "/bin/true"])
+    };
+    // The resolver waits for 5 s, so the default timeout could end just after its answer.
+    let error = String::from_utf8(run("connect_timeout=4s").stderr).unwrap();
+    assert!(error.contains("connect_timeout=8s"), "{error}");
+    let run = run("connect_timeout=8s");
+    assert!(run.status.success(), "{run:?}");
 }
 
 /// Firewalls wait for at least 240 s. The client's keepalive must come after 60 s.

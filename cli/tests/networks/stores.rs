@@ -122,10 +122,11 @@ pub(crate) fn ask_redis(host: &Host, port: u16, command: &[&str]) -> String {
     client.ok(command).unwrap().text()
 }
 
-/// Starts a PostgreSQL that trusts all hosts.
+/// Starts a PostgreSQL that trusts all hosts. Only the user `secret` needs a password.
 pub(crate) fn start_postgres(host: &Host) -> postgres::Server {
     let server = host.run(|| postgres::Server::start(&["listen_addresses=*"]));
-    let rules = "local all all trust\nlocal replication all trust\nhost all all all trust\n";
+    let rules = "local all all trust\nlocal replication all trust\n\
+        host all secret all scram-sha-256\nhost all all all trust\n";
     fs::write(server.folder().join("data/pg_hba.conf"), rules).unwrap();
     let session = server.session("tenure", "postgres");
     session.run("select pg_reload_conf()");

@@ -11,6 +11,7 @@ mod kubernetes;
 mod refused_threads;
 mod selected_locks;
 mod snapshots;
+mod standby;
 mod status_and_release;
 mod topologies;
 mod waiters;

@@ -76,7 +76,17 @@ pub async fn race<S, E: From<io::Error>, C: Future<Output = Result<S, E>>, T: Fu
 pub fn set_options<'s>(socket: impl Into<socket2::SockRef<'s>>) -> io::Result<()> {
     let socket = socket.into();
     socket.set_tcp_nodelay(true)?;
-    socket.set_tcp_keepalive(&socket2::TcpKeepalive::new().with_time(KEEPALIVE))
+    socket.set_tcp_keepalive(&keepalive(KEEPALIVE))
+}
+
+/// Returns the settings with which TCP checks a connection after this idle time.
+#[cfg(feature = "system")]
+pub fn keepalive(idle: Duration) -> socket2::TcpKeepalive {
+    let keepalive = socket2::TcpKeepalive::new().with_time(idle);
+    // Windows takes both times in one call, so a missing interval would be 0. This is its default.
+    #[cfg(windows)]
+    let keepalive = keepalive.with_interval(Duration::from_secs(1));
+    keepalive
 }
 
 /// Returns whether a command can take or extend a lock that nobody holds, if it arrives after its

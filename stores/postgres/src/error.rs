@@ -29,6 +29,8 @@ pub(crate) enum Cause {
     IncompleteTables,
     /// The user lacks a privilege for `tenure_results`.
     ResultsDenied,
+    /// No synchronous standby has confirmed a commit.
+    NoStandby,
     /// A row or a table stayed locked.
     Locked,
     /// An LDAP server has refused the password. Unlike PostgreSQL itself, it can lock the account.
@@ -109,6 +111,16 @@ pub(crate) fn of_dial(error: io::Error) -> PostgresError {
     dial::explain_error(&error).map_or_else(|| PostgresError::new(StoreFault::Io, text), Into::into)
 }
 
+/// Adds a refused login to the error of a later address of the same name, which decides whether the
+/// client tries again. The refusal comes first, because the end of a message may be cut off.
+pub(crate) fn after_refusal(refusal: &PostgresError, later: PostgresError) -> PostgresError {
+    if !later.fault.is_temporary() {
+        return later;
+    }
+    let text = format!("{}; at another address: {}", refusal.text, later.text);
+    PostgresError { text, ..later }
+}
+
 /// Returns whether the connection ended for another reason than a refused certificate.
 fn is_interrupted(error: &Error) -> bool {
     let cause = error.source().and_then(|cause| cause.downcast_ref());
@@ -128,6 +140,7 @@ pub(crate) fn locked() -> PostgresError {
 pub(crate) fn no_standby() -> PostgresError {
     PostgresError {
         maybe_executed: true,
+        cause: Cause::NoStandby,
         ..PostgresError::new(StoreFault::Io, Risk::MissingStandby.to_string())
     }
 }

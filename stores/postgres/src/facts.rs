@@ -37,10 +37,14 @@ const PUBLICATIONS_SINCE_15: &str = publications!(
 );
 
 /// Selects a row if commits wait for a synchronous standby that is missing or silent. For most users, `sync_state` is null.
+///
+/// The server shows only when a statement began, not when its commit did. So only the messages of
+/// Tenure count, which are short: a long statement of the application is old during every commit.
 const STANDBY: &str = "select 'synchronous_standby', 'missing' where current_setting('synchronous_standby_names') <> ''
     and current_setting('synchronous_commit') not in ('off', 'local')
     and (not exists (select from pg_stat_replication where coalesce(sync_state, 'sync') in ('sync', 'quorum'))
-      or exists (select from pg_stat_activity where wait_event = 'SyncRep' and query_start < now() - interval '500 ms'))";
+      or exists (select from pg_stat_activity where wait_event = 'SyncRep' and query_start < now() - interval '500 ms'
+        and query ~ '^(set transaction .*force_generic_plan;)?set local lock_timeout = [0-9]+;'))";
 
 /// Selects the number of standbys, if there are any. A subscriber of logical replication has a database.
 pub(crate) const STANDBYS: &str =

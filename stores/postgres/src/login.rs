@@ -17,7 +17,7 @@ use tokio_postgres::{AsyncMessage, Client, Config, Error, NoTls, SimpleQueryMess
 
 use crate::address::Host;
 use crate::error::{self, PostgresError};
-use crate::socket::{Dialled, Peer, Socket};
+use crate::socket::{Dialled, Peer, Socket, has_route};
 use crate::waiting_requests::Awaited;
 use crate::{password_file, pooler};
 
@@ -46,10 +46,13 @@ pub(crate) struct Login {
 }
 
 impl Login {
+    /// If a login fails and other addresses are left, `if_no_reply` gets the error for the case
+    /// that none of them answers in time.
     pub(crate) async fn open(
         url: &DatabaseUrl,
         host: &Host,
         listener: &Listener,
+        if_no_reply: impl Fn(PostgresError),
     ) -> Result<Login, PostgresError> {
         let (mut config, file) = (host.config.clone(), url.setting("passfile"));
         let uses_file = config.get_password().is_none();
@@ -58,7 +61,7 @@ impl Login {
                 config.password(password);
             }
         }
-        let login = Login::dial(&config, url, host, listener).await;
+        let login = Login::dial(&config, url, host, listener, if_no_reply).await;
         login.map_err(|mut error| {
             if uses_file && error.fault == StoreFault::Denied {
                 if let Some(about_file) = password_file::explain(file, host) {
@@ -76,6 +79,7 @@ impl Login {
         url: &DatabaseUrl,
         host: &Host,
         listener: &Listener,
+        if_no_reply: impl Fn(PostgresError),
     ) -> Result<Login, PostgresError> {
         let log_in = |dialled: io::Result<Dialled>| async move {
             let dialled = dialled.map_err(error::of_dial)?;
@@ -94,10 +98,24 @@ impl Login {
             }
             None => (dial::look_up(&host.name, host.port).await).map_err(error::of_dial)?,
         };
+
+        let mut refusal = None;
         loop {
-            let login = log_in(Dialled::first_of(&mut addresses, config).await).await;
-            if login.is_ok() || addresses.is_empty() {
-                return login;
+            let error = match log_in(Dialled::first_of(&mut addresses, config).await).await {
+                Ok(login) => return Ok(login),
+                Err(error) => error,
+            };
+            // An address that this host cannot use is no reason to wait, and would hide the error.
+            addresses.retain(has_route);
+            if addresses.is_empty() {
+                return Err(match &refusal {
+                    Some(refusal) => error::after_refusal(refusal, error),
+                    None => error,
+                });
+            }
+            if !error.fault.is_temporary() {
+                if_no_reply(error::after_refusal(&error, error::no_login()));
+                refusal = Some(error);
             }
         }
     }

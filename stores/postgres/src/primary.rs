@@ -108,7 +108,9 @@ fn ask_all_hosts(
         }
         let (url, listener, sender) = (address.url.clone(), listener.clone(), sender.clone());
         runtime.spawn(time_limited(timeout, async move {
-            let answer = match Login::open(&url, &host, &listener).await {
+            // The final answer replaces this one.
+            let if_no_reply = |error| drop(sender.send((index, Err(error))));
+            let answer = match Login::open(&url, &host, &listener, if_no_reply).await {
                 Ok(login) if count > 1 => examine(login).await,
                 login => login.map(|login| Primary {
                     login,

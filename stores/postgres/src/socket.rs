@@ -1,9 +1,10 @@
 //! The sockets that the driver gets from us, so that we can reset them.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 use socket2::{SockRef, TcpKeepalive};
+use tenure_client::internal::dial;
 use tenure_client::internal::dial::tokio::{Resetter, Socket as Tcp, race};
 use tokio::net::TcpStream;
 use tokio_postgres::Config;
@@ -60,6 +61,22 @@ impl Dialled {
     }
 }
 
+/// Returns whether this host has a route to an address. Most containers have none for IPv6.
+///
+/// To connect a UDP socket sends nothing. The error of a TCP socket would not do, because a router
+/// gives the same one during an outage.
+pub(crate) fn has_route(address: &SocketAddr) -> bool {
+    let any: IpAddr = match address {
+        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    match UdpSocket::bind((any, 0)).and_then(|socket| socket.connect(address)) {
+        Ok(()) => true,
+        // A sandbox can forbid UDP, and allow TCP.
+        Err(error) => error.kind() == io::ErrorKind::PermissionDenied,
+    }
+}
+
 /// Applies the parameters of the URL, which the driver ignores for a socket of ours.
 fn set_options(stream: &TcpStream, config: &Config) -> io::Result<()> {
     let socket = SockRef::from(stream);
@@ -70,7 +87,7 @@ fn set_options(stream: &TcpStream, config: &Config) -> io::Result<()> {
     if !config.get_keepalives() {
         return socket.set_keepalive(false);
     }
-    let keepalive = TcpKeepalive::new().with_time(config.get_keepalives_idle());
+    let keepalive = dial::keepalive(config.get_keepalives_idle());
     #[cfg(not(any(target_os = "openbsd", target_os = "solaris")))]
     let keepalive = {
         let interval = config.get_keepalives_interval().into_iter();

@@ -50,6 +50,9 @@ pub(crate) struct Postgres {
     is_pooled: bool,
     /// Whether commits were waiting for a synchronous standby when the client connected.
     lacks_standby: bool,
+    /// Whether a commit has missed its standby since the last grant or renewal. The server lists a
+    /// silent standby for another minute, so only this shows it.
+    has_missed_standby: bool,
     has_connected: bool,
     /// Where the first user has found the tables. A later user can have another search path.
     first_schema: Option<String>,
@@ -77,6 +80,7 @@ impl Postgres {
             connection: Err(error::closed()),
             is_pooled: false,
             lacks_standby: false,
+            has_missed_standby: false,
             has_connected: false,
             first_schema: None,
             incomplete_since: None,
@@ -124,6 +128,7 @@ impl Postgres {
             return Err(error::read_only());
         }
         self.is_pooled = connection.is_pooled(greeting.process);
+        self.has_missed_standby &= greeting.names_standby;
         self.lacks_standby =
             greeting.names_standby && facts::lacks_standby(&table).unwrap_or(false);
         let (first, path) = (self.first_schema.as_deref(), self.address.search_path());
@@ -179,6 +184,7 @@ impl Postgres {
     /// Closes the connection after most errors. The client opens the store again, and commands before that fail at once instead of after a
     /// timeout.
     fn handle_error(&mut self, error: &mut PostgresError) {
+        self.has_missed_standby |= error.cause == Cause::NoStandby;
         if self.is_pooled {
             error::explain_for_pooler(error);
         }
@@ -338,6 +344,13 @@ impl Engine for Postgres {
         if replies.iter().any(Result::is_ok) {
             self.incomplete_since = None;
         }
+        // Releases and refusals do not wait for the standby.
+        if replies
+            .iter()
+            .any(|reply| matches!(reply, Ok(Reply::Granted { .. })))
+        {
+            self.has_missed_standby = false;
+        }
         let mut errors = iter::zip(commands, &replies)
             .filter_map(|(it, reply)| Some((it, reply.as_ref().err()?)));
         let needs_reset = |(command, error): (_, &PostgresError)| {
@@ -435,11 +448,14 @@ impl Engine for Postgres {
         facts.extend(self.table(timeout)?.connection.facts());
         let notifies: &[u8] = if self.is_pooled { b"no" } else { b"yes" };
         facts.push(("notifications".into(), notifies.into()));
+        if self.has_missed_standby {
+            facts.push(("synchronous_standby".into(), "missing".into()));
+        }
         Ok(facts)
     }
 
     fn risk(&self) -> Option<Risk> {
-        self.lacks_standby.then_some(Risk::MissingStandby)
+        (self.lacks_standby || self.has_missed_standby).then_some(Risk::MissingStandby)
     }
 
     fn changes(&mut self, timeout: Duration) -> Result<Option<Vec<Bytes>>, StoreError> {

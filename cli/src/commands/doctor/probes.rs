@@ -53,6 +53,12 @@ impl<'a> Probe<'a> {
         }
     }
 
+    /// Makes one attempt for a lock of its own, and returns whether the store has answered.
+    pub(super) fn can_commit(&self) -> bool {
+        let request = self.locks.lock(format!("{}:commit", self.name));
+        request.lease(LEASE).try_acquire().is_ok()
+    }
+
     /// Measures how long the store takes to reply to `inspect`. An error reply also counts as a round trip.
     ///
     /// Returns `None` if a file-based store or an SQL database reports an error. After such an error, the client may have to reconnect,

@@ -9,7 +9,7 @@ use tenure_client::internal::replicas_of_url;
 use super::checked_store::{CheckedStore, Examination};
 use super::probes::Probe;
 use super::report::Report;
-use super::{Check, CheckStatus, cluster, connection, etcd, facts, failover, kubernetes};
+use super::{Check, CheckStatus, cluster, connection, etcd, facts, failover, kubernetes, standby};
 use crate::store::SelectedStore;
 
 /// For how long a cluster or sentinels are asked again, if a part of them has not answered.
@@ -59,7 +59,17 @@ impl CheckedStore {
     /// Runs all checks.
     fn run_checks(&self, checks: &Report) {
         checks.extend([self.check_connection(), self.check_locks()]);
-        let found = self.examine_patiently();
+        let probe = Probe::new(&self.locks, self.server(), &self.config);
+        let mut found = self.examine_patiently();
+        // A silent standby is still listed. The store learns of it from a commit that it misses.
+        if found
+            .as_ref()
+            .is_ok_and(|it| standby::is_synchronous(&it.info))
+            && !probe.can_commit()
+        {
+            found = self.examine_patiently();
+        }
+
         let info = found.as_ref().ok().map(|found| &found.info);
         checks.extend(connection::check_encryption(&self.config, info));
         checks.extend(info.into_iter().flat_map(connection::check_hosts));
@@ -82,7 +92,6 @@ impl CheckedStore {
         if let Some(check) = info.and_then(kubernetes::check_names) {
             return checks.push(check);
         }
-        let probe = Probe::new(&self.locks, self.server(), &self.config);
         checks.extend(probe.measure_round_trips());
         probe.check_operations(&self.config, checks);
     }

@@ -4,6 +4,13 @@ use tenure::StoreInfo;
 
 use super::Check;
 
+/// Returns whether commits wait for a standby.
+pub(super) fn is_synchronous(info: &StoreInfo) -> bool {
+    info.fact("synchronous_standby_names")
+        .is_some_and(|it| !it.is_empty())
+        && !matches!(info.fact("synchronous_commit"), Some("off" | "local"))
+}
+
 pub(super) fn check(info: &StoreInfo) -> Option<Check> {
     if info.fact("synchronous_standby") == Some("missing") {
         return Some(Check::fail(
@@ -13,13 +20,9 @@ pub(super) fn check(info: &StoreInfo) -> Option<Check> {
         ));
     }
     info.fact("standbys")?;
-    let is_synchronous = info
-        .fact("synchronous_standby_names")
-        .is_some_and(|it| !it.is_empty())
-        && !matches!(info.fact("synchronous_commit"), Some("off" | "local"));
     let remedy = match info.fact("locks") {
         Some("session") => "use leases with a synchronous standby",
-        _ if is_synchronous => {
+        _ if is_synchronous(info) => {
             let text = "synchronous, so a primary that is cut off grants and renews no locks";
             return Some(Check::ok("standby", text));
         }
