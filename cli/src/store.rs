@@ -34,8 +34,10 @@ pub(crate) struct SelectedStore {
     newest_url: Arc<Mutex<String>>,
 }
 
-/// Tells a job that a variable with the store was kept from it.
+/// Tells a job that the store was kept from it.
 const HIDDEN_STORE: &str = "TENURE_HIDDEN_STORE";
+/// The value of [`HIDDEN_STORE`] if only `--store` has named the store.
+const HIDDEN_OPTION: &str = "option";
 /// The maximum length of a label after escaping, in bytes.
 const MAX_LABEL_LENGTH: usize = 128;
 
@@ -57,7 +59,8 @@ impl SelectedStore {
         let store = match SelectedStore::from_args_or_settings(args)? {
             Some(store) => Ok(store),
             None if cfg!(feature = "sqlite") => {
-                if env::var_os(HIDDEN_STORE).is_some() {
+                let hidden = env::var_os(HIDDEN_STORE);
+                if hidden.is_some_and(|hidden| hidden != HIDDEN_OPTION || !args.is_quiet) {
                     eprintln!(
                         "tenure: warning: the outer run has not passed on its store, so this command uses a file on this machine; give that run --pass-store, or this command --store"
                     );
@@ -105,9 +108,6 @@ impl SelectedStore {
             job.env_remove(name);
         }
         let is_set = |name| env::var_os(name).is_some_and(|value| !value.is_empty());
-        if !passes_store && variables.into_iter().any(is_set) {
-            job.env(HIDDEN_STORE, "1");
-        }
         if passes_store {
             let url = self
                 .newest_url
@@ -115,6 +115,14 @@ impl SelectedStore {
                 .unwrap_or_else(PoisonError::into_inner);
             job.env("TENURE_STORE", &*url);
             job.envs(self.password_source.iter().map(PasswordSource::variable));
+        } else if variables.into_iter().any(is_set) {
+            job.env(HIDDEN_STORE, "1");
+        } else if self.source == StoreSource::CommandLine
+            && self.config.file().is_none()
+            && !is_set(HIDDEN_STORE)
+        {
+            // Another file is no surprise: both exclude only the processes of this machine.
+            job.env(HIDDEN_STORE, HIDDEN_OPTION);
         }
     }
 
@@ -204,6 +212,17 @@ impl SelectedStore {
     /// Returns the URL, including its password.
     pub(crate) fn url(&self) -> &str {
         &self.url
+    }
+
+    /// Returns a sentence for empty answers, if the user may have meant another store.
+    pub(crate) fn note_on_default(&self) -> Option<String> {
+        let is_default = self.source == StoreSource::Default;
+        is_default.then(|| {
+            format!(
+                "no store is set, so this answer is from {}",
+                self.description()
+            )
+        })
     }
 
     /// Describes where the store is and which setting has selected it. The description contains no user name and no password.

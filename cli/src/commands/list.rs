@@ -48,9 +48,10 @@ pub(crate) struct ListArgs {
 }
 
 pub(crate) fn list(args: &ListArgs) -> Result<u8, ExitError> {
-    let locks = SelectedStore::find_without_creating(&args.store)?.connect()?;
+    let store = SelectedStore::find_without_creating(&args.store)?;
+    let locks = store.connect()?;
     if args.jobs {
-        return list_jobs(args, &locks);
+        return list_jobs(args, &store, &locks);
     }
     let listed = locks.list_up_to(args.limit, args.prefix.as_bytes())?;
     if args.json {
@@ -61,7 +62,7 @@ pub(crate) fn list(args: &ListArgs) -> Result<u8, ExitError> {
     }
     print(&table(&listed, args.color.is_enabled(), None))?;
     if listed.names.is_empty() {
-        eprintln!("tenure: no locks are held");
+        report_empty(&store, "no locks are held");
     }
     if listed.more {
         eprintln!("tenure: more locks are held; raise --limit to see them");
@@ -69,7 +70,18 @@ pub(crate) fn list(args: &ListArgs) -> Result<u8, ExitError> {
     Ok(exit::SUCCESS)
 }
 
-fn list_jobs(args: &ListArgs, locks: &BlockingLocks) -> Result<u8, ExitError> {
+fn report_empty(store: &SelectedStore, text: &str) {
+    match store.note_on_default() {
+        Some(note) => eprintln!("tenure: {text}; {note}"),
+        None => eprintln!("tenure: {text}"),
+    }
+}
+
+fn list_jobs(
+    args: &ListArgs,
+    store: &SelectedStore,
+    locks: &BlockingLocks,
+) -> Result<u8, ExitError> {
     let listed = locks.jobs().map_err(job_history::read_error)?;
     let mut names = listed
         .names
@@ -105,7 +117,7 @@ fn list_jobs(args: &ListArgs, locks: &BlockingLocks) -> Result<u8, ExitError> {
         return result;
     }
     match jobs.is_empty() {
-        true => eprintln!("tenure: no periodic jobs have run lately"),
+        true => report_empty(store, "no periodic jobs have run lately"),
         false => print(&table.render(args.color.is_enabled(), None))?,
     }
     if is_cut {

@@ -76,7 +76,8 @@ pub(crate) fn release(args: &ReleaseArgs) -> Result<u8, ExitError> {
         true => None,
         false => Some(read_token(args)?),
     };
-    let locks = SelectedStore::find_without_creating(&args.store)?.connect()?;
+    let store = SelectedStore::find_without_creating(&args.store)?;
+    let locks = store.connect()?;
     let name = args.name.as_bytes();
     let (result, forgotten) = match token {
         Some(token) => (release_by_token(&locks, name, &token)?, None),
@@ -84,7 +85,7 @@ pub(crate) fn release(args: &ReleaseArgs) -> Result<u8, ExitError> {
     };
     match args.json {
         true => print_json(&result.json(name, forgotten.as_ref()))?,
-        false => print(&result.text(name, forgotten.as_ref()))?,
+        false => print(&result.text(name, forgotten.as_ref(), &store))?,
     }
     if matches!(result, ReleaseResult::NotReleased(_)) {
         let inspection = locks.inspect(name)?;
@@ -190,7 +191,7 @@ fn read_token(args: &ReleaseArgs) -> Result<OwnerToken, ExitError> {
 }
 
 impl ReleaseResult {
-    fn text(&self, name: &[u8], forgotten: Option<&LastRun>) -> String {
+    fn text(&self, name: &[u8], forgotten: Option<&LastRun>, store: &SelectedStore) -> String {
         let name = escape_unprintable(name);
         let text = match self {
             ReleaseResult::Released(removed) => {
@@ -200,7 +201,10 @@ impl ReleaseResult {
                     .map(|label| readable_label(Some(&label)).into());
                 format!("`{name}`: {removed}\n")
             }
-            ReleaseResult::AlreadyFree => format!("`{name}` is free\n"),
+            ReleaseResult::AlreadyFree => match store.note_on_default() {
+                Some(note) => format!("`{name}` is free\n{note}\n"),
+                None => format!("`{name}` is free\n"),
+            },
             ReleaseResult::NotReleased(_) => format!("`{name}` was not released\n"),
         };
         match forgotten {

@@ -35,7 +35,7 @@ use tenure::{Capabilities, Error, Holder, Inspection, LockOptions, Lost, Release
 use tenure_client::internal;
 
 use crate::exit::{self, ExitError, ProcessExit};
-use crate::store::SelectedStore;
+use crate::store::{SelectedStore, StoreArgs};
 use crate::text::escape_unprintable;
 use args::{RunArgs, ScheduleArgs};
 use events::EventLog;
@@ -148,9 +148,19 @@ fn run_with_lock(
         .zip(period)
         .map(|(args, period)| ScheduledJob::new(args, period, messages));
     let mut job = job.transpose()?;
-    let store = SelectedStore::find(&args.store)?.with_linked_clients();
+    let store = SelectedStore::find(&StoreArgs {
+        is_quiet: args.quiet,
+        ..args.store.clone()
+    })?;
+    let store = store.with_linked_clients();
     if let Some(job) = &job {
         job.introduce(&store)?;
+    } else if args.is_leader_mode {
+        let name = escape_unprintable(args.name.as_bytes());
+        messages.print(&format!(
+            "asking to lead `{name}` with {}",
+            store.description()
+        ));
     }
     if args.verbose {
         messages.print_verbose(&format!("using {}", store.description()));

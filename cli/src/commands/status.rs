@@ -65,6 +65,9 @@ pub(crate) fn status(args: &StatusArgs) -> Result<u8, ExitError> {
         fields.extend(id.map(|id| ("id".to_owned(), id.to_string().into())));
         fields.extend(run.map(|run| ("last_run".to_owned(), last_run::json(&run))));
         fields.extend(job_history::json(&history));
+        if let Some(error) = &error {
+            fields.insert("record_error".to_owned(), error.text.clone().into());
+        }
         print_json(&Value::Object(fields))?;
     } else {
         let id = id.map(|id| format!("Id:      {id}\n")).unwrap_or_default();
@@ -75,8 +78,12 @@ pub(crate) fn status(args: &StatusArgs) -> Result<u8, ExitError> {
                 false => last_run::details(&run),
             },
         ));
+        let note = match store.note_on_default() {
+            Some(note) if inspection.is_none() => format!("Note:    {note}\n"),
+            _ => String::new(),
+        };
         print(&format!(
-            "{}{id}{runs}{}",
+            "{}{id}{runs}{note}{}",
             status.details(),
             advice(&status, locks.capabilities().force_release)
         ))?;
@@ -122,8 +129,9 @@ fn advice(status: &LockStatus<'_>, can_force: bool) -> &'static str {
         Availability::Held if !can_force => {
             "\nTo wait for the lock, use `tenure run --wait`. `tenure release --force` shows how to end the session of its holder.\n"
         }
+        // Without `--keep-run`, a job with `--at-most-once` would run again.
         Availability::Held => {
-            "\nTo wait for the lock, use `tenure run --wait`. If its holder is gone, use `tenure release --force`.\n"
+            "\nTo wait for the lock, use `tenure run --wait`. If its holder is gone, use `tenure release --force --keep-run`.\n"
         }
     }
 }

@@ -34,6 +34,10 @@ pub(crate) struct StoreArgs {
     /// Default: TENURE_PASSWORD_COMMAND. It runs for each new connection, and every 5 minutes.
     #[arg(hide_short_help = true, long, value_name = "COMMAND")]
     pub(crate) password_command: Option<OsString>,
+
+    /// Whether the command has `--quiet`.
+    #[arg(skip)]
+    pub(crate) is_quiet: bool,
 }
 
 /// The setting that selects the store.

@@ -147,3 +147,19 @@ fn failed_rerun_is_listed_until_the_history_is_removed() {
         "{err}"
     );
 }
+
+#[test]
+fn advice_of_status_does_not_repeat_a_killed_job() {
+    let store = Redis::start();
+    let job = "run a --once 1h --at-most-once --lease 1h";
+    assert_eq!(tenure(&store, job, Some("kill -9 $PPID")).code(), None);
+
+    let (_, text, _) = parts(tenure(&store, "status a", None).output());
+    let (_, advice) = text.rsplit_once("`tenure release").unwrap();
+    let (options, _) = advice.split_once('`').unwrap();
+    assert_eq!(
+        tenure(&store, &format!("release a{options}"), None).code(),
+        Some(0)
+    );
+    assert_eq!(tenure(&store, job, Some("true")).code(), Some(65));
+}

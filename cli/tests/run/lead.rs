@@ -175,3 +175,18 @@ fn limit_option_sets_how_many_commands_run_at_once() {
     let status = Tenure::run(store, &["a", "--limit", "0", "true"]).code();
     assert_eq!(status, Some(64));
 }
+
+#[test]
+fn first_line_names_the_store_unless_it_is_quiet() {
+    let store = crate::harness::Redis::start();
+    let messages = |option| {
+        let output = Tenure::lead(&store, &["a", option, "true"]).output();
+        String::from_utf8(output.stderr).unwrap()
+    };
+    let line = format!(
+        "tenure: asking to lead `a` with redis at {} (TENURE_STORE)\n",
+        store.0.socket_path().display()
+    );
+    assert_eq!(messages("--lease=30s").replace("valkey", "redis"), line);
+    assert_eq!(messages("--quiet"), "");
+}

@@ -2,7 +2,7 @@
 
 use std::process::{Command, Output};
 
-use crate::harness::{MarkerFiles, Tenure};
+use crate::harness::{MarkerFiles, Redis, Store as _, Tenure};
 
 const TENURE: &str = env!("CARGO_BIN_EXE_tenure");
 
@@ -114,4 +114,26 @@ fn root_creates_no_files_in_the_home_of_another_user() {
     };
     assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
     assert!(!markers.has(".local"));
+}
+
+#[test]
+fn empty_answers_say_that_they_come_from_the_default_file() {
+    let (store, files) = (Redis::start(), MarkerFiles::new());
+    let file = files.path_string("state/tenure/locks.db");
+    for words in ["status a", "list", "list --jobs", "release a --force"] {
+        let text = |more: &[&str]| {
+            let arguments = Vec::from_iter(words.split(' ').chain(more.iter().copied()));
+            let tenure = Tenure::without_store(&arguments);
+            let output = tenure.env("XDG_STATE_HOME", files.path("state")).output();
+            assert!(output.status.success(), "{output:?}");
+            String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+        };
+        let answer = text(&[]);
+        assert!(
+            answer.contains("no store is set") && answer.contains(&file),
+            "{answer}"
+        );
+        assert!(!text(&["--json"]).contains("no store"));
+        assert!(!text(&["--store", &store.url()]).contains("no store"));
+    }
 }

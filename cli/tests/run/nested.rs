@@ -76,3 +76,43 @@ fn inner_command_warns_if_it_falls_back_to_the_default_file() {
     assert_eq!(warnings(&["--pass-store"], &step), 0);
     assert_eq!(warnings(&[], &["list", "--store", &store.url()]), 0);
 }
+
+#[test]
+fn inner_command_warns_after_a_store_in_the_option_unless_it_is_a_file_or_quiet() {
+    let (store, files) = (Redis::start(), MarkerFiles::new());
+    let warns = |outer: Tenure| {
+        let output = outer.env("XDG_STATE_HOME", files.path("state")).output();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stderr)
+            .unwrap()
+            .contains("--pass-store")
+    };
+    let inner = |option| {
+        [
+            "--",
+            env!("CARGO_BIN_EXE_tenure"),
+            "run",
+            "step",
+            option,
+            "true",
+        ]
+    };
+    let file = format!("sqlite:{}", files.path_string("locks.db"));
+    for (url, option, expected) in [
+        (&store.url(), "--wait=0", true),
+        (&store.url(), "--quiet", false),
+        (&file, "--wait=0", false),
+    ] {
+        let outer = [&["run", "a", "--store", url][..], &inner(option)].concat();
+        assert_eq!(
+            warns(Tenure::without_store(&outer)),
+            expected,
+            "{url} {option}"
+        );
+        // After a store in a variable, it always warns.
+        assert!(warns(Tenure::with_url(
+            url,
+            &[&["a"][..], &inner(option)].concat()
+        )));
+    }
+}

@@ -1,9 +1,9 @@
 //! Tests of `tenure schedule`. The simulator tests its decisions about time.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use rustix::process::Signal;
-use tenure_support::{Cluster, ServerVersion, wait_until};
+use tenure_support::{Cluster, ServerVersion, assert_in_time, wait_until};
 
 use crate::harness::{MarkerFiles, Redis, Run, Store, Tenure, ending_signal, on_every_store};
 
@@ -180,6 +180,29 @@ fn drain_lets_a_run_finish_and_one_that_had_to_be_signalled_is_no_success() {
     wait_for_message(&files, "c", "already ran");
     stop(third);
     assert_eq!(files.read("runs").lines().count(), 2);
+}
+
+#[test]
+fn child_that_is_left_after_a_drain_gets_no_second_grace() {
+    let (store, files) = (&Redis::start(), MarkerFiles::new());
+    let grace = Duration::from_secs(12);
+    // The job takes most of its grace. Its child ignores TERM.
+    let job =
+        "trap '' TERM; sleep 100 & touch began; until test -e go; do sleep 0.05; done; sleep 6";
+    let run = replica(store, &files, "a", "--drain --grace=12s", job);
+    files.wait_for("began");
+    let signalled_at = Instant::now();
+    run.signal(Signal::TERM);
+    wait_for_message(&files, "a", "to finish");
+    files.write("go", "");
+
+    assert_eq!(run.wait_for_all().code(), Some(0));
+    let time = signalled_at.elapsed();
+    assert!(
+        time >= grace,
+        "the child has lost the rest of the grace: {time:?}"
+    );
+    assert_in_time!(time < grace + Duration::from_secs(4), "{time:?}");
 }
 
 #[test]

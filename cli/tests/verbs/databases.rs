@@ -473,3 +473,28 @@ fn run_and_doctor_warn_of_session_locks_on_galera() {
         );
     }
 }
+
+#[test]
+#[ignore = "starts database servers: `cargo xtask verify stores`"]
+fn json_of_status_says_that_the_record_could_not_be_read() {
+    let database = postgres::Server::shared().database();
+    let url = database.url();
+    assert_eq!(
+        output_of(&mut tenure_on(&url, &["run", "job", "--once=1h", "true"])).0,
+        0
+    );
+    let status = || {
+        let (status, out, _) = output_of(&mut tenure_on(&url, &["status", "job", "--json"]));
+        assert_eq!(status, 0);
+        serde_json::from_str::<serde_json::Value>(&out).unwrap()
+    };
+    assert_eq!(status().get("record_error"), None);
+
+    let migration = database.session();
+    migration.run("begin; lock tenure_results");
+    let json = status();
+    assert!(
+        json["record_error"].is_string() && json.get("last_run").is_none(),
+        "{json}"
+    );
+}

@@ -96,7 +96,7 @@ struct RunningCommand<'a> {
 const GROUP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The longest delay between TERM and KILL on a system without `/proc`, where `tenure` cannot check whether the processes have ended.
 const MAX_GRACE_WITHOUT_PROCFS: Duration = Duration::from_secs(1);
-/// The longest time from TERM to KILL for a command that has not finished during `--drain`.
+/// The time from TERM to KILL once the grace of `--drain` is used up, unless that was shorter.
 const GRACE_AFTER_DRAIN: Duration = Duration::from_secs(5);
 /// How long to wait for the processes to exit after KILL. It is safe to stop waiting for a process that is stuck in the kernel, because a
 /// killed process never runs its own code again.
@@ -493,7 +493,7 @@ impl RunningCommand<'_> {
                     };
                     if self.supervisor.args.end_group || ended_on_request || self.kill_at.is_some()
                     {
-                        let grace = self.supervisor.args.grace;
+                        let grace = self.grace_of_leftovers();
                         self.terminate(match self.group.have_all_processes_ended() {
                             Some(_) => grace,
                             // Without /proc, `tenure` cannot check whether the rest of the group has exited, so it has to wait for the
@@ -511,6 +511,17 @@ impl RunningCommand<'_> {
                 _ => {}
             }
         }
+    }
+
+    /// Returns how long the processes that the command has left behind may take to end.
+    fn grace_of_leftovers(&self) -> Duration {
+        let grace = self.supervisor.args.grace;
+        let Some(until) = self.drains_until else {
+            return grace;
+        };
+        // Whoever has sent TERM sends KILL soon after one grace, and the success is not stored yet.
+        let rest = until.saturating_duration_since(Instant::now());
+        rest.max(grace.min(GRACE_AFTER_DRAIN))
     }
 
     /// Decides how `tenure` exits. Normally, `tenure` ends with the same exit status or signal as the command (`process_exit`). There are
