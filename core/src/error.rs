@@ -420,7 +420,7 @@ impl fmt::Display for Failure {
                     "only {confirmed} replicas confirmed the write in time; check their lag (INFO replication), or allow more time"
                 );
             }
-            Failure::SlowReplies => "the server replies too slowly for this lease; use a longer lease",
+            Failure::SlowReplies => "the server replies too slowly for this lease, or a pause or an outage has delayed its replies; try again, or use a longer lease",
             Failure::TooManyUnanswered => "too many attempts got no reply from the server",
             Failure::NoReply => "the server did not reply in time",
             Failure::MaxHold => "max_hold ends before the next renewal",

@@ -189,11 +189,23 @@ impl Lock {
     /// # Errors
     /// Returns why the lock was lost.
     #[doc(hidden)]
-    pub async fn run_until_lost<F: Future>(
+    pub async fn run_until_lost<F: Future>(&self, work: Pin<&mut F>) -> Result<F::Output, Lost> {
+        let mut lost = self.lost();
+        let find_loss = |cx: &mut Context<'_>| match Pin::new(&mut lost).poll(cx) {
+            Poll::Ready(lost) => Some(lost),
+            // Check the clock too. If the process was paused, the lock may have expired without
+            // the driver noticing yet.
+            Poll::Pending => self.loss(),
+        };
+        self.run_until(work, find_loss).await
+    }
+
+    /// Runs `work` until it finishes, or until `find_loss` finds a loss before one of its polls.
+    pub(super) async fn run_until<F: Future>(
         &self,
         mut work: Pin<&mut F>,
+        mut find_loss: impl FnMut(&mut Context<'_>) -> Option<Lost>,
     ) -> Result<F::Output, Lost> {
-        let mut lost = self.lost();
         let mut known_pauses = None;
         let delay = (self.handle.ops().ok()).and_then(|it| it.simulated_start_delay());
         let mut start = delay.map(|delay| Box::new(Timeout::new(&self.handle, delay)));
@@ -214,11 +226,7 @@ impl Lock {
                     return poll_work(cx).map(Ok);
                 }
             }
-            if let Poll::Ready(lost) = Pin::new(&mut lost).poll(cx) {
-                return Poll::Ready(Err(lost));
-            }
-            // Check the clock too. If the process was paused, the lock may have expired without the driver noticing yet.
-            match self.loss() {
+            match find_loss(cx) {
                 Some(lost) => Poll::Ready(Err(lost)),
                 None => poll_work(cx).map(Ok),
             }

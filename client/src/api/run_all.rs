@@ -1,8 +1,8 @@
 //! [`RequestAll::run`]: runs work under several locks.
 
-use std::future::{Future, poll_fn};
+use std::future::Future;
 use std::pin::{Pin, pin};
-use std::task::Poll;
+use std::task::{Context, Poll};
 
 use crate::api::lock::{Held, Lock};
 use crate::api::lock_set::{LockSet, RequestAll};
@@ -85,16 +85,16 @@ impl LockSet {
         }
     }
 
-    async fn run_until_lost<F: Future>(&self, mut work: Pin<&mut F>) -> Result<F::Output, Lost> {
+    async fn run_until_lost<F: Future>(&self, work: Pin<&mut F>) -> Result<F::Output, Lost> {
         let Some(first) = self.locks().first() else {
             return Ok(work.await);
         };
         let mut any_lost = pin!(self.lost());
-        let checked = poll_fn(|cx| match (any_lost.as_mut().poll(cx), self.loss()) {
-            (Poll::Ready((_, lost)), _) | (_, Some(lost)) => Poll::Ready(Err(lost)),
-            (Poll::Pending, None) => work.as_mut().poll(cx).map(Ok),
-        });
-        first.run_until_lost(pin!(checked)).await?
+        let find_loss = |cx: &mut Context<'_>| match any_lost.as_mut().poll(cx) {
+            Poll::Ready((_, lost)) => Some(lost),
+            Poll::Pending => self.loss(),
+        };
+        first.run_until(work, find_loss).await
     }
 
     /// Reads the clock, so it finds a loss that the driver has not noticed yet.

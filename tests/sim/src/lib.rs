@@ -10,8 +10,10 @@
 //! To test your own code, give it the [`Locks`](tenure_client::Locks) of a simulated client. Then you can delete a key, freeze the server,
 //! cut a connection or pause the process at any moment.
 //!
-//! Code that uses tokio's timers or tasks needs the feature `tokio` or `turmoil`. `FaultTest` runs such a service through random faults,
-//! and `TokioSim` lets a test choose them. [`check_seeds`] runs any kind of simulation with many seeds.
+//! Code that uses tokio's timers or tasks needs the feature `tokio` or `turmoil`. `FaultTest` runs
+//! such a service through random faults, and `TokioSim` lets a test choose them. [`check_seeds`]
+//! runs any kind of simulation with many seeds, and `check_and_shrink` also finds the faults that a
+//! failure of a `FaultTest` needs.
 //!
 //! ```
 //! use std::time::Duration;
@@ -59,6 +61,8 @@ mod seeds;
 mod sentinel;
 mod server;
 mod shared;
+#[cfg(feature = "tokio")]
+mod shrink;
 mod tap;
 mod thread;
 mod timeline;
@@ -76,9 +80,11 @@ pub use runtime::{SimRuntime, SimStream, SimTimer};
 pub use seeds::check_seeds;
 pub use sentinel::Sentinel;
 pub use server::{Executed, ServerMode};
+#[cfg(feature = "tokio")]
+pub use shrink::check_and_shrink;
 pub use thread::Threads;
 #[cfg(feature = "tokio")]
-pub use tokio_sim::{FaultTest, Replica, TokioSim};
+pub use tokio_sim::{FaultTest, Replica, TokioSim, log, now};
 pub use world::{Counts, Sim, Sleep, World};
 
 #[doc(hidden)]

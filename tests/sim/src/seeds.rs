@@ -8,6 +8,8 @@ use crate::timeline::Timeline;
 thread_local! {
     /// The timeline of the simulation that this thread created last.
     pub(crate) static LATEST_TIMELINE: RefCell<Option<Timeline>> = const { RefCell::new(None) };
+    /// Where this thread has panicked last, if the hook of a simulation has seen that.
+    pub(crate) static LATEST_PLACE: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
 /// Calls `test` with each seed. If the variable `TENURE_SEED` is set, uses only that seed, and
@@ -32,15 +34,36 @@ thread_local! {
 /// ```
 #[track_caller]
 pub fn check_seeds(seeds: impl IntoIterator<Item = u64>, mut test: impl FnMut(u64)) {
+    if let Some(Failure {
+        seed,
+        cause,
+        timeline,
+        ..
+    }) = first_failure(seeds, &mut test)
+    {
+        let report = timeline.map(|it| it.report()).unwrap_or_default();
+        fail(seed, &cause, &report);
+    }
+}
+
+/// A run of a test that has panicked.
+pub(crate) struct Failure {
+    pub(crate) seed: u64,
+    /// The first line of the message. The panic hook gets all of it.
+    pub(crate) cause: String,
+    pub(crate) place: Option<String>,
+    pub(crate) timeline: Option<Timeline>,
+}
+
+/// Calls `test` with each seed until it panics, or only with the chosen seed.
+#[track_caller]
+pub(crate) fn first_failure(
+    seeds: impl IntoIterator<Item = u64>,
+    mut test: impl FnMut(u64),
+) -> Option<Failure> {
     match chosen_seed() {
-        Some(seed) => {
-            check_seed(seed.parse().expect("TENURE_SEED must be a number"), test);
-        }
-        None => {
-            for seed in seeds {
-                check_seed(seed, &mut test);
-            }
-        }
+        Some(seed) => try_seed(seed.parse().expect("TENURE_SEED must be a number"), test),
+        None => seeds.into_iter().find_map(|seed| try_seed(seed, &mut test)),
     }
 }
 
@@ -50,21 +73,22 @@ pub(crate) fn chosen_seed() -> Option<String> {
     seed.filter(|seed| !seed.is_empty())
 }
 
-#[track_caller]
-fn check_seed(seed: u64, test: impl FnOnce(u64)) {
+pub(crate) fn try_seed(seed: u64, test: impl FnOnce(u64)) -> Option<Failure> {
     LATEST_TIMELINE.take();
-    let Err(panic) = catch_unwind(AssertUnwindSafe(|| test(seed))) else {
-        return;
-    };
-    // The panic hook has already printed the whole message.
+    let panic = catch_unwind(AssertUnwindSafe(|| test(seed))).err()?;
+
     let message = panic.downcast_ref::<String>().map(String::as_str);
     let message = message.or(panic.downcast_ref::<&str>().copied());
-    let cause = message
-        .and_then(|text| text.lines().next())
-        .unwrap_or("panic");
-    let report = LATEST_TIMELINE
-        .take()
-        .map(|it| it.report())
-        .unwrap_or_default();
+    let cause = message.and_then(|text| text.lines().next());
+    Some(Failure {
+        seed,
+        cause: cause.unwrap_or("panic").to_owned(),
+        place: LATEST_PLACE.take(),
+        timeline: LATEST_TIMELINE.take(),
+    })
+}
+
+#[track_caller]
+pub(crate) fn fail(seed: u64, cause: &str, report: &str) -> ! {
     panic!("seed {seed} failed: {cause}\n{report}To repeat this run, set TENURE_SEED={seed}");
 }

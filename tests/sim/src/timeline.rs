@@ -12,6 +12,9 @@ use crate::seeds::{LATEST_TIMELINE, chosen_seed};
 
 /// Unless `TENURE_SEED` is set, a report shows only this many of the latest events, and all faults.
 const MAX_LINES: usize = 500;
+/// An excerpt shows this many events before and after each fault, and at the end.
+#[cfg(feature = "tokio")]
+const CONTEXT: usize = 4;
 
 #[derive(Clone)]
 pub(crate) struct Timeline(Arc<Mutex<State>>);
@@ -54,6 +57,11 @@ impl Timeline {
         let timeline = Timeline(Arc::default());
         timeline.state().seed = seed;
         timeline.state().is_complete = chosen_seed().is_some();
+        // The faults that a failure needs can be anywhere in the run.
+        #[cfg(feature = "tokio")]
+        if crate::shrink::is_trial() {
+            timeline.state().is_complete = true;
+        }
         LATEST_TIMELINE.set(Some(timeline.clone()));
         timeline
     }
@@ -124,10 +132,46 @@ impl Timeline {
             report += &format!("  ({count} earlier events are not shown; TENURE_SEED shows all)\n");
         }
         report.extend(state.lines.iter().map(|line| line.text.as_str()));
-        if !state.requests.is_empty() {
+        report + &state.open_requests()
+    }
+
+    /// Like [`report`](Timeline::report), with only the events near a fault or near the end.
+    #[cfg(feature = "tokio")]
+    pub(crate) fn excerpt(&self) -> String {
+        if chosen_seed().is_some() {
+            return self.report();
+        }
+        let state = self.state();
+        let count = state.lines.len();
+        let is_shown = |at: usize| {
+            let near = at.saturating_sub(CONTEXT)..count.min(at + CONTEXT + 1);
+            at + CONTEXT >= count || state.lines.range(near).any(|line| line.is_fault)
+        };
+
+        let mut report = String::from("Events near the faults, and at the end:\n");
+        for (at, line) in state.lines.iter().enumerate() {
+            if is_shown(at) {
+                report += &line.text;
+            } else if at == 0 || is_shown(at - 1) {
+                report += "       ...\n";
+            }
+        }
+        report + &state.open_requests()
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl State {
+    /// Describes who holds and who waits.
+    fn open_requests(&self) -> String {
+        let mut report = String::new();
+        if !self.requests.is_empty() {
             report += "At the end:\n";
         }
-        for request in state.requests.values() {
+        for request in self.requests.values() {
             let Request { who, lock, .. } = request;
             let verb = if request.is_held {
                 "holds"
@@ -138,10 +182,6 @@ impl Timeline {
             report += &format!("  {who} {verb} `{lock}` (since {since:.3} s)\n");
         }
         report
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

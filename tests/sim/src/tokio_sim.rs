@@ -1,5 +1,6 @@
 //! Runs ordinary tokio programs against the simulated server.
 
+mod current;
 mod failover;
 mod fault_plan;
 mod fault_test;
@@ -24,6 +25,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::timeline::Timeline;
 use crate::{FakeServer, ServerModel};
+pub use current::{log, now};
 pub use fault_test::FaultTest;
 use process::{Process, STEP, now_on, paused_runtime, take_turns};
 use replica::Faults;
@@ -112,7 +114,7 @@ impl TokioSim {
         step: Duration,
         test: impl AsyncFnOnce(TokioSim) -> T,
     ) -> T {
-        let main = paused_runtime(seed);
+        let main = paused_runtime(seed, || ());
         let _context = main.enter();
         let (starts, started) = mpsc::unbounded_channel();
         let network = Network::InMemory {
@@ -150,12 +152,14 @@ impl TokioSim {
             has_panicked: false,
             verdict: None,
         };
-        TokioSim {
+        let sim = TokioSim {
             network,
             timeline: Timeline::new(seed),
             state: Arc::new(Mutex::new(state)),
             server_changed: Arc::default(),
-        }
+        };
+        current::set_simulation(&sim);
+        sim
     }
 
     /// Returns the replica with this name, and creates it if it is new. The name is also the

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use tenure_core::rng::Rng;
 
+use crate::shrink::occurs;
+
 /// The replicas of the service.
 pub(super) const NAMES: [&str; 3] = ["a", "b", "c"];
 
@@ -15,11 +17,15 @@ const MAX_FAULT: u32 = 3;
 const MAX_GAP: u32 = 4;
 /// The time after the last fault, in leases. Old leases end in it, and the work goes on.
 const CALM_END: u32 = 5;
+/// An armed pause begins at one of this many next timers of its replica.
+const MAX_TIMERS: u64 = 8;
 
 #[derive(Clone, Copy)]
 pub(super) enum Action {
     Crash(&'static str),
     Start(&'static str),
+    /// Lets the coming pause begin early, when the timers of the replica have fired this often.
+    ArmPause(&'static str, u64),
     Pause(&'static str),
     Resume(&'static str),
     CutOff(&'static str),
@@ -65,17 +71,39 @@ impl FaultPlan {
         rng: &mut Rng,
         actions: &mut Vec<(Duration, Action)>,
     ) {
+        let mut previous_end = Duration::ZERO;
         let mut start = rng.duration_up_to(MAX_GAP * self.lease);
         while start < self.duration {
-            let end = self
-                .duration
-                .min(start + rng.duration_up_to(MAX_FAULT * self.lease));
-            let (fault, recovery) = match rng.next_u64() % 3 {
-                0 => (Action::Crash(name), Action::Start(name)),
-                1 => (Action::Pause(name), Action::Resume(name)),
-                _ => (Action::CutOff(name), Action::Repair(name)),
+            let longest = MAX_FAULT * self.lease;
+            let end = self.duration.min(start + rng.duration_up_to(longest));
+            let choice = rng.next_u64();
+            let (what, steps) = match choice % 3 {
+                0 => (
+                    "is down",
+                    vec![(start, Action::Crash(name)), (end, Action::Start(name))],
+                ),
+                1 => {
+                    // Planned times fall between two turns, so they never hit work within one.
+                    let armed_at = start.saturating_sub(self.lease).max(previous_end);
+                    let timers = 1 + choice / 3 % MAX_TIMERS;
+                    let steps = vec![
+                        (armed_at, Action::ArmPause(name, timers)),
+                        (start, Action::Pause(name)),
+                        (end.min(armed_at + longest), Action::Resume(name)),
+                    ];
+                    ("is paused", steps)
+                }
+                _ => (
+                    "is cut off",
+                    vec![(start, Action::CutOff(name)), (end, Action::Repair(name))],
+                ),
             };
-            actions.extend([(start, fault), (end, recovery)]);
+
+            let until = steps[steps.len() - 1].0.as_secs_f64();
+            if occurs(start, format!("{name} {what} until {until:.3} s")) {
+                actions.extend(steps);
+            }
+            previous_end = end;
             start = end + rng.duration_up_to(MAX_GAP * self.lease);
         }
     }
@@ -92,12 +120,20 @@ impl FaultPlan {
             }
             // A holder that can reach the server notices its loss too soon to do harm.
             let name = NAMES[(rng.next_u64() % NAMES.len() as u64) as usize];
-            actions.extend([(loss, Action::CutOff(name)), (end, Action::Repair(name))]);
+            let mut steps = vec![(loss, Action::CutOff(name)), (end, Action::Repair(name))];
             let prefers_failover = rng.next_u64().is_multiple_of(2);
-            if self.has_failovers && (prefers_failover || !self.has_restarts) {
-                actions.extend([(start, Action::StopReplication), (loss, Action::FailOver)]);
+            let what = if self.has_failovers && (prefers_failover || !self.has_restarts) {
+                steps.extend([(start, Action::StopReplication), (loss, Action::FailOver)]);
+                "fails over"
             } else {
-                actions.push((loss, Action::RestartServer));
+                steps.push((loss, Action::RestartServer));
+                "restarts"
+            };
+
+            let until = end.as_secs_f64();
+            let what = format!("the server {what}, and {name} is cut off until {until:.3} s");
+            if occurs(loss, what) {
+                actions.extend(steps);
             }
         }
     }

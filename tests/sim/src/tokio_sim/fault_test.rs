@@ -24,8 +24,10 @@ const MAX_STEP: Duration = Duration::from_millis(100);
 
 /// Runs three replicas of a service through crashes, pauses and cuts, followed by five calm leases.
 ///
-/// The faults depend only on the seed and on these settings, so they stay the same when the service
-/// changes. Each lasts for up to three leases. The replicas are named `a`, `b` and `c`.
+/// The planned faults depend only on the seed and on these settings, so they stay the same when the
+/// service changes. A pause can begin up to one lease early, at a timer of its replica, so that it
+/// also hits short work. Each fault lasts for up to three leases. The replicas are `a`, `b` and
+/// `c`.
 ///
 /// ```
 /// use std::time::Duration;
@@ -204,7 +206,7 @@ impl FaultTest {
     }
 
     fn locks(&self, replica: &Replica) -> Locks {
-        // A pause begins between two turns.
+        // A planned pause begins between two turns.
         replica.faults().start_delay = Some(self.step());
         match &self.config {
             Some(config) => replica
@@ -250,6 +252,7 @@ fn apply(sim: &TokioSim, action: Action, mut start: impl FnMut(&Replica)) {
     match action {
         Action::Crash(name) => sim.replica(name).crash(),
         Action::Start(name) => restart(sim.replica(name)),
+        Action::ArmPause(name, timers) => return sim.replica(name).arm_pause(timers),
         Action::Pause(name) => sim.replica(name).pause(),
         Action::Resume(name) => sim.replica(name).resume(),
         Action::CutOff(name) => sim.replica(name).cut_off(),

@@ -4,6 +4,8 @@ use std::cell::RefCell;
 use std::panic::{PanicHookInfo, set_hook, take_hook};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
+use crate::seeds::LATEST_PLACE;
+
 /// Lives as long as the hook does. A test that sets its own hook drops ours.
 static HOOK: Mutex<Weak<()>> = Mutex::new(Weak::new());
 
@@ -23,7 +25,9 @@ pub(super) fn watch() {
         set_hook(Box::new(move |panic| {
             let _owned_by_the_hook = &alive;
             record(panic);
-            previous(panic);
+            if !crate::shrink::is_trial() {
+                previous(panic);
+            }
         }));
     }
 }
@@ -35,12 +39,11 @@ pub(super) fn take() -> Vec<String> {
 
 fn record(panic: &PanicHookInfo<'_>) {
     // The thread may be dropping its locals.
+    let place = panic.location().map(ToString::to_string);
+    let _ = LATEST_PLACE.try_with(|latest| latest.replace(place.clone()));
     let _ = PANICS.try_with(|panics| {
         if let Some(panics) = &mut *panics.borrow_mut() {
-            let place = panic
-                .location()
-                .map(ToString::to_string)
-                .unwrap_or_default();
+            let place = place.unwrap_or_default();
             let message = panic.payload_as_str().and_then(|text| text.lines().next());
             panics.push(format!("at {place}: {}", message.unwrap_or("no message")));
         }

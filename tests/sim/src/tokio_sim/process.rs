@@ -2,8 +2,10 @@
 //!
 //! Tokio cannot suspend a task, so a process needs a runtime of its own to be paused as a whole.
 
-use std::future::pending;
+use std::future::{pending, poll_fn};
+use std::ops::Range;
 use std::pin::Pin;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tenure_client::Locks;
@@ -12,6 +14,7 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, advance, sleep, sleep_until};
 
+use super::current::AsReplica;
 use super::replica::Gate;
 use super::{Network, Replica};
 
@@ -20,10 +23,11 @@ use super::{Network, Replica};
 pub(super) const STEP: Duration = Duration::from_millis(10);
 
 #[allow(unexpected_cfgs, unused_variables)]
-pub(super) fn paused_runtime(seed: u64) -> Runtime {
+pub(super) fn paused_runtime(seed: u64, on_wake_up: impl Fn() + Send + Sync + 'static) -> Runtime {
     let mut builder = Builder::new_current_thread();
     #[cfg(tokio_unstable)]
     builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_le_bytes()));
+    builder.on_thread_unpark(on_wake_up);
     let runtime = builder.enable_time().start_paused(true).build();
     runtime.expect("a runtime without I/O needs no resources")
 }
@@ -34,6 +38,37 @@ pub(super) struct Process {
     gate: Gate,
     /// The time of the start, in the simulation and on the clock of `runtime`.
     started_at: (Duration, Instant),
+    turn: Arc<Mutex<Turn>>,
+}
+
+/// Tells which wake-ups of a runtime are due to the timers of its tasks.
+#[derive(Default)]
+struct Turn {
+    /// When the runtime was created. Its timer wheel counts from there.
+    origin: Option<Instant>,
+    /// What is left of the turn, in milliseconds since `origin`, without its end.
+    rest: Range<u128>,
+}
+
+impl Turn {
+    fn begin(&mut self, end: Instant) {
+        self.rest = self.millis(Instant::now()) + 1..self.millis(end);
+    }
+
+    /// Call this when the runtime wakes. Its timers have fired then, but no task has run yet.
+    fn has_timer_fired(&mut self) -> bool {
+        // Tokio also wakes without moving its clock, and to turn its wheel every 64 ms.
+        let now = self.millis(Instant::now());
+        if !self.rest.contains(&now) || now.is_multiple_of(64) {
+            return false;
+        }
+        self.rest.start = now + 1;
+        true
+    }
+
+    fn millis(&self, time: Instant) -> u128 {
+        self.origin.map_or(0, |origin| (time - origin).as_millis())
+    }
 }
 
 impl Replica {
@@ -76,10 +111,25 @@ impl Replica {
             #[cfg(feature = "turmoil")]
             Network::Turmoil => panic!("under turmoil, use `Replica::host`"),
         };
-        let runtime = paused_runtime(self.sim.state().client_rng.next_u64());
+
+        let turn = Arc::new(Mutex::new(Turn::default()));
+        let on_wake_up = {
+            let replica = self.clone();
+            let turn = Arc::clone(&turn);
+            move || {
+                if turn.lock().unwrap().has_timer_fired() {
+                    replica.count_timer();
+                }
+            }
+        };
+        let runtime = paused_runtime(self.sim.state().client_rng.next_u64(), on_wake_up);
         let handle = runtime.handle().clone();
+        let origin = now_on(&handle);
+        turn.lock().unwrap().origin = Some(origin);
+
         let process = Process {
-            started_at: (self.sim.now(), now_on(&handle)),
+            started_at: (self.sim.now(), origin),
+            turn,
             gate: self.gate(),
             runtime,
         };
@@ -93,6 +143,7 @@ impl Process {
     fn catch_up(&self, step: Duration) {
         let replica = &self.gate.replica;
         replica.sim.collect_panics("a task");
+        let _as_replica = AsReplica::enter(&replica.name);
         let (sim_start, own_start) = self.started_at;
         self.runtime.block_on(async {
             let end = own_start + replica.sim.now().saturating_sub(sim_start);
@@ -105,7 +156,14 @@ impl Process {
                 advance(missed).await;
                 replica.hold_locked_work(false);
             }
-            sleep_until(end).await;
+
+            // An armed pause ends the turn before the tasks see their timers.
+            self.turn.lock().unwrap().begin(end);
+            tokio::select! {
+                biased;
+                () = poll_fn(|cx| self.gate.poll_armed_pause(cx)) => {}
+                () = sleep_until(end) => {}
+            }
         });
         replica.sim.collect_panics(&replica.name);
     }

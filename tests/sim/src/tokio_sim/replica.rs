@@ -13,6 +13,7 @@ use tenure_client::{Config, Error, Locks};
 use tokio::runtime::Handle;
 
 use super::TokioSim;
+use super::current::AsReplica;
 use super::runtime::{ReplicaRuntime, is_shutting_down};
 
 /// One process of a service, which a test can crash, pause and cut off. Cheap to clone.
@@ -34,6 +35,8 @@ pub(super) struct Faults {
     pub(super) pause_count: u32,
     /// The time between the first check of a lock and the first step of its work.
     pub(super) start_delay: Option<Duration>,
+    /// If a pause is armed: after how many more timers it begins. It is 0 until the planned time.
+    timers_until_pause: Option<u64>,
     holds_locked_work: bool,
     is_cut_off: bool,
     /// Whether the service of a `FaultTest` has ended with an error or a panic.
@@ -98,6 +101,7 @@ impl Replica {
                 if gate.watch(cx).is_paused {
                     return Poll::Pending;
                 }
+                let _as_replica = AsReplica::enter(&gate.replica.name);
                 let poll = AssertUnwindSafe(|| future.as_mut().poll(cx).map(Some));
                 catch_unwind(poll).unwrap_or_else(|panic| {
                     gate.replica.record_own_panic();
@@ -126,6 +130,11 @@ impl Replica {
     /// lock. So the work continues until its next `await` that blocks, even if the lock is lost.
     pub fn pause(&self) {
         self.log_fault("is paused");
+        self.faults().timers_until_pause = None;
+        self.stop();
+    }
+
+    fn stop(&self) {
         self.change(|faults| {
             faults.is_paused = true;
             faults.pause_count += 1;
@@ -159,6 +168,22 @@ impl Replica {
         self.sim
             .timeline
             .note_fault(self.sim.now(), &self.name, what);
+    }
+
+    pub(super) fn arm_pause(&self, timers: u64) {
+        self.faults().timers_until_pause = Some(timers);
+    }
+
+    /// Notes that a timer has fired, and begins an armed pause if it is due.
+    pub(super) fn count_timer(&self) {
+        let Some(left @ 1..) = self.faults().timers_until_pause else {
+            return;
+        };
+        self.faults().timers_until_pause = Some(left - 1);
+        if left == 1 {
+            self.log_fault("stops at an `await`, ahead of its pause");
+            self.stop();
+        }
     }
 
     pub(super) fn hold_locked_work(&self, is_held: bool) {
@@ -230,6 +255,14 @@ impl Gate {
         match is_running && !faults.holds_locked_work {
             true => Poll::Ready(()),
             false => Poll::Pending,
+        }
+    }
+
+    /// Waits until an armed pause begins.
+    pub(super) fn poll_armed_pause(&self, cx: &Context<'_>) -> Poll<()> {
+        match self.watch(cx).timers_until_pause {
+            Some(0) => Poll::Ready(()),
+            _ => Poll::Pending,
         }
     }
 

@@ -3,6 +3,8 @@
 mod faults;
 mod reports;
 mod services;
+mod short_work;
+mod shrinking;
 mod verdicts;
 
 use std::process::Command;

@@ -109,7 +109,8 @@ fn faults_of_a_seed_do_not_depend_on_the_service() {
     let test = FaultTest::new(LEASE).server_restarts().server_failovers();
     let faults = |sim: TokioSim| {
         let report = sim.report();
-        let lines = report.lines().filter(|line| !line.contains("`job`"));
+        let is_event = |line: &str| line.contains("`job`") || line.contains("ahead of its pause");
+        let lines = report.lines().filter(|line| !is_event(line));
         lines.collect::<Vec<_>>().join("\n")
     };
     let paused = |count| faults(test.run(5, |locks| attempt(locks, count)));

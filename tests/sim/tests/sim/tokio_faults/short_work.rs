@@ -1,0 +1,253 @@
+//! Mistakes in work of 20 ms, with a database that takes 5 ms. The test is that of the manual.
+
+use std::panic::catch_unwind;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tenure_client::{Error, Held, Locks, Request};
+use tenure_sim::{FaultTest, check_seeds};
+use tokio::time::{Instant, sleep};
+
+use crate::tokio_faults::{LEASE, SECOND};
+
+const CALL: Duration = Duration::from_millis(5);
+const WORK: Duration = Duration::from_millis(20);
+const LOST: &str = "an update was lost";
+const STOPPED: &str = "the work has stopped";
+
+#[derive(Default)]
+struct Row {
+    fence: Option<u64>,
+    counter: u64,
+    writes: u64,
+    written_at: Duration,
+}
+
+#[derive(Clone, Default)]
+struct Database(Arc<Mutex<Row>>);
+
+impl Database {
+    async fn read(&self, fence: Option<u64>) -> u64 {
+        sleep(CALL).await;
+        let mut row = self.0.lock().unwrap();
+        row.fence = row.fence.max(fence);
+        row.counter
+    }
+
+    async fn write(&self, fence: Option<u64>, counter: u64) {
+        sleep(CALL).await;
+        let mut row = self.0.lock().unwrap();
+        if fence == row.fence {
+            row.counter = counter;
+            row.writes += 1;
+            row.written_at = tenure_sim::now();
+            tenure_sim::log(format!("writes {counter}"));
+        }
+    }
+
+    /// Without `.fenced()`, the fence is `None`, and the database accepts every write.
+    async fn increment(&self, fence: Option<u64>) -> Result<(), Error> {
+        let counter = self.read(fence).await;
+        sleep(WORK).await;
+        self.write(fence, counter + 1).await;
+        Ok(())
+    }
+
+    async fn increment_if_held(&self, held: &Held) -> Result<(), Error> {
+        let counter = self.read(held.fence()).await;
+        sleep(WORK).await;
+        if held.is_held() {
+            self.write(held.fence(), counter + 1).await;
+        }
+        Ok(())
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Mistake {
+    DroppedGuard,
+    NoFenceUnderGuard,
+    NoFenceInSpawnedTask,
+    NoFenceUnderRun,
+    NoFenceUnderLockAll,
+    CheckAndThenWrite,
+    OppositeOrders,
+    SecondAcquire,
+}
+
+use Mistake::*;
+
+/// Each mistake, how it fails, and how many of 20 seeds must show that.
+const MISTAKES: [(Mistake, &str, usize); 8] = [
+    (DroppedGuard, LOST, 15),
+    (NoFenceUnderGuard, LOST, 10),
+    (NoFenceInSpawnedTask, LOST, 10),
+    (NoFenceUnderRun, LOST, 5),
+    (NoFenceUnderLockAll, LOST, 5),
+    (CheckAndThenWrite, LOST, 5),
+    (OppositeOrders, STOPPED, 14),
+    (SecondAcquire, STOPPED, 15),
+];
+
+#[derive(Clone)]
+struct Service {
+    mistake: Mistake,
+    is_fixed: bool,
+    locks: Locks,
+    database: Database,
+}
+
+impl Service {
+    async fn run(self) -> Result<(), Error> {
+        for round in 0.. {
+            match self.step(round).await {
+                // The step is over, and its fence has kept it harmless.
+                Err(Error::FinishedAfterLoss(_)) => {}
+                Err(error) if !error.is_retryable() => return Err(error),
+                _ => sleep(SECOND / 2).await,
+            }
+        }
+        Ok(())
+    }
+
+    fn is_fenced(&self) -> bool {
+        self.is_fixed || matches!(self.mistake, OppositeOrders | SecondAcquire)
+    }
+
+    fn request(&self, name: &str) -> Request {
+        let request = self.locks.lock(name).lease(LEASE);
+        if self.is_fenced() {
+            request.fenced()
+        } else {
+            request
+        }
+    }
+
+    async fn step(&self, round: u64) -> Result<(), Error> {
+        let database = &self.database;
+        match (self.mistake, self.is_fixed) {
+            (DroppedGuard, false) => {
+                let _ = self.request("a").acquire().await?;
+                database.increment(None).await
+            }
+            (DroppedGuard | NoFenceUnderGuard, _) | (SecondAcquire, true) => {
+                let lock = self.request("a").acquire().await?;
+                database.increment(lock.fence()).await
+            }
+            (NoFenceInSpawnedTask, _) => {
+                let lock = self.request("a").acquire().await?;
+                let database = database.clone();
+                let task = tokio::spawn(async move { database.increment(lock.fence()).await });
+                task.await.unwrap()
+            }
+            (NoFenceUnderRun, _) => {
+                let work = |held: Held| database.increment(held.fence());
+                self.request("a").run_fallible(work).await
+            }
+            (NoFenceUnderLockAll, _) => {
+                let request = self.locks.lock_all(["a", "b"]).lease(LEASE);
+                let request = if self.is_fenced() {
+                    request.fenced()
+                } else {
+                    request
+                };
+                request
+                    .run_fallible(|held| database.increment(held[0].fence()))
+                    .await
+            }
+            (CheckAndThenWrite, _) => {
+                let lock = self.request("a").acquire().await?;
+                database.increment_if_held(&lock).await
+            }
+            (OppositeOrders, _) => {
+                let is_reversed = !self.is_fixed && round % 2 == 1;
+                let names = if is_reversed { ["b", "a"] } else { ["a", "b"] };
+                let first = self.request(names[0]).acquire().await?;
+                let second = self.request(names[1]).acquire().await?;
+                let a = if is_reversed { &second } else { &first };
+                database.increment(a.fence()).await
+            }
+            (SecondAcquire, false) => {
+                let lock = self.request("a").acquire().await?;
+                if round % 3 == 2 {
+                    let _again = self.request("a").acquire().await?;
+                }
+                database.increment(lock.fence()).await
+            }
+        }
+    }
+}
+
+pub(super) fn check(mistake: Mistake, is_fixed: bool, seed: u64) {
+    let database = Database::default();
+    let sim = FaultTest::new(LEASE).run(seed, |locks| {
+        let database = database.clone();
+        Service {
+            mistake,
+            is_fixed,
+            locks,
+            database,
+        }
+        .run()
+    });
+    let row = database.0.lock().unwrap();
+    assert!(row.counter == row.writes, "{LOST}");
+    assert!(row.written_at + 2 * LEASE > sim.now(), "{STOPPED}");
+}
+
+/// If a new tokio makes the armed pauses blind, the first six counts fall to 0.
+#[test]
+fn many_of_twenty_seeds_find_each_mistake_and_pass_after_the_fix() {
+    let found = MISTAKES.map(|(mistake, message, _)| {
+        let finds = |seed: &u64| {
+            let panic = catch_unwind(|| check(mistake, false, *seed)).err();
+            panic.is_some_and(|it| it.downcast_ref::<String>().is_some_and(|it| it == message))
+        };
+        Vec::from_iter((0..20).filter(finds))
+    });
+    println!("{:?}", found.each_ref().map(Vec::len));
+    for ((mistake, _, least), seeds) in MISTAKES.into_iter().zip(found) {
+        assert!(seeds.len() >= least, "{mistake:?}: {seeds:?}");
+        check(mistake, true, seeds[0]);
+    }
+}
+
+#[test]
+#[ignore = "slow; `cargo xtask verify services` runs it"]
+fn two_hundred_seeds_pass_after_each_fix() {
+    for (mistake, ..) in MISTAKES {
+        check_seeds(0..200, |seed| check(mistake, true, seed));
+    }
+}
+
+/// The simulation guesses from tokio's wake-ups when a timer has fired. If a new tokio wakes at
+/// other times, the pauses begin in the long sleep, or as planned.
+#[test]
+fn pauses_begin_at_the_timers_of_a_service_and_last_at_most_three_leases() {
+    let pauses = Arc::new(Mutex::new(Vec::new()));
+    let mut planned = 0;
+    for seed in 0..10 {
+        let sim = FaultTest::new(LEASE).run(seed, |_locks| {
+            let pauses = Arc::clone(&pauses);
+            async move {
+                for time in [CALL, CALL, CALL, SECOND / 3].into_iter().cycle() {
+                    let began_at = Instant::now();
+                    sleep(time).await;
+                    let delay = began_at.elapsed() - time;
+                    if delay > SECOND / 5 {
+                        pauses.lock().unwrap().push((time, delay));
+                    }
+                }
+                Ok::<_, Error>(())
+            }
+        });
+        planned += sim.report().matches("is paused").count();
+    }
+
+    let pauses = pauses.lock().unwrap();
+    let in_calls = pauses.iter().filter(|(time, _)| *time == CALL).count();
+    assert!(2 * in_calls > planned, "{in_calls} of {planned}");
+    // A replica learns of the end in its next turn.
+    let longest = pauses.iter().map(|(_, delay)| *delay).max().unwrap();
+    assert!(longest <= 3 * LEASE + LEASE / 15, "{longest:?}");
+}
