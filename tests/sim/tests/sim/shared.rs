@@ -1,6 +1,8 @@
 //! Tests of shared locks and semaphores, with the whole client in the simulation.
 
 use std::future::Future;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use tenure_client::{Config, Locks, Request};
@@ -234,4 +236,40 @@ fn rule_s20_connection_cut_before_the_grant_takes_only_one_permit() {
             assert!(lock.is_held() && other.is_some() && is_full(&a).await);
         });
     }
+}
+
+/// Each reader is older than the writer when it becomes first, so they enter one by one.
+#[test]
+fn readers_beside_a_writer_that_always_waits_send_few_bytes() {
+    let mut sim = Sim::new(1);
+    let world = sim.world();
+    let server = world.server("db", ServerModel::Redis8);
+    sim.block_on(async move {
+        let reading = world.client();
+        let readers = reading.connect(&server).await.unwrap();
+        let writers = world.client().connect(&server).await.unwrap();
+        let run_loop = |request: Request, work_ms| {
+            let clock = world.clone();
+            let grants = Arc::new(AtomicU32::new(0));
+            let counted = Arc::clone(&grants);
+            world.spawn(async move {
+                while let Ok(lock) = request.clone().acquire().await {
+                    counted.fetch_add(1, Ordering::Relaxed);
+                    clock.sleep(Duration::from_millis(work_ms)).await;
+                    let _ = lock.release().await;
+                }
+            });
+            grants
+        };
+        let _writes = [(); 2].map(|()| run_loop(writers.lock("n").fair(), 100));
+        let reads = [(); 100].map(|()| run_loop(readers.lock("n").shared(), 30));
+
+        world.sleep(Duration::from_secs(14)).await;
+        let grants: u32 = reads.iter().map(|it| it.load(Ordering::Relaxed)).sum();
+        let bytes = reading.traffic().bytes / u64::from(grants);
+        assert!(
+            grants > 300 && bytes <= 1_700,
+            "{bytes} bytes for each of {grants} grants"
+        );
+    });
 }
