@@ -1,12 +1,13 @@
 -- The messages that Tenure sends to MySQL and MariaDB for leases. A test generates this file from src/.
 --
--- Each message here has one command, with a lease of 30 s. A batch joins the statements of several. In a cluster with several
+-- Most messages here have one command, with a lease of 30 s. A batch joins the statements of several. In a cluster with several
 -- writers, an update of note_until_us follows each change. Words in capitals stand for values:
 --
 --   NOW               timestampdiff(microsecond,'1970-01-01',utc_timestamp(6))
 --   KEY               the key of the lock
 --   TOKEN, NEW        the token of the request, and the one that replaces it
 --   WAITING           the token under which the request waits
+--   OTHER             the token of a second request. It waits as OTHER_WAITING
 --   COOLING           the token that keeps a released lock taken until its minimum hold time ends
 --
 -- The statements of a message talk through these session variables:
@@ -24,6 +25,7 @@
 --   @turn, @grants    it is the turn of this request, and it gets the lock
 --   @passes, @gives   the lock goes to the first waiter
 --   @leaving          the number of shares that a release removes. @was_held: one of them was that of a holder
+--   @first_shares     the first waiter can share the lock. @stays: so several releases do not hand it over, but leave it shared
 --   @last             in a release, the end of the last lease. In an admission, the last waiter to admit, who came at @last_came
 
 -- Acquire a plain lock
@@ -209,6 +211,87 @@ select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock
       from tenure_locks lock_row where lock_row.name in (KEY);
 commit;
 
+-- Try to acquire two permits. The second insert checks the limit too
+start transaction;
+insert into tenure_locks (name) values (KEY) on duplicate key update fence = fence;
+set @now_us = NOW, @joins = false;
+select lock_row.token, lock_row.fence, lock_row.until_us > @now_us and left(lock_row.token, 1) = '*', lock_row.until_us > @now_us and left(lock_row.token, 1) <> '*',
+    first_waiter.token, first_waiter.came_us, first_waiter.lease_us, own_place.came_us, (select count(*) from tenure_queue where name = KEY and alive_us > @now_us)
+  into @token, @fence, @shared, @alone, @first, @first_came, @first_lease, @since, @waiters
+  from tenure_locks lock_row left join (select * from tenure_queue where name = KEY and alive_us > @now_us order by came_us, token limit 1) first_waiter on true
+  left join tenure_queue own_place on own_place.name = KEY and own_place.token = null and own_place.alive_us > @now_us
+  where lock_row.name = KEY;
+select min(until_us) into @oldest from tenure_holders where name = KEY;
+delete from tenure_holders where name = if(@oldest <= if(@joins, 0, if(@shared, @now_us, 9223372036854775807)), KEY, null) and until_us <= if(@joins, 0, if(@shared, @now_us, 9223372036854775807));
+delete from tenure_holders where name = if(@joins, null, KEY) and token in (null);
+select count(*), ifnull(min(most), 3), ifnull(sum(token in (TOKEN, null)), 0) into @holders, @most, @has_place
+  from tenure_holders where name = KEY;
+set @turn = not @joins and ifnull(if(@alone, @token = null, @has_place or (@holders < least(@most, 3)
+  and (@first is null or @first = null or (null is not null and least(ifnull(@since, @now_us), @now_us - 0) < @first_came)))), false);
+set @grants = @turn and true;
+set @passes = not @turn and not @alone and @holders = 0;
+delete from tenure_holders where name = if(@grants, KEY, null) and token in (TOKEN, null);
+insert into tenure_holders (name, token, until_us, most) select KEY, TOKEN, @now_us + 30000000, 3 from dual where @grants;
+delete from tenure_queue where name = if(@joins, null, KEY) and (alive_us <= @now_us or token = if(@grants, null, if(@passes, @first, null)));
+update tenure_locks set fence = if(@grants, fence, fence),
+    token = case when @grants then if(@holders > 0, token, '*') when @passes then @first when @alone or @holders > 0 then token else '' end,
+    until_us = case when @passes then @now_us + @first_lease when @alone and not @grants then until_us else ifnull((select max(until_us) from tenure_holders where name = KEY), 0) end
+  where name = if(@joins, null, KEY);
+select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock_row.note_until_us > @now_us, lock_row.note, null) as note,
+      @now_us as now_us, @grants as is_own, @turn as is_turn, false as is_full, @grants and ifnull((select most > 1 from (select * from tenure_queue where name = KEY and alive_us > @now_us order by came_us, token limit 1) first_waiter), false) as admits, (select waiter.token from tenure_queue own_place join tenure_queue waiter on waiter.name = KEY and (waiter.came_us, waiter.token) < (own_place.came_us, own_place.token)
+      where own_place.name = KEY and own_place.token = null and waiter.alive_us > @now_us
+      order by waiter.came_us desc, waiter.token desc limit 1 offset 2) as ahead
+      from tenure_locks lock_row where lock_row.name in (KEY);
+set @holders = @holders + 1;
+insert into tenure_holders (name, token, until_us, most) select KEY, OTHER, @now_us + 30000000, 3 from dual
+  where @grants and @first is null and @holders < least(@most, 3) on duplicate key update until_us = @now_us + 30000000;
+select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock_row.note_until_us > @now_us, lock_row.note, null) as note,
+      @now_us as now_us, left(lock_row.token, 1) = '*' and exists (select 1 from tenure_holders holder where holder.name = lock_row.name and holder.token in (OTHER)) as is_own, @turn and not @grants as is_turn, 0 as is_full, 0 as admits, null as ahead
+      from tenure_locks lock_row where lock_row.name in (KEY);
+commit;
+
+-- Release two permits
+start transaction;
+insert into tenure_locks (name) values (KEY) on duplicate key update fence = fence;
+set @now_us = NOW, @joins = false;
+select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock_row.note_until_us > NOW, lock_row.note, null) as note,
+      NOW as now_us, left(lock_row.token, 1) = '*' and exists (select 1 from tenure_holders holder where holder.name = lock_row.name
+      and holder.token in (TOKEN)) as is_own, 0 as is_turn, 0 as is_full, 0 as admits, null as ahead
+      from tenure_locks lock_row where lock_row.name in (KEY);
+select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock_row.note_until_us > NOW, lock_row.note, null) as note,
+      NOW as now_us, left(lock_row.token, 1) = '*' and exists (select 1 from tenure_holders holder where holder.name = lock_row.name
+      and holder.token in (OTHER) and (holder.until_us > @now_us or lock_row.until_us <= @now_us)) as is_own, 0 as is_turn, 0 as is_full, 0 as admits, null as ahead
+      from tenure_locks lock_row where lock_row.name in (KEY);
+delete from tenure_queue where name = KEY and (alive_us <= @now_us or token in (WAITING,OTHER_WAITING));
+select lock_row.token, lock_row.until_us > @now_us, left(lock_row.token, 1) = '*', first_waiter.token, first_waiter.lease_us, ifnull(first_waiter.most > 1, false)
+  into @token, @taken, @shared, @first, @first_lease, @first_shares
+  from tenure_locks lock_row left join (select * from tenure_queue where name = KEY and alive_us > @now_us order by came_us, token limit 1) first_waiter on true where lock_row.name = KEY;
+select count(*), @first_shares and ifnull(sum(until_us > @now_us and token not in (TOKEN,WAITING)), 0) into @leaving, @stays from tenure_holders where name = if(@shared, KEY, null) and token in (TOKEN,OTHER, WAITING,OTHER_WAITING) and (token not in (WAITING,OTHER_WAITING) or until_us > @now_us);
+delete from tenure_holders where name = if(@shared, KEY, null) and token in (TOKEN,OTHER, WAITING,OTHER_WAITING) and (token not in (WAITING,OTHER_WAITING) or until_us > @now_us);
+select min(until_us) into @oldest from tenure_holders where name = KEY;
+delete from tenure_holders where name = if(@oldest <= if(@taken, @now_us, 0), KEY, null) and until_us <= if(@taken, @now_us, 0);
+set @last = if(@shared, ifnull((select max(until_us) from tenure_holders where name = KEY), 0), 0);
+set @passes = not @stays and if(@shared, @last = 0 and (@taken or @leaving > 0), @taken and @token in (WAITING,OTHER_WAITING));
+delete from tenure_queue where name = KEY and token = if(@passes, @first, null);
+update tenure_locks set token = if(@passes, ifnull(@first, ''), token),
+    until_us = if(@passes, ifnull(@now_us + @first_lease, 0), @last)
+  where name = if(@passes or @shared and not @stays, KEY, null);
+set @now_us = NOW, @last = null;
+set @shared = true and (select until_us > @now_us and left(token, 1) = '*' from tenure_locks where name = KEY);
+select min(until_us) into @oldest from tenure_holders where name = KEY;
+delete from tenure_holders where name = if(@oldest <= if(@shared, @now_us, 0), KEY, null) and until_us <= if(@shared, @now_us, 0);
+select count(*), min(most) into @holders, @most from tenure_holders where name = KEY;
+select came_us, token into @last_came, @last from (
+    select waiter.came_us, waiter.token, min(waiter.most) over earlier lowest, count(*) over earlier - count(holder.token) over earlier - (holder.token is null) before_it
+    from (select * from tenure_queue where name = if(@shared, KEY, null) and alive_us > @now_us order by came_us, token limit 100) waiter
+    left join tenure_holders holder on holder.name = waiter.name and holder.token = waiter.token window earlier as (order by waiter.came_us, waiter.token)) waiter
+  where @holders + before_it < least(ifnull(@most, lowest), lowest) order by came_us desc, token desc limit 1;
+insert into tenure_holders (name, token, until_us, most) select name, token, @now_us + lease_us, most from tenure_queue where name = if(@last is null, null, KEY) and alive_us > @now_us and (came_us, token) <= (@last_came, @last)
+  on duplicate key update until_us = values(until_us);
+delete from tenure_queue where name = if(@last is null, null, KEY) and alive_us > @now_us and (came_us, token) <= (@last_came, @last);
+update tenure_locks set until_us = ifnull((select max(until_us) from tenure_holders where name = KEY), 0) where name = if(@shared, KEY, null);
+commit;
+
 -- Keep a place in the queue
 update tenure_queue set alive_us = NOW + lease_us where (name = KEY and token = WAITING) and alive_us > NOW;
 select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock_row.note_until_us > NOW, lock_row.note, null) as note,
@@ -228,7 +311,7 @@ select came_us, token into @last_came, @last from (
     select waiter.came_us, waiter.token, min(waiter.most) over earlier lowest, count(*) over earlier - count(holder.token) over earlier - (holder.token is null) before_it
     from (select * from tenure_queue where name = if(@shared, KEY, null) and alive_us > @now_us order by came_us, token limit 100) waiter
     left join tenure_holders holder on holder.name = waiter.name and holder.token = waiter.token window earlier as (order by waiter.came_us, waiter.token)) waiter
-  where @holders + before_it < least(@most, lowest) order by came_us desc, token desc limit 1;
+  where @holders + before_it < least(ifnull(@most, lowest), lowest) order by came_us desc, token desc limit 1;
 insert into tenure_holders (name, token, until_us, most) select name, token, @now_us + lease_us, most from tenure_queue where name = if(@last is null, null, KEY) and alive_us > @now_us and (came_us, token) <= (@last_came, @last)
   on duplicate key update until_us = values(until_us);
 delete from tenure_queue where name = if(@last is null, null, KEY) and alive_us > @now_us and (came_us, token) <= (@last_came, @last);

@@ -14,7 +14,8 @@ use crate::key_row::MySqlKeyRow;
 use crate::plain::{self, new_token, tokens};
 use crate::queue::AttemptParameters;
 use crate::reply::{Answer, answer, key_state};
-use crate::shared;
+use crate::shared::{self, Release, waiter_token};
+use crate::shared_batch;
 use crate::sql::BEGIN;
 use crate::sql::{Hex, NOW, begin, column};
 use crate::table::MySqlTable;
@@ -22,10 +23,14 @@ use crate::table::MySqlTable;
 /// The answers to the commands of a message. `None` for a command that must be passed to [`execute`] afterwards.
 pub(crate) type Answers = Result<Vec<Option<Answer>>, MySqlError>;
 
-/// Executes commands of any kind. Those with the same key are executed in their order.
+/// Executes commands of any kind. Those with the same key are executed in their order, except that
+/// [releases of shares can go earlier](shared_batch::order).
 pub(crate) fn execute(table: &mut MySqlTable<'_>, commands: &[&Command<'_>]) -> Answers {
     let cluster = table.connection.cluster;
-    let states = states(table, message(commands, cluster), commands)?;
+    let order = shared_batch::order(commands);
+    let ordered = Vec::from_iter(order.iter().map(|position| commands[*position]));
+    let states = states(table, message(&ordered, cluster), &ordered)?;
+
     let admitting = states.iter().filter(|state| state.admits);
     let admitting: HashSet<&[u8]> = admitting.map(|state| &*state.key).collect();
     if !admitting.is_empty() {
@@ -33,10 +38,12 @@ pub(crate) fn execute(table: &mut MySqlTable<'_>, commands: &[&Command<'_>]) -> 
         let claim = claim(cluster, admitting.iter().copied(), "true");
         let _ = table.query(begin(admitting) + &claim + &admit + "commit");
     }
-    let answers = commands.iter().zip(states);
-    Ok(answers
-        .map(|(command, state)| answer(command, state))
-        .collect())
+
+    let mut answers = vec![None; commands.len()];
+    for (position, state) in order.into_iter().zip(states) {
+        answers[position] = answer(commands[position], state);
+    }
+    Ok(answers)
 }
 
 /// Renews shared locks with a few statements, even if they have the same key. Gives no answer for a share that is lost.
@@ -116,14 +123,23 @@ pub(crate) fn message(commands: &[&Command<'_>], cluster: Option<Cluster>) -> St
         _ => None,
     };
     let only_joins = Vec::from_iter(commands.iter().map(only_joins));
-    let (mut sql, mut plain, mut plain_keys) = (String::new(), Vec::new(), HashSet::new());
-    for (index, &command) in commands.iter().enumerate() {
+
+    let mut sql = String::new();
+    let mut plain = Vec::new();
+    let mut plain_keys = HashSet::new();
+    let mut end = 0;
+    while end < commands.len() {
+        let index = end;
+        end += shared_batch::group_size(&commands[index..]);
+        let group = &commands[index..end];
+        let command = group[0];
+
         if plain_keys.contains(command.key) {
             sql += &plain::statements(&plain);
             plain.clear();
             plain_keys.clear();
         }
-        let Some(statements) = own_statements(command) else {
+        let Some(statements) = own_statements(group) else {
             plain.push(command);
             plain_keys.insert(command.key);
             continue;
@@ -135,9 +151,14 @@ pub(crate) fn message(commands: &[&Command<'_>], cluster: Option<Cluster>) -> St
         if let Some(condition) = needs_claim(command) {
             sql += &claim(cluster, [command.key], condition);
         }
+
         // Waiters are usually admitted by a second message, but a later command for this key must find them admitted.
         match command.action {
-            _ if uses[command.key].last() == Some(&index) => {}
+            _ if uses[command.key].last() == Some(&(end - 1)) => {}
+            // Such an attempt succeeds only if nobody waits.
+            _ if shared_batch::only_tries(command) => {}
+            // A group of releases has admitted them.
+            Action::Release { .. } if group.len() > 1 => {}
             Action::Acquire { .. } if command.sharing.is_shared() => {
                 sql += &shared::admit(command.key, "@grants")
             }
@@ -218,36 +239,40 @@ fn begin_with_new_rows(rows: &[(Hex<'_>, usize, Option<&str>)]) -> String {
     BEGIN.to_owned() + &String::from_iter(statements)
 }
 
-/// Returns the statements of a command for a fair or shared lock. `None` for a command that shares its statements with others.
-fn own_statements(command: &Command<'_>) -> Option<String> {
+/// Returns the statements of a command for a fair or shared lock, or of a
+/// [group](shared_batch::group_size) of them. `None` for a plain command.
+fn own_statements(group: &[&Command<'_>]) -> Option<String> {
+    let command = group[0];
+    match &Vec::from_iter(group.iter().filter_map(|it| Release::of(it)))[..] {
+        [] => {}
+        [release] => return Some(shared::release(command.key, release)),
+        releases => return Some(shared_batch::release_all(command.key, releases)),
+    }
+
     let is_shared = command.sharing.is_shared();
     Some(match command.action {
-        Action::Acquire { queue, .. } => {
+        Action::Acquire { queue, .. } if is_shared => {
             let request = AttemptParameters::of(command, queue?);
-            match is_shared {
-                true => shared::acquire(&request, &tokens(command, command.unanswered_attempts)),
-                false => fair::acquire(&request),
-            }
+            let earlier = tokens(command, command.unanswered_attempts);
+            let others = group[1..].iter().map(|it| shared_batch::follow(it));
+            shared::acquire(&request, &earlier) + &String::from_iter(others)
         }
+        Action::Acquire { queue, .. } => fair::acquire(&AttemptParameters::of(command, queue?)),
         Action::Swap { .. } if is_shared => shared::renew(&[command]) + &shared::read(command),
         Action::Read { .. } if is_shared => shared::read(command),
         Action::Release {
             attempts,
-            holder_token_count,
             after_release: AfterRelease::HandOver { next_request, .. },
+            ..
         } => {
-            let (own, leaving) = (tokens(command, attempts), command.tokens.waiter_token());
-            let next = next_request
-                .map(|(tokens, waiter)| (tokens.waiter_token().as_bytes().into(), waiter));
-            match is_shared {
-                true => shared::release(
-                    command.key,
-                    (&own, holder_token_count),
-                    leaving.as_bytes(),
-                    next.as_ref(),
-                ),
-                false => fair::release(command.key, &own, leaving.as_bytes(), next.as_ref()),
-            }
+            let leaving = waiter_token(command.tokens);
+            let next = next_request.map(|(tokens, waiter)| (waiter_token(tokens), waiter));
+            fair::release(
+                command.key,
+                &tokens(command, attempts),
+                &leaving,
+                next.as_ref(),
+            )
         }
         _ => return None,
     })

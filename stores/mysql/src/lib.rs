@@ -97,6 +97,7 @@ mod retry;
 mod schema;
 mod session;
 mod shared;
+mod shared_batch;
 mod signal;
 #[cfg(test)]
 mod snapshot;

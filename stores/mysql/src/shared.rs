@@ -10,15 +10,59 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tenure_client::engine::{Action, Bytes, Command, QueueInfo};
-use tenure_core::store::Waiter;
+use tenure_core::store::{AfterRelease, TokenFactory, Waiter};
 
 use crate::cluster::claim;
 use crate::error::MySqlError;
 use crate::key_row::Select;
-use crate::plain::{new_token, ttl_by_token};
+use crate::plain::{new_token, tokens, ttl_by_token};
 use crate::queue::{AttemptParameters, first, join};
 use crate::sql::{DAY_US, Hex, NOW, begin, bytes, clamp, column, list, value};
 use crate::table::MySqlTable;
+
+/// The release of a share, or the end of a wait for one.
+pub(crate) struct Release {
+    /// The tokens of the request. The first `holder_token_count` may be those of a holder.
+    pub(crate) tokens: Vec<Bytes>,
+    pub(crate) holder_token_count: usize,
+    /// The token under which the request waits.
+    pub(crate) leaving: Bytes,
+    /// The request of the same client that joins the queue.
+    pub(crate) next: Option<(Bytes, Waiter)>,
+}
+
+impl Release {
+    /// Returns `None` for every other command.
+    pub(crate) fn of(command: &Command<'_>) -> Option<Release> {
+        let Action::Release {
+            attempts,
+            holder_token_count,
+            after_release: AfterRelease::HandOver { next_request, .. },
+        } = command.action
+        else {
+            return None;
+        };
+        command.sharing.is_shared().then(|| Release {
+            tokens: tokens(command, attempts),
+            holder_token_count,
+            leaving: waiter_token(command.tokens),
+            next: next_request.map(|(tokens, waiter)| (waiter_token(tokens), waiter)),
+        })
+    }
+
+    /// Returns the tokens that may be those of a holder, as SQL.
+    pub(crate) fn held(&self) -> String {
+        list(self.tokens.iter().take(self.holder_token_count).cloned())
+    }
+
+    pub(crate) fn next_token(&self) -> Option<&Bytes> {
+        self.next.as_ref().map(|(token, _)| token)
+    }
+}
+
+pub(crate) fn waiter_token(tokens: TokenFactory<'_>) -> Bytes {
+    tokens.waiter_token().as_bytes().into()
+}
 
 /// Returns statements that acquire a share of the lock if there is room and no earlier waiter, or if the request was already admitted.
 /// Otherwise the request can join the queue. Rows that its `earlier` attempts have written are removed.
@@ -88,17 +132,13 @@ pub(crate) fn acquire(request: &AttemptParameters<'_>, earlier: &[Bytes]) -> Str
     )
 }
 
-/// Returns statements that remove the shares of the tokens `own`. The first `holder_token_count` of them may belong to a holder, the others
-/// to attempts. The request `leaving` leaves the queue, and `next` joins it.
-pub(crate) fn release(
-    key: &[u8],
-    (own, holder_token_count): (&[Bytes], usize),
-    leaving: &[u8],
-    next: Option<&(Bytes, Waiter)>,
-) -> String {
-    let (name, leaving) = (Hex(key), Hex(leaving));
-    let held = &own[..holder_token_count.min(own.len())];
-    let [own, held] = [own, held].map(|tokens| list(tokens.to_vec()));
+/// Returns statements that remove the shares of a request. It leaves the queue, and the next
+/// request joins it.
+pub(crate) fn release(key: &[u8], release: &Release) -> String {
+    let name = Hex(key);
+    let leaving = Hex(&release.leaving);
+    let own = list(release.tokens.iter().cloned());
+    let held = release.held();
     let places = format!(
         "from tenure_holders where name = if(@shared, {name}, null) and token in ({own}, {leaving}) and (token <> {leaving} or until_us > @now_us)"
     );
@@ -123,7 +163,7 @@ pub(crate) fn release(
             until_us = if(@passes, ifnull(@now_us + @first_lease, 0), @last)
           where name = if(@passes or @shared, {name}, null);
         {select}",
-        join = join(key, next, "true"),
+        join = join(key, release.next.as_ref(), "true"),
         first = first(key),
         remove_ended = remove_ended(key, "if(@taken, @now_us, 0)"),
         last = last(key),
@@ -132,7 +172,7 @@ pub(crate) fn release(
 }
 
 /// Returns statements that remove holders whose leases have ended before `until`. If there are none, no row is locked.
-fn remove_ended(key: &[u8], until: &str) -> String {
+pub(crate) fn remove_ended(key: &[u8], until: &str) -> String {
     let name = Hex(key);
     format!(
         "select min(until_us) into @oldest from tenure_holders where name = {name};
@@ -141,7 +181,7 @@ fn remove_ended(key: &[u8], until: &str) -> String {
 }
 
 /// Returns the end of the last lease, as SQL.
-fn last(key: &[u8]) -> String {
+pub(crate) fn last(key: &[u8]) -> String {
     let name = Hex(key);
     format!("ifnull((select max(until_us) from tenure_holders where name = {name}), 0)")
 }
@@ -171,7 +211,7 @@ pub(crate) fn admit(key: &[u8], condition: &str) -> String {
             select waiter.came_us, waiter.token, min(waiter.most) over earlier lowest, count(*) over earlier - count(holder.token) over earlier - (holder.token is null) before_it
             from (select * from tenure_queue where name = if(@shared, {name}, null) and alive_us > @now_us order by came_us, token limit 100) waiter
             left join tenure_holders holder on holder.name = waiter.name and holder.token = waiter.token window earlier as (order by waiter.came_us, waiter.token)) waiter
-          where @holders + before_it < least(@most, lowest) order by came_us desc, token desc limit 1;
+          where @holders + before_it < least(ifnull(@most, lowest), lowest) order by came_us desc, token desc limit 1;
         insert into tenure_holders (name, token, until_us, most) select name, token, @now_us + lease_us, most from {admitted}
           on duplicate key update until_us = values(until_us);
         delete from {admitted};
@@ -294,7 +334,7 @@ pub(crate) fn queues(
 }
 
 /// Returns the condition, as SQL, that one of these waiters holds a share of the lock `lock_row`.
-fn has_place(waiting: &str) -> String {
+pub(crate) fn has_place(waiting: &str) -> String {
     format!(
         "left(lock_row.token, 1) = '*' and exists (select 1 from tenure_holders holder where holder.name = lock_row.name and holder.token in ({waiting}))"
     )

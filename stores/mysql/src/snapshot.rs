@@ -13,13 +13,14 @@ use crate::{batch, fair, shared};
 const HEAD: &str = "\
 -- The messages that Tenure sends to MySQL and MariaDB for leases. A test generates this file from src/.
 --
--- Each message here has one command, with a lease of 30 s. A batch joins the statements of several. In a cluster with several
+-- Most messages here have one command, with a lease of 30 s. A batch joins the statements of several. In a cluster with several
 -- writers, an update of note_until_us follows each change. Words in capitals stand for values:
 --
 --   NOW               {NOW}
 --   KEY               the key of the lock
 --   TOKEN, NEW        the token of the request, and the one that replaces it
 --   WAITING           the token under which the request waits
+--   OTHER             the token of a second request. It waits as OTHER_WAITING
 --   COOLING           the token that keeps a released lock taken until its minimum hold time ends
 --
 -- The statements of a message talk through these session variables:
@@ -37,6 +38,7 @@ const HEAD: &str = "\
 --   @turn, @grants    it is the turn of this request, and it gets the lock
 --   @passes, @gives   the lock goes to the first waiter
 --   @leaving          the number of shares that a release removes. @was_held: one of them was that of a holder
+--   @first_shares     the first waiter can share the lock. @stays: so several releases do not hand it over, but leave it shared
 --   @last             in a release, the end of the last lease. In an admission, the last waiter to admit, who came at @last_came
 ";
 
@@ -117,6 +119,25 @@ fn statements_are_those_of_the_snapshot() {
             batch::message(&[&command(sharing, fence, action)], None),
         )
     }));
+    let other = TokenFactory::new(&names, &[1; 16], 1);
+    let only_try = acquire(Some(QueueOptions {
+        waiter: None,
+        max_waiters: None,
+    }));
+    for (title, action) in [
+        (
+            "Try to acquire two permits. The second insert checks the limit too",
+            only_try,
+        ),
+        ("Release two permits", hand_over),
+    ] {
+        let first = command(three, None, action);
+        let second = Command {
+            tokens: other,
+            ..first
+        };
+        messages.push((title, batch::message(&[&first, &second], None)));
+    }
     let waiter = AttemptParameters::of(&command(three, None, acquire(None)), queue(three));
     messages.push(("Keep a place in the queue", fair::keep_places(&[waiter])));
     messages.push((
@@ -140,6 +161,8 @@ fn statements_are_those_of_the_snapshot() {
         (tokens.token(2), "NEW"),
         (tokens.waiter_token(), "WAITING"),
         (tokens.placeholder(), "COOLING"),
+        (other.token(1), "OTHER"),
+        (other.waiter_token(), "OTHER_WAITING"),
     ] {
         text = text.replace(&Hex(token.as_bytes()).to_string(), word);
     }

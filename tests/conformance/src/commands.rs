@@ -2,6 +2,7 @@
 //!
 //! To let leases expire, the test shifts the times in the store instead of sleeping. Leases are so long that real time does not matter.
 
+mod bursts;
 mod generator;
 pub mod redis;
 
@@ -18,6 +19,7 @@ use tenure_core::record::Record;
 use tenure_core::store::OwnedCommand;
 use tenure_support::Failure;
 
+use bursts::Bursts;
 use generator::Generator;
 
 /// How many steps a sequence has.
@@ -80,6 +82,9 @@ pub struct Quirks {
     /// The store has no clock. Time passes on the client, and only forwards. The age of a waiter counts only when it joins the queue.
     /// Expired holders are forgotten as soon as the last other holder has left.
     pub has_no_clock: bool,
+    /// In a batch, releases of shares go before the attempts of other requests that take no place
+    /// in the queue. If releases in a row add the same request to the queue, only the first does.
+    pub releases_first: bool,
 }
 
 /// Runs a sequence for each seed, and compares the replies with those of the reference.
@@ -90,11 +95,29 @@ pub fn compare(
     store: &mut TestedStore,
     seeds: impl IntoIterator<Item = u64>,
 ) -> Result<(), Failure> {
+    let mixes_limits = !store.quirks.keeps_limits;
+    compare_steps(store, seeds, |seed| Generator::new(seed, mixes_limits))
+}
+
+/// Like [`compare`], with the large batches that a busy client sends for one shared lock.
+///
+/// # Errors
+/// As [`compare`].
+pub fn compare_bursts(
+    store: &mut TestedStore,
+    seeds: impl IntoIterator<Item = u64>,
+) -> Result<(), Failure> {
+    compare_steps(store, seeds, Bursts::new)
+}
+
+fn compare_steps<I: Iterator<Item = Step>>(
+    store: &mut TestedStore,
+    seeds: impl IntoIterator<Item = u64>,
+    generate: impl Fn(u64) -> I,
+) -> Result<(), Failure> {
     store.engine.open(TIMEOUT).map_err(|error| error.text)?;
     for seed in seeds {
-        let steps: Vec<Step> = Generator::new(seed, !store.quirks.keeps_limits)
-            .take(STEPS)
-            .collect();
+        let steps: Vec<Step> = generate(seed).take(STEPS).collect();
         if let Some(difference) = run_sequence(store, &steps)? {
             let (steps, difference) = shrink(store, steps, difference);
             let mut text = format!("seed {seed}, {} steps:\n", steps.len());
@@ -128,8 +151,8 @@ fn run_sequence(store: &mut TestedStore, steps: &[Step]) -> Result<Option<String
         let engine = &mut store.engine;
         let (actual, expected) = match &steps[0] {
             Step::Execute { .. } => {
-                let expected = commands.iter().map(|command| reference.execute(command));
-                let expected = expected.map(Ok).collect();
+                let expected = reference.execute_batch(&commands);
+                let expected = expected.into_iter().map(Ok).collect();
                 let actual = engine.execute(&commands, TIMEOUT);
                 (Response::Replies(actual), Response::Replies(expected))
             }
@@ -218,6 +241,19 @@ impl Reference {
             record.holders.clear();
         }
         (record, now)
+    }
+
+    fn execute_batch(&mut self, commands: &[Command<'_>]) -> Vec<Reply> {
+        let mut commands = commands.to_vec();
+        let mut order = Vec::from_iter(0..commands.len());
+        if self.quirks.releases_first {
+            order = bursts::releases_first(&commands);
+            bursts::join_once(&mut commands, &order);
+        }
+        let replies = order
+            .into_iter()
+            .map(|at| (at, self.execute(&commands[at])));
+        BTreeMap::from_iter(replies).into_values().collect()
     }
 
     fn execute(&mut self, command: &Command<'_>) -> Reply {

@@ -9,7 +9,7 @@ use tempfile::TempDir;
 use tenure_client::Config;
 use tenure_conformance::Failure;
 use tenure_conformance::backends::{Database, InDatabase};
-use tenure_conformance::commands::{Quirks, TestedStore, compare, redis};
+use tenure_conformance::commands::{Quirks, TestedStore, compare, compare_bursts, redis};
 use tenure_core::connection::{self, ServerInfo};
 use tenure_support::{Server, ServerVersion};
 
@@ -30,6 +30,14 @@ fn mariadb_replies_match_the_reference() {
 #[test]
 fn mysql_replies_match_the_reference() {
     check(database(Database::MySql));
+}
+
+#[test]
+fn rule_s20_batches_of_a_busy_client_match_the_reference() {
+    for kind in Database::ALL {
+        let compared = compare_bursts(&mut database(kind).unwrap(), seeds().unwrap());
+        compared.unwrap_or_else(|difference| panic!("{kind:?}: {difference}"));
+    }
 }
 
 #[cfg(feature = "etcd")]
@@ -151,7 +159,10 @@ fn database(kind: Database) -> Result<TestedStore, Failure> {
     let config = Config::from_url(&database.url())?;
     let other = database.clone();
     Ok(TestedStore {
-        quirks: Quirks::default(),
+        quirks: Quirks {
+            releases_first: !matches!(kind, Database::PostgreSql),
+            ..Quirks::default()
+        },
         engine: match kind {
             Database::PostgreSql => Box::new(tenure_postgres::engine(&config)?),
             Database::MariaDb | Database::MySql => Box::new(tenure_mysql::engine(&config)?),

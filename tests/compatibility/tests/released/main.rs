@@ -3,6 +3,7 @@
 mod api;
 mod command;
 mod data;
+mod permits;
 mod programs;
 mod results;
 mod rights;

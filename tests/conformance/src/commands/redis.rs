@@ -82,6 +82,7 @@ pub fn tested_store(server: &Server, info: &ServerInfo) -> Result<TestedStore, F
             forgets_expired: true,
             keeps_limits: true,
             has_no_clock: false,
+            releases_first: false,
         },
     })
 }

@@ -2,12 +2,13 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use tenure_client::{Config, LockOptions};
 use tenure_conformance::backends::{Database, InDatabase};
 use tenure_support::assert_in_time;
-use tenure_support::{Proxy, Side, Stalls};
+use tenure_support::{Proxy, Server, ServerVersion, Side, Stalls};
 use tokio::runtime::Builder;
 use tokio::task::JoinSet;
 
@@ -119,4 +120,38 @@ fn rule_s7_locks_survive_while_many_threads_lock_other_names() {
         });
         assert_held();
     });
+}
+
+#[test]
+fn rule_s7_other_locks_survive_bursts_of_readers() {
+    let check = |url: &str| {
+        let config = Config::from_url(url).unwrap();
+        let locks = tenure_blocking::open_with(&config, tenure_conformance::open).unwrap();
+        let stalls = Stalls::watch();
+        let lease = Duration::from_secs(8);
+        let other = locks.lock("other").lease(lease).acquire().unwrap();
+
+        let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+        let reader = locks.into_async().lock("document").shared().wait(LONG);
+        let began_at = Instant::now();
+        while began_at.elapsed() < lease {
+            let readers = runtime.block_on(join_all((0..500).map(|_| reader.clone().acquire())));
+            stalls.assert_held(&other, url);
+            runtime.block_on(join_all(
+                readers.into_iter().map(|it| it.unwrap().release()),
+            ));
+        }
+        stalls.assert_held(&other, url);
+    };
+    on_each_database(|_, database| check(&database.url()));
+    check(
+        &Server::start(ServerVersion::selected()[0], &[])
+            .unwrap()
+            .url(),
+    );
+    let folder = tempfile::tempdir().unwrap();
+    check(&format!(
+        "sqlite:{}",
+        folder.path().join("locks.db").display()
+    ));
 }
