@@ -92,6 +92,8 @@ pub(crate) fn compare() -> BenchResult<()> {
             Unit::Factor.show(ours / theirs)
         );
     }
+    #[cfg(feature = "databases")]
+    crate::databases::permits::compare()?;
     Ok(())
 }
 

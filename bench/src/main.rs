@@ -37,7 +37,8 @@ usage: tenure-bench [COMMAND]
   --check     count those of Tenure only, and fail if one is over its budget
   workloads [pairs] [tasks] [hand-over] [renewals] [held] [--chart]
               time these workloads, or all; --chart draws docs/images/workloads.svg
-  busy        pairs, permits and one contended name, with 100 callers and a round trip of 2 ms
+  busy        pairs, permits and one contended name, with 100 callers and a round trip of 2 ms;
+              permits and readers on databases
   cluster     a pair and 64 tasks on a cluster, beside `redis` and `fred`; needs `--features cluster`
   swap [pairs] [hand-over] [held] [waiters]
               what locks on etcd and Kubernetes cost, beside the Lock service of etcd; needs `--features swap`,

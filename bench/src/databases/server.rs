@@ -23,6 +23,7 @@ pub(crate) enum Kind {
 /// A running server. It ends when this is dropped.
 pub(crate) struct Server {
     _process: Box<dyn Send>,
+    pid: u32,
     /// The folder with the server's socket.
     folder: PathBuf,
     url: String,
@@ -36,6 +37,7 @@ impl Server {
             let server = postgres::Server::start(&["fsync=on", &commit]);
             let url = server.database().url();
             return Server {
+                pid: server.pid(),
                 folder: server.folder().to_owned(),
                 url,
                 _process: Box::new(server),
@@ -53,10 +55,28 @@ impl Server {
         }
         let server = mysql::Server::start_with(version, options);
         Server {
+            pid: server.pid(),
             folder: server.folder().to_owned(),
             url: server.url(),
             _process: Box::new(server),
         }
+    }
+
+    /// Returns the CPU time that the server has used, with its child processes.
+    pub(crate) fn cpu_time(&self) -> BenchResult<Duration> {
+        let children = fs::read_to_string(format!("/proc/{0}/task/{0}/children", self.pid))?;
+        let own = self.pid.to_string();
+        let mut ticks = 0;
+        for pid in children.split_whitespace().chain([&*own]) {
+            // A child that has ended counts for its parent.
+            let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+            let (_, fields) = stat.rsplit_once(')').unwrap_or_default();
+            // The user and system times of the process, and those of its ended children.
+            for field in fields.split_whitespace().skip(11).take(4) {
+                ticks += field.parse::<u64>()?;
+            }
+        }
+        Ok(Duration::from_millis(10 * ticks))
     }
 
     /// Returns a URL through which each round trip takes `delay` longer.
