@@ -41,8 +41,6 @@
 
 mod act;
 mod attempts;
-#[cfg(all(feature = "alloc", not(target_os = "none")))]
-mod compact;
 mod hold;
 mod rotation;
 pub mod table;
@@ -63,8 +61,6 @@ use crate::rng::Rng;
 use crate::time::{Deadline, DeadlineReason, Tick, micros};
 
 pub use attempts::AttemptsToCleanUp;
-#[cfg(all(feature = "alloc", not(target_os = "none")))]
-pub(crate) use compact::CompactHeldLease;
 use hold::HoldState;
 use rotation::TokenRotation;
 use table::Input;
@@ -77,8 +73,8 @@ use watch::KeyWatch;
 pub use crate::compat::lease::*;
 
 /// The settings of a lease.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct LeaseSettings {
+#[derive(Clone, Copy, Debug)]
+struct LeaseSettings {
     timing: Timing,
     /// The reply timeout, in milliseconds. `timing` can have a shorter one for renewals.
     reply_timeout_ms: u32,

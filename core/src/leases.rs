@@ -34,8 +34,6 @@
 //! # Ok::<(), tenure_core::error::ConfigError>(())
 //! ```
 
-#[cfg(not(target_os = "none"))]
-mod cell;
 mod changes;
 mod clock;
 mod command;
@@ -71,19 +69,12 @@ use crate::names::{Names, Token};
 use crate::rng::Rng;
 use crate::store::TokenParts;
 use crate::time::{Deadline, Tick};
-#[cfg(not(target_os = "none"))]
-use cell::{CachedSettings, LeaseCell};
 pub use event::{ErrorReport, EventKind, Holder, LockEvent};
 use heap::DeadlineHeap;
 use index::KeyIndex;
 use queue::QueuePosition;
 use turn::Turn;
 pub use types::{LeaseId, LeaseRequest, Op, Options};
-
-/// A microcontroller has few leases, and keeps their full form. So a renewal allocates nothing, and
-/// there is no need for `Arc`, which some processors lack.
-#[cfg(target_os = "none")]
-type LeaseCell = Box<Lease>;
 
 #[doc(hidden)]
 pub use crate::compat::leases::*;
@@ -137,7 +128,7 @@ impl LeaseExtras {
 
 #[derive(Clone)]
 struct Slot {
-    lease: LeaseCell,
+    lease: Box<Lease>,
     /// The key of the lock. The next lease in this slot reuses the buffer.
     key: Vec<u8>,
     secret: [u8; 16],
@@ -197,9 +188,6 @@ pub struct LeaseTable {
     last_notification_at: Tick,
     /// The last time at which the store reported that all keys were deleted.
     all_keys_deleted_at: Option<Tick>,
-    /// A cached copy of a recent lease's settings. Held leases that have the same settings point to this copy, which saves memory.
-    #[cfg(not(target_os = "none"))]
-    cached_lease_settings: CachedSettings,
 }
 
 impl LeaseTable {
@@ -233,8 +221,6 @@ impl LeaseTable {
             spurious_notification_count: 0,
             last_notification_at: Tick::ZERO,
             all_keys_deleted_at: None,
-            #[cfg(not(target_os = "none"))]
-            cached_lease_settings: None,
         }
     }
 

@@ -1,4 +1,4 @@
-//! Tests of memory use: each renewal allocates once, nothing is allocated between renewals, and a held lease needs little memory.
+//! Tests of memory use: a renewal allocates nothing, and a held lease needs little memory.
 
 use std::alloc::System;
 use std::time::Duration;
@@ -161,40 +161,45 @@ fn answer_command<'a>(
 
 /// Both checks are in one test, so that no other test allocates memory at the same time.
 #[test]
-fn renewal_allocates_once_and_held_locks_use_little_memory() {
-    each_renewal_allocates_at_most_once();
+fn renewal_allocates_nothing_and_held_locks_use_little_memory() {
+    renewals_allocate_nothing();
     ten_thousand_held_leases_are_small();
 }
 
-/// Between two renewals, the table stores a held lease in a compact form. Each renewal allocates memory for the full form.
-fn each_renewal_allocates_at_most_once() {
+fn allocation_count() -> usize {
+    let stats = ALLOCATOR.stats();
+    stats.allocations + stats.reallocations
+}
+
+/// Only the last round counts, because the buffers grow in the earlier ones.
+fn renewals_allocate_nothing() {
     let mut world = World::new();
     let mut ids = Vec::with_capacity(100);
-    let (mut allocations, mut max_allocations) = (0, 0);
+    let mut while_held = 0;
+    let mut in_round = 0;
     for round in 0..4 {
-        let stats_before = ALLOCATOR.stats();
-        let renewals = world.renewals;
+        let before_round = allocation_count();
         for name in 0..100 {
             ids.push(world.acquire(name));
         }
+        world.drive();
+
+        let before_renewals = allocation_count();
         world.run(Duration::from_secs(120));
+        while_held = allocation_count() - before_renewals;
+
         for id in ids.drain(..) {
             world.client.leases_mut().release(world.now, id);
         }
         world.run(Duration::from_secs(1));
         assert!(world.client.leases().is_empty());
-        let stats_after = ALLOCATOR.stats();
-        allocations = (stats_after.allocations - stats_before.allocations)
-            + (stats_after.reallocations - stats_before.reallocations);
-        max_allocations = world.renewals - renewals + 2 * 100;
-        println!("round {round}: {allocations} allocations of {max_allocations}");
+        in_round = allocation_count() - before_round;
+        println!("round {round}: {in_round} allocations, {while_held} of them for renewals");
     }
     assert_eq!((world.grants, world.releases), (400, 400));
     assert!(world.renewals > 4 * 100 * 19);
-    assert!(
-        allocations <= max_allocations as usize,
-        "{allocations} allocations"
-    );
+    assert_eq!(while_held, 0, "allocations for renewals");
+    assert!(in_round <= 2 * 100, "{in_round} allocations for 100 locks");
 }
 
 fn ten_thousand_held_leases_are_small() {
@@ -215,5 +220,5 @@ fn ten_thousand_held_leases_are_small() {
         size_of::<Lease>()
     );
     // Up to half of a buffer can be empty, because a buffer doubles its size when it grows.
-    assert!(bytes_per_lease < 350, "{bytes_per_lease} bytes for each");
+    assert!(bytes_per_lease < 660, "{bytes_per_lease} bytes for each");
 }

@@ -19,9 +19,9 @@ const FIRST_READ_DELAY: Duration = Duration::from_millis(100);
 pub(super) struct KeyWatch {
     /// The last notification. It is cleared when the next operation completes.
     pub(super) notification: Option<Notification>,
-    pub(super) key_read_schedule: KeyReadSchedule,
+    key_read_schedule: KeyReadSchedule,
     /// The earliest time for the next read of the key. The first notification after a grant ignores this time, and causes a read at once.
-    pub(super) earliest_next_read_at: Option<Tick>,
+    earliest_next_read_at: Option<Tick>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,7 +37,7 @@ pub(super) enum Notification {
 
 /// Whether a read of the key is scheduled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum KeyReadSchedule {
+enum KeyReadSchedule {
     #[default]
     NotDue,
     /// The client will read the key at `earliest_next_read_at`. It schedules such a read after the lock is granted, after a read has

@@ -1,10 +1,9 @@
 //! The methods that acquire, renew and release locks, and that close the table.
 
+use alloc::boxed::Box;
 use alloc::vec::Vec;
 
-use super::{
-    LeaseCell, LeaseExtras, LeaseId, LeaseRequest, LeaseTable, Options, Slot, make_room, queue,
-};
+use super::{LeaseExtras, LeaseId, LeaseRequest, LeaseTable, Options, Slot, make_room, queue};
 use crate::config::{DEFAULT_WAITER_LEASE, MAX_LEASE, MIN_WAITER_LEASE};
 use crate::error::{ConfigError, Failure};
 use crate::fence::MAX_FENCE;
@@ -131,7 +130,7 @@ impl LeaseTable {
             self.free_slots.push(self.slots.len() as u32);
             make_room(&mut self.slots);
             self.slots.push(Slot {
-                lease: LeaseCell::new(lease.clone()),
+                lease: Box::new(lease.clone()),
                 key: Vec::new(),
                 secret: [0; 16],
                 requested_at_ms: 0,

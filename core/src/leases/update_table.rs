@@ -58,10 +58,6 @@ impl LeaseTable {
             self.cancelled_ops.push(slot.op(id, op, now));
         }
         let old_state = replace(&mut slot.state, state);
-        if state == State::Held {
-            #[cfg(not(target_os = "none"))]
-            slot.lease.compact(&mut self.cached_lease_settings);
-        }
         if stays_held {
             debug_assert!(state.is_held() && other_changed_lease.is_none());
             return;

@@ -1,6 +1,7 @@
 //! Tests for the safety rules of a single lease.
 
 use core::time::Duration;
+use std::collections::BTreeSet;
 
 use super::super::{Cause, KeyLoss, Lease, LeaseEvent, LeaseOp, Loss, OpKind, Outcome, State};
 use crate::config::{LeaseConfig, MAX_LEASE, MIN_LEASE, Wait};
@@ -91,6 +92,26 @@ fn rule_s1_lock_is_held_until_exactly_the_end_of_its_validity() {
     assert!(lease.is_held_at(valid_until - Duration::from_micros(1)));
     assert!(!lease.is_held_at(valid_until));
     assert_eq!(lease.valid_until(), Some(valid_until));
+}
+
+#[test]
+fn rule_s1_information_from_other_requests_does_not_change_a_held_lock() {
+    let mut lease = held_lease();
+    lease.inherit_last_known_status(None, None);
+    assert_eq!(lease.valid_until(), Some(START + MS * 900));
+}
+
+#[test]
+fn rule_s1_validity_counts_from_the_sending_of_the_last_renewal() {
+    let mut lease = held_lease();
+    let due = lease.deadline().at(START).unwrap();
+    lease.handle_timeout(due);
+    let op = next_op(&mut lease);
+    assert_eq!(op.kind, OpKind::Renew { attempt: 1 });
+
+    lease.handle_outcome(due + MS * 3, op.seq, granted(due));
+    assert!(lease.is_held_at(due + MS * 899));
+    assert!(!lease.is_held_at(due + MS * 900));
 }
 
 #[test]
@@ -720,6 +741,27 @@ fn rule_s12_extreme_times_cause_no_panic() {
             lease.handle_timeout(Tick::MAX);
         }
     }
+}
+
+/// After a reconnect, the client renews all locks at once. It must then spread out their next
+/// renewals again.
+#[test]
+fn simultaneous_renewals_are_spread_out_afterwards() {
+    let timing = LeaseConfig::new(MS * 30_000).build().unwrap();
+    let mut times = BTreeSet::new();
+    for seed in 0..100 {
+        let mut lease = Lease::new(START, timing, Wait::Now, MS * 10_000, seed);
+        lease.start_attempts(START);
+        let op = next_op(&mut lease);
+        lease.handle_outcome(START, op.seq, granted(START));
+
+        let now = START + MS * 2_000;
+        lease.renew_now(now);
+        let op = next_op(&mut lease);
+        lease.handle_outcome(now, op.seq, granted(now));
+        times.insert(lease.next_action_at);
+    }
+    assert!(times.len() > 50, "{} different times", times.len());
 }
 
 #[test]
