@@ -254,7 +254,10 @@ impl Lease {
     /// Returns the time at which the lock is lost unless its lease is renewed. Returns `None` if the lock is not held.
     pub fn valid_until(&self) -> Option<Tick> {
         let is_held = self.state.is_held() && self.hold()?.key_loss.is_none();
-        self.validity_end().filter(|_| is_held)
+        if !is_held {
+            return None;
+        }
+        self.validity_end()
     }
 
     /// Returns the validated timing settings.
@@ -295,11 +298,11 @@ impl Lease {
     /// that is shorter.
     #[inline]
     pub fn reply_timeout(&self) -> Duration {
-        let limit_us = u64::from(self.settings.reply_timeout_ms) * 1_000;
-        Duration::from_micros(match self.state.is_held() {
-            true => limit_us.min(micros(self.timing().reply_timeout())),
-            false => limit_us,
-        })
+        let mut limit_us = u64::from(self.settings.reply_timeout_ms) * 1_000;
+        if self.state.is_held() {
+            limit_us = limit_us.min(micros(self.timing().reply_timeout()));
+        }
+        Duration::from_micros(limit_us)
     }
 
     /// Returns the timeout for a connection attempt that begins at `now`. The timeout is half of the time until the lock would be reported
@@ -486,7 +489,8 @@ impl Lease {
         self.check_expiry(now);
         self.apply(Input::Drop, now);
         // The caller can no longer receive events.
-        (self.next_event, self.final_event) = (None, None);
+        self.next_event = None;
+        self.final_event = None;
     }
 
     /// Call this when the client closes. If the request is still waiting, it fails. If the request holds the lock, the lock is reported as
@@ -532,7 +536,8 @@ impl Lease {
     /// Handles the loss of the connection. If an operation was sent but has not been answered, you must also call
     /// [`handle_outcome`](Lease::handle_outcome) for it.
     pub fn handle_connection_down(&mut self, now: Tick) {
-        let (lease, validity) = (self.timing().lease(), self.timing().validity());
+        let lease = self.timing().lease();
+        let validity = self.timing().validity();
         // With a fair lock, a waiter's token can stay on the server for twice `waiter_lease`. It can spend one `waiter_lease` in the queue.
         // When the waiter's turn comes, the store moves the token to the lock's key, where it can spend another `waiter_lease`.
         let waiter_lease = self.waiting().and(self.waiter_lease());

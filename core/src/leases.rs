@@ -262,9 +262,10 @@ impl LeaseTable {
     /// the lock.
     pub fn token(&self, id: LeaseId) -> Option<Token> {
         let lease = self.lease(id)?;
-        let has_constant_token = lease.valid_until().is_some() && !lease.rotates_tokens();
-        let tokens = self.tokens(id).filter(|_| has_constant_token)?;
-        Some(tokens.token(lease.attempt()))
+        if lease.valid_until().is_none() || lease.rotates_tokens() {
+            return None;
+        }
+        Some(self.tokens(id)?.token(lease.attempt()))
     }
 
     /// Returns the number of leases that have not ended. This includes leases whose tokens are still being removed from the server.
@@ -581,7 +582,8 @@ impl Slot {
 
     #[cfg_attr(not(target_os = "none"), inline(always))]
     fn op(&self, id: LeaseId, LeaseOp { seq, kind }: LeaseOp, now: Tick) -> Op {
-        let (lease, options) = (&*self.lease, self.options());
+        let lease = &*self.lease;
+        let options = self.options();
         Op {
             id,
             seq,

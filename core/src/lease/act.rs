@@ -14,6 +14,13 @@ use super::{
 use crate::error::{Failure, ServerError};
 use crate::time::Tick;
 
+/// What has caused an action: the state that the lease has left, and the input that it got there.
+#[derive(Clone, Copy)]
+struct Trigger {
+    from: State,
+    input: Input,
+}
+
 impl Lease {
     /// Converts the outcome of an operation into an input for the state machine.
     #[cfg_attr(not(target_os = "none"), inline(always))]
@@ -56,44 +63,52 @@ impl Lease {
             // If a release does not find the holder's token, the lock normally counts as lost. A repeated release is an exception, because
             // the first try may have removed the token.
             Outcome::Released { was_held } => {
-                match was_held || self.attempts_to_clean_up.may_have_been_removed {
-                    true => Input::TokenRemoved,
-                    false => Input::TokenNotFound,
+                if was_held || self.attempts_to_clean_up.may_have_been_removed {
+                    Input::TokenRemoved
+                } else {
+                    Input::TokenNotFound
                 }
             }
             Outcome::Unanswered { maybe_executed, .. } if !maybe_executed => Input::Unsent,
-            Outcome::Unanswered { failure, .. } => match self.handle_failure(kind, failure, true) {
-                true => Input::ReplyLost,
-                false => Input::FinalFailure,
-            },
+            Outcome::Unanswered { failure, .. } => {
+                let maybe_executed = true;
+                if self.handle_failure(kind, failure, maybe_executed) {
+                    Input::ReplyLost
+                } else {
+                    Input::FinalFailure
+                }
+            }
             Outcome::Failed {
                 failure,
                 maybe_executed,
-            } => {
-                self.forget_holder();
-                let can_continue = self.handle_failure(kind, failure, maybe_executed);
-                let is_out_of_memory = failure == Failure::Server(ServerError::OutOfMemory);
-                let is_on_replica =
-                    matches!(failure, Failure::Server(ServerError::ReadOnly)) && !maybe_executed;
-                // A server that is out of memory refuses the attempt, but this request may be in the server's queue anyway. An earlier
-                // release by this process may have added the request to the queue, because releases work even without free memory.
-                if is_out_of_memory && matches!(kind, OpKind::Acquire { .. }) {
-                    self.mark_maybe_in_queue();
-                }
-                match kind {
-                    // A server without free memory cannot store a new token, but it can still renew the lease with the current token.
-                    OpKind::RotateToken { .. } if is_out_of_memory => {
-                        self.rotation = TokenRotation::Paused;
-                        Input::Unsent
-                    }
-                    // An idle connection can outlast a failover. The next one may lead to the new primary.
-                    OpKind::Acquire { attempt: 1 } if is_on_replica && self.is_single_attempt() => {
-                        Input::Unsent
-                    }
-                    _ if can_continue && failure.is_temporary() => Input::Failed,
-                    _ => Input::FinalFailure,
-                }
+            } => self.failure_to_input(kind, failure, maybe_executed),
+        }
+    }
+
+    /// Converts an `Outcome::Failed` into an input for the state machine.
+    fn failure_to_input(&mut self, kind: OpKind, failure: Failure, maybe_executed: bool) -> Input {
+        self.forget_holder();
+        let can_continue = self.handle_failure(kind, failure, maybe_executed);
+        let is_out_of_memory = failure == Failure::Server(ServerError::OutOfMemory);
+        let is_on_replica =
+            matches!(failure, Failure::Server(ServerError::ReadOnly)) && !maybe_executed;
+        // A server that is out of memory refuses the attempt, but this request may be in the server's queue anyway. An earlier
+        // release by this process may have added the request to the queue, because releases work even without free memory.
+        if is_out_of_memory && matches!(kind, OpKind::Acquire { .. }) {
+            self.mark_maybe_in_queue();
+        }
+        match kind {
+            // A server without free memory cannot store a new token, but it can still renew the lease with the current token.
+            OpKind::RotateToken { .. } if is_out_of_memory => {
+                self.rotation = TokenRotation::Paused;
+                Input::Unsent
             }
+            // An idle connection can outlast a failover. The next one may lead to the new primary.
+            OpKind::Acquire { attempt: 1 } if is_on_replica && self.is_single_attempt() => {
+                Input::Unsent
+            }
+            _ if can_continue && failure.is_temporary() => Input::Failed,
+            _ => Input::FinalFailure,
         }
     }
 
@@ -112,10 +127,10 @@ impl Lease {
             // `remember_attempt` also limits the number of attempts. This prevents an endless loop if a proxy sends every command twice. In
             // that case, the first copy of a command writes a token, and the second copy finds that token in the key. The client then sends
             // a new command to replace the token, and the same thing happens again.
-            return Some(match self.remember_attempt(seen_attempt) {
-                true => Input::FoundOwnToken,
-                false => Input::FinalFailure,
-            });
+            if !self.remember_attempt(seen_attempt) {
+                return Some(Input::FinalFailure);
+            }
+            return Some(Input::FoundOwnToken);
         }
         // Remember to delete the token when the request ends. Skip this step if the lock is held and every renewal writes a new token. In
         // that case, a clone of this virtual machine may have written the token. Deleting the token would take the lock from the clone.
@@ -165,9 +180,10 @@ impl Lease {
         valid_until: Option<Tick>,
         will_notify: bool,
     ) -> Input {
-        let change_detection = match will_notify {
-            true => ChangeDetection::Notification,
-            false => ChangeDetection::Polling,
+        let change_detection = if will_notify {
+            ChangeDetection::Notification
+        } else {
+            ChangeDetection::Polling
         };
         match &mut self.phase {
             LeasePhase::Waiting(wait) => {
@@ -176,9 +192,10 @@ impl Lease {
                     valid_until,
                     change_detection,
                 };
-                match wait.is_single_attempt() {
-                    true => Input::FinalRefusal,
-                    false => Input::Refused,
+                if wait.is_single_attempt() {
+                    Input::FinalRefusal
+                } else {
+                    Input::Refused
                 }
             }
             LeasePhase::Granted(hold) => {
@@ -241,7 +258,7 @@ impl Lease {
                 // Fast path: a renewal consists of these two actions. `perform_action` does the same, but is not inlined.
                 LeaseAction::RenewLease => self.renew(),
                 LeaseAction::ReportRenewal => self.report_success_and_schedule_renewal(*action),
-                action => self.perform_action(action, (from, input), now),
+                action => self.perform_action(action, Trigger { from, input }, now),
             }
         }
         if self.state == State::CleaningUp {
@@ -284,16 +301,18 @@ impl Lease {
     }
 
     #[inline(never)] // Inlining would slow down renewals.
-    fn perform_action(&mut self, action: LeaseAction, (from, input): (State, Input), now: Tick) {
-        let (confirmed, attempt) = (self.confirmed_attempt, self.attempt + 1);
+    fn perform_action(&mut self, action: LeaseAction, trigger: Trigger, now: Tick) {
+        let confirmed = self.confirmed_attempt;
         match action {
             // Cancel the timer for the next attempt. Otherwise the client would wait for the timer before deleting this request's tokens.
             LeaseAction::Nothing if self.state == State::CleaningUp => self.next_action_at = None,
             LeaseAction::Nothing => {}
             LeaseAction::MakeAttempt => self.make_attempt(now),
             LeaseAction::ReplaceOldToken => {
-                let old = confirmed;
-                self.current_op = CurrentOp::Due(OpKind::ReplaceOldToken { attempt, old });
+                self.current_op = CurrentOp::Due(OpKind::ReplaceOldToken {
+                    attempt: self.attempt + 1,
+                    old: confirmed,
+                });
             }
             LeaseAction::RenewBeforeGrant => {
                 self.current_op = CurrentOp::Due(OpKind::Renew { attempt: confirmed })
@@ -326,7 +345,7 @@ impl Lease {
             LeaseAction::ReportFailure => self.end_with_last_failure(),
             LeaseAction::ReportSlowReplies => self.end_with_failure(Failure::SlowReplies),
             LeaseAction::ReportClientClosed => self.end_with_failure(Failure::Closed),
-            LeaseAction::ReportLoss => self.report_loss(from, input, now),
+            LeaseAction::ReportLoss => self.report_loss(trigger.from, trigger.input, now),
             LeaseAction::RememberToken => {
                 self.remember_confirmed_token();
                 let limit = self.reply_timeout().min(self.timing().lease());
@@ -348,9 +367,11 @@ impl Lease {
                 self.end_with_event(LeaseEvent::Released { confirmed: true })
             }
             LeaseAction::ReportUnconfirmedRelease => {
-                let (cause, stop_by) = (Cause::Gone, now);
                 self.final_event = Some(match self.hold().and_then(|hold| hold.key_loss) {
-                    Some(_) => LeaseEvent::Lost(Loss { cause, stop_by }),
+                    Some(_) => LeaseEvent::Lost(Loss {
+                        cause: Cause::Gone,
+                        stop_by: now,
+                    }),
                     None => LeaseEvent::Released { confirmed: false },
                 });
             }
@@ -358,9 +379,10 @@ impl Lease {
                 // If the lease has already run out, report that the lock expired, not that it was deleted.
                 let valid_until = self.validity_end().unwrap_or(now);
                 let late_by = now.saturating_since(valid_until);
-                let cause = match late_by.is_zero() {
-                    true => Cause::Gone,
-                    false => Cause::Expired { late_by },
+                let cause = if late_by.is_zero() {
+                    Cause::Gone
+                } else {
+                    Cause::Expired { late_by }
                 };
                 let stop_by = now.min(valid_until);
                 self.end_with_event(LeaseEvent::Lost(Loss { cause, stop_by }));

@@ -104,7 +104,9 @@ impl AttemptsToCleanUp {
         if let Some(position) = self.as_slice().iter().position(|listed| *listed == attempt) {
             self.attempts[position..].rotate_left(1);
             self.len -= 1;
-            self.holder_token_count -= u8::from(position < usize::from(self.holder_token_count));
+            if position < usize::from(self.holder_token_count) {
+                self.holder_token_count -= 1;
+            }
         }
     }
 }

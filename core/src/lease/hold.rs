@@ -75,8 +75,10 @@ impl Lease {
     pub(crate) fn handle_clock_went_back(&mut self, now: Tick) {
         if self.state.is_held() {
             self.give_up(now);
-            let (cause, stop_by) = (Cause::ClockWentBack, now);
-            self.final_event = Some(LeaseEvent::Lost(Loss { cause, stop_by }));
+            self.final_event = Some(LeaseEvent::Lost(Loss {
+                cause: Cause::ClockWentBack,
+                stop_by: now,
+            }));
         }
     }
 
@@ -90,8 +92,11 @@ impl Lease {
 
     #[cfg(feature = "alloc")]
     pub(crate) fn clear_time_limit(&mut self) {
-        if let (LeasePhase::Granted(hold), true) = (&mut self.phase, self.state.is_held()) {
-            hold.ends_by = hold.ends_by.filter(|_| hold.key_loss.is_some());
+        let LeasePhase::Granted(hold) = &mut self.phase else {
+            return;
+        };
+        if self.state.is_held() && hold.key_loss.is_none() {
+            hold.ends_by = None;
         }
     }
 

@@ -44,7 +44,8 @@ impl Lease {
     /// first number belongs to the token that the server confirmed last. The others belong to renewals that sent a new token but got no
     /// reply. The oldest renewal comes first. With replicas, the last number can belong to an earlier token that a failover may bring back.
     pub fn own_token_attempt_numbers(&self) -> impl Iterator<Item = u32> + '_ {
-        let (attempts, confirmed) = (self.holder_token_attempts(), self.confirmed_attempt);
+        let attempts = self.holder_token_attempts();
+        let confirmed = self.confirmed_attempt;
         let unanswered_rotations = attempts.iter().filter(move |other| **other != confirmed);
         core::iter::once(confirmed).chain(unanswered_rotations.copied())
     }
@@ -58,9 +59,10 @@ impl Lease {
     /// Returns the attempt number of the oldest token rotation that got no reply. A token rotation is a renewal that writes a new token.
     /// The server may have executed that renewal, so the key may contain the new token.
     pub fn oldest_unanswered_token_rotation(&self) -> Option<u32> {
-        self.own_token_attempt_numbers()
-            .nth(1)
-            .filter(|_| self.state.is_held())
+        if !self.state.is_held() {
+            return None;
+        }
+        self.own_token_attempt_numbers().nth(1)
     }
 
     /// Returns whether the next operation is a renewal that writes a new token.
@@ -127,10 +129,15 @@ impl Lease {
     pub(super) fn next_renewal_op(&self) -> OpKind {
         // Do not write a new token while `attempts_to_clean_up` is full. If the reply were lost, the client would have no room to remember
         // the new token, so it could not delete that token from the server later.
-        let (old, attempt) = (self.confirmed_attempt, self.attempt + 1);
-        match self.rotation == TokenRotation::On && !self.attempts_to_clean_up.is_full() {
-            true => OpKind::RotateToken { attempt, old },
-            false => OpKind::Renew { attempt: old },
+        if self.rotation == TokenRotation::On && !self.attempts_to_clean_up.is_full() {
+            OpKind::RotateToken {
+                attempt: self.attempt + 1,
+                old: self.confirmed_attempt,
+            }
+        } else {
+            OpKind::Renew {
+                attempt: self.confirmed_attempt,
+            }
         }
     }
 

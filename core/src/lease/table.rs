@@ -266,7 +266,8 @@ const fn build_table() -> [[Option<&'static Rule>; INPUT_COUNT]; STATE_COUNT] {
     let mut table = [[None; INPUT_COUNT]; STATE_COUNT];
     let mut position = 0;
     while position < RULES.len() {
-        let (states, inputs) = (RULES[position].states, RULES[position].inputs);
+        let states = RULES[position].states;
+        let inputs = RULES[position].inputs;
         let mut pair_index = 0;
         while pair_index < states.len() * inputs.len() {
             let state = states[pair_index / inputs.len()] as usize;

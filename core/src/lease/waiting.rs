@@ -128,7 +128,10 @@ impl Lease {
     /// Returns when the request gives up, if it is still waiting. It is `Tick::MAX` for a request without a limit.
     #[cfg(feature = "alloc")]
     pub(crate) fn wait_end(&self) -> Option<Tick> {
-        let wait = self.waiting().filter(|_| self.is_waiting())?;
+        if !self.is_waiting() {
+            return None;
+        }
+        let wait = self.waiting()?;
         Some(wait.end().unwrap_or(Tick::MAX))
     }
 

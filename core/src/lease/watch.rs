@@ -51,8 +51,10 @@ enum KeyReadSchedule {
 impl KeyWatch {
     /// Returns the time of the next scheduled read.
     pub(super) fn read_due_at(&self) -> Option<Tick> {
-        let is_due = self.key_read_schedule == KeyReadSchedule::Due;
-        self.earliest_next_read_at.filter(|_| is_due)
+        if self.key_read_schedule != KeyReadSchedule::Due {
+            return None;
+        }
+        self.earliest_next_read_at
     }
 
     pub(super) fn schedule_read(&mut self, at: Tick) {
@@ -144,10 +146,11 @@ impl Lease {
         let watch = &mut self.watch;
         let is_before_first_read =
             watch.key_read_schedule == KeyReadSchedule::Due && watch.notification.is_none();
-        watch.notification = Some(match is_before_first_read {
-            true => Notification::Unexpected,
-            false => Notification::Expected,
-        });
+        watch.notification = if is_before_first_read {
+            Some(Notification::Unexpected)
+        } else {
+            Some(Notification::Expected)
+        };
         // Limit the rate of reads, so that a burst of notifications does not cause a burst of reads.
         if watch.earliest_next_read_at.is_none_or(|end| now >= end) || is_before_first_read {
             watch.earliest_next_read_at = Some(now + MIN_BACKOFF);

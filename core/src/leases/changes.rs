@@ -67,10 +67,12 @@ impl LeaseTable {
             _ => false,
         };
         let is_consecutive = is_recent(self.last_notification_at);
-        self.spurious_notification_count = match is_spurious {
-            true if is_consecutive => self.spurious_notification_count.saturating_add(1),
-            true => 1,
-            false => 0,
+        self.spurious_notification_count = if !is_spurious {
+            0
+        } else if is_consecutive {
+            self.spurious_notification_count.saturating_add(1)
+        } else {
+            1
         };
         self.last_notification_at = now;
     }

@@ -18,7 +18,8 @@ impl LeaseTable {
     #[cfg_attr(not(target_os = "none"), inline(always))]
     pub fn command(&self, op: &Op) -> Option<Command<'_>> {
         let slot = self.slot(op.id)?;
-        let (lease, options) = (&*slot.lease, slot.options());
+        let lease = &*slot.lease;
+        let options = slot.options();
         let swap = |old_attempt, new_attempt| Action::Swap {
             old_attempt,
             new_attempt,
@@ -29,8 +30,12 @@ impl LeaseTable {
             // `ReplaceOldToken` can use the same action.
             OpKind::Acquire { attempt } | OpKind::ReplaceOldToken { attempt, .. } => {
                 let queue = op.fair.then(|| QueueOptions {
-                    waiter: slot.waiter(self.now).filter(|_| op.waits),
-                    max_waiters: options.max_waiters.filter(|_| op.waits),
+                    waiter: if op.waits {
+                        slot.waiter(self.now)
+                    } else {
+                        None
+                    },
+                    max_waiters: if op.waits { options.max_waiters } else { None },
                 });
                 Action::Acquire { attempt, queue }
             }
@@ -47,11 +52,16 @@ impl LeaseTable {
             key: &slot.key,
             tokens: self.token_factory_for(slot),
             ttl: lease.timing().lease(),
-            fence: options.fence_above.filter(|_| op.kind.requests_lock()),
+            fence: if op.kind.requests_lock() {
+                options.fence_above
+            } else {
+                None
+            },
             sharing: options.sharing,
-            unanswered_attempts: match op.shared {
-                true => lease.attempts_to_clean_up().as_slice(),
-                false => &[],
+            unanswered_attempts: if op.shared {
+                lease.attempts_to_clean_up().as_slice()
+            } else {
+                &[]
             },
             action,
         })
@@ -141,10 +151,11 @@ impl LeaseTable {
                 maybe_executed,
             },
         };
-        let has_reply = !matches!(outcome, Outcome::Unanswered { .. });
-        if let Some(slot) = self.slot_mut(id).filter(|_| has_reply) {
-            slot.lease
-                .record_round_trip_time(now.saturating_since(sent_at));
+        if !matches!(outcome, Outcome::Unanswered { .. }) {
+            if let Some(slot) = self.slot_mut(id) {
+                slot.lease
+                    .record_round_trip_time(now.saturating_since(sent_at));
+            }
         }
         self.handle_outcome(now, id, op.seq, outcome);
         if op.shared && !op.waits && matches!(outcome, Outcome::Refused { .. }) {
@@ -172,12 +183,13 @@ impl LeaseTable {
         let Some(slot) = self.slot_mut(id) else {
             return;
         };
-        let (is_shared, lease) = (slot.is_shared(), &mut *slot.lease);
-        if let (Some(extras), Some(fence)) =
-            (&mut slot.extras, fence.filter(|_| lease.awaits_reply(seq)))
-        {
-            // Keep the fence only if the request has asked for one.
-            extras.fence = extras.options.fence_above.map(|_| fence);
+        let is_shared = slot.is_shared();
+        let lease = &mut *slot.lease;
+        if let (Some(extras), Some(fence)) = (&mut slot.extras, fence) {
+            if lease.awaits_reply(seq) {
+                // Keep the fence only if the request has asked for one.
+                extras.fence = extras.options.fence_above.map(|_| fence);
+            }
         }
         if reads_key {
             lease.schedule_first_key_read();
@@ -206,7 +218,7 @@ impl LeaseTable {
         // If the reply to an earlier renewal was lost, that renewal may have replaced the holder's token with a new one. The client cannot
         // check this for a shared lock, because the store does not report the tokens of such a lock. So assume that the store has the new
         // token, and retry with that token.
-        let lease = self.lease(op.id).filter(|_| op.shared);
+        let lease = if op.shared { self.lease(op.id) } else { None };
         let guessed_attempt = lease.and_then(Lease::oldest_unanswered_token_rotation);
         let own_attempt = match &key_state.holder {
             KeyHolder::Nobody if guessed_attempt.is_some() => guessed_attempt,
@@ -323,7 +335,11 @@ impl LeaseTable {
             .lease
             .own_token_attempt_numbers()
             .find_map(names_attempt);
-        let all_released_by = force_released_by(marker, ALL_HOLDERS).filter(|_| slot.is_shared());
+        let all_released_by = if slot.is_shared() {
+            force_released_by(marker, ALL_HOLDERS)
+        } else {
+            None
+        };
         if let Some(released_by) = released_by.or(all_released_by) {
             let last_seen = self.slots[id.index()].last_seen.get_or_insert_default();
             last_seen.force_released_by = Some(released_by.into());

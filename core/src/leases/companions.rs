@@ -49,9 +49,11 @@ impl LeaseTable {
             (Sharing::Unlimited, true) => READERS_PER_GRANT,
             (Sharing::Unlimited, false) => 0,
             // The attempts double in each round trip, until one is refused.
-            (_, true) => 1 + u8::from(slot.lease.attempt() == 1),
+            (_, true) if slot.lease.attempt() == 1 => 2,
+            (_, true) => 1,
             // This attempt travels with the release.
-            (_, false) => u8::from(is_release),
+            (_, false) if is_release => 1,
+            (_, false) => 0,
         };
         for _ in 0..MAX_COMPANIONS {
             let slot = &mut self.slots[index as usize];

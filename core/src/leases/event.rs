@@ -121,5 +121,9 @@ impl fmt::Display for Holder {
 
 /// Returns the duration in seconds. Rounds up, so that a fraction of a second is not shown as "0 s".
 pub(crate) fn seconds(left: Duration) -> u64 {
-    left.as_secs() + u64::from(left.subsec_nanos() > 0)
+    if left.subsec_nanos() > 0 {
+        left.as_secs() + 1
+    } else {
+        left.as_secs()
+    }
 }

@@ -13,8 +13,10 @@ const INTERVAL_US: u64 = DAY_US / 8;
 impl LeaseTable {
     /// Returns whether `op` is the first renewal of a lock in a new interval.
     pub(crate) fn extends_fence_counter(&self, op: &Op) -> bool {
-        let is_renewal = matches!(op.kind, OpKind::Renew { .. } | OpKind::RotateToken { .. });
-        let Some(slot) = self.slot(op.id).filter(|_| is_renewal) else {
+        if !matches!(op.kind, OpKind::Renew { .. } | OpKind::RotateToken { .. }) {
+            return false;
+        }
+        let Some(slot) = self.slot(op.id) else {
             return false;
         };
         let interval = |at: Tick| micros(at.saturating_since(slot.requested_at)) / INTERVAL_US;

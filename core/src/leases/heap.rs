@@ -42,8 +42,10 @@ impl DeadlineHeap {
             }
             (true, _) => {
                 self.positions[lease as usize] = NOT_IN_HEAP;
-                if let Some(last) = self.entries.pop().filter(|_| position < self.entries.len()) {
-                    self.place(position, last);
+                if let Some(last) = self.entries.pop() {
+                    if position < self.entries.len() {
+                        self.place(position, last);
+                    }
                 }
             }
             (false, _) => {}
@@ -70,7 +72,8 @@ impl DeadlineHeap {
         let left = 2 * position + 1;
         let left_entry = self.entries.get(left)?;
         let right_entry = self.entries.get(left + 1);
-        let child = left + usize::from(right_entry.is_some_and(|right| right < left_entry));
+        let is_right_earlier = right_entry.is_some_and(|right| right < left_entry);
+        let child = if is_right_earlier { left + 1 } else { left };
         (self.entries[child] < entry).then_some(child)
     }
 

@@ -115,10 +115,11 @@ impl KeyIndex {
     fn bucket(&self, hash: u32) -> usize {
         let mask = self.buckets.len().next_power_of_two() - 1;
         let bucket = hash as usize & mask;
-        match bucket < self.buckets.len() {
-            true => bucket,
+        if bucket < self.buckets.len() {
+            bucket
+        } else {
             // This bucket has not been split off yet. Clear the highest bit of the index to get its parent bucket.
-            false => bucket & mask >> 1,
+            bucket & mask >> 1
         }
     }
 

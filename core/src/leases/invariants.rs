@@ -16,7 +16,9 @@ impl LeaseTable {
         for (index, slot) in (0..).zip(&self.slots) {
             let is_done = slot.state == State::Done;
             let is_in_backoff = slot.state == State::Backoff;
-            held_count += usize::from(slot.state.is_held());
+            if slot.state.is_held() {
+                held_count += 1;
+            }
             // Taking an operation changes the state of a lease, but not whether it is held or has ended.
             debug_assert_eq!(slot.state.is_held(), slot.lease.state().is_held());
             // A free slot keeps the lease of a request that was refused for its name.

@@ -22,10 +22,12 @@ impl LeaseTable {
         now: Tick,
         request: &LeaseRequest<'_>,
     ) -> Result<LeaseId, ConfigError> {
-        let (now, options) = (self.advance_clock(now), &request.options);
+        let now = self.advance_clock(now);
+        let options = &request.options;
         check_options(request)?;
         let default_waiter_lease = options.sharing.is_shared().then_some(DEFAULT_WAITER_LEASE);
-        let (timeout, seed) = (self.single_attempt_timeout, self.rng.next_u64());
+        let timeout = self.single_attempt_timeout;
+        let seed = self.rng.next_u64();
         let lease = Lease::new(now, request.timing, request.wait, timeout, seed)
             .with_reply_timeout(self.reply_timeout)
             .with_max_poll_interval(self.max_poll_interval)
@@ -33,7 +35,8 @@ impl LeaseTable {
             .with_replicas(options.replicas.is_some())
             .with_token_rotation(options.rotate_token);
         let index = self.allocate_slot(lease, request)?;
-        let (id, waits) = (self.id(index), !request.wait.is_single_attempt());
+        let id = self.id(index);
+        let waits = !request.wait.is_single_attempt();
         match self.first_in_queue(&self.slots[index as usize].key) {
             _ if self.closed => self.slots[index as usize].lease.close(now),
             Some(first) if !waits && self.is_held(first) => self.refuse_locally(now, id, first),
@@ -145,22 +148,28 @@ impl LeaseTable {
         }
         // Take the slot from `free_slots` only after `write_key` has accepted the name. Otherwise an invalid name would leak the slot.
         let index = self.free_slots[self.free_slots.len() - 1];
-        let (slot, options) = (&mut self.slots[index as usize], request.options);
+        let slot = &mut self.slots[index as usize];
         self.names.write_key(request.name, &mut slot.key)?;
         self.free_slots.pop();
+        let options = request.options;
         *slot.lease = lease;
-        (slot.secret, slot.requested_at_ms) = (request.secret, request.requested_at_ms);
-        (slot.state, slot.in_op_queue) = (State::Queued, false);
+        slot.secret = request.secret;
+        slot.requested_at_ms = request.requested_at_ms;
+        slot.state = State::Queued;
+        slot.in_op_queue = false;
         slot.extras = (options != Options::NONE).then(|| LeaseExtras::new(options));
         slot.last_seen = None;
         slot.requested_at = self.now;
-        self.leases_with_token_rotation += usize::from(options.rotate_token);
+        if options.rotate_token {
+            self.leases_with_token_rotation += 1;
+        }
         Ok(index)
     }
 }
 
 fn check_options(request: &LeaseRequest<'_>) -> Result<(), ConfigError> {
-    let (options, timing) = (&request.options, &request.timing);
+    let options = &request.options;
+    let timing = &request.timing;
     if let Some(fence_above @ MAX_FENCE..) = options.fence_above {
         return Err(ConfigError::FenceAbove(fence_above));
     }

@@ -44,12 +44,14 @@ impl Default for Turn {
 }
 
 impl Turn {
-    /// Returns the turn after a grant that took `round_trip`. A request that has met a rival begins a new one.
-    pub(super) fn after_grant(self, now: Tick, round_trip: Duration, has_met_rival: bool) -> Turn {
+    /// Returns the turn after a grant that took `round_trip`. A request that needed more than one
+    /// attempt has met a rival, and begins a new turn.
+    pub(super) fn after_grant(self, now: Tick, round_trip: Duration, attempt: u32) -> Turn {
         let pause_us = micros(round_trip).saturating_mul(ROUND_TRIPS_PER_PAUSE);
         let pause_us = pause_us.clamp(MIN_PAUSE_US, MAX_PAUSE_US) as u32;
-        match has_met_rival || self.length == 0 {
-            true => Turn {
+        let has_met_rival = attempt > 1;
+        if has_met_rival || self.length == 0 {
+            return Turn {
                 began_at: now,
                 pause_us,
                 length: if has_met_rival {
@@ -58,12 +60,12 @@ impl Turn {
                     LONGEST_TURN
                 },
                 postponements: 0,
-            },
-            // An average, so that one slow reply does not cause a long pause.
-            false => Turn {
-                pause_us: (self.pause_us * 3 + pause_us.min(self.pause_us * 2)) / 4,
-                ..self
-            },
+            };
+        }
+        // An average, so that one slow reply does not cause a long pause.
+        Turn {
+            pause_us: (self.pause_us * 3 + pause_us.min(self.pause_us * 2)) / 4,
+            ..self
         }
     }
 
@@ -74,13 +76,16 @@ impl Turn {
 }
 
 impl LeaseTable {
-    /// Starts the request that has become first in its queue, at once or after a pause.
+    /// Starts the request that has become first in its queue, at once or after a pause. `previous` is the request that has left the queue.
     #[inline(never)] // Inlining would slow down locks without waiters.
-    pub(super) fn start_first(&mut self, now: Tick, first: u32, follows_holder: bool) {
+    pub(super) fn start_first(&mut self, now: Tick, first: u32, previous: u32) {
         let slot = &self.slots[first as usize];
         // The store's own queue gives every process its turn.
-        let last_seen = slot.last_seen.as_deref().filter(|_| !slot.lease.is_fair());
-        let mut turn = last_seen.map_or(Turn::default(), |last_seen| last_seen.turn);
+        let mut turn = match &slot.last_seen {
+            Some(last_seen) if !slot.lease.is_fair() => last_seen.turn,
+            _ => Turn::default(),
+        };
+        let follows_holder = self.slots[previous as usize].state.is_held();
         let is_over = turn.length > 0 && turn.after_pauses(turn.began_at, turn.length) <= now;
         if follows_holder && is_over && self.has_rivals {
             let near = turn.after_pauses(now, 2);

@@ -33,7 +33,7 @@ impl LeaseTable {
     /// Updates the table after a lease has changed. Call this after every method that can change a lease.
     pub(super) fn update_table(&mut self, now: Tick, index: u32) {
         let mut slot = &mut self.slots[index as usize];
-        let (generation, mut other_changed_lease) = (slot.generation, None);
+        let generation = slot.generation;
         let id = LeaseId { index, generation };
         let lease = &mut *slot.lease;
         // A renewal is the most frequent change. Its event needs no further data, and the local queue stays the same.
@@ -43,6 +43,7 @@ impl LeaseTable {
         }
         let stays_held = slot.state.is_held() && lease.state().is_held();
         let is_first = || slot.place.is_none_or(|place| place.is_first);
+        let mut other_changed_lease = None;
         if lease.has_events() || !(stays_held || lease.state() == State::Ready && is_first()) {
             other_changed_lease = self.forward_events_and_update_queue(now, id);
             slot = &mut self.slots[index as usize];
@@ -51,7 +52,8 @@ impl LeaseTable {
         let state = lease.state();
         self.deadlines.set(index, lease.deadline());
         self.missed_notification |= lease.take_missed_notification();
-        if lease.has_op() && !replace(&mut slot.in_op_queue, true) {
+        if lease.has_op() && !slot.in_op_queue {
+            slot.in_op_queue = true;
             self.op_queue.push_back(id);
         }
         if let Some(op) = lease.poll_cancelled_op() {
@@ -71,17 +73,21 @@ impl LeaseTable {
         if state == State::Done && old_state != State::Done {
             // Invalidate the old `LeaseId`, because another request can now reuse this slot.
             slot.generation = slot.generation.wrapping_add(1);
-            self.leases_with_token_rotation -= usize::from(slot.lease.rotates_tokens());
+            if slot.lease.rotates_tokens() {
+                self.leases_with_token_rotation -= 1;
+            }
             // `EndedWait` reads these after the end of a wait.
             if slot.lease.planned_wait_end().is_none() {
-                (slot.last_seen, slot.extras) = (None, None);
+                slot.last_seen = None;
+                slot.extras = None;
             }
             self.free_slots.push(index);
         }
         if state.is_held() != old_state.is_held() {
-            match state.is_held() {
-                true => self.held_count += 1,
-                false => self.held_count -= 1,
+            if state.is_held() {
+                self.held_count += 1;
+            } else {
+                self.held_count -= 1;
             }
             if self.slots[index as usize].is_shared() {
                 self.start_companions(now, index);
@@ -127,9 +133,7 @@ impl LeaseTable {
                 let slot = &mut self.slots[index as usize];
                 if let Some(last_seen) = &mut slot.last_seen {
                     let trip = (now + slot.lease.timing().validity()).saturating_since(valid_until);
-                    let turn = last_seen
-                        .turn
-                        .after_grant(now, trip, slot.lease.attempt() > 1);
+                    let turn = last_seen.turn.after_grant(now, trip, slot.lease.attempt());
                     **last_seen = LastSeen {
                         turn,
                         ..LastSeen::default()
@@ -185,7 +189,8 @@ impl LeaseTable {
     pub(super) fn copy_last_holder_and_error(&mut self, now: Tick, from: u32, to: u32) {
         let source = &self.slots[from as usize];
         let is_local_holder = source.state.is_held() && source.lease.state() != State::Lost;
-        let (mut failure, mut last_seen) = (None, Box::<LastSeen>::default());
+        let mut failure = None;
+        let mut last_seen = Box::<LastSeen>::default();
         if is_local_holder {
             last_seen.holder = Holder::labelled(self.names.label(), None);
             last_seen.taken_at = Some(now);
@@ -203,7 +208,8 @@ impl LeaseTable {
                 _ => Failure::NoReply,
             });
         }
-        let (slot, released_at) = (&mut self.slots[to as usize], is_local_holder.then_some(now));
+        let slot = &mut self.slots[to as usize];
+        let released_at = is_local_holder.then_some(now);
         slot.lease.inherit_last_known_status(failure, released_at);
         // If there is no error text to copy, keep the existing text of request `to`. That request may have received only part of a reply,
         // and may still need the text to report the failure.
@@ -215,7 +221,8 @@ impl LeaseTable {
     /// Updates the local queue after the state of a lease has changed. If this affects another lease, returns that lease's index.
     fn update_queue(&mut self, now: Tick, index: u32) -> Option<u32> {
         let slot = &mut self.slots[index as usize];
-        let (is_first, was_held) = (slot.place.map(|place| place.is_first), slot.state.is_held());
+        let is_first = slot.place.map(|place| place.is_first);
+        let was_held = slot.state.is_held();
         match slot.lease.state() {
             // A request leaves this client's queue once it holds a shared lock. The next request can then try to acquire the lock.
             state if state.is_held() && slot.is_shared() => self.advance_local_queue(now, index),
@@ -250,7 +257,7 @@ impl LeaseTable {
         // The next request in the queue may time out before the store replies. Copy the last known holder of the lock to that request, so
         // that its `TimedOut` event can still name a holder.
         self.copy_last_holder_and_error(now, index, promoted);
-        self.start_first(now, promoted, self.slots[index as usize].state.is_held());
+        self.start_first(now, promoted, index);
         Some(promoted)
     }
 }
