@@ -251,7 +251,8 @@ impl Lease {
         self.valid_until().is_some_and(|end| now < end)
     }
 
-    /// Returns the time at which the lock is lost unless its lease is renewed. Returns `None` if the lock is not held.
+    /// Returns the time at which the lock is lost unless its lease is renewed. Returns `None` if
+    /// the lock is not held.
     pub fn valid_until(&self) -> Option<Tick> {
         let is_held = self.state.is_held() && self.hold()?.key_loss.is_none();
         if !is_held {
@@ -291,11 +292,11 @@ impl Lease {
         matches!(self.current_op, CurrentOp::Dispatched(_)) && self.seq == seq
     }
 
-    /// Returns how long the driver waits for the reply to the current operation. If no reply arrives in this time, the driver closes the
-    /// connection.
+    /// Returns how long the driver waits for the reply to the current operation. If no reply
+    /// arrives in this time, the driver closes the connection.
     ///
-    /// This is the value from [`with_reply_timeout`](Lease::with_reply_timeout). While the lock is held, it is [`Timing::reply_timeout`] if
-    /// that is shorter.
+    /// This is the value from [`with_reply_timeout`](Lease::with_reply_timeout). While the lock is
+    /// held, it is [`Timing::reply_timeout`] if that is shorter.
     #[inline]
     pub fn reply_timeout(&self) -> Duration {
         let mut limit_us = u64::from(self.settings.reply_timeout_ms) * 1_000;
@@ -483,11 +484,13 @@ impl Lease {
 
     /// Ends the lease because the caller has dropped the future or the guard.
     ///
-    /// If the lock was granted, or may have been granted, this call releases it. If the lock was lost, this call deletes the holder's token
-    /// from the store. Deleting the token at the time of the loss would be unsafe: the holder may keep working until it drops the guard.
+    /// If the lock was granted, or may have been granted, this call releases it. If the lock was
+    /// lost, this call deletes the holder's token from the store. Deleting the token at the time of
+    /// the loss would be unsafe: the holder may keep working until it drops the guard.
     pub fn drop_guard(&mut self, now: Tick) {
         self.check_expiry(now);
         self.apply(Input::Drop, now);
+
         // The caller can no longer receive events.
         self.next_event = None;
         self.final_event = None;
@@ -533,17 +536,20 @@ impl Lease {
         }
     }
 
-    /// Handles the loss of the connection. If an operation was sent but has not been answered, you must also call
-    /// [`handle_outcome`](Lease::handle_outcome) for it.
+    /// Handles the loss of the connection. If an operation was sent but has not been answered, you
+    /// must also call [`handle_outcome`](Lease::handle_outcome) for it.
     pub fn handle_connection_down(&mut self, now: Tick) {
         let lease = self.timing().lease();
         let validity = self.timing().validity();
-        // With a fair lock, a waiter's token can stay on the server for twice `waiter_lease`. It can spend one `waiter_lease` in the queue.
-        // When the waiter's turn comes, the store moves the token to the lock's key, where it can spend another `waiter_lease`.
+
+        // With a fair lock, a waiter's token can stay on the server for twice `waiter_lease`. It
+        // can spend one `waiter_lease` in the queue. When the waiter's turn comes, the store moves
+        // the token to the lock's key, where it can spend another `waiter_lease`.
         let waiter_lease = self.waiting().and(self.waiter_lease());
         let longest_lease = lease.max(waiter_lease.unwrap_or_default() * 2);
-        // Add `lease - validity` as an allowance for clock drift: the client's clock may run faster than the server's. Add 1 ms, because
-        // the server rounds expiry times up.
+
+        // Add `lease - validity` as an allowance for clock drift: the client's clock may run faster
+        // than the server's. Add 1 ms, because the server rounds expiry times up.
         let expiry = now + (lease - validity) + longest_lease + Duration::from_millis(1);
         self.all_tokens_expire_at.get_or_insert(expiry);
     }

@@ -258,8 +258,8 @@ impl LeaseTable {
         self.slot(id).map_or(&[], |slot| &slot.key)
     }
 
-    /// Returns the token of a held lock, or `None` if the lock is not held or uses token rotation. Anybody who has the token can release
-    /// the lock.
+    /// Returns the token of a held lock, or `None` if the lock is not held or uses token rotation.
+    /// Anybody who has the token can release the lock.
     pub fn token(&self, id: LeaseId) -> Option<Token> {
         let lease = self.lease(id)?;
         if lease.valid_until().is_none() || lease.rotates_tokens() {

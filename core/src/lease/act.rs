@@ -32,36 +32,49 @@ impl Lease {
                 remaining,
                 will_notify,
             } => {
+                // The key can contain a token of this request, from a command that got no reply
+                // (rule S5).
                 if let Some(input) =
                     own_attempt.and_then(|seen| self.handle_own_token(now, kind, seen))
                 {
                     return input;
                 }
+
+                // A refused attempt can leave a place in the queue of a fair lock, which must be
+                // removed later (rule S6).
                 if let OpKind::Acquire { .. } = kind {
                     self.mark_maybe_in_queue();
                     self.attempts_to_clean_up.forget_oldest();
                 }
+
+                // The lock is known to be taken, so a wait that ends here reports a timeout and not
+                // an error.
                 self.last_failure = None;
                 let valid_until = remaining.map(|remaining| now + remaining);
                 self.handle_refused(KeyLoss::Replaced, valid_until, will_notify)
             }
+
             // The lock is free now, but this request has already used its only attempt.
             Outcome::Gone if self.state == State::ReplacingOldToken && self.is_single_attempt() => {
                 self.last_failure = Some(Failure::NoReply);
                 Input::FinalFailure
             }
             Outcome::Gone => {
-                // Nobody holds the lock. If the wait ends now, it must not report a timeout, which would mean that the lock is taken. The
-                // wait reports a timeout only if `last_failure` is `None`.
+                // Nobody holds the lock. If the wait ends now, it must not report a timeout, which
+                // would mean that the lock is taken. The wait reports a timeout only if
+                // `last_failure` is `None`.
                 self.last_failure = Some(Failure::NoReply);
                 self.handle_refused(KeyLoss::Gone, Some(now), false)
             }
+
+            // The read has found the token, which ends the check after a reconnect.
             Outcome::StillHeld => {
                 self.attempts_to_clean_up.remove(self.confirmed_attempt);
                 Input::FoundOwnToken
             }
-            // If a release does not find the holder's token, the lock normally counts as lost. A repeated release is an exception, because
-            // the first try may have removed the token.
+
+            // If a release does not find the holder's token, the lock normally counts as lost. A
+            // repeated release is an exception, because the first try may have removed the token.
             Outcome::Released { was_held } => {
                 if was_held || self.attempts_to_clean_up.may_have_been_removed {
                     Input::TokenRemoved
@@ -69,6 +82,9 @@ impl Lease {
                     Input::TokenNotFound
                 }
             }
+
+            // A command without a reply is neither a success nor a failure (rule S5). If it may
+            // have been executed, `handle_failure` remembers what it may have written or removed.
             Outcome::Unanswered { maybe_executed, .. } if !maybe_executed => Input::Unsent,
             Outcome::Unanswered { failure, .. } => {
                 let maybe_executed = true;
@@ -78,6 +94,7 @@ impl Lease {
                     Input::FinalFailure
                 }
             }
+
             Outcome::Failed {
                 failure,
                 maybe_executed,
@@ -89,16 +106,21 @@ impl Lease {
     fn failure_to_input(&mut self, kind: OpKind, failure: Failure, maybe_executed: bool) -> Input {
         self.forget_holder();
         let can_continue = self.handle_failure(kind, failure, maybe_executed);
+
         let is_out_of_memory = failure == Failure::Server(ServerError::OutOfMemory);
         let is_on_replica =
             matches!(failure, Failure::Server(ServerError::ReadOnly)) && !maybe_executed;
-        // A server that is out of memory refuses the attempt, but this request may be in the server's queue anyway. An earlier
-        // release by this process may have added the request to the queue, because releases work even without free memory.
+
+        // A server that is out of memory refuses the attempt, but this request may be in the
+        // server's queue anyway. An earlier release by this process may have added the request to
+        // the queue, because releases work even without free memory.
         if is_out_of_memory && matches!(kind, OpKind::Acquire { .. }) {
             self.mark_maybe_in_queue();
         }
+
         match kind {
-            // A server without free memory cannot store a new token, but it can still renew the lease with the current token.
+            // A server without free memory cannot store a new token, but it can still renew the
+            // lease with the current token.
             OpKind::RotateToken { .. } if is_out_of_memory => {
                 self.rotation = TokenRotation::Paused;
                 Input::Unsent
@@ -112,28 +134,35 @@ impl Lease {
         }
     }
 
-    /// Handles a refusal that shows a token of this request in the key. Returns `None` if the request cannot use that token.
+    /// Handles a refusal that shows a token of this request in the key. Returns `None` if the
+    /// request cannot use that token.
     fn handle_own_token(&mut self, now: Tick, kind: OpKind, seen_attempt: u32) -> Option<Input> {
         if self.was_written_by_this_holder(kind, seen_attempt) {
-            // The key contains a token that this holder wrote. So that write succeeded, although the client never saw a confirmation.
+            // The key contains a token that this holder wrote. So that write succeeded, although
+            // the client never saw a confirmation.
             self.set_current_token(now, seen_attempt);
             return Some(Input::FoundOwnToken);
         }
+
         if matches!(self.state, State::Acquiring | State::ReplacingOldToken) {
             self.confirmed_attempt = seen_attempt;
-            // The key contains the token of `seen_attempt`, and the next operation will try to replace this token. The replacement can
-            // fail, so remember the attempt. The client can then delete the token when the request ends.
+            // The key contains the token of `seen_attempt`, and the next operation will try to
+            // replace this token. The replacement can fail, so remember the attempt. The client can
+            // then delete the token when the request ends.
             //
-            // `remember_attempt` also limits the number of attempts. This prevents an endless loop if a proxy sends every command twice. In
-            // that case, the first copy of a command writes a token, and the second copy finds that token in the key. The client then sends
-            // a new command to replace the token, and the same thing happens again.
+            // `remember_attempt` also limits the number of attempts. This prevents an endless loop
+            // if a proxy sends every command twice. In that case, the first copy of a command
+            // writes a token, and the second copy finds that token in the key. The client then
+            // sends a new command to replace the token, and the same thing happens again.
             if !self.remember_attempt(seen_attempt) {
                 return Some(Input::FinalFailure);
             }
             return Some(Input::FoundOwnToken);
         }
-        // Remember to delete the token when the request ends. Skip this step if the lock is held and every renewal writes a new token. In
-        // that case, a clone of this virtual machine may have written the token. Deleting the token would take the lock from the clone.
+
+        // Remember to delete the token when the request ends. Skip this step if the lock is held
+        // and every renewal writes a new token. In that case, a clone of this virtual machine may
+        // have written the token. Deleting the token would take the lock from the clone.
         if !(self.rotates_tokens() && self.state.is_held()) {
             self.attempts_to_clean_up.push(seen_attempt);
         }
@@ -173,7 +202,8 @@ impl Lease {
         Input::Granted
     }
 
-    /// Handles a refusal: the key is missing, or it contains another token. `valid_until` is the time when that token expires, if known.
+    /// Handles a refusal: the key is missing, or it contains another token. `valid_until` is the
+    /// time when that token expires, if known.
     fn handle_refused(
         &mut self,
         key_loss: KeyLoss,
@@ -185,6 +215,7 @@ impl Lease {
         } else {
             ChangeDetection::Polling
         };
+
         match &mut self.phase {
             LeasePhase::Waiting(wait) => {
                 wait.last_held_at = None;
@@ -304,22 +335,28 @@ impl Lease {
     fn perform_action(&mut self, action: LeaseAction, trigger: Trigger, now: Tick) {
         let confirmed = self.confirmed_attempt;
         match action {
-            // Cancel the timer for the next attempt. Otherwise the client would wait for the timer before deleting this request's tokens.
+            // Cancel the timer for the next attempt. Otherwise the client would wait for the timer
+            // before deleting this request's tokens.
             LeaseAction::Nothing if self.state == State::CleaningUp => self.next_action_at = None,
             LeaseAction::Nothing => {}
+
             LeaseAction::MakeAttempt => self.make_attempt(now),
+            // The key has the token of an earlier attempt, and nobody knows how much of its lease
+            // is left. A new write gives the validity a known start (rules S1 and S5).
             LeaseAction::ReplaceOldToken => {
                 self.current_op = CurrentOp::Due(OpKind::ReplaceOldToken {
                     attempt: self.attempt + 1,
                     old: confirmed,
                 });
             }
+            // The grant has arrived with too little validity left to hand it to the caller.
             LeaseAction::RenewBeforeGrant => {
                 self.current_op = CurrentOp::Due(OpKind::Renew { attempt: confirmed })
             }
             LeaseAction::ReportAcquisition | LeaseAction::ReportRenewal => {
                 self.report_success_and_schedule_renewal(action)
             }
+
             LeaseAction::RenewLease => self.renew(),
             LeaseAction::ReadKey => {
                 self.watch.mark_read_started(now);
@@ -329,13 +366,17 @@ impl Lease {
                 let next_read = now + self.retry_delay();
                 self.watch.schedule_read(next_read);
             }
+            // An error does not end the lock while there is time for another renewal (rule S7).
             LeaseAction::RenewLater => {
                 let failure = self.last_failure.unwrap_or(Failure::NoReply);
                 self.report(LeaseEvent::RenewalFailed(failure));
                 self.next_action_at = Some(now + self.retry_delay());
             }
+
             LeaseAction::AttemptLater => self.schedule_attempt(now),
+            // The newest attempt may have left its token in the store (rule S6).
             LeaseAction::MarkAttemptForCleanUp => self.attempts_to_clean_up.push(self.attempt),
+
             LeaseAction::ReportHeldByOther => {
                 let end = self.waiting().and_then(|wait| wait.holder.valid_until);
                 let remaining = end.map(|end| end.saturating_since(now));
@@ -346,6 +387,9 @@ impl Lease {
             LeaseAction::ReportSlowReplies => self.end_with_failure(Failure::SlowReplies),
             LeaseAction::ReportClientClosed => self.end_with_failure(Failure::Closed),
             LeaseAction::ReportLoss => self.report_loss(trigger.from, trigger.input, now),
+
+            // The holder lets go, so its token must be deleted (rule S6). The caller waits only a
+            // limited time for the confirmation.
             LeaseAction::RememberToken => {
                 self.remember_confirmed_token();
                 let limit = self.reply_timeout().min(self.timing().lease());
@@ -359,14 +403,17 @@ impl Lease {
             }
             LeaseAction::CleanUpLater => {
                 self.next_action_at = Some(now + self.retry_delay());
-                // Set `all_tokens_expire_at`, so that the retries stop once all tokens have expired. `handle_connection_down` does nothing
-                // else, so it is safe to call even if the connection is still open.
+                // Set `all_tokens_expire_at`, so that the retries stop once all tokens have
+                // expired. `handle_connection_down` does nothing else, so it is safe to call even
+                // if the connection is still open.
                 self.handle_connection_down(now);
             }
+
             LeaseAction::ReportRelease => {
                 self.end_with_event(LeaseEvent::Released { confirmed: true })
             }
             LeaseAction::ReportUnconfirmedRelease => {
+                // A loss that is already known is reported even without a reply (rule S8).
                 self.final_event = Some(match self.hold().and_then(|hold| hold.key_loss) {
                     Some(_) => LeaseEvent::Lost(Loss {
                         cause: Cause::Gone,
@@ -376,7 +423,8 @@ impl Lease {
                 });
             }
             LeaseAction::ReportLossBeforeRelease => {
-                // If the lease has already run out, report that the lock expired, not that it was deleted.
+                // If the lease has already run out, report that the lock expired, not that it was
+                // deleted.
                 let valid_until = self.validity_end().unwrap_or(now);
                 let late_by = now.saturating_since(valid_until);
                 let cause = if late_by.is_zero() {

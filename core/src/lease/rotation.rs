@@ -40,9 +40,11 @@ impl Lease {
         self
     }
 
-    /// Returns the attempt numbers of the holder's tokens. If the key contains any of these tokens, the holder still has the lock. The
-    /// first number belongs to the token that the server confirmed last. The others belong to renewals that sent a new token but got no
-    /// reply. The oldest renewal comes first. With replicas, the last number can belong to an earlier token that a failover may bring back.
+    /// Returns the attempt numbers of the holder's tokens. If the key contains any of these tokens,
+    /// the holder still has the lock. The first number belongs to the token that the server
+    /// confirmed last. The others belong to renewals that sent a new token but got no reply. The
+    /// oldest renewal comes first. With replicas, the last number can belong to an earlier token
+    /// that a failover may bring back.
     pub fn own_token_attempt_numbers(&self) -> impl Iterator<Item = u32> + '_ {
         let attempts = self.holder_token_attempts();
         let confirmed = self.confirmed_attempt;
@@ -56,8 +58,9 @@ impl Lease {
         attempt == self.confirmed_attempt || self.attempts_to_clean_up.contains(attempt)
     }
 
-    /// Returns the attempt number of the oldest token rotation that got no reply. A token rotation is a renewal that writes a new token.
-    /// The server may have executed that renewal, so the key may contain the new token.
+    /// Returns the attempt number of the oldest token rotation that got no reply. A token rotation
+    /// is a renewal that writes a new token. The server may have executed that renewal, so the key
+    /// may contain the new token.
     pub fn oldest_unanswered_token_rotation(&self) -> Option<u32> {
         if !self.state.is_held() {
             return None;
@@ -127,8 +130,9 @@ impl Lease {
     }
 
     pub(super) fn next_renewal_op(&self) -> OpKind {
-        // Do not write a new token while `attempts_to_clean_up` is full. If the reply were lost, the client would have no room to remember
-        // the new token, so it could not delete that token from the server later.
+        // Do not write a new token while `attempts_to_clean_up` is full. If the reply were lost,
+        // the client would have no room to remember the new token, so it could not delete that
+        // token from the server later.
         if self.rotation == TokenRotation::On && !self.attempts_to_clean_up.is_full() {
             OpKind::RotateToken {
                 attempt: self.attempt + 1,

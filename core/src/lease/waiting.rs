@@ -125,7 +125,8 @@ impl Lease {
         }
     }
 
-    /// Returns when the request gives up, if it is still waiting. It is `Tick::MAX` for a request without a limit.
+    /// Returns when the request gives up, if it is still waiting. It is `Tick::MAX` for a request
+    /// without a limit.
     #[cfg(feature = "alloc")]
     pub(crate) fn wait_end(&self) -> Option<Tick> {
         if !self.is_waiting() {
@@ -205,10 +206,14 @@ impl Lease {
         let LeasePhase::Waiting(wait) = &mut self.phase else {
             return;
         };
+        // After the last attempt, no timer starts another one.
         let Some(failed_attempts) = wait.failed_attempts else {
             return;
         };
         wait.failed_attempts = Some(failed_attempts.saturating_add(1));
+
+        // Without notifications, the waiter polls with a growing delay. With them, it polls only in
+        // case one is lost (rule S9).
         let holder = wait.holder;
         let max_delay = match holder.change_detection {
             ChangeDetection::Polling => {
@@ -217,6 +222,9 @@ impl Lease {
             _ => Duration::from_millis(u64::from(self.settings.max_poll_interval_ms)),
         };
         let mut next_attempt_at = now + self.rng.duration_up_to(max_delay).max(MIN_BACKOFF);
+
+        // A proxy whose server is down fails each attempt at once. That would soon use up the few
+        // unanswered attempts that a request may have.
         if matches!(
             self.last_failure,
             Some(Failure::Server(ServerError::UpstreamFailure))
@@ -224,23 +232,32 @@ impl Lease {
             let unanswered = self.attempts_to_clean_up.as_slice().len();
             next_attempt_at = next_attempt_at + UPSTREAM_BACKOFF * (1 << unanswered);
         }
+
         if let Some(end) = holder.valid_until {
-            // Try again when the holder's lease ends. A short random delay keeps the waiters from all trying at the same moment.
+            // Try again when the holder's lease ends. A short random delay keeps the waiters from
+            // all trying at the same moment.
             let jitter = self.rng.duration_up_to(MIN_BACKOFF);
             next_attempt_at = next_attempt_at.min(end + jitter + MIN_BACKOFF);
         }
+
         if let Some(lease) = waiter_lease {
-            // After each attempt, the store keeps the waiter's place in the queue for `waiter_lease`. Make at least three attempts in that
-            // time, so that the waiter keeps its place even if two of them fail.
+            // After each attempt, the store keeps the waiter's place in the queue for
+            // `waiter_lease`. Make at least three attempts in that time, so that the waiter keeps
+            // its place even if two of them fail.
             next_attempt_at =
                 next_attempt_at.min(now + lease / 3 - self.rng.duration_up_to(lease / 12));
         }
+
+        // The reply to the last attempt must arrive before the wait ends (rule S9). The time must
+        // also be in the future, or `handle_timeout` would find it due at once.
         let next_attempt_at = next_attempt_at
             .min(wait.last_attempt_at())
             .max(now + Duration::from_micros(1));
         self.next_action_at = Some(next_attempt_at);
-        // The next attempt may find the lock free although no notification has arrived. If the holder's lease is far from its end, this
-        // shows that the client has missed a notification. Near the end of the lease, the key may simply have expired.
+
+        // The next attempt may find the lock free although no notification has arrived. If the
+        // holder's lease is far from its end, this shows that the client has missed a notification.
+        // Near the end of the lease, the key may simply have expired.
         let time_to_arrival = (next_attempt_at + wait.round_trip_time()).saturating_since(now);
         let end = holder.valid_until.unwrap_or(Tick::MAX);
         if holder.change_detection == ChangeDetection::Notification

@@ -134,12 +134,13 @@ impl Lease {
         reads
     }
 
-    /// Handles a notification that the key has probably changed. If the request is waiting, it tries to acquire the lock. If the request
-    /// holds the lock, it reads the key.
+    /// Handles a notification that the key has probably changed. If the request is waiting, it
+    /// tries to acquire the lock. If the request holds the lock, it reads the key.
     ///
-    /// If an operation is already under way, the client sends no extra command. The reply to that operation arrives after the notification,
-    /// so the reply shows the new state of the key. The exception is a write that waits for replicas. Its reply is delayed and may be out
-    /// of date, so the client reads the key after the reply has arrived.
+    /// If an operation is already under way, the client sends no extra command. The reply to that
+    /// operation arrives after the notification, so the reply shows the new state of the key. The
+    /// exception is a write that waits for replicas. Its reply is delayed and may be out of date,
+    /// so the client reads the key after the reply has arrived.
     pub fn handle_key_changed(&mut self, now: Tick) {
         self.check_expiry(now);
         self.forget_holder();
@@ -151,7 +152,9 @@ impl Lease {
         } else {
             Some(Notification::Expected)
         };
-        // Limit the rate of reads, so that a burst of notifications does not cause a burst of reads.
+
+        // Limit the rate of reads, so that a burst of notifications does not cause a burst of
+        // reads.
         if watch.earliest_next_read_at.is_none_or(|end| now >= end) || is_before_first_read {
             watch.earliest_next_read_at = Some(now + MIN_BACKOFF);
             self.apply(Input::KeyChanged, now);

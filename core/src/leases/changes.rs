@@ -38,18 +38,24 @@ impl LeaseTable {
         }
     }
 
-    /// Updates the count of spurious notifications. A notification is spurious if `outcome` shows that the key has not changed.
+    /// Updates the count of spurious notifications. A notification is spurious if `outcome` shows
+    /// that the key has not changed.
     ///
-    /// Many spurious notifications suggest that the server has no room to track more keys. To make room, it stops tracking one key and
-    /// notifies the client. The client reads that key again, so the server has to stop tracking another key, and so on.
+    /// Many spurious notifications suggest that the server has no room to track more keys. To make
+    /// room, it stops tracking one key and notifies the client. The client reads that key again, so
+    /// the server has to stop tracking another key, and so on.
     #[cold]
     fn count_spurious_notification(&mut self, now: Tick, id: LeaseId, outcome: Outcome) {
         let is_recent = |at| now < at + MAX_NOTIFICATION_GAP;
         if self.all_keys_deleted_at.is_some_and(is_recent) {
-            // Do not count notifications that arrive right after `FLUSHDB` or `FLUSHALL`. The server notifies the client no matter which
-            // database was emptied, so the client's keys may be unchanged.
+            // Do not count notifications that arrive right after `FLUSHDB` or `FLUSHALL`. The
+            // server notifies the client no matter which database was emptied, so the client's keys
+            // may be unchanged.
             return;
         }
+
+        // For a waiter, the key is unchanged if it has the same token and its lease was not
+        // extended. A failure says nothing about the key.
         let is_spurious = match outcome {
             Outcome::StillHeld => true,
             Outcome::Refused {
@@ -66,6 +72,7 @@ impl LeaseTable {
             Outcome::Failed { .. } | Outcome::Unanswered { .. } => return,
             _ => false,
         };
+
         let is_consecutive = is_recent(self.last_notification_at);
         self.spurious_notification_count = if !is_spurious {
             0

@@ -12,23 +12,26 @@ use crate::store::{
 use crate::time::Tick;
 
 impl LeaseTable {
-    /// Returns the command for an operation, or `None` if the operation's request or lock is no longer in the table. You can call this
-    /// several times for the same operation.
-    // Most callers use only a few fields of the command. With inlining, the other fields are never computed.
+    /// Returns the command for an operation, or `None` if the operation's request or lock is no
+    /// longer in the table. You can call this several times for the same operation.
+    // Most callers use only a few fields of the command. With inlining, the other fields are never
+    // computed.
     #[cfg_attr(not(target_os = "none"), inline(always))]
     pub fn command(&self, op: &Op) -> Option<Command<'_>> {
         let slot = self.slot(op.id)?;
         let lease = &*slot.lease;
         let options = slot.options();
+
         let swap = |old_attempt, new_attempt| Action::Swap {
             old_attempt,
             new_attempt,
         };
         let action = match op.kind {
             OpKind::ReplaceOldToken { attempt, old } if !op.shared => swap(old, attempt),
-            // For a shared lock, `Acquire` removes the tokens of the request's earlier attempts and writes a new token. So
-            // `ReplaceOldToken` can use the same action.
+            // For a shared lock, `Acquire` removes the tokens of the request's earlier attempts and
+            // writes a new token. So `ReplaceOldToken` can use the same action.
             OpKind::Acquire { attempt } | OpKind::ReplaceOldToken { attempt, .. } => {
+                // A request that does not wait takes no place in the queue.
                 let queue = op.fair.then(|| QueueOptions {
                     waiter: if op.waits {
                         slot.waiter(self.now)
@@ -40,6 +43,7 @@ impl LeaseTable {
                 Action::Acquire { attempt, queue }
             }
             OpKind::RotateToken { attempt, old } => swap(old, attempt),
+            // A swap changes the key only if it has the expected token (rule S3).
             OpKind::Renew { attempt } => swap(attempt, attempt),
             OpKind::Read { attempt } => Action::Read { attempt },
             OpKind::Release => Action::Release {
@@ -48,6 +52,7 @@ impl LeaseTable {
                 after_release: self.after_release(slot, op),
             },
         };
+
         Some(Command {
             key: &slot.key,
             tokens: self.token_factory_for(slot),
@@ -106,6 +111,7 @@ impl LeaseTable {
     /// Handles the reply to an operation. `sent_at` is the time just before the command was sent.
     pub fn handle_reply(&mut self, now: Tick, op: &Op, sent_at: Tick, reply: Reply) {
         let id = op.id;
+        // An `Outcome` has no room for these details, so take them from the reply first.
         let has_shared_holders =
             matches!(&reply, Reply::Refused(state) if state.holder == KeyHolder::SharedHolders);
         if let Reply::Failed { text, .. } | Reply::Unanswered { text, .. } = &reply {
@@ -113,6 +119,7 @@ impl LeaseTable {
                 self.set_error_text(id, text);
             }
         }
+
         let failed = |failure, maybe_executed| Outcome::Failed {
             failure,
             maybe_executed,
@@ -122,6 +129,7 @@ impl LeaseTable {
                 return self.handle_grant(now, (id, op.seq), sent_at, fence, false);
             }
             Reply::Refused(key_state) => self.outcome_from_key_state(op, key_state),
+            // A full queue does not matter if the key has a token of this request (rule S5).
             Reply::QueueFull(key_state) => match self.outcome_from_key_state(op, key_state) {
                 Outcome::Refused {
                     own_attempt: None, ..
@@ -151,6 +159,8 @@ impl LeaseTable {
                 maybe_executed,
             },
         };
+
+        // The round trip determines how early a waiter makes its last attempt (rule S9).
         if !matches!(outcome, Outcome::Unanswered { .. }) {
             if let Some(slot) = self.slot_mut(id) {
                 slot.lease
@@ -158,10 +168,14 @@ impl LeaseTable {
             }
         }
         self.handle_outcome(now, id, op.seq, outcome);
+
         if op.shared && !op.waits && matches!(outcome, Outcome::Refused { .. }) {
             // A companion that has become first in the meantime needs a place in the store's queue.
             self.update_lease(now, id, Lease::handle_possible_release);
         }
+
+        // Without a place in the queue, an exclusive request could wait forever while new shared
+        // holders keep arriving.
         if has_shared_holders && op.waits && !op.fair {
             // Make another attempt now, so that the request gets a place in the queue.
             self.make_fair(id);
@@ -169,7 +183,8 @@ impl LeaseTable {
         }
     }
 
-    /// Handles a grant or a renewal. If `reads_key` is `true`, also [schedules a read](Lease::schedule_first_key_read) of the key.
+    /// Handles a grant or a renewal. If `reads_key` is `true`, also
+    /// [schedules a read](Lease::schedule_first_key_read) of the key.
     #[cfg_attr(not(target_os = "none"), inline(always))]
     pub(crate) fn handle_grant(
         &mut self,
@@ -185,20 +200,26 @@ impl LeaseTable {
         };
         let is_shared = slot.is_shared();
         let lease = &mut *slot.lease;
+
+        // The reply to an outdated operation must not change the fence (rule S14).
         if let (Some(extras), Some(fence)) = (&mut slot.extras, fence) {
             if lease.awaits_reply(seq) {
                 // Keep the fence only if the request has asked for one.
                 extras.fence = extras.options.fence_above.map(|_| fence);
             }
         }
+
         if reads_key {
             lease.schedule_first_key_read();
         }
         lease.record_round_trip_time(now.saturating_since(sent_at));
         lease.take_notification();
-        // This process has written the key, so the server has stopped notifying it of changes. If the lock is shared, wake the next waiter,
-        // so that its next attempt subscribes to the key again.
+
+        // This process has written the key, so the server has stopped notifying it of changes. If
+        // the lock is shared, wake the next waiter, so that its next attempt subscribes to the key
+        // again.
         let waiter = is_shared.then(|| self.next_waiter(&self.slots[id.index()]));
+
         let outcome = Outcome::Granted { sent_at };
         self.slots[id.index()]
             .lease
@@ -209,15 +230,18 @@ impl LeaseTable {
         }
     }
 
-    /// Converts the `KeyState` in a `Reply::Refused` into an outcome. Despite its name, `Reply::Refused` is also the reply to a successful
-    /// read of the key. If such a read finds the holder's own token, the outcome is `StillHeld`.
+    /// Converts the `KeyState` in a `Reply::Refused` into an outcome. Despite its name,
+    /// `Reply::Refused` is also the reply to a successful read of the key. If such a read finds the
+    /// holder's own token, the outcome is `StillHeld`.
     fn outcome_from_key_state(&mut self, op: &Op, key_state: KeyState) -> Outcome {
         if let Some(force_release_marker) = &key_state.force_release_marker {
             self.record_force_release(op.id, force_release_marker);
         }
-        // If the reply to an earlier renewal was lost, that renewal may have replaced the holder's token with a new one. The client cannot
-        // check this for a shared lock, because the store does not report the tokens of such a lock. So assume that the store has the new
-        // token, and retry with that token.
+
+        // If the reply to an earlier renewal was lost, that renewal may have replaced the holder's
+        // token with a new one. The client cannot check this for a shared lock, because the store
+        // does not report the tokens of such a lock. So assume that the store has the new token,
+        // and retry with that token.
         let lease = if op.shared { self.lease(op.id) } else { None };
         let guessed_attempt = lease.and_then(Lease::oldest_unanswered_token_rotation);
         let own_attempt = match &key_state.holder {
@@ -232,6 +256,7 @@ impl LeaseTable {
             KeyHolder::KnownToken(own_attempt) => *own_attempt,
             KeyHolder::Token(token) => self.identify_holder(op.id, token),
         };
+
         match op.kind {
             OpKind::Read { attempt } if own_attempt == Some(attempt) => Outcome::StillHeld,
             _ => Outcome::Refused {
@@ -325,8 +350,9 @@ impl LeaseTable {
         }
     }
 
-    /// Remembers which client released this lock by force. `marker` comes from the store, and names that client and the holder that it
-    /// removed. If that holder is not the request `id`, this method does nothing.
+    /// Remembers which client released this lock by force. `marker` comes from the store, and names
+    /// that client and the holder that it removed. If that holder is not the request `id`, this
+    /// method does nothing.
     pub(crate) fn record_force_release(&mut self, id: LeaseId, marker: &[u8]) {
         let Some(slot) = self.slot(id) else { return };
         let tokens = self.token_factory_for(slot);

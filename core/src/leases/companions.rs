@@ -42,6 +42,7 @@ impl LeaseTable {
         let Some(mut index) = self.first_in_queue(&slot.key) else {
             return;
         };
+
         let sharing = slot.options().sharing;
         let is_release = slot.lease.has_op() && !slot.state.is_held();
         let mut count = match (sharing, slot.state.is_held()) {
@@ -55,6 +56,7 @@ impl LeaseTable {
             (_, false) if is_release => 1,
             (_, false) => 0,
         };
+
         for _ in 0..MAX_COMPANIONS {
             let slot = &mut self.slots[index as usize];
             let options = slot.options();
@@ -62,7 +64,8 @@ impl LeaseTable {
             if count == 0 || options.sharing != sharing || options.fair_waiter_lease.is_some() {
                 return;
             }
-            // `slot.state` is not updated yet for a request that has just become first, so it counts.
+            // `slot.state` is not updated yet for a request that has just become first, so it
+            // counts.
             if slot.state == State::Queued || slot.state == State::Backoff && is_release {
                 // If its wait ends before the reply, the lock counts as taken.
                 slot.lease.inherit_last_known_status(None, Some(now));

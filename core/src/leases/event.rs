@@ -119,7 +119,8 @@ impl fmt::Display for Holder {
     }
 }
 
-/// Returns the duration in seconds. Rounds up, so that a fraction of a second is not shown as "0 s".
+/// Returns the duration in seconds. Rounds up, so that a fraction of a second is not shown as
+/// "0 s".
 pub(crate) fn seconds(left: Duration) -> u64 {
     if left.subsec_nanos() > 0 {
         left.as_secs() + 1

@@ -42,6 +42,7 @@ impl DeadlineHeap {
             }
             (true, _) => {
                 self.positions[lease as usize] = NOT_IN_HEAP;
+                // The last entry fills the gap, unless it is the one to remove.
                 if let Some(last) = self.entries.pop() {
                     if position < self.entries.len() {
                         self.place(position, last);
@@ -62,8 +63,9 @@ impl DeadlineHeap {
         self.write(position, entry);
     }
 
-    /// Returns the position that `entry` must move to: the parent if `entry` is due before it, or the earlier child if `entry` is due after
-    /// it. Returns `None` if `entry` belongs at `position`.
+    /// Returns the position that `entry` must move to: the parent if `entry` is due before it, or
+    /// the earlier child if `entry` is due after it. Returns `None` if `entry` belongs at
+    /// `position`.
     #[cfg_attr(not(target_os = "none"), inline(always))]
     fn neighbour_out_of_order(&self, position: usize, entry: HeapEntry) -> Option<usize> {
         if position > 0 && entry < self.entries[(position - 1) / 2] {

@@ -118,7 +118,8 @@ impl KeyIndex {
         if bucket < self.buckets.len() {
             bucket
         } else {
-            // This bucket has not been split off yet. Clear the highest bit of the index to get its parent bucket.
+            // This bucket has not been split off yet. Clear the highest bit of the index to get its
+            // parent bucket.
             bucket & mask >> 1
         }
     }

@@ -19,7 +19,8 @@ impl LeaseTable {
             if slot.state.is_held() {
                 held_count += 1;
             }
-            // Taking an operation changes the state of a lease, but not whether it is held or has ended.
+            // Taking an operation changes the state of a lease, but not whether it is held or has
+            // ended.
             debug_assert_eq!(slot.state.is_held(), slot.lease.state().is_held());
             // A free slot keeps the lease of a request that was refused for its name.
             debug_assert!(is_done || slot.lease.state() != State::Done);

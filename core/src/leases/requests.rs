@@ -11,12 +11,14 @@ use crate::lease::{Lease, State};
 use crate::time::Tick;
 
 impl LeaseTable {
-    /// Requests a lock. If the table is [closed](LeaseTable::close), the request ends at once with a `Failed` event.
+    /// Requests a lock. If the table is [closed](LeaseTable::close), the request ends at once with
+    /// a `Failed` event.
     ///
     /// # Errors
-    /// [`ConfigError::Name`], [`ConfigError::FenceAbove`], [`ConfigError::WaiterLease`], [`ConfigError::MaxWaiters`],
-    /// [`ConfigError::Replicas`], [`ConfigError::ZeroLimit`] or [`ConfigError::SharedMinHold`] if one of the options is not valid. In this
-    /// case, no command is sent.
+    /// [`ConfigError::Name`], [`ConfigError::FenceAbove`], [`ConfigError::WaiterLease`],
+    /// [`ConfigError::MaxWaiters`], [`ConfigError::Replicas`], [`ConfigError::ZeroLimit`] or
+    /// [`ConfigError::SharedMinHold`] if one of the options is not valid. In this case, no command
+    /// is sent.
     pub fn acquire(
         &mut self,
         now: Tick,
@@ -25,6 +27,8 @@ impl LeaseTable {
         let now = self.advance_clock(now);
         let options = &request.options;
         check_options(request)?;
+
+        // A shared request uses the store's queue even if it has not asked for fairness.
         let default_waiter_lease = options.sharing.is_shared().then_some(DEFAULT_WAITER_LEASE);
         let timeout = self.single_attempt_timeout;
         let seed = self.rng.next_u64();
@@ -37,13 +41,16 @@ impl LeaseTable {
         let index = self.allocate_slot(lease, request)?;
         let id = self.id(index);
         let waits = !request.wait.is_single_attempt();
+
         match self.first_in_queue(&self.slots[index as usize].key) {
             _ if self.closed => self.slots[index as usize].lease.close(now),
+            // Locks are not reentrant (rule S15), so there is no need to ask the store.
             Some(first) if !waits && self.is_held(first) => self.refuse_locally(now, id, first),
             Some(first) if waits && self.is_queue_full(first, options.max_waiters) => {
                 let lease = &mut self.slots[index as usize].lease;
                 lease.handle_connection_failed(now, Failure::QueueFull);
             }
+            // Only the first waiter makes attempts (rule S9). A single attempt skips the queue.
             first => {
                 if waits {
                     self.queues.add_to_queue(&mut self.slots, first, index);
@@ -146,11 +153,14 @@ impl LeaseTable {
                 extras: None,
             });
         }
-        // Take the slot from `free_slots` only after `write_key` has accepted the name. Otherwise an invalid name would leak the slot.
+
+        // Take the slot from `free_slots` only after `write_key` has accepted the name. Otherwise
+        // an invalid name would leak the slot.
         let index = self.free_slots[self.free_slots.len() - 1];
         let slot = &mut self.slots[index as usize];
         self.names.write_key(request.name, &mut slot.key)?;
         self.free_slots.pop();
+
         let options = request.options;
         *slot.lease = lease;
         slot.secret = request.secret;

@@ -76,7 +76,8 @@ impl Turn {
 }
 
 impl LeaseTable {
-    /// Starts the request that has become first in its queue, at once or after a pause. `previous` is the request that has left the queue.
+    /// Starts the request that has become first in its queue, at once or after a pause. `previous`
+    /// is the request that has left the queue.
     #[inline(never)] // Inlining would slow down locks without waiters.
     pub(super) fn start_first(&mut self, now: Tick, first: u32, previous: u32) {
         let slot = &self.slots[first as usize];
@@ -85,6 +86,9 @@ impl LeaseTable {
             Some(last_seen) if !slot.lease.is_fair() => last_seen.turn,
             _ => Turn::default(),
         };
+
+        // At the end of a turn, pause so that other processes find the lock free (rule S28). A
+        // waiter whose time is nearly up puts the pause off.
         let follows_holder = self.slots[previous as usize].state.is_held();
         let is_over = turn.length > 0 && turn.after_pauses(turn.began_at, turn.length) <= now;
         if follows_holder && is_over && self.has_rivals {
@@ -98,6 +102,7 @@ impl LeaseTable {
                 turn.postponements = 0;
             }
         }
+
         let slot = &mut self.slots[first as usize];
         if let Some(last_seen) = &mut slot.last_seen {
             last_seen.turn = turn;

@@ -30,17 +30,23 @@ impl LeaseTable {
         Holder::labelled(self.names.label(), remaining)
     }
 
-    /// Updates the table after a lease has changed. Call this after every method that can change a lease.
+    /// Updates the table after a lease has changed. Call this after every method that can change a
+    /// lease.
     pub(super) fn update_table(&mut self, now: Tick, index: u32) {
         let mut slot = &mut self.slots[index as usize];
         let generation = slot.generation;
         let id = LeaseId { index, generation };
         let lease = &mut *slot.lease;
-        // A renewal is the most frequent change. Its event needs no further data, and the local queue stays the same.
+
+        // A renewal is the most frequent change. Its event needs no further data, and the local
+        // queue stays the same.
         if let Some(valid_until) = lease.take_renewed_event() {
             let kind = EventKind::Renewed { valid_until };
             self.events.push_back(LockEvent { id, kind });
         }
+
+        // The local queue needs no update while a lock stays held, or for an attempt that no other
+        // request is ahead of. `slot.state` is still the state before the change.
         let stays_held = slot.state.is_held() && lease.state().is_held();
         let is_first = || slot.place.is_none_or(|place| place.is_first);
         let mut other_changed_lease = None;
@@ -48,6 +54,9 @@ impl LeaseTable {
             other_changed_lease = self.forward_events_and_update_queue(now, id);
             slot = &mut self.slots[index as usize];
         }
+
+        // Pass on what the driver needs: the deadline, the next operation, and an operation that
+        // must not be sent any more (rule S4).
         let lease = &mut *slot.lease;
         let state = lease.state();
         self.deadlines.set(index, lease.deadline());
@@ -59,17 +68,23 @@ impl LeaseTable {
         if let Some(op) = lease.poll_cancelled_op() {
             self.cancelled_ops.push(slot.op(id, op, now));
         }
+
+        // The rest keeps the lists and counters in step with the state. None of them changes while
+        // a lock stays held.
         let old_state = replace(&mut slot.state, state);
         if stays_held {
             debug_assert!(state.is_held() && other_changed_lease.is_none());
             return;
         }
+
+        // The lease enters or leaves the backoff.
         if (state == State::Backoff) != (old_state == State::Backoff) {
             match self.waiters_in_backoff.binary_search(&index) {
                 Ok(position) => _ = self.waiters_in_backoff.remove(position),
                 Err(position) => self.waiters_in_backoff.insert(position, index),
             }
         }
+
         if state == State::Done && old_state != State::Done {
             // Invalidate the old `LeaseId`, because another request can now reuse this slot.
             slot.generation = slot.generation.wrapping_add(1);
@@ -83,6 +98,7 @@ impl LeaseTable {
             }
             self.free_slots.push(index);
         }
+
         if state.is_held() != old_state.is_held() {
             if state.is_held() {
                 self.held_count += 1;
@@ -93,6 +109,8 @@ impl LeaseTable {
                 self.start_companions(now, index);
             }
         }
+
+        // A change of the queue can start or pause another request.
         if let Some(other) = other_changed_lease {
             self.update_other_lease(now, other);
         }
@@ -116,6 +134,7 @@ impl LeaseTable {
 
     #[inline(never)] // With inlining, the compiler would compute the fields of all match arms for every event.
     fn event_kind(&mut self, now: Tick, index: u32, event: LeaseEvent) -> EventKind {
+        // A `Lease` allocates nothing, so the table keeps the labels and texts for its events.
         let last_seen = self.slots[index as usize].last_seen.as_deref();
         let holder = || last_seen.map_or(Holder::UNKNOWN, |last_seen| last_seen.holder.clone());
         let error_report = |failure| ErrorReport {
@@ -127,11 +146,14 @@ impl LeaseTable {
                 _ => None,
             },
         };
+
         match event {
             LeaseEvent::Acquired { valid_until } => {
                 // Forget the previous holder. Only a request that has waited has a turn.
                 let slot = &mut self.slots[index as usize];
                 if let Some(last_seen) = &mut slot.last_seen {
+                    // The validity began when the command was sent (rule S1), so its end gives the
+                    // round trip.
                     let trip = (now + slot.lease.timing().validity()).saturating_since(valid_until);
                     let turn = last_seen.turn.after_grant(now, trip, slot.lease.attempt());
                     **last_seen = LastSeen {
@@ -157,6 +179,8 @@ impl LeaseTable {
             LeaseEvent::Renewed { valid_until } => EventKind::Renewed { valid_until },
             LeaseEvent::RenewalFailed(failure) => EventKind::RenewalFailed(error_report(failure)),
             LeaseEvent::Lost(mut lost) => {
+                // The lease sees only that its token is gone. The marker in the store shows whether
+                // it was removed by force, and by whom (rule S8).
                 let forced_by = last_seen.and_then(|last_seen| last_seen.force_released_by.clone());
                 if matches!(lost.cause, Cause::Gone | Cause::Replaced) && forced_by.is_some() {
                     lost.cause = Cause::Forced;
@@ -185,10 +209,12 @@ impl LeaseTable {
         last_seen.map_or(Holder::UNKNOWN, |last_seen| last_seen.holder.clone())
     }
 
-    /// Copies the last known holder and the last error from one request to another. Both requests are for the same lock.
+    /// Copies the last known holder and the last error from one request to another. Both requests
+    /// are for the same lock.
     pub(super) fn copy_last_holder_and_error(&mut self, now: Tick, from: u32, to: u32) {
         let source = &self.slots[from as usize];
         let is_local_holder = source.state.is_held() && source.lease.state() != State::Lost;
+
         let mut failure = None;
         let mut last_seen = Box::<LastSeen>::default();
         if is_local_holder {
@@ -201,40 +227,48 @@ impl LeaseTable {
                 .unwrap_or_default();
         } else {
             *last_seen = source.last_seen.as_deref().cloned().unwrap_or_default();
-            // Copy the error only if it is a temporary server or connection error. Other errors may be caused by the options of request
-            // `from`, and request `to` may have different options.
+            // Copy the error only if it is a temporary server or connection error. Other errors may
+            // be caused by the options of request `from`, and request `to` may have different
+            // options.
             failure = source.lease.last_failure().map(|failure| match failure {
                 Failure::Server(_) | Failure::Connection(_) if failure.is_temporary() => failure,
                 _ => Failure::NoReply,
             });
         }
+
         let slot = &mut self.slots[to as usize];
         let released_at = is_local_holder.then_some(now);
         slot.lease.inherit_last_known_status(failure, released_at);
-        // If there is no error text to copy, keep the existing text of request `to`. That request may have received only part of a reply,
-        // and may still need the text to report the failure.
+
+        // If there is no error text to copy, keep the existing text of request `to`. That request
+        // may have received only part of a reply, and may still need the text to report the
+        // failure.
         let own_text = slot.last_seen.take().and_then(|own| own.error_text);
         last_seen.error_text = last_seen.error_text.or(own_text);
         slot.last_seen = Some(last_seen);
     }
 
-    /// Updates the local queue after the state of a lease has changed. If this affects another lease, returns that lease's index.
+    /// Updates the local queue after the state of a lease has changed. If this affects another
+    /// lease, returns that lease's index.
     fn update_queue(&mut self, now: Tick, index: u32) -> Option<u32> {
         let slot = &mut self.slots[index as usize];
         let is_first = slot.place.map(|place| place.is_first);
         let was_held = slot.state.is_held();
         match slot.lease.state() {
-            // A request leaves this client's queue once it holds a shared lock. The next request can then try to acquire the lock.
+            // A request leaves this client's queue once it holds a shared lock. The next request
+            // can then try to acquire the lock.
             state if state.is_held() && slot.is_shared() => self.advance_local_queue(now, index),
-            // Only a new holder (`!was_held`) moves to the front of the queue. `is_held()` alone is not enough: it is also true for a
-            // former holder that has not yet noticed the loss of its lock.
+            // Only a new holder (`!was_held`) moves to the front of the queue. `is_held()` alone is
+            // not enough: it is also true for a former holder that has not yet noticed the loss of
+            // its lock.
             state if state.is_held() && is_first != Some(true) && !was_held => {
-                // This lease got the lock although it was not first in the queue. Move it to the front, where the holder belongs.
+                // This lease got the lock although it was not first in the queue. Move it to the
+                // front, where the holder belongs.
                 let former_first = self.queues.move_to_front(&mut self.slots, index)?;
                 let lease = &mut self.slots[former_first as usize].lease;
                 lease.pause_attempts(now);
-                // `former_first` may still believe that it holds the lock, although another request has just acquired it. Make
-                // `former_first` renew now, so that it notices the loss.
+                // `former_first` may still believe that it holds the lock, although another request
+                // has just acquired it. Make `former_first` renew now, so that it notices the loss.
                 lease.renew_now(now);
                 Some(former_first)
             }
