@@ -169,11 +169,12 @@ impl RedisClient {
     /// you sleep: the deadline can be in the future even though output is pending.
     #[cfg_attr(not(target_os = "none"), inline(always))]
     pub fn deadline(&self) -> Deadline {
-        let connection_deadline = match self.node.is_up() {
-            true => self.node.connection.deadline(),
-            false => self.timer_of_connecting().map_or(Deadline::Never, |at| {
+        let connection_deadline = if self.node.is_up() {
+            self.node.connection.deadline()
+        } else {
+            self.timer_of_connecting().map_or(Deadline::Never, |at| {
                 Deadline::At(at, DeadlineReason::Reconnect)
-            }),
+            })
         };
         connection_deadline
             .or_earlier(self.tables.leases.timer())
@@ -384,7 +385,8 @@ impl RedisClient {
     /// Encodes the next operation of a lease, the next step of a query, or the next check of the server.
     #[inline(never)] // Most calls of `poll_output` have nothing to encode.
     fn encode_next_request(&mut self, now: Tick) {
-        let (node, tables) = (&mut self.node, &mut self.tables);
+        let node = &mut self.node;
+        let tables = &mut self.tables;
         if let Some(op) = tables.leases.poll_op(now) {
             node.submit(&tables.leases, &Exchange::new(&node.capabilities, op));
         } else if let Some(id) = tables.queries.next_ready_query() {
@@ -406,7 +408,8 @@ impl RedisClient {
     #[cold]
     #[inline(never)]
     fn handle_op_on_restricted_server(&mut self, now: Tick) {
-        let (node, leases) = (&mut self.node, &mut self.tables.leases);
+        let node = &mut self.node;
+        let leases = &mut self.tables.leases;
         if node.is_on_replica {
             // A replica may only answer queries. The next handshake shows whether the server is still one.
             self.handle_fault(now, ConnectionFault::BecameReplica, &[]);
@@ -442,7 +445,8 @@ impl RedisClient {
             return;
         }
         self.node.events.report(outage.event());
-        let (hooks, queries) = (self.tables.query_hooks, &mut self.tables.queries);
+        let hooks = self.tables.query_hooks;
+        let queries = &mut self.tables.queries;
         (hooks.handle_connection_failed)(queries, outage.failure(), &outage.text);
         outage.tell(now, &mut self.tables.leases, |_| true);
     }

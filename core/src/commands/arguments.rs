@@ -24,10 +24,16 @@ impl Exchange {
             count += 1;
             on_command(args);
         };
-        let (tokens, form, key) = (&command.tokens, self.form, Arg::Bytes(command.key));
-        let (set, get, px, one_key) = ("SET".into(), "GET".into(), "PX".into(), "1".into());
+        let tokens = &command.tokens;
+        let form = self.form;
+        let key = Arg::Bytes(command.key);
+        let set = "SET".into();
+        let get = "GET".into();
+        let px = "PX".into();
+        let one_key = "1".into();
         let is_set = matches!(form, CommandForm::SetWithGet | CommandForm::Set);
-        let (ms, token) = (ms_rounded_up(command.ttl), &mut Token::empty());
+        let ms = ms_rounded_up(command.ttl);
+        let token = &mut Token::empty();
         match (form, command.action) {
             (_, Action::Acquire { attempt, .. }) if is_set => {
                 tokens.write_token(token, attempt);
@@ -46,7 +52,9 @@ impl Exchange {
             ) if is_set => {
                 tokens.write_token(token, old_attempt);
                 let new = tokens.token(new_attempt);
-                let (old, new, ifeq) = (arg(token), arg(&new), "IFEQ".into());
+                let old = arg(token);
+                let new = arg(&new);
+                let ifeq = "IFEQ".into();
                 match form {
                     CommandForm::SetWithGet => send(&[set, key, new, ifeq, old, get, px, ms]),
                     _ => send(&[set, key, new, ifeq, old, px, ms]),
@@ -122,21 +130,26 @@ fn script_arguments(
     command: &mut Command<'_>,
     mut send: impl FnMut(&[Arg<'_>]),
 ) {
-    let (tokens, sharing) = (command.tokens, command.sharing);
+    let tokens = command.tokens;
+    let sharing = command.sharing;
     let helper_keys = [QUEUE_SUFFIX, WAITER_LEASES_SUFFIX, FENCE_SUFFIX];
     let helper_keys = helper_keys.map(|suffix| tokens.names.helper_key_parts(command.key, suffix));
     let [queue, waiter_leases, counter] = helper_keys.each_ref().map(|parts| Arg::Parts(parts));
-    let (key, ms) = (Arg::Bytes(command.key), ms_rounded_up(command.ttl));
+    let key = Arg::Bytes(command.key);
+    let ms = ms_rounded_up(command.ttl);
     let [one_key, two_keys, three_keys, four_keys] = [1, 2, 3, 4].map(Arg::Int);
-    let (fence_above, limit) = (command.fence.map(Arg::Int), holder_limit(sharing));
+    let fence_above = command.fence.map(Arg::Int);
+    let limit = holder_limit(sharing);
     let tokens_of = |attempts: &[u32]| Vec::from_iter(attempts.iter().map(|at| tokens.token(*at)));
     match command.action {
         Action::Swap {
             old_attempt,
             new_attempt,
         } => {
-            let (old, new) = (&tokens.token(old_attempt), &tokens.token(new_attempt));
-            let (old, new) = (arg(old), arg(new));
+            let old_token = tokens.token(old_attempt);
+            let new_token = tokens.token(new_attempt);
+            let old = arg(&old_token);
+            let new = arg(&new_token);
             match fence_above {
                 _ if sharing.is_shared() => send(&[eval, text, one_key, key, old, ms, new, limit]),
                 None => send(&[eval, text, one_key, key, old, ms, new]),
@@ -171,7 +184,8 @@ fn script_arguments(
                     fence_above,
                 ]);
             };
-            let (waiter, fence_above) = (options.waiter, fence_above.unwrap_or("".into()));
+            let waiter = options.waiter;
+            let fence_above = fence_above.unwrap_or("".into());
             let entry = waiter.map(|waiter| queue_entry(tokens, waiter.lease, sharing));
             let entry = Arg::Bytes(entry.as_deref().unwrap_or_default());
             let earlier_tokens = tokens_of(command.unanswered_attempts);
@@ -194,7 +208,10 @@ fn script_arguments(
             after_release,
         } => {
             let released_tokens = tokens_of(attempts);
-            let (placeholder, leaving_entry, joining_entry);
+
+            let placeholder;
+            let leaving_entry;
+            let joining_entry;
             let mut args = Vec::with_capacity(10 + released_tokens.len());
             match after_release {
                 AfterRelease::KeepLocked(left) => {

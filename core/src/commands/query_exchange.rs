@@ -140,14 +140,8 @@ impl QueryExchange {
         leases: &mut LeaseTable,
         capabilities: &mut Capabilities,
     ) {
-        let (
-            QueryExchange {
-                id,
-                script_form,
-                result_script_form,
-            },
-            value,
-        ) = (reply.tag, &reply.value);
+        let id = reply.tag.id;
+        let value = &reply.value;
         let remaining_replies = usize::from(reply.remaining_replies);
         let error = value.error().map(ServerError::of);
         let failure = match error.unwrap_or(ServerError::Other) {
@@ -156,6 +150,8 @@ impl QueryExchange {
             }
             error => Failure::Server(error),
         };
+        let error_text = value.error().unwrap_or_default();
+        let lacks_script = |form| error == Some(ServerError::NoScript) && form == ScriptForm::Sha;
         if let Some(step) = queries.result_step(id) {
             if step.change.is_some() {
                 capabilities.scripts.handle_reply(&CHANGE_RESULT, error);
@@ -167,12 +163,8 @@ impl QueryExchange {
                     }
                     queries.handle_result_reply(id, answer);
                 }
-                None if (error, result_script_form)
-                    == (Some(ServerError::NoScript), ScriptForm::Sha) =>
-                {
-                    queries.schedule(id)
-                }
-                None => queries.finish_with_error(id, failure, value.error().unwrap_or_default()),
+                None if lacks_script(reply.tag.result_script_form) => queries.schedule(id),
+                None => queries.finish_with_error(id, failure, error_text),
             };
         }
         let is_list = queries.is_list(id);
@@ -191,16 +183,18 @@ impl QueryExchange {
             QueryStep::Read { keys } => {
                 let remaining_for_key = remaining_replies % COMMANDS_PER_KEY;
                 let is_gone = remaining_for_key == 0 && value.as_int() == Some(KEY_NOT_FOUND);
-                if let Some(key) = keys.get(partial.locks.len()).filter(|_| is_gone) {
-                    leases.handle_key_changed(now, key);
+                if is_gone {
+                    if let Some(key) = keys.get(partial.locks.len()) {
+                        leases.handle_key_changed(now, key);
+                    }
                 }
-                match add_read_reply(partial, value, remaining_for_key) {
-                    true if remaining_replies > 0 => return,
-                    true => Some(
-                        QueryReply::Read(mem::take(&mut partial.locks)).with_queue(&partial.queue),
-                    ),
-                    false => None,
+                if !add_read_reply(partial, value, remaining_for_key) {
+                    return queries.finish_with_error(id, failure, error_text);
                 }
+                if remaining_replies > 0 {
+                    return;
+                }
+                Some(QueryReply::Read(mem::take(&mut partial.locks)).with_queue(&partial.queue))
             }
             QueryStep::Scan { .. } => {
                 // The client cannot tell which expired keys a `SCAN` has deleted, because the reply omits them.
@@ -216,7 +210,7 @@ impl QueryExchange {
             }
             QueryStep::ForceRelease(release) => {
                 capabilities.scripts.handle_reply(&FORCE_RELEASE, error);
-                if (error, script_form) == (Some(ServerError::NoScript), ScriptForm::Sha) {
+                if lacks_script(reply.tag.script_form) {
                     return queries.schedule(id);
                 }
                 if let Value::Bulk(_) | Value::Int(_) = value {
@@ -227,7 +221,7 @@ impl QueryExchange {
         };
         match query_reply {
             Some(query_reply) => queries.handle_reply(now, id, query_reply),
-            None => queries.finish_with_error(id, failure, value.error().unwrap_or_default()),
+            None => queries.finish_with_error(id, failure, error_text),
         }
     }
 }

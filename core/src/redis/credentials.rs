@@ -23,7 +23,8 @@ impl RedisClient {
     /// [`ConnectionFault::LoginRefused`]. Each call sends `AUTH` again.
     pub fn set_credentials(&mut self, user: Option<&str>, password: &str) {
         let config = &mut self.tables.config.connection;
-        (config.user, config.password) = (user.map(Into::into), Some(password.into()));
+        config.user = user.map(Into::into);
+        config.password = Some(password.into());
         self.node.set_credentials(&self.tables, user, password);
         if let Some(router) = &mut self.router {
             (router.hooks.set_credentials)(router, &self.tables, user, password);
@@ -104,7 +105,8 @@ impl NodeLogin<'_> {
     /// Takes the place of `handle_connected`.
     pub fn start_handshake(&mut self, is_refusal_temporary: bool) {
         let (node, _) = self.wake();
-        (node.login.is_refusal_temporary, node.login.answer) = (is_refusal_temporary, None);
+        node.login.is_refusal_temporary = is_refusal_temporary;
+        node.login.answer = None;
         node.handle_connected();
     }
 

@@ -231,86 +231,103 @@ impl Node {
         interceptor: &mut impl Interceptor,
     ) -> Result<(), ConnectionFault> {
         loop {
-            let capabilities = &mut self.capabilities;
-            match self.connection.poll() {
+            let mut message = self.connection.poll();
+            let reply = match message {
                 Err(fault) => return Err(fault),
                 Ok(None) => return Ok(()),
+                Ok(Some(Incoming::Response(ref mut reply))) => reply,
                 Ok(Some(Incoming::Ready(info))) => {
                     if let Some(info) = self.start_checks(info, tables)? {
                         self.handle_connection_ready(now, info, tables, interceptor);
                     }
+                    continue;
                 }
-                Ok(Some(Incoming::TrackingReply(None))) => capabilities.set_tracking(true),
+                Ok(Some(Incoming::TrackingReply(None))) => {
+                    self.capabilities.set_tracking(true);
+                    continue;
+                }
                 Ok(Some(Incoming::TrackingReply(Some(text)))) => {
-                    capabilities.set_tracking(false);
+                    self.capabilities.set_tracking(false);
                     let reason = NoNotifications::Refused(escape_text(text).into());
-                    match ServerError::of(text).is_temporary() {
-                        true => self.client_tracking_retry = ClientTrackingRetry::AfterNextWrite,
-                        false => self.events.report_polling(reason),
+                    if ServerError::of(text).is_temporary() {
+                        self.client_tracking_retry = ClientTrackingRetry::AfterNextWrite;
+                    } else {
+                        self.events.report_polling(reason);
                     }
+                    continue;
                 }
                 Ok(Some(Incoming::Push(push))) => {
-                    if handle_push(&push, now, &mut tables.leases) {
-                        if capabilities.is_tracking() {
-                            self.events.last_polling_reason = None;
-                        }
-                    } else if interceptor.handle_push(&push) {
+                    let is_notification = handle_push(&push, now, &mut tables.leases);
+                    if is_notification && self.capabilities.is_tracking() {
+                        self.events.last_polling_reason = None;
+                    }
+                    if !is_notification && interceptor.handle_push(&push) {
                         self.connection.count_push_as_reply()?;
                     }
+                    continue;
                 }
-                Ok(Some(Incoming::Response(ref mut reply))) => {
-                    if !interceptor.passes(reply, tables) {
-                        continue;
-                    }
-                    let (reply, leases) = (&*reply, &mut tables.leases);
-                    let error = reply.value.error().map(ServerError::of);
-                    if error == Some(ServerError::ReadOnly) {
-                        self.pending_fault = Some((ConnectionFault::BecameReplica, Vec::new()));
-                    }
-                    match reply.tag {
-                        RequestTag::Lease(ref exchange) => {
-                            let (reply, partial) =
-                                (with_tag(exchange, reply), &mut self.partial_reply);
-                            let (was_tracking, remaining_replies) =
-                                (capabilities.is_tracking(), reply.remaining_replies);
-                            let next =
-                                Exchange::handle_reply(&reply, now, leases, capabilities, partial);
-                            if error.is_none() {
-                                self.mark_healthy_after_write(exchange, remaining_replies);
-                            }
-                            if let Some(next_exchange) = next {
-                                interceptor.follow_up(self, leases, *exchange, next_exchange);
-                            }
-                            self.check_notifications(now, leases, was_tracking);
-                        }
-                        RequestTag::Query(exchange) => {
-                            let (reply, queries) = (with_tag(exchange, reply), &mut tables.queries);
-                            let handle_reply = tables.query_hooks.handle_reply;
-                            handle_reply(&reply, now, queries, leases, capabilities);
-                        }
-                        RequestTag::ServerCheck(section) => {
-                            let (events, value) = (&mut self.events, &reply.value);
-                            match self.server_checks.handle_reply(section, value, events) {
-                                Ok(Some(info)) => {
-                                    self.handle_connection_ready(now, info, tables, interceptor)
-                                }
-                                Ok(None) => {}
-                                Err(fault_and_text) => self.pending_fault = Some(fault_and_text),
-                            }
-                        }
-                        RequestTag::Uptime => match uptime(&reply.value) {
-                            Ok(uptime) => {
-                                if let Some(info) = self.handle_uptime(now, uptime, tables) {
-                                    self.handle_connection_ready(now, info, tables, interceptor);
-                                }
-                            }
-                            Err(fault_and_text) => self.pending_fault = Some(fault_and_text),
-                        },
-                        RequestTag::Login => self.handle_auth_reply(error),
-                        RequestTag::FenceCounter | RequestTag::Router(_) => {}
-                    }
-                }
+            };
+            if !interceptor.passes(reply, tables) {
+                continue;
             }
+            let reply = &*reply;
+            let error = reply.value.error().map(ServerError::of);
+            if error == Some(ServerError::ReadOnly) {
+                self.pending_fault = Some((ConnectionFault::BecameReplica, Vec::new()));
+            }
+            let leases = &mut tables.leases;
+            let capabilities = &mut self.capabilities;
+            match reply.tag {
+                RequestTag::Lease(ref exchange) => {
+                    let reply = with_tag(exchange, reply);
+                    let partial = &mut self.partial_reply;
+                    let was_tracking = capabilities.is_tracking();
+                    let remaining_replies = reply.remaining_replies;
+                    let next = Exchange::handle_reply(&reply, now, leases, capabilities, partial);
+                    if error.is_none() {
+                        self.mark_healthy_after_write(exchange, remaining_replies);
+                    }
+                    if let Some(next_exchange) = next {
+                        interceptor.follow_up(self, leases, *exchange, next_exchange);
+                    }
+                    self.check_notifications(now, leases, was_tracking);
+                }
+                RequestTag::Query(exchange) => {
+                    let reply = with_tag(exchange, reply);
+                    let handle_reply = tables.query_hooks.handle_reply;
+                    handle_reply(&reply, now, &mut tables.queries, leases, capabilities);
+                }
+                RequestTag::ServerCheck(section) => {
+                    let events = &mut self.events;
+                    let result = self
+                        .server_checks
+                        .handle_reply(section, &reply.value, events);
+                    self.handle_check_result(now, result, tables, interceptor);
+                }
+                RequestTag::Uptime => {
+                    let uptime = uptime(&reply.value);
+                    let result = uptime.map(|uptime| self.handle_uptime(now, uptime, tables));
+                    self.handle_check_result(now, result, tables, interceptor);
+                }
+                RequestTag::Login => self.handle_auth_reply(error),
+                RequestTag::FenceCounter | RequestTag::Router(_) => {}
+            }
+        }
+    }
+
+    /// Acts on the result of a server check. The result has the server's information if this was
+    /// the last check that the server had to pass.
+    fn handle_check_result(
+        &mut self,
+        now: Tick,
+        result: Result<Option<ServerInfo>, FaultWithText>,
+        tables: &mut Tables,
+        interceptor: &mut impl Interceptor,
+    ) {
+        match result {
+            Ok(Some(info)) => self.handle_connection_ready(now, info, tables, interceptor),
+            Ok(None) => {}
+            Err(fault_and_text) => self.pending_fault = Some(fault_and_text),
         }
     }
 
@@ -379,7 +396,10 @@ impl Node {
         }
         let replica_delay_us = self.replica_delay_us(exchange.replicas);
         let op = &exchange.op;
-        let (Some(lease), Some(command)) = (leases.lease(op.id), &leases.command(op)) else {
+        let Some(lease) = leases.lease(op.id) else {
+            return;
+        };
+        let Some(command) = &leases.command(op) else {
             return;
         };
         // Adding microseconds is faster than adding two `Duration`s.
@@ -392,7 +412,7 @@ impl Node {
                 #[cfg_attr(not(target_os = "none"), inline(always))]
                 |args| encode_after(prefix, args, out),
             );
-            count << u8::from(!prefix.is_empty())
+            reply_count(prefix, count)
         });
     }
 
@@ -423,7 +443,8 @@ impl Node {
         tables: &mut Tables,
         interceptor: &mut impl Interceptor,
     ) {
-        let (config, mode) = (&tables.config, self.connection.accepted_mode());
+        let config = &tables.config;
+        let mode = self.connection.accepted_mode();
         self.state = ConnectionState::Up;
         self.is_on_replica = info.is_replica && mode == ServerMode::Standalone;
         self.is_restricted = self.is_on_replica || now < self.grants_from;
@@ -459,25 +480,29 @@ impl Node {
         let fault = self.note_refusal(fault);
         let was_up = self.state == ConnectionState::Up;
         let failure = Failure::Connection(fault);
-        let (mut has_release, mut must_not_arrive) = (false, false);
+        let mut has_release = false;
+        let mut must_not_arrive = false;
         self.connection.end(|request| {
-            let (partial, maybe_executed) = (&mut self.partial_reply, request.maybe_executed);
-            match &request.tag {
-                _ if !maybe_executed => {}
-                RequestTag::Lease(it) if it.op.kind == OpKind::Release => has_release = true,
-                RequestTag::Lease(it) => {
-                    must_not_arrive |= !matches!(it.op.kind, OpKind::Read { .. })
+            let maybe_executed = request.maybe_executed;
+            if maybe_executed {
+                match &request.tag {
+                    RequestTag::Lease(exchange) => match exchange.op.kind {
+                        OpKind::Release => has_release = true,
+                        OpKind::Read { .. } => {}
+                        _ => must_not_arrive = true,
+                    },
+                    RequestTag::Query(step) => {
+                        must_not_arrive |=
+                            tables.queries.is_unanswered_force_release(step.id, false)
+                    }
+                    _ => {}
                 }
-                RequestTag::Query(step) => {
-                    must_not_arrive |= tables.queries.is_unanswered_force_release(step.id, false)
-                }
-                _ => {}
             }
             match request.tag {
                 RequestTag::Lease(exchange) => exchange.handle_no_reply(
                     now,
                     &mut tables.leases,
-                    partial,
+                    &mut self.partial_reply,
                     maybe_executed,
                     failure,
                 ),
@@ -495,7 +520,8 @@ impl Node {
         self.may_close_normally = has_release && !must_not_arrive;
         self.server_checks.clear();
         self.partial_reply = PartialReply::default();
-        (self.pending_fault, self.client_tracking_retry) = (None, ClientTrackingRetry::No);
+        self.pending_fault = None;
+        self.client_tracking_retry = ClientTrackingRetry::No;
         // If the attempt to connect has failed, there is no connection to abort.
         self.must_disconnect |= fault != ConnectionFault::ConnectFailed;
         let text = match self.connection.fault_text() {
@@ -529,7 +555,7 @@ impl Node {
         let timeout = tables.config.reply_timeout + replica_delay;
         let encode = |out: &mut _| {
             let count = exchange.commands(&tables.queries, |args| encode_after(prefix, args, out));
-            count << u8::from(!prefix.is_empty())
+            reply_count(prefix, count)
         };
         self.connection
             .submit(RequestTag::Query(exchange), timeout, encode);
@@ -561,6 +587,16 @@ fn encode_after(prefix: &[u8], args: &[Arg<'_>], out: &mut Buffer) {
         out.mark_as_written(prefix.len());
     }
     encode_to(args, out);
+}
+
+/// Returns the number of replies to commands that each follow `prefix`. A prefix is a command too,
+/// and has a reply of its own.
+fn reply_count(prefix: &[u8], command_count: u8) -> u8 {
+    if prefix.is_empty() {
+        command_count
+    } else {
+        2 * command_count
+    }
 }
 
 /// Returns the same reply with another tag.

@@ -88,7 +88,9 @@ impl RedisClient {
 
     /// Returns the queries, and a function that keeps a step from being sent. That function returns `false` if it is too late.
     fn queries_and_withdrawal(&mut self) -> (&mut Queries, impl FnMut(QueryId) -> bool) {
-        let (is_routing, node, router) = (self.is_routing(), &mut self.node, &mut self.router);
+        let is_routing = self.is_routing();
+        let node = &mut self.node;
+        let router = &mut self.router;
         let withdraw = move |id| match router {
             Some(router) if is_routing => (router.hooks.withdraw_query)(router, id),
             _ => withdraw(&mut node.connection, id),

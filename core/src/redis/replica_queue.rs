@@ -61,7 +61,10 @@ fn advance(parked: &mut VecDeque<LeaseId>, client: &mut RedisClient, now: Tick) 
         let limit_ms = leases.tolerated_block_ms(!is_held);
         let mut is_full = false;
         parked.retain(|&id| {
-            let (true, Some(mut replicas)) = (leases.is_still_due(id), leases.replicas(id)) else {
+            if !leases.is_still_due(id) {
+                return false;
+            }
+            let Some(mut replicas) = leases.replicas(id) else {
                 return false;
             };
             if leases.lease(id).is_some_and(|it| it.state().is_held()) != is_held {

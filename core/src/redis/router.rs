@@ -36,7 +36,7 @@ use crate::replicas::Replicas;
 use crate::time::Tick;
 use discovery::{Discovery, Source};
 use hooks::{HOOKS, RouterHooks};
-use inbox::{ASKING, Message};
+use inbox::{ASKING, Message, View};
 use members::{Inquiry, Member, Members};
 use replies::Redirect;
 use retries::Retries;
@@ -56,6 +56,30 @@ enum Work {
 impl Work {
     fn lease(id: LeaseId) -> Work {
         Work::Lease(id.to_bits())
+    }
+}
+
+/// One operation of a lease, or the current step of a query.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Request {
+    work: Work,
+    /// The number of the operation. 0 for a query.
+    seq: u32,
+}
+
+impl Request {
+    fn of_op(op: &Op) -> Request {
+        Request {
+            work: Work::lease(op.id),
+            seq: op.seq,
+        }
+    }
+
+    fn of_query(id: QueryId) -> Request {
+        Request {
+            work: Work::Query(id),
+            seq: 0,
+        }
     }
 }
 
@@ -123,7 +147,7 @@ impl Router {
     }
 
     pub(super) fn doubts_primary(&self, now: Tick) -> bool {
-        let first = self.discovery.primaries.0.first();
+        let first = self.discovery.primaries.ids.first();
         first.is_some_and(|id| self.doubts(now, *id))
     }
 
@@ -203,10 +227,8 @@ impl Router {
         if member.node.connection.unanswered_count() == 0 {
             member.inbox.clear_requests();
         }
-        let (events, messages) = (
-            mem::take(&mut member.node.events.queue),
-            mem::take(&mut member.inbox.messages),
-        );
+        let events = mem::take(&mut member.node.events.queue);
+        let messages = mem::take(&mut member.inbox.messages);
         for event in events {
             self.handle_event(now, tables, id, event);
         }
@@ -267,19 +289,26 @@ impl Router {
         fault: ConnectionFault,
         text: &[u8],
     ) {
-        let (is_cluster, expects_new_map) = (self.is_cluster(), self.expects_new_map(now));
+        let is_cluster = self.is_cluster();
+        let expects_new_map = self.expects_new_map(now);
         let Some(member) = self.members.wake(id) else {
             return;
         };
         let is_owner = self.slots.owners().any(|owner| owner == id);
         let mut outage = member.node.end(now, tables, fault, text);
-        let announcer = self.discovery.source.announcer(member.address());
-        outage.name_address(member.address(), announcer.filter(|_| is_owner));
+        let announcer = if is_owner {
+            self.discovery.source.announcer(member.address())
+        } else {
+            None
+        };
+        outage.name_address(member.address(), announcer);
         // Nothing was sent, so the requests can go to a successor. If there is none, a later
         // attempt to connect ends them.
         let may_have_successor = is_owner && !outage.was_up && expects_new_map;
         member.inbox.clear_requests();
-        (member.inquiry, member.view, member.is_subscribed) = (Inquiry::None, None, false);
+        member.inquiry = Inquiry::None;
+        member.view = None;
+        member.is_subscribed = false;
         member.outage = Some(outage.clone());
         member.stays_connected = false;
         self.submitted_queries.retain(|_, node| *node != id);
@@ -294,12 +323,13 @@ impl Router {
             self.events.report(outage.event());
             self.discovery.doubt(now);
         }
-        let is_final = !outage.fault.is_temporary() && !may_have_successor;
-        for work in member.waiting.iter().filter(|_| is_final) {
-            if let Work::Query(query) = work {
-                tables
-                    .queries
-                    .finish_with_error(*query, outage.failure(), &outage.text);
+        if !outage.fault.is_temporary() && !may_have_successor {
+            for work in &member.waiting {
+                if let Work::Query(query) = work {
+                    tables
+                        .queries
+                        .finish_with_error(*query, outage.failure(), &outage.text);
+                }
             }
         }
         if !self.is_any_server_up() && mem::take(&mut self.is_reported_up) && !is_owner {
@@ -312,9 +342,12 @@ impl Router {
     /// Gives each query that times out the failure of the node that it waits for.
     fn fail_overdue_queries(&self, now: Tick, tables: &mut Tables) {
         for query in Vec::from_iter(tables.queries.overdue(now)) {
+            if self.submitted_queries.contains_key(&query) {
+                continue;
+            }
             let node = self.destination(now, tables, Work::Query(query));
             let outage = node.and_then(|id| self.members.get(id)?.outage.as_ref());
-            if let Some(outage) = outage.filter(|_| !self.submitted_queries.contains_key(&query)) {
+            if let Some(outage) = outage {
                 tables
                     .queries
                     .finish_with_error(query, outage.failure(), &outage.text);
@@ -346,23 +379,19 @@ impl Router {
     }
 
     fn handle_message(&mut self, now: Tick, tables: &mut Tables, id: NodeId, message: Message) {
-        let member = self.members.get_mut(id);
-        if let (Message::Map(_) | Message::View(_) | Message::Refusal(_), Some(member)) =
-            (&message, member)
-        {
-            member.inquiry = match member.inquiry {
-                Inquiry::SentAndDue => Inquiry::Due,
-                _ => Inquiry::None,
-            };
-            member.view = match &message {
-                Message::View(view) => Some(view.clone()),
-                _ => None,
-            };
-        }
         match message {
-            Message::Map(map) => self.handle_map(now, tables, id, map),
-            Message::View(_) => self.follow_sentinels(now, tables),
-            Message::Refusal(outage) => self.handle_source_failure(now, tables, id, outage),
+            Message::Map(map) => {
+                self.finish_inquiry(id, None);
+                self.handle_map(now, tables, id, map);
+            }
+            Message::View(view) => {
+                self.finish_inquiry(id, Some(view));
+                self.follow_sentinels(now, tables);
+            }
+            Message::Refusal(outage) => {
+                self.finish_inquiry(id, None);
+                self.handle_source_failure(now, tables, id, outage);
+            }
             Message::Doubt => self.handle_doubt(now, id),
             Message::Facts(facts) => self.discovery.facts = facts,
             Message::Moved(slot, address) if self.is_cluster() => {
@@ -379,28 +408,55 @@ impl Router {
                 if now > sent_at + tables.config.reply_timeout {
                     redirect = Redirect::Later;
                 }
-                let (op, leases) = (exchange.op, &tables.leases);
-                if !leases.awaits_reply(&op) {
-                    return;
-                }
-                tables.leases.forget_spurious_notifications();
-                match self.record_redirect(now, tables, (Work::lease(op.id), op.seq), redirect) {
-                    true => exchange.handle_no_reply(
-                        now,
-                        &mut tables.leases,
-                        &mut PartialReply::default(),
-                        false,
-                        STILL_MOVING,
-                    ),
-                    false => fail_unsent(now, &mut tables.leases, &op, STILL_MOVING),
-                }
+                self.handle_redirected_op(now, tables, exchange, redirect);
             }
             Message::QueryRedirected(query, redirect) => {
-                match self.record_redirect(now, tables, (Work::Query(query), 0), redirect) {
-                    true => tables.queries.schedule(query),
-                    false => tables.queries.finish_with_error(query, STILL_MOVING, &[]),
+                if self.record_redirect(now, tables, Request::of_query(query), redirect) {
+                    tables.queries.schedule(query);
+                } else {
+                    tables.queries.finish_with_error(query, STILL_MOVING, &[]);
                 }
             }
+        }
+    }
+
+    /// Notes that a node has replied to the question where the keys are. `view` is the answer of a sentinel.
+    fn finish_inquiry(&mut self, id: NodeId, view: Option<View>) {
+        let Some(member) = self.members.get_mut(id) else {
+            return;
+        };
+        member.inquiry = match member.inquiry {
+            Inquiry::SentAndDue => Inquiry::Due,
+            _ => Inquiry::None,
+        };
+        member.view = view;
+    }
+
+    /// Hands a redirected exchange back to its lease, or fails its operation after too many redirects.
+    fn handle_redirected_op(
+        &mut self,
+        now: Tick,
+        tables: &mut Tables,
+        exchange: Exchange,
+        redirect: Redirect,
+    ) {
+        let op = exchange.op;
+        if !tables.leases.awaits_reply(&op) {
+            return;
+        }
+        tables.leases.forget_spurious_notifications();
+        if self.record_redirect(now, tables, Request::of_op(&op), redirect) {
+            let maybe_executed = false;
+            let partial = &mut PartialReply::default();
+            exchange.handle_no_reply(
+                now,
+                &mut tables.leases,
+                partial,
+                maybe_executed,
+                STILL_MOVING,
+            );
+        } else {
+            fail_unsent(now, &mut tables.leases, &op, STILL_MOVING);
         }
     }
 
@@ -409,7 +465,7 @@ impl Router {
         &mut self,
         now: Tick,
         tables: &Tables,
-        request: (Work, u32),
+        request: Request,
         redirect: Redirect,
     ) -> bool {
         let target = match (&redirect, &self.discovery.source) {
@@ -420,9 +476,7 @@ impl Router {
             _ => None,
         };
         // The next map may know an address that the redirect lacks.
-        let is_repeated = self
-            .retries
-            .record(now, request, redirect != Redirect::Later, target);
+        let is_repeated = self.retries.record(now, request, &redirect, target);
         if !is_repeated {
             self.discovery.doubt(now);
         }
@@ -476,26 +530,25 @@ impl Router {
 
     /// Routes everything that waits for a node again.
     fn route_again(&mut self, now: Tick, tables: &mut Tables, id: NodeId) {
-        let waiting = self
-            .members
-            .get_mut(id)
-            .map(|member| mem::take(&mut member.waiting));
-        waiting
-            .into_iter()
-            .flatten()
-            .for_each(|work| self.route(now, tables, work));
+        let Some(member) = self.members.get_mut(id) else {
+            return;
+        };
+        for work in mem::take(&mut member.waiting) {
+            self.route(now, tables, work);
+        }
     }
 
     /// A list scans one primary after another, and starts again if they change. Returns whether the query has a step to route now.
     fn restart_list_if_needed(&mut self, now: Tick, tables: &mut Tables, id: QueryId) -> bool {
-        let (primaries, version) = &self.discovery.primaries;
+        let primaries = &self.discovery.primaries;
         // With an old map, a list could miss a new node.
         let is_fresh = self.has_current_map(now);
         match tables.queries.listed_servers(id) {
             Some(servers) if servers.count == 0 && is_fresh => {
-                (servers.count, servers.version) = (primaries.len(), *version)
+                servers.count = primaries.ids.len();
+                servers.version = primaries.version;
             }
-            Some(servers) if servers.count > 0 && servers.version != *version => {
+            Some(servers) if servers.count > 0 && servers.version != primaries.version => {
                 tables.queries.handle_no_reply(
                     id,
                     false,
@@ -516,7 +569,7 @@ impl Router {
         {
             return Some(target);
         }
-        let primaries = &self.discovery.primaries.0;
+        let primaries = &self.discovery.primaries.ids;
         let id = match work {
             Work::Lease(bits) => {
                 return self
@@ -526,10 +579,10 @@ impl Router {
             Work::Query(id) => id,
         };
         if let Some(servers) = tables.queries.listed_servers(id) {
-            return primaries
-                .get(servers.current)
-                .copied()
-                .filter(|_| servers.count > 0);
+            if servers.count == 0 {
+                return None;
+            }
+            return primaries.get(servers.current).copied();
         }
         if let Some(step) = tables.queries.result_step(id) {
             return self.slots.owner(&step.key);
@@ -619,10 +672,11 @@ impl Router {
         }
         let node = &member.node;
         let has_bytes = node.connection.unsent_len() > 0;
-        match has_bytes {
-            true => self.sending.insert(id),
-            false => self.sending.remove(&id),
-        };
+        if has_bytes {
+            self.sending.insert(id);
+        } else {
+            self.sending.remove(&id);
+        }
         if let Some(at) = node.deadline(|| needs_connection).at(now) {
             self.members.set_timer(id, at);
         }
@@ -646,9 +700,10 @@ impl Router {
                 return;
             };
             // The slot may have moved since, or an `ASK` may have become too old.
-            match self.destination(now, tables, work) == Some(id) {
-                true => self.submit(now, tables, id, work, is_in_doubt),
-                false => self.route(now, tables, work),
+            if self.destination(now, tables, work) == Some(id) {
+                self.submit(now, tables, id, work, is_in_doubt);
+            } else {
+                self.route(now, tables, work);
             }
         }
     }
@@ -668,7 +723,8 @@ impl Router {
         self.retries.clear_target(work);
         match work {
             Work::Lease(bits) => {
-                let (node, leases) = (&mut member.node, &mut tables.leases);
+                let node = &mut member.node;
+                let leases = &mut tables.leases;
                 let op = leases.take_op(now, LeaseId::from_bits(bits));
                 let Some(mut op) = op.filter(|op| !node.holds_back(now, leases, op)) else {
                     return;
@@ -682,20 +738,22 @@ impl Router {
                     });
                 }
                 let exchange = Exchange::new(&node.capabilities, op);
-                match is_asking {
-                    true => member.inbox.submit_asking(node, leases, exchange),
-                    false => node.submit(leases, &exchange),
+                if is_asking {
+                    member.inbox.submit_asking(node, leases, exchange);
+                } else {
+                    node.submit(leases, &exchange);
                 }
             }
             Work::Query(query) => {
                 if tables.queries.step(query) == Some(&QueryStep::StoreInfo) {
                     let commands = self.discovery.source.fact_commands();
-                    discovery::submit(member, tables, Question::Facts, commands);
+                    discovery::submit(member, tables, Question::Facts, &commands);
                 }
-                member.inbox.asking.extend(is_asking.then_some((work, 0)));
-                member
-                    .node
-                    .submit_query_step(tables, query, if is_asking { ASKING } else { &[] });
+                if is_asking {
+                    member.inbox.asking.insert(Request::of_query(query));
+                }
+                let prefix = if is_asking { ASKING } else { &[] };
+                member.node.submit_query_step(tables, query, prefix);
                 self.submitted_queries.insert(query, id);
             }
         }

@@ -40,7 +40,8 @@ impl Routing {
         name: &str,
         login: ConnectionConfig,
     ) -> Routing {
-        let (sentinels, name) = (sentinels.into_iter().collect(), name.into());
+        let sentinels = sentinels.into_iter().collect();
+        let name = name.into();
         let login = ConnectionConfig {
             database: 0,
             ..login
@@ -127,8 +128,11 @@ impl RedisClient {
             self.withdraw(now, &op);
         }
         let has_output = self.node.must_disconnect || self.tables.leases.has_events();
-        let router = self.active_router_mut().filter(|_| !has_output);
-        match router.and_then(|(router, tables)| router.next_instruction(now, tables)) {
+        let instruction = match self.active_router_mut() {
+            Some((router, tables)) if !has_output => router.next_instruction(now, tables),
+            _ => None,
+        };
+        match instruction {
             Some(instruction) => self
                 .router
                 .as_mut()

@@ -59,12 +59,12 @@ impl Outage {
     }
 
     pub(super) fn event(&self) -> ConnectionEvent {
-        let (fault, text) = (self.fault, &self.text);
-        let text = (!text.is_empty()).then(|| escape_text(text).into_boxed_str());
-        match self.was_up {
-            true => ConnectionEvent::Down(fault),
-            false => ConnectionEvent::ConnectFailed { fault, text },
+        let fault = self.fault;
+        if self.was_up {
+            return ConnectionEvent::Down(fault);
         }
+        let text = (!self.text.is_empty()).then(|| escape_text(&self.text).into_boxed_str());
+        ConnectionEvent::ConnectFailed { fault, text }
     }
 
     /// If `address` could not be reached, adds it to the text, and who has announced it.

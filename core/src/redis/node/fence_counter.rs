@@ -17,7 +17,10 @@ impl Node {
         if !leases.extends_fence_counter(op) {
             return;
         }
-        let (Some(lease), Some(command)) = (leases.lease(op.id), leases.command(op)) else {
+        let Some(lease) = leases.lease(op.id) else {
+            return;
+        };
+        let Some(command) = leases.command(op) else {
             return;
         };
         let timeout = lease.reply_timeout() + Duration::from_micros(self.replica_delay_us(None));

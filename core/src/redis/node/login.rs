@@ -30,7 +30,8 @@ impl Node {
         } else if !self.connection.is_closed() {
             // The handshake has begun with the old credentials.
             self.connection.end(drop);
-            (self.state, self.must_disconnect) = (ConnectionState::Down(Tick::ZERO), true);
+            self.state = ConnectionState::Down(Tick::ZERO);
+            self.must_disconnect = true;
         }
     }
 
@@ -41,9 +42,10 @@ impl Node {
         self.login.answer = Some(error.map_or(Ok(()), Err));
         if error.is_some() {
             // The server's text is left out, because it can quote a part of a token.
-            let (fault, text) = (ConnectionFault::LoginRefused, None);
-            self.events
-                .report(ConnectionEvent::ConnectFailed { fault, text });
+            self.events.report(ConnectionEvent::ConnectFailed {
+                fault: ConnectionFault::LoginRefused,
+                text: None,
+            });
         }
     }
 

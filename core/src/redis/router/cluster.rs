@@ -51,13 +51,10 @@ impl Cluster {
         let mut asked = Vec::from_iter(connected.get(self.round % connected.len().max(1)).copied());
         let needs_seeds =
             connected.is_empty() || self.nodes.is_empty() || is_repeated && self.round % 4 == 0;
-        let seeds: Vec<NodeId> = self
-            .seeds
-            .iter()
-            .chain(&self.hints)
-            .filter(|_| needs_seeds)
-            .filter_map(&mut add)
-            .collect();
+        let mut seeds = Vec::new();
+        if needs_seeds {
+            seeds.extend(self.seeds.iter().chain(&self.hints).filter_map(&mut add));
+        }
         if mem::take(&mut self.was_down) || is_repeated || connected.is_empty() {
             asked.extend(
                 self.nodes
@@ -99,6 +96,7 @@ impl Cluster {
             slots.set(slot, owner);
         }
         self.hints.clear();
-        (self.nodes, self.ids) = (map.nodes.into_keys().collect(), map.ids);
+        self.nodes = map.nodes.into_keys().collect();
+        self.ids = map.ids;
     }
 }

@@ -9,7 +9,7 @@ use core::time::Duration;
 
 use super::Router;
 use super::cluster::Cluster;
-use super::facts::{self, Facts};
+use super::facts::{FactCommand, Facts};
 use super::first_maps::FirstMaps;
 use super::members::{Inquiry, Member};
 use super::replies::ClusterMap;
@@ -42,12 +42,13 @@ pub(super) enum Source {
 }
 
 impl Source {
-    pub(super) fn fact_commands(&self) -> &'static [&'static [&'static str]] {
-        match self {
-            Source::OneNode(_) => &facts::COMMANDS,
-            Source::Cluster(_) => &facts::COMMANDS[2..],
-            Source::Sentinels(_) => &facts::COMMANDS[4..],
-        }
+    pub(super) fn fact_commands(&self) -> Vec<&'static [&'static str]> {
+        let first = match self {
+            Source::OneNode(_) => FactCommand::Slots,
+            Source::Cluster(_) => FactCommand::FullCoverage,
+            Source::Sentinels(_) => FactCommand::MinReplicas,
+        };
+        first.and_later_ones()
     }
 
     /// Says who has announced the address of an owner, unless the user has named it.
@@ -80,8 +81,15 @@ pub(super) struct Discovery {
     answered_by: Option<NodeId>,
     /// When the first round after the last map has begun.
     pub(super) asking_since: Option<Tick>,
-    /// The nodes that have slots, and a number that changes with them.
-    pub(super) primaries: (Vec<NodeId>, u64),
+    pub(super) primaries: Primaries,
+}
+
+/// The nodes that have slots.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Primaries {
+    pub(super) ids: Vec<NodeId>,
+    /// Changes whenever `ids` does.
+    pub(super) version: u64,
 }
 
 impl Discovery {
@@ -109,22 +117,21 @@ impl Discovery {
             answered_at: None,
             answered_by: None,
             asking_since: None,
-            primaries: (Vec::new(), 0),
+            primaries: Primaries::default(),
         }
     }
 
     pub(super) fn timer(&self, tables: &Tables) -> Option<Tick> {
         let is_needed = tables.needs_connection()
             || self.last_round_at.is_some() && !tables.leases.is_finished();
+        if !is_needed {
+            return None;
+        }
         let decides_at = match &self.source {
             Source::Sentinels(sentinels) => sentinels.decides_at,
             Source::Cluster(_) | Source::OneNode(_) => self.first_maps.decides_at,
         };
-        self.next_check_at
-            .into_iter()
-            .chain(decides_at)
-            .min()
-            .filter(|_| is_needed)
+        self.next_check_at.into_iter().chain(decides_at).min()
     }
 
     /// Asks for a round of questions, as soon as the last one allows.
@@ -158,11 +165,16 @@ impl Router {
         self.tell_moved_leases(now, tables);
         self.remove_unused_nodes(now, tables);
         self.route_unrouted(now, tables);
+        self.start_round(now, tables);
+    }
+
+    /// Asks where the keys are, and sets the time of the next check. Sentinels are asked regularly, a cluster only if there is a reason.
+    fn start_round(&mut self, now: Tick, tables: &mut Tables) {
         let is_missed = |member: &Member| member.outage.is_some() && member.needs_connection();
         let primaries = self
             .discovery
             .primaries
-            .0
+            .ids
             .iter()
             .filter_map(|id| self.members.get(*id));
         let is_stalled = primaries.clone().any(|member| self.is_stalled(now, member));
@@ -176,32 +188,37 @@ impl Router {
         let is_repeated = discovery
             .last_round_at
             .is_some_and(|at| now < at + 2 * ROUND_INTERVAL);
-        let (members, config) = (&mut self.members, &tables.config.connection);
-        let (asked, interval) = match &mut discovery.source {
+        let members = &mut self.members;
+        let config = &tables.config.connection;
+        let asked = match &mut discovery.source {
             Source::Cluster(cluster) if is_urgent => {
                 let is_unanswered = discovery.answered_at < discovery.last_round_at;
-                (
-                    cluster.ask(
-                        is_stalled || is_repeated && (has_trouble || is_unanswered),
-                        members,
-                        config,
-                    ),
-                    ROUND_INTERVAL,
-                )
+                let has_not_helped = is_repeated && (has_trouble || is_unanswered);
+                cluster.ask(is_stalled || has_not_helped, members, config)
             }
-            Source::Sentinels(sentinels) if is_urgent => (sentinels.ask(members), ROUND_INTERVAL),
-            Source::Sentinels(sentinels) => (sentinels.ask(members), SENTINEL_INTERVAL),
+            Source::Sentinels(sentinels) => sentinels.ask(members),
             Source::OneNode(address) if self.slots.is_empty() => {
                 let id = members.add(address, ServerMode::Cluster, config);
                 discovery.next_check_at = None;
                 return self.give_all_slots_to(now, tables, id);
             }
-            Source::Cluster(_) | Source::OneNode(_) => return discovery.next_check_at = None,
+            Source::Cluster(_) | Source::OneNode(_) => {
+                discovery.next_check_at = None;
+                return;
+            }
         };
-        (discovery.last_round_at, discovery.next_check_at) = (Some(now), Some(now + interval));
+        let interval = if is_urgent {
+            ROUND_INTERVAL
+        } else {
+            SENTINEL_INTERVAL
+        };
+        discovery.last_round_at = Some(now);
+        discovery.next_check_at = Some(now + interval);
         discovery.asking_since.get_or_insert(now);
-        for id in asked.into_iter().filter(|_| self.slots.is_empty()) {
-            discovery.first_sources.entry(id).or_default();
+        if self.slots.is_empty() {
+            for id in asked {
+                discovery.first_sources.entry(id).or_default();
+            }
         }
     }
 
@@ -318,15 +335,17 @@ impl Router {
         let Source::Cluster(cluster) = &mut self.discovery.source else {
             return;
         };
-        let primaries = self.discovery.primaries.0.iter();
+        let primaries = self.discovery.primaries.ids.iter();
         let replaces_failed_node = primaries
             .filter_map(|id| self.members.get(*id))
             .any(|member| {
                 member.outage.is_some() && map.nodes.get(member.address()).is_none_or(Vec::is_empty)
             });
         let is_news = !mem::replace(&mut self.is_reported_up, true) || replaces_failed_node;
-        if let Some(member) = self.members.get(sender).filter(|_| is_news) {
-            self.events.report(ConnectionEvent::Up(member.info));
+        if is_news {
+            if let Some(member) = self.members.get(sender) {
+                self.events.report(ConnectionEvent::Up(member.info));
+            }
         }
         self.discovery.answered_by = Some(sender);
         cluster.apply(
@@ -352,7 +371,7 @@ impl Router {
         self.discovery.has_doubts &= sentinels.chosen.is_none();
         if let Some(address) = address {
             // The old primary may still accept writes, so its unsent commands must not arrive.
-            if let Some(&old) = self.discovery.primaries.0.first() {
+            if let Some(&old) = self.discovery.primaries.ids.first() {
                 self.handle_fault_without_discovery(
                     now,
                     tables,
@@ -417,18 +436,21 @@ impl Router {
     /// Finishes a change of the map.
     fn handle_new_owners(&mut self, now: Tick, tables: &mut Tables) {
         let discovery = &mut self.discovery;
-        (discovery.answered_at, discovery.has_doubts) = (Some(now), false);
+        discovery.answered_at = Some(now);
+        discovery.has_doubts = false;
         discovery.asking_since = None;
         discovery.first_sources.clear();
         let primaries = Vec::from_iter(self.slots.owners());
-        if primaries != discovery.primaries.0 {
-            discovery.primaries = (primaries, discovery.primaries.1 + 1);
+        if primaries != discovery.primaries.ids {
+            discovery.primaries.ids = primaries;
+            discovery.primaries.version += 1;
         }
         self.tell_moved_leases(now, tables);
         self.remove_unused_nodes(now, tables);
         let ids: Vec<NodeId> = self.members.iter().map(|(id, _)| id).collect();
-        ids.into_iter()
-            .for_each(|id| self.route_again(now, tables, id));
+        for id in ids {
+            self.route_again(now, tables, id);
+        }
         self.route_unrouted(now, tables);
     }
 

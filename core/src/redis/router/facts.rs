@@ -14,16 +14,56 @@ use crate::resp::Value;
 /// Names and values, both escaped.
 pub(super) type Facts = Vec<(String, String)>;
 
-/// A client sends a tail of these, so that the number of remaining replies identifies a command.
-/// Redis 6 reads only one setting in each command.
-pub(super) const COMMANDS: [&[&str]; 6] = [
-    &["CLUSTER", "SLOTS"],
-    &["CLUSTER", "NODES"],
-    &["CONFIG", "GET", "cluster-require-full-coverage"],
-    &["CONFIG", "GET", "cluster-node-timeout"],
-    &["CONFIG", "GET", "min-replicas-to-write"],
-    &["WAIT", "0", "1"],
-];
+/// A command that reads facts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum FactCommand {
+    Slots,
+    Nodes,
+    FullCoverage,
+    NodeTimeout,
+    MinReplicas,
+    Wait,
+}
+
+impl FactCommand {
+    /// The order in which the commands are sent. A client may skip the first ones, but always goes
+    /// on to the end.
+    const ORDER: [FactCommand; 6] = [
+        FactCommand::Slots,
+        FactCommand::Nodes,
+        FactCommand::FullCoverage,
+        FactCommand::NodeTimeout,
+        FactCommand::MinReplicas,
+        FactCommand::Wait,
+    ];
+
+    /// Returns the words of this command, and of each later one.
+    pub(super) fn and_later_ones(self) -> Vec<&'static [&'static str]> {
+        let commands = Self::ORDER
+            .into_iter()
+            .skip_while(|command| *command != self);
+        commands.map(FactCommand::words).collect()
+    }
+
+    /// Returns the command that a reply answers. Every request ends with the same command, so the
+    /// number of replies that are still to come identifies it.
+    fn answered(remaining_replies: u8) -> Option<FactCommand> {
+        Self::ORDER.into_iter().nth_back(remaining_replies.into())
+    }
+
+    fn words(self) -> &'static [&'static str] {
+        match self {
+            FactCommand::Slots => &["CLUSTER", "SLOTS"],
+            FactCommand::Nodes => &["CLUSTER", "NODES"],
+            // Redis 6 reads only one setting in each command.
+            FactCommand::FullCoverage => &["CONFIG", "GET", "cluster-require-full-coverage"],
+            FactCommand::NodeTimeout => &["CONFIG", "GET", "cluster-node-timeout"],
+            FactCommand::MinReplicas => &["CONFIG", "GET", "min-replicas-to-write"],
+            // This waits for no replica. It only shows whether the server accepts `WAIT`.
+            FactCommand::Wait => &["WAIT", "0", "1"],
+        }
+    }
+}
 
 /// Adds the facts in a reply of the node at `sender`. An error leaves them unknown.
 pub(super) fn add_reply(
@@ -32,24 +72,39 @@ pub(super) fn add_reply(
     remaining_replies: u8,
     sender: &NodeAddress,
 ) {
-    let name = match remaining_replies {
-        5 => return add_map(facts, ClusterMap::parse(reply, sender).unwrap_or_default()),
-        4 => return facts.extend(open_slots(reply).map(|slots| ("open_slots".into(), slots))),
-        3 => "cluster_require_full_coverage",
-        2 => "cluster_node_timeout_ms",
-        1 => "min_replicas_to_write",
-        _ => {
-            let refusal = reply.error().and_then(ReplicasFault::of);
-            return facts.extend(refusal.map(|_| ("may_wait".into(), "no".into())));
-        }
+    let Some(command) = FactCommand::answered(remaining_replies) else {
+        return;
     };
-    if let Value::Map(items) | Value::Array(items) = reply {
-        let value = items.pairs().next().and_then(|(_, value)| value.as_bytes());
-        facts.extend(value.map(|value| (name.into(), escape_text(value))));
-    } else if remaining_replies == 1
-        && reply.error().map(ServerError::of) == Some(ServerError::NoPerm)
-    {
-        facts.push(("may_read_config".into(), "no".into()));
+    match command {
+        FactCommand::Slots => add_map(facts, ClusterMap::parse(reply, sender).unwrap_or_default()),
+        FactCommand::Nodes => {
+            if let Some(slots) = open_slots(reply) {
+                facts.push(("open_slots".into(), slots));
+            }
+        }
+        FactCommand::FullCoverage => add_setting(facts, "cluster_require_full_coverage", reply),
+        FactCommand::NodeTimeout => add_setting(facts, "cluster_node_timeout_ms", reply),
+        FactCommand::MinReplicas => {
+            add_setting(facts, "min_replicas_to_write", reply);
+            if reply.error().map(ServerError::of) == Some(ServerError::NoPerm) {
+                facts.push(("may_read_config".into(), "no".into()));
+            }
+        }
+        FactCommand::Wait => {
+            if reply.error().and_then(ReplicasFault::of).is_some() {
+                facts.push(("may_wait".into(), "no".into()));
+            }
+        }
+    }
+}
+
+/// Adds the value in a reply to `CONFIG GET` under `name`.
+fn add_setting(facts: &mut Facts, name: &str, reply: &Value<'_>) {
+    let (Value::Map(items) | Value::Array(items)) = reply else {
+        return;
+    };
+    if let Some(value) = items.pairs().next().and_then(|(_, value)| value.as_bytes()) {
+        facts.push((name.into(), escape_text(value)));
     }
 }
 

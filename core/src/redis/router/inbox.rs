@@ -4,9 +4,9 @@ use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use core::mem;
 
-use super::Work;
 use super::facts::{self, Facts};
 use super::replies::{ClusterMap, Redirect, number_in, primary_address};
+use super::{Request, Work};
 use crate::commands::{CommandForm, Exchange, ScriptForm};
 use crate::connection::Response;
 use crate::error::{ConnectionFault, ServerError};
@@ -63,8 +63,8 @@ pub(super) enum Message {
 pub(super) struct Inbox {
     pub(super) address: NodeAddress,
     pub(super) messages: Vec<Message>,
-    /// The requests whose commands each follow an `ASKING`. The number is that of a lease's operation.
-    pub(super) asking: BTreeSet<(Work, u32)>,
+    /// The requests whose commands each follow an `ASKING`.
+    pub(super) asking: BTreeSet<Request>,
     current: CurrentRequest,
 }
 
@@ -104,62 +104,70 @@ impl Inbox {
         mut exchange: Exchange,
     ) {
         exchange.subscribes = false;
-        self.asking
-            .insert((Work::lease(exchange.op.id), exchange.op.seq));
+        self.asking.insert(Request::of_op(&exchange.op));
         node.submit_with_prefix(leases, &exchange, ASKING);
     }
 
+    /// Handles a reply to a question of the router itself.
     fn handle_answer(&mut self, question: Question, reply: &Response<'_, RequestTag>) {
-        let (value, sender) = (&reply.value, &self.address);
-        let message = match question {
-            Question::Subscribe => return,
+        let value = &reply.value;
+        match question {
+            Question::Subscribe => {}
             Question::Facts => {
-                facts::add_reply(
-                    &mut self.current.facts,
-                    value,
-                    reply.remaining_replies,
-                    sender,
-                );
-                if reply.remaining_replies > 0 {
-                    return;
-                }
-                Some(Message::Facts(mem::take(&mut self.current.facts)))
-            }
-            Question::Slots => ClusterMap::parse(value, sender).map(Message::Map),
-            Question::Primary if reply.remaining_replies > 0 => {
-                let watched = Watched {
-                    down_after_ms: number_in(value, "down-after-milliseconds"),
-                    has_replicas: number_in(value, "num-slaves") > Some(0),
-                    other_sentinels: number_in(value, "num-other-sentinels"),
-                };
-                // The discovery service of Redis Enterprise has no epochs.
-                let epoch = number_in(value, "config-epoch").unwrap_or(0);
-                self.current.primary = value.error().is_none().then_some((epoch, watched));
-                match self.current.primary {
-                    Some(_) => return,
-                    None => None,
+                let facts = &mut self.current.facts;
+                facts::add_reply(facts, value, reply.remaining_replies, &self.address);
+                if reply.remaining_replies == 0 {
+                    self.messages.push(Message::Facts(mem::take(facts)));
                 }
             }
-            Question::Primary => {
-                let Some((epoch, watched)) = self.current.primary else {
-                    return;
-                };
-                let view = |primary| View {
-                    epoch,
-                    primary,
-                    watched,
-                    asked_at: reply.sent_at,
-                };
-                primary_address(value, sender).map(view).map(Message::View)
-            }
+            Question::Slots => match ClusterMap::parse(value, &self.address) {
+                Some(map) => self.messages.push(Message::Map(map)),
+                None => self.handle_refusal(value),
+            },
+            Question::Primary if reply.remaining_replies > 0 => self.handle_epoch(value),
+            Question::Primary => self.handle_primary_address(reply),
+        }
+    }
+
+    /// Handles the reply to `SENTINEL MASTER`, the first of a sentinel's two replies.
+    fn handle_epoch(&mut self, value: &Value<'_>) {
+        if value.error().is_some() {
+            self.current.primary = None;
+            return self.handle_refusal(value);
+        }
+        let watched = Watched {
+            down_after_ms: number_in(value, "down-after-milliseconds"),
+            has_replicas: number_in(value, "num-slaves") > Some(0),
+            other_sentinels: number_in(value, "num-other-sentinels"),
         };
-        self.messages.push(message.unwrap_or_else(|| {
-            let error = value.error().map(ServerError::of);
-            Message::Refusal(Outage {
-                was_up: false,
-                fault: error.map_or(ConnectionFault::UnexpectedReply, ConnectionFault::Handshake),
-                text: value.error().unwrap_or_default().to_vec(),
-            })
+        // The discovery service of Redis Enterprise has no epochs.
+        let epoch = number_in(value, "config-epoch").unwrap_or(0);
+        self.current.primary = Some((epoch, watched));
+    }
+
+    /// Handles the second reply of a sentinel, which completes its view.
+    fn handle_primary_address(&mut self, reply: &Response<'_, RequestTag>) {
+        let Some((epoch, watched)) = self.current.primary else {
+            return;
+        };
+        let Some(primary) = primary_address(&reply.value, &self.address) else {
+            return self.handle_refusal(&reply.value);
+        };
+        self.messages.push(Message::View(View {
+            epoch,
+            primary,
+            watched,
+            asked_at: reply.sent_at,
+        }));
+    }
+
+    /// Handles an error, or an unexpected value, in place of a map or a view.
+    fn handle_refusal(&mut self, value: &Value<'_>) {
+        let error = value.error().map(ServerError::of);
+        self.messages.push(Message::Refusal(Outage {
+            was_up: false,
+            fault: error.map_or(ConnectionFault::UnexpectedReply, ConnectionFault::Handshake),
+            text: value.error().unwrap_or_default().to_vec(),
         }));
     }
 
@@ -209,8 +217,8 @@ impl Interceptor for Inbox {
         self.current.sent_at = Some(reply.sent_at);
         self.current.is_complete = reply.remaining_replies == 0;
         let request = match reply.tag {
-            RequestTag::Lease(exchange) => (Work::lease(exchange.op.id), exchange.op.seq),
-            RequestTag::Query(exchange) => (Work::Query(exchange.id), 0),
+            RequestTag::Lease(exchange) => Request::of_op(&exchange.op),
+            RequestTag::Query(exchange) => Request::of_query(exchange.id),
             RequestTag::Router(question) => {
                 self.handle_answer(question, reply);
                 return false;
@@ -246,7 +254,10 @@ impl Interceptor for Inbox {
                 _ => _ = self.current.redirect.get_or_insert(redirect),
             }
         }
-        let (Work::Query(id), Some(redirect)) = (request.0, &self.current.redirect) else {
+        let Work::Query(id) = request.work else {
+            return true;
+        };
+        let Some(redirect) = &self.current.redirect else {
             return true;
         };
         if self.current.is_complete {
@@ -265,13 +276,17 @@ impl Interceptor for Inbox {
     ) {
         let current = mem::take(&mut self.current);
         // Another form means that an earlier reply has decided, and that only a later command was redirected.
-        let redirect = current.redirect.filter(|_| next.form == previous.form);
+        let mut redirect = None;
+        if next.form == previous.form {
+            redirect = current.redirect;
+        }
         // After `NOSCRIPT`, the operation has not run yet. So it needs an `ASK` that is not too old.
         let lacks_script = current.is_asking
             && previous.form == CommandForm::Script(ScriptForm::Sha)
             && next.form == CommandForm::Script(ScriptForm::Text);
-        let redirect =
-            redirect.or_else(|| lacks_script.then(|| Redirect::Ask(self.address.clone())));
+        if lacks_script && redirect.is_none() {
+            redirect = Some(Redirect::Ask(self.address.clone()));
+        }
         match redirect.zip(current.sent_at) {
             Some((redirect, sent_at)) => self
                 .messages

@@ -113,8 +113,8 @@ impl Members {
         if mode == ServerMode::Cluster {
             // The reply to `CLUSTER SLOTS` can have a range for each slot, each with a primary and several replicas.
             let limits = &mut config.limits;
-            (limits.frame, limits.elements) =
-                (limits.frame.max(32 << 20), limits.elements.max(2 << 20));
+            limits.frame = limits.frame.max(32 << 20);
+            limits.elements = limits.elements.max(2 << 20);
         }
         self.last_id = self.last_id.wrapping_add(1);
         let member = Member {

@@ -32,11 +32,9 @@ impl Redirect {
         let text = reply.error()?;
         let parse = || {
             let mut words = text.split(|byte| *byte == b' ');
-            let (code, slot, place) = (
-                words.next()?,
-                slot(decimal::parse(words.next()?)?)?,
-                words.next()?,
-            );
+            let code = words.next()?;
+            let slot = slot(decimal::parse(words.next()?)?)?;
+            let place = words.next()?;
             let colon = place.iter().rposition(|byte| *byte == b':')?;
             let address = address(
                 &place[..colon],
@@ -82,8 +80,10 @@ impl ClusterMap {
             let mut slots = Some(bound()?..=bound()?);
             for node in items {
                 // The first node is the primary.
-                let (slots, mut fields) = (slots.take(), node.as_items()?.iter());
-                let (host, port) = (fields.next()?, fields.next()?.as_int()?);
+                let slots = slots.take();
+                let mut fields = node.as_items()?.iter();
+                let host = fields.next()?;
+                let port = fields.next()?.as_int()?;
                 map.ids
                     .extend(fields.next().and_then(|id| id.as_bytes()).map(Box::from));
                 let port = u16::try_from(port).ok()?;

@@ -3,7 +3,8 @@
 use alloc::collections::{BTreeMap, BTreeSet};
 use core::time::Duration;
 
-use super::Work;
+use super::replies::Redirect;
+use super::{Request, Work};
 use crate::redis::NodeId;
 use crate::time::Tick;
 
@@ -39,12 +40,13 @@ struct Retry {
 }
 
 impl Retries {
-    /// Records a redirect. `is_immediate` says whether it names another node. Returns `false` if the request should fail instead.
+    /// Records a redirect. `target` is the node that an `ASK` has named. Returns `false` if the
+    /// request should fail instead.
     pub(super) fn record(
         &mut self,
         now: Tick,
-        (work, seq): (Work, u32),
-        is_immediate: bool,
+        request: Request,
+        redirect: &Redirect,
         target: Option<NodeId>,
     ) -> bool {
         if self.swept_at.is_none_or(|at| now >= at + ENTRY_LIFETIME) {
@@ -54,28 +56,28 @@ impl Retries {
         }
         let earlier = self
             .entries
-            .remove(&work)
-            .filter(|retry| seq.wrapping_sub(retry.seq) <= 1);
-        let (count, since) = earlier.map_or((1, now), |retry| (retry.count + 1, retry.since));
-        let pauses = !is_immediate || count > REDIRECTS_WITHOUT_PAUSE;
+            .remove(&request.work)
+            .filter(|retry| request.seq.wrapping_sub(retry.seq) <= 1);
+        let count = earlier.as_ref().map_or(1, |retry| retry.count + 1);
+        let since = earlier.map_or(now, |retry| retry.since);
         if count > REDIRECTS_WITHOUT_PAUSE && now >= since + GIVE_UP_AFTER {
             return false;
         }
+        let mut retry = Retry {
+            seq: request.seq,
+            count,
+            since,
+            resumes_at: now,
+            target,
+        };
+        let needs_pause = *redirect == Redirect::Later || count > REDIRECTS_WITHOUT_PAUSE;
         // An `ASK` is followed at once or not at all, so only some are given up for a pause.
-        let pause = (PAUSES[0] * (1 << count.min(8))).min(PAUSES[1])
-            * u32::from(pauses && (target.is_none() || count % 4 == 0));
-        let target = target.filter(|_| pause.is_zero());
-        let resumes_at = now + pause;
-        self.entries.insert(
-            work,
-            Retry {
-                seq,
-                count,
-                since,
-                resumes_at,
-                target,
-            },
-        );
+        if needs_pause && (target.is_none() || count % 4 == 0) {
+            let pause = (PAUSES[0] * (1 << count.min(8))).min(PAUSES[1]);
+            retry.resumes_at = now + pause;
+            retry.target = None;
+        }
+        self.entries.insert(request.work, retry);
         true
     }
 
@@ -90,9 +92,10 @@ impl Retries {
     /// Returns the node that an `ASK` has just named for this request.
     pub(super) fn target(&self, now: Tick, work: Work) -> Option<NodeId> {
         let retry = self.entries.get(&work)?;
-        retry
-            .target
-            .filter(|_| now < retry.resumes_at + ASK_LIFETIME)
+        if now >= retry.resumes_at + ASK_LIFETIME {
+            return None;
+        }
+        retry.target
     }
 
     /// Forgets an `ASK`, because it has been followed. The next operation starts at the owner of its slot.

@@ -119,8 +119,11 @@ impl Sentinels {
                 }
             }
         };
-        is_better.then_some(())?;
-        (self.decides_at, self.candidate) = (None, None);
+        if !is_better {
+            return None;
+        }
+        self.decides_at = None;
+        self.candidate = None;
         self.has_replicas = views.clone().any(|view| view.watched.has_replicas);
         let old = self.chosen.replace(newest.clone());
         old.is_none_or(|old| old.primary != newest.primary)

@@ -8,7 +8,8 @@ pub(super) const SLOT_COUNT: usize = 16_384;
 
 /// The remainders of CRC-16/XMODEM for each byte.
 static CRC_TABLE: [u16; 256] = {
-    let (mut table, mut step) = ([0_u16; 256], 0);
+    let mut table = [0_u16; 256];
+    let mut step = 0;
     while step < 256 * 8 {
         let byte = step / 8;
         let crc = if step % 8 == 0 {
