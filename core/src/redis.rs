@@ -165,8 +165,9 @@ impl RedisClient {
         self.tables.leases.is_finished()
     }
 
-    /// Returns when to call [`handle_timeout`](RedisClient::handle_timeout). Always call [`poll_output`](RedisClient::poll_output) before
-    /// you sleep: the deadline can be in the future even though output is pending.
+    /// Returns when to call [`handle_timeout`](RedisClient::handle_timeout). Always call
+    /// [`poll_output`](RedisClient::poll_output) before you sleep: the deadline can be in the
+    /// future even though output is pending.
     #[cfg_attr(not(target_os = "none"), inline(always))]
     pub fn deadline(&self) -> Deadline {
         let connection_deadline = if self.node.is_up() {
@@ -300,16 +301,21 @@ impl RedisClient {
         self.node.must_disconnect
     }
 
-    /// Returns what the driver must do next. Call this repeatedly, until it returns `Output::Idle` or the transport accepts no more bytes.
-    /// The [module documentation](self) shows the driver's whole loop.
+    /// Returns what the driver must do next. Call this repeatedly, until it returns `Output::Idle`
+    /// or the transport accepts no more bytes. The [module documentation](self) shows the driver's
+    /// whole loop.
     // Lets the compiler merge these branches with the caller's `match`, which avoids copying the
     // `Output`.
     #[cfg_attr(not(target_os = "none"), inline(always))]
     pub fn poll_output(&mut self, now: Tick) -> Output<'_> {
         loop {
+            // A cancelled operation must leave the buffer before that is sent.
             while let Some(op) = self.tables.leases.poll_cancelled_op() {
                 self.withdraw(now, &op);
             }
+
+            // Results come before bytes, so that a transport that accepts nothing cannot delay
+            // them.
             if let Some(event) = self.tables.leases.poll_event() {
                 return Output::Lease(event);
             }
@@ -319,6 +325,8 @@ impl RedisClient {
             if let Some(event) = self.node.events.queue.pop_front() {
                 return Output::Connection(event);
             }
+
+            // The old connection must be closed before the next one is opened.
             if core::mem::take(&mut self.node.must_disconnect) {
                 return Output::Disconnect;
             }
@@ -336,7 +344,8 @@ impl RedisClient {
                     continue;
                 }
                 ConnectionState::Up => {
-                    // Fill the transmit buffer only up to the limit. Further operations stay in their queue, where they are easier to cancel.
+                    // Fill the transmit buffer only up to the limit. Further operations stay in
+                    // their queue, where they are easier to cancel.
                     while self.wants_to_send()
                         && self.node.connection.unsent_len() < MAX_UNSENT_BYTES
                     {
@@ -345,6 +354,7 @@ impl RedisClient {
                 }
                 _ => {}
             }
+
             if self.node.connection.unsent_len() > 0 {
                 return Output::Transmit(self.node.connection.transmit(now));
             }
@@ -411,7 +421,8 @@ impl RedisClient {
         let node = &mut self.node;
         let leases = &mut self.tables.leases;
         if node.is_on_replica {
-            // A replica may only answer queries. The next handshake shows whether the server is still one.
+            // A replica may only answer queries. The next handshake shows whether the server is
+            // still one.
             self.handle_fault(now, ConnectionFault::BecameReplica, &[]);
         } else if now >= node.grants_from {
             node.is_restricted = false;
@@ -431,7 +442,8 @@ impl RedisClient {
         }
     }
 
-    /// Ends the connection, or the attempt to connect, because of a fault. If the server is a node of a cluster, the router takes over.
+    /// Ends the connection, or the attempt to connect, because of a fault. If the server is a node
+    /// of a cluster, the router takes over.
     #[cold]
     fn handle_fault(&mut self, now: Tick, fault: ConnectionFault, reason_text: &[u8]) {
         let mut outage = self.node.end(now, &mut self.tables, fault, reason_text);

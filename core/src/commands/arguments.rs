@@ -12,10 +12,12 @@ use crate::store::{Action, AfterRelease, Command, TokenFactory, Waiter};
 use crate::time::micros;
 
 impl Exchange {
-    /// Calls `on_command` with the arguments of each command. You must send the commands to the server in the same order. You can pass the
-    /// arguments to [`encode`](crate::resp::encode), or convert them for another client library.
+    /// Calls `on_command` with the arguments of each command. You must send the commands to the
+    /// server in the same order. You can pass the arguments to [`encode`](crate::resp::encode), or
+    /// convert them for another client library.
     ///
-    /// Returns the number of commands that were passed to `on_command`. Expect the same number of replies from the server.
+    /// Returns the number of commands that were passed to `on_command`. Expect the same number of
+    /// replies from the server.
     // Inlining avoids building the parts of `command` that a simple command does not use.
     #[cfg_attr(not(target_os = "none"), inline(always))]
     pub fn commands(&self, command: &Command<'_>, mut on_command: impl FnMut(&[Arg<'_>])) -> u8 {
@@ -24,6 +26,7 @@ impl Exchange {
             count += 1;
             on_command(args);
         };
+
         let tokens = &command.tokens;
         let form = self.form;
         let key = Arg::Bytes(command.key);
@@ -32,8 +35,12 @@ impl Exchange {
         let px = "PX".into();
         let one_key = "1".into();
         let is_set = matches!(form, CommandForm::SetWithGet | CommandForm::Set);
+        // Rounding down could let the key expire before its lease ends.
         let ms = ms_rounded_up(command.ttl);
         let token = &mut Token::empty();
+
+        // The main command. A renewal or a release names the holder's token, and the server
+        // compares it in the same step (rule S3).
         match (form, command.action) {
             (_, Action::Acquire { attempt, .. }) if is_set => {
                 tokens.write_token(token, attempt);
@@ -70,6 +77,7 @@ impl Exchange {
             (CommandForm::CheckSharedHolder, Action::Read { attempt }) => {
                 send(&["ZRANK".into(), key, arg(&tokens.token(attempt))]);
             }
+            // These forms consist only of the read below.
             (CommandForm::ReadTtl | CommandForm::ReadAndSubscribe, _) => {}
             (
                 _,
@@ -83,6 +91,7 @@ impl Exchange {
                 send(&[eval, text, one_key, key, arg(token), ms]);
             }
             (_, Action::Release { attempts, .. }) if !self.uses_single_release_script() => {
+                // The key can have the token of any attempt that got no reply (rule S5).
                 for attempt in attempts {
                     tokens.write_token(token, *attempt);
                     match form {
@@ -97,12 +106,17 @@ impl Exchange {
                     }
                 }
             }
-            // Pass a copy, so that only this arm builds the whole `Command` in memory. `script_arguments` does not change the copy. The
-            // `&mut` only keeps the compiler from removing the copy.
+            // Pass a copy, so that only this arm builds the whole `Command` in memory.
+            // `script_arguments` does not change the copy. The `&mut` only keeps the compiler from
+            // removing the copy.
             _ => script_arguments(self.script(), &mut { *command }, &mut send),
         }
+
+        // A read of the key can follow. It returns the TTL or the token, and carries the
+        // subscription.
         if self.subscribes {
-            // `CLIENT CACHING YES` makes the next command subscribe to changes of the keys that it reads.
+            // `CLIENT CACHING YES` makes the next command subscribe to changes of the keys that it
+            // reads.
             send(&["CLIENT".into(), "CACHING".into(), "YES".into()]);
         }
         if form.reads_ttl() {
@@ -115,6 +129,7 @@ impl Exchange {
         {
             send(&[get, key]);
         }
+
         // `WAIT` comes last, because it blocks the connection until the replicas have confirmed.
         if let Some(replicas) = self.replicas {
             confirm::build_wait_command(replicas, send);
@@ -123,7 +138,8 @@ impl Exchange {
     }
 }
 
-/// Passes the arguments of `EVAL` or `EVALSHA` to `send`. Use this function only for scripts that need helper keys or several tokens.
+/// Passes the arguments of `EVAL` or `EVALSHA` to `send`. Use this function only for scripts that
+/// need helper keys or several tokens.
 #[inline(never)] // Inlining would slow down the simple commands.
 fn script_arguments(
     [eval, text]: [Arg<'_>; 2],
@@ -141,6 +157,8 @@ fn script_arguments(
     let fence_above = command.fence.map(Arg::Int);
     let limit = holder_limit(sharing);
     let tokens_of = |attempts: &[u32]| Vec::from_iter(attempts.iter().map(|at| tokens.token(*at)));
+
+    // Each command has the script, the number of keys, the keys, and then the other arguments.
     match command.action {
         Action::Swap {
             old_attempt,
@@ -171,6 +189,8 @@ fn script_arguments(
             queue: options,
         } => {
             let token = &tokens.token(attempt);
+
+            // An attempt without a queue needs a script only for its fence (rule S14).
             let Some(options) = options else {
                 let fence_above = fence_above.unwrap_or(Arg::Int(0));
                 return send(&[
@@ -184,6 +204,8 @@ fn script_arguments(
                     fence_above,
                 ]);
             };
+
+            // An empty argument stands for no fence, or for a request that does not join the queue.
             let waiter = options.waiter;
             let fence_above = fence_above.unwrap_or("".into());
             let entry = waiter.map(|waiter| queue_entry(tokens, waiter.lease, sharing));
@@ -192,12 +214,15 @@ fn script_arguments(
             let mut args = Vec::with_capacity(14 + earlier_tokens.len());
             args.extend([eval, text, four_keys, key, queue, waiter_leases, counter]);
             args.extend([arg(token), ms, entry, waited_us(waiter), fence_above]);
-            // The last arguments are optional, so the client omits them if the request does not use them.
+
+            // The last arguments are optional, so the client omits them if the request does not use
+            // them.
             if options.max_waiters.is_some() || sharing.is_shared() {
                 args.push(Arg::Int(options.max_waiters.unwrap_or(0).into()));
             }
             if sharing.is_shared() {
                 args.push(limit);
+                // An attempt that got no reply may already count as a holder (rule S20).
                 args.extend(earlier_tokens.iter().map(arg));
             }
             send(&args);
@@ -209,6 +234,7 @@ fn script_arguments(
         } => {
             let released_tokens = tokens_of(attempts);
 
+            // These are declared here because `args` borrows them.
             let placeholder;
             let leaving_entry;
             let joining_entry;
@@ -233,6 +259,8 @@ fn script_arguments(
                 }
                 AfterRelease::Delete => return,
             }
+
+            // Both scripts end with the tokens to release.
             args.push(Arg::Int(holder_token_count as u64));
             args.extend(released_tokens.iter().map(arg));
             send(&args);

@@ -130,9 +130,10 @@ impl QueryExchange {
 
     /// Handles a reply. `reply.tag` is the step to which the reply belongs.
     ///
-    /// Also tells `leases` which keys the step may have deleted. The server sends no notification for these keys, because this client made
-    /// the change itself. A forced release deletes the key of its lock. Reads can delete keys too: the server deletes an expired key when a
-    /// command accesses it.
+    /// Also tells `leases` which keys the step may have deleted. The server sends no notification
+    /// for these keys, because this client made the change itself. A forced release deletes the key
+    /// of its lock. Reads can delete keys too: the server deletes an expired key when a command
+    /// accesses it.
     pub fn handle_reply(
         reply: &Response<'_, QueryExchange>,
         now: Tick,
@@ -144,6 +145,9 @@ impl QueryExchange {
         let value = &reply.value;
         let remaining_replies = usize::from(reply.remaining_replies);
         let error = value.error().map(ServerError::of);
+
+        // A proxy that has lost its server cannot say whether a forced release was executed
+        // (rule S5).
         let failure = match error.unwrap_or(ServerError::Other) {
             ServerError::UpstreamFailure if queries.is_unanswered_force_release(id, false) => {
                 Failure::OutcomeUnknown
@@ -151,7 +155,10 @@ impl QueryExchange {
             error => Failure::Server(error),
         };
         let error_text = value.error().unwrap_or_default();
+        // If the server does not know the hash of a script, the step is repeated with its text.
         let lacks_script = |form| error == Some(ServerError::NoScript) && form == ScriptForm::Sha;
+
+        // A query for a stored result has a single command.
         if let Some(step) = queries.result_step(id) {
             if step.change.is_some() {
                 capabilities.scripts.handle_reply(&CHANGE_RESULT, error);
@@ -167,6 +174,7 @@ impl QueryExchange {
                 None => queries.finish_with_error(id, failure, error_text),
             };
         }
+
         let is_list = queries.is_list(id);
         let Some((step, partial)) = queries.step_with_partial_reply(id) else {
             // The query was cancelled, so the client no longer knows which keys it asked for.
@@ -175,8 +183,10 @@ impl QueryExchange {
             }
             return;
         };
+
         // `None` if the reply is an error or has an unexpected type.
         let query_reply = match step {
+            // The commands that read the queue come before those that read the key.
             QueryStep::Read { .. } if !is_list && remaining_replies >= COMMANDS_PER_KEY => {
                 return add_queue_reply(partial, value, remaining_replies - COMMANDS_PER_KEY);
             }
@@ -188,6 +198,7 @@ impl QueryExchange {
                         leases.handle_key_changed(now, key);
                     }
                 }
+
                 if !add_read_reply(partial, value, remaining_for_key) {
                     return queries.finish_with_error(id, failure, error_text);
                 }
@@ -197,7 +208,8 @@ impl QueryExchange {
                 Some(QueryReply::Read(mem::take(&mut partial.locks)).with_queue(&partial.queue))
             }
             QueryStep::Scan { .. } => {
-                // The client cannot tell which expired keys a `SCAN` has deleted, because the reply omits them.
+                // The client cannot tell which expired keys a `SCAN` has deleted, because the reply
+                // omits them.
                 leases.handle_possible_key_expiry(now);
                 parse_page(value)
             }
@@ -219,6 +231,7 @@ impl QueryExchange {
                 parse_removed_holder(value)
             }
         };
+
         match query_reply {
             Some(query_reply) => queries.handle_reply(now, id, query_reply),
             None => queries.finish_with_error(id, failure, error_text),

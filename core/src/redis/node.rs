@@ -222,7 +222,8 @@ impl Node {
         }
     }
 
-    /// Processes everything that has arrived. Fails if the server violates the protocol or refuses the handshake.
+    /// Processes everything that has arrived. Fails if the server violates the protocol or refuses
+    /// the handshake.
     #[cfg_attr(not(target_os = "none"), inline(always))]
     fn process_received(
         &mut self,
@@ -231,6 +232,8 @@ impl Node {
         interceptor: &mut impl Interceptor,
     ) -> Result<(), ConnectionFault> {
         loop {
+            // The message borrows the connection's buffer. So it cannot be passed to a method of
+            // the node, and is taken apart here.
             let mut message = self.connection.poll();
             let reply = match message {
                 Err(fault) => return Err(fault),
@@ -259,6 +262,7 @@ impl Node {
                 Ok(Some(Incoming::Push(push))) => {
                     let is_notification = handle_push(&push, now, &mut tables.leases);
                     if is_notification && self.capabilities.is_tracking() {
+                        // Notifications work, so the next reason to poll is worth a report.
                         self.events.last_polling_reason = None;
                     }
                     if !is_notification && interceptor.handle_push(&push) {
@@ -267,14 +271,20 @@ impl Node {
                     continue;
                 }
             };
+
+            // A router takes out the replies that are meant for itself.
             if !interceptor.passes(reply, tables) {
                 continue;
             }
             let reply = &*reply;
+
+            // A replica grants and renews nothing, and a new connection may reach the new primary
+            // (rule S7). The replies that have already arrived still count.
             let error = reply.value.error().map(ServerError::of);
             if error == Some(ServerError::ReadOnly) {
                 self.pending_fault = Some((ConnectionFault::BecameReplica, Vec::new()));
             }
+
             let leases = &mut tables.leases;
             let capabilities = &mut self.capabilities;
             match reply.tag {
@@ -284,6 +294,7 @@ impl Node {
                     let was_tracking = capabilities.is_tracking();
                     let remaining_replies = reply.remaining_replies;
                     let next = Exchange::handle_reply(&reply, now, leases, capabilities, partial);
+
                     if error.is_none() {
                         self.mark_healthy_after_write(exchange, remaining_replies);
                     }
@@ -383,7 +394,8 @@ impl Node {
         self.submit_with_prefix(leases, exchange, &[]);
     }
 
-    /// Submits the commands of an exchange. Each command follows the encoded command `prefix`, unless that is empty.
+    /// Submits the commands of an exchange. Each command follows the encoded command `prefix`,
+    /// unless that is empty.
     #[cfg_attr(not(target_os = "none"), inline(always))]
     pub(super) fn submit_with_prefix(
         &mut self,
@@ -394,6 +406,7 @@ impl Node {
         if exchange.op.fenced {
             self.extend_fence_counter(leases, &exchange.op);
         }
+
         let replica_delay_us = self.replica_delay_us(exchange.replicas);
         let op = &exchange.op;
         let Some(lease) = leases.lease(op.id) else {
@@ -402,9 +415,11 @@ impl Node {
         let Some(command) = &leases.command(op) else {
             return;
         };
+
         // Adding microseconds is faster than adding two `Duration`s.
         let timeout_us = micros(lease.reply_timeout()).saturating_add(replica_delay_us);
         let timeout = Duration::from_micros(timeout_us);
+
         let tag = RequestTag::Lease(*exchange);
         self.connection.submit(tag, timeout, |out| {
             let count = exchange.commands(
@@ -467,8 +482,9 @@ impl Node {
         tables.queries.handle_connection_up();
     }
 
-    /// Ends the connection, or the attempt to connect, because of a fault. The result has the server's error message if there is one, and
-    /// `reason_text` otherwise. Pass it to the leases that this server has.
+    /// Ends the connection, or the attempt to connect, because of a fault. The result has the
+    /// server's error message if there is one, and `reason_text` otherwise. Pass it to the leases
+    /// that this server has.
     #[cold]
     pub(super) fn end(
         &mut self,
@@ -480,6 +496,9 @@ impl Node {
         let fault = self.note_refusal(fault);
         let was_up = self.state == ConnectionState::Up;
         let failure = Failure::Connection(fault);
+
+        // Hand each unanswered request back to its lease or query. One that was sent may have been
+        // executed (rule S5).
         let mut has_release = false;
         let mut must_not_arrive = false;
         self.connection.end(|request| {
@@ -498,6 +517,7 @@ impl Node {
                     _ => {}
                 }
             }
+
             match request.tag {
                 RequestTag::Lease(exchange) => exchange.handle_no_reply(
                     now,
@@ -517,13 +537,19 @@ impl Node {
                 | RequestTag::Router(_) => {}
             }
         });
+
+        // A normal close lets the bytes in flight arrive. That is good for a release (rule S6), but
+        // not for any other write.
         self.may_close_normally = has_release && !must_not_arrive;
+
+        // The next connection starts afresh.
         self.server_checks.clear();
         self.partial_reply = PartialReply::default();
         self.pending_fault = None;
         self.client_tracking_retry = ClientTrackingRetry::No;
         // If the attempt to connect has failed, there is no connection to abort.
         self.must_disconnect |= fault != ConnectionFault::ConnectFailed;
+
         let text = match self.connection.fault_text() {
             [] => reason_text,
             text => text,
@@ -548,7 +574,8 @@ impl Node {
         self.rng.duration_up_to(max_delay)
     }
 
-    /// Encodes the next step of a query. Each command follows the encoded command `prefix`, unless that is empty.
+    /// Encodes the next step of a query. Each command follows the encoded command `prefix`, unless
+    /// that is empty.
     pub(super) fn submit_query_step(&mut self, tables: &Tables, id: QueryId, prefix: &[u8]) {
         let exchange = QueryExchange::new(&self.capabilities, id);
         let replica_delay = Duration::from_micros(self.replica_delay_us(None));

@@ -86,7 +86,8 @@ impl RedisClient {
         queries.handle_timeout(now, withdraw);
     }
 
-    /// Returns the queries, and a function that keeps a step from being sent. That function returns `false` if it is too late.
+    /// Returns the queries, and a function that keeps a step from being sent. That function returns
+    /// `false` if it is too late.
     fn queries_and_withdrawal(&mut self) -> (&mut Queries, impl FnMut(QueryId) -> bool) {
         let is_routing = self.is_routing();
         let node = &mut self.node;

@@ -46,16 +46,20 @@ fn advance(parked: &mut VecDeque<LeaseId>, client: &mut RedisClient, now: Tick) 
     while let Some(op) = client.tables.leases.poll_cancelled_op() {
         client.withdraw(now, &op);
     }
+
     let node = &mut client.node;
     let leases = &mut client.tables.leases;
     // `poll_output` takes no operation in these cases, so nothing can bypass this queue.
     if leases.has_events() || !node.is_up() || node.is_on_replica {
         return;
     }
+
     leases.park_ops_with_replicas(parked);
     if parked.is_empty() {
         return;
     }
+
+    // The first pass takes the leases that are held, and the second one the others.
     let mut blocked_ms = blocked_ms(node);
     for is_held in [true, false] {
         let limit_ms = leases.tolerated_block_ms(!is_held);
@@ -70,13 +74,17 @@ fn advance(parked: &mut VecDeque<LeaseId>, client: &mut RedisClient, now: Tick) 
             if leases.lease(id).is_some_and(|it| it.state().is_held()) != is_held {
                 return true;
             }
+
             // `WAIT` takes a timeout of zero to mean forever.
             replicas.within_ms = limit_ms.clamp(1, replicas.within_ms.into()) as u32;
+
+            // Once one write has to stay, so do all later ones, which keeps their order.
             is_full |= blocked_ms > 0 && blocked_ms + longest_ms(replicas) > limit_ms;
             is_full |= node.connection.unsent_len() >= MAX_UNSENT_BYTES;
             if is_full {
                 return true;
             }
+
             let due = leases.take_op(now, id);
             if let Some(mut op) = due.filter(|op| !node.holds_back(now, leases, op)) {
                 op.replicas = Some(replicas);

@@ -227,6 +227,7 @@ impl Router {
         if member.node.connection.unanswered_count() == 0 {
             member.inbox.clear_requests();
         }
+
         let events = mem::take(&mut member.node.events.queue);
         let messages = mem::take(&mut member.inbox.messages);
         for event in events {
@@ -294,6 +295,7 @@ impl Router {
         let Some(member) = self.members.wake(id) else {
             return;
         };
+
         let is_owner = self.slots.owners().any(|owner| owner == id);
         let mut outage = member.node.end(now, tables, fault, text);
         let announcer = if is_owner {
@@ -305,6 +307,8 @@ impl Router {
         // Nothing was sent, so the requests can go to a successor. If there is none, a later
         // attempt to connect ends them.
         let may_have_successor = is_owner && !outage.was_up && expects_new_map;
+
+        // Forget what belonged to the connection.
         member.inbox.clear_requests();
         member.inquiry = Inquiry::None;
         member.view = None;
@@ -312,6 +316,8 @@ impl Router {
         member.outage = Some(outage.clone());
         member.stays_connected = false;
         self.submitted_queries.retain(|_, node| *node != id);
+
+        // Only the leases whose keys are on this node learn of its failure (rule S22).
         if is_owner {
             let is_affected = |key: &[u8]| self.slots.owner(key) == Some(id);
             if may_have_successor {
@@ -323,6 +329,8 @@ impl Router {
             self.events.report(outage.event());
             self.discovery.doubt(now);
         }
+
+        // The queries that wait for this node end at once if waiting cannot help (rule S10).
         if !outage.fault.is_temporary() && !may_have_successor {
             for work in &member.waiting {
                 if let Work::Query(query) = work {
@@ -332,10 +340,13 @@ impl Router {
                 }
             }
         }
+
+        // A node without slots is reported only if it leaves the cluster without any connection.
         if !self.is_any_server_up() && mem::take(&mut self.is_reported_up) && !is_owner {
             self.events.report(outage.event());
             self.discovery.doubt(now);
         }
+
         self.route_again(now, tables, id);
     }
 
@@ -404,7 +415,7 @@ impl Router {
             }
             Message::Moved(..) => {}
             Message::OpRedirected(exchange, mut redirect, sent_at) => {
-                // The process may have been paused while the reply was in its socket.
+                // The process may have been paused while the reply was in its socket (rule S21).
                 if now > sent_at + tables.config.reply_timeout {
                     redirect = Redirect::Later;
                 }
@@ -420,7 +431,8 @@ impl Router {
         }
     }
 
-    /// Notes that a node has replied to the question where the keys are. `view` is the answer of a sentinel.
+    /// Notes that a node has replied to the question where the keys are. `view` is the answer of a
+    /// sentinel.
     fn finish_inquiry(&mut self, id: NodeId, view: Option<View>) {
         let Some(member) = self.members.get_mut(id) else {
             return;
@@ -432,7 +444,8 @@ impl Router {
         member.view = view;
     }
 
-    /// Hands a redirected exchange back to its lease, or fails its operation after too many redirects.
+    /// Hands a redirected exchange back to its lease, or fails its operation after too many
+    /// redirects.
     fn handle_redirected_op(
         &mut self,
         now: Tick,
@@ -445,7 +458,9 @@ impl Router {
             return;
         }
         tables.leases.forget_spurious_notifications();
+
         if self.record_redirect(now, tables, Request::of_op(&op), redirect) {
+            // A node does not execute a command that it redirects.
             let maybe_executed = false;
             let partial = &mut PartialReply::default();
             exchange.handle_no_reply(
@@ -538,7 +553,8 @@ impl Router {
         }
     }
 
-    /// A list scans one primary after another, and starts again if they change. Returns whether the query has a step to route now.
+    /// A list scans one primary after another, and starts again if they change. Returns whether the
+    /// query has a step to route now.
     fn restart_list_if_needed(&mut self, now: Tick, tables: &mut Tables, id: QueryId) -> bool {
         let primaries = &self.discovery.primaries;
         // With an old map, a list could miss a new node.
@@ -562,6 +578,7 @@ impl Router {
     }
 
     fn destination(&self, now: Tick, tables: &mut Tables, work: Work) -> Option<NodeId> {
+        // Only a fresh `ASK` sends work to a node other than the owner (rule S21).
         if let Some(target) = self
             .retries
             .target(now, work)
@@ -569,6 +586,7 @@ impl Router {
         {
             return Some(target);
         }
+
         let primaries = &self.discovery.primaries.ids;
         let id = match work {
             Work::Lease(bits) => {
@@ -578,7 +596,9 @@ impl Router {
             }
             Work::Query(id) => id,
         };
+
         if let Some(servers) = tables.queries.listed_servers(id) {
+            // A list that has no servers yet waits for a current map.
             if servers.count == 0 {
                 return None;
             }
@@ -591,6 +611,7 @@ impl Router {
             QueryStep::Read { keys } => self.slots.owner(keys.first()?),
             QueryStep::ForceRelease(release) => self.slots.owner(&release.key),
             QueryStep::Scan { .. } | QueryStep::StoreInfo => {
+                // Any primary can answer. Prefer one that has not failed.
                 let has_failed = |id: &NodeId| {
                     self.members
                         .get(*id)
@@ -638,6 +659,9 @@ impl Router {
     fn run_node(&mut self, now: Tick, tables: &mut Tables, id: NodeId) -> Option<Instruction> {
         let member = self.members.get_mut(id)?;
         let needs_connection = member.needs_connection() && !tables.leases.is_finished();
+
+        // One call returns one instruction. After `Disconnect` or `Connect`, the node stays awake
+        // for the rest of its work.
         if mem::take(&mut member.node.must_disconnect) {
             self.members.wake(id);
             return Some(Instruction::Disconnect(id));
@@ -650,6 +674,8 @@ impl Router {
                 self.members.wake(id);
                 return Some(Instruction::Connect(id));
             }
+            // A replica may only answer queries. The next handshake shows whether the server is
+            // still one.
             ConnectionState::Up
                 if member.node.is_on_replica
                     && !member.waiting.is_empty()
@@ -666,10 +692,13 @@ impl Router {
             }
             _ => {}
         }
+
+        // A node that keeps work waiting may have been replaced (rule S22).
         let member = self.members.get(id)?;
         if self.is_stalled(now, member) {
             self.discovery.check_soon(now);
         }
+
         let node = &member.node;
         let has_bytes = node.connection.unsent_len() > 0;
         if has_bytes {
@@ -719,16 +748,24 @@ impl Router {
         let Some(member) = self.members.get_mut(id) else {
             return;
         };
+
+        // An `ASK` is followed once, and never remembered (rule S21).
         let is_asking = self.retries.target(now, work) == Some(id);
         self.retries.clear_target(work);
+
         match work {
             Work::Lease(bits) => {
                 let node = &mut member.node;
                 let leases = &mut tables.leases;
+
+                // A server that has just restarted gets no attempt (rule S24).
                 let op = leases.take_op(now, LeaseId::from_bits(bits));
                 let Some(mut op) = op.filter(|op| !node.holds_back(now, leases, op)) else {
                     return;
                 };
+
+                // The primary may be cut off, so a write counts only if a replica confirms it
+                // (rule S23).
                 if is_in_doubt {
                     let within = leases.reply_timeout(&op) / 5;
                     op.replicas.get_or_insert(Replicas {
@@ -737,6 +774,7 @@ impl Router {
                         on_disk: false,
                     });
                 }
+
                 let exchange = Exchange::new(&node.capabilities, op);
                 if is_asking {
                     member.inbox.submit_asking(node, leases, exchange);
@@ -745,10 +783,13 @@ impl Router {
                 }
             }
             Work::Query(query) => {
+                // The router's own questions go first, so that their answers are there when the
+                // query ends.
                 if tables.queries.step(query) == Some(&QueryStep::StoreInfo) {
                     let commands = self.discovery.source.fact_commands();
                     discovery::submit(member, tables, Question::Facts, &commands);
                 }
+
                 if is_asking {
                     member.inbox.asking.insert(Request::of_query(query));
                 }

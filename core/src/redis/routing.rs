@@ -30,10 +30,11 @@ impl Routing {
         Routing(Topology::Cluster(seeds.into_iter().collect()))
     }
 
-    /// Uses the primary that these sentinels know under `name`. The sentinels get only the user, password and client name in `login`.
+    /// Uses the primary that these sentinels know under `name`. The sentinels get only the user,
+    /// password and client name in `login`.
     ///
-    /// While most sentinels are silent, a primary with replicas may be cut off and replaced. A grant or a
-    /// renewal then counts only if a replica confirms it, and otherwise fails with
+    /// While most sentinels are silent, a primary with replicas may be cut off and replaced. A
+    /// grant or a renewal then counts only if a replica confirms it, and otherwise fails with
     /// [`PrimaryMayBeCutOff`](crate::error::Failure::PrimaryMayBeCutOff).
     pub fn sentinel(
         sentinels: impl IntoIterator<Item = NodeAddress>,

@@ -10,7 +10,8 @@ use crate::redis::request_tag::RequestTag;
 use crate::resp::{Arg, encode_to};
 
 impl Node {
-    /// Sends an extension ahead of `op`, if one is due. It is a request of its own, so that its failure costs no lock.
+    /// Sends an extension ahead of `op`, if one is due. It is a request of its own, so that its
+    /// failure costs no lock.
     #[cold]
     #[inline(never)] // Inlining would slow down the commands of all locks.
     pub(super) fn extend_fence_counter(&mut self, leases: &LeaseTable, op: &Op) {

@@ -35,9 +35,11 @@ impl Cluster {
         }
     }
 
-    /// Asks some nodes for the map. Returns the seeds among them. `is_repeated` says whether the last round has not helped.
+    /// Asks some nodes for the map. Returns the seeds among them. `is_repeated` says whether the
+    /// last round has not helped.
     ///
-    /// A connected node answers fastest. But it may be frozen or cut off from the majority, so a repeated round also tries another one.
+    /// A connected node answers fastest. But it may be frozen or cut off from the majority, so a
+    /// repeated round also tries another one.
     pub(super) fn ask(
         &mut self,
         is_repeated: bool,
@@ -45,16 +47,19 @@ impl Cluster {
         config: &ConnectionConfig,
     ) -> Vec<NodeId> {
         self.round = self.round.wrapping_add(1);
+
         let connected = members.iter().filter(|(_, member)| member.node.is_up());
         let connected: Vec<NodeId> = connected.map(|(id, _)| id).collect();
         let mut add = |address| members.add(address, ServerMode::Cluster, config);
         let mut asked = Vec::from_iter(connected.get(self.round % connected.len().max(1)).copied());
+
         let needs_seeds =
             connected.is_empty() || self.nodes.is_empty() || is_repeated && self.round % 4 == 0;
         let mut seeds = Vec::new();
         if needs_seeds {
             seeds.extend(self.seeds.iter().chain(&self.hints).filter_map(&mut add));
         }
+
         if mem::take(&mut self.was_down) || is_repeated || connected.is_empty() {
             asked.extend(
                 self.nodes
@@ -62,6 +67,7 @@ impl Cluster {
                     .and_then(add),
             );
         }
+
         asked.iter().chain(&seeds).for_each(|id| members.ask(*id));
         seeds
     }

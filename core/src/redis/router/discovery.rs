@@ -157,19 +157,26 @@ impl Router {
         if self.discovery.timer(tables).is_none_or(|at| now < at) {
             return;
         }
+
+        // The timer also fires when the wait for further first answers is over.
         self.follow_sentinels(now, tables);
         self.compare_first_maps(now, tables);
         if self.discovery.next_check_at.is_none_or(|at| now < at) {
             return;
         }
+
+        // A `MOVED` changes the map between two rounds. Catch up with that before looking for
+        // trouble.
         self.tell_moved_leases(now, tables);
         self.remove_unused_nodes(now, tables);
         self.route_unrouted(now, tables);
         self.start_round(now, tables);
     }
 
-    /// Asks where the keys are, and sets the time of the next check. Sentinels are asked regularly, a cluster only if there is a reason.
+    /// Asks where the keys are, and sets the time of the next check. Sentinels are asked regularly,
+    /// a cluster only if there is a reason.
     fn start_round(&mut self, now: Tick, tables: &mut Tables) {
+        // Trouble with a node may mean that it has a successor (rule S22).
         let is_missed = |member: &Member| member.outage.is_some() && member.needs_connection();
         let primaries = self
             .discovery
@@ -183,11 +190,13 @@ impl Router {
             || is_cut_off
             || primaries.clone().any(is_missed)
             || !self.unrouted.is_empty();
+
         let discovery = &mut self.discovery;
         let is_urgent = has_trouble || discovery.has_doubts;
         let is_repeated = discovery
             .last_round_at
             .is_some_and(|at| now < at + 2 * ROUND_INTERVAL);
+
         let members = &mut self.members;
         let config = &tables.config.connection;
         let asked = match &mut discovery.source {
@@ -207,6 +216,7 @@ impl Router {
                 return;
             }
         };
+
         let interval = if is_urgent {
             ROUND_INTERVAL
         } else {
@@ -215,6 +225,8 @@ impl Router {
         discovery.last_round_at = Some(now);
         discovery.next_check_at = Some(now + interval);
         discovery.asking_since.get_or_insert(now);
+
+        // While no owner is known, requests fail once all these nodes have failed.
         if self.slots.is_empty() {
             for id in asked {
                 discovery.first_sources.entry(id).or_default();
@@ -335,6 +347,9 @@ impl Router {
         let Source::Cluster(cluster) = &mut self.discovery.source else {
             return;
         };
+
+        // The cluster is reported as up if it was not, or if the map replaces a node that has
+        // failed.
         let primaries = self.discovery.primaries.ids.iter();
         let replaces_failed_node = primaries
             .filter_map(|id| self.members.get(*id))
@@ -347,6 +362,7 @@ impl Router {
                 self.events.report(ConnectionEvent::Up(member.info));
             }
         }
+
         self.discovery.answered_by = Some(sender);
         cluster.apply(
             map,
@@ -502,13 +518,16 @@ impl Router {
         }
     }
 
-    /// Adds what the router knows to the facts of a server. They come first, because the number of facts is limited.
+    /// Adds what the router knows to the facts of a server. They come first, because the number of
+    /// facts is limited.
     pub(super) fn add_facts(&self, facts: &mut StoreFacts) {
         let mut own: Vec<(String, String)> = Vec::new();
         let mut add = |name: &str, value: String| own.push((name.into(), value));
+
         match &self.discovery.source {
             Source::Cluster(cluster) => {
                 add("topology", "cluster".into());
+                // Nodes without slots, such as replicas, are listed too.
                 let mut counts: BTreeMap<&NodeAddress, usize> =
                     cluster.nodes.iter().map(|address| (address, 0)).collect();
                 for &(id, count) in &self.slots.counts {
@@ -529,6 +548,8 @@ impl Router {
                         add("other_sentinels", count.to_string());
                     }
                 }
+
+                // What each sentinel says can differ from the view that the client follows.
                 for member in sentinels.ids.iter().filter_map(|id| self.members.get(*id)) {
                     let primary = member.view.as_ref().map(|view| view.primary.to_string());
                     add(
@@ -539,7 +560,9 @@ impl Router {
             }
             Source::OneNode(_) => {}
         }
+
         own.extend_from_slice(&self.discovery.facts);
+
         // The addresses contain only printable characters.
         facts.facts.splice(
             ..0,

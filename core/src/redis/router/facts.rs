@@ -86,6 +86,7 @@ pub(super) fn add_reply(
         FactCommand::NodeTimeout => add_setting(facts, "cluster_node_timeout_ms", reply),
         FactCommand::MinReplicas => {
             add_setting(facts, "min_replicas_to_write", reply);
+            // Every topology reads this setting, so a missing permission is reported here, once.
             if reply.error().map(ServerError::of) == Some(ServerError::NoPerm) {
                 facts.push(("may_read_config".into(), "no".into()));
             }
@@ -100,6 +101,7 @@ pub(super) fn add_reply(
 
 /// Adds the value in a reply to `CONFIG GET` under `name`.
 fn add_setting(facts: &mut Facts, name: &str, reply: &Value<'_>) {
+    // RESP2 sends a map as an array.
     let (Value::Map(items) | Value::Array(items)) = reply else {
         return;
     };

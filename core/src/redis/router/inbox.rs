@@ -135,6 +135,7 @@ impl Inbox {
             self.current.primary = None;
             return self.handle_refusal(value);
         }
+
         let watched = Watched {
             down_after_ms: number_in(value, "down-after-milliseconds"),
             has_replicas: number_in(value, "num-slaves") > Some(0),
@@ -147,6 +148,7 @@ impl Inbox {
 
     /// Handles the second reply of a sentinel, which completes its view.
     fn handle_primary_address(&mut self, reply: &Response<'_, RequestTag>) {
+        // If the first reply was an error, the router already has a refusal.
         let Some((epoch, watched)) = self.current.primary else {
             return;
         };
@@ -211,11 +213,14 @@ impl Interceptor for Inbox {
     }
 
     fn passes(&mut self, reply: &mut Response<'_, RequestTag>, tables: &Tables) -> bool {
+        // Replies come in order, so the one after a request's last reply begins the next request.
         if self.current.is_complete {
             self.current = CurrentRequest::default();
         }
         self.current.sent_at = Some(reply.sent_at);
         self.current.is_complete = reply.remaining_replies == 0;
+
+        // Only the requests of leases and queries can be redirected.
         let request = match reply.tag {
             RequestTag::Lease(exchange) => Request::of_op(&exchange.op),
             RequestTag::Query(exchange) => Request::of_query(exchange.id),
@@ -228,6 +233,8 @@ impl Interceptor for Inbox {
             | RequestTag::Login
             | RequestTag::FenceCounter => return true,
         };
+
+        // Every other reply is one to `ASKING`. Hide these, and count as if they did not exist.
         self.current.is_asking |= self.asking.remove(&request);
         if self.current.is_asking {
             let is_reply_to_asking = reply.remaining_replies % 2 == 1;
@@ -236,6 +243,9 @@ impl Interceptor for Inbox {
                 return false;
             }
         }
+
+        // Note what the reply says about the map. The first redirect that matters decides where the
+        // request goes next.
         if reply.value.error().map(ServerError::of) == Some(ServerError::ClusterDown) {
             self.messages.push(Message::Doubt);
         }
@@ -254,6 +264,9 @@ impl Interceptor for Inbox {
                 _ => _ = self.current.redirect.get_or_insert(redirect),
             }
         }
+
+        // The exchange of a lease sees every reply, and `follow_up` applies its redirect. A query
+        // sees no further reply after a redirect, because the router repeats its whole step.
         let Work::Query(id) = request.work else {
             return true;
         };
@@ -275,18 +288,23 @@ impl Interceptor for Inbox {
         next: Exchange,
     ) {
         let current = mem::take(&mut self.current);
-        // Another form means that an earlier reply has decided, and that only a later command was redirected.
+
+        // Another form means that an earlier reply has decided, and that only a later command was
+        // redirected.
         let mut redirect = None;
         if next.form == previous.form {
             redirect = current.redirect;
         }
-        // After `NOSCRIPT`, the operation has not run yet. So it needs an `ASK` that is not too old.
+
+        // After `NOSCRIPT`, the operation has not run yet. So it needs an `ASK` that is not too
+        // old.
         let lacks_script = current.is_asking
             && previous.form == CommandForm::Script(ScriptForm::Sha)
             && next.form == CommandForm::Script(ScriptForm::Text);
         if lacks_script && redirect.is_none() {
             redirect = Some(Redirect::Ask(self.address.clone()));
         }
+
         match redirect.zip(current.sent_at) {
             Some((redirect, sent_at)) => self
                 .messages

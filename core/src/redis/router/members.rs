@@ -109,13 +109,16 @@ impl Members {
         if self.by_id.len() >= MAX_NODES || self.by_address.contains_key(&key) {
             return self.by_address.get(&key).copied();
         }
+
         let mut config = config.clone();
         if mode == ServerMode::Cluster {
-            // The reply to `CLUSTER SLOTS` can have a range for each slot, each with a primary and several replicas.
+            // The reply to `CLUSTER SLOTS` can have a range for each slot, each with a primary and
+            // several replicas.
             let limits = &mut config.limits;
             limits.frame = limits.frame.max(32 << 20);
             limits.elements = limits.elements.max(2 << 20);
         }
+
         self.last_id = self.last_id.wrapping_add(1);
         let member = Member {
             node: Node::new(config, mode, self.rng.next_u64()),

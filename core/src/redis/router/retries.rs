@@ -54,15 +54,20 @@ impl Retries {
                 .retain(|_, retry| now < retry.resumes_at + ENTRY_LIFETIME);
             self.swept_at = Some(now);
         }
+
+        // The series goes on if the last redirect was that of this operation or of the one before.
         let earlier = self
             .entries
             .remove(&request.work)
             .filter(|retry| request.seq.wrapping_sub(retry.seq) <= 1);
         let count = earlier.as_ref().map_or(1, |retry| retry.count + 1);
         let since = earlier.map_or(now, |retry| retry.since);
+
+        // Redirects without end become a temporary error (rule S22).
         if count > REDIRECTS_WITHOUT_PAUSE && now >= since + GIVE_UP_AFTER {
             return false;
         }
+
         let mut retry = Retry {
             seq: request.seq,
             count,
@@ -71,7 +76,8 @@ impl Retries {
             target,
         };
         let needs_pause = *redirect == Redirect::Later || count > REDIRECTS_WITHOUT_PAUSE;
-        // An `ASK` is followed at once or not at all, so only some are given up for a pause.
+        // An `ASK` is followed at once or not at all (rule S21), so only some are given up for a
+        // pause.
         if needs_pause && (target.is_none() || count % 4 == 0) {
             let pause = (PAUSES[0] * (1 << count.min(8))).min(PAUSES[1]);
             retry.resumes_at = now + pause;

@@ -99,6 +99,9 @@ impl Sentinels {
             self.decides_at = None;
             return None;
         };
+
+        // The highest epoch wins at once. Any other change needs a majority (rule S23). The first
+        // choice waits a moment for the other sentinels.
         let is_better = match &self.chosen {
             None => {
                 let is_settled = |member: &Member| member.view.is_some() || member.outage.is_some();
@@ -122,6 +125,7 @@ impl Sentinels {
         if !is_better {
             return None;
         }
+
         self.decides_at = None;
         self.candidate = None;
         self.has_replicas = views.clone().any(|view| view.watched.has_replicas);
