@@ -3,6 +3,7 @@
 // Rustdoc lists methods in the order of their modules.
 mod from_url;
 
+mod checks;
 #[cfg(feature = "serde")]
 mod deserialize;
 mod keys;

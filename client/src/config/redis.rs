@@ -4,17 +4,14 @@ use std::time::Duration;
 
 use tenure_core::connection::ConnectionConfig;
 use tenure_core::driver::{Driver, Host};
-use tenure_core::names::escape;
 use tenure_core::redis::{NodeAddress, RedisClient, RedisConfig, Routing};
 
 use super::Config;
-use super::timeouts::MIN_TIMEOUT;
 #[cfg(feature = "_tls")]
 use crate::net::tls::Tls;
 use crate::os::runtime::Endpoint;
 use crate::types::error::Error;
 use crate::url::StoreLocation;
-use crate::url::settings::MAX_TIMEOUT;
 use crate::url::topology::Topology;
 
 impl Config {
@@ -176,28 +173,9 @@ impl Config {
     }
 
     pub(crate) fn redis_config(&self) -> Result<RedisConfig, Error> {
-        if self.wait_after_restart.is_some() && self.endpoint().is_none() {
-            return Err(Error::invalid_input(
-                "wait_after_restart is only for Redis and Valkey; remove it",
-            ));
-        }
+        let names = self.check_shared_settings()?;
         let mut redis = self.redis.clone();
-        let name = redis.connection.client_name.as_deref().unwrap_or_default();
-        if name.is_empty() || name.len() > 128 || !name.bytes().all(|b| b.is_ascii_graphic()) {
-            return Err(Error::invalid_input(format!(
-                "the client name `{}` ({} bytes) is not valid; use 1 to 128 printable ASCII characters without spaces",
-                escape(name.as_bytes(), 32),
-                name.len()
-            )));
-        }
-        redis.names = self.names()?;
-        for (setting, timeout) in { self.timeouts }.by_name() {
-            if !(MIN_TIMEOUT..=MAX_TIMEOUT).contains(timeout) {
-                return Err(Error::invalid_input(format!(
-                    "a {setting} of {timeout:?} is out of range; use {MIN_TIMEOUT:?} to {MAX_TIMEOUT:?}"
-                )));
-            }
-        }
+        redis.names = names;
         redis.connect_timeout = self.timeouts.connect;
         redis.reply_timeout = self.timeouts.reply;
         redis.max_reconnect_delay = self.timeouts.max_reconnect_delay;

@@ -78,12 +78,11 @@ pub(super) fn open_with_runner<R: Runtime, E: Engine>(
             "Config::tls works only with Redis and Valkey; for a database, add tls=verify-full to the URL",
         ));
     }
-    // This also checks the settings that all stores have.
-    let checked = config.or_label(runtime.default_label()).redis_config()?;
+    let labelled = config.or_label(runtime.default_label());
     let settings = Settings {
-        names: checked.names,
+        names: labelled.check_shared_settings()?,
         timeouts: config.timeouts,
-        notifications: checked.notifications,
+        notifications: config.redis.notifications,
     };
     let runtime = Arc::new(runtime);
     let clock = Arc::clone(&runtime);
