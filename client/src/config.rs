@@ -94,8 +94,10 @@ impl Config {
     /// # Ok::<(), tenure_client::Error>(())
     /// ```
     pub fn in_file(path: impl Into<PathBuf>) -> Config {
-        let (path, table) = (path.into(), None);
-        Config::new(StoreLocation::File { path, table })
+        Config::new(StoreLocation::File {
+            path: path.into(),
+            table: None,
+        })
     }
 
     fn new(location: StoreLocation) -> Config {

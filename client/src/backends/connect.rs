@@ -27,12 +27,12 @@ pub fn connect_with<R: Runtime>(runtime: R, config: &Config) -> Result<(Locks, D
         StoreLocation::Database(_) => "a database",
     };
     let kind = config.store_kind();
-    Err(Error::invalid_input(match schemes::is_known(kind) {
-        true => format!(
+    let text = if schemes::is_known(kind) {
+        format!(
             "these settings name {what}: add the feature `{kind}` of the crate tenure and use its connect, or open it with tenure-{kind}"
-        ),
-        false => format!(
-            "these settings name the store `{kind}`: open it with the crate that provides it"
-        ),
-    }))
+        )
+    } else {
+        format!("these settings name the store `{kind}`: open it with the crate that provides it")
+    };
+    Err(Error::invalid_input(text))
 }

@@ -80,9 +80,9 @@ fn open_redis<R: Runtime, S: Stream>(
     let logins = Logins::new(config.provider.clone(), config.login_retry);
     let logins = logins.inherit(config.succession.as_ref());
     let provider_task = logins.task(Arc::clone(&runtime), redis.connect_timeout);
-    let create_client = |runtime: Arc<R>, redis, is_for_replicas| {
+    let create_client = |runtime: Arc<R>, redis, purpose: Purpose| {
         create_shared_state(Arc::clone(&runtime), config, |seed| Redis {
-            is_for_replicas,
+            is_for_replicas: purpose == Purpose::Replicas,
             redis: config.with_topology(RedisClient::new(redis, seed)),
             endpoint: endpoint.clone(),
             dialler: Dialler {
@@ -96,15 +96,23 @@ fn open_redis<R: Runtime, S: Stream>(
             has_unsent_data: false,
         })
     };
-    let main_connection = create_client(runtime, redis, false)?;
+    let main_connection = create_client(runtime, redis, Purpose::Main)?;
     main_connection.start_with(provider_task);
-    let second_connection = create_client(second_runtime, config_for_replicas, true)?;
+    let second_connection = create_client(second_runtime, config_for_replicas, Purpose::Replicas)?;
     open(
         config,
         Capabilities::REDIS,
         main_connection,
         Some(second_connection),
     )
+}
+
+/// What one of the two connections of a client is for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    Main,
+    /// The locks that replicas must confirm.
+    Replicas,
 }
 
 /// The state machine of the Redis protocol, and its connection.
@@ -185,7 +193,8 @@ impl<S: Stream> Transport<S> {
     fn overdue_look_up(
         &self,
         now: Tick,
-        (redis, id): (&mut RedisClient, Option<NodeId>),
+        redis: &mut RedisClient,
+        id: Option<NodeId>,
         endpoint: &Endpoint,
     ) -> Option<io::Error> {
         let (Transport::Dialling(_), Endpoint::Tcp { host, .. }) = (self, endpoint) else {
@@ -198,9 +207,10 @@ impl<S: Stream> Transport<S> {
     /// Ends the connection after a fault. Releases may still arrive, which matters if the process exits.
     #[cold]
     fn disconnect(&mut self, redis: &RedisClient, id: Option<NodeId>) {
-        match may_close_normally(redis, id) {
-            true => *self = Transport::Closed,
-            false => self.abort(),
+        if may_close_normally(redis, id) {
+            *self = Transport::Closed;
+        } else {
+            self.abort();
         }
     }
 
@@ -241,8 +251,8 @@ impl<R: Runtime, S: Stream> Redis<R, S> {
     #[cold] // A client of one server never gets here.
     #[inline(never)]
     fn poll_nodes(&mut self, now: Tick) -> Option<BackendEvent> {
-        let (redis, runtime) = (&mut self.redis, &self.dialler.runtime);
-        let event = self.nodes.poll_event(now, redis, runtime);
+        let runtime = &self.dialler.runtime;
+        let event = self.nodes.poll_event(now, &mut self.redis, runtime);
         self.has_unsent_data = self.nodes.needs_driver();
         if self.has_unsent_data || matches!(event, Some(BackendEvent::Connection(_))) {
             self.share_cluster_nodes();
@@ -291,8 +301,10 @@ impl<R: Runtime, S: Stream> Redis<R, S> {
     #[cold]
     #[inline(never)]
     fn fail_overdue_look_ups(&mut self, now: Tick) {
-        let node = (&mut self.redis, None);
-        if let Some(error) = self.transport.overdue_look_up(now, node, &self.endpoint) {
+        let overdue = self
+            .transport
+            .overdue_look_up(now, &mut self.redis, None, &self.endpoint);
+        if let Some(error) = overdue {
             self.handle_connect_failed(now, &error);
         }
         self.nodes.fail_overdue_look_ups(now, &mut self.redis);
@@ -411,13 +423,15 @@ impl<R: Runtime, S: Stream> Backend for Redis<R, S> {
         let mut received = ReceiveResult::default();
         for _ in 0..MAX_READS_PER_ROUND {
             let Transport::Open(stream) = &mut self.transport else {
-                return match self.redis.is_routing() && received.received_at.is_none() {
-                    true => {
-                        self.nodes
-                            .receive(cx, &mut self.redis, &self.dialler, &mut self.logins)
-                    }
-                    false => received,
-                };
+                if self.redis.is_routing() && received.received_at.is_none() {
+                    return self.nodes.receive(
+                        cx,
+                        &mut self.redis,
+                        &self.dialler,
+                        &mut self.logins,
+                    );
+                }
+                return received;
             };
             let buffer = self.redis.receive_buffer();
             let read = match cx.as_mut().map(|cx| stream.poll_read(cx, buffer)) {

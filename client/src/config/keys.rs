@@ -70,9 +70,9 @@ impl Config {
     pub(crate) fn names(&self) -> Result<Names, Error> {
         let label = self.label.clone().unwrap_or_else(host_label);
         let names = Names::new(&self.prefix, &label)?;
-        Ok(match self.plain_keys {
-            true => names.plain_keys(),
-            false => names,
-        })
+        if self.plain_keys {
+            return Ok(names.plain_keys());
+        }
+        Ok(names)
     }
 }

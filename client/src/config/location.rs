@@ -79,9 +79,10 @@ impl Config {
         if self.plain_keys {
             text += ", plain keys";
         }
-        match self.database().is_some_and(DatabaseUrl::has_session_locks) {
-            true => text + ", mode session",
-            false => text + ", mode lease",
+        if self.database().is_some_and(DatabaseUrl::has_session_locks) {
+            text + ", mode session"
+        } else {
+            text + ", mode lease"
         }
     }
 

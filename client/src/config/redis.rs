@@ -121,7 +121,8 @@ impl Config {
     pub fn for_node(&self, host: &str, port: u16) -> Config {
         let mut config = self.clone();
         if let StoreLocation::Server(_, topology) = &mut config.location {
-            let (node, seeds) = (NodeAddress::new(host, port), topology.hosts().to_vec());
+            let node = NodeAddress::new(host, port);
+            let seeds = topology.hosts().to_vec();
             *topology = Topology::OneNode { node, seeds };
         }
         config

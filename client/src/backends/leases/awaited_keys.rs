@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use tenure_core::leases::LeaseTable;
 
 use super::engine_trait::{Bytes, Engine};
-use super::queue::CallQueue;
+use super::queue::{CallQueue, Urgency};
 
 /// With up to this many keys, the store learns of each change at once. With more, it learns of them with its next poll.
 const FEW_KEYS: usize = 16;
@@ -25,12 +25,20 @@ impl AwaitedKeys {
         leases: &LeaseTable,
         calls: &CallQueue<impl Engine>,
     ) {
-        let ends = leases.wait_ends(&key).take(MAX_REQUESTS);
-        let until = ends.max().filter(|_| may_wait);
+        let until = if may_wait {
+            leases.wait_ends(&key).take(MAX_REQUESTS).max()
+        } else {
+            None
+        };
         if until.is_some() {
             self.0.insert(key.clone());
         }
-        calls.set_awaited(key, until, until.is_some() && self.0.len() <= FEW_KEYS);
+        let urgency = if until.is_some() && self.0.len() <= FEW_KEYS {
+            Urgency::AtOnce
+        } else {
+            Urgency::WithNextCall
+        };
+        calls.set_awaited(key, until, urgency);
     }
 
     /// Forgets a key whose lock was granted. The store does so itself.
@@ -51,7 +59,7 @@ impl AwaitedKeys {
             self.0.retain(|key| {
                 let is_awaited = leases.wait_ends(key).next().is_some();
                 if !is_awaited {
-                    calls.set_awaited(key.clone(), None, true);
+                    calls.set_awaited(key.clone(), None, Urgency::AtOnce);
                 }
                 is_awaited
             });

@@ -13,13 +13,13 @@ use tenure_core::internal::{keeps_connection, note_failure};
 use tenure_core::lease::OpKind;
 use tenure_core::leases::{LeaseId, LeaseRequest, LeaseTable, Op};
 use tenure_core::names::Names;
-use tenure_core::queries::{Queries, Query, QueryId, QueryReply, QueryStep, ResultChange};
+use tenure_core::queries::{Answer, Queries, Query, QueryId, QueryReply, QueryStep, ResultChange};
 use tenure_core::redis::ConnectionEvent;
 use tenure_core::store::Reply;
 use tenure_core::time::Tick;
 
 use super::awaited_keys::AwaitedKeys;
-use super::engine_trait::{Engine, PollingSettings};
+use super::engine_trait::{Bytes, Engine, PollingSettings};
 use super::failed_writes::FailedWrites;
 use super::login_gate::LoginGate;
 use super::pending::{Call, Try};
@@ -87,10 +87,12 @@ pub(super) fn open_with_runner<R: Runtime, E: Engine>(
     let runtime = Arc::new(runtime);
     let clock = Arc::clone(&runtime);
     let now = Box::new(move || clock.now());
-    let kind = match engine.has_session_locks() {
-        true => ConnectionKind::Session,
-        false if engine.is_file() => ConnectionKind::File,
-        false => ConnectionKind::Server,
+    let kind = if engine.has_session_locks() {
+        ConnectionKind::Session
+    } else if engine.is_file() {
+        ConnectionKind::File
+    } else {
+        ConnectionKind::Server
     };
     // The interface of an engine has no way to wait for replicas.
     let capabilities = Capabilities {
@@ -209,7 +211,9 @@ impl<E: Engine> EngineClient<E> {
             self.calls.resume();
         }
         if let Some(timeout) = self.policy.poll_open(now, &self.leases) {
-            self.logins.iter().for_each(|it| it.set_timeout(timeout));
+            if let Some(logins) = &self.logins {
+                logins.set_timeout(timeout);
+            }
             self.calls.push(Call::Open, timeout);
         } else if !self.policy.is_open() {
             return self.remove_cancelled_calls(now);
@@ -275,8 +279,10 @@ impl<E: Engine> EngineClient<E> {
         // `Engine::changes` even if notifications are disabled.
         let polling = &self.polling_settings;
         let is_enabled = self.settings.notifications || polling.poll_while_idle;
-        let can_check = is_enabled && self.policy.is_open();
-        let last_checked_at = self.last_checked_at.filter(|_| can_check)?;
+        if !is_enabled || !self.policy.is_open() {
+            return None;
+        }
+        let last_checked_at = self.last_checked_at?;
         let checks_without_waiters = self.leases.holds_any_lock() || polling.poll_while_idle;
         let interval = match (self.leases.has_waiters_in_backoff(), checks_without_waiters) {
             (true, _) => polling.interval_while_waiting,
@@ -290,8 +296,10 @@ impl<E: Engine> EngineClient<E> {
 
     /// Makes denials temporary while a new login may mend them.
     fn doubt_denials(&mut self, now: Tick, result: &mut CallResult) {
-        let would_log_in = !self.has_session_locks && !self.has_rights_per_lock;
-        let Some(logins) = self.logins.as_ref().filter(|_| would_log_in) else {
+        if self.has_session_locks || self.has_rights_per_lock {
+            return;
+        }
+        let Some(logins) = &self.logins else {
             return;
         };
         for error in result.errors_mut() {
@@ -306,110 +314,37 @@ impl<E: Engine> EngineClient<E> {
     /// Processes the result of a call to the store.
     fn handle_finished_call(&mut self, now: Tick, mut call: FinishedCall) {
         self.polling_settings = call.polling_settings;
-        let (clock_readings, sent_at) = (call.clock_readings, call.clock_readings.0);
+        let readings = call.clock_readings;
+        let sent_at = readings.0;
         let margin = || self.leases.shortest_margin();
-        if let Some(step) = self.clock_comparison.detect_step(clock_readings, margin) {
+        if let Some(step) = self.clock_comparison.detect_step(readings, margin) {
             self.report(BackendEvent::ClockStepped(step));
-            // The store's clock has jumped, so the stored expiry times are wrong. Renew every lock to correct them.
             self.leases.handle_connection_up(now);
         }
         self.doubt_denials(now, &mut call.result);
         let failed_login = self.logins.as_ref().and_then(LoginGate::take_failure);
         let login_fault = failed_login.as_ref().map(|(fault, _)| *fault);
-        let has_failed_to_open = matches!(call.result, CallResult::Opened(Err(_)));
-        let failed_provider = || {
-            let text = self.logins.as_ref()?.logins.take_error()?;
-            Some((ConnectionFault::NoCredentials, text.into()))
-        };
-        let failed_login = failed_login.or_else(failed_provider);
-        // A store can do without a further connection, and then returns no error for it.
-        if let Some((fault, text)) = failed_login.filter(|_| !has_failed_to_open) {
-            let text = Some(text);
-            self.report(BackendEvent::Connection(ConnectionEvent::ConnectFailed {
-                fault,
-                text,
-            }));
+        if let Some((fault, text)) = failed_login.or_else(|| self.take_provider_failure()) {
+            let has_failed_to_open = matches!(call.result, CallResult::Opened(Err(_)));
+            if !has_failed_to_open {
+                let text = Some(text);
+                let event = ConnectionEvent::ConnectFailed { fault, text };
+                self.report(BackendEvent::Connection(event));
+            }
         }
         match call.result {
-            CallResult::Opened(Ok(risk)) => {
-                if !self.policy.is_open() {
-                    let up = ConnectionEvent::Up(ServerInfo::default());
-                    self.report(BackendEvent::Connection(up));
-                }
-                self.policy.handle_opened();
-                let known = std::mem::replace(&mut self.reported_risk, risk.clone());
-                if let Some(risk) = risk.filter(|risk| known.as_ref() != Some(risk)) {
-                    self.report(BackendEvent::Connection(ConnectionEvent::Risk(risk)));
-                }
-                self.leases.handle_connection_up(now);
-                if let Some((failure, text)) = self.lasting_error.take() {
-                    note_failure(&mut self.leases, now, failure, text.as_bytes());
-                }
-                self.queries.handle_connection_up();
-            }
+            CallResult::Opened(Ok(risk)) => self.handle_opened(now, risk),
             CallResult::Opened(Err(error)) => {
-                let fault = login_fault.filter(|_| error.fault == StoreFault::Io);
-                self.reopen(
-                    now,
-                    fault.unwrap_or(ConnectionFault::Store(error.fault)),
-                    error,
-                );
+                let fault = match login_fault {
+                    Some(fault) if error.fault == StoreFault::Io => fault,
+                    _ => ConnectionFault::Store(error.fault),
+                };
+                self.reopen(now, fault, error);
             }
-            CallResult::ChangesChecked(changed) => {
-                self.last_checked_at = Some(now);
-                match changed {
-                    Ok(Some(changed)) => {
-                        for id in std::mem::take(&mut self.waiters_in_backoff) {
-                            self.leases.handle_key_changed_for_lease(now, id);
-                        }
-                        for key in changed {
-                            self.leases.handle_key_changed(now, &key);
-                        }
-                    }
-                    Ok(None) => {}
-                    Err(error) if error.fault == StoreFault::Busy => {}
-                    Err(error) => self.handle_broken_connection(now, error),
-                }
-            }
-            CallResult::Executed(replies) => {
-                let mut errors = Vec::new();
-                for (op, reply) in replies {
-                    match reply {
-                        Ok(Progress::Done(reply)) => self.handle_reply(now, &op, sent_at, reply),
-                        Ok(Progress::Postponed(pause)) => {
-                            let key = self.leases.key(op.id);
-                            self.postponements
-                                .add(key, now + pause, self.settings.timeouts.reply);
-                        }
-                        Err(error) => {
-                            self.handle_error(now, &op, sent_at, &error);
-                            errors.push(error);
-                        }
-                    }
-                }
-                // A fault concerns all leases, so handle it only once for a batch.
-                errors.dedup_by_key(|error| error.fault);
-                for error in errors {
-                    self.handle_fault(now, error);
-                }
-            }
-            CallResult::ResultsFinished(ids, Ok(answers)) => {
-                self.policy.handle_reply();
-                for (id, answer) in ids.into_iter().zip(answers) {
-                    self.failed_writes.handle_reply(id, &self.queries);
-                    self.queries.handle_result_reply(id, answer);
-                }
-            }
-            CallResult::ResultsFinished(ids, Err(error)) => {
-                if self
-                    .failed_writes
-                    .handle_error(now, sent_at, &ids, error.fault, &self.queries)
-                {
-                    return;
-                }
-                for id in ids {
-                    self.handle_query_error(now, id, error.clone());
-                }
+            CallResult::ChangesChecked(changed) => self.handle_changes(now, changed),
+            CallResult::Executed(replies) => self.handle_executed(now, sent_at, replies),
+            CallResult::ResultsFinished(ids, answers) => {
+                self.handle_results(now, sent_at, ids, answers)
             }
             CallResult::QueriesFinished(replies) => {
                 for (id, step, reply) in replies {
@@ -417,6 +352,101 @@ impl<E: Engine> EngineClient<E> {
                         Ok(reply) => self.handle_query_reply(now, id, step, reply),
                         Err(error) => self.handle_query_error(now, id, error),
                     }
+                }
+            }
+        }
+    }
+
+    fn take_provider_failure(&self) -> Option<(ConnectionFault, Box<str>)> {
+        let text = self.logins.as_ref()?.logins.take_error()?;
+        Some((ConnectionFault::NoCredentials, text.into()))
+    }
+
+    fn handle_opened(&mut self, now: Tick, risk: Option<Risk>) {
+        if !self.policy.is_open() {
+            let up = ConnectionEvent::Up(ServerInfo::default());
+            self.report(BackendEvent::Connection(up));
+        }
+        self.policy.handle_opened();
+        let known = std::mem::replace(&mut self.reported_risk, risk.clone());
+        if let Some(risk) = risk.filter(|risk| known.as_ref() != Some(risk)) {
+            self.report(BackendEvent::Connection(ConnectionEvent::Risk(risk)));
+        }
+        self.leases.handle_connection_up(now);
+        if let Some((failure, text)) = self.lasting_error.take() {
+            note_failure(&mut self.leases, now, failure, text.as_bytes());
+        }
+        self.queries.handle_connection_up();
+    }
+
+    fn handle_changes(&mut self, now: Tick, changed: Result<Option<Vec<Bytes>>, StoreError>) {
+        self.last_checked_at = Some(now);
+        match changed {
+            Ok(Some(keys)) => {
+                for id in std::mem::take(&mut self.waiters_in_backoff) {
+                    self.leases.handle_key_changed_for_lease(now, id);
+                }
+                for key in keys {
+                    self.leases.handle_key_changed(now, &key);
+                }
+            }
+            Ok(None) => {}
+            Err(error) if error.fault == StoreFault::Busy => {}
+            Err(error) => self.handle_broken_connection(now, error),
+        }
+    }
+
+    fn handle_executed(
+        &mut self,
+        now: Tick,
+        sent_at: Tick,
+        replies: Vec<(Op, Result<Progress, StoreError>)>,
+    ) {
+        let mut errors = Vec::new();
+        for (op, reply) in replies {
+            match reply {
+                Ok(Progress::Done(reply)) => self.handle_reply(now, &op, sent_at, reply),
+                Ok(Progress::Postponed(pause)) => {
+                    let key = self.leases.key(op.id);
+                    self.postponements
+                        .add(key, now + pause, self.settings.timeouts.reply);
+                }
+                Err(error) => {
+                    self.handle_error(now, &op, sent_at, &error);
+                    errors.push(error);
+                }
+            }
+        }
+        errors.dedup_by_key(|error| error.fault);
+        for error in errors {
+            self.handle_fault(now, error);
+        }
+    }
+
+    fn handle_results(
+        &mut self,
+        now: Tick,
+        sent_at: Tick,
+        ids: Vec<QueryId>,
+        answers: Result<Vec<Answer>, StoreError>,
+    ) {
+        match answers {
+            Ok(answers) => {
+                self.policy.handle_reply();
+                for (id, answer) in ids.into_iter().zip(answers) {
+                    self.failed_writes.handle_reply(id, &self.queries);
+                    self.queries.handle_result_reply(id, answer);
+                }
+            }
+            Err(error) => {
+                let will_repeat =
+                    self.failed_writes
+                        .handle_error(now, sent_at, &ids, error.fault, &self.queries);
+                if will_repeat {
+                    return;
+                }
+                for id in ids {
+                    self.handle_query_error(now, id, error.clone());
                 }
             }
         }
@@ -434,7 +464,8 @@ impl<E: Engine> EngineClient<E> {
     }
 
     fn handle_query_error(&mut self, now: Tick, id: QueryId, error: StoreError) {
-        let (fault, text) = (ConnectionFault::Store(error.fault), error.text.as_bytes());
+        let fault = ConnectionFault::Store(error.fault);
+        let text = error.text.as_bytes();
         let queries = &mut self.queries;
         match error.fault {
             // The client reopens the store and retries the query. It does not retry a forced release that the store may already have
@@ -464,14 +495,14 @@ impl<E: Engine> EngineClient<E> {
                 self.waiters_in_backoff.insert(op.id);
             }
         }
-        let is_session_attempt = self.has_session_locks && is_attempt(op);
-        match reply {
-            _ if !is_session_attempt => {}
-            Reply::Granted { .. } => self.awaited_keys.handle_grant(self.leases.key(op.id)),
-            _ => {
-                let (key, may_wait) = (self.leases.key(op.id).into(), self.settings.notifications);
+        if self.has_session_locks && is_attempt(op) {
+            let key = self.leases.key(op.id);
+            if matches!(reply, Reply::Granted { .. }) {
+                self.awaited_keys.handle_grant(key);
+            } else {
+                let may_wait = self.settings.notifications;
                 self.awaited_keys
-                    .handle_refusal(key, may_wait, &self.leases, &self.calls);
+                    .handle_refusal(key.into(), may_wait, &self.leases, &self.calls);
             }
         }
         self.leases.handle_reply(now, op, sent_at, reply);
@@ -479,23 +510,25 @@ impl<E: Engine> EngineClient<E> {
 
     fn handle_error(&mut self, now: Tick, op: &Op, sent_at: Tick, error: &StoreError) {
         let failure = Failure::Connection(ConnectionFault::Store(error.fault));
-        let (text, maybe_executed) = (Some(error.text.as_str().into()), error.maybe_executed);
+        let text = Some(error.text.as_str().into());
+        let maybe_executed = error.maybe_executed;
         // `Reply::Unanswered` repeats a command as soon as the client has reconnected. This is right for every release. It is also right if
         // the command was the first to notice a connection that had ended while the client was idle.
         let needs_reconnect = error.fault == StoreFault::Io
             && (op.kind == OpKind::Release
                 || !op.waits && is_attempt(op) && self.policy.is_healthy());
-        let reply = match maybe_executed || needs_reconnect {
-            true => Reply::Unanswered {
+        let reply = if maybe_executed || needs_reconnect {
+            Reply::Unanswered {
                 failure,
                 text,
                 maybe_executed,
-            },
-            false => Reply::Failed {
+            }
+        } else {
+            Reply::Failed {
                 failure,
                 text,
                 maybe_executed,
-            },
+            }
         };
         self.leases.handle_reply(now, op, sent_at, reply);
     }
@@ -521,7 +554,8 @@ impl<E: Engine> EngineClient<E> {
 
     /// Marks the store as closed after an error, and schedules the next attempt to open it.
     fn reopen(&mut self, now: Tick, fault: ConnectionFault, error: StoreError) {
-        let (was_open, text) = (self.policy.is_open(), error.text.as_bytes());
+        let was_open = self.policy.is_open();
+        let text = error.text.as_bytes();
         let failure = Failure::Connection(fault);
         let is_repeated = was_open && !self.policy.is_healthy();
         self.lasting_error = is_repeated.then(|| (failure, error.text.clone()));
@@ -551,10 +585,12 @@ impl<E: Engine> EngineClient<E> {
             self.leases.handle_connection_failed(now, failure, text);
         }
         let text = Some(error.text.into());
-        self.report(BackendEvent::Connection(match was_open {
-            true => ConnectionEvent::Down(fault),
-            false => ConnectionEvent::ConnectFailed { fault, text },
-        }));
+        let event = if was_open {
+            ConnectionEvent::Down(fault)
+        } else {
+            ConnectionEvent::ConnectFailed { fault, text }
+        };
+        self.report(BackendEvent::Connection(event));
     }
 }
 
@@ -620,10 +656,11 @@ impl<E: Engine> Backend for EngineClient<E> {
         let reopen_at = self.policy.opens_at(&self.leases);
         let leases = self.leases.timer().at(now);
         let queries = self.queries.timer().at(now);
-        let writes = self
-            .failed_writes
-            .due_at()
-            .filter(|_| self.policy.is_open());
+        let writes = if self.policy.is_open() {
+            self.failed_writes.due_at()
+        } else {
+            None
+        };
         let times = [
             reopen_at,
             self.change_poll_due_at(),

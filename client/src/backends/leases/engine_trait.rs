@@ -208,12 +208,12 @@ pub trait Engine: Send + 'static {
     /// [`list`](Engine::list) and [`force_release`](Engine::force_release). If the store lacks them, return [`StoreFault::Unsupported`],
     /// and tell the user what to do instead.
     fn capabilities(&self) -> Capabilities {
-        match self.has_session_locks() {
-            true => Capabilities::SESSION_LOCKS,
-            false => Capabilities {
-                once: false,
-                ..Capabilities::LEASES
-            },
+        if self.has_session_locks() {
+            return Capabilities::SESSION_LOCKS;
+        }
+        Capabilities {
+            once: false,
+            ..Capabilities::LEASES
         }
     }
 

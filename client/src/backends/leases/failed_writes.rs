@@ -52,8 +52,10 @@ impl FailedWrites {
     /// Returns when to call [`poll`](FailedWrites::poll).
     pub(super) fn due_at(&self) -> Option<Tick> {
         let has_writes = !self.halves.is_empty() || !self.retries.is_empty();
+        if !has_writes || !self.running.is_empty() {
+            return None;
+        }
         self.paused_until
-            .filter(|_| has_writes && self.running.is_empty())
     }
 
     /// Returns the writes to send now. They must not share a call with others.
@@ -74,8 +76,11 @@ impl FailedWrites {
 
     /// Call this before `queries` learns of the reply.
     pub(super) fn handle_reply(&mut self, id: QueryId, queries: &Queries) {
-        if let Some(key) = written_key(id, queries) {
-            self.successes += usize::from(self.keys.remove(key).is_some());
+        let Some(key) = written_key(id, queries) else {
+            return;
+        };
+        if self.keys.remove(key).is_some() {
+            self.successes += 1;
         }
     }
 

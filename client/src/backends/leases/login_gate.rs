@@ -123,7 +123,8 @@ impl LoginGate {
     }
 
     fn wait_for_provider(&self, timeout: Duration) {
-        let (ticket, (sender, woken)) = (self.ask(), mpsc::channel());
+        let ticket = self.ask();
+        let (sender, woken) = mpsc::channel();
         let waker = Waker::from(Arc::new(Signal(sender)));
         let cx = &mut Context::from_waker(&waker);
         if self.logins.poll_answer(ticket, cx).is_pending() {
@@ -154,7 +155,8 @@ impl LoginGate {
     fn ask(&self) -> u64 {
         // Kubernetes asks only if it needs a new token.
         let may_skip = self.url.kind() != kinds::KUBERNETES && self.logins.newest().is_some();
-        let (now, asked_at) = (self.now(), self.state().asked_at);
+        let now = self.now();
+        let asked_at = self.state().asked_at;
         if may_skip && asked_at.is_some_and(|at| now < at + OUTAGE_PAUSE) {
             // Any earlier answer will do.
             return 0;
@@ -209,13 +211,15 @@ impl LoginGate {
 
     /// Keeps a refusal for the observers. Returns the fault for the store's error.
     fn report(&self, fault: StoreFault, text: &str, is_temporary: bool) -> StoreFault {
-        let (reported, fault) = match is_temporary {
-            true => (ConnectionFault::LoginRefused, StoreFault::Io),
-            false => (ConnectionFault::Store(fault), fault),
+        let reported = if is_temporary {
+            ConnectionFault::LoginRefused
+        } else {
+            ConnectionFault::Store(fault)
         };
         let mut state = self.state();
-        (state.unreported, state.asked_at) = (Some((reported, text.into())), None);
-        fault
+        state.unreported = Some((reported, text.into()));
+        state.asked_at = None;
+        if is_temporary { StoreFault::Io } else { fault }
     }
 
     /// Returns why a login has failed since the last call, on whichever connection.
@@ -239,10 +243,10 @@ impl LoginGate {
             state.awaits_proof = true;
             return StoreFault::Io;
         }
-        match fault == StoreFault::Denied && Some(now) < state.is_new_until {
-            true => StoreFault::Busy,
-            false => fault,
+        if fault == StoreFault::Denied && Some(now) < state.is_new_until {
+            return StoreFault::Busy;
         }
+        fault
     }
 
     /// For a store that logs in with each request: records that one was accepted.
@@ -308,7 +312,8 @@ impl LoginAttempt {
 
     /// Records that the password is right. Returns whether the user may still get more rights.
     pub fn handle_right_password(&self) -> bool {
-        let (now, mut state) = (self.gate.now(), self.gate.state());
+        let now = self.gate.now();
+        let mut state = self.gate.state();
         state.asked_at = None;
         let is_proof = take(&mut state.awaits_proof);
         if state.user.as_deref() != self.user() {
@@ -346,9 +351,10 @@ impl LoginAttempt {
         if !is_refusal {
             return fault;
         }
-        let schedule = match self.may_lock.load(Ordering::Relaxed) {
-            true => Schedule::Slow,
-            false => Schedule::Quick,
+        let schedule = if self.may_lock.load(Ordering::Relaxed) {
+            Schedule::Slow
+        } else {
+            Schedule::Quick
         };
         let refusal = Refusal {
             fault,

@@ -150,17 +150,19 @@ impl PendingCalls {
     /// steps. Otherwise each step would just miss the batch of the calls that wait already.
     pub(super) fn time_to_linger(&self, batch: Duration) -> Duration {
         let has_room = (1..MIN_OTHER_CALLS).contains(&self.others.len());
-        match has_room && self.renewals.is_empty() && batch >= MIN_BATCH_TO_LINGER {
-            true => MAX_LINGER.min(batch / 8),
-            false => Duration::ZERO,
+        if has_room && self.renewals.is_empty() && batch >= MIN_BATCH_TO_LINGER {
+            MAX_LINGER.min(batch / 8)
+        } else {
+            Duration::ZERO
         }
     }
 
     pub(super) fn push(&mut self, call: Call, timeout: Duration) {
         self.written_bytes += call.written_bytes();
-        match call.is_renewal() {
-            true => self.renewals.push_back((call, timeout)),
-            false => self.others.push_back((call, timeout)),
+        if call.is_renewal() {
+            self.renewals.push_back((call, timeout));
+        } else {
+            self.others.push_back((call, timeout));
         }
     }
 
@@ -210,7 +212,8 @@ impl PendingCalls {
         let (requests, kept): (VecDeque<_>, _) = calls.partition(|(call, _)| {
             matches!(call, Call::Execute(..) | Call::Query(..) | Call::Result(..))
         });
-        (self.others, self.written_bytes) = (kept, 0);
+        self.others = kept;
+        self.written_bytes = 0;
         requests.into_iter().map(|(call, _)| call).collect()
     }
 
@@ -246,7 +249,8 @@ impl PendingCalls {
         has_session_locks: bool,
         names: &Names,
     ) -> Vec<(Call, Duration)> {
-        let (mut batch, mut overtaken) = (Vec::from_iter(self.others.pop_front()), Vec::new());
+        let mut batch = Vec::from_iter(self.others.pop_front());
+        let mut overtaken = Vec::new();
         let mut overtaken_keys = BTreeSet::new();
         let (mut bytes, max_bytes) = batch
             .first()
@@ -267,19 +271,22 @@ impl PendingCalls {
                 (_, Call::Result(_, step, _)) => joins &= !overtaken_keys.contains(&*step.key),
                 _ => {}
             }
-            match joins {
-                _ if batch.len() == max_size || overtaken_keys.len() > max_size => break,
-                _ if bytes >= max_bytes => break,
-                true => {
-                    bytes += next.size_and_limit().0;
-                    batch.extend(self.others.pop_front());
-                }
-                false if first.overtakes(next) => overtaken.extend(self.others.pop_front()),
-                false => break,
+            let is_full = batch.len() == max_size || bytes >= max_bytes;
+            if is_full || overtaken_keys.len() > max_size {
+                break;
+            }
+            if joins {
+                bytes += next.size_and_limit().0;
+                batch.extend(self.others.pop_front());
+            } else if first.overtakes(next) {
+                overtaken.extend(self.others.pop_front());
+            } else {
+                break;
             }
         }
-        let overtaken = overtaken.into_iter().rev();
-        overtaken.for_each(|call| self.others.push_front(call));
+        for call in overtaken.into_iter().rev() {
+            self.others.push_front(call);
+        }
         self.written_bytes -= batch
             .iter()
             .map(|(call, _)| call.written_bytes())

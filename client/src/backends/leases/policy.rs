@@ -154,9 +154,11 @@ impl Policy {
     /// renewal is due, there must be time left to connect again and renew.
     pub(super) fn call_timeout(&self, now: Tick, leases: &LeaseTable) -> Duration {
         let shortest = self.renewed.iter().find(|(_, until)| **until > now);
-        match shortest.filter(|_| leases.holds_any_lock()) {
-            Some((longest_call, _)) => self.timeouts.reply.min(*longest_call),
-            None => self.timeouts.reply,
+        match shortest {
+            Some((longest_call, _)) if leases.holds_any_lock() => {
+                self.timeouts.reply.min(*longest_call)
+            }
+            _ => self.timeouts.reply,
         }
     }
 
@@ -183,10 +185,10 @@ impl Policy {
 
     /// A wait for a file ends with the caller's wait, so that the caller learns the cause.
     fn wait_for_file(&self, now: Tick, deadline: Deadline) -> Duration {
-        match deadline
-            .at(now)
-            .filter(|_| self.kind == ConnectionKind::File)
-        {
+        if self.kind != ConnectionKind::File {
+            return Duration::MAX;
+        }
+        match deadline.at(now) {
             Some(end) => end.saturating_since(now).max(MIN_WAIT_FOR_FILE),
             None => Duration::MAX,
         }
@@ -201,9 +203,10 @@ fn renewal_timeout(now: Tick, lease: &Lease) -> Duration {
         let config = LeaseConfig::new(timing.lease()).renew_every(interval);
         config.give_up_after(timing.give_up_after()).build().ok()
     });
-    match default.is_some_and(|default| default.reply_timeout() == timing.reply_timeout()) {
-        true => lease.max_connect_time(now),
-        false => timing.reply_timeout(),
+    if default.is_some_and(|default| default.reply_timeout() == timing.reply_timeout()) {
+        lease.max_connect_time(now)
+    } else {
+        timing.reply_timeout()
     }
 }
 

@@ -68,6 +68,14 @@ pub(super) struct FinishedCall {
     pub(super) polling_settings: PollingSettings,
 }
 
+/// When the store learns that a key is awaited, or no longer awaited.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Urgency {
+    /// The queue adds a check for changes, so that there is a next call.
+    AtOnce,
+    WithNextCall,
+}
+
 /// A store that implements `Engine`, and the queue of blocking calls to that store.
 pub(super) struct CallQueue<E> {
     /// The store. `None` once the queue has stopped and its last call has finished.
@@ -148,14 +156,15 @@ impl<E: Engine> CallQueue<E> {
     /// Sets the times for the checks for changes. See the fields of [`QueueState`].
     pub(super) fn set_times(&self, waits_until: Option<Tick>, call_timeout: Duration) {
         let mut state = lock(&self.state);
-        (state.waits_until, state.call_timeout) = (waits_until, call_timeout);
+        state.waits_until = waits_until;
+        state.call_timeout = call_timeout;
     }
 
-    /// Tells the store until when a key is awaited, before the next call. If this `is_urgent`, queues a check for changes.
-    pub(super) fn set_awaited(&self, key: Bytes, until: Option<Tick>, is_urgent: bool) {
+    /// Tells the store until when a key is awaited, before the next call.
+    pub(super) fn set_awaited(&self, key: Bytes, until: Option<Tick>, urgency: Urgency) {
         let mut state = lock(&self.state);
         state.awaited.push((key, until));
-        if is_urgent {
+        if urgency == Urgency::AtOnce {
             state.queue_check();
         }
     }
@@ -286,7 +295,8 @@ impl<E: Engine> CallQueue<E> {
     ) -> Result<Option<Vec<Bytes>>, StoreError> {
         let changed = engine.changes(timeout)?;
         let state = lock(&self.state);
-        let (waits_until, is_idle) = (state.waits_until, state.calls.is_empty());
+        let waits_until = state.waits_until;
+        let is_idle = state.calls.is_empty();
         drop(state);
         if let (Some(until), None) = (waits_until, &changed) {
             let idle_time = is_idle.then(|| until.saturating_since(self.now()));
@@ -304,7 +314,7 @@ impl<E: Engine> CallQueue<E> {
         });
         let (ops, (commands, are_renewed)): (Vec<Op>, (Vec<_>, Vec<_>)) = commands.unzip();
         let mut replies = execute_all(engine, &commands, &are_renewed, timeout);
-        self.repeat_denied(engine, (&commands, &are_renewed), &mut replies, timeout);
+        self.repeat_denied(engine, &commands, &are_renewed, &mut replies, timeout);
         for (call, reply) in iter::zip(calls, &replies) {
             if let Ok(Progress::Postponed(_)) = reply {
                 lock(&self.state).calls.postpone(call, timeout);
@@ -318,7 +328,8 @@ impl<E: Engine> CallQueue<E> {
     fn repeat_denied(
         &self,
         engine: &mut E,
-        (commands, are_renewed): (&[Command<'_>], &[bool]),
+        commands: &[Command<'_>],
+        are_renewed: &[bool],
         replies: &mut [Result<Progress, StoreError>],
         timeout: Duration,
     ) {
@@ -330,11 +341,14 @@ impl<E: Engine> CallQueue<E> {
         }
         // Renewals wait for these calls.
         let until = self.now() + timeout / 2;
-        while let Some(&first) = denied.first().filter(|_| self.now() < until) {
+        while !denied.is_empty() && self.now() < until {
+            let first = denied[0];
             let mut later_keys = BTreeSet::new();
             let part: Vec<usize>;
             (part, denied) = denied.iter().partition(|&&at| {
-                later_keys.extend((kind(at) != kind(first)).then_some(commands[at].key));
+                if kind(at) != kind(first) {
+                    later_keys.insert(commands[at].key);
+                }
                 !later_keys.contains(commands[at].key)
             });
             let again = part.iter().map(|&at| (commands[at], are_renewed[at]));
@@ -411,7 +425,9 @@ fn create_change_notifier(state: Arc<Mutex<QueueState>>) -> ChangeNotifier {
 fn wake_driver(state: MutexGuard<'_, QueueState>) {
     let driver_waker = state.driver_waker.clone();
     drop(state);
-    driver_waker.into_iter().for_each(Waker::wake);
+    if let Some(waker) = driver_waker {
+        waker.wake();
+    }
 }
 
 /// Returns a value that is the same for commands that use the same tables in the same way.
@@ -457,9 +473,10 @@ fn execute_queries(engine: &mut impl Engine, calls: Vec<Call>, timeout: Duration
         _ => &[],
     });
     let keys: Vec<Bytes> = keys.cloned().collect();
-    let found = match keys.is_empty() {
-        true => Ok(Vec::new()),
-        false => catch_panic(|| engine.inspect(&keys, timeout)),
+    let found = if keys.is_empty() {
+        Ok(Vec::new())
+    } else {
+        catch_panic(|| engine.inspect(&keys, timeout))
     };
     let mut found = found.map(Vec::into_iter);
     let finished = queries.into_iter().map(|(id, step)| {
@@ -500,9 +517,11 @@ fn add_queues(
         }
         // A user who may only read the holders still gets them.
         Err(error) if error.fault == StoreFault::Denied => {}
-        Err(error) => replies
-            .into_iter()
-            .for_each(|reply| *reply = Err(error.clone())),
+        Err(error) => {
+            for reply in replies {
+                *reply = Err(error.clone());
+            }
+        }
     }
 }
 
@@ -512,7 +531,9 @@ fn execute_result_steps(
     calls: Vec<Call>,
     timeout: Duration,
 ) -> CallResult {
-    let (mut ids, mut keys, mut changes) = (Vec::new(), Vec::new(), Vec::new());
+    let mut ids = Vec::new();
+    let mut keys = Vec::new();
+    let mut changes = Vec::new();
     for call in calls {
         let Call::Result(id, step, _) = call else {
             continue;
@@ -523,17 +544,14 @@ fn execute_result_steps(
             None => keys.push(step.key),
         }
     }
-    let answers = catch_panic(|| match changes.is_empty() {
-        true => Ok(engine
-            .read_results(&keys, timeout)?
-            .into_iter()
-            .map(Answer::StoredResult)
-            .collect()),
-        false => Ok(engine
-            .change_results(&changes, timeout)?
-            .into_iter()
-            .map(Answer::ResultChanged)
-            .collect()),
+    let answers = catch_panic(|| {
+        if changes.is_empty() {
+            let results = engine.read_results(&keys, timeout)?;
+            Ok(results.into_iter().map(Answer::StoredResult).collect())
+        } else {
+            let changed = engine.change_results(&changes, timeout)?;
+            Ok(changed.into_iter().map(Answer::ResultChanged).collect())
+        }
     });
     CallResult::ResultsFinished(ids, answers)
 }
@@ -554,12 +572,14 @@ fn execute_query_step(
             QueryReply::Scan { cursor: 0, keys }
         }
         QueryStep::ForceRelease(release) => {
-            let (by, expected_token) = (&release.released_by, release.expected_token.as_deref());
+            let by = &release.released_by;
+            let expected_token = release.expected_token.as_deref();
             let token = engine.force_release(&release.key, by, expected_token, timeout)?;
             QueryReply::of_removed_token(token.as_deref())
         }
         QueryStep::StoreInfo => {
-            let (pairs, mut facts) = (engine.facts(timeout)?, StoreFacts::default());
+            let pairs = engine.facts(timeout)?;
+            let mut facts = StoreFacts::default();
             facts.add_facts(pairs.iter().map(|(name, value)| (&**name, &**value)));
             QueryReply::StoreInfo(facts)
         }

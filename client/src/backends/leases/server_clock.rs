@@ -38,7 +38,7 @@ impl ServerClock {
         let least = server_us - self.local_time_us();
         let most = server_us - self.last_sent_at_us.get();
         self.offset
-            .set(self.offset.get().with_measurement((least, most)));
+            .set(self.offset.get().with_measurement(least, most));
     }
 
     /// Returns the estimated time on the server's clock, as Unix time in microseconds.
@@ -53,7 +53,7 @@ impl ServerClock {
 
 impl ClockOffset {
     /// Returns the offset after a new measurement, which says that the true offset is between `least` and `most`.
-    fn with_measurement(mut self, (least, most): (i64, i64)) -> ClockOffset {
+    fn with_measurement(mut self, least: i64, most: i64) -> ClockOffset {
         match self.bounds.replace((least, most)) {
             None => self.estimate = most,
             // In these two cases, the server's clock has jumped or drifted, so the old bounds are discarded.
@@ -76,18 +76,18 @@ mod tests {
     #[test]
     fn rule_s12_slow_replies_are_not_mistaken_for_a_clock_change() {
         // The three measurements have round-trip times of 50 ms, 1 ms and 1 s.
-        let mut offset = ClockOffset::default().with_measurement((HOUR_US, HOUR_US + 50_000));
+        let mut offset = ClockOffset::default().with_measurement(HOUR_US, HOUR_US + 50_000);
         let estimate = offset.estimate;
-        for bounds in [
+        for (least, most) in [
             (HOUR_US + 9_000, HOUR_US + 10_000),
             (HOUR_US - 900_000, HOUR_US + 100_000),
         ] {
-            offset = offset.with_measurement(bounds);
+            offset = offset.with_measurement(least, most);
             assert_eq!(offset.estimate, estimate);
         }
         for set_to in [3 * HOUR_US, HOUR_US] {
             let was = offset;
-            offset = offset.with_measurement((set_to + 9_000, set_to + 10_000));
+            offset = offset.with_measurement(set_to + 9_000, set_to + 10_000);
             assert!((offset.estimate - was.estimate).abs() >= 2 * HOUR_US - 2_000);
         }
     }

@@ -33,7 +33,8 @@ where
     S: Fn(Duration) -> F,
     D: FnMut() -> Duration,
 {
-    let (task, mut queue) = (Arc::<Task>::default(), None);
+    let task = Arc::<Task>::default();
+    let mut queue = None;
     let (locks, driver) = open_with_runner(runtime, config, engine, None, |calls| {
         queue = Some(calls);
         Arc::<Task>::clone(&task)
@@ -71,7 +72,9 @@ impl Task {
 
 impl CallRunner for Task {
     fn spawn_worker(self: Arc<Self>) {
-        self.replace_waker(None).into_iter().for_each(Waker::wake);
+        if let Some(waker) = self.replace_waker(None) {
+            waker.wake();
+        }
     }
 
     fn run_one_call(&self, _: bool) -> bool {

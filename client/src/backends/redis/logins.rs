@@ -94,28 +94,30 @@ impl ConnectionLogins {
         if let Some(mut previous) = self.links.remove(&id) {
             previous.take_answer(now, &mut node);
         }
-        let (logins, has_provider) = match node.is_sentinel() {
-            true => (self.of_sentinels.clone(), false),
-            false => (self.of_servers.clone(), self.has_provider),
+        let is_sentinel = node.is_sentinel();
+        let logins = if is_sentinel {
+            self.of_sentinels.clone()
+        } else {
+            self.of_servers.clone()
         };
+        let has_provider = self.has_provider && !is_sentinel;
         if !has_provider && !node.has_password() {
             return node.start_handshake(false);
         }
-        let (server, ticket, since) = (endpoint.to_string(), logins.ask(), now);
+        let server = endpoint.to_string();
         let phase = Phase::Asking {
-            ticket,
-            since,
+            ticket: logins.ask(),
+            since: now,
             until,
         };
-        self.links.insert(
-            id,
-            Link {
-                server,
-                logins,
-                phase,
-            },
-        );
-        (self.needs_poll, self.is_busy) = (true, true);
+        let link = Link {
+            server,
+            logins,
+            phase,
+        };
+        self.links.insert(id, link);
+        self.needs_poll = true;
+        self.is_busy = true;
     }
 
     /// Returns whether the driver has to run another round.
@@ -127,7 +129,8 @@ impl ConnectionLogins {
         redis: &mut RedisClient,
         runtime: &impl Runtime,
     ) -> bool {
-        let (now, mut runs_again) = (runtime.now(), false);
+        let now = runtime.now();
+        let mut runs_again = false;
         if let Poll::Ready(ticket) = self.of_servers.poll_answer(self.ticket, cx) {
             // The next round registers the waker for the next answer.
             runs_again = std::mem::replace(&mut self.ticket, ticket) != ticket;
@@ -139,14 +142,18 @@ impl ConnectionLogins {
             }
         }
         if runs_again || self.is_busy || self.due_at <= now {
-            (self.is_busy, self.due_at) = (false, Tick::MAX);
+            self.is_busy = false;
+            self.due_at = Tick::MAX;
             self.links.retain(|id, link| {
                 let user = self.user_of_url.as_deref();
                 match redis
                     .login(*id)
                     .map(|node| link.advance(now, cx, node, user))
                 {
-                    Some(Progress::Acted) => (runs_again, self.is_busy) = (true, true),
+                    Some(Progress::Acted) => {
+                        runs_again = true;
+                        self.is_busy = true;
+                    }
                     Some(Progress::WaitsUntil(at)) => self.due_at = self.due_at.min(at),
                     Some(Progress::Ended) | None => return false,
                 }
@@ -195,9 +202,10 @@ impl Link {
                 // Stop before the attempt times out, so that the error names the right cause.
                 let latest = until - timeout / 10;
                 // A final refusal ends all requests, so it must not come from outdated credentials.
-                let earliest = match self.logins.is_refusal_temporary(now, &self.server) {
-                    true => latest.min(since + self.logins.time_for_answer(timeout)),
-                    false => latest,
+                let earliest = if self.logins.is_refusal_temporary(now, &self.server) {
+                    latest.min(since + self.logins.time_for_answer(timeout))
+                } else {
+                    latest
                 };
                 if !has_answer && now < earliest {
                     return Progress::WaitsUntil(earliest);
@@ -260,13 +268,14 @@ fn fail(now: Tick, node: NodeLogin<'_>, why: NoLogin) {
         NoLogin::Refused {
             refusal,
             is_temporary,
-        } => match is_temporary {
-            true => (ConnectionFault::LoginRefused, refusal.text),
-            false => (
-                ConnectionFault::Handshake(ServerError::WrongPass),
-                refusal.text,
-            ),
-        },
+        } => {
+            let fault = if is_temporary {
+                ConnectionFault::LoginRefused
+            } else {
+                ConnectionFault::Handshake(ServerError::WrongPass)
+            };
+            (fault, refusal.text)
+        }
     };
     node.fail(now, fault, &text);
 }

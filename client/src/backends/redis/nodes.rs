@@ -52,7 +52,9 @@ impl Wake for NodeWaker {
         let mut woken = lock(&self.1);
         let driver = woken.nodes.insert(self.0).then(|| woken.driver.clone());
         drop(woken);
-        driver.into_iter().flatten().for_each(Waker::wake);
+        if let Some(driver) = driver.flatten() {
+            driver.wake();
+        }
     }
 }
 
@@ -105,7 +107,8 @@ impl<R: Runtime, S: Stream> Nodes<R, S> {
                     return Some(BackendEvent::Connection(event));
                 }
                 NodeOutput::Connect(id, address) => {
-                    let (host, port) = (address.host.to_string(), address.port);
+                    let host = address.host.to_string();
+                    let port = address.port;
                     let socket = Socket {
                         endpoint: Endpoint::Tcp { host, port },
                         runtime: runtime.for_second_connection(),
@@ -174,10 +177,9 @@ impl<R: Runtime, S: Stream> Nodes<R, S> {
             let Some(socket) = self.sockets.get_mut(&id) else {
                 return false;
             };
-            let node = (&mut *redis, Some(id));
             let error = socket
                 .transport
-                .overdue_look_up(now, node, &socket.endpoint);
+                .overdue_look_up(now, redis, Some(id), &socket.endpoint);
             if let (Some(error), Some(node)) = (error, redis.node(id)) {
                 socket.handle_connect_failed(now, node, &error);
             }
@@ -217,13 +219,14 @@ impl<R: Runtime, S: Stream> Nodes<R, S> {
             if is_driver {
                 socket.connect_and_flush(id, redis, dialler, logins);
             }
-            if socket.read(
+            let has_more = socket.read(
                 id,
                 is_driver,
                 redis,
                 &dialler.runtime,
                 &mut received.received_at,
-            ) {
+            );
+            if has_more {
                 received.may_have_more = true;
                 self.pending.push(id);
             }
@@ -246,9 +249,10 @@ impl<R: Runtime, S: Stream> Socket<R, S> {
         dialler: &Dialler<R, S>,
         logins: &mut ConnectionLogins,
     ) {
-        let (Some(node), mut cx) = (redis.node(id), Context::from_waker(&self.waker)) else {
+        let Some(node) = redis.node(id) else {
             return;
         };
+        let mut cx = Context::from_waker(&self.waker);
         let runtime = self.runtime.as_ref().unwrap_or(&dialler.runtime);
         match self
             .transport
@@ -285,11 +289,10 @@ impl<R: Runtime, S: Stream> Socket<R, S> {
             else {
                 return false;
             };
-            let read = match registers_waker {
-                true => {
-                    stream.poll_read(&mut Context::from_waker(&self.waker), node.receive_buffer())
-                }
-                false => Poll::Ready(stream.try_read(node.receive_buffer())),
+            let read = if registers_waker {
+                stream.poll_read(&mut Context::from_waker(&self.waker), node.receive_buffer())
+            } else {
+                Poll::Ready(stream.try_read(node.receive_buffer()))
             };
             let read = match read {
                 Poll::Ready(Err(error)) if matches!(error.kind(), WouldBlock | Interrupted) => {

@@ -61,6 +61,12 @@ struct LockedName {
     held_until: Tick,
 }
 
+/// The lock that a session waits for in the server's queue.
+pub(super) struct WantedLock {
+    pub(super) key: Bytes,
+    pub(super) lease: Duration,
+}
+
 /// A command, with the name of its lock.
 struct NamedCommand<'a, S: Session> {
     command: &'a Command<'a>,
@@ -117,7 +123,10 @@ impl<S: Session> OneSession<S> {
     }
 
     pub(super) fn longest_lease(&self) -> Option<Duration> {
-        self.longest_lease.filter(|_| !self.locked.is_empty())
+        if self.locked.is_empty() {
+            return None;
+        }
+        self.longest_lease
     }
 
     pub(super) fn shortest_lease(&self) -> Option<Duration> {
@@ -138,22 +147,22 @@ impl<S: Session> OneSession<S> {
     /// Waits in the server's queue. The session must be open, and hold no lock. If the lock is granted, the next attempt for its key claims it.
     pub(super) fn wait_for_lock(
         &mut self,
-        (key, lease): (&[u8], Duration),
+        lock: &WantedLock,
         limit: Duration,
         timeout: Duration,
         cancelled: impl Future<Output = ()> + Send + Unpin + 'static,
     ) -> Result<bool, StoreError> {
-        let name = self.session.name(key);
+        let name = self.session.name(&lock.key);
         // This process may be frozen when the lock is granted.
-        self.longest_lease = Some(lease);
+        self.longest_lease = Some(lock.lease);
         self.session.set_idle_timeout(self.longest_lease);
         let granted = self.session.wait_for_lock(&name, limit, timeout, cancelled);
         self.used_at = self.session.now();
         if granted.map_err(|error| self.handle_error(error))? {
             let locked = LockedName {
-                key: key.into(),
+                key: lock.key.clone(),
                 token: None,
-                lease,
+                lease: lock.lease,
                 held_until: self.used_at,
             };
             self.locked.insert(name, locked);
@@ -185,7 +194,8 @@ impl<S: Session> OneSession<S> {
         let mut previous = HashMap::new();
         let mut timed_out = None;
         while !pending.is_empty() {
-            let (mut names, round) = (HashSet::new(), std::mem::take(&mut pending));
+            let mut names = HashSet::new();
+            let round = std::mem::take(&mut pending);
             let mut group = Vec::new();
             for named in round {
                 if !names.insert(named.name.clone()) {
@@ -222,7 +232,9 @@ impl<S: Session> OneSession<S> {
         timeout: Duration,
         timed_out: &mut Option<StoreError>,
     ) {
-        let (mut releases, mut renewals, mut attempts) = (Vec::new(), Vec::new(), Vec::new());
+        let mut releases = Vec::new();
+        let mut renewals = Vec::new();
+        let mut attempts = Vec::new();
         for named in group {
             // The reply to a renewal or release reports the lock as lost. No loss is reported twice.
             if !matches!(named.command.action, Action::Acquire { .. }) {
@@ -254,8 +266,9 @@ impl<S: Session> OneSession<S> {
                     if error.is_none() {
                         self.proven_until = sent_at + took + took.min(S::CHECK_INTERVAL);
                     }
-                    let is_late = |_: &_| self.is_open() && took >= timeout;
-                    *timed_out = error.cloned().filter(is_late);
+                    if self.is_open() && took >= timeout {
+                        *timed_out = error.cloned();
+                    }
                     results
                 }
             };
@@ -295,14 +308,16 @@ impl<S: Session> OneSession<S> {
     fn acquire(&mut self, commands: &[NamedCommand<'_, S>], timeout: Duration) -> Replies {
         // If a renewal or a release found the session ended, the client may not know yet that it must open a new one.
         let may_reopen = self.has_just_ended && self.lost_keys.is_empty();
-        let opened = match may_reopen {
-            true => self.open(timeout),
-            false => self.check_session(),
+        let opened = if may_reopen {
+            self.open(timeout)
+        } else {
+            self.check_session()
         };
         if let Err(error) = opened {
             return vec![Err(error); commands.len()];
         }
-        let (now, had_no_locks) = (self.session.now(), self.locked.is_empty());
+        let now = self.session.now();
+        let had_no_locks = self.locked.is_empty();
         for NamedCommand { command, name, .. } in commands {
             // Record the name before locking it, so that the client unlocks it later even if the server's reply is lost. The entry counts
             // as expired (`held_until: now`) until the server confirms the lock.
@@ -337,14 +352,17 @@ impl<S: Session> OneSession<S> {
             owners = self.session.owners(&refused, timeout).unwrap_or_default();
         }
         let mut owners = owners.into_iter();
-        let reply = |is_granted| match is_granted {
-            true => Reply::Granted { fence: None },
-            false => Reply::Refused(KeyState::new(match owners.next() {
+        let reply = |is_granted: bool| {
+            if is_granted {
+                return Reply::Granted { fence: None };
+            }
+            let holder = match owners.next() {
                 Some(Owner::OtherSession { label, .. }) => {
                     KeyHolder::Token(token_for_display(&label))
                 }
                 _ => KeyHolder::Unknown,
-            })),
+            };
+            Reply::Refused(KeyState::new(holder))
         };
         granted.into_iter().map(reply).map(Ok).collect()
     }
@@ -373,7 +391,8 @@ impl<S: Session> OneSession<S> {
             // The request that claims a lock can have another lease than the one that began to wait.
             let locked = self.locked.get_mut(name);
             if let Some(unclaimed) = locked.filter(|locked| locked.token.is_none()) {
-                (unclaimed.key, unclaimed.lease) = (command.key.into(), command.ttl);
+                unclaimed.key = command.key.into();
+                unclaimed.lease = command.ttl;
                 self.longest_lease = self.longest_lease.max(Some(command.ttl));
             }
         }
@@ -560,8 +579,10 @@ impl<S: Session> OneSession<S> {
         let names: Vec<S::Name> = names.chain(held.clone()).collect();
         let owners = self.session.owners(&names, timeout)?;
         self.proven_until = self.proven_until.max(now + pause);
-        let lost = held.filter(|_| owners.last() != Some(&Owner::ThisSession));
-        let lost = lost.and_then(|name| self.locked.remove(&name));
+        let lost = match held {
+            Some(name) if owners.last() != Some(&Owner::ThisSession) => self.locked.remove(&name),
+            _ => None,
+        };
         let free = zip(polled, owners).filter(|(_, owner)| *owner == Owner::Nobody);
         let free = free.map(|(key, _)| key.clone());
         Ok(free.chain(lost.map(|locked| locked.key)).collect())

@@ -12,7 +12,7 @@ use tenure_core::error::StoreFault;
 use tenure_core::store::{Action, Command, KeyHolder, KeyState, Reply};
 use tenure_core::time::Tick;
 
-use super::one_session::{OneSession, Replies, reply_without_lock};
+use super::one_session::{OneSession, Replies, WantedLock, reply_without_lock};
 use super::session::{Owner, Session};
 use super::session_wait::SessionWait;
 use super::side_by_side::side_by_side;
@@ -29,8 +29,10 @@ const MAX_NAMES_PER_STATEMENT: usize = 1_000;
 const MAX_EXTRA_SESSIONS: usize = 4;
 /// An extra session is closed after this time without work.
 const MAX_IDLE_TIME: Duration = Duration::from_secs(10);
-/// How long a command waits for the end of a cancelled wait: if the client holds no lock, and if a renewal could be delayed.
-const TIME_TO_CANCEL: [Duration; 2] = [Duration::from_millis(250), Duration::from_millis(10)];
+/// How long a command waits for the end of a cancelled wait, if the client holds no lock.
+const TIME_TO_CANCEL: Duration = Duration::from_millis(250);
+/// The same if a renewal could be delayed.
+const TIME_TO_CANCEL_WITH_LOCKS: Duration = Duration::from_millis(10);
 /// After a wait has had to give up its connection, the client polls for this long.
 const PAUSE_AT_CONNECTION_LIMIT: Duration = Duration::from_secs(60);
 /// How long a server can take to notice that a waiting session was closed, and how often the client tries to connect in that time.
@@ -143,7 +145,8 @@ impl<S: Session> SessionLocks<S> {
     fn open_session(&mut self, timeout: Duration) -> Result<(), StoreError> {
         let unsupported = || StoreError::new(StoreFault::Unsupported, "there is no session");
         let mut new = self.new_session().ok_or_else(unsupported)?;
-        let (started_at, had_waits) = (Instant::now(), !self.waits.is_empty());
+        let started_at = Instant::now();
+        let had_waits = !self.waits.is_empty();
         while let Err(error) = new.open(timeout.saturating_sub(started_at.elapsed())) {
             if !had_waits
                 || started_at.elapsed() + RETRY_DELAY >= timeout.min(TIME_TO_FREE_CONNECTION)
@@ -170,19 +173,26 @@ impl<S: Session> SessionLocks<S> {
     fn finish_waits(&mut self, timeout: Duration, blocks: impl Fn(&[u8]) -> bool) {
         for mut wait in mem::take(&mut self.waits) {
             let may_hold_locks = self.sessions.iter().any(|one| one.idle_time().is_none());
-            let grace = TIME_TO_CANCEL[usize::from(may_hold_locks)].min(timeout / 2);
-            let end = match wait.finish(grace * u32::from(blocks(&wait.key))) {
+            let grace = if !blocks(&wait.key) {
+                Duration::ZERO
+            } else if may_hold_locks {
+                TIME_TO_CANCEL_WITH_LOCKS
+            } else {
+                TIME_TO_CANCEL
+            };
+            let end = match wait.finish(grace.min(timeout / 2)) {
                 Err(RecvTimeoutError::Timeout) => {
                     self.waits.push(wait);
                     continue;
                 }
                 Ok((session, Ok(is_granted))) => {
                     self.sessions.push(session);
-                    match wait.is_in_queue && !is_granted && !wait.is_cancelled() {
-                        true => WaitEnd::Refused {
+                    if wait.is_in_queue && !is_granted && !wait.is_cancelled() {
+                        WaitEnd::Refused {
                             early_by: wait.time_left(),
-                        },
-                        false => WaitEnd::AsRequested,
+                        }
+                    } else {
+                        WaitEnd::AsRequested
                     }
                 }
                 // Closing a session is one way to cancel, and no fault.
@@ -190,9 +200,10 @@ impl<S: Session> SessionLocks<S> {
                 Ok((_, Err(_))) | Err(RecvTimeoutError::Disconnected) => WaitEnd::Failed,
             };
             self.polls_until = self.polls_until.max(self.now() + end.pause());
-            match wait.is_in_queue && self.awaited.contains_key(&wait.key) {
-                true => self.changed.push(wait.key),
-                false => self.must_check = true,
+            if wait.is_in_queue && self.awaited.contains_key(&wait.key) {
+                self.changed.push(wait.key);
+            } else {
+                self.must_check = true;
             }
         }
     }
@@ -226,14 +237,13 @@ impl<S: Session> SessionLocks<S> {
             let time_left = awaited.until.saturating_since(now);
             let default = session.session.default_wait_limit();
             let limit = self.timing.wait_limit(default, time_left);
-            let (lock, notifier) = ((key.clone(), awaited.lease), self.change_notifier.clone());
-            self.waits.push(SessionWait::start(
-                session,
-                lock,
-                limit,
-                self.timing,
-                notifier,
-            ));
+            let lock = WantedLock {
+                key: key.clone(),
+                lease: awaited.lease,
+            };
+            let notifier = self.change_notifier.clone();
+            let wait = SessionWait::start(session, lock, limit, self.timing, notifier);
+            self.waits.push(wait);
         }
     }
 
@@ -268,7 +278,8 @@ impl<S: Session> SessionLocks<S> {
         };
         let route = |item: &&T| self.session_of(key(item)).unwrap_or(main);
         let routes: Vec<usize> = items.iter().map(route).collect();
-        let (timeouts, call) = (self.statement_timeouts(timeout), &call);
+        let timeouts = self.statement_timeouts(timeout);
+        let call = &call;
         let sessions = zip(&mut self.sessions, timeouts).enumerate();
         let calls = sessions.filter_map(|(at, (session, timeout))| {
             let own = zip(items, &routes).filter(|(_, route)| **route == at);
@@ -311,15 +322,19 @@ impl<S: Session> SessionLocks<S> {
     /// Checks each session, and polls the awaited keys that are not in the server's queue.
     fn check_sessions(&mut self, timeout: Duration) -> Result<(), StoreError> {
         // Polling would open a further session, while one for this key is already being opened.
-        let is_polled = |key: &&Bytes| match self.sessions.is_empty() {
-            true => !self.has_wait(key),
-            false => !self.is_in_queue(key),
+        let is_polled = |key: &&Bytes| {
+            if self.sessions.is_empty() {
+                !self.has_wait(key)
+            } else {
+                !self.is_in_queue(key)
+            }
         };
         let polled = self.awaited.keys().filter(is_polled);
         let polled: Vec<Bytes> = polled.cloned().collect();
-        let main = match polled.is_empty() {
-            true => None,
-            false => Some(self.main_session(timeout)?),
+        let main = if polled.is_empty() {
+            None
+        } else {
+            Some(self.main_session(timeout)?)
         };
         let timeouts = self.statement_timeouts(timeout);
         let pause = self.timing.pause_after_check(S::CHECK_INTERVAL);
@@ -334,7 +349,9 @@ impl<S: Session> SessionLocks<S> {
         for at in (0..self.sessions.len()).rev() {
             let is_needed = match results.remove(&at).unwrap_or(Ok(Vec::new())) {
                 Ok(keys) => {
-                    keys.iter().for_each(|key| _ = self.awaited.remove(key));
+                    for key in &keys {
+                        self.awaited.remove(key);
+                    }
                     self.changed.extend(keys);
                     self.sessions[at]
                         .idle_time()
@@ -375,22 +392,21 @@ impl<S: Session> Engine for SessionLocks<S> {
             .collect();
         let others = zip(commands, &is_local).filter(|(_, is_local)| !**is_local);
         let others: Vec<&Command<'_>> = others.map(|(command, _)| command).collect();
-        let mut replies = match others.is_empty() {
-            true => Vec::new().into_iter(),
-            false => {
-                let execute =
-                    |one: &mut OneSession<S>, own: &[_], timeout| one.execute(own, timeout);
-                self.on_sessions(&others, |command| command.key, timeout, execute)
-                    .into_iter()
-            }
+        let mut replies = if others.is_empty() {
+            Vec::new().into_iter()
+        } else {
+            let execute = |one: &mut OneSession<S>, own: &[_], timeout| one.execute(own, timeout);
+            self.on_sessions(&others, |command| command.key, timeout, execute)
+                .into_iter()
         };
         if !self.sessions.iter().all(OneSession::is_open) {
             self.change_notifier.notify();
         }
         let reply = |(command, is_local): (&Command<'_>, bool)| {
-            let reply = match is_local {
-                true => Ok(self.reply_while_in_queue(command)),
-                false => replies.next()?,
+            let reply = if is_local {
+                Ok(self.reply_while_in_queue(command))
+            } else {
+                replies.next()?
             };
             if let (Action::Acquire { .. }, Ok(reply)) = (command.action, &reply) {
                 self.record_attempt(command, reply);

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use futures_channel::oneshot;
 
-use super::one_session::OneSession;
+use super::one_session::{OneSession, WantedLock};
 use super::session::Session;
 use crate::backends::leases::engine_trait::{Bytes, ChangeNotifier};
 use crate::config::session_timing::SessionTiming;
@@ -35,7 +35,7 @@ impl<S: Session> SessionWait<S> {
     /// Starts to wait on a session that holds no lock. If the session is closed, only opens it. Calls the notifier at the end.
     pub(super) fn start(
         mut session: OneSession<S>,
-        (key, lease): (Bytes, Duration),
+        lock: WantedLock,
         limit: Duration,
         timing: SessionTiming,
         notifier: ChangeNotifier,
@@ -43,7 +43,7 @@ impl<S: Session> SessionWait<S> {
         let (cancel, cancelled) = oneshot::channel();
         let (finish, finished) = mpsc::channel();
         let wait = SessionWait {
-            key: key.clone(),
+            key: lock.key.clone(),
             is_in_queue: session.is_open(),
             ends_at: Instant::now() + limit,
             cancel: Some(cancel),
@@ -52,11 +52,10 @@ impl<S: Session> SessionWait<S> {
         };
         let run = move || {
             let cancelled = Box::pin(async { _ = cancelled.await });
-            let granted = match session.is_open() {
-                true => {
-                    session.wait_for_lock((&key, lease), limit, timing.reply_timeout, cancelled)
-                }
-                false => session.open(timing.connect_timeout).map(|()| false),
+            let granted = if session.is_open() {
+                session.wait_for_lock(&lock, limit, timing.reply_timeout, cancelled)
+            } else {
+                session.open(timing.connect_timeout).map(|()| false)
             };
             if finish.send((session, granted)).is_ok() {
                 notifier.notify();

@@ -6,7 +6,8 @@ use std::{iter, thread};
 
 /// Runs all calls, and returns their results in any order. A single call needs no thread.
 pub(super) fn side_by_side<R: Send>(calls: Vec<impl FnOnce() -> R + Send>) -> Vec<R> {
-    let (count, calls) = (calls.len(), Mutex::new(calls));
+    let count = calls.len();
+    let calls = Mutex::new(calls);
     let next = || calls.lock().ok()?.pop();
     let run = || Vec::from_iter(iter::from_fn(next).map(|call| call()));
     thread::scope(|scope| {
