@@ -9,14 +9,15 @@ use crate::state::driver::Driver;
 use crate::types::error::Error;
 use crate::url::{StoreLocation, schemes};
 
-/// Connects to the Redis or Valkey server that `config` specifies, or creates a store in memory if `config` asks for one. The caller must
-/// run the returned driver.
+/// Connects to the Redis or Valkey server that `config` specifies, or creates a store in memory if
+/// `config` asks for one. The caller must run the returned driver.
 ///
-/// Nothing is sent before the driver is polled. Most programs use the `connect` function of a runtime crate, which spawns the driver.
+/// Nothing is sent before the driver is polled. Most programs use the `connect` function of a
+/// runtime crate, which spawns the driver.
 ///
 /// # Errors
-/// Returns [`Error::Misconfigured`] if `config` names another store, if the prefix, the label, the client name, a timeout or a default
-/// option is invalid, or if a file for TLS cannot be used.
+/// Returns [`Error::Misconfigured`] if `config` names another store, if the prefix, the label, the
+/// client name, a timeout or a default option is invalid, or if a file for TLS cannot be used.
 pub fn connect_with<R: Runtime>(runtime: R, config: &Config) -> Result<(Locks, Driver), Error> {
     let what = match &config.location {
         StoreLocation::Memory => return memory_with(runtime, config),

@@ -72,14 +72,20 @@ fn open_redis<R: Runtime, S: Stream>(
         check_server_settings: false,
         ..redis.clone()
     };
+
+    // A runtime may need an instance for each connection.
     let second_runtime = runtime.for_second_connection().map(Arc::new);
     let runtime = Arc::new(runtime);
     let second_runtime = second_runtime.unwrap_or_else(|| Arc::clone(&runtime));
+
+    // Both connections share the known nodes and the logins. So one task calls the provider of
+    // credentials for both.
     let cluster_nodes = config.learnt();
     let of_sentinels = Logins::new(None, config.login_retry);
     let logins = Logins::new(config.provider.clone(), config.login_retry);
     let logins = logins.inherit(config.succession.as_ref());
     let provider_task = logins.task(Arc::clone(&runtime), redis.connect_timeout);
+
     let create_client = |runtime: Arc<R>, redis, purpose: Purpose| {
         create_shared_state(Arc::clone(&runtime), config, |seed| Redis {
             is_for_replicas: purpose == Purpose::Replicas,
@@ -96,6 +102,7 @@ fn open_redis<R: Runtime, S: Stream>(
             has_unsent_data: false,
         })
     };
+
     let main_connection = create_client(runtime, redis, Purpose::Main)?;
     main_connection.start_with(provider_task);
     let second_connection = create_client(second_runtime, config_for_replicas, Purpose::Replicas)?;
@@ -187,8 +194,8 @@ impl<S: Stream> Transport<S> {
         }
     }
 
-    /// Returns the error for an attempt to connect whose time is up while the name servers are silent.
-    /// The state machine would blame the server.
+    /// Returns the error for an attempt to connect whose time is up while the name servers are
+    /// silent. The state machine would blame the server.
     #[cold]
     fn overdue_look_up(
         &self,
@@ -204,7 +211,8 @@ impl<S: Stream> Transport<S> {
         overdue_look_up(host)
     }
 
-    /// Ends the connection after a fault. Releases may still arrive, which matters if the process exits.
+    /// Ends the connection after a fault. Releases may still arrive, which matters if the process
+    /// exits.
     #[cold]
     fn disconnect(&mut self, redis: &RedisClient, id: Option<NodeId>) {
         if may_close_normally(redis, id) {
@@ -433,6 +441,7 @@ impl<R: Runtime, S: Stream> Backend for Redis<R, S> {
                 }
                 return received;
             };
+
             let buffer = self.redis.receive_buffer();
             let read = match cx.as_mut().map(|cx| stream.poll_read(cx, buffer)) {
                 Some(Poll::Ready(read)) => read,
@@ -444,8 +453,10 @@ impl<R: Runtime, S: Stream> Backend for Redis<R, S> {
                     read => read,
                 },
             };
-            // If the read did not fill the buffer, the socket is probably empty, so the loop can skip another `try_read`. With `poll_read`,
-            // the loop must continue, because only a call that returns `Pending` registers the waker.
+
+            // If the read did not fill the buffer, the socket is probably empty, so the loop can
+            // skip another `try_read`. With `poll_read`, the loop must continue, because only a
+            // call that returns `Pending` registers the waker.
             let reads_again = matches!(read, Ok(n @ 1..) if n == buffer.len() || cx.is_some());
             received.received_at = Some(self.handle_read_result(read));
             if !reads_again {

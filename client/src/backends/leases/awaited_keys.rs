@@ -17,7 +17,8 @@ const MAX_REQUESTS: usize = 256;
 pub(super) struct AwaitedKeys(HashSet<Bytes>);
 
 impl AwaitedKeys {
-    /// Reports how long a key is awaited, after an attempt was refused. Without `may_wait`, the store must not wait for it.
+    /// Reports how long a key is awaited, after an attempt was refused. Without `may_wait`, the
+    /// store must not wait for it.
     pub(super) fn handle_refusal(
         &mut self,
         key: Bytes,

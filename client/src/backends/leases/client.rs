@@ -78,15 +78,19 @@ pub(super) fn open_with_runner<R: Runtime, E: Engine>(
             "Config::tls works only with Redis and Valkey; for a database, add tls=verify-full to the URL",
         ));
     }
+
     let labelled = config.or_label(runtime.default_label());
     let settings = Settings {
         names: labelled.check_shared_settings()?,
         timeouts: config.timeouts,
         notifications: config.redis.notifications,
     };
+
     let runtime = Arc::new(runtime);
     let clock = Arc::clone(&runtime);
     let now = Box::new(move || clock.now());
+
+    // Ask the engine about itself before the queue takes it.
     let kind = if engine.has_session_locks() {
         ConnectionKind::Session
     } else if engine.is_file() {
@@ -102,11 +106,14 @@ pub(super) fn open_with_runner<R: Runtime, E: Engine>(
     let has_rights_per_lock = engine.has_rights_per_lock();
     let calls = CallQueue::new(engine, settings.names.clone(), now);
     let runner = runner(Arc::clone(&calls));
+
+    // A provider of credentials runs in the background task of the client.
     let task = |gate: &LoginGate| {
         gate.logins
             .task(Arc::clone(&runtime), settings.timeouts.connect)
     };
     let provider_task = logins.as_ref().and_then(task);
+
     let create_client = |seed| {
         let mut client = EngineClient::new(
             settings,
@@ -200,16 +207,22 @@ impl<E: Engine> EngineClient<E> {
         }
     }
 
-    /// Queues a [`Call`] for each operation and query that is due. Removes queued calls that are no longer needed.
+    /// Queues a [`Call`] for each operation and query that is due. Removes queued calls that are no
+    /// longer needed.
     fn queue_calls(&mut self, now: Tick) {
+        // Have the store leave the server's queue for keys that no request waits for.
         if self.has_session_locks {
             let is_poll_due = self.change_poll_due_at().is_some_and(|due| due <= now);
             self.awaited_keys
                 .report_ended(is_poll_due, &self.leases, &self.calls);
         }
+
         if (self.postponements.resume_at.take_if(|at| *at <= now)).is_some() {
             self.calls.resume();
         }
+
+        // Other calls can be queued right behind the one that opens the store. After that, they
+        // wait until the store is open.
         if let Some(timeout) = self.policy.poll_open(now, &self.leases) {
             if let Some(logins) = &self.logins {
                 logins.set_timeout(timeout);
@@ -218,6 +231,9 @@ impl<E: Engine> EngineClient<E> {
         } else if !self.policy.is_open() {
             return self.remove_cancelled_calls(now);
         }
+
+        // Withdraw cancelled operations before each poll, because an attempt that was never sent
+        // needs no release.
         let timeout = self.policy.call_timeout(now, &self.leases);
         loop {
             self.remove_cancelled_calls(now);
@@ -232,7 +248,9 @@ impl<E: Engine> EngineClient<E> {
                     .push(call, self.policy.op_timeout(now, &op, &self.leases));
             }
         }
-        // If the connection to the store has failed, hold back the queries until the client has reconnected.
+
+        // If the connection to the store has failed, hold back the queries until the client has
+        // reconnected.
         while (self.policy.is_open() || self.policy.is_healthy())
             && self.calls.has_room_for_queries()
         {
@@ -248,15 +266,20 @@ impl<E: Engine> EngineClient<E> {
                 self.calls.push(Call::Result(id, step, Try::First), timeout);
             }
         }
+
+        // Repeated writes get calls of their own, so that they cannot make new ones fail.
         for &id in self.failed_writes.poll(now, &self.queries) {
             if let Some(step) = self.queries.result_step(id).cloned() {
                 self.calls
                     .push(Call::Result(id, step, Try::AfterFailure), timeout);
             }
         }
+
+        // A notification queues a check without the client, so the queue needs these times.
         let waits_until = self.leases.has_waiters_in_backoff();
         let waits_until = waits_until.then(|| self.leases.timer().at(now).unwrap_or(Tick::MAX));
         self.calls.set_times(waits_until, timeout);
+
         if self.change_poll_due_at().is_some_and(|due| due <= now) {
             self.last_checked_at = None;
             self.calls.push(Call::CheckForChanges, timeout);
@@ -275,13 +298,14 @@ impl<E: Engine> EngineClient<E> {
 
     /// Returns when to check for changes by other clients, or `None` if no check is needed.
     fn change_poll_due_at(&self) -> Option<Tick> {
-        // If `poll_while_idle` is set, the store relies on calls to `Engine::changes` to release expired locks. So the client must call
-        // `Engine::changes` even if notifications are disabled.
+        // If `poll_while_idle` is set, the store relies on calls to `Engine::changes` to release
+        // expired locks. So the client must call it even if notifications are disabled.
         let polling = &self.polling_settings;
         let is_enabled = self.settings.notifications || polling.poll_while_idle;
         if !is_enabled || !self.policy.is_open() {
             return None;
         }
+
         let last_checked_at = self.last_checked_at?;
         let checks_without_waiters = self.leases.holds_any_lock() || polling.poll_while_idle;
         let interval = match (self.leases.has_waiters_in_backoff(), checks_without_waiters) {
@@ -311,17 +335,32 @@ impl<E: Engine> EngineClient<E> {
         }
     }
 
-    /// Processes the result of a call to the store.
+    /// Passes the result of a call to the locks and queries that wait for it, and to the observers.
+    ///
+    /// The result can be much older than `now`, because it may have waited in the queue.
     fn handle_finished_call(&mut self, now: Tick, mut call: FinishedCall) {
         self.polling_settings = call.polling_settings;
+
+        // A lock's validity counts from the clock reading before the call. The store cannot have
+        // begun the lease earlier, however long the call took (rule S1).
         let readings = call.clock_readings;
         let sent_at = readings.0;
+
+        // If the store's clock has jumped, the stored expiry times are wrong. Renew every lock to
+        // correct them, as after a new connection (rule S12).
         let margin = || self.leases.shortest_margin();
         if let Some(step) = self.clock_comparison.detect_step(readings, margin) {
             self.report(BackendEvent::ClockStepped(step));
             self.leases.handle_connection_up(now);
         }
+
+        // A denial can end a request for good. So decide whether a new login may mend it before
+        // any request sees the error (rule S10).
         self.doubt_denials(now, &mut call.result);
+
+        // Any call may have tried to log in. A store can do without a further connection, and then
+        // returns no error for it, so the observers hear of it here. If the store has failed to
+        // open, `reopen` tells them.
         let failed_login = self.logins.as_ref().and_then(LoginGate::take_failure);
         let login_fault = failed_login.as_ref().map(|(fault, _)| *fault);
         if let Some((fault, text)) = failed_login.or_else(|| self.take_provider_failure()) {
@@ -332,9 +371,12 @@ impl<E: Engine> EngineClient<E> {
                 self.report(BackendEvent::Connection(event));
             }
         }
+
         match call.result {
             CallResult::Opened(Ok(risk)) => self.handle_opened(now, risk),
             CallResult::Opened(Err(error)) => {
+                // The gate returns `Io` for missing credentials and for a refusal that may pass.
+                // Its own fault names the real cause (rule S10).
                 let fault = match login_fault {
                     Some(fault) if error.fault == StoreFault::Io => fault,
                     _ => ConnectionFault::Store(error.fault),
@@ -357,21 +399,30 @@ impl<E: Engine> EngineClient<E> {
         }
     }
 
+    /// Returns the last error of the provider of credentials, but only once.
     fn take_provider_failure(&self) -> Option<(ConnectionFault, Box<str>)> {
         let text = self.logins.as_ref()?.logins.take_error()?;
         Some((ConnectionFault::NoCredentials, text.into()))
     }
 
+    /// Handles a store that has opened. `risk` is what it has found in the server's settings.
     fn handle_opened(&mut self, now: Tick, risk: Option<Risk>) {
+        // After a denial, the client opens a store that is still open. Observers saw no outage.
         if !self.policy.is_open() {
             let up = ConnectionEvent::Up(ServerInfo::default());
             self.report(BackendEvent::Connection(up));
         }
         self.policy.handle_opened();
+
+        // Do not repeat the same warning with each connection.
         let known = std::mem::replace(&mut self.reported_risk, risk.clone());
         if let Some(risk) = risk.filter(|risk| known.as_ref() != Some(risk)) {
             self.report(BackendEvent::Connection(ConnectionEvent::Risk(risk)));
         }
+
+        // Holders renew at once, to make up for the outage (rule S7), and waiters try again. A
+        // login does not show that a lasting error is over. So a waiter that gets no reply in time
+        // still reports that error (rule S10).
         self.leases.handle_connection_up(now);
         if let Some((failure, text)) = self.lasting_error.take() {
             note_failure(&mut self.leases, now, failure, text.as_bytes());
@@ -379,10 +430,15 @@ impl<E: Engine> EngineClient<E> {
         self.queries.handle_connection_up();
     }
 
+    /// Handles the result of [`Engine::changes`]. `Ok(None)` means that nothing has changed.
     fn handle_changes(&mut self, now: Tick, changed: Result<Option<Vec<Bytes>>, StoreError>) {
+        // Even a failed check counts, because no further one is due without this time.
         self.last_checked_at = Some(now);
+
         match changed {
             Ok(Some(keys)) => {
+                // If the store cannot name all changed keys, any change may have freed the lock of
+                // any waiter (rule S9).
                 for id in std::mem::take(&mut self.waiters_in_backoff) {
                     self.leases.handle_key_changed_for_lease(now, id);
                 }
@@ -391,11 +447,13 @@ impl<E: Engine> EngineClient<E> {
                 }
             }
             Ok(None) => {}
+            // A busy store keeps its connection. The next check asks again.
             Err(error) if error.fault == StoreFault::Busy => {}
             Err(error) => self.handle_broken_connection(now, error),
         }
     }
 
+    /// Handles the outcomes of a batch of commands that was sent at `sent_at`.
     fn handle_executed(
         &mut self,
         now: Tick,
@@ -406,6 +464,7 @@ impl<E: Engine> EngineClient<E> {
         for (op, reply) in replies {
             match reply {
                 Ok(Progress::Done(reply)) => self.handle_reply(now, &op, sent_at, reply),
+                // The queue keeps the command to send it again, so the lease gets no reply yet.
                 Ok(Progress::Postponed(pause)) => {
                     let key = self.leases.key(op.id);
                     self.postponements
@@ -417,12 +476,16 @@ impl<E: Engine> EngineClient<E> {
                 }
             }
         }
+
+        // Faults come last, because the table must have all outcomes before it hears that the
+        // connection is down. A fault concerns all leases, so a run of equal ones counts once.
         errors.dedup_by_key(|error| error.fault);
         for error in errors {
             self.handle_fault(now, error);
         }
     }
 
+    /// Handles a batch that has read or changed stored results. It succeeds or fails as a whole.
     fn handle_results(
         &mut self,
         now: Tick,
@@ -434,11 +497,14 @@ impl<E: Engine> EngineClient<E> {
             Ok(answers) => {
                 self.policy.handle_reply();
                 for (id, answer) in ids.into_iter().zip(answers) {
+                    // `failed_writes` goes first, because it looks up the step of the query.
                     self.failed_writes.handle_reply(id, &self.queries);
                     self.queries.handle_result_reply(id, answer);
                 }
             }
             Err(error) => {
+                // One key may have failed the whole batch. Its halves are then sent again, so that
+                // the other queries do not get the error.
                 let will_repeat =
                     self.failed_writes
                         .handle_error(now, sent_at, &ids, error.fault, &self.queries);
@@ -468,8 +534,8 @@ impl<E: Engine> EngineClient<E> {
         let text = error.text.as_bytes();
         let queries = &mut self.queries;
         match error.fault {
-            // The client reopens the store and retries the query. It does not retry a forced release that the store may already have
-            // executed.
+            // The client reopens the store and retries the query. It does not retry a forced
+            // release that the store may already have executed.
             StoreFault::Io => queries.handle_no_reply(id, error.maybe_executed, fault),
             _ => queries.finish_with_error(id, Failure::Connection(fault), text),
         }
@@ -485,6 +551,9 @@ impl<E: Engine> EngineClient<E> {
         if let (Reply::Granted { .. }, Some(lease)) = (&reply, self.leases.lease(op.id)) {
             self.policy.handle_grant(now, lease.timing(), &self.leases);
         }
+
+        // The client finds changes for the waiter. If the store cannot name the changed keys, the
+        // waiter tries again after any change (rule S9).
         if let Reply::Refused(key_state) | Reply::QueueFull(key_state) = &mut reply {
             if is_attempt(op) {
                 self.postponements.handle_refusal(self.leases.key(op.id));
@@ -495,6 +564,8 @@ impl<E: Engine> EngineClient<E> {
                 self.waiters_in_backoff.insert(op.id);
             }
         }
+
+        // A store with session locks can wait for a refused key in the server's queue.
         if self.has_session_locks && is_attempt(op) {
             let key = self.leases.key(op.id);
             if matches!(reply, Reply::Granted { .. }) {
@@ -505,6 +576,7 @@ impl<E: Engine> EngineClient<E> {
                     .handle_refusal(key.into(), may_wait, &self.leases, &self.calls);
             }
         }
+
         self.leases.handle_reply(now, op, sent_at, reply);
     }
 
@@ -512,11 +584,15 @@ impl<E: Engine> EngineClient<E> {
         let failure = Failure::Connection(ConnectionFault::Store(error.fault));
         let text = Some(error.text.as_str().into());
         let maybe_executed = error.maybe_executed;
-        // `Reply::Unanswered` repeats a command as soon as the client has reconnected. This is right for every release. It is also right if
-        // the command was the first to notice a connection that had ended while the client was idle.
+
+        // `Reply::Unanswered` repeats a command as soon as the client has reconnected. This is
+        // right for every release (rule S6). It is also right if the command was the first to
+        // notice a connection that had ended while the client was idle.
         let needs_reconnect = error.fault == StoreFault::Io
             && (op.kind == OpKind::Release
                 || !op.waits && is_attempt(op) && self.policy.is_healthy());
+
+        // A command that may have been executed is neither a success nor a failure (rule S5).
         let reply = if maybe_executed || needs_reconnect {
             Reply::Unanswered {
                 failure,
@@ -557,9 +633,13 @@ impl<E: Engine> EngineClient<E> {
         let was_open = self.policy.is_open();
         let text = error.text.as_bytes();
         let failure = Failure::Connection(fault);
+
+        // If the store has not replied since the last failure, a new connection has not helped.
         let is_repeated = was_open && !self.policy.is_healthy();
         self.lasting_error = is_repeated.then(|| (failure, error.text.clone()));
         self.policy.handle_failure(now, &self.leases);
+
+        // Queued calls have not started, so the store has certainly not executed them.
         for call in self.calls.withdraw_requests() {
             match call {
                 Call::Execute(op, ..) => {
@@ -577,13 +657,16 @@ impl<E: Engine> EngineClient<E> {
                 Call::Open | Call::CheckForChanges => {}
             }
         }
-        // For each lock, set the deadline after which the client stops retrying a release. Do this even if the store failed to open.
-        // Queuing a renewal clears the deadline, and the client may have queued one while it was opening the store.
+
+        // For each lock, set the deadline after which the client stops retrying a release. Do this
+        // even if the store failed to open. Queuing a renewal clears the deadline, and the client
+        // may have queued one while it was opening the store.
         self.leases.handle_connection_down(now);
         self.queries.handle_connection_failed(failure, text);
         if !was_open || !fault.is_temporary() {
             self.leases.handle_connection_failed(now, failure, text);
         }
+
         let text = Some(error.text.into());
         let event = if was_open {
             ConnectionEvent::Down(fault)

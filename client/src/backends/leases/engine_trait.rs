@@ -201,12 +201,14 @@ pub trait Engine: Send + 'static {
         false
     }
 
-    /// Returns what the store supports. The client calls this once, before it opens the store. Default: [`Capabilities::LEASES`] without
-    /// `once`, or none of the capabilities if the store [has session locks](Engine::has_session_locks).
+    /// Returns what the store supports. The client calls this once, before it opens the store.
+    /// Default: [`Capabilities::LEASES`] without `once`, or none of the capabilities if the store
+    /// [has session locks](Engine::has_session_locks).
     ///
-    /// The client refuses a request with an option that the store lacks, and it always refuses replicas. It still calls
-    /// [`list`](Engine::list) and [`force_release`](Engine::force_release). If the store lacks them, return [`StoreFault::Unsupported`],
-    /// and tell the user what to do instead.
+    /// The client refuses a request with an option that the store lacks, and it always refuses
+    /// replicas. It still calls [`list`](Engine::list) and
+    /// [`force_release`](Engine::force_release). If the store lacks them, return
+    /// [`StoreFault::Unsupported`], and tell the user what to do instead.
     fn capabilities(&self) -> Capabilities {
         if self.has_session_locks() {
             return Capabilities::SESSION_LOCKS;

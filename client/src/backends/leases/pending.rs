@@ -146,8 +146,8 @@ impl PendingCalls {
         self.written_bytes < MAX_WRITTEN_BYTES
     }
 
-    /// Returns how long to wait after a batch that took `batch`, so that its callers can add their next
-    /// steps. Otherwise each step would just miss the batch of the calls that wait already.
+    /// Returns how long to wait after a batch that took `batch`, so that its callers can add their
+    /// next steps. Otherwise each step would just miss the batch of the calls that wait already.
     pub(super) fn time_to_linger(&self, batch: Duration) -> Duration {
         let has_room = (1..MIN_OTHER_CALLS).contains(&self.others.len());
         if has_room && self.renewals.is_empty() && batch >= MIN_BATCH_TO_LINGER {
@@ -243,6 +243,7 @@ impl PendingCalls {
         Some((batch.into_iter().map(|(call, _)| call).collect(), timeout))
     }
 
+    /// Removes the first of the other calls, and the later ones that can share its batch.
     fn next_others(
         &mut self,
         max_size: usize,
@@ -255,7 +256,9 @@ impl PendingCalls {
         let (mut bytes, max_bytes) = batch
             .first()
             .map_or((0, 0), |(call, _)| call.size_and_limit());
+
         while let (Some((first, _)), Some((next, _))) = (batch.first(), self.others.front()) {
+            // Once a command is overtaken, later calls for its key must stay behind it.
             let mut joins = first.joins(next);
             match (first, next) {
                 (Call::Execute(..), Call::Execute(_, command, _)) if has_session_locks => {
@@ -271,6 +274,8 @@ impl PendingCalls {
                 (_, Call::Result(_, step, _)) => joins &= !overtaken_keys.contains(&*step.key),
                 _ => {}
             }
+
+            // The limit on overtaken keys ends the search in a long queue.
             let is_full = batch.len() == max_size || bytes >= max_bytes;
             if is_full || overtaken_keys.len() > max_size {
                 break;
@@ -284,6 +289,8 @@ impl PendingCalls {
                 break;
             }
         }
+
+        // The overtaken calls are next, in their old order.
         for call in overtaken.into_iter().rev() {
             self.others.push_front(call);
         }

@@ -223,8 +223,9 @@ impl<E: Engine> CallQueue<E> {
         }
     }
 
-    /// Executes the next queued call to the store, or several queued commands in one batch. If another thread is using the store and `wait`
-    /// is `false`, returns `None` instead of blocking. Also returns `None` if no call is queued.
+    /// Executes the next queued call to the store, or several queued commands in one batch. If
+    /// another thread is using the store and `wait` is `false`, returns `None` instead of blocking.
+    /// Also returns `None` if no call is queued.
     pub(super) fn run_next_call<T>(
         &self,
         wait: bool,
@@ -237,6 +238,9 @@ impl<E: Engine> CallQueue<E> {
             Err(TryLockError::Poisoned(error)) => error.into_inner(),
         };
         let engine = engine.as_mut()?;
+
+        // Take the batch only with the engine locked, so that calls run in their order. Unlock the
+        // state before the store is called, so that the client can go on queuing.
         let max_size = engine.max_batch_size().max(1);
         let has_session_locks = engine.has_session_locks();
         let mut state = lock(&self.state);
@@ -247,11 +251,14 @@ impl<E: Engine> CallQueue<E> {
         state.was_notified &= !matches!(calls[0], Call::CheckForChanges);
         let awaited = mem::take(&mut state.awaited);
         drop(state);
+
         for (key, until) in awaited {
             engine.set_awaited(&key, until.map(|until| until.saturating_since(self.now())));
         }
-        // Read the clocks before calling the store, because the client treats this time as the start of the lease. With a later start time,
-        // the client might keep using a lock that has already expired in the store.
+
+        // Read the clocks before calling the store, because the client treats this time as the
+        // start of the lease. With a later start time, the client might keep using a lock that has
+        // already expired in the store (rule S1).
         let clock_readings = (self.now(), engine.unix_time_us(), self.now());
         let result = match calls[0] {
             Call::Open => {
@@ -264,6 +271,7 @@ impl<E: Engine> CallQueue<E> {
             Call::Query(..) => execute_queries(engine, calls, timeout),
             Call::Result(..) => execute_result_steps(engine, calls, timeout),
         };
+
         let call = FinishedCall {
             result,
             clock_readings,
@@ -339,9 +347,12 @@ impl<E: Engine> CallQueue<E> {
         if denied.iter().all(|at| kind(*at) == kind(denied[0])) {
             return;
         }
-        // Renewals wait for these calls.
+
+        // Renewals wait for these calls, so none starts after half of the timeout (rule S7).
         let until = self.now() + timeout / 2;
         while !denied.is_empty() && self.now() < until {
+            // Take the commands of the first kind, unless one of another kind precedes them for the
+            // same key.
             let first = denied[0];
             let mut later_keys = BTreeSet::new();
             let part: Vec<usize>;
@@ -351,6 +362,7 @@ impl<E: Engine> CallQueue<E> {
                 }
                 !later_keys.contains(commands[at].key)
             });
+
             let again = part.iter().map(|&at| (commands[at], are_renewed[at]));
             let (again, are_renewed): (Vec<_>, Vec<_>) = again.unzip();
             for (at, reply) in iter::zip(part, execute_all(engine, &again, &are_renewed, timeout)) {
@@ -489,7 +501,8 @@ fn execute_queries(engine: &mut impl Engine, calls: Vec<Call>, timeout: Duration
     CallResult::QueriesFinished(finished)
 }
 
-/// Adds the waiters and the limit to each reply that describes one held lock. Reads them with one call.
+/// Adds the waiters and the limit to each reply that describes one held lock. Reads them with one
+/// call.
 fn add_queues(
     engine: &mut impl Engine,
     finished: &mut [(QueryId, QueryStep, Result<QueryReply, StoreError>)],
@@ -544,6 +557,7 @@ fn execute_result_steps(
             None => keys.push(step.key),
         }
     }
+
     let answers = catch_panic(|| {
         if changes.is_empty() {
             let results = engine.read_results(&keys, timeout)?;

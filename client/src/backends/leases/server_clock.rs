@@ -52,11 +52,13 @@ impl ServerClock {
 }
 
 impl ClockOffset {
-    /// Returns the offset after a new measurement, which says that the true offset is between `least` and `most`.
+    /// Returns the offset after a new measurement, which says that the true offset is between
+    /// `least` and `most`.
     fn with_measurement(mut self, least: i64, most: i64) -> ClockOffset {
         match self.bounds.replace((least, most)) {
             None => self.estimate = most,
-            // In these two cases, the server's clock has jumped or drifted, so the old bounds are discarded.
+            // In these two cases, the server's clock has jumped or drifted, so the old bounds are
+            // discarded.
             Some((_, known_most)) if least > known_most => self.estimate += least - known_most,
             Some((known_least, _)) if most < known_least => self.estimate += most - known_least,
             Some((known_least, known_most)) => {

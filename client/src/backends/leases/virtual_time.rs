@@ -14,8 +14,9 @@ use crate::state::backend::CallRunner;
 use crate::state::driver::Driver;
 use crate::types::error::Error;
 
-/// Like [`open_with`](crate::engine::open_with), for an engine whose calls return at once. Also returns the
-/// task that makes these calls. It sleeps for `duration_of_call` before it passes on each result.
+/// Like [`open_with`](crate::engine::open_with), for an engine whose calls return at once. Also
+/// returns the task that makes these calls. It sleeps for `duration_of_call` before it passes on
+/// each result.
 ///
 /// # Errors
 /// If a setting is invalid.

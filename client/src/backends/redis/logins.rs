@@ -94,6 +94,8 @@ impl ConnectionLogins {
         if let Some(mut previous) = self.links.remove(&id) {
             previous.take_answer(now, &mut node);
         }
+
+        // Sentinels keep the login of the URL.
         let is_sentinel = node.is_sentinel();
         let logins = if is_sentinel {
             self.of_sentinels.clone()
@@ -104,6 +106,8 @@ impl ConnectionLogins {
         if !has_provider && !node.has_password() {
             return node.start_handshake(false);
         }
+
+        // The handshake waits until `poll` has chosen a login.
         let server = endpoint.to_string();
         let phase = Phase::Asking {
             ticket: logins.ask(),
@@ -141,6 +145,8 @@ impl ConnectionLogins {
                 redis.report_no_credentials(&error);
             }
         }
+
+        // There can be many links, so visit them only if one may have something to do.
         if runs_again || self.is_busy || self.due_at <= now {
             self.is_busy = false;
             self.due_at = Tick::MAX;
@@ -162,6 +168,8 @@ impl ConnectionLogins {
             });
             self.needs_poll = self.has_provider || self.is_busy;
         }
+
+        // The state machine does not know when a link is due, so this timer wakes the driver.
         if self.due_at == Tick::MAX {
             self.timer = None;
             return runs_again;
@@ -177,6 +185,7 @@ impl ConnectionLogins {
 }
 
 impl Link {
+    /// Sends a login if one is due: the first one of a handshake, or a newer one later.
     fn advance(
         &mut self,
         now: Tick,
@@ -185,6 +194,8 @@ impl Link {
         user_of_url: Option<&str>,
     ) -> Progress {
         self.take_answer(now, &mut node);
+
+        // A login that the server has refused may be repeated only after a pause.
         let newest = self.logins.newest();
         let timeout = match self.phase {
             Phase::Asking { since, until, .. } => until.saturating_since(since),
@@ -192,6 +203,7 @@ impl Link {
         };
         let allowed_at = |login| self.logins.allowed_at(&self.server, login, timeout);
         let allowed_at = newest.as_ref().map_or(Tick::MAX, allowed_at);
+
         let login = match self.phase {
             Phase::Asking {
                 ticket,
@@ -201,7 +213,8 @@ impl Link {
                 let has_answer = self.logins.poll_answer(ticket, cx).is_ready();
                 // Stop before the attempt times out, so that the error names the right cause.
                 let latest = until - timeout / 10;
-                // A final refusal ends all requests, so it must not come from outdated credentials.
+                // A final refusal ends all requests, so it must not come from outdated
+                // credentials.
                 let earliest = if self.logins.is_refusal_temporary(now, &self.server) {
                     latest.min(since + self.logins.time_for_answer(timeout))
                 } else {
@@ -210,6 +223,8 @@ impl Link {
                 if !has_answer && now < earliest {
                     return Progress::WaitsUntil(earliest);
                 }
+
+                // If no login may be sent yet, the provider can still bring one.
                 match self.logins.choose(now, &self.server, timeout) {
                     Ok(login) => login,
                     Err(_) if !has_answer && now < latest => {
@@ -222,8 +237,10 @@ impl Link {
                     }
                 }
             }
+            // The attempt to connect that this link belongs to is over.
             Phase::Asking { .. } => return Progress::Ended,
             _ if !node.is_open() => return Progress::Ended,
+            // An open connection gets the newest login, once the last one is answered.
             Phase::Sent(_) => return Progress::WaitsUntil(now + ANSWER_CHECK_INTERVAL),
             Phase::Answered(ref last) if *last == newest => return Progress::WaitsUntil(Tick::MAX),
             Phase::Answered(_) if now < allowed_at => return Progress::WaitsUntil(allowed_at),
@@ -232,6 +249,8 @@ impl Link {
                 Err(_) => return Progress::WaitsUntil(now),
             },
         };
+
+        // Without credentials of its own, the login is that of the URL.
         if let Some(credentials) = &login.0 {
             let user = credentials.user.as_deref().or(user_of_url);
             node.set_credentials(user, &credentials.secret);

@@ -116,6 +116,8 @@ impl<R: Runtime, S: Stream> Nodes<R, S> {
                         has_unsent_data: false,
                         waker: Arc::new(NodeWaker(id, Arc::clone(&self.woken))).into(),
                     };
+
+                    // The new socket replaces any old one. Only the driver dials, in `receive`.
                     self.disconnect(redis, id);
                     self.sockets.insert(id, socket);
                     self.dialling.insert(id);
@@ -127,6 +129,7 @@ impl<R: Runtime, S: Stream> Nodes<R, S> {
                     let Some(node) = redis.node(id) else { continue };
                     match written {
                         Ok(n @ 1..) => node.handle_transmitted(now, n),
+                        // `connect_and_flush` tells the node when it can write again.
                         Err(error) if error.kind() == WouldBlock => {}
                         Err(error) if error.kind() == Interrupted => node.handle_writable(),
                         Ok(0) | Err(_) => node.handle_disconnected(now),
@@ -190,7 +193,8 @@ impl<R: Runtime, S: Stream> Nodes<R, S> {
         });
     }
 
-    /// With `cx`, makes progress on the connections that have woken the driver. Without it, reads from those that owe a reply.
+    /// With `cx`, makes progress on the connections that have woken the driver. Without it, reads
+    /// from those that owe a reply.
     #[inline(never)]
     pub(super) fn receive(
         &mut self,
@@ -202,6 +206,7 @@ impl<R: Runtime, S: Stream> Nodes<R, S> {
         let is_driver = cx.is_some();
         let ids = match cx {
             Some(cx) => {
+                // Set the waker and take the nodes under one lock, so that no wake-up is lost.
                 let mut woken = lock(&self.woken);
                 let _dropped_after_unlock = watchers::replace_waker(&mut woken.driver, cx);
                 let mut ids = mem::take(&mut woken.nodes);
@@ -211,6 +216,7 @@ impl<R: Runtime, S: Stream> Nodes<R, S> {
             }
             None => self.busy.clone(),
         };
+
         let mut received = ReceiveResult::default();
         for id in ids {
             let Some(socket) = self.sockets.get_mut(&id) else {
@@ -219,6 +225,8 @@ impl<R: Runtime, S: Stream> Nodes<R, S> {
             if is_driver {
                 socket.connect_and_flush(id, redis, dialler, logins);
             }
+
+            // A socket that was not read to its end will not wake the driver, so remember it.
             let has_more = socket.read(
                 id,
                 is_driver,
@@ -230,6 +238,7 @@ impl<R: Runtime, S: Stream> Nodes<R, S> {
                 received.may_have_more = true;
                 self.pending.push(id);
             }
+
             if redis
                 .node(id)
                 .is_none_or(|node| node.unanswered_count() == 0)
@@ -275,7 +284,7 @@ impl<R: Runtime, S: Stream> Socket<R, S> {
         }
     }
 
-    /// Reads until no more data is available. Returns `true` if it has stopped earlier. Reads the clock only after the data has arrived.
+    /// Reads until no more data is available. Returns `true` if it has stopped earlier.
     fn read(
         &mut self,
         id: NodeId,
@@ -289,6 +298,7 @@ impl<R: Runtime, S: Stream> Socket<R, S> {
             else {
                 return false;
             };
+
             let read = if registers_waker {
                 stream.poll_read(&mut Context::from_waker(&self.waker), node.receive_buffer())
             } else {
@@ -301,13 +311,17 @@ impl<R: Runtime, S: Stream> Socket<R, S> {
                 Poll::Ready(read) => read,
                 Poll::Pending => return false,
             };
+
+            // Read the clock only after the data has arrived. With an older time, a late reply
+            // could appear to be on time (rule S2).
             let now = *received_at.insert(runtime.now());
             let Some(node) = redis.node(id) else {
                 return false;
             };
             match read {
                 Ok(n @ 1..) => node.received(now, n),
-                // In TLS 1.3, the client learns only from a read that the server has rejected its certificate.
+                // In TLS 1.3, the client learns only from a read that the server has rejected its
+                // certificate.
                 Err(error) if TlsError::inside(&error).is_some() && !node.is_up() => {
                     self.handle_connect_failed(now, node, &error)
                 }

@@ -144,7 +144,8 @@ impl<S: Session> OneSession<S> {
             || self.lost_keys.contains(key)
     }
 
-    /// Waits in the server's queue. The session must be open, and hold no lock. If the lock is granted, the next attempt for its key claims it.
+    /// Waits in the server's queue. The session must be open, and hold no lock. If the lock is
+    /// granted, the next attempt for its key claims it.
     pub(super) fn wait_for_lock(
         &mut self,
         lock: &WantedLock,
@@ -193,6 +194,7 @@ impl<S: Session> OneSession<S> {
         // The position of the previous command for each name.
         let mut previous = HashMap::new();
         let mut timed_out = None;
+
         while !pending.is_empty() {
             let mut names = HashSet::new();
             let round = std::mem::take(&mut pending);
@@ -202,7 +204,9 @@ impl<S: Session> OneSession<S> {
                     pending.push(named);
                     continue;
                 }
-                // If an attempt follows one that has failed, it gets the same reply. Both were made before the server was asked.
+
+                // If an attempt follows one that has failed, it gets the same reply. Both were made
+                // before the server was asked.
                 let is_attempt = |at: usize| matches!(commands[at].action, Action::Acquire { .. });
                 let failed = previous
                     .insert(named.name.clone(), named.position)
@@ -221,10 +225,11 @@ impl<S: Session> OneSession<S> {
         replies.into_iter().flatten().collect()
     }
 
-    /// Executes commands with different names, and stores their replies. All commands of the same kind share one statement.
+    /// Executes commands with different names, and stores their replies. All commands of the same
+    /// kind share one statement.
     ///
-    /// `timed_out` is the error of a statement of this call that has had no reply. Further ones fail
-    /// with it, because each would delay the renewals in other sessions by another timeout.
+    /// `timed_out` is the error of a statement of this call that has had no reply. Further ones
+    /// fail with it, because each would delay the renewals in other sessions by another timeout.
     fn execute_group(
         &mut self,
         group: Vec<NamedCommand<'_, S>>,
@@ -236,22 +241,28 @@ impl<S: Session> OneSession<S> {
         let mut renewals = Vec::new();
         let mut attempts = Vec::new();
         for named in group {
-            // The reply to a renewal or release reports the lock as lost. No loss is reported twice.
+            // The reply to a renewal or release reports the lock as lost. No loss is reported
+            // twice (rule S8).
             if !matches!(named.command.action, Action::Acquire { .. }) {
                 self.lost_keys.remove(named.command.key);
             }
+
+            // The server knows no tokens, and would grant a session its own lock again. So the
+            // record of the names answers first (rules S3 and S15).
             replies[named.position] = self.reply_from_local_state(&named).map(Ok);
             match named.command.action {
                 _ if replies[named.position].is_some() => {}
                 Action::Release { .. } => releases.push(named),
                 Action::Swap { .. } | Action::Read { .. } => renewals.push(named),
-                // A wait was granted, but its reply may be old, and the session may have ended since. So the claim asks the server.
+                // A wait was granted, but its reply may be old, and the session may have ended
+                // since. So the claim asks the server.
                 Action::Acquire { .. } if self.locked.contains_key(&named.name) => {
                     renewals.push(named);
                 }
                 Action::Acquire { .. } => attempts.push(named),
             }
         }
+
         // Release locks first, so that waiting clients can acquire them earlier.
         let statements: [Statement<S>; 3] = [Self::release, Self::renew, Self::acquire];
         for (statement, commands) in zip(statements, [releases, renewals, attempts]) {
@@ -263,6 +274,8 @@ impl<S: Session> OneSession<S> {
                     let results = statement(self, &commands, timeout);
                     let error = results.first().and_then(|result| result.as_ref().err());
                     let took = self.session.now().saturating_since(sent_at);
+
+                    // A reply shows that the session is alive, which saves the next check.
                     if error.is_none() {
                         self.proven_until = sent_at + took + took.min(S::CHECK_INTERVAL);
                     }
@@ -306,7 +319,8 @@ impl<S: Session> OneSession<S> {
     }
 
     fn acquire(&mut self, commands: &[NamedCommand<'_, S>], timeout: Duration) -> Replies {
-        // If a renewal or a release found the session ended, the client may not know yet that it must open a new one.
+        // If a renewal or a release found the session ended, the client may not know yet that it
+        // must open a new one.
         let may_reopen = self.has_just_ended && self.lost_keys.is_empty();
         let opened = if may_reopen {
             self.open(timeout)
@@ -316,11 +330,13 @@ impl<S: Session> OneSession<S> {
         if let Err(error) = opened {
             return vec![Err(error); commands.len()];
         }
+
+        // Record each name before locking it, so that the client unlocks it later even if the
+        // server's reply is lost (rules S5 and S6). The entry counts as expired (`held_until: now`)
+        // until the server confirms the lock.
         let now = self.session.now();
         let had_no_locks = self.locked.is_empty();
         for NamedCommand { command, name, .. } in commands {
-            // Record the name before locking it, so that the client unlocks it later even if the server's reply is lost. The entry counts
-            // as expired (`held_until: now`) until the server confirms the lock.
             let locked = LockedName {
                 key: command.key.into(),
                 token: Some(new_token(command)),
@@ -330,11 +346,15 @@ impl<S: Session> OneSession<S> {
             self.longest_lease = self.longest_lease.max(Some(command.ttl));
             self.locked.insert(name.clone(), locked);
         }
+
+        // The idle timeout must be in effect with the grant, in case this process freezes.
         self.set_idle_timeout();
         let granted = match self.lock(&names(commands), had_no_locks, timeout) {
             Ok(granted) => granted,
             Err(error) => return vec![Err(self.handle_error(error)); commands.len()],
         };
+
+        // A lease counts from before the statement was sent (rule S1).
         let mut refused = Vec::new();
         for (NamedCommand { command, name, .. }, is_granted) in zip(commands, &granted) {
             match self.locked.get_mut(name) {
@@ -345,12 +365,15 @@ impl<S: Session> OneSession<S> {
                 }
             }
         }
+
+        // Ask who holds the refused locks. The answer is only for display, so if the query fails,
+        // report the holders as unknown.
         let mut owners = Vec::new();
         if !refused.is_empty() {
             self.set_idle_timeout();
-            // Ask who holds the refused locks. The answer is only for display, so if the query fails, report the holders as unknown.
             owners = self.session.owners(&refused, timeout).unwrap_or_default();
         }
+
         let mut owners = owners.into_iter();
         let reply = |is_granted: bool| {
             if is_granted {
@@ -388,7 +411,8 @@ impl<S: Session> OneSession<S> {
     fn renew(&mut self, commands: &[NamedCommand<'_, S>], timeout: Duration) -> Replies {
         let now = self.session.now();
         for NamedCommand { command, name, .. } in commands {
-            // The request that claims a lock can have another lease than the one that began to wait.
+            // The request that claims a lock can have another lease than the one that began to
+            // wait.
             let locked = self.locked.get_mut(name);
             if let Some(unclaimed) = locked.filter(|locked| locked.token.is_none()) {
                 unclaimed.key = command.key.into();
@@ -551,6 +575,8 @@ impl<S: Session> OneSession<S> {
         pause: Duration,
         timeout: Duration,
     ) -> Result<Vec<Bytes>, StoreError> {
+        // The server knows no leases, so the client unlocks what has expired, and what a wait has
+        // got for nobody (rule S6).
         let now = self.session.now();
         let expired = self.locked.iter().filter(|(_, locked)| match locked.token {
             Some(_) => locked.held_until <= now,
@@ -560,9 +586,14 @@ impl<S: Session> OneSession<S> {
         if !expired.is_empty() {
             self.unlock(&expired, timeout)?;
         }
+
+        // With nothing to poll, a recent reply is proof enough that the session is alive.
         if polled.is_empty() && now < self.proven_until && !self.session.has_ended() {
             return Ok(Vec::new());
         }
+
+        // An empty session needs no check. But after an unlock, it may apply its new idle timeout
+        // only with another statement.
         let has_unlocked = std::mem::take(&mut self.has_unlocked);
         if polled.is_empty() && self.locked.is_empty() {
             if has_unlocked {
@@ -571,6 +602,9 @@ impl<S: Session> OneSession<S> {
             }
             return Ok(Vec::new());
         }
+
+        // One statement polls the keys and shows that the session is alive. If the store wants
+        // that, its last name is one of the held locks, in turn.
         self.used_at = now;
         self.check_count = self.check_count.wrapping_add(1);
         let turn = S::CHECKS_A_LOCK.then(|| self.check_count % self.locked.len().max(1));
@@ -579,6 +613,8 @@ impl<S: Session> OneSession<S> {
         let names: Vec<S::Name> = names.chain(held.clone()).collect();
         let owners = self.session.owners(&names, timeout)?;
         self.proven_until = self.proven_until.max(now + pause);
+
+        // A lost lock is reported as a changed key, so that its holder checks it.
         let lost = match held {
             Some(name) if owners.last() != Some(&Owner::ThisSession) => self.locked.remove(&name),
             _ => None,

@@ -141,7 +141,8 @@ impl<S: Session> SessionLocks<S> {
             .unwrap_or(0))
     }
 
-    /// Opens a session. If the server allows no further connection, takes one back from the waits.
+    /// Opens a session. If the server allows no further connection, takes one back from the
+    /// waits.
     fn open_session(&mut self, timeout: Duration) -> Result<(), StoreError> {
         let unsupported = || StoreError::new(StoreFault::Unsupported, "there is no session");
         let mut new = self.new_session().ok_or_else(unsupported)?;
@@ -169,7 +170,8 @@ impl<S: Session> SessionLocks<S> {
         self.finish_waits(Duration::MAX, |_| true);
     }
 
-    /// Takes back the sessions of the waits that have ended. Gives the cancelled waits for which `blocks` is `true` a part of `timeout` to end.
+    /// Takes back the sessions of the waits that have ended. Gives the cancelled waits for which
+    /// `blocks` is `true` a part of `timeout` to end.
     fn finish_waits(&mut self, timeout: Duration, blocks: impl Fn(&[u8]) -> bool) {
         for mut wait in mem::take(&mut self.waits) {
             let may_hold_locks = self.sessions.iter().any(|one| one.idle_time().is_none());
@@ -180,6 +182,7 @@ impl<S: Session> SessionLocks<S> {
             } else {
                 TIME_TO_CANCEL
             };
+
             let end = match wait.finish(grace.min(timeout / 2)) {
                 Err(RecvTimeoutError::Timeout) => {
                     self.waits.push(wait);
@@ -199,6 +202,7 @@ impl<S: Session> SessionLocks<S> {
                 Ok((_, Err(_))) if wait.is_cancelled() => WaitEnd::AsRequested,
                 Ok((_, Err(_))) | Err(RecvTimeoutError::Disconnected) => WaitEnd::Failed,
             };
+
             self.polls_until = self.polls_until.max(self.now() + end.pause());
             if wait.is_in_queue && self.awaited.contains_key(&wait.key) {
                 self.changed.push(wait.key);
@@ -208,7 +212,8 @@ impl<S: Session> SessionLocks<S> {
         }
     }
 
-    /// Puts the keys that have been awaited longest into the server's queue, as far as there are sessions for them.
+    /// Puts the keys that have been awaited longest into the server's queue, as far as there are
+    /// sessions for them.
     fn start_waits(&mut self) {
         let now = self.now();
         while self.template.is_some()
@@ -222,6 +227,8 @@ impl<S: Session> SessionLocks<S> {
             let Some((key, awaited)) = awaited.min_by_key(|(_, awaited)| awaited.since) else {
                 return;
             };
+
+            // A waiting session can renew nothing, so it must hold no lock.
             let idle = self
                 .sessions
                 .iter()
@@ -229,11 +236,13 @@ impl<S: Session> SessionLocks<S> {
             let session = match idle {
                 Some(at) => Some(self.sessions.remove(at)),
                 None if self.session_count() > MAX_EXTRA_SESSIONS => None,
-                // Logins at the same time would all count against an account with a new password.
+                // Logins at the same time would all count against an account with a new
+                // password.
                 None if self.waits.iter().any(|wait| !wait.is_in_queue) => None,
                 None => self.new_session(),
             };
             let Some(session) = session else { return };
+
             let time_left = awaited.until.saturating_since(now);
             let default = session.session.default_wait_limit();
             let limit = self.timing.wait_limit(default, time_left);
@@ -258,7 +267,8 @@ impl<S: Session> SessionLocks<S> {
         timeouts.collect()
     }
 
-    /// Calls `call` for each session that is concerned, with the items for its locks. Returns the results in the order of the items.
+    /// Calls `call` for each session that is concerned, with the items for its locks. Returns the
+    /// results in the order of the items.
     fn on_sessions<'a, T: ?Sized + Sync, R: Clone + Send>(
         &mut self,
         items: &[&'a T],
@@ -272,12 +282,14 @@ impl<S: Session> SessionLocks<S> {
                 .statement_timeout(timeout, only.longest_lease(), None);
             return call(only, items, timeout);
         }
+
         let main = match self.main_session(timeout) {
             Ok(main) => main,
             Err(error) => return vec![Err(error); items.len()],
         };
         let route = |item: &&T| self.session_of(key(item)).unwrap_or(main);
         let routes: Vec<usize> = items.iter().map(route).collect();
+
         let timeouts = self.statement_timeouts(timeout);
         let call = &call;
         let sessions = zip(&mut self.sessions, timeouts).enumerate();
@@ -336,6 +348,8 @@ impl<S: Session> SessionLocks<S> {
         } else {
             Some(self.main_session(timeout)?)
         };
+
+        // The checks run side by side, so that the delays of the sessions do not add up.
         let timeouts = self.statement_timeouts(timeout);
         let pause = self.timing.pause_after_check(S::CHECK_INTERVAL);
         let is_awaited = |key: &[u8]| self.awaited.contains_key(key);
@@ -346,6 +360,9 @@ impl<S: Session> SessionLocks<S> {
             has_work.then_some(move || (at, session.check(polled, is_awaited, pause, timeout)))
         });
         let mut results: HashMap<_, _> = side_by_side(checks.collect()).into_iter().collect();
+
+        // Close the sessions that have failed or have long been idle, but keep one. Go backwards,
+        // so that a removal does not move the sessions that are still to come.
         for at in (0..self.sessions.len()).rev() {
             let is_needed = match results.remove(&at).unwrap_or(Ok(Vec::new())) {
                 Ok(keys) => {
@@ -386,6 +403,8 @@ impl<S: Session> Engine for SessionLocks<S> {
         self.finish_waits(timeout, |key| {
             commands.iter().any(|command| command.key == key)
         });
+
+        // A key that is in the server's queue is taken, so its commands need no statement.
         let is_local: Vec<bool> = commands
             .iter()
             .map(|command| self.is_in_queue(command.key))
@@ -399,9 +418,12 @@ impl<S: Session> Engine for SessionLocks<S> {
             self.on_sessions(&others, |command| command.key, timeout, execute)
                 .into_iter()
         };
+
+        // A session that has ended may have lost other locks too. Have them reported at once.
         if !self.sessions.iter().all(OneSession::is_open) {
             self.change_notifier.notify();
         }
+
         let reply = |(command, is_local): (&Command<'_>, bool)| {
             let reply = if is_local {
                 Ok(self.reply_while_in_queue(command))

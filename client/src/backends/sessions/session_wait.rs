@@ -32,7 +32,8 @@ pub(super) struct SessionWait<S: Session> {
 }
 
 impl<S: Session> SessionWait<S> {
-    /// Starts to wait on a session that holds no lock. If the session is closed, only opens it. Calls the notifier at the end.
+    /// Starts to wait on a session that holds no lock. If the session is closed, only opens it.
+    /// Calls the notifier at the end.
     pub(super) fn start(
         mut session: OneSession<S>,
         lock: WantedLock,
