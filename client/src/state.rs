@@ -40,8 +40,9 @@ use client_state::{ClientState, fill_random};
 /// already has its result could stay busy with the calls of other callers.
 const MAX_CALLS_PER_CALLER: u32 = 8;
 
-/// How long a caller's thread keeps executing queued calls to the store. After this time, the thread starts no further call.
-const MAX_JOB_TIME_PER_CALLER: Duration = Duration::from_millis(100);
+/// How long a caller's thread keeps executing queued calls to the store. After this time, the
+/// thread starts no further call.
+const MAX_CALL_TIME_PER_CALLER: Duration = Duration::from_millis(100);
 
 /// The maximum number of events that a thread delivers to the observers before it returns to its own work. The driver delivers the
 /// remaining events later. The limit also applies to the driver, so that a flood of events cannot keep it from renewing locks.
@@ -208,13 +209,14 @@ impl<M: Backend, R: Runtime> Shared<M, R> {
         self.runtime.may_block() && !MUST_NOT_BLOCK.get()
     }
 
-    /// Uses this thread to execute the queued calls to the store. Stops after [`MAX_CALLS_PER_CALLER`] calls or after
-    /// [`MAX_JOB_TIME_PER_CALLER`]. If another thread is using the store, `wait` decides whether this method blocks or returns.
+    /// Uses this thread to execute the queued calls to the store. Stops after
+    /// [`MAX_CALLS_PER_CALLER`] calls or after [`MAX_CALL_TIME_PER_CALLER`]. If another thread is
+    /// using the store, `wait` decides whether this method blocks or returns.
     fn run_calls_on_this_thread(&self, wait: bool) {
         let Some(call_runner) = &self.call_runner else {
             return;
         };
-        let until = self.runtime.now() + MAX_JOB_TIME_PER_CALLER;
+        let until = self.runtime.now() + MAX_CALL_TIME_PER_CALLER;
         let mut executed = 0;
         while executed < MAX_CALLS_PER_CALLER
             && self.runtime.now() < until
