@@ -9,6 +9,7 @@ mod group;
 pub(crate) mod guard_process;
 mod messages;
 mod once;
+mod outage;
 mod overdue;
 mod patience;
 mod refusal;

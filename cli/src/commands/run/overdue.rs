@@ -4,14 +4,19 @@
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tenure::Error;
 use tenure::blocking::{Attempt, BlockingLock, BlockingLocks, BlockingRequest};
 
+use super::outage::{Retries, despite_outage};
+
 const PAUSE: Duration = Duration::from_secs(1);
-/// For how long the store may be unavailable before the wait ends.
-const LONGEST_OUTAGE: Duration = Duration::from_secs(30);
+/// The wait ends if the store stays unavailable.
+const RETRIES: Retries = Retries {
+    pause: PAUSE,
+    longest_outage: Duration::from_secs(30),
+};
 
 /// Repeats a refused request while the holder is overdue. It makes single attempts, because a
 /// waiter would also wait for the next holder, and then run the same job again.
@@ -21,9 +26,9 @@ pub(super) fn retry_while_overdue(
     locks: &BlockingLocks,
     name: &OsStr,
 ) -> Result<Attempt<BlockingLock>, Error> {
-    let attempt = || despite_outage(|| request.clone().try_acquire());
+    let attempt = || despite_outage(RETRIES, || request.clone().try_acquire(), drop);
     while matches!(result, Ok(Attempt::Held(_)) | Err(Error::TimedOut { .. })) {
-        match despite_outage(|| locks.inspect(name.as_bytes()))? {
+        match despite_outage(RETRIES, || locks.inspect(name.as_bytes()), drop)? {
             Some(lock) if lock.remaining == Some(Duration::ZERO) => thread::sleep(PAUSE),
             Some(_) => break,
             None => return attempt(),
@@ -31,14 +36,4 @@ pub(super) fn retry_while_overdue(
         result = attempt();
     }
     result
-}
-
-fn despite_outage<T>(call: impl Fn() -> Result<T, Error>) -> Result<T, Error> {
-    let began = Instant::now();
-    loop {
-        match call() {
-            Err(Error::Unavailable(_)) if began.elapsed() < LONGEST_OUTAGE => thread::sleep(PAUSE),
-            result => return result,
-        }
-    }
 }

@@ -14,6 +14,7 @@ use tenure::{Error, Holder, Inspection, LockOptions, Wait};
 
 use super::args::RunArgs;
 use super::messages::Messages;
+use super::outage::{Retries, despite_outage};
 use super::overdue::retry_while_overdue;
 use super::refusal::{HolderInfo, Refusal};
 use super::terminal::shell_can_resume_this_process;
@@ -51,8 +52,11 @@ const PROBE_LOCK_SUFFIX: &[u8] = b":probe";
 const PROBE_LOCK_LEASE: Duration = Duration::from_secs(5);
 /// How often to ask the store who holds the lock.
 const HOLDER_POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// The delay before `--wait forever` repeats a request that failed because the store was unavailable.
-const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// How `--wait forever` repeats a request that failed because the store was unavailable.
+const RETRY_FOREVER: Retries = Retries {
+    pause: Duration::from_millis(250),
+    longest_outage: Duration::MAX,
+};
 
 /// Acquires all locks, in the way of [`tenure::RequestAll::acquire`]: it waits for one lock at a time, and then tries later ones at
 /// once. Every `tenure run` waits in the same order, which prevents deadlocks.
@@ -320,16 +324,13 @@ fn send_request(
         let result = match wait_limit {
             WaitLimit::NoWait => request.clone().try_acquire(),
             WaitLimit::For(_) => request.clone().acquire().map(Attempt::Acquired),
-            WaitLimit::Forever => loop {
-                match request.clone().acquire() {
-                    // Even a request without a time limit fails if too many attempts get no reply. Start a new request and keep waiting.
-                    Err(error @ Error::Unavailable(_)) => {
-                        let _ = sender.send(RunEvent::StoreProblem(Some(error)));
-                        thread::sleep(RETRY_DELAY);
-                    }
-                    result => break result.map(Attempt::Acquired),
-                }
-            },
+            WaitLimit::Forever => {
+                // Even a request without a time limit fails if too many attempts get no reply.
+                // Start a new request and keep waiting.
+                let acquire = || request.clone().acquire();
+                let report = |error| drop(sender.send(RunEvent::StoreProblem(Some(error))));
+                despite_outage(RETRY_FOREVER, acquire, report).map(Attempt::Acquired)
+            }
         };
         let result = match overdue {
             Some((locks, name)) => retry_while_overdue(result, &request, &locks, &name),
