@@ -97,9 +97,10 @@ pub(crate) fn create_shared_state<M: Backend, R: Runtime>(
         owner_process: OwnerProcess::current(),
         call_runner: backend.call_runner(),
         // Only a driver with a thread of its own can end a wait during a call.
-        min_wait_for_own_calls: match runtime.driver_is_detached() {
-            true => backend.longest_overrun(),
-            false => Duration::ZERO,
+        min_wait_for_own_calls: if runtime.driver_is_detached() {
+            backend.longest_overrun()
+        } else {
+            Duration::ZERO
         },
         shutdown_wait: config.timeouts.reply.max(DEFAULT_REPLY_TIMEOUT),
         shutdown_waited: Mutex::default(),
@@ -156,7 +157,8 @@ impl<M: Backend, R: Runtime> Shared<M, R> {
     }
 
     fn unlock_and_notify(&self, mut state: MutexGuard<'_, ClientState<M, R>>) {
-        let (ended_locks, wakers) = (take(&mut state.ended_locks), take(&mut state.wakers));
+        let ended_locks = take(&mut state.ended_locks);
+        let wakers = take(&mut state.wakers);
         let has_events = !state.observer_events.is_empty();
         drop(state);
         drop(ended_locks);
@@ -176,9 +178,16 @@ impl<M: Backend, R: Runtime> Shared<M, R> {
             let must_yield = delivered >= MAX_EVENTS_IN_A_ROW && !state.driver_ended;
             if must_yield || state.observer_events.is_empty() {
                 state.is_notifying_observers = false;
-                let driver_waker = state.driver_waker.as_ref().filter(|_| must_yield).cloned();
+                let driver_waker = if must_yield {
+                    state.driver_waker.clone()
+                } else {
+                    None
+                };
                 drop(state);
-                return driver_waker.into_iter().for_each(Waker::wake);
+                if let Some(waker) = driver_waker {
+                    waker.wake();
+                }
+                return;
             }
             let event = state.observer_events.pop_front();
             drop(state);

@@ -176,9 +176,12 @@ impl SocketReaderSelector {
         in_flight_count: impl FnOnce() -> Option<usize>,
         has_waiters_in_backoff: bool,
     ) -> bool {
-        let caller_command_count = usize::from(self.permit.is_some());
         let needs_driver = |count| {
-            count > caller_command_count || (has_waiters_in_backoff && caller_command_count == 0)
+            if self.permit.is_some() {
+                count > 1
+            } else {
+                count > 0 || has_waiters_in_backoff
+            }
         };
         self.is_paused && in_flight_count().is_none_or(needs_driver)
     }

@@ -108,7 +108,8 @@ impl<M: Backend, R: Runtime> ClientOps for Shared<M, R> {
     }
 
     fn clear_time_limit(&self, lock_state: &LockState) {
-        if let Some(id) = lock_state.id().filter(|_| !lock_state.is_kept()) {
+        let Some(id) = lock_state.id() else { return };
+        if !lock_state.is_kept() {
             self.change_and_send(|state, now| state.backend.leases_mut().clear_time_limit(now, id));
         }
     }
@@ -336,11 +337,13 @@ impl<M: Backend, R: Runtime> SharedReader for Shared<M, R> {
 
     fn pause_reading(&self) -> bool {
         let state = &mut *self.lock();
-        let (backend, reader_selector) = (&state.backend, &mut state.reader_selector);
+        let backend = &state.backend;
+        let reader_selector = &mut state.reader_selector;
         // Do not pause the driver while commands are waiting for the socket to become writable. Only the driver can send them.
-        let in_flight_count = backend
-            .in_flight_count()
-            .filter(|_| !backend.needs_driver());
+        let in_flight_count = match backend.in_flight_count() {
+            Some(count) if !backend.needs_driver() => Some(count),
+            _ => None,
+        };
         reader_selector.pause_reading(in_flight_count, backend.leases().has_waiters_in_backoff())
     }
 }

@@ -152,10 +152,10 @@ impl<M: Backend, R: Runtime> ClientState<M, R> {
     // ---- requests ----
 
     pub(super) fn check_is_open(&self) -> Result<(), Error> {
-        match self.backend.leases().is_closed() || self.driver_ended {
-            true => Err(Error::Closed),
-            false => Ok(()),
+        if self.backend.leases().is_closed() || self.driver_ended {
+            return Err(Error::Closed);
         }
+        Ok(())
     }
 
     /// Adds a request to the lease table.
@@ -364,9 +364,12 @@ impl<M: Backend, R: Runtime> ClientState<M, R> {
         let would_delay_others =
             self.reader_task_waker.as_ref().is_some_and(is_other_task) || !self.queries.is_empty();
         let may_read = !self.driver_ended && !would_delay_others && self.backend.caller_may_read();
-        let Some(last_request_at) = self.last_request_at.filter(|_| may_read) else {
-            self.wake_driver_if(!self.is_driver_reading);
-            return false;
+        let last_request_at = match self.last_request_at {
+            Some(at) if may_read => at,
+            _ => {
+                self.wake_driver_if(!self.is_driver_reading);
+                return false;
+            }
         };
         let received_at = self.backend.read_once(cx);
         self.is_driver_reading = false;
@@ -376,7 +379,8 @@ impl<M: Backend, R: Runtime> ClientState<M, R> {
             self.reader_task_waker = Some(cx.waker().clone());
             return true;
         };
-        (self.last_request_at, self.reader_task_waker) = (None, None);
+        self.last_request_at = None;
+        self.reader_task_waker = None;
         self.flush(now);
         self.wake_driver_if(self.backend.in_flight_count() != Some(0));
         self.wake_driver_if_needed(now);
@@ -385,7 +389,8 @@ impl<M: Backend, R: Runtime> ClientState<M, R> {
 
     /// Makes the driver read all replies from now on. If a task was reading its own reply, wakes that task, so that it stops reading.
     pub(super) fn resume_reading_in_driver(&mut self) {
-        (self.last_request_at, self.is_driver_reading) = (None, true);
+        self.last_request_at = None;
+        self.is_driver_reading = true;
         self.wakers.extend(self.reader_task_waker.take());
     }
 
@@ -508,10 +513,13 @@ impl<M: Backend, R: Runtime> ClientState<M, R> {
     fn report_connection_count(&mut self) {
         let is_connected = self.backend.has_connection() && !self.driver_ended;
         let was_connected = self.was_connected.replace(is_connected);
-        if was_connected != Some(is_connected) {
-            let change = i8::from(is_connected) - i8::from(was_connected == Some(true));
-            self.observe(ObserverEvent::ConnectionCount(change));
-        }
+        let change = match (was_connected, is_connected) {
+            (None | Some(false), true) => 1,
+            (Some(true), false) => -1,
+            (None, false) => 0,
+            (Some(true), true) | (Some(false), false) => return,
+        };
+        self.observe(ObserverEvent::ConnectionCount(change));
     }
 
     /// Queues an event about a lock for the observers. `duration` is the waiting time of a request, or the hold time of a lock.
@@ -521,7 +529,8 @@ impl<M: Backend, R: Runtime> ClientState<M, R> {
         change: Option<LockChange>,
         duration: Duration,
     ) {
-        if let Some(change) = change.filter(|_| self.is_observed) {
+        let Some(change) = change else { return };
+        if self.is_observed {
             self.observe(ObserverEvent::Lock(Arc::clone(lock), change, duration));
         }
     }

@@ -99,9 +99,10 @@ impl Future for Driver {
             self.replicated_lock_driver
                 .take_if(|driver| driver.as_mut().poll(cx).is_ready());
         }
-        match self.is_main_driver_done && self.replicated_lock_driver.is_none() {
-            true => Poll::Ready(()),
-            false => Poll::Pending,
+        if self.is_main_driver_done && self.replicated_lock_driver.is_none() {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
         }
     }
 }
@@ -172,7 +173,8 @@ fn run_event_loop<M: Backend, R: Runtime>(
             // the socket directly, so that this reply is processed before the timeout (rule S2 in `docs/safety.md`).
             let direct_read = state.backend.receive(None);
             if let Some(received_at) = direct_read.received_at {
-                (received, now) = (direct_read, received_at);
+                received = direct_read;
+                now = received_at;
             }
         }
         if received.received_at.is_some() {

@@ -177,9 +177,10 @@ impl Handle {
     #[inline]
     pub(crate) fn ops(&self) -> Result<&dyn ClientOps, Error> {
         let process = self.owner_process.id();
-        match self.owner_process.is_current() {
-            true => Ok(&*self.ops),
-            false => Err(Error::Forked { process }),
+        if self.owner_process.is_current() {
+            Ok(&*self.ops)
+        } else {
+            Err(Error::Forked { process })
         }
     }
 
@@ -211,7 +212,9 @@ impl Handle {
 
     /// Closes both connections of the client.
     pub(crate) fn close(&self) {
-        self.ops().into_iter().for_each(ClientOps::close);
+        if let Ok(ops) = self.ops() {
+            ops.close();
+        }
         if let Some((handle, _)) = &self.second_connection {
             handle.close();
         }

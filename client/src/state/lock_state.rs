@@ -103,6 +103,13 @@ enum LockPhase {
     Abandoned,
 }
 
+/// How a renewal has ended.
+#[derive(Clone, Copy)]
+enum RenewalOutcome {
+    Succeeded,
+    Failed,
+}
+
 /// How a request or a lock ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum EndAction {
@@ -201,7 +208,8 @@ impl LockState {
         wakers: &mut Wakers,
     ) -> (Tick, bool) {
         let mut inner = self.inner();
-        let (began_at, was_held) = (inner.began_at, matches!(inner.phase, LockPhase::Held));
+        let began_at = inner.began_at;
+        let was_held = matches!(inner.phase, LockPhase::Held);
         inner.phase = match kind {
             EventKind::Acquired { valid_until, fence } => {
                 inner.began_at = now;
@@ -220,12 +228,12 @@ impl LockState {
             EventKind::Renewed { .. } if !was_held => return (began_at, false),
             EventKind::Renewed { valid_until } => {
                 self.set_valid_until(Some(*valid_until));
-                self.finish_renewal(&mut inner, false, wakers);
+                self.finish_renewal(&mut inner, RenewalOutcome::Succeeded, wakers);
                 return (began_at, false);
             }
             EventKind::RenewalFailed(report) => {
                 inner.extras().renewal_error = Some(report.clone().into());
-                self.finish_renewal(&mut inner, true, wakers);
+                self.finish_renewal(&mut inner, RenewalOutcome::Failed, wakers);
                 return (began_at, false);
             }
             // Make `is_held` return `false` at once. The phase stays `Held` until the `Lost` event arrives with the cause of the loss.
@@ -254,9 +262,18 @@ impl LockState {
     }
 
     #[inline]
-    fn finish_renewal(&self, inner: &mut MutableLockState, has_failed: bool, wakers: &mut Wakers) {
+    fn finish_renewal(
+        &self,
+        inner: &mut MutableLockState,
+        outcome: RenewalOutcome,
+        wakers: &mut Wakers,
+    ) {
         // Advance to the next even number, and add one if the renewal has failed.
-        let renewal = (self.last_renewal() | 1).wrapping_add(1) | u32::from(has_failed);
+        let next_even = (self.last_renewal() | 1).wrapping_add(1);
+        let renewal = match outcome {
+            RenewalOutcome::Succeeded => next_even,
+            RenewalOutcome::Failed => next_even + 1,
+        };
         self.last_renewal.store(renewal, Ordering::Release);
         inner.take_wakers(WaitReason::Renewal, wakers);
     }
@@ -275,7 +292,10 @@ impl LockState {
         let mut inner = self.inner();
         let extras = inner.extras();
         extras.keeper_count -= 1;
-        extras.postponed_end.take_if(|_| extras.keeper_count == 0)
+        if extras.keeper_count > 0 {
+            return None;
+        }
+        extras.postponed_end.take()
     }
 
     pub(crate) fn set_work_ended(&self) {

@@ -141,7 +141,8 @@ impl LockChange {
     }
 
     fn to_event<'a>(&'a self, lock: ObservedLock<'a>, duration: Duration) -> Event<'a> {
-        let (waited, held) = (duration, duration);
+        let waited = duration;
+        let held = duration;
         match *self {
             LockChange::Acquired => Event::Acquired { lock, waited },
             LockChange::HeldByOther(ref holder) => Event::HeldByOther {

@@ -71,7 +71,8 @@ impl<M: Backend, R: Runtime> Shared<M, R> {
     pub(super) fn wait_for_releases(&self) {
         while self.receive() {}
         self.wait_until_spent(self.shutdown_wait, |deadline| {
-            let (mut awaited, mut give_up_at) = (None, deadline);
+            let mut awaited = None;
+            let mut give_up_at = deadline;
             let [mut pause, longest_pause] = POLL_DELAYS;
             loop {
                 let missing_replies = self.lock().backend.replies_needed_before_close();
@@ -101,7 +102,8 @@ impl<M: Backend, R: Runtime> Shared<M, R> {
                     .lock()
                     .unwrap_or_else(PoisonError::into_inner)
             };
-            let (began_at, before) = (Instant::now(), *waited());
+            let began_at = Instant::now();
+            let before = *waited();
             wait(began_at + budget.saturating_sub(before));
             // Threads that wait side by side count once.
             let mut waited = waited();

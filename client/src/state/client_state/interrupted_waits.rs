@@ -55,8 +55,12 @@ impl<M: Backend, R: Runtime> ClientState<M, R> {
             }
             // Some errors show only while the lock is free, and "taken" would hide them.
             (kind, _) => {
-                let earlier = earlier.filter(|_| names_no_cause(&kind, now >= request.end));
-                return Some(earlier.map_or(kind, |it| EventKind::Failed(it.error)));
+                return match earlier {
+                    Some(earlier) if names_no_cause(&kind, now >= request.end) => {
+                        Some(EventKind::Failed(earlier.error))
+                    }
+                    _ => Some(kind),
+                };
             }
         };
         let outlasted = Outlasted {

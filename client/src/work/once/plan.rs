@@ -147,8 +147,8 @@ impl Plan {
         if let Some(record) = self.find_quickly().await? {
             return Ok(Claim::Done(record));
         }
-        let (mut acquiring, mut finding) =
-            (self.request.clone().acquire(), pin!(self.find_repeatedly()));
+        let mut finding = pin!(self.find_repeatedly());
+        let mut acquiring = self.request.clone().acquire();
         poll_fn(|cx| match Pin::new(&mut acquiring).poll(cx) {
             Poll::Ready(lock) => Poll::Ready(lock.map(Claim::Granted)),
             Poll::Pending => finding.as_mut().poll(cx).map(|it| Ok(Claim::Done(it))),
@@ -178,11 +178,10 @@ impl Plan {
     pub async fn find_quickly(&self) -> Result<Option<Record>, Error> {
         let handle = &self.request.handle;
         let admission = &handle.client.backlog.admission;
-        let (mut place, mut finding) = (admission.join(), pin!(self.find()));
-        let (mut timeout, mut progress) = (
-            Timeout::new(handle, FIRST_READ_TIMEOUT),
-            admission.progress(),
-        );
+        let mut finding = pin!(self.find());
+        let mut place = admission.join();
+        let mut timeout = Timeout::new(handle, FIRST_READ_TIMEOUT);
+        let mut progress = admission.progress();
         let is_in_burst = matches!(place, Place::Waiting(_));
         poll_fn(|cx| {
             if place.poll(cx).is_ready() {
@@ -273,9 +272,11 @@ impl Plan {
             return Ok(record);
         }
         let found = record.map(|record| record.bytes);
-        self.replaced = found
-            .clone()
-            .filter(|_| self.request.options.is_at_most_once);
+        self.replaced = if self.request.options.is_at_most_once {
+            found.clone()
+        } else {
+            None
+        };
         self.left = vec![found];
         Ok(None)
     }
@@ -394,7 +395,9 @@ impl Plan {
             let ended = lock
                 .run_until_lost(pin!(async {
                     self.announce(&lock).await;
-                    undoing.into_iter().for_each(|mut it| it.tie_to_caller());
+                    if let Some(mut undoing) = undoing {
+                        undoing.tie_to_caller();
+                    }
                     cut_off.0 = Some(&self.request);
                     work(lock.held()).await
                 }))
@@ -478,9 +481,10 @@ impl Plan {
     /// Lets work that has failed run again. The lock stays held.
     pub async fn fail(&self, held: &Held) {
         // After a loss, the error may only say that the work has stopped halfway.
-        match held.is_held() {
-            true => self.withdraw(held).await,
-            false => self.report(None),
+        if held.is_held() {
+            self.withdraw(held).await;
+        } else {
+            self.report(None);
         }
     }
 
@@ -499,23 +503,26 @@ impl Plan {
     }
 
     fn report_with_error(&self, origin: Option<Origin>, error: Option<Error>) {
-        if let Ok(ops) = self.request.handle.ops() {
-            let last_success = match origin {
-                Some(Origin::Ran | Origin::RanNotStored) => {
-                    UNIX_EPOCH.checked_add(Duration::from_millis(ops.unix_ms()))
-                }
-                _ => self
-                    .found
-                    .as_ref()
-                    .and_then(|run| run.at.filter(|_| run.succeeded)),
-            };
-            let last_success = last_success.filter(|_| self.is_periodic());
-            ops.report_once(
-                &self.request.name,
-                self.request.options.metric_name,
-                LockChange::Once(origin, Box::new((error, last_success))),
-            );
-        }
+        let Ok(ops) = self.request.handle.ops() else {
+            return;
+        };
+        let last_success = match (origin, &self.found) {
+            (Some(Origin::Ran | Origin::RanNotStored), _) => {
+                UNIX_EPOCH.checked_add(Duration::from_millis(ops.unix_ms()))
+            }
+            (_, Some(run)) if run.succeeded => run.at,
+            _ => None,
+        };
+        let last_success = if self.is_periodic() {
+            last_success
+        } else {
+            None
+        };
+        ops.report_once(
+            &self.request.name,
+            self.request.options.metric_name,
+            LockChange::Once(origin, Box::new((error, last_success))),
+        );
     }
 
     fn success(&self, value: &impl Value) -> (Bytes, Duration) {
