@@ -46,7 +46,7 @@ use patience::Patience;
 use schedule::ScheduledJob;
 use store_observer::StoreObserver;
 use supervise::Supervisor;
-use waiting::{UnusedLocks, WaitResult};
+use waiting::{UnusedLocks, WaitResult, Waiter};
 
 /// Sends to the current channel of the main thread.
 type SharedSender = Arc<Mutex<Sender<RunEvent>>>;
@@ -95,6 +95,17 @@ impl CleanupResult {
     fn interrupted_by(&self) -> Option<i32> {
         self.signal.filter(|_| !self.is_finished)
     }
+}
+
+/// What one run borrows from the loop that starts it.
+#[derive(Clone, Copy)]
+struct RunContext<'a> {
+    args: &'a RunArgs,
+    store: &'a SelectedStore,
+    messages: &'a Messages,
+    event_log: &'a EventLog,
+    sender: &'a Sender<RunEvent>,
+    inbox: &'a Receiver<RunEvent>,
 }
 
 /// How a run ended. `reason` is reported in the `exit` event.
@@ -188,15 +199,15 @@ fn run_with_lock(
             None => connect(Arc::new(Mutex::new(sender.clone())))?,
         };
         let watch = job.as_ref().map(ScheduledJob::watch_period);
-        let result = acquire_and_run(
+        let context = RunContext {
             args,
-            keep.clone(),
-            job.as_mut(),
+            store: &store,
             messages,
             event_log,
-            (&store, locks),
-            (&sender, &inbox),
-        );
+            sender: &sender,
+            inbox: &inbox,
+        };
+        let result = acquire_and_run(context, locks, keep.clone(), job.as_mut());
         drop(watch);
         if let Some(job) = &mut job {
             if let Some(result) = job.conclude(result)? {
@@ -232,20 +243,26 @@ fn replace_event_channel(
 
 /// Acquires the lock, runs the command, and releases the lock.
 fn acquire_and_run(
-    args: &RunArgs,
+    context: RunContext<'_>,
+    locks: BlockingLocks,
     keep: Option<Keep>,
     mut job: Option<&mut ScheduledJob<'_>>,
-    messages: &Messages,
-    event_log: &EventLog,
-    (store, locks): (&SelectedStore, BlockingLocks),
-    (sender, inbox): (&Sender<RunEvent>, &Receiver<RunEvent>),
 ) -> Result<RunResult, ExitError> {
+    let RunContext {
+        args,
+        store,
+        messages,
+        event_log,
+        sender,
+        inbox,
+    } = context;
     let reply_timeout = internal::reply_timeout(store.config());
     let options = lock_options(args, locks.capabilities(), reply_timeout);
-    let release_timeout = match locks.capabilities().survives_reconnect {
-        true => args.release_timeout,
+    let release_timeout = if locks.capabilities().survives_reconnect {
+        args.release_timeout
+    } else {
         // The end of this process releases a session lock too.
-        false => args.release_timeout.min(reply_timeout),
+        args.release_timeout.min(reply_timeout)
     };
     let patience = Patience::new(release_timeout, reply_timeout);
     let once = keep.map(|keep| {
@@ -264,17 +281,15 @@ fn acquire_and_run(
     {
         messages.print_verbose(&format!("period: {period}"));
     }
-    let needs_replicas = internal::replicas_of_url(store.config()) > 0;
-    let acquire = || {
-        waiting::acquire_all(
-            args,
-            options,
-            (&locks, needs_replicas),
-            sender,
-            inbox,
-            messages,
-        )
+    let waiter = Waiter {
+        args,
+        locks: &locks,
+        needs_replicas: internal::replicas_of_url(store.config()) > 0,
+        sender,
+        inbox,
+        messages,
     };
+    let acquire = || waiting::acquire_all(&waiter, options);
     let wait_result = match &mut once {
         Some(once) => {
             let result = once.claim(job.as_deref_mut(), acquire)?;
@@ -288,15 +303,16 @@ fn acquire_and_run(
         None => wait_result,
     };
     // With several locks or with `--once`, a run can have acquired a lock that it does not use.
-    let if_unused = match args.also.is_empty() && once.is_none() {
-        true => patience.shortened(),
-        false => patience,
+    let if_unused = if args.also.is_empty() && once.is_none() {
+        patience.shortened()
+    } else {
+        patience
     };
     let (result, patience) = match wait_result {
         WaitResult::Granted(lock, extra_locks) => {
             for lock in extra_locks.iter().chain([&lock]) {
-                let (loss_sender, name) =
-                    (sender.clone(), OsStr::from_bytes(lock.name()).to_owned());
+                let loss_sender = sender.clone();
+                let name = OsStr::from_bytes(lock.name()).to_owned();
                 lock.on_lost(move |lost| drop(loss_sender.send(RunEvent::Lost(name, lost))));
             }
             let supervisor = Supervisor {
@@ -318,8 +334,7 @@ fn acquire_and_run(
             }
         }
         WaitResult::Refused(name, refusal) => {
-            let reply =
-                waiting::ask_store_for_holder(&name, &locks, reply_timeout, (sender, inbox));
+            let reply = waiting::ask_store_for_holder(&waiter, &name, reply_timeout);
             let result = refusal.report(args, &name, reply, messages, event_log);
             (result, if_unused)
         }

@@ -80,23 +80,7 @@ impl Refusal {
         let held_for = held_for.unwrap_or_default();
         let is_stale = args.stale_after.is_some_and(|limit| held_for > limit);
         let name = escape_unprintable(name.as_bytes());
-        let advice = match self {
-            Refusal::HeldByOther(_) | Refusal::TimedOut(_) if holder_info.is_overdue() => {
-                "; use --wait-overdue to take it after one more lease".to_owned()
-            }
-            // Do not recommend `--wait 30s` if the minimum hold time keeps the lock taken for longer than that.
-            Refusal::HeldByOther(_)
-                if holder_info.released_early && holder_info.remaining > Some(RECOMMENDED_WAIT) =>
-            {
-                String::new()
-            }
-            Refusal::HeldByOther(_) => "; use --wait 30s to wait".to_owned(),
-            Refusal::TimedOut(_) => "; gave up waiting".to_owned(),
-            Refusal::QueueFull => {
-                let max_waiters = args.max_waiters.unwrap_or_default();
-                format!("; the queue is full (--max-waiters {max_waiters})")
-            }
-        };
+        let advice = self.advice(args, &holder_info);
         let text = format!("`{name}` {holder_info}{advice}");
         if is_stale {
             messages.print_even_if_quiet(&format!(
@@ -126,12 +110,34 @@ impl Refusal {
                 Refusal::QueueFull => object.boolean("queue_full", true),
                 _ => object,
             };
-            match is_stale {
-                true => object.boolean("stale", true),
-                false => object,
+            if is_stale {
+                object.boolean("stale", true)
+            } else {
+                object
             }
         });
         Ok(lock_refused_result(args))
+    }
+
+    /// Returns the end of the message: why `tenure` has stopped, or what the user can do.
+    fn advice(&self, args: &RunArgs, holder_info: &HolderInfo) -> String {
+        match self {
+            Refusal::HeldByOther(_) | Refusal::TimedOut(_) if holder_info.is_overdue() => {
+                "; use --wait-overdue to take it after one more lease".to_owned()
+            }
+            // Do not recommend `--wait 30s` if the minimum hold time keeps the lock taken for longer than that.
+            Refusal::HeldByOther(_)
+                if holder_info.released_early && holder_info.remaining > Some(RECOMMENDED_WAIT) =>
+            {
+                String::new()
+            }
+            Refusal::HeldByOther(_) => "; use --wait 30s to wait".to_owned(),
+            Refusal::TimedOut(_) => "; gave up waiting".to_owned(),
+            Refusal::QueueFull => {
+                let max_waiters = args.max_waiters.unwrap_or_default();
+                format!("; the queue is full (--max-waiters {max_waiters})")
+            }
+        }
     }
 }
 

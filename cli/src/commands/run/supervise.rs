@@ -26,7 +26,7 @@ use super::release::{
     report_release_results, rest_of_lease,
 };
 use super::terminal::{Terminal, shell_can_resume_this_process};
-use super::{RunEvent, RunResult, process_or_thread_error, run_cleanup, signals};
+use super::{CleanupResult, RunEvent, RunResult, process_or_thread_error, run_cleanup, signals};
 use crate::exit::{self, ExitError, ProcessExit};
 use crate::output::format_duration;
 use crate::store::SelectedStore;
@@ -198,40 +198,16 @@ impl Supervisor<'_> {
         terminal: &mut Option<Terminal>,
     ) -> Result<FinishedCommand, ExitError> {
         let command_group = (!self.args.foreground).then(|| guard_process.id());
-        if let (Some(terminal), Some(group), true) = (
-            terminal.as_mut(),
-            command_group,
-            Terminal::has_terminal_input_and_output(),
-        ) {
+        let has_terminal = Terminal::has_terminal_input_and_output();
+        if has_terminal
+            && let Some(terminal) = terminal.as_mut()
+            && let Some(group) = command_group
+        {
             terminal.give_to_command(group);
         }
         // If a signal has already arrived, end `tenure` and do not start the command. Later signals are forwarded to the command.
-        for event in self.inbox.try_iter() {
-            match event {
-                RunEvent::Signal(SIGCHLD | SIGCONT | SIGTSTP) => {}
-                RunEvent::Signal(signal) => {
-                    return Ok(FinishedCommand {
-                        was_started: false,
-                        process_exit: ProcessExit::Signal(signal),
-                        lost_lock_names: Vec::new(),
-                        reached_time_limit: false,
-                        shutdown_requested: true,
-                        has_drained: false,
-                    });
-                }
-                RunEvent::Lost(name, lost) => {
-                    self.report_loss(&name, &lost, None, "the command was not started");
-                    return Ok(FinishedCommand {
-                        was_started: false,
-                        process_exit: ProcessExit::Status(self.args.lost_exit_code),
-                        lost_lock_names: vec![name],
-                        reached_time_limit: is_time_limit(&lost),
-                        shutdown_requested: false,
-                        has_drained: false,
-                    });
-                }
-                _ => {}
-            }
+        if let Some(finished) = self.handle_events_before_start() {
+            return Ok(finished);
         }
         let command = command::spawn(
             self.args,
@@ -274,6 +250,39 @@ impl Supervisor<'_> {
         })
     }
 
+    /// Takes the events that have arrived. Returns how the run ends, if a signal or the loss of a
+    /// lock keeps the command from starting.
+    fn handle_events_before_start(&self) -> Option<FinishedCommand> {
+        for event in self.inbox.try_iter() {
+            match event {
+                RunEvent::Signal(SIGCHLD | SIGCONT | SIGTSTP) => {}
+                RunEvent::Signal(signal) => {
+                    return Some(FinishedCommand {
+                        was_started: false,
+                        process_exit: ProcessExit::Signal(signal),
+                        lost_lock_names: Vec::new(),
+                        reached_time_limit: false,
+                        shutdown_requested: true,
+                        has_drained: false,
+                    });
+                }
+                RunEvent::Lost(name, lost) => {
+                    self.report_loss(&name, &lost, None, "the command was not started");
+                    return Some(FinishedCommand {
+                        was_started: false,
+                        process_exit: ProcessExit::Status(self.args.lost_exit_code),
+                        lost_lock_names: vec![name],
+                        reached_time_limit: is_time_limit(&lost),
+                        shutdown_requested: false,
+                        has_drained: false,
+                    });
+                }
+                _ => {}
+            }
+        }
+        None
+    }
+
     /// Releases the locks, reports the result, and returns how the run ended.
     fn release_locks(self, finished: FinishedCommand, was_held_to_the_end: bool) -> RunResult {
         let FinishedCommand {
@@ -284,7 +293,11 @@ impl Supervisor<'_> {
             shutdown_requested,
             ..
         } = finished;
-        let lock_was_lost = lost_lock_names.len() > usize::from(reached_time_limit);
+        let lock_was_lost = if reached_time_limit {
+            lost_lock_names.len() > 1
+        } else {
+            !lost_lock_names.is_empty()
+        };
         let Supervisor {
             args,
             messages,
@@ -293,23 +306,27 @@ impl Supervisor<'_> {
             extra_locks,
             ..
         } = self;
-        let (locks, sender) = (self.locks.clone(), self.sender.clone());
+        let locks = self.locks.clone();
+        let sender = self.sender.clone();
         let all_locks = || extra_locks.iter().chain([&lock]);
         let ended_at = Instant::now();
         let shortest_lease = all_locks().map(rest_of_lease).min().unwrap_or_default();
         let has_lost_all = lock_was_lost && all_locks().all(|lock| lock.remaining().is_zero());
-        let patience = match has_lost_all {
-            true => self.patience.shortened(),
-            false if shutdown_requested => self.patience.with_failover().shortened(),
-            false => self.patience.with_failover(),
+        let patience = if has_lost_all {
+            self.patience.shortened()
+        } else if shutdown_requested {
+            self.patience.with_failover().shortened()
+        } else {
+            self.patience.with_failover()
         };
         // The minimum hold time (`--at-least`) does not apply if the command never started.
         let skips_min_hold = !was_started && args.min_hold.is_some();
         let will_lead_again = args.is_leader_mode && lock_was_lost && !shutdown_requested;
         let mut cleanup = run_cleanup(self.sender, self.inbox, patience, move || {
-            match skips_min_hold {
-                true => release_all_without_min_hold(lock, extra_locks),
-                false => release_all(lock, extra_locks, &sender),
+            if skips_min_hold {
+                release_all_without_min_hold(lock, extra_locks);
+            } else {
+                release_all(lock, extra_locks, &sender);
             }
             if !will_lead_again {
                 locks.close();
@@ -319,25 +336,8 @@ impl Supervisor<'_> {
             let is_within_lease = ended_at.elapsed() < shortest_lease;
             account_for_late_replies(&mut cleanup, was_held_to_the_end, is_within_lease);
         }
-        let mut found_loss_at_release = false;
-        for (name, result) in &cleanup.released {
-            if let Err(Error::Lost(lost)) = result
-                && !lost_lock_names.contains(name)
-                && !is_time_limit(lost)
-            {
-                found_loss_at_release = true;
-                let (readable_name, cause) =
-                    (escape_unprintable(name.as_bytes()), describe_loss(lost));
-                messages.print(&format!(
-                    "`{readable_name}` was lost before the command ended: {cause}"
-                ));
-                event_log.report("lost", |object| {
-                    object
-                        .text("cause", &cause)
-                        .text("lock", &name.to_string_lossy())
-                });
-            }
-        }
+        let found_loss_at_release =
+            report_losses_at_release(&cleanup, &lost_lock_names, messages, event_log);
         if !lock_was_lost && !found_loss_at_release && !skips_min_hold {
             report_release_results(args, &cleanup, messages, event_log);
         }
@@ -402,6 +402,35 @@ impl Supervisor<'_> {
                 .text("lock", &name.to_string_lossy())
         });
     }
+}
+
+/// Reports the losses that only the releases have shown. Returns whether there are any.
+fn report_losses_at_release(
+    cleanup: &CleanupResult,
+    already_reported: &[OsString],
+    messages: &Messages,
+    event_log: &EventLog,
+) -> bool {
+    let mut found_loss = false;
+    for (name, result) in &cleanup.released {
+        if let Err(Error::Lost(lost)) = result
+            && !already_reported.contains(name)
+            && !is_time_limit(lost)
+        {
+            found_loss = true;
+            let readable_name = escape_unprintable(name.as_bytes());
+            let cause = describe_loss(lost);
+            messages.print(&format!(
+                "`{readable_name}` was lost before the command ended: {cause}"
+            ));
+            event_log.report("lost", |object| {
+                object
+                    .text("cause", &cause)
+                    .text("lock", &name.to_string_lossy())
+            });
+        }
+    }
+    found_loss
 }
 
 /// Describes why a lock was lost. Includes the label of the new holder, if it is known.

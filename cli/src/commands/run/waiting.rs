@@ -24,6 +24,17 @@ use crate::exit::{ExitError, is_refusal_of_the_system};
 use crate::inherited_locks;
 use crate::text::escape_unprintable;
 
+/// Everything that is needed to wait for the locks of one run.
+pub(super) struct Waiter<'a> {
+    pub(super) args: &'a RunArgs,
+    pub(super) locks: &'a BlockingLocks,
+    /// Whether the URL of the store asks for replicas to confirm each lock.
+    pub(super) needs_replicas: bool,
+    pub(super) sender: &'a Sender<RunEvent>,
+    pub(super) inbox: &'a Receiver<RunEvent>,
+    pub(super) messages: &'a Messages,
+}
+
 /// How the wait for the locks ended.
 pub(super) enum WaitResult {
     /// All locks were acquired: the main lock, and the locks requested with `--also`.
@@ -61,13 +72,10 @@ const RETRY_FOREVER: Retries = Retries {
 /// Acquires all locks, in the way of [`tenure::RequestAll::acquire`]: it waits for one lock at a time, and then tries later ones at
 /// once. Every `tenure run` waits in the same order, which prevents deadlocks.
 pub(super) fn acquire_all(
-    args: &RunArgs,
+    waiter: &Waiter<'_>,
     mut options: LockOptions,
-    (locks, needs_replicas): (&BlockingLocks, bool),
-    sender: &Sender<RunEvent>,
-    inbox: &Receiver<RunEvent>,
-    messages: &Messages,
 ) -> Result<WaitResult, ExitError> {
+    let Waiter { args, locks, .. } = *waiter;
     let deadline = match args.wait_limit() {
         WaitLimit::For(limit) => Instant::now().checked_add(limit),
         WaitLimit::NoWait => Some(Instant::now()),
@@ -83,10 +91,15 @@ pub(super) fn acquire_all(
             options = options.fair();
         }
     }
-    let (mut acquired, mut holder) = (UnusedLocks::default(), None);
+    let mut acquired = UnusedLocks::default();
+    let mut holder = None;
     let mut window = usize::MAX;
     // The time limit counts from the grant of the last lock, so that lock has its own request.
-    let without_time_limit = &names[..names.len() - usize::from(args.time_limit.is_some())];
+    let without_time_limit = if args.time_limit.is_some() {
+        &names[..names.len() - 1]
+    } else {
+        &names[..]
+    };
     while let Some(name) = names.get(acquired.0.len()) {
         let request = locks.lock(name.as_bytes()).options(options.clone());
         let request = match args.time_limit {
@@ -96,15 +109,7 @@ pub(super) fn acquire_all(
             _ => request,
         };
         let request = request.wait(time_left().map_or(Wait::Forever, Wait::from));
-        match acquire_one(
-            args,
-            name,
-            (locks, needs_replicas),
-            request,
-            sender,
-            inbox,
-            messages,
-        )? {
+        match acquire_one(waiter, name, request)? {
             Ok(lock) => acquired.0.push(lock),
             Err(WaitResult::Failed(error)) if args.wait_limit() != WaitLimit::NoWait => {
                 return Ok(match error.or_timed_out(holder) {
@@ -128,9 +133,9 @@ pub(super) fn acquire_all(
                 break;
             }
             let request = locks.lock_all(remaining.iter().take(window).map(|name| name.as_bytes()));
-            spawn_attempts(request.options(options.clone()), sender.clone())?;
+            spawn_attempts(request.options(options.clone()), waiter.sender.clone())?;
             let held_before = acquired.0.len();
-            let result = wait_for_attempts(inbox, &mut acquired);
+            let result = wait_for_attempts(waiter.inbox, &mut acquired);
             window = 2 * (acquired.0.len() - held_before + 1);
             holder = match result {
                 Ok(None) => continue,
@@ -201,36 +206,16 @@ pub(super) fn handle_signal(signal: i32) -> Result<(), WaitResult> {
 
 /// Acquires one lock. If the lock cannot be acquired, returns the reason as a [`WaitResult`].
 fn acquire_one(
-    args: &RunArgs,
+    waiter: &Waiter<'_>,
     name: &OsStr,
-    (locks, needs_replicas): (&BlockingLocks, bool),
     request: BlockingRequest,
-    sender: &Sender<RunEvent>,
-    inbox: &Receiver<RunEvent>,
-    messages: &Messages,
 ) -> Result<Result<BlockingLock, WaitResult>, ExitError> {
-    let overdue = args.wait_overdue.then(|| (locks.clone(), name.to_owned()));
-    send_request(args.wait_limit(), request, overdue, sender.clone())
-        .map_err(|error| process_or_thread_error(&error))?;
+    let Waiter { args, inbox, .. } = *waiter;
+    send_request(waiter, name, request).map_err(|error| process_or_thread_error(&error))?;
     // Dropping `holder_poller` stops the thread that asks the store who holds the lock.
     let mut holder_poller = None;
-    // Look up the holder only if a message will show it, or if a deadlock is possible. A deadlock occurs if the holder is the `tenure run`
-    // that started this process.
-    let shows_messages = messages.is_verbose() && args.wait_limit() != WaitLimit::NoWait;
-    let may_deadlock =
-        inherited_locks::has_inherited_locks() && args.wait_limit() != WaitLimit::NoWait;
-    let delay = (shows_messages || may_deadlock).then_some(WAITING_MESSAGE_DELAY);
-    // Without its replicas, such a request would wait for ever and in silence.
-    let tells_why = args.is_scheduled || needs_replicas && args.wait_limit() == WaitLimit::Forever;
-    let delay = delay.or(tells_why.then_some(HELD_BACK_DELAY));
-    let began_at = Instant::now();
-    let mut first_holder_query_at = delay.map(|delay| began_at + delay);
-    let is_held_back = || tells_why && began_at.elapsed() >= HELD_BACK_DELAY;
-    let mut last_holder = None;
-    let (mut store_problem, mut reason_not_granted) = (None, None);
-    // Store problems are normally reported when the wait times out. With `--wait forever` there is no timeout, so report them at once.
-    let reports_store_problem = shows_messages || args.wait_limit() == WaitLimit::Forever;
-    let readable_name = escape_unprintable(name.as_bytes());
+    let mut reporter = WaitReporter::new(waiter, name);
+    let mut first_holder_query_at = reporter.first_holder_query_at();
     loop {
         let event = match first_holder_query_at {
             Some(at) => inbox.recv_timeout(at.saturating_duration_since(Instant::now())),
@@ -239,10 +224,8 @@ fn acquire_one(
         match event {
             Err(RecvTimeoutError::Timeout) => {
                 first_holder_query_at = None;
-                if store_problem.is_none() {
-                    messages.print_verbose(&format!("waiting for `{readable_name}`"));
-                }
-                holder_poller = start_polling_for_holder(name, locks, needs_replicas, sender.clone());
+                reporter.report_waiting();
+                holder_poller = start_polling_for_holder(waiter, name);
             }
             Err(RecvTimeoutError::Disconnected) => {
                 return Ok(Err(WaitResult::Failed(Error::Closed)));
@@ -256,14 +239,7 @@ fn acquire_one(
             {
                 return Ok(Err(WaitResult::HeldByParentProcess(name.to_owned())));
             }
-            Ok(RunEvent::HolderFound(inspection)) => {
-                reason_not_granted = None;
-                let holder_info = HolderInfo::from(&inspection);
-                if (shows_messages || args.is_scheduled && is_held_back()) && last_holder.as_ref() != Some(&holder_info.label) {
-                    messages.print(&format!("`{readable_name}` {holder_info}"));
-                    last_holder = Some(holder_info.label);
-                }
-            }
+            Ok(RunEvent::HolderFound(inspection)) => reporter.report_holder(&inspection),
             Ok(RunEvent::RequestFinished(result)) => {
                 drop(holder_poller);
                 let refusal = match result {
@@ -283,23 +259,9 @@ fn acquire_one(
             Ok(RunEvent::StoreProblem(Some(why))) if is_refusal_of_the_system(&why) => {
                 return Err(why.into());
             }
-            Ok(RunEvent::StoreProblem(None)) => store_problem = None,
-            Ok(RunEvent::StoreProblem(Some(why))) if store_problem.as_ref() != Some(&why) => {
-                if reports_store_problem {
-                    messages.print(&format!("waiting for `{readable_name}`: {why}"));
-                }
-                (store_problem, last_holder) = (Some(why), None);
-            }
-            Ok(RunEvent::NotGranted(why))
-                // The user may only lack the rights to look.
-                if (shows_messages || is_held_back() && why.is_retryable())
-                    && store_problem.is_none()
-                    && reason_not_granted.as_ref() != Some(&why) =>
-            {
-                messages.print(&format!("waiting for `{readable_name}`: {why}"));
-                (reason_not_granted, last_holder) = (Some(why), None);
-            }
-            Ok(RunEvent::StoreProblem(_) | RunEvent::NotGranted(_)) => {}
+            Ok(RunEvent::StoreProblem(None)) => reporter.store_problem = None,
+            Ok(RunEvent::StoreProblem(Some(why))) => reporter.report_store_problem(why),
+            Ok(RunEvent::NotGranted(why)) => reporter.report_not_granted(why),
             Ok(
                 RunEvent::Lost(..)
                 | RunEvent::Released(..)
@@ -312,13 +274,130 @@ fn acquire_one(
     }
 }
 
+/// Tells the user why the wait for one lock goes on, without repeating a message.
+struct WaitReporter<'a> {
+    args: &'a RunArgs,
+    messages: &'a Messages,
+    name: &'a OsStr,
+    began_at: Instant,
+    /// Whether the user is shown every reason for the wait.
+    shows_messages: bool,
+    /// Whether a wait of [`HELD_BACK_DELAY`] is explained even without `shows_messages`.
+    tells_why: bool,
+    /// The holder that was last printed. An error clears it, so that it is printed again.
+    last_holder: Option<HolderInfo>,
+    /// Why the store cannot be reached. `None` while it works.
+    store_problem: Option<Error>,
+    /// Why the store does not grant the lock, if that was printed since a holder was last found.
+    reason_not_granted: Option<Error>,
+}
+
+impl<'a> WaitReporter<'a> {
+    fn new(waiter: &Waiter<'a>, name: &'a OsStr) -> Self {
+        let Waiter { args, messages, .. } = *waiter;
+        // Without its replicas, such a request would wait for ever and in silence.
+        let may_wait_for_replicas =
+            waiter.needs_replicas && args.wait_limit() == WaitLimit::Forever;
+        WaitReporter {
+            args,
+            messages,
+            name,
+            began_at: Instant::now(),
+            shows_messages: messages.is_verbose() && args.wait_limit() != WaitLimit::NoWait,
+            tells_why: args.is_scheduled || may_wait_for_replicas,
+            last_holder: None,
+            store_problem: None,
+            reason_not_granted: None,
+        }
+    }
+
+    /// Returns when to begin asking the store who holds the lock.
+    ///
+    /// Look up the holder only if a message will show it, or if a deadlock is possible. A deadlock
+    /// occurs if the holder is the `tenure run` that started this process.
+    fn first_holder_query_at(&self) -> Option<Instant> {
+        let may_deadlock =
+            inherited_locks::has_inherited_locks() && self.args.wait_limit() != WaitLimit::NoWait;
+        if self.shows_messages || may_deadlock {
+            Some(self.began_at + WAITING_MESSAGE_DELAY)
+        } else if self.tells_why {
+            Some(self.began_at + HELD_BACK_DELAY)
+        } else {
+            None
+        }
+    }
+
+    fn report_waiting(&self) {
+        if self.store_problem.is_none() {
+            let name = escape_unprintable(self.name.as_bytes());
+            self.messages
+                .print_verbose(&format!("waiting for `{name}`"));
+        }
+    }
+
+    fn report_holder(&mut self, inspection: &Inspection) {
+        self.reason_not_granted = None;
+        let holder = HolderInfo::from(inspection);
+        let is_shown = self.shows_messages || self.args.is_scheduled && self.is_held_back();
+        let is_new = self
+            .last_holder
+            .as_ref()
+            .is_none_or(|last| last.label != holder.label);
+        if is_shown && is_new {
+            let name = escape_unprintable(self.name.as_bytes());
+            self.messages.print(&format!("`{name}` {holder}"));
+            self.last_holder = Some(holder);
+        }
+    }
+
+    fn report_store_problem(&mut self, why: Error) {
+        if self.store_problem.as_ref() == Some(&why) {
+            return;
+        }
+        // Store problems are normally reported when the wait times out. With `--wait forever` there
+        // is no timeout, so report them at once.
+        if self.shows_messages || self.args.wait_limit() == WaitLimit::Forever {
+            self.print_reason(&why);
+        }
+        self.store_problem = Some(why);
+        self.last_holder = None;
+    }
+
+    fn report_not_granted(&mut self, why: Error) {
+        // An error that no retry fixes may only mean that the user lacks the rights to look.
+        let is_shown = self.shows_messages || self.is_held_back() && why.is_retryable();
+        if is_shown
+            && self.store_problem.is_none()
+            && self.reason_not_granted.as_ref() != Some(&why)
+        {
+            self.print_reason(&why);
+            self.reason_not_granted = Some(why);
+            self.last_holder = None;
+        }
+    }
+
+    fn is_held_back(&self) -> bool {
+        self.tells_why && self.began_at.elapsed() >= HELD_BACK_DELAY
+    }
+
+    fn print_reason(&self, why: &Error) {
+        let name = escape_unprintable(self.name.as_bytes());
+        self.messages.print(&format!("waiting for `{name}`: {why}"));
+    }
+}
+
 /// Requests the lock on a separate thread, which sends the result as an event.
 fn send_request(
-    wait_limit: WaitLimit,
+    waiter: &Waiter<'_>,
+    name: &OsStr,
     request: BlockingRequest,
-    overdue: Option<(BlockingLocks, OsString)>,
-    sender: Sender<RunEvent>,
 ) -> std::io::Result<()> {
+    let wait_limit = waiter.args.wait_limit();
+    let overdue = waiter
+        .args
+        .wait_overdue
+        .then(|| (waiter.locks.clone(), name.to_owned()));
+    let sender = waiter.sender.clone();
     let thread = thread::Builder::new().name("tenure-request".to_owned());
     thread.spawn(move || {
         let result = match wait_limit {
@@ -347,12 +426,14 @@ fn send_request(
 /// Returns `None` if the store reports an error or does not reply within `timeout`, and if a signal
 /// ends the wait. The signal goes back into the channel.
 pub(super) fn ask_store_for_holder(
+    waiter: &Waiter<'_>,
     name: &OsStr,
-    locks: &BlockingLocks,
     timeout: Duration,
-    (sender, inbox): (&Sender<RunEvent>, &Receiver<RunEvent>),
 ) -> Option<Option<Inspection>> {
-    let (name, locks, replies) = (name.to_owned(), locks.clone(), sender.clone());
+    let Waiter { sender, inbox, .. } = *waiter;
+    let name = name.to_owned();
+    let locks = waiter.locks.clone();
+    let replies = sender.clone();
     let thread = thread::Builder::new().name("tenure-inspect".to_owned());
     let inspect = move || drop(replies.send(RunEvent::Inspected(locks.inspect(name.as_bytes()))));
     thread.spawn(inspect).ok()?;
@@ -371,14 +452,12 @@ pub(super) fn ask_store_for_holder(
 }
 
 /// Asks the store repeatedly who holds the lock, and sends the replies as events. Stops when the returned sender is dropped.
-fn start_polling_for_holder(
-    name: &OsStr,
-    locks: &BlockingLocks,
-    needs_replicas: bool,
-    sender: Sender<RunEvent>,
-) -> Option<Sender<()>> {
+fn start_polling_for_holder(waiter: &Waiter<'_>, name: &OsStr) -> Option<Sender<()>> {
     let (keep_running, stopped) = channel();
-    let (name, locks) = (name.to_owned(), locks.clone());
+    let name = name.to_owned();
+    let locks = waiter.locks.clone();
+    let needs_replicas = waiter.needs_replicas;
+    let sender = waiter.sender.clone();
     let thread = thread::Builder::new().name("tenure-inspect".to_owned());
     let spawned = thread.spawn(move || {
         let probe_name = [name.as_bytes(), PROBE_LOCK_SUFFIX].concat();
