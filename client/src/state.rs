@@ -160,18 +160,22 @@ impl<M: Backend, R: Runtime> Shared<M, R> {
         let ended_locks = take(&mut state.ended_locks);
         let wakers = take(&mut state.wakers);
         let has_events = !state.observer_events.is_empty();
+
+        // A waker can run code that locks the state, and so can dropping a lock. So unlock first.
         drop(state);
         drop(ended_locks);
         wakers.into_iter().for_each(Waker::wake);
-        // Only one thread calls the observers at a time, so that the events of a lock stay in order. Set the flag after the wakers have
-        // run: a woken task may end the process, so it must be able to deliver the events itself.
+
+        // Only one thread calls the observers at a time, so that the events of a lock stay in
+        // order. Set the flag after the wakers have run: a woken task may end the process, so it
+        // must be able to deliver the events itself.
         if has_events && !replace(&mut self.lock().is_notifying_observers, true) {
             self.notify_observers();
         }
     }
 
-    /// Delivers the queued events to the observers, without holding the mutex. After [`MAX_EVENTS_IN_A_ROW`] events, leaves the rest to the
-    /// driver.
+    /// Delivers the queued events to the observers, without holding the mutex. After
+    /// [`MAX_EVENTS_IN_A_ROW`] events, leaves the rest to the driver.
     fn notify_observers(&self) {
         for delivered in 0_u64.. {
             let mut state = self.lock();
@@ -189,6 +193,7 @@ impl<M: Backend, R: Runtime> Shared<M, R> {
                 }
                 return;
             }
+
             let event = state.observer_events.pop_front();
             drop(state);
             if let Some(event) = event {

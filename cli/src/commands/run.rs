@@ -256,6 +256,7 @@ fn acquire_and_run(
         sender,
         inbox,
     } = context;
+
     let reply_timeout = internal::reply_timeout(store.config());
     let options = lock_options(args, locks.capabilities(), reply_timeout);
     let release_timeout = if locks.capabilities().survives_reconnect {
@@ -265,6 +266,7 @@ fn acquire_and_run(
         args.release_timeout.min(reply_timeout)
     };
     let patience = Patience::new(release_timeout, reply_timeout);
+
     let once = keep.map(|keep| {
         OnceRun::new(
             args,
@@ -281,6 +283,8 @@ fn acquire_and_run(
     {
         messages.print_verbose(&format!("period: {period}"));
     }
+
+    // With `--once`, the record of an earlier run can end the wait, or make it unnecessary.
     let waiter = Waiter {
         args,
         locks: &locks,
@@ -302,6 +306,7 @@ fn acquire_and_run(
         Some(job) => job.end_request(wait_result),
         None => wait_result,
     };
+
     // With several locks or with `--once`, a run can have acquired a lock that it does not use.
     let if_unused = if args.also.is_empty() && once.is_none() {
         patience.shortened()
@@ -310,6 +315,7 @@ fn acquire_and_run(
     };
     let (result, patience) = match wait_result {
         WaitResult::Granted(lock, extra_locks) => {
+            // Losses become events, so that the main thread handles them along with the signals.
             for lock in extra_locks.iter().chain([&lock]) {
                 let loss_sender = sender.clone();
                 let name = OsStr::from_bytes(lock.name()).to_owned();
@@ -352,6 +358,9 @@ fn acquire_and_run(
             (Ok(RunResult::from_signal(signal)), patience.shortened())
         }
     };
+
+    // The command has not run. Close the client, so that the releases of unused locks reach the
+    // store. A signal that cuts this short decides how `tenure` exits.
     let cleanup = run_cleanup(sender, inbox, patience, move || locks.close());
     match cleanup.interrupted_by() {
         Some(signal) => Ok(RunResult::from_signal(signal)),

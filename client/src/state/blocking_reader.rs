@@ -176,6 +176,8 @@ impl SocketReaderSelector {
         in_flight_count: impl FnOnce() -> Option<usize>,
         has_waiters_in_backoff: bool,
     ) -> bool {
+        // A caller with the permit reads the reply to one command. Without such a caller, the
+        // driver must read every reply, and the notifications for waiters (rule S17).
         let needs_driver = |count| {
             if self.permit.is_some() {
                 count > 1

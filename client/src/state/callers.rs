@@ -339,7 +339,8 @@ impl<M: Backend, R: Runtime> SharedReader for Shared<M, R> {
         let state = &mut *self.lock();
         let backend = &state.backend;
         let reader_selector = &mut state.reader_selector;
-        // Do not pause the driver while commands are waiting for the socket to become writable. Only the driver can send them.
+        // Do not pause the driver while commands are waiting for the socket to become writable.
+        // Only the driver can send them.
         let in_flight_count = match backend.in_flight_count() {
             Some(count) if !backend.needs_driver() => Some(count),
             _ => None,

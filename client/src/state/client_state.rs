@@ -223,22 +223,33 @@ impl<M: Backend, R: Runtime> ClientState<M, R> {
     /// Ends a request or a lock.
     pub(super) fn end(&mut self, lock_state: &Arc<LockState>, end_action: EndAction, now: Tick) {
         let Some(id) = lock_state.id() else { return };
-        // Check whether the lock has expired, because the driver may not have noticed the expiry yet.
+
+        // Check whether the lock has expired, because the driver may not have noticed the expiry
+        // yet.
         let check_result = self.is_observed.then(|| lock_state.check(now));
+        // From here on, the guard says that the lock is not held. If blocking work keeps the lock,
+        // the end is postponed instead.
         let Some((phase, began_at)) = lock_state.begin_release(end_action, &mut self.wakers) else {
             return;
         };
+
+        // A drain waits for every guard, and reports whether one lost its lock before its work
+        // ended.
         if self.is_draining {
             let is_lost = matches!(lock_state.check(now), Err(Error::Lost(lost)) if lost.cause != Cause::Closed);
             self.has_lost_lock_in_drain |= is_lost && !lock_state.has_work_ended();
             self.wake_watchers();
         }
+
+        // Tell the lease table, which stops renewing (rule S4). Unless the lock is abandoned, it
+        // also removes the key (rule S6).
         let was_lost = phase == PhaseBeforeRelease::Lost;
         let leases = self.backend.leases_mut();
         match end_action {
             EndAction::Release if !was_lost => leases.release(now, id),
-            // If the lock is already lost, `release` returns an error without waiting for the server. Continue as if the caller had dropped
-            // the guard, so that the client removes the key in the background.
+            // If the lock is already lost, `release` returns an error without waiting for the
+            // server. Continue as if the caller had dropped the guard, so that the client removes
+            // the key in the background.
             EndAction::Release | EndAction::Drop => leases.drop_guard(now, id),
             EndAction::Abandon => leases.abandon(now, id),
             EndAction::Cancel => {
@@ -246,8 +257,9 @@ impl<M: Backend, R: Runtime> ClientState<M, R> {
                 (self.interrupted_waits).retain(|it| !Arc::ptr_eq(&it.lock_state, lock_state));
             }
         }
-        // Remove the `LockState` if the caller needs no more events. This is the case if the caller has dropped the guard or future, or was
-        // already told that the lock is lost.
+
+        // Remove the `LockState` if the caller needs no more events. This is the case if the caller
+        // has dropped the guard or future, or was already told that the lock is lost.
         if was_lost || matches!(end_action, EndAction::Drop | EndAction::Cancel) {
             self.locks[id.index()].take_if(|present| Arc::ptr_eq(present, lock_state));
             let change = match (phase, check_result) {
@@ -260,6 +272,8 @@ impl<M: Backend, R: Runtime> ClientState<M, R> {
             };
             self.report(lock_state, change, now.saturating_since(began_at));
         }
+
+        // Without a driver, the caller would wait for ever for the reply to its release.
         if self.driver_ended {
             self.handle_driver_end(now);
         }
@@ -353,14 +367,17 @@ impl<M: Backend, R: Runtime> ClientState<M, R> {
         (now, received.may_have_more)
     }
 
-    /// Lets a task read the reply to its own request, which avoids waking the driver. This is allowed only if no other request uses the
-    /// connection. The driver resumes reading after [`MAX_READ_TIME_PER_CALLER`], in case the task has stopped polling its future.
+    /// Lets a task read the reply to its own request, which avoids waking the driver. This is
+    /// allowed only if no other request uses the connection. The driver resumes reading after
+    /// [`MAX_READ_TIME_PER_CALLER`], in case the task has stopped polling its future.
     ///
-    /// Returns `true` if the task is now waiting on the socket, and will be woken when data arrives.
+    /// Returns `true` if the task is now waiting on the socket, and will be woken when data
+    /// arrives.
     #[inline(always)]
     pub(super) fn try_read_own_reply(&mut self, cx: &mut Context<'_>) -> bool {
         let is_other_task = |waker: &Waker| !waker.will_wake(cx.waker());
-        // Leave the reading to the driver if another task or a query expects a reply. If this task were slow, it would delay that reply.
+        // Leave the reading to the driver if another task or a query expects a reply. If this task
+        // were slow, it would delay that reply.
         let would_delay_others =
             self.reader_task_waker.as_ref().is_some_and(is_other_task) || !self.queries.is_empty();
         let may_read = !self.driver_ended && !would_delay_others && self.backend.caller_may_read();
@@ -371,14 +388,18 @@ impl<M: Backend, R: Runtime> ClientState<M, R> {
                 return false;
             }
         };
+
         let received_at = self.backend.read_once(cx);
         self.is_driver_reading = false;
-        // The driver resumes reading from the socket at this time, even if the calling task is still waiting for its reply.
+        // The driver resumes reading from the socket at this time, even if the calling task is
+        // still waiting for its reply.
         self.wake_driver_by(last_request_at + MAX_READ_TIME_PER_CALLER);
         let Some(now) = received_at else {
             self.reader_task_waker = Some(cx.waker().clone());
             return true;
         };
+
+        // Data has arrived. The driver reads any reply that is still missing (rule S17).
         self.last_request_at = None;
         self.reader_task_waker = None;
         self.flush(now);
@@ -387,7 +408,8 @@ impl<M: Backend, R: Runtime> ClientState<M, R> {
         false
     }
 
-    /// Makes the driver read all replies from now on. If a task was reading its own reply, wakes that task, so that it stops reading.
+    /// Makes the driver read all replies from now on. If a task was reading its own reply, wakes
+    /// that task, so that it stops reading.
     pub(super) fn resume_reading_in_driver(&mut self) {
         self.last_request_at = None;
         self.is_driver_reading = true;
@@ -436,11 +458,16 @@ impl<M: Backend, R: Runtime> ClientState<M, R> {
 
     #[inline(always)]
     fn handle_lease_event(&mut self, LockEvent { id, kind }: LockEvent, now: Tick) {
+        // If the caller needs no more events, the slot is empty or belongs to a newer request. So
+        // compare the whole ID.
         let is_recipient = |lock_state: &mut Arc<LockState>| lock_state.id() == Some(id);
         let slot = self.locks.get_mut(id.index());
         let Some(lock_state) = slot.and_then(|slot| slot.take_if(is_recipient)) else {
             return;
         };
+
+        // A waiter can outlast an error (rule S10). It then stays out of `locks` until its next
+        // request, and its caller is told nothing.
         let kind = match kind {
             EventKind::Failed(_) | EventKind::TimedOut(_) => {
                 let Some(kind) = self.end_or_interrupt(now, id, &lock_state, kind) else {
@@ -450,6 +477,8 @@ impl<M: Backend, R: Runtime> ClientState<M, R> {
             }
             kind => kind,
         };
+
+        // The report of a renewal needs the validity that this event replaces.
         let was_valid_until = lock_state.valid_until();
         let (began_at, has_ended) = lock_state.handle_event(&kind, now, &mut self.wakers);
         if self.is_observed {
@@ -467,6 +496,9 @@ impl<M: Backend, R: Runtime> ClientState<M, R> {
             };
             self.report(&lock_state, change, now.saturating_since(began_at));
         }
+
+        // Put the state back if more events can follow. Otherwise keep it until the mutex is
+        // unlocked, because dropping it here could deadlock.
         if !has_ended {
             self.locks[id.index()] = Some(lock_state);
             return;
@@ -516,13 +548,15 @@ impl<M: Backend, R: Runtime> ClientState<M, R> {
         let change = match (was_connected, is_connected) {
             (None | Some(false), true) => 1,
             (Some(true), false) => -1,
+            // Observers also learn that the first attempt to connect has failed.
             (None, false) => 0,
             (Some(true), true) | (Some(false), false) => return,
         };
         self.observe(ObserverEvent::ConnectionCount(change));
     }
 
-    /// Queues an event about a lock for the observers. `duration` is the waiting time of a request, or the hold time of a lock.
+    /// Queues an event about a lock for the observers. `duration` is the waiting time of a request,
+    /// or the hold time of a lock.
     pub(super) fn report(
         &mut self,
         lock: &Arc<LockState>,

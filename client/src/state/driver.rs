@@ -89,8 +89,10 @@ impl Future for Driver {
         if !self.is_main_driver_done {
             self.is_main_driver_done = self.main_driver.as_mut().poll(cx).is_ready();
         }
-        // The second connection is only for locks that wait for replicas, so most clients never use it. If the connection is unused, poll
-        // `replicated_lock_driver` only when the waker has changed or the main driver has ended.
+
+        // The second connection is only for locks that wait for replicas, so most clients never use
+        // it. If the connection is unused, poll `replicated_lock_driver` only when the waker has
+        // changed or the main driver has ended.
         let is_used = &self.blocking_reader.uses_second_connection;
         let last_waker = self.replicated_lock_driver_waker.as_ref();
         let has_current_waker = last_waker.is_some_and(|waker| waker.will_wake(cx.waker()));
@@ -99,6 +101,7 @@ impl Future for Driver {
             self.replicated_lock_driver
                 .take_if(|driver| driver.as_mut().poll(cx).is_ready());
         }
+
         if self.is_main_driver_done && self.replicated_lock_driver.is_none() {
             Poll::Ready(())
         } else {
@@ -158,7 +161,8 @@ impl<M: Backend, R: Runtime> Future for ConnectionDriver<M, R> {
     }
 }
 
-/// Reads, handles timeouts and writes until there is nothing left to do. Returns `Ready` when the client has ended.
+/// Reads, handles timeouts and writes until there is nothing left to do. Returns `Ready` when the
+/// client has ended.
 fn run_event_loop<M: Backend, R: Runtime>(
     state: &mut ClientState<M, R>,
     runtime: &R,
@@ -166,31 +170,38 @@ fn run_event_loop<M: Backend, R: Runtime>(
     cx: &mut Context<'_>,
 ) -> Poll<()> {
     for _ in 0..MAX_ROUNDS_BEFORE_YIELD {
+        // Read first, so that no lock is given up while its reply waits to be read (rule S2).
         let mut received = state.backend.receive(Some(cx));
         let mut now = received.received_at.unwrap_or_else(|| runtime.now());
         if !received.may_have_more && state.backend.deadline(now) <= now {
-            // A timeout is due. After a pause of the process, the socket can contain a reply that the runtime has not reported yet. Read
-            // the socket directly, so that this reply is processed before the timeout (rule S2 in `docs/safety.md`).
+            // A timeout is due. After a pause of the process, the socket can contain a reply that
+            // the runtime has not reported yet. Read the socket directly, so that this reply is
+            // processed before the timeout (rule S2 in `docs/safety.md`).
             let direct_read = state.backend.receive(None);
             if let Some(received_at) = direct_read.received_at {
                 received = direct_read;
                 now = received_at;
             }
         }
+
+        // The driver may have taken the reply for which a thread waits on the socket.
         if received.received_at.is_some() {
             state.reader_selector.invalidate_read_permit();
         }
         if received.may_have_more {
-            // Read the remaining data before checking for timeouts. Otherwise a renewal could time out although its reply has already
-            // arrived.
+            // Read the remaining data before checking for timeouts. Otherwise a renewal could time
+            // out although its reply has already arrived.
             state.flush(now);
             continue;
         }
+
+        // All replies that have arrived are processed, so it is safe to act on what is due.
         state.backend.handle_timeout(now);
         state.flush(now);
         if state.next_resumption() <= now {
             state.resume_waits(now);
         }
+
         if state.has_ended() {
             state.driver_ended = true;
             state.backend.shut_down();
@@ -199,15 +210,19 @@ fn run_event_loop<M: Backend, R: Runtime>(
         if state.backend.poll_send(cx).is_ready() {
             continue;
         }
+
+        // Nothing is left to do. Find the earliest time at which the driver must run again.
         let requested_wake_time = replace(&mut state.requested_wake_time, Tick::MAX);
         let due = state.backend.deadline(now).min(requested_wake_time);
         let due = due.min(state.next_resumption());
         let mut due = due.min(state.watchers.take_due_wakers(now, &mut state.wakers));
+        // A timer does not count a suspension of the machine, but the clock does (rule S12).
         if state.backend.leases().holds_any_lock() {
             due = due.min(now + CLOCK_CHECK_INTERVAL);
         }
-        // If the timer is already set to an earlier time, do not reset it. An early wake-up costs only one extra check, and most deadlines
-        // are cancelled before they are due.
+
+        // If the timer is already set to an earlier time, do not reset it. An early wake-up costs
+        // only one extra check, and most deadlines are cancelled before they are due.
         if due < state.timer_deadline || state.timer_deadline <= now {
             state.timer_deadline = due;
             if due != Tick::MAX {
@@ -217,9 +232,12 @@ fn run_event_loop<M: Backend, R: Runtime>(
         if state.timer_deadline == Tick::MAX || timer.as_mut().poll(cx).is_pending() {
             return Poll::Pending;
         }
+
         // The timer has fired. Clear its deadline, so that the next round sets a new one.
         state.timer_deadline = Tick::MAX;
     }
+
+    // There may be more to do, but other tasks and callers need their turn.
     cx.waker().wake_by_ref();
     Poll::Pending
 }

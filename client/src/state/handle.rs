@@ -172,8 +172,8 @@ impl Handle {
 
     /// Returns the store, or [`Error::Forked`] in a forked process.
     ///
-    /// A forked process must use neither the store nor a [`LockState`]: the socket belongs to the parent, and a mutex that was locked
-    /// during the fork stays locked forever.
+    /// A forked process must use neither the store nor a [`LockState`]: the socket belongs to the
+    /// parent, and a mutex that was locked during the fork stays locked forever.
     #[inline]
     pub(crate) fn ops(&self) -> Result<&dyn ClientOps, Error> {
         let process = self.owner_process.id();

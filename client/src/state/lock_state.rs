@@ -195,11 +195,12 @@ impl LockState {
         self.inner().extras.as_mut()?.outlasted.take().map(|it| *it)
     }
 
-    /// Updates the state after an event, and adds the wakers of the affected futures to `wakers`. The store must unlock its mutexes before
-    /// it calls the wakers.
+    /// Updates the state after an event, and adds the wakers of the affected futures to `wakers`.
+    /// The store must unlock its mutexes before it calls the wakers.
     ///
-    /// Returns `(began_at, has_ended)`. If the lock was acquired before this event, `began_at` is the time of the grant. Otherwise, it is
-    /// the start time of the request. If `has_ended` is `true`, the store can drop this state.
+    /// Returns `(began_at, has_ended)`. If the lock was acquired before this event, `began_at` is
+    /// the time of the grant. Otherwise, it is the start time of the request. If `has_ended` is
+    /// `true`, the store can drop this state.
     #[inline(always)]
     pub(crate) fn handle_event(
         &self,
@@ -210,9 +211,14 @@ impl LockState {
         let mut inner = self.inner();
         let began_at = inner.began_at;
         let was_held = matches!(inner.phase, LockPhase::Held);
+
+        // The arms that keep the phase return early, so they do not wake the caller of `acquire` or
+        // `release`.
         inner.phase = match kind {
             EventKind::Acquired { valid_until, fence } => {
                 inner.began_at = now;
+                // Set the fence before the validity. Both are read without the mutex, and whoever
+                // sees the lock as held must see its fence too.
                 self.fence
                     .store(fence.unwrap_or(NO_FENCE), Ordering::Release);
                 self.set_valid_until(Some(*valid_until));
@@ -224,7 +230,8 @@ impl LockState {
                 LockPhase::Failed(Box::new(Error::TimedOut { holder }))
             }
             EventKind::Failed(report) => LockPhase::Failed(Box::new(report.clone().into())),
-            // The reply to a renewal can arrive after the release has begun. Ignore such a reply, or the lock would appear held again.
+            // The reply to a renewal can arrive after the release has begun. Ignore such a reply,
+            // or the lock would appear held again.
             EventKind::Renewed { .. } if !was_held => return (began_at, false),
             EventKind::Renewed { valid_until } => {
                 self.set_valid_until(Some(*valid_until));
@@ -236,25 +243,30 @@ impl LockState {
                 self.finish_renewal(&mut inner, RenewalOutcome::Failed, wakers);
                 return (began_at, false);
             }
-            // Make `is_held` return `false` at once. The phase stays `Held` until the `Lost` event arrives with the cause of the loss.
+            // Make `is_held` return `false` at once. The phase stays `Held` until the `Lost` event
+            // arrives with the cause of the loss.
             EventKind::NoLongerHeld => {
                 self.set_valid_until(None);
                 return (began_at, false);
             }
             EventKind::Lost { lost, by } => {
                 self.set_valid_until(None);
+                // Every future that waits for the loss is woken (rule S8).
                 inner.take_wakers(WaitReason::End, wakers);
                 LockPhase::Lost(Box::new(Lost::new(*lost, by.clone())))
             }
             &EventKind::Released { confirmed } => LockPhase::Released { confirmed },
             EventKind::Abandoned => LockPhase::Abandoned,
         };
+
         if let Some(waker) = inner.caller_waker.take() {
             wakers.push(waker);
         }
+
         let has_ended = match inner.phase {
             LockPhase::Held => false,
-            // If the lock was held, the caller still has the guard. The client must keep this `LockState` until the guard is dropped.
+            // If the lock was held, the caller still has the guard. The client must keep this
+            // `LockState` until the guard is dropped.
             LockPhase::Lost(_) => !was_held,
             _ => true,
         };

@@ -65,9 +65,11 @@ pub(crate) fn report_request_start(
 }
 
 impl ObserverEvent {
-    /// Delivers the event to each observer, and catches any panic. An uncaught panic would stop the driver, or abort the process if the
-    /// thread is already panicking. Rust still prints the panic message.
+    /// Delivers the event to each observer, and catches any panic. An uncaught panic would stop the
+    /// driver, or abort the process if the thread is already panicking. Rust still prints the panic
+    /// message.
     pub(crate) fn notify(&self, observers: &[Arc<dyn Observer>], store: &'static str) {
+        // Declared here, because the event borrows from it.
         let details;
         let event = match self {
             &ObserverEvent::ConnectionCount(change) => {
@@ -107,6 +109,7 @@ impl ObserverEvent {
                 change.to_event(lock, *duration)
             }
         };
+
         call_each(observers, |observer| observer.event(&event));
     }
 }
@@ -141,8 +144,10 @@ impl LockChange {
     }
 
     fn to_event<'a>(&'a self, lock: ObservedLock<'a>, duration: Duration) -> Event<'a> {
+        // The duration is the waiting time of a request, or the hold time of a lock.
         let waited = duration;
         let held = duration;
+
         match *self {
             LockChange::Acquired => Event::Acquired { lock, waited },
             LockChange::HeldByOther(ref holder) => Event::HeldByOther {

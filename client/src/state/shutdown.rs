@@ -63,11 +63,12 @@ impl<M: Backend, R: Runtime> Shared<M, R> {
         }
     }
 
-    /// Blocks until the server has replied to the pending releases. Closing the socket too early could make the server discard these
-    /// commands. This thread reads the replies itself, because the runtime has shut down or the process is about to exit.
+    /// Blocks until the server has replied to the pending releases. Closing the socket too early
+    /// could make the server discard these commands. This thread reads the replies itself, because
+    /// the runtime has shut down or the process is about to exit.
     ///
-    /// This method checks the socket repeatedly, and sleeps between the checks. A blocking read could hang, because a driver that is still
-    /// running could take the reply first.
+    /// This method checks the socket repeatedly, and sleeps between the checks. A blocking read
+    /// could hang, because a driver that is still running could take the reply first.
     pub(super) fn wait_for_releases(&self) {
         while self.receive() {}
         self.wait_until_spent(self.shutdown_wait, |deadline| {
@@ -79,6 +80,8 @@ impl<M: Backend, R: Runtime> Shared<M, R> {
                 if missing_replies.is_none() {
                     return;
                 }
+
+                // Give up early on a silent server: after a fifth of the budget without progress.
                 let now = Instant::now();
                 if missing_replies != awaited {
                     awaited = missing_replies;
@@ -87,6 +90,7 @@ impl<M: Backend, R: Runtime> Shared<M, R> {
                 if now >= give_up_at {
                     return self.lock().backend.give_up_replies();
                 }
+
                 thread::sleep(pause);
                 pause = longest_pause.min(2 * pause);
                 while self.receive() {}

@@ -57,6 +57,8 @@ impl Refusal {
             Refusal::HeldByOther(holder) | Refusal::TimedOut(holder) => holder,
             Refusal::QueueFull => &Holder::UNKNOWN,
         };
+
+        // A run that is refused because of the `tenure run` that started it has its own report.
         if let Some(Some(inspection)) = &reply
             && inherited_locks::would_deadlock_with_outer_run(
                 name.as_bytes(),
@@ -67,11 +69,13 @@ impl Refusal {
             return Ok(report_nested_run(args, name, messages, event_log));
         }
         if let (Refusal::TimedOut(Holder::UNKNOWN), None) = (self, &reply) {
-            // The store did not reply, so the lock may or may not be taken. Do not use the exit status from `--conflict-exit-code`. That
-            // status can be 0, which would hide the failure.
+            // The store did not reply, so the lock may or may not be taken. Do not use the exit
+            // status from `--conflict-exit-code`. That status can be 0, which would hide the
+            // failure.
             let text = "the store did not reply in time";
             return Err(ExitError::new(UNAVAILABLE, "unavailable", text));
         }
+
         // If `ask_store_for_holder` returned no holder, use the holder from the failed attempt.
         let inspection = reply.flatten();
         let holder_info =
@@ -79,6 +83,8 @@ impl Refusal {
         let held_for = holder_info.since.and_then(|since| since.elapsed().ok());
         let held_for = held_for.unwrap_or_default();
         let is_stale = args.stale_after.is_some_and(|limit| held_for > limit);
+
+        // A holder that has exceeded `--stale-after` is reported even with `--quiet`.
         let name = escape_unprintable(name.as_bytes());
         let advice = self.advice(args, &holder_info);
         let text = format!("`{name}` {holder_info}{advice}");
@@ -90,6 +96,7 @@ impl Refusal {
         } else {
             print_routine_message(args, messages, &text);
         }
+
         event_log.report("refused", |object| {
             let object = match &holder_info.label {
                 Some(label) => object.text("holder", &unescaped_label(label)),
@@ -125,7 +132,8 @@ impl Refusal {
             Refusal::HeldByOther(_) | Refusal::TimedOut(_) if holder_info.is_overdue() => {
                 "; use --wait-overdue to take it after one more lease".to_owned()
             }
-            // Do not recommend `--wait 30s` if the minimum hold time keeps the lock taken for longer than that.
+            // Do not recommend `--wait 30s` if the minimum hold time keeps the lock taken for
+            // longer than that.
             Refusal::HeldByOther(_)
                 if holder_info.released_early && holder_info.remaining > Some(RECOMMENDED_WAIT) =>
             {

@@ -197,6 +197,8 @@ impl Supervisor<'_> {
         guard_process: &mut GuardProcess,
         terminal: &mut Option<Terminal>,
     ) -> Result<FinishedCommand, ExitError> {
+        // Without `--foreground`, the command joins the process group of the guard process. That
+        // group needs the terminal before the command first uses it.
         let command_group = (!self.args.foreground).then(|| guard_process.id());
         let has_terminal = Terminal::has_terminal_input_and_output();
         if has_terminal
@@ -205,10 +207,13 @@ impl Supervisor<'_> {
         {
             terminal.give_to_command(group);
         }
-        // If a signal has already arrived, end `tenure` and do not start the command. Later signals are forwarded to the command.
+
+        // If a signal has already arrived, end `tenure` and do not start the command. Later signals
+        // are forwarded to the command.
         if let Some(finished) = self.handle_events_before_start() {
             return Ok(finished);
         }
+
         let command = command::spawn(
             self.args,
             &self.lock,
@@ -217,12 +222,14 @@ impl Supervisor<'_> {
             command_group,
             self.once.as_ref().and_then(OnceRun::period),
         )?;
-        // The guard process kills the command if `tenure` dies. If the command runs in another process group, as with --foreground, the
-        // guard process needs the command's process ID. Such a command keeps running if `tenure` is killed before it has sent the ID.
+        // The guard process kills the command if `tenure` dies. If the command runs in another
+        // process group, as with --foreground, the guard process needs the command's process ID.
+        // Such a command keeps running if `tenure` is killed before it has sent the ID.
         let _ = guard_process.register_process_to_kill(command);
         self.event_log.report("started", |object| {
             object.number("pid", command.as_raw_nonzero().get().unsigned_abs())
         });
+
         let mut running = RunningCommand {
             supervisor: self,
             guard_process,
@@ -293,6 +300,7 @@ impl Supervisor<'_> {
             shutdown_requested,
             ..
         } = finished;
+        // The lock that has reached its time limit is in the list, but does not count as lost.
         let lock_was_lost = if reached_time_limit {
             lost_lock_names.len() > 1
         } else {
@@ -306,8 +314,12 @@ impl Supervisor<'_> {
             extra_locks,
             ..
         } = self;
+
         let locks = self.locks.clone();
         let sender = self.sender.clone();
+
+        // Look at the leases before the release takes the locks. Wait less for the store if no lock
+        // is left to release, or if somebody has asked `tenure` to end.
         let all_locks = || extra_locks.iter().chain([&lock]);
         let ended_at = Instant::now();
         let shortest_lease = all_locks().map(rest_of_lease).min().unwrap_or_default();
@@ -319,6 +331,7 @@ impl Supervisor<'_> {
         } else {
             self.patience.with_failover()
         };
+
         // The minimum hold time (`--at-least`) does not apply if the command never started.
         let skips_min_hold = !was_started && args.min_hold.is_some();
         let will_lead_again = args.is_leader_mode && lock_was_lost && !shutdown_requested;
@@ -332,15 +345,22 @@ impl Supervisor<'_> {
                 locks.close();
             }
         });
+
         if self.locks.capabilities().survives_reconnect {
             let is_within_lease = ended_at.elapsed() < shortest_lease;
             account_for_late_replies(&mut cleanup, was_held_to_the_end, is_within_lease);
         }
+
+        // A release can reveal a loss that nobody had noticed. After any loss, the results of the
+        // releases are not reported.
         let found_loss_at_release =
             report_losses_at_release(&cleanup, &lost_lock_names, messages, event_log);
         if !lock_was_lost && !found_loss_at_release && !skips_min_hold {
             report_release_results(args, &cleanup, messages, event_log);
         }
+
+        // The first of these decides how the run ends: a signal that has cut the release short, a
+        // loss, the time limit, and the command's own exit.
         if let Some(signal) = cleanup.interrupted_by() {
             return RunResult::from_signal(signal);
         }
@@ -348,7 +368,8 @@ impl Supervisor<'_> {
             return RunResult {
                 process_exit: ProcessExit::Status(args.lost_exit_code),
                 reason: "lost",
-                // If `tenure` did not notice the loss until it released the lock, the command had already finished. Do not restart it.
+                // If `tenure` did not notice the loss until it released the lock, the command had
+                // already finished. Do not restart it.
                 should_lead_again: will_lead_again && cleanup.signal.is_none(),
             };
         }

@@ -69,30 +69,38 @@ const RETRY_FOREVER: Retries = Retries {
     longest_outage: Duration::MAX,
 };
 
-/// Acquires all locks, in the way of [`tenure::RequestAll::acquire`]: it waits for one lock at a time, and then tries later ones at
-/// once. Every `tenure run` waits in the same order, which prevents deadlocks.
+/// Acquires all locks, in the way of [`tenure::RequestAll::acquire`]: it waits for one lock at a
+/// time, and then tries later ones at once. Every `tenure run` waits in the same order, which
+/// prevents deadlocks.
 pub(super) fn acquire_all(
     waiter: &Waiter<'_>,
     mut options: LockOptions,
 ) -> Result<WaitResult, ExitError> {
     let Waiter { args, locks, .. } = *waiter;
+
+    // All locks share one deadline.
     let deadline = match args.wait_limit() {
         WaitLimit::For(limit) => Instant::now().checked_add(limit),
         WaitLimit::NoWait => Some(Instant::now()),
         WaitLimit::Forever => None,
     };
     let time_left = || deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+
     let names = Vec::from_iter(args.sorted_names());
     if names.len() > 1 {
-        // This makes a worker thread send the commands for a database, many at a time. Otherwise each release would wait for its reply.
+        // This makes a worker thread send the commands for a database, many at a time. Otherwise
+        // each release would wait for its reply.
         drop(locks.clone().into_async());
         // The queues only prevent starvation. The order of the names prevents deadlocks.
         if args.wait_limit() != WaitLimit::NoWait && locks.capabilities().queues {
             options = options.fair();
         }
     }
+
     let mut acquired = UnusedLocks::default();
+    // Who held the next lock at the last attempt. It explains a wait that gets no reply in time.
     let mut holder = None;
+    // How many locks to try at once. It follows the number that the last attempts have acquired.
     let mut window = usize::MAX;
     // The time limit counts from the grant of the last lock, so that lock has its own request.
     let without_time_limit = if args.time_limit.is_some() {
@@ -100,7 +108,9 @@ pub(super) fn acquire_all(
     } else {
         &names[..]
     };
+
     while let Some(name) = names.get(acquired.0.len()) {
+        // Wait for the first lock that is missing.
         let request = locks.lock(name.as_bytes()).options(options.clone());
         let request = match args.time_limit {
             Some(limit) if acquired.0.len() == without_time_limit.len() => {
@@ -121,8 +131,11 @@ pub(super) fn acquire_all(
             }
             Err(wait_result) => return Ok(wait_result),
         }
+
+        // Try the later locks without waiting, until one is not granted.
         loop {
-            // While this process waited for one lock, it may have lost another. In that case, release all locks and start again.
+            // While this process waited for one lock, it may have lost another. In that case,
+            // release all locks and start again.
             if !acquired.0.iter().all(|lock| lock.is_held()) {
                 acquired = UnusedLocks::default();
             }
@@ -132,6 +145,7 @@ pub(super) fn acquire_all(
             if remaining.is_empty() {
                 break;
             }
+
             let request = locks.lock_all(remaining.iter().take(window).map(|name| name.as_bytes()));
             spawn_attempts(request.options(options.clone()), waiter.sender.clone())?;
             let held_before = acquired.0.len();
@@ -147,6 +161,8 @@ pub(super) fn acquire_all(
             break;
         }
     }
+
+    // The locks are in the order of `names`. Take out the main lock.
     let lock = acquired
         .0
         .remove(names.partition_point(|name| **name < *args.name));
@@ -211,17 +227,22 @@ fn acquire_one(
     request: BlockingRequest,
 ) -> Result<Result<BlockingLock, WaitResult>, ExitError> {
     let Waiter { args, inbox, .. } = *waiter;
+
+    // The request runs on another thread, so that this one can handle signals.
     send_request(waiter, name, request).map_err(|error| process_or_thread_error(&error))?;
+
     // Dropping `holder_poller` stops the thread that asks the store who holds the lock.
     let mut holder_poller = None;
     let mut reporter = WaitReporter::new(waiter, name);
     let mut first_holder_query_at = reporter.first_holder_query_at();
+
     loop {
         let event = match first_holder_query_at {
             Some(at) => inbox.recv_timeout(at.saturating_duration_since(Instant::now())),
             None => inbox.recv().map_err(RecvTimeoutError::from),
         };
         match event {
+            // The wait has lasted long enough to look up the holder. This happens only once.
             Err(RecvTimeoutError::Timeout) => {
                 first_holder_query_at = None;
                 reporter.report_waiting();
@@ -415,13 +436,15 @@ fn send_request(
             Some((locks, name)) => retry_while_overdue(result, &request, &locks, &name),
             None => result,
         };
-        // If the main thread has dropped the receiver, `send` fails. The lock in `result` is then dropped, which releases it.
+        // If the main thread has dropped the receiver, `send` fails. The lock in `result` is then
+        // dropped, which releases it.
         let _ = sender.send(RunEvent::RequestFinished(result));
     })?;
     Ok(())
 }
 
-/// Asks the store who holds the lock. Returns `Some(Some(holder))` if the lock is held, and `Some(None)` if it is free.
+/// Asks the store who holds the lock. Returns `Some(Some(holder))` if the lock is held, and
+/// `Some(None)` if it is free.
 ///
 /// Returns `None` if the store reports an error or does not reply within `timeout`, and if a signal
 /// ends the wait. The signal goes back into the channel.
@@ -451,7 +474,8 @@ pub(super) fn ask_store_for_holder(
     }
 }
 
-/// Asks the store repeatedly who holds the lock, and sends the replies as events. Stops when the returned sender is dropped.
+/// Asks the store repeatedly who holds the lock, and sends the replies as events. Stops when the
+/// returned sender is dropped.
 fn start_polling_for_holder(waiter: &Waiter<'_>, name: &OsStr) -> Option<Sender<()>> {
     let (keep_running, stopped) = channel();
     let name = name.to_owned();

@@ -43,6 +43,9 @@ impl<M: Backend, R: Runtime> ClientState<M, R> {
         let Some(request) = EndedWait::of(self.backend.leases(), id) else {
             return Some(kind);
         };
+
+        // Only a waiter that has found the lock taken, in this request or an earlier one, can
+        // outlast an error (rule S10).
         let earlier = lock_state.take_outlasted();
         let taken_at = request.taken_at.max(earlier.as_ref().map(|it| it.taken_at));
         let may_go_on =
@@ -63,6 +66,9 @@ impl<M: Backend, R: Runtime> ClientState<M, R> {
                 };
             }
         };
+
+        // The caller is not told of the error, but the observers are. Remember it, in case the wait
+        // ends without a cause of its own.
         let outlasted = Outlasted {
             taken_at,
             error: error.clone(),
@@ -73,6 +79,8 @@ impl<M: Backend, R: Runtime> ClientState<M, R> {
         };
         self.report(lock_state, Some(change), Duration::ZERO);
         lock_state.set_outlasted(outlasted);
+
+        // The driver makes the next request after a pause.
         self.keep_wait(InterruptedWait {
             lock_state: Arc::clone(lock_state),
             request,

@@ -147,6 +147,8 @@ impl Plan {
         if let Some(record) = self.find_quickly().await? {
             return Ok(Claim::Done(record));
         }
+
+        // Declared first, so that the request for the lock is dropped before the read.
         let mut finding = pin!(self.find_repeatedly());
         let mut acquiring = self.request.clone().acquire();
         poll_fn(|cx| match Pin::new(&mut acquiring).poll(cx) {
@@ -171,7 +173,8 @@ impl Plan {
         Ok(found)
     }
 
-    /// Returns the record of a success that counts for this call. Returns `None` if there is none, or if the store is slow or away.
+    /// Returns the record of a success that counts for this call. Returns `None` if there is none,
+    /// or if the store is slow or away.
     ///
     /// # Errors
     /// Errors that a retry does not fix.
@@ -183,6 +186,7 @@ impl Plan {
         let mut timeout = Timeout::new(handle, FIRST_READ_TIMEOUT);
         let mut progress = admission.progress();
         let is_in_burst = matches!(place, Place::Waiting(_));
+
         poll_fn(|cx| {
             if place.poll(cx).is_ready() {
                 if let Poll::Ready(found) = finding.as_mut().poll(cx) {
@@ -190,6 +194,7 @@ impl Plan {
                     return Poll::Ready(found);
                 }
             }
+
             while timeout.poll(cx).is_ready() {
                 // In a burst, the call waits for as long as the store answers other calls.
                 let earlier = std::mem::replace(&mut progress, admission.progress());
@@ -198,6 +203,7 @@ impl Plan {
                 }
                 timeout = Timeout::new(handle, FIRST_READ_TIMEOUT);
             }
+
             // A failed attempt to connect wakes the timeout too.
             match handle.ops()?.check_connection() {
                 Err(error) if error.is_retryable() => Poll::Ready(Ok(None)),
@@ -263,6 +269,9 @@ impl Plan {
             .token()
             .ok_or_else(|| held.check().err().unwrap_or(Error::NotHeld))?;
         self.token = token.as_str().into();
+
+        // Only the holder can write the record, so this read decides whether the work runs
+        // (rule S25).
         let record = self.read().await?;
         self.found = record.as_ref().map(|record| record.run.clone());
         if record
@@ -271,6 +280,8 @@ impl Plan {
         {
             return Ok(record);
         }
+
+        // With `at_most_once`, the record of the start replaces this one, and an undo restores it.
         let found = record.map(|record| record.bytes);
         self.replaced = if self.request.options.is_at_most_once {
             found.clone()
@@ -390,11 +401,14 @@ impl Plan {
             .options
             .is_at_most_once
             .then(|| self.undo_start(&lock));
+
         async move {
             let mut cut_off = CutOff(None);
             let ended = lock
                 .run_until_lost(pin!(async {
                     self.announce(&lock).await;
+                    // The work begins, so the record of its start must stay (rule S26). Dropping a
+                    // write that is tied to its caller ends it.
                     if let Some(mut undoing) = undoing {
                         undoing.tie_to_caller();
                     }
@@ -403,6 +417,7 @@ impl Plan {
                 }))
                 .await;
             cut_off.0 = None;
+
             match ended {
                 Ok(result) => self.conclude(lock, result).await,
                 Err(lost) => {
@@ -506,6 +521,7 @@ impl Plan {
         let Ok(ops) = self.request.handle.ops() else {
             return;
         };
+
         let last_success = match (origin, &self.found) {
             (Some(Origin::Ran | Origin::RanNotStored), _) => {
                 UNIX_EPOCH.checked_add(Duration::from_millis(ops.unix_ms()))
@@ -518,6 +534,7 @@ impl Plan {
         } else {
             None
         };
+
         ops.report_once(
             &self.request.name,
             self.request.options.metric_name,
