@@ -109,9 +109,12 @@ fn states(
         .collect())
 }
 
+/// The positions of the commands for each key.
+type Uses<'a> = BTreeMap<&'a [u8], Vec<usize>>;
+
+/// Returns the SQL for these commands, in a transaction if they need one.
 pub(crate) fn message(commands: &[&Command<'_>], cluster: Option<Cluster>) -> String {
-    // The positions of the commands for each key.
-    let mut uses = BTreeMap::<&[u8], Vec<usize>>::new();
+    let mut uses = Uses::new();
     for (index, command) in commands.iter().enumerate() {
         uses.entry(command.key).or_default().push(index);
     }
@@ -124,6 +127,49 @@ pub(crate) fn message(commands: &[&Command<'_>], cluster: Option<Cluster>) -> St
     };
     let only_joins = Vec::from_iter(commands.iter().map(only_joins));
 
+    let sql = statements(commands, &uses, &only_joins, cluster);
+
+    let all =
+        |is_kind: fn(&Action<'_>) -> bool| commands.iter().all(|command| is_kind(&command.action));
+    let is_one_kind = all(|action| matches!(action, Action::Acquire { queue: None, .. }))
+        || all(|action| {
+            matches!(
+                action,
+                Action::Release {
+                    after_release: AfterRelease::Delete,
+                    ..
+                }
+            )
+        });
+    let has_distinct_keys = uses.len() == commands.len();
+    let only_reads = all(|action| matches!(action, Action::Read { .. }));
+    if (is_one_kind && has_distinct_keys) || only_reads {
+        // At most one statement writes.
+        return sql;
+    }
+    uses.retain(|_, uses| {
+        uses.iter()
+            .any(|index| !matches!(commands[*index].action, Action::Read { .. }))
+    });
+    if all(|action| matches!(action, Action::Swap { .. } | Action::Read { .. })) {
+        return begin(uses.into_keys()) + &sql + "commit;";
+    }
+    let rows = uses.iter().map(|(key, uses)| RowToLock {
+        key,
+        first_command: uses[0],
+        only_joins: only_joins[uses[0]].as_deref(),
+    });
+    begin_with_new_rows(&Vec::from_iter(rows)) + &sql + "commit;"
+}
+
+/// Returns the statements of the commands, without the transaction around them. `only_joins` has
+/// the [condition](AttemptParameters::only_joins) of each command.
+fn statements(
+    commands: &[&Command<'_>],
+    uses: &Uses<'_>,
+    only_joins: &[Option<String>],
+    cluster: Option<Cluster>,
+) -> String {
     let mut sql = String::new();
     let mut plain = Vec::new();
     let mut plain_keys = HashSet::new();
@@ -144,59 +190,37 @@ pub(crate) fn message(commands: &[&Command<'_>], cluster: Option<Cluster>) -> St
             plain_keys.insert(command.key);
             continue;
         };
-        let joins = only_joins[index]
-            .as_ref()
-            .map_or("false".to_owned(), |_| format!("@joins{index}"));
+        let joins = match only_joins[index] {
+            Some(_) => format!("@joins{index}"),
+            None => "false".to_owned(),
+        };
         sql += &format!("set @now_us = {NOW}, @joins = {joins};{statements}");
         if let Some(condition) = needs_claim(command) {
             sql += &claim(cluster, [command.key], condition);
         }
 
         // Waiters are usually admitted by a second message, but a later command for this key must find them admitted.
-        match command.action {
-            _ if uses[command.key].last() == Some(&(end - 1)) => {}
-            // Such an attempt succeeds only if nobody waits.
-            _ if shared_batch::only_tries(command) => {}
-            // A group of releases has admitted them.
-            Action::Release { .. } if group.len() > 1 => {}
-            Action::Acquire { .. } if command.sharing.is_shared() => {
-                sql += &shared::admit(command.key, "@grants")
-            }
-            Action::Release { .. } => sql += &shared::admit(command.key, "true"),
-            _ => {}
+        let is_last_for_key = uses[command.key].last() == Some(&(end - 1));
+        if !is_last_for_key && let Some(condition) = needs_admission(group) {
+            sql += &shared::admit(command.key, condition);
         }
     }
-    sql += &plain::statements(&plain);
+    sql + &plain::statements(&plain)
+}
 
-    let all =
-        |is_kind: fn(&Action<'_>) -> bool| commands.iter().all(|command| is_kind(&command.action));
-    let is_one_kind = all(|action| matches!(action, Action::Acquire { queue: None, .. }))
-        || all(|action| {
-            matches!(
-                action,
-                Action::Release {
-                    after_release: AfterRelease::Delete,
-                    ..
-                }
-            )
-        });
-    if is_one_kind && uses.len() == commands.len()
-        || all(|action| matches!(action, Action::Read { .. }))
-    {
-        // At most one statement writes.
-        return sql;
+/// Returns the condition, as SQL, under which waiters must be admitted after a
+/// [group](shared_batch::group_size) of commands.
+fn needs_admission(group: &[&Command<'_>]) -> Option<&'static str> {
+    let command = group[0];
+    match command.action {
+        // Such an attempt succeeds only if nobody waits.
+        _ if shared_batch::only_tries(command) => None,
+        // A group of releases has admitted them.
+        Action::Release { .. } if group.len() > 1 => None,
+        Action::Acquire { .. } if command.sharing.is_shared() => Some("@grants"),
+        Action::Release { .. } => Some("true"),
+        _ => None,
     }
-    uses.retain(|_, uses| {
-        uses.iter()
-            .any(|index| !matches!(commands[*index].action, Action::Read { .. }))
-    });
-    if all(|action| matches!(action, Action::Swap { .. } | Action::Read { .. })) {
-        return begin(uses.into_keys()) + &sql + "commit;";
-    }
-    let rows = uses
-        .iter()
-        .map(|(key, uses)| (Hex(key), uses[0], only_joins[uses[0]].as_deref()));
-    begin_with_new_rows(&Vec::from_iter(rows)) + &sql + "commit;"
 }
 
 /// Returns the condition, as SQL, under which a command for a fair or shared lock must [`claim`]
@@ -215,20 +239,34 @@ fn needs_claim(command: &Command<'_>) -> Option<&'static str> {
     })
 }
 
-/// Like [`begin`], but creates missing rows. Each row is a key, the position of its first command, and the condition under which that command
-/// only joins the queue. They must be sorted.
-fn begin_with_new_rows(rows: &[(Hex<'_>, usize, Option<&str>)]) -> String {
-    debug_assert!(rows.is_sorted_by(|one, next| one.0.0 < next.0.0));
-    let runs = rows.chunk_by(|one, next| one.2.is_none() && next.2.is_none());
+/// A row that a transaction locks at its start.
+struct RowToLock<'a> {
+    key: &'a [u8],
+    /// The position of the first command for this key.
+    first_command: usize,
+    /// The condition, as SQL, under which that command only joins the queue, and needs no row lock.
+    only_joins: Option<&'a str>,
+}
+
+/// Like [`begin`], but creates missing rows. They must be sorted.
+fn begin_with_new_rows(rows: &[RowToLock<'_>]) -> String {
+    debug_assert!(rows.is_sorted_by(|one, next| one.key < next.key));
+    let runs = rows.chunk_by(|one, next| one.only_joins.is_none() && next.only_joins.is_none());
     let statements = runs.map(|run| {
         let (set, rows) = match run {
-            [(key, index, Some(only_joins))] => (
+            [
+                RowToLock {
+                    key,
+                    first_command: index,
+                    only_joins: Some(only_joins),
+                },
+            ] => (
                 // In `set`, the subqueries would lock what they read.
                 format!("select {only_joins} into @joins{index};"),
-                format!("select {key} from dual where not @joins{index}"),
+                format!("select {} from dual where not @joins{index}", Hex(key)),
             ),
             _ => {
-                let rows = Vec::from_iter(run.iter().map(|(key, ..)| format!("({key})")));
+                let rows = Vec::from_iter(run.iter().map(|row| format!("({})", Hex(row.key))));
                 (String::new(), format!("values {}", rows.join(",")))
             }
         };

@@ -105,14 +105,32 @@ pub(crate) fn of_look_up(error: std::io::Error) -> MySqlError {
 }
 
 fn of_server(error: &ServerError) -> MySqlError {
-    let (fault, advice) = match error.code {
+    let (fault, advice) = fault_and_advice(error);
+    let text = format!(
+        "{advice}; the server says: {} ({})",
+        error.message, error.code
+    );
+    MySqlError {
+        // The session may have ended after the commit.
+        maybe_executed: ends_session(error.code),
+        server: Some(error.clone()),
+        ..MySqlError::new(fault, text)
+    }
+}
+
+/// Returns the kind of an error of the server, and what the user can do about it.
+fn fault_and_advice(error: &ServerError) -> (StoreFault, &'static str) {
+    match error.code {
         1205 | 3572 => (StoreFault::Busy, LOCKED),
         1969 | 3024 => (
             StoreFault::Busy,
             "raise the timeout for statements, or check why the server is slow",
         ),
         _ if is_conflict(error) => (StoreFault::Busy, "try again"),
-        1290 | 1792 | 1836 => (StoreFault::Io, READ_ONLY),
+        1412 => (
+            StoreFault::Busy,
+            "try again: a table has just been replaced",
+        ),
         1044 | 1045 | 1698 => (
             StoreFault::Denied,
             "check the user, the password and the database, and whether the user needs TLS or a client certificate",
@@ -121,16 +139,11 @@ fn of_server(error: &ServerError) -> MySqlError {
             StoreFault::Denied,
             "create an account of this user for this host",
         ),
-        1665 => (
-            StoreFault::Unusable,
-            "set binlog_format to ROW or MIXED on the server",
-        ),
         3118 | 3955 | 4151 => (StoreFault::Denied, "unlock the account of this user"),
         1820 | 1862 => (
             StoreFault::Denied,
             "set a new password: the old one has expired",
         ),
-        3032 => (StoreFault::Io, "turn off offline_mode on the server"),
         1142 | 1143 => (
             StoreFault::Denied,
             "grant this user select, insert, update and delete on tenure_locks, tenure_holders, tenure_queue and tenure_transactions, and create if they are missing",
@@ -143,24 +156,26 @@ fn of_server(error: &ServerError) -> MySqlError {
             StoreFault::WrongSettings,
             "check the name of the database in the URL",
         ),
-        // The client connects again, and then creates the tables.
-        1146 => (
-            StoreFault::Io,
-            "create the tables, or wait until their restore has ended",
-        ),
-        1412 => (
-            StoreFault::Busy,
-            "try again: a table has just been replaced",
-        ),
-        1060 => (
-            StoreFault::Io,
-            "try again: another client has just upgraded the tables",
+        1665 => (
+            StoreFault::Unusable,
+            "set binlog_format to ROW or MIXED on the server",
         ),
         1054 | 1932 => (
             StoreFault::Unusable,
             "drop the tables of Tenure and create them again with tenure_mysql::CREATE_TABLES",
         ),
         1021 | 1114 | 1026 => (StoreFault::Full, "make room on the disk of the server"),
+        1290 | 1792 | 1836 => (StoreFault::Io, READ_ONLY),
+        3032 => (StoreFault::Io, "turn off offline_mode on the server"),
+        // The client connects again, and then creates the tables.
+        1146 => (
+            StoreFault::Io,
+            "create the tables, or wait until their restore has ended",
+        ),
+        1060 => (
+            StoreFault::Io,
+            "try again: another client has just upgraded the tables",
+        ),
         // These errors concern one connection, such as too many connections, a shutdown or a killed connection. Another connection may
         // work.
         1040 => (StoreFault::Io, "raise max_connections"),
@@ -182,16 +197,6 @@ fn of_server(error: &ServerError) -> MySqlError {
             StoreFault::Unknown,
             "remove the cause that the server names, or use MySQL 8.0 or MariaDB 10.6 or newer",
         ),
-    };
-    let text = format!(
-        "{advice}; the server says: {} ({})",
-        error.message, error.code
-    );
-    MySqlError {
-        // The session may have ended after the commit.
-        maybe_executed: ends_session(error.code),
-        server: Some(error.clone()),
-        ..MySqlError::new(fault, text)
     }
 }
 

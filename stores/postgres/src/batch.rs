@@ -37,85 +37,111 @@ pub(crate) fn execute(
     commands: &[Command<'_>],
     lock_timeout: Duration,
 ) -> Replies {
-    let until = Instant::now() + table.timeout;
-    let left = || until.saturating_duration_since(Instant::now());
+    let mut batch = Batch {
+        table,
+        commands,
+        until: Instant::now() + table.timeout,
+        replies: vec![None; commands.len()],
+    };
     let mut by_key: BTreeMap<&[u8], Vec<usize>> = BTreeMap::new();
     for (at, command) in commands.iter().enumerate() {
         by_key.entry(command.key).or_default().push(at);
     }
     let mut keys: Vec<KeyCommands<'_>> = by_key.into_iter().collect();
-    let mut replies = vec![None; commands.len()];
-    let send =
-        |parts: &[Vec<KeyCommands<'_>>], waiting, lock_timeout: Duration, replies: &mut Replies| {
-            let parts = parts.iter().filter(|keys| !keys.is_empty());
-            let (messages, layouts): (Vec<_>, Vec<_>) = parts
-                .map(|keys| {
-                    let mut message = Message::new(table.connection, lock_timeout);
-                    let layout = Layout::write(&mut message, commands, keys, waiting);
-                    (message, layout)
-                })
-                .unzip();
-            table.clock.record_send_time();
-            let results = message::execute_all(table.connection, left(), &messages);
-            let mut has_timed_out = false;
-            for (layout, result) in layouts.iter().zip(results) {
-                match result {
-                    Ok(rows) => table
-                        .clock
-                        .handle_reply(layout.read(commands, &rows, replies)),
-                    Err(error) if error.cause == Cause::Locked => has_timed_out = true,
-                    Err(error) => {
-                        let positions = layout.keys.iter().flat_map(|(_, positions)| positions);
-                        positions.for_each(|at| replies[*at] = Some(Err(error.clone())));
+    if keys.len() == 1 {
+        // The wait delays no other command.
+        let lock_timeout = lock_timeout.min(batch.time_left() / 4 * 3);
+        let has_timed_out = batch.send(std::slice::from_ref(&keys), Waiting::OrFail, lock_timeout);
+        if has_timed_out {
+            return batch.replies;
+        }
+    } else {
+        let parts = split_into_transactions(commands, keys);
+        batch.send(&parts, Waiting::Skip, batch.short_lock_timeout());
+        keys = parts.into_iter().flatten().collect();
+    }
+    keys.retain(|(_, positions)| batch.replies[positions[0]].is_none());
+    if !keys.is_empty() {
+        keys.sort_unstable();
+        let waiting = Waiting::OrSkip(lock_timeout.min(batch.time_left() / 2));
+        batch.send(&[keys], waiting, batch.short_lock_timeout());
+    }
+    batch.replies
+}
+
+/// Returns the keys of each transaction. They keep their order within it.
+fn split_into_transactions<'a>(
+    commands: &[Command<'_>],
+    keys: Vec<KeyCommands<'a>>,
+) -> Vec<Vec<KeyCommands<'a>>> {
+    let (long_keys, short_keys): (Vec<_>, Vec<_>) = keys
+        .into_iter()
+        .partition(|(key, _)| key.len() > ALWAYS_FITS);
+    // Releases get a transaction of their own. From its first notification to its commit, a transaction blocks all others that notify.
+    // So it should not wait for the disk.
+    let is_release = |at: &usize| matches!(commands[*at].action, Action::Release { .. });
+    let (releases, others) = short_keys
+        .into_iter()
+        .partition(|(_, positions)| positions.iter().all(is_release));
+    let mut parts: Vec<Vec<_>> = vec![releases, others];
+    // The server may refuse a very long key. This must not fail the other commands.
+    parts.extend(long_keys.into_iter().map(|key| vec![key]));
+    parts
+}
+
+/// Commands that are being executed, and the replies that they have got so far.
+struct Batch<'a> {
+    table: &'a PostgresTable<'a>,
+    commands: &'a [Command<'a>],
+    /// The deadline for all round trips together.
+    until: Instant,
+    replies: Replies,
+}
+
+impl Batch<'_> {
+    fn time_left(&self) -> Duration {
+        self.until.saturating_duration_since(Instant::now())
+    }
+
+    fn short_lock_timeout(&self) -> Duration {
+        SHORT_LOCK_TIMEOUT.min(self.time_left() / 8)
+    }
+
+    /// Sends a message for each part, in one round trip, and stores the replies. Returns whether a
+    /// message has failed because a row or a table stayed locked.
+    fn send(
+        &mut self,
+        parts: &[Vec<KeyCommands<'_>>],
+        waiting: Waiting,
+        lock_timeout: Duration,
+    ) -> bool {
+        let table = self.table;
+        let mut messages = Vec::new();
+        let mut layouts = Vec::new();
+        for keys in parts.iter().filter(|keys| !keys.is_empty()) {
+            let mut message = Message::new(table.connection, lock_timeout);
+            layouts.push(Layout::write(&mut message, self.commands, keys, waiting));
+            messages.push(message);
+        }
+        table.clock.record_send_time();
+        let results = message::execute_all(table.connection, self.time_left(), &messages);
+        let mut has_timed_out = false;
+        for (layout, result) in layouts.iter().zip(results) {
+            match result {
+                Ok(rows) => {
+                    let server_time = layout.read(self.commands, &rows, &mut self.replies);
+                    table.clock.handle_reply(server_time);
+                }
+                Err(error) if error.cause == Cause::Locked => has_timed_out = true,
+                Err(error) => {
+                    for at in layout.keys.iter().flat_map(|(_, positions)| positions) {
+                        self.replies[*at] = Some(Err(error.clone()));
                     }
                 }
             }
-            has_timed_out
-        };
-    if keys.len() == 1 {
-        // The wait delays no other command.
-        let lock_timeout = lock_timeout.min(left() / 4 * 3);
-        if send(
-            std::slice::from_ref(&keys),
-            Waiting::OrFail,
-            lock_timeout,
-            &mut replies,
-        ) {
-            return replies;
         }
-    } else {
-        // Releases get a transaction of their own. From its first notification to its commit, a transaction blocks all others that notify.
-        // So it should not wait for the disk.
-        let is_release = |at: &usize| matches!(commands[*at].action, Action::Release { .. });
-        let (long_keys, short_keys): (Vec<_>, Vec<_>) = keys
-            .into_iter()
-            .partition(|(key, _)| key.len() > ALWAYS_FITS);
-        let (releases, others) = short_keys
-            .into_iter()
-            .partition(|(_, positions)| positions.iter().all(is_release));
-        let mut parts: Vec<Vec<_>> = vec![releases, others];
-        // The server may refuse a very long key. This must not fail the other commands.
-        parts.extend(long_keys.into_iter().map(|key| vec![key]));
-        send(
-            &parts,
-            Waiting::Skip,
-            SHORT_LOCK_TIMEOUT.min(left() / 8),
-            &mut replies,
-        );
-        keys = parts.into_iter().flatten().collect();
+        has_timed_out
     }
-    keys.retain(|(_, positions)| replies[positions[0]].is_none());
-    if !keys.is_empty() {
-        keys.sort_unstable();
-        let waiting = Waiting::OrSkip(lock_timeout.min(left() / 2));
-        send(
-            &[keys],
-            waiting,
-            SHORT_LOCK_TIMEOUT.min(left() / 8),
-            &mut replies,
-        );
-    }
-    replies
 }
 
 /// Says where the reply to a message has the rows of each command.
@@ -148,71 +174,22 @@ impl<'a> Layout<'a> {
             keys.is_sorted_by(|one, next| one.0 < next.0),
             "rows are locked in the order of their keys"
         );
-        let only_reads_held_lock = |at: &usize| {
-            matches!(
-                commands[*at].action,
-                Action::Acquire { queue: None, .. } | Action::Read { .. }
-            ) && !matches!(waiting, Waiting::OrSkip(_))
-        };
-        let needs = keys
-            .iter()
-            .map(|(key, positions)| (*key, !positions.iter().all(only_reads_held_lock)));
-        // One statement is atomic without locks, and takes half the time.
-        let is_one_statement =
-            matches!(commands, [command] if plain::is_plain(command)) && waiting == Waiting::OrFail;
-        let marks = (!is_one_statement)
-            .then(|| row_locks::add(message, &needs.collect::<Vec<_>>(), waiting));
+        let marks = add_row_locks(message, commands, keys, waiting);
         let mut outputs: Vec<Vec<Output>> = keys.iter().map(|_| Vec::new()).collect();
         let mut places: Vec<usize> = (0..keys.len()).collect();
         while !places.is_empty() {
-            let (mut replacements, mut ranges) = (Vec::new(), Vec::new());
+            let mut replacements = Vec::new();
+            let mut ranges = Vec::new();
             for &place in &places {
-                let command = &commands[keys[place].1[outputs[place].len()]];
-                let key = || row_locks::key_if_locked(command.key, place);
-                outputs[place].push(match command.action {
-                    Action::Acquire {
-                        attempt,
-                        queue: Some(queue),
-                    } => Output::FairAcquire(fair::add_acquire(
-                        message,
-                        key(),
-                        command,
-                        attempt,
-                        queue,
-                    )),
-                    Action::Release {
-                        attempts,
-                        after_release: AfterRelease::HandOver { next_request, .. },
-                        ..
-                    } => Output::FairRelease(fair::add_release(
-                        message,
-                        key(),
-                        command,
-                        attempts,
-                        next_request.as_ref(),
-                    )),
-                    Action::Swap {
-                        old_attempt,
-                        new_attempt,
-                    } if command.sharing.is_shared() => Output::SharedRenewal(shared::add_renewal(
-                        message,
-                        key(),
-                        command,
-                        [old_attempt, new_attempt],
-                    )),
-                    Action::Read { attempt } => {
-                        Output::Plain(plain::add_read(message, command, attempt), 0..1)
-                    }
-                    Action::Release { attempts: [], .. } => {
-                        Output::Plain(plain::add_read(message, command, 0), 0..1)
-                    }
-                    _ => {
-                        let start = replacements.len();
-                        replacements.extend(plain::replacements(command, place));
-                        ranges.push((place, start..replacements.len()));
-                        continue;
-                    }
-                });
+                let (_, positions) = &keys[place];
+                let command = &commands[positions[outputs[place].len()]];
+                if let Some(output) = add_own_statements(message, command, place) {
+                    outputs[place].push(output);
+                } else {
+                    let start = replacements.len();
+                    replacements.extend(plain::replacements(command, place));
+                    ranges.push((place, start..replacements.len()));
+                }
             }
             if !replacements.is_empty() {
                 let statement = plain::add_replacements(message, &replacements);
@@ -265,4 +242,68 @@ impl<'a> Layout<'a> {
         }
         time
     }
+}
+
+/// Adds the statements that lock the rows of these sorted keys. Returns the position of the one
+/// that says which rows are locked, or `None` if the message needs no row locks.
+fn add_row_locks(
+    message: &mut Message<'_>,
+    commands: &[Command<'_>],
+    keys: &[KeyCommands<'_>],
+    waiting: Waiting,
+) -> Option<usize> {
+    // One statement is atomic without locks, and takes half the time.
+    let is_one_statement =
+        matches!(commands, [command] if plain::is_plain(command)) && waiting == Waiting::OrFail;
+    if is_one_statement {
+        return None;
+    }
+    let only_reads_held_lock = |at: &usize| {
+        matches!(
+            commands[*at].action,
+            Action::Acquire { queue: None, .. } | Action::Read { .. }
+        ) && !matches!(waiting, Waiting::OrSkip(_))
+    };
+    let needs = keys
+        .iter()
+        .map(|(key, positions)| (*key, !positions.iter().all(only_reads_held_lock)));
+    Some(row_locks::add(message, &needs.collect::<Vec<_>>(), waiting))
+}
+
+/// Adds the statements of a command whose key has this place in the message. `None` for a command
+/// that only replaces a token, which shares one statement with others.
+fn add_own_statements(
+    message: &mut Message<'_>,
+    command: &Command<'_>,
+    place: usize,
+) -> Option<Output> {
+    let key = || row_locks::key_if_locked(command.key, place);
+    let output = match command.action {
+        Action::Acquire {
+            attempt,
+            queue: Some(queue),
+        } => Output::FairAcquire(fair::add_acquire(message, key(), command, attempt, queue)),
+        Action::Release {
+            attempts,
+            after_release: AfterRelease::HandOver { next_request, .. },
+            ..
+        } => {
+            let next_request = next_request.as_ref();
+            let first = fair::add_release(message, key(), command, attempts, next_request);
+            Output::FairRelease(first)
+        }
+        Action::Swap {
+            old_attempt,
+            new_attempt,
+        } if command.sharing.is_shared() => {
+            let attempts = [old_attempt, new_attempt];
+            Output::SharedRenewal(shared::add_renewal(message, key(), command, attempts))
+        }
+        Action::Read { attempt } => Output::Plain(plain::add_read(message, command, attempt), 0..1),
+        Action::Release { attempts: [], .. } => {
+            Output::Plain(plain::add_read(message, command, 0), 0..1)
+        }
+        _ => return None,
+    };
+    Some(output)
 }

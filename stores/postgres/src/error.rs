@@ -207,9 +207,37 @@ const NEEDS_TLS: &str =
 
 fn of_server(error: &DbError) -> PostgresError {
     let code = error.code();
-    let is = |one: &SqlState| code == one;
-    // PgBouncer uses one code for all its errors. Replace it with the code that PostgreSQL would send.
-    let meaning = match (code.code(), error.message()) {
+    if *code == SqlState::LOCK_NOT_AVAILABLE || *code == SqlState::T_R_DEADLOCK_DETECTED {
+        return locked();
+    }
+    let (fault, advice) = fault_and_advice(error);
+    let message = error.message();
+    let text = format!("{advice}; PostgreSQL says: {message} ({})", code.code());
+    let cause = match fault {
+        _ if is_incomplete(code) => Cause::IncompleteTables,
+        StoreFault::Denied if message.contains("tenure_results") => Cause::ResultsDenied,
+        // LDAP shares its code with `pg_hba.conf`.
+        StoreFault::Denied if meant_code(error) == "28000" && message.contains("LDAP") => {
+            Cause::RefusedByLdap
+        }
+        _ => Cause::Other,
+    };
+    let ended = matches!(
+        error.parsed_severity(),
+        Some(Severity::Fatal | Severity::Panic)
+    );
+    PostgresError {
+        // The connection may have ended after the commit.
+        maybe_executed: ended,
+        cause,
+        ..PostgresError::new(fault, text)
+    }
+}
+
+/// Returns the code that PostgreSQL would send for this error. PgBouncer uses one code for all its
+/// errors.
+fn meant_code(error: &DbError) -> &str {
+    match (error.code().code(), error.message()) {
         ("08P01", text)
             if text.contains("authentication failed") || text.starts_with("no such user") =>
         {
@@ -222,13 +250,20 @@ fn of_server(error: &DbError) -> PostgresError {
             "3D000"
         }
         (code, _) => code,
-    };
-    // A restore creates a table first, and its primary key only after its rows.
-    let is_incomplete = is(&SqlState::UNDEFINED_TABLE) || is(&SqlState::INVALID_COLUMN_REFERENCE);
-    let (fault, advice) = match meaning.as_bytes() {
-        _ if is(&SqlState::LOCK_NOT_AVAILABLE) || is(&SqlState::T_R_DEADLOCK_DETECTED) => {
-            return locked();
-        }
+    }
+}
+
+/// Returns whether a table or its primary key is missing. A restore creates a table first, and its
+/// primary key only after its rows.
+fn is_incomplete(code: &SqlState) -> bool {
+    *code == SqlState::UNDEFINED_TABLE || *code == SqlState::INVALID_COLUMN_REFERENCE
+}
+
+/// Returns the kind of an error of the server, and what the user can do about it.
+fn fault_and_advice(error: &DbError) -> (StoreFault, &'static str) {
+    let code = error.code();
+    let is = |one: &SqlState| code == one;
+    match meant_code(error).as_bytes() {
         _ if is(&SqlState::QUERY_CANCELED) => (
             StoreFault::Busy,
             "raise statement_timeout, or check why the server is slow",
@@ -256,7 +291,7 @@ fn of_server(error: &DbError) -> PostgresError {
             StoreFault::Denied,
             "grant this user select, insert, update and delete on tenure_locks, tenure_holders and tenure_queue",
         ),
-        _ if is_incomplete => (StoreFault::Io, INCOMPLETE_TABLES),
+        _ if is_incomplete(code) => (StoreFault::Io, INCOMPLETE_TABLES),
         _ if is(&SqlState::UNDEFINED_COLUMN) => (
             StoreFault::Unusable,
             "rename the existing table tenure_locks, which Tenure did not create",
@@ -303,26 +338,5 @@ fn of_server(error: &DbError) -> PostgresError {
             StoreFault::Unknown,
             "check that this is PostgreSQL itself, and that nobody has changed the tables of Tenure",
         ),
-    };
-    let message = error.message();
-    let text = format!("{advice}; PostgreSQL says: {message} ({})", code.code());
-    let cause = match fault {
-        _ if is_incomplete => Cause::IncompleteTables,
-        StoreFault::Denied if message.contains("tenure_results") => Cause::ResultsDenied,
-        // LDAP shares its code with `pg_hba.conf`.
-        StoreFault::Denied if meaning == "28000" && message.contains("LDAP") => {
-            Cause::RefusedByLdap
-        }
-        _ => Cause::Other,
-    };
-    let ended = matches!(
-        error.parsed_severity(),
-        Some(Severity::Fatal | Severity::Panic)
-    );
-    PostgresError {
-        // The connection may have ended after the commit.
-        maybe_executed: ended,
-        cause,
-        ..PostgresError::new(fault, text)
     }
 }
