@@ -27,6 +27,13 @@ const PAUSE_FOR_RESTORE: Duration = Duration::from_secs(1);
 /// How long such a client does not create the tables. A restore would fail to create them.
 pub(crate) const RESTORE_TIME: Duration = Duration::from_secs(10);
 
+/// Whether statements may be sent again although the server may have executed them.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Repeat {
+    Allowed,
+    Forbidden,
+}
+
 pub(crate) struct Link {
     pub(crate) address: Address,
     pub(crate) clock: ServerClock,
@@ -142,10 +149,10 @@ impl Link {
     pub(crate) fn query<T>(
         &mut self,
         budget: Budget,
-        is_repeatable: bool,
+        repeat: Repeat,
         query: impl Fn(&mut MySqlTable<'_>) -> Result<T, MySqlError>,
     ) -> Result<T, MySqlError> {
-        let result = self.query_or_reconnect(budget, is_repeatable, query);
+        let result = self.query_or_reconnect(budget, repeat, query);
         self.lost_tables.take_if(|_| result.is_ok());
         result.map_err(|error| self.handle_error(error))
     }
@@ -187,10 +194,11 @@ impl Link {
     fn query_or_reconnect<T>(
         &mut self,
         budget: Budget,
-        is_repeatable: bool,
+        repeat: Repeat,
         query: impl Fn(&mut MySqlTable<'_>) -> Result<T, MySqlError>,
     ) -> Result<T, MySqlError> {
         let mut table = self.table(budget)?;
+        let is_repeatable = repeat == Repeat::Allowed;
         let is_idle = table.connection.is_idle();
         if is_repeatable || !is_idle {
             let answer = query(&mut table);

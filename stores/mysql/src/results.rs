@@ -166,11 +166,18 @@ pub(crate) fn is_missing(error: &MySqlError) -> bool {
     error::is_missing_table(error) && error.names_table("tenure_results")
 }
 
+/// What statements do with this table.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Access {
+    Read,
+    Change,
+}
+
 /// Keeps a problem with this table from ending the connection, because locks still work.
 ///
 /// The server does not tell a user without privileges whether the table exists.
-pub(crate) fn explain(error: MySqlError, is_read: bool) -> MySqlError {
-    if error::is_lock_timeout(&error) || error::is_time_limit(&error) && !is_read {
+pub(crate) fn explain(error: MySqlError, access: Access) -> MySqlError {
+    if error::is_lock_timeout(&error) || error::is_time_limit(&error) && access == Access::Change {
         let text = "end the transaction or the backup that has locked tenure_results, tenure_locks or a row of them".to_owned();
         return MySqlError { text, ..error };
     }

@@ -11,7 +11,7 @@ use tenure_client::internal::dial;
 use crate::batch::Answers;
 use crate::budget::Budget;
 use crate::error::{self, MySqlError};
-use crate::link::Link;
+use crate::link::{Link, Repeat};
 use crate::reply::Answer;
 use crate::table::MySqlTable;
 
@@ -60,15 +60,11 @@ pub(crate) fn execute(link: &mut Link, message: Message, mut pending: Pending<'_
         if commands.is_empty() {
             return;
         }
-        // A release that is executed twice would report that the lock was lost.
-        let is_repeatable = !commands
-            .iter()
-            .any(|command| matches!(command.action, Action::Release { .. }));
         let send = |table: &mut MySqlTable<'_>| {
             table.has_deadline = commands.iter().any(|it| dial::must_not_arrive_late(it));
             message(table, &commands)
         };
-        let error = match link.query(budget, is_repeatable, send) {
+        let error = match link.query(budget, repeat_for(&commands), send) {
             Ok(answers) => {
                 return pending
                     .into_iter()
@@ -107,6 +103,16 @@ pub(crate) fn execute(link: &mut Link, message: Message, mut pending: Pending<'_
     }
 }
 
+/// A release that is executed twice would report that the lock was lost.
+fn repeat_for(commands: &[&Command<'_>]) -> Repeat {
+    let is_release = |command: &&Command<'_>| matches!(command.action, Action::Release { .. });
+    if commands.iter().any(is_release) {
+        Repeat::Forbidden
+    } else {
+        Repeat::Allowed
+    }
+}
+
 /// Removes the commands that would wait for another transaction, and stores their errors. Returns `false` if the server
 /// cannot say which they are, like MariaDB 10.5.
 fn fail_locked(
@@ -123,7 +129,7 @@ fn fail_locked(
             .filter(|(command, _)| writes(command))
             .map(|(command, _)| command.key),
     );
-    let locked = link.query(budget, true, |table| {
+    let locked = link.query(budget, Repeat::Allowed, |table| {
         let locked = table.locked_rows(keys.iter().copied())?;
         if locked.is_empty() {
             return Ok(locked);

@@ -18,10 +18,10 @@ use crate::batch;
 use crate::budget::Budget;
 use crate::error::{self, MySqlError};
 use crate::key_row::Select;
-use crate::link::{Link, RESTORE_TIME};
+use crate::link::{Link, RESTORE_TIME, Repeat};
 use crate::long_key::{original, stored, stored_start};
 use crate::reply::Answer;
-use crate::results;
+use crate::results::{self, Access};
 use crate::retry::{self, Message};
 use crate::shared;
 use crate::sql::unsigned;
@@ -86,7 +86,7 @@ impl MySql {
         if commands.iter().any(is_repeat)
             && let Err(error) = self
                 .link
-                .query(budget, true, |it| it.query("do 0".to_owned()))
+                .query(budget, Repeat::Allowed, |it| it.query("do 0".to_owned()))
         {
             return vec![Err(StoreError::new(error.fault, error.text)); commands.len()];
         }
@@ -191,18 +191,14 @@ impl MySql {
     fn query<T: Default>(
         &mut self,
         timeout: Duration,
-        is_repeatable: bool,
+        repeat: Repeat,
         query: impl Fn(&mut MySqlTable<'_>) -> Result<T, MySqlError>,
     ) -> Result<T, MySqlError> {
         let needs_tables = self.link.creates_tables;
         self.link
-            .query(Budget::new(timeout), is_repeatable, |table| {
-                match query(table) {
-                    Err(error) if !needs_tables && error::is_missing_table(&error) => {
-                        Ok(T::default())
-                    }
-                    result => result,
-                }
+            .query(Budget::new(timeout), repeat, |table| match query(table) {
+                Err(error) if !needs_tables && error::is_missing_table(&error) => Ok(T::default()),
+                result => result,
             })
     }
 
@@ -210,14 +206,16 @@ impl MySql {
     fn query_results<T>(
         &mut self,
         budget: Budget,
-        is_read: bool,
+        access: Access,
         query: impl Fn(&mut MySqlTable<'_>) -> Result<T, MySqlError>,
     ) -> Result<T, MySqlError> {
-        let (creates_tables, since) = (
-            self.link.creates_tables,
-            Cell::new(self.lacks_results_since),
-        );
-        let result = self.link.query(budget, is_read, |table| {
+        let creates_tables = self.link.creates_tables;
+        let since = Cell::new(self.lacks_results_since);
+        let repeat = match access {
+            Access::Read => Repeat::Allowed,
+            Access::Change => Repeat::Forbidden,
+        };
+        let result = self.link.query(budget, repeat, |table| {
             let mut result = query(table);
             if creates_tables && result.as_ref().is_err_and(results::is_missing) {
                 // If the locks are missing too, the client waits for their restore.
@@ -229,7 +227,7 @@ impl MySql {
                     result = query(table);
                 }
             }
-            result.map_err(|error| results::explain(error, is_read))
+            result.map_err(|error| results::explain(error, access))
         });
         self.lacks_results_since = since.get().filter(|_| result.is_err());
         result
@@ -278,7 +276,7 @@ impl Engine for MySql {
 
     fn inspect(&mut self, keys: &[Bytes], timeout: Duration) -> Result<Vec<KeyInfo>, StoreError> {
         let keys = Vec::from_iter(keys.iter().map(|key| Bytes::from(&*stored(key))));
-        let found = self.query(timeout, true, |table| {
+        let found = self.query(timeout, Repeat::Allowed, |table| {
             let states = table
                 .states(Select::ROW.of(keys.iter().map(|key| &**key).collect::<HashSet<_>>()))?;
             let shared = Vec::from_iter(
@@ -320,11 +318,15 @@ impl Engine for MySql {
         timeout: Duration,
     ) -> Result<Vec<QueueInfo>, StoreError> {
         let keys = Vec::from_iter(keys.iter().map(|key| Bytes::from(&*stored(key))));
-        Ok(self.query(timeout, true, |table| shared::queues(table, &keys))?)
+        Ok(self.query(timeout, Repeat::Allowed, |table| {
+            shared::queues(table, &keys)
+        })?)
     }
 
     fn list(&mut self, start: &[u8], timeout: Duration) -> Result<Vec<Bytes>, StoreError> {
-        let keys = self.query(timeout, true, |table| table.list(stored_start(start)))?;
+        let keys = self.query(timeout, Repeat::Allowed, |table| {
+            table.list(stored_start(start))
+        })?;
         Ok(keys
             .into_iter()
             .map(original)
@@ -340,7 +342,7 @@ impl Engine for MySql {
         timeout: Duration,
     ) -> Result<Option<Bytes>, StoreError> {
         let (key, by) = (&*stored(key), format!("{by}."));
-        Ok(self.query(timeout, false, |table| {
+        Ok(self.query(timeout, Repeat::Forbidden, |table| {
             let by = by.as_bytes();
             match table.force_release(key, by, expected_token)? {
                 None => shared::force_release(table, key, by, expected_token),
@@ -359,7 +361,9 @@ impl Engine for MySql {
             .link
             .split(keys, |key| results::message_size(key, None))
         {
-            found.extend(self.query_results(budget, true, |table| results::read(table, keys))?);
+            found.extend(
+                self.query_results(budget, Access::Read, |table| results::read(table, keys))?,
+            );
         }
         Ok(found)
     }
@@ -373,9 +377,9 @@ impl Engine for MySql {
         for changes in self.link.split(changes, |(key, change)| {
             results::message_size(key, Some(change))
         }) {
-            replies.extend(
-                self.query_results(budget, false, |table| results::change(table, changes))?,
-            );
+            replies.extend(self.query_results(budget, Access::Change, |table| {
+                results::change(table, changes)
+            })?);
         }
         Ok(replies)
     }
@@ -449,7 +453,7 @@ impl Engine for MySql {
     fn facts(&mut self, timeout: Duration) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         Ok(self
             .link
-            .query(Budget::new(timeout), true, |table| table.facts())?)
+            .query(Budget::new(timeout), Repeat::Allowed, |table| table.facts())?)
     }
 
     fn unix_time_us(&self) -> u64 {
