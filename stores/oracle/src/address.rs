@@ -7,7 +7,7 @@ use tenure_client::engine::StoreError;
 use tenure_client::internal::{LoginAttempt, LoginGate, SessionTiming, session_timing, tls_mode};
 use tenure_client::{Config, DatabaseUrl, Error, Reason};
 
-use crate::connection::AbandonedThreads;
+use crate::abandoned_threads::AbandonedThreads;
 
 /// One host of the database.
 pub(crate) struct Address {

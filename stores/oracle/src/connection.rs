@@ -1,7 +1,7 @@
 //! A connection with a thread of its own. The driver blocks, and has no timeout for logging in or out.
 
+use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -15,9 +15,6 @@ use crate::handles::Handles;
 
 /// How long the server has to show that it would answer a logout.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// With more abandoned threads than this, each further one delays the next connection by one more second.
-const FEW_THREADS: usize = 16;
-const MAX_THREADS: usize = 128;
 
 type Job = Box<dyn FnOnce(&oracledb::Connection, &mut Handles) -> Outcome + Send>;
 type Outcome = Result<(), StoreError>;
@@ -171,31 +168,6 @@ fn serve(
     // If this gets no reply, the driver closes the socket. Otherwise it would wait for ever for the reply to its logout.
     let _ = connection.set_call_timeout(Some(CLOSE_TIMEOUT));
     let _ = connection.ping();
-}
-
-/// The threads of closed connections that were still waiting for the server, each with the time of closing. A login or a call on a silent
-/// server ends only when the server replies or closes the socket.
-#[derive(Default)]
-pub(crate) struct AbandonedThreads(Mutex<Vec<(JoinHandle<()>, Instant)>>);
-
-impl AbandonedThreads {
-    pub(crate) fn running(&self) -> MutexGuard<'_, Vec<(JoinHandle<()>, Instant)>> {
-        let mut threads = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        threads.retain(|(thread, _)| !thread.is_finished());
-        threads
-    }
-
-    /// Fails if no further thread may start now. The attempts become rarer before they stop, because the server may come back without
-    /// closing the old sockets.
-    fn check(&self) -> Result<(), StoreError> {
-        let threads = self.running();
-        let delay = Duration::from_secs(threads.len().saturating_sub(FEW_THREADS) as u64);
-        let is_early = threads.last().is_some_and(|(_, at)| at.elapsed() < delay);
-        match is_early || threads.len() >= MAX_THREADS {
-            true => Err(error::too_many_threads(threads.len())),
-            false => Ok(()),
-        }
-    }
 }
 
 #[cfg(test)]

@@ -56,6 +56,7 @@
 
 #![forbid(unsafe_code)]
 
+mod abandoned_threads;
 mod address;
 mod connection;
 mod error;

@@ -9,8 +9,9 @@ use std::time::{Duration, Instant};
 
 use tenure_client::engine::{Action, AfterRelease, Command, Reply};
 
+use crate::decode::integer;
 use crate::error::{Cause, PostgresError};
-use crate::message::{self, Message, Rows, integer};
+use crate::message::{self, Message, Rows};
 use crate::row_locks::{self, Waiting};
 use crate::table::PostgresTable;
 use crate::{fair, plain, shared};

@@ -18,7 +18,7 @@ use crate::address::Address;
 use crate::error::{self, PostgresError};
 use crate::login::{Listener, Login};
 use crate::primary::{self, Survey};
-use crate::runtime::ConnectionRuntime;
+use crate::runtime::{ConnectionRuntime, time_limited};
 
 /// A message without a reply is cancelled at most this long before its timeout, so that the server can still say what it has waited for.
 const CANCEL_EARLY_BY: Duration = Duration::from_millis(250);
@@ -276,9 +276,4 @@ impl PostgresConnection {
         done.map_err(|_| error::no_answer(timeout))?
             .map_err(|error| error::of(&error))
     }
-}
-
-/// `time::timeout` needs the runtime when it is called, not only when it is awaited.
-pub(crate) async fn time_limited(timeout: Duration, work: impl Future) {
-    let _ = time::timeout(timeout, work).await;
 }

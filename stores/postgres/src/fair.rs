@@ -5,8 +5,9 @@
 use tenure_client::engine::{Action, Command, QueueOptions, Reply, TokenFactory, Waiter};
 use tokio_postgres::SimpleQueryRow;
 
+use crate::decode::hex;
 use crate::key_row::PostgresKeyRow;
-use crate::message::{Message, Parameter, Rows, bytes, hex, list, number};
+use crate::message::{Message, Parameter, Rows, bytes, list, number};
 use crate::shared;
 use crate::table::{day, durable, is_shared, micros, now, signed};
 

@@ -7,8 +7,7 @@ use tenure_core::fence;
 use tenure_core::names::{ALL_HOLDERS, Token};
 use tokio_postgres::SimpleQueryRow;
 
-use crate::message::{hex, integer};
-use crate::table::unsigned;
+use crate::decode::{hex, integer, unsigned};
 
 /// The columns that `PostgresKeyRow` reads. The statement needs a table `clock`.
 #[rustfmt::skip]

@@ -70,6 +70,7 @@
 mod address;
 mod batch;
 mod connection;
+mod decode;
 mod error;
 mod facts;
 mod fair;

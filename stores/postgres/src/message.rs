@@ -8,7 +8,6 @@ use std::fmt::Write as _;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::time::Duration;
 
-use tenure_client::engine::Bytes;
 use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow};
 
 use crate::connection::PostgresConnection;
@@ -286,15 +285,4 @@ fn to_hex(value: &[u8]) -> String {
         at += 2;
     }
     String::from_utf8(text).expect("the digits are ASCII")
-}
-
-pub(crate) fn integer(text: Option<&str>) -> i64 {
-    text.and_then(|text| text.parse().ok()).unwrap_or(0)
-}
-
-pub(crate) fn hex(text: Option<&str>) -> Option<Bytes> {
-    let text = text?.as_bytes();
-    let digit = |digit: u8| char::from(digit).to_digit(16).unwrap_or(0) as u8;
-    let byte = |pair: &[u8]| 16 * digit(pair[0]) + digit(pair[1]);
-    Some(Vec::from_iter(text.chunks_exact(2).map(byte)).into())
 }

@@ -7,8 +7,9 @@ use tenure_client::engine::{Action, AfterRelease, Command, Reply};
 use tenure_core::names::Token;
 use tokio_postgres::SimpleQueryRow;
 
+use crate::decode::integer;
 use crate::key_row::{PostgresKeyRow, state};
-use crate::message::{Message, bytes, flags, integer, list, numbers};
+use crate::message::{Message, bytes, flags, list, numbers};
 use crate::table::{day, durable, is_shared, micros, now, signed, write_time};
 
 /// Replaces the tokens of different keys. Without an old token, the lock must be free. An old token also counts after its lease has ended,

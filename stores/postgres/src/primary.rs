@@ -13,11 +13,10 @@ use tenure_client::engine::{Bytes, StoreError};
 use tenure_client::internal::{HOST_IS_SECOND_PRIMARY, HOST_IS_UNREACHABLE, LoginAttempt, dial};
 
 use crate::address::Address;
-use crate::connection::time_limited;
 use crate::error::{self, Cause, PostgresError};
 use crate::login::{Listener, Login, value};
 use crate::password_file;
-use crate::runtime::ConnectionRuntime;
+use crate::runtime::{ConnectionRuntime, time_limited};
 
 /// Selects nothing on a host that is read-only. The time of its start shows whether two hosts are the same server.
 const WRITABLE: &str = "select extract(epoch from pg_postmaster_start_time()) where current_setting('transaction_read_only') = 'off'";

@@ -8,8 +8,9 @@ use tenure_client::StoreFault;
 use tenure_client::engine::{Bytes, ResultChange};
 
 use crate::batch::SHORT_LOCK_TIMEOUT;
+use crate::decode::hex;
 use crate::error::{Cause, PostgresError};
-use crate::message::{self, Message, bytes, hex, list, number};
+use crate::message::{self, Message, bytes, list, number};
 use crate::table::{PostgresTable, micros, now};
 
 /// How long a holder's change waits for a locked row or table. A transaction of the user can lock

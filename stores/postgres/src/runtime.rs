@@ -13,6 +13,7 @@ use tenure_client::internal::NO_RUNTIME_THREAD;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
+use tokio::time;
 
 use crate::error::{self, PostgresError};
 
@@ -150,4 +151,9 @@ impl Drop for Shared {
             runtime.shutdown_background();
         }
     }
+}
+
+/// `time::timeout` needs the runtime when it is called, not only when it is awaited.
+pub(crate) async fn time_limited(timeout: Duration, work: impl Future) {
+    let _ = time::timeout(timeout, work).await;
 }

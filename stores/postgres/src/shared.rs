@@ -12,9 +12,10 @@ use tenure_client::engine::{Bytes, Command, Reply};
 use tokio_postgres::SimpleQueryRow;
 
 use crate::connection::PostgresConnection;
+use crate::decode::hex;
 use crate::error::PostgresError;
 use crate::key_row::{PostgresKeyRow, state};
-use crate::message::{Message, Parameter, bytes, execute, hex, number};
+use crate::message::{Message, Parameter, bytes, execute, number};
 use crate::row_locks::LOCK_ONE;
 use crate::table::{day, durable, is_shared, micros, now, write_time};
 

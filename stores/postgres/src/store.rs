@@ -18,10 +18,11 @@ use tenure_core::internal::keeps_connection;
 use crate::address::Address;
 use crate::batch::{self, SHORT_LOCK_TIMEOUT};
 use crate::connection::PostgresConnection;
+use crate::decode::unsigned;
 use crate::error::{self, Cause, PostgresError};
 use crate::login::Listener;
 use crate::message::{self, MAX_LOCK_TIMEOUT};
-use crate::table::{PostgresTable, unsigned};
+use crate::table::PostgresTable;
 use crate::{facts, results, schema, shared, sweep};
 
 /// The largest number of commands in one round trip.

@@ -11,9 +11,10 @@ use tenure_client::engine::{Bytes, KeyInfo, QueueInfo, ServerClock};
 use tokio_postgres::{Row, SimpleQueryRow};
 
 use crate::connection::PostgresConnection;
+use crate::decode::hex;
 use crate::error::{self, PostgresError};
 use crate::key_row::{PostgresKeyRow, state};
-use crate::message::{self, Parameter, Rows, bytes, hex, list};
+use crate::message::{self, Parameter, Rows, bytes, list};
 
 /// The statements that create the table for [results](crate::results). Locks work without it.
 macro_rules! create_results {
@@ -307,10 +308,6 @@ fn end_of(start: &[u8]) -> Vec<u8> {
 
 fn keys_of(rows: Rows) -> Vec<Bytes> {
     rows.iter().filter_map(|row| hex(row.get(0))).collect()
-}
-
-pub(crate) fn unsigned(value: i64) -> u64 {
-    u64::try_from(value).unwrap_or(0)
 }
 
 /// Converts a lower limit for fencing tokens. If it does not fit, returns the largest value, which is refused like any other that is too

@@ -17,8 +17,8 @@ use std::time::{Duration, Instant};
 use tenure_client::engine::{Action, Bytes, Command, KeyHolder, Reply};
 use tenure_core::names::{ALL_HOLDERS, Token};
 
+use crate::decode::hex;
 use crate::error::PostgresError;
-use crate::message::hex;
 
 /// After this time without an attempt, a request is woken to find out whether it still waits.
 const INACTIVE_AFTER: Duration = Duration::from_secs(30);

@@ -35,7 +35,7 @@ use tenure_client::internal::TransactionRequest;
 use tenure_client::once::{InTransaction, Keep, Once, Value};
 use tenure_client::{Attempt, HoldTimer, TransactionLockOptions};
 
-use crate::message::hex;
+use crate::decode::hex;
 use crate::results::in_transaction::{claim_sql, record_sql, store_sql, undo_sql};
 use crate::session::lock_id;
 
