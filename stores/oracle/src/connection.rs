@@ -16,7 +16,7 @@ use crate::handles::Handles;
 /// How long the server has to show that it would answer a logout.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-type Job = Box<dyn FnOnce(&oracledb::Connection, &mut Handles) -> Outcome + Send>;
+type Call = Box<dyn FnOnce(&oracledb::Connection, &mut Handles) -> Outcome + Send>;
 type Outcome = Result<(), StoreError>;
 
 /// A session on the server. Dropping it ends the session, and does not wait.
@@ -25,8 +25,8 @@ type Outcome = Result<(), StoreError>;
 /// to end the session would lose all locks because of one impatient request.
 pub(crate) struct Connection {
     pub(crate) address: Arc<Address>,
-    jobs: Sender<Job>,
-    /// Receives one outcome for the login, and one for each job.
+    calls: Sender<Call>,
+    /// Receives one outcome for the login, and one for each call.
     outcomes: Receiver<Outcome>,
     thread: Option<JoinHandle<()>>,
     /// While the thread works, the time at which the session counts as ended.
@@ -48,7 +48,8 @@ impl Connection {
             Tls::install_provider_for_driver();
         }
         let (config, host) = (address.settings(&attempt)?, address.host.clone());
-        let ((jobs, queue), (report, outcomes)) = (mpsc::channel(), mpsc::channel());
+        let (calls, queue) = mpsc::channel();
+        let (report, outcomes) = mpsc::channel();
         let thread = thread::Builder::new().name("tenure-oracle".to_owned());
         let thread = thread.spawn(move || {
             let addresses = futures_lite::future::block_on(dial::look_up(&host, 0));
@@ -61,7 +62,7 @@ impl Connection {
         });
         Ok(Connection {
             address: Arc::clone(address),
-            jobs,
+            calls,
             outcomes,
             thread: Some(thread.map_err(error::no_thread)?),
             busy_until: Some(Instant::now() + timeout),
@@ -89,7 +90,7 @@ impl Connection {
         self.failure.clone().map_or(Ok(()), Err)?;
         let (sender, result) = mpsc::sync_channel(1);
         // If the thread has ended, `wait` reports that.
-        let _ = self.jobs.send(Box::new(move |connection, handles| {
+        let _ = self.calls.send(Box::new(move |connection, handles| {
             let _ = sender.send(work(connection, handles)?);
             Ok(())
         }));
@@ -144,11 +145,11 @@ fn timeout_per_address(count: usize, timeout: Duration) -> Duration {
     timeout / count.max(1) as u32
 }
 
-/// Logs in, runs the jobs, and logs out.
+/// Logs in, runs the calls, and logs out.
 fn serve(
     config: oracledb::Config,
     attempt: &LoginAttempt,
-    jobs: &Receiver<Job>,
+    calls: &Receiver<Call>,
     outcomes: &Sender<Outcome>,
 ) {
     // The server delays its refusals, so one must also count if its caller has given up.
@@ -162,8 +163,8 @@ fn serve(
     };
     let _ = outcomes.send(Ok(()));
     let mut handles = Handles::default();
-    for job in jobs {
-        let _ = outcomes.send(job(&connection, &mut handles));
+    for call in calls {
+        let _ = outcomes.send(call(&connection, &mut handles));
     }
     // If this gets no reply, the driver closes the socket. Otherwise it would wait for ever for the reply to its logout.
     let _ = connection.set_call_timeout(Some(CLOSE_TIMEOUT));
