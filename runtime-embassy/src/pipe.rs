@@ -21,8 +21,11 @@ pub(crate) enum Link {
     Requested,
     Connecting,
     Open,
-    /// The transport has ended with this error text, and the driver has not aborted it yet.
-    Ended(String),
+    /// The transport has ended, and the driver has not aborted it yet.
+    Ended {
+        /// `None` if it has ended without an error.
+        error: Option<String>,
+    },
 }
 
 pub(crate) struct Pipe {
@@ -50,17 +53,20 @@ impl Pipe {
         matches!(self.link, Link::Down | Link::Requested)
     }
 
+    /// Records the end of the transport's connection. An empty text reports no error, and does not
+    /// replace an earlier one.
     pub(crate) fn end(&mut self, text: String) {
-        let is_explained = text.is_empty() && matches!(self.link, Link::Ended(_));
+        let error = (!text.is_empty()).then_some(text);
+        let is_explained = error.is_none() && matches!(self.link, Link::Ended { .. });
         if !self.is_aborted() && !is_explained {
-            self.link = Link::Ended(text);
+            self.link = Link::Ended { error };
         }
     }
 
     fn moved(&self, count: usize) -> Poll<Result<usize, String>> {
         let result = match &self.link {
             Link::Open if count == 0 => return Poll::Pending,
-            Link::Ended(text) if count == 0 && !text.is_empty() => Err(text.clone()),
+            Link::Ended { error: Some(text) } if count == 0 => Err(text.clone()),
             _ => Ok(count),
         };
         self.task.wake_by_ref();
@@ -88,7 +94,7 @@ impl Host for Pipe {
             }
             Link::Requested | Link::Connecting => Poll::Pending,
             Link::Open => Poll::Ready(Ok(())),
-            Link::Ended(text) => Poll::Ready(Err(core::mem::take(text))),
+            Link::Ended { error } => Poll::Ready(Err(error.take().unwrap_or_default())),
         }
     }
 
