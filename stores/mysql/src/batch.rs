@@ -118,6 +118,9 @@ pub(crate) fn message(commands: &[&Command<'_>], cluster: Option<Cluster>) -> St
     for (index, command) in commands.iter().enumerate() {
         uses.entry(command.key).or_default().push(index);
     }
+
+    // An attempt that only joins the queue need not lock its row. The server decides that at the
+    // start of the transaction, so the attempt must be the only command for its key.
     let only_joins = |command: &&Command<'_>| match command.action {
         Action::Acquire { queue, .. } if uses[command.key].len() == 1 => {
             AttemptParameters::of(command, queue?)
@@ -129,6 +132,7 @@ pub(crate) fn message(commands: &[&Command<'_>], cluster: Option<Cluster>) -> St
 
     let sql = statements(commands, &uses, &only_joins, cluster);
 
+    // If at most one statement writes, that one is atomic without a transaction.
     let all =
         |is_kind: fn(&Action<'_>) -> bool| commands.iter().all(|command| is_kind(&command.action));
     let is_one_kind = all(|action| matches!(action, Action::Acquire { queue: None, .. }))
@@ -144,9 +148,11 @@ pub(crate) fn message(commands: &[&Command<'_>], cluster: Option<Cluster>) -> St
     let has_distinct_keys = uses.len() == commands.len();
     let only_reads = all(|action| matches!(action, Action::Read { .. }));
     if (is_one_kind && has_distinct_keys) || only_reads {
-        // At most one statement writes.
         return sql;
     }
+
+    // The transaction first locks the rows that it may change, and only then reads the clock. So a
+    // stalled renewal cannot shorten a later one (rule S1). Renewals create no rows.
     uses.retain(|_, uses| {
         uses.iter()
             .any(|index| !matches!(commands[*index].action, Action::Read { .. }))
@@ -180,6 +186,8 @@ fn statements(
         let group = &commands[index..end];
         let command = group[0];
 
+        // Plain commands are collected, because they share their statements. They are written
+        // before another command for one of their keys, so that those keep their order.
         if plain_keys.contains(command.key) {
             sql += &plain::statements(&plain);
             plain.clear();
@@ -190,6 +198,8 @@ fn statements(
             plain_keys.insert(command.key);
             continue;
         };
+
+        // A command for a fair or shared lock. The start of the transaction sets `@joinsN`.
         let joins = match only_joins[index] {
             Some(_) => format!("@joins{index}"),
             None => "false".to_owned(),
@@ -199,7 +209,8 @@ fn statements(
             sql += &claim(cluster, [command.key], condition);
         }
 
-        // Waiters are usually admitted by a second message, but a later command for this key must find them admitted.
+        // Waiters are usually admitted by a second message, but a later command for this key must
+        // find them admitted.
         let is_last_for_key = uses[command.key].last() == Some(&(end - 1));
         if !is_last_for_key && let Some(condition) = needs_admission(group) {
             sql += &shared::admit(command.key, condition);

@@ -111,7 +111,7 @@ fn of_server(error: &ServerError) -> MySqlError {
         error.message, error.code
     );
     MySqlError {
-        // The session may have ended after the commit.
+        // The session may have ended after the commit (rule S5).
         maybe_executed: ends_session(error.code),
         server: Some(error.clone()),
         ..MySqlError::new(fault, text)
@@ -121,6 +121,7 @@ fn of_server(error: &ServerError) -> MySqlError {
 /// Returns the kind of an error of the server, and what the user can do about it.
 fn fault_and_advice(error: &ServerError) -> (StoreFault, &'static str) {
     match error.code {
+        // The server is busy with other work. The connection stays open.
         1205 | 3572 => (StoreFault::Busy, LOCKED),
         1969 | 3024 => (
             StoreFault::Busy,
@@ -131,6 +132,8 @@ fn fault_and_advice(error: &ServerError) -> (StoreFault, &'static str) {
             StoreFault::Busy,
             "try again: a table has just been replaced",
         ),
+
+        // The account may not log in, or lacks a privilege.
         1044 | 1045 | 1698 => (
             StoreFault::Denied,
             "check the user, the password and the database, and whether the user needs TLS or a client certificate",
@@ -148,6 +151,8 @@ fn fault_and_advice(error: &ServerError) -> (StoreFault, &'static str) {
             StoreFault::Denied,
             "grant this user select, insert, update and delete on tenure_locks, tenure_holders, tenure_queue and tenure_transactions, and create if they are missing",
         ),
+
+        // The URL, the server or the tables must be changed.
         3159 => (
             StoreFault::WrongSettings,
             "add tls=verify-full or tls=encrypt-only to the URL",
@@ -165,6 +170,8 @@ fn fault_and_advice(error: &ServerError) -> (StoreFault, &'static str) {
             "drop the tables of Tenure and create them again with tenure_mysql::CREATE_TABLES",
         ),
         1021 | 1114 | 1026 => (StoreFault::Full, "make room on the disk of the server"),
+
+        // A failover, a restore or an upgrade may be under way.
         1290 | 1792 | 1836 => (StoreFault::Io, READ_ONLY),
         3032 => (StoreFault::Io, "turn off offline_mode on the server"),
         // The client connects again, and then creates the tables.
@@ -176,8 +183,9 @@ fn fault_and_advice(error: &ServerError) -> (StoreFault, &'static str) {
             StoreFault::Io,
             "try again: another client has just upgraded the tables",
         ),
-        // These errors concern one connection, such as too many connections, a shutdown or a killed connection. Another connection may
-        // work.
+
+        // These errors concern one connection, such as too many connections, a shutdown or a killed
+        // connection. Another connection may work.
         1040 => (StoreFault::Io, "raise max_connections"),
         TOO_LATE => (
             StoreFault::Io,
@@ -193,6 +201,7 @@ fn fault_and_advice(error: &ServerError) -> (StoreFault, &'static str) {
             "flush the host cache of the server; if it has no TLS, add tls=off to the URL",
         ),
         code if ends_session(code) => (StoreFault::Io, "check that the server is running"),
+
         _ => (
             StoreFault::Unknown,
             "remove the cause that the server names, or use MySQL 8.0 or MariaDB 10.6 or newer",

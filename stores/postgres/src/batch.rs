@@ -49,6 +49,9 @@ pub(crate) fn execute(
         by_key.entry(command.key).or_default().push(at);
     }
     let mut keys: Vec<KeyCommands<'_>> = by_key.into_iter().collect();
+
+    // The first round trip. With several keys, it skips locked rows, so that one of them does not
+    // delay the commands for the others.
     if keys.len() == 1 {
         // The wait delays no other command.
         let lock_timeout = lock_timeout.min(batch.time_left() / 4 * 3);
@@ -61,6 +64,9 @@ pub(crate) fn execute(
         batch.send(&parts, Waiting::Skip, batch.short_lock_timeout());
         keys = parts.into_iter().flatten().collect();
     }
+
+    // The second round trip waits for the rows of the commands that have no result yet. A command
+    // with an error is not sent again, because it may have been executed (rule S5).
     keys.retain(|(_, positions)| batch.replies[positions[0]].is_none());
     if !keys.is_empty() {
         keys.sort_unstable();
@@ -78,13 +84,15 @@ fn split_into_transactions<'a>(
     let (long_keys, short_keys): (Vec<_>, Vec<_>) = keys
         .into_iter()
         .partition(|(key, _)| key.len() > ALWAYS_FITS);
-    // Releases get a transaction of their own. From its first notification to its commit, a transaction blocks all others that notify.
-    // So it should not wait for the disk.
+
+    // Releases get a transaction of their own. From its first notification to its commit, a
+    // transaction blocks all others that notify. So it should not wait for the disk.
     let is_release = |at: &usize| matches!(commands[*at].action, Action::Release { .. });
     let (releases, others) = short_keys
         .into_iter()
         .partition(|(_, positions)| positions.iter().all(is_release));
     let mut parts: Vec<Vec<_>> = vec![releases, others];
+
     // The server may refuse a very long key. This must not fail the other commands.
     parts.extend(long_keys.into_iter().map(|key| vec![key]));
     parts
@@ -124,8 +132,10 @@ impl Batch<'_> {
             layouts.push(Layout::write(&mut message, self.commands, keys, waiting));
             messages.push(message);
         }
+
         table.clock.record_send_time();
         let results = message::execute_all(table.connection, self.time_left(), &messages);
+
         let mut has_timed_out = false;
         for (layout, result) in layouts.iter().zip(results) {
             match result {
@@ -133,6 +143,7 @@ impl Batch<'_> {
                     let server_time = layout.read(self.commands, &rows, &mut self.replies);
                     table.clock.handle_reply(server_time);
                 }
+                // The server has rolled the message back, so its commands get no result.
                 Err(error) if error.cause == Cause::Locked => has_timed_out = true,
                 Err(error) => {
                     for at in layout.keys.iter().flat_map(|(_, positions)| positions) {
@@ -176,6 +187,9 @@ impl<'a> Layout<'a> {
             "rows are locked in the order of their keys"
         );
         let marks = add_row_locks(message, commands, keys, waiting);
+
+        // Each round writes the next command of every key that has one left, so the commands for a
+        // key keep their order. A place is the position of a key in `keys`.
         let mut outputs: Vec<Vec<Output>> = keys.iter().map(|_| Vec::new()).collect();
         let mut places: Vec<usize> = (0..keys.len()).collect();
         while !places.is_empty() {
@@ -192,6 +206,8 @@ impl<'a> Layout<'a> {
                     ranges.push((place, start..replacements.len()));
                 }
             }
+
+            // One statement replaces the tokens of the whole round.
             if !replacements.is_empty() {
                 let statement = plain::add_replacements(message, &replacements);
                 for (place, range) in ranges {
@@ -200,6 +216,7 @@ impl<'a> Layout<'a> {
             }
             places.retain(|place| outputs[*place].len() < keys[*place].1.len());
         }
+
         message.add(SKIP_DISK, &[]);
         Layout {
             keys,
@@ -259,6 +276,9 @@ fn add_row_locks(
     if is_one_statement {
         return None;
     }
+
+    // A plain attempt or a read changes nothing while the lock is held, so it then needs no row
+    // lock. The second round trip asks for every row, because it is the last one.
     let only_reads_held_lock = |at: &usize| {
         matches!(
             commands[*at].action,

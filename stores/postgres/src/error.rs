@@ -210,6 +210,7 @@ fn of_server(error: &DbError) -> PostgresError {
     if *code == SqlState::LOCK_NOT_AVAILABLE || *code == SqlState::T_R_DEADLOCK_DETECTED {
         return locked();
     }
+
     let (fault, advice) = fault_and_advice(error);
     let message = error.message();
     let text = format!("{advice}; PostgreSQL says: {message} ({})", code.code());
@@ -222,12 +223,13 @@ fn of_server(error: &DbError) -> PostgresError {
         }
         _ => Cause::Other,
     };
+
     let ended = matches!(
         error.parsed_severity(),
         Some(Severity::Fatal | Severity::Panic)
     );
     PostgresError {
-        // The connection may have ended after the commit.
+        // The connection may have ended after the commit (rule S5).
         maybe_executed: ended,
         cause,
         ..PostgresError::new(fault, text)
@@ -263,6 +265,7 @@ fn is_incomplete(code: &SqlState) -> bool {
 fn fault_and_advice(error: &DbError) -> (StoreFault, &'static str) {
     let code = error.code();
     let is = |one: &SqlState| code == one;
+    // The order matters: an arm that also tests the message comes before the one for its code.
     match meant_code(error).as_bytes() {
         _ if is(&SqlState::QUERY_CANCELED) => (
             StoreFault::Busy,
@@ -291,6 +294,8 @@ fn fault_and_advice(error: &DbError) -> (StoreFault, &'static str) {
             StoreFault::Denied,
             "grant this user select, insert, update and delete on tenure_locks, tenure_holders and tenure_queue",
         ),
+
+        // The tables or the schema are not as expected.
         _ if is_incomplete(code) => (StoreFault::Io, INCOMPLETE_TABLES),
         _ if is(&SqlState::UNDEFINED_COLUMN) => (
             StoreFault::Unusable,
@@ -300,6 +305,8 @@ fn fault_and_advice(error: &DbError) -> (StoreFault, &'static str) {
             StoreFault::WrongSettings,
             "set schema or search_path to a schema that exists, and grant this user usage on it",
         ),
+
+        // A setting or a limit of the server or the pooler.
         _ if error.message().starts_with("unsupported startup parameter") => (
             StoreFault::WrongSettings,
             "remove this parameter from the URL: the pooler does not support it",
@@ -319,6 +326,8 @@ fn fault_and_advice(error: &DbError) -> (StoreFault, &'static str) {
         _ if is(&SqlState::TOO_MANY_CONNECTIONS) => {
             (StoreFault::Io, "raise max_connections, or use a pooler")
         }
+
+        // The first two characters are the class: 28 is a refused login, 3D an unknown database.
         [b'2', b'8', ..] if error.message().ends_with("no encryption") => {
             (StoreFault::Denied, NEEDS_TLS)
         }
@@ -330,6 +339,7 @@ fn fault_and_advice(error: &DbError) -> (StoreFault, &'static str) {
             StoreFault::WrongSettings,
             "check the name of the database in the URL (PGDATABASE counts only if the URL names no host)",
         ),
+
         // These errors concern one connection or a temporary state. A later connection may work.
         [b'5', b'3' | b'7' | b'8', ..] | [b'0', b'8', ..] | [b'4', b'0', ..] => {
             (StoreFault::Io, "check that the server is running")
