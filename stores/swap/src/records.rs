@@ -10,7 +10,6 @@ use tenure_client::engine::{Action, Bytes, Reply, StoreError};
 
 use crate::deadline::Deadline;
 use crate::draft::{Draft, Operation, Output};
-use crate::format::Entry;
 use crate::gaps;
 use crate::known::Known;
 use crate::store::{Clock, Holders, Loaded, SwapStore, Swapped, Write};
@@ -53,6 +52,15 @@ struct Group<'a> {
     operations: Vec<(usize, Operation<'a>)>,
     /// Whether the record was read during this batch. A result that needs no write counts only then.
     is_current: bool,
+}
+
+impl Group<'_> {
+    /// Returns whether this client, and each of the operations, can wait until a gap is over.
+    fn can_wait<V>(&self, known: &Known<V>, now: Moment, gap: Duration, timeout: Duration) -> bool {
+        let mut operations = self.operations.iter();
+        !gaps::is_urgent(known, now)
+            && !operations.any(|(_, it)| gaps::cannot_wait(known, *it, gap, timeout))
+    }
 }
 
 type Outputs = Vec<Result<Output, StoreError>>;
@@ -258,8 +266,8 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         deadline: &Deadline,
     ) -> Result<Plan<'a, S::Version>, StoreError> {
         let wall_time = WallTime::from_micros(self.store.wall_time());
-        let (now, clock) = (self.now(), &self.clock);
-        let random = || clock.random();
+        let now = self.now();
+        let random = || self.clock.random();
         let old = self.known.entry(group.key.to_vec()).or_default();
         // What it knows is probably out of date, and a long record is costly to send in vain.
         if old.is_far_back() && !group.is_current {
@@ -282,54 +290,64 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
             return Ok(Plan::Finish(outputs));
         }
         let gap = gaps::current(old, wall_time);
-        let can_wait = |gap| {
-            let cannot_wait = |(_, it): &(_, _)| gaps::cannot_wait(old, *it, gap, deadline.timeout);
-            !gaps::is_urgent(old, now) && !group.operations.iter().any(cannot_wait)
-        };
         // In a mixed group, a refusal may be due to another operation, which is not written.
         let is_refused = outputs.iter().all(is_refusal);
         let joins = is_refused && draft.known.own_waiters.len() > old.own_waiters.len();
         let is_left_alone = match gap {
-            Some(gap) => can_wait(gap),
+            Some(gap) => group.can_wait(old, now, gap, deadline.timeout),
             None => joins && gaps::is_near(old, wall_time),
         };
-        if is_left_alone && !group.is_current {
-            return Ok(Plan::Read);
-        }
-        if is_left_alone && is_refused {
-            old.handle_attempt(now, draft.known.is_fair, draft.known.awaited.is_some());
-            old.lacks_place = joins;
-            return Ok(Plan::Finish(outputs));
-        }
-        match gap {
-            Some(gap) if is_left_alone && gaps::try_postpone(old, now, gap) => {
+        if is_left_alone {
+            if !group.is_current {
+                return Ok(Plan::Read);
+            }
+            if is_refused {
+                old.handle_attempt(now, draft.known.is_fair, draft.known.awaited.is_some());
+                old.lacks_place = joins;
+                return Ok(Plan::Finish(outputs));
+            }
+            if let Some(gap) = gap
+                && gaps::try_postpone(old, now, gap)
+            {
                 let postponed = Output::Postponed(FIRST_PAUSE.max(gap / gaps::LOOKS_PER_GAP));
                 return Ok(Plan::Finish(vec![Ok(postponed); outputs.len()]));
             }
-            Some(_) => {}
-            None => draft.known.postponed_since = None,
         }
-        let mut write = draft.finish(group.key, old, self.store.wall_time_allowance());
+        if gap.is_none() {
+            draft.known.postponed_since = None;
+        }
+        let write = draft.finish(group.key, old, self.store.wall_time_allowance());
+        let known = draft.known;
+        self.plan_write(write, known, outputs, deadline).await
+    }
+
+    /// Completes a write. `known` is what the client will know once it has succeeded.
+    async fn plan_write<'a>(
+        &mut self,
+        mut write: Write<'a, S::Version>,
+        mut known: Known<S::Version>,
+        outputs: Outputs,
+        deadline: &Deadline,
+    ) -> Result<Plan<'a, S::Version>, StoreError> {
+        let old = &self.known[write.key];
+        let mut outputs = Some(outputs);
         // A write that creates a record can be late: meanwhile, a record with a higher fence may have come and gone. So an empty record
         // comes first, and the fence depends on its version.
-        let (mut known, outputs) = match !old.exists && draft.known.stored.fence.is_some() {
-            true => {
-                write.holders = Holders::Same;
-                let mut known = old.clone();
-                known.exists = true;
-                (known, None)
-            }
-            false => (draft.known, Some(outputs)),
-        };
+        if !old.exists && known.stored.fence.is_some() {
+            write.holders = Holders::Same;
+            known = old.clone();
+            known.exists = true;
+            outputs = None;
+        }
         for waiter in &mut known.stored.queue {
             if waiter.timer.is_none() {
                 waiter.timer = Some(self.store.waiter_timer(waiter.duration()).await?);
-                deadline.handle_reply(clock.now().into());
+                deadline.handle_reply(self.now());
             }
         }
-        let old_timer = old.stored.result.as_ref().and_then(|it| it.timer);
-        if let (Some(result @ Entry { timer: None, .. }), Some(timer)) =
-            (&mut known.stored.result, old_timer)
+        if let Some(result) = &mut known.stored.result
+            && result.timer.is_none()
+            && let Some(timer) = old.stored.result.as_ref().and_then(|it| it.timer)
             && self.store.can_reuse(&timer, result.duration()).await
         {
             result.timer = Some(timer);
@@ -337,7 +355,7 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         for entry in known.stored.entries_mut() {
             if entry.timer.is_none() {
                 entry.timer = Some(self.store.timer(entry.duration()).await?);
-                deadline.handle_reply(clock.now().into());
+                deadline.handle_reply(self.now());
             }
         }
         write.bytes = known.exists.then(|| known.stored.to_bytes());
