@@ -14,6 +14,9 @@ use crate::messages::{
     StepResponse, Txn, VALUE,
 };
 
+/// How many steps [`read`] has.
+pub(crate) const STEPS_PER_READ: usize = 2;
+
 /// The state of a lock in etcd.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Version {
@@ -55,7 +58,7 @@ fn value_after(write: &Write<'_, Version>) -> Option<Vec<u8>> {
 }
 
 /// Reads the record, and the oldest contender.
-pub(crate) fn read(keys: &Keys, key: &[u8]) -> [Step; 2] {
+pub(crate) fn read(keys: &Keys, key: &[u8]) -> [Step; STEPS_PER_READ] {
     let contenders = keys.contenders(key);
     let oldest = Range {
         range_end: range_end(&contenders),

@@ -20,7 +20,7 @@ use crate::leases::{Chosen, Leases, OwnKey};
 use crate::messages::{
     RANGE, Range, RangeResponse, STATUS, StatusResponse, Step, TXN, Txn, TxnResponse,
 };
-use crate::record::{self, Version};
+use crate::record::{self, STEPS_PER_READ, Version};
 use crate::sweep::{self, Sweeper};
 use crate::task::Task;
 use crate::timers::Timers;
@@ -81,7 +81,8 @@ impl Etcd {
         &mut self,
         writes: &[Write<'_, Version>],
     ) -> Result<Vec<Result<Swapped<Version>, StoreError>>, StoreError> {
-        let (connection, keys) = (self.connection()?, &self.keys);
+        let connection = self.connection()?;
+        let keys = &self.keys;
         let leases = mem::take(&mut self.prepared);
         let own_keys = self.timers.leases().missing_keys();
         let puts = Vec::from_iter(own_keys.iter().map(|&(id, key)| {
@@ -101,22 +102,53 @@ impl Etcd {
                 self.timers.leases().handle_key_written(id, key);
             }
         }
-        let results = iter::zip(writes, leases).zip(responses);
-        let results = results.map(|((write, leases), response)| {
-            let response = response?;
-            let revision = response.header.revision;
-            let Some(leases) = leases.filter(|_| response.succeeded) else {
-                let found = record::of_responses(keys, write.key, &response.responses, revision);
-                return Ok(Swapped::Conflict(found));
-            };
-            self.timers.handle_written(write, leases);
-            Ok(Swapped::Done {
-                version: Version::after(write, leases.record, revision),
-                revision: revision.cast_unsigned(),
-            })
-        });
+        let results = iter::zip(writes, leases)
+            .zip(responses)
+            .map(|((write, leases), response)| Ok(self.handle_response(write, leases, &response?)));
         Ok(results.collect())
     }
+
+    /// Returns the result of one write. Without `leases`, its record was only read.
+    fn handle_response(
+        &self,
+        write: &Write<'_, Version>,
+        leases: Option<Chosen>,
+        response: &TxnResponse,
+    ) -> Swapped<Version> {
+        let revision = response.header.revision;
+        if response.succeeded
+            && let Some(leases) = leases
+        {
+            self.timers.handle_written(write, leases);
+            return Swapped::Done {
+                version: Version::after(write, leases.record, revision),
+                revision: revision.cast_unsigned(),
+            };
+        }
+        let found = record::of_responses(&self.keys, write.key, &response.responses, revision);
+        Swapped::Conflict(found)
+    }
+}
+
+/// Reads the records of these locks with one request. Returns one result for each.
+async fn read_together(
+    connection: &Connection,
+    keys: &Keys,
+    locks: &[&[u8]],
+) -> Vec<Result<Loaded<Version>, StoreError>> {
+    let reads = Txn::of(locks.iter().flat_map(|lock| record::read(keys, lock)));
+    let response: TxnResponse = match connection.call(TXN, reads).await {
+        Ok(response) => response,
+        Err(error) => return vec![Err(not_executed(error)); locks.len()],
+    };
+    let revision = response.header.revision;
+    let mut results = Vec::with_capacity(locks.len());
+    for (index, lock) in locks.iter().enumerate() {
+        let found = response.responses.get(STEPS_PER_READ * index..);
+        let found = found.unwrap_or_default();
+        results.push(Ok(record::of_responses(keys, lock, found, revision)));
+    }
+    results
 }
 
 fn not_connected() -> StoreError {
@@ -138,29 +170,13 @@ impl SwapStore for Etcd {
     type Version = Version;
 
     async fn read(&mut self, keys: &[&[u8]]) -> Vec<Result<Loaded<Version>, StoreError>> {
-        let (connection, names) = (self.connection(), &self.keys);
-        let read = |keys| {
-            let (keys, connection): (&[&[u8]], _) = (keys, connection.clone());
-            async move {
-                let reads = Txn::of(keys.iter().flat_map(|key| record::read(names, key)));
-                let response: Result<TxnResponse, _> =
-                    async { connection?.call(TXN, reads).await }.await;
-                let load = |(index, key): (usize, &&[u8])| {
-                    let response = response
-                        .as_ref()
-                        .map_err(|error| not_executed(error.clone()))?;
-                    let found = response.responses.get(2 * index..).unwrap_or_default();
-                    Ok(record::of_responses(
-                        names,
-                        key,
-                        found,
-                        response.header.revision,
-                    ))
-                };
-                Vec::from_iter(keys.iter().enumerate().map(load))
-            }
+        let connection = match self.connection() {
+            Ok(connection) => connection,
+            Err(error) => return vec![Err(not_executed(error)); keys.len()],
         };
-        let reads = Vec::from_iter(keys.chunks(MAX_STEPS / 2).map(read));
+        let chunks = keys.chunks(MAX_STEPS / STEPS_PER_READ);
+        let reads =
+            Vec::from_iter(chunks.map(|locks| read_together(&connection, &self.keys, locks)));
         join_all(reads).await.concat()
     }
 
@@ -245,45 +261,41 @@ impl Server for Etcd {
         let first = self.next_member;
         // A short timeout can end this call before a second member is tried.
         self.next_member += 1;
-        let opened = Connection::open(
-            &self.url,
-            &self.logins,
-            &self.clock,
-            first,
-            &sweep::probe(&self.keys, &self.clock),
-        )
-        .await;
-        self.session = opened
+        let probe = sweep::probe(&self.keys, &self.clock);
+        let opened = Connection::open(&self.url, &self.logins, &self.clock, first, &probe).await;
+        let (connection, must_sweep) = opened
             .map_err(not_executed)
-            .map(|(connection, must_sweep)| {
-                let watcher = Watcher {
-                    keys: self.keys.clone(),
-                    connection: connection.clone(),
-                    clock: self.clock.clone(),
-                    changes: self.changes.0.clone(),
-                    notifier,
-                };
-                let sweeper = Sweeper {
-                    etcd: connection.clone(),
-                    keys: self.keys.clone(),
-                    clock: self.clock.clone(),
-                };
-                let (done, first_sweep) = must_sweep.then(oneshot::channel).unzip();
-                let timers = Arc::clone(&self.timers);
-                Session {
-                    watches: watcher.start(),
-                    _timers_ahead: Task::spawn(timers.start_ahead(connection.clone())),
-                    _sweeps: Task::spawn(sweeper.run(done)),
-                    first_sweep,
-                    connection,
-                }
-            });
-        self.next_member = self.connection()?.member + 1;
+            .inspect_err(|error| self.session = Err(error.clone()))?;
+        self.next_member = connection.member + 1;
+        let watcher = Watcher {
+            keys: self.keys.clone(),
+            connection: connection.clone(),
+            clock: self.clock.clone(),
+            changes: self.changes.0.clone(),
+            notifier,
+        };
+        let sweeper = Sweeper {
+            etcd: connection.clone(),
+            keys: self.keys.clone(),
+            clock: self.clock.clone(),
+        };
+        let (done, first_sweep) = must_sweep.then(oneshot::channel).unzip();
+        let timers = Arc::clone(&self.timers);
+        self.session = Ok(Session {
+            watches: watcher.start(),
+            _timers_ahead: Task::spawn(timers.start_ahead(connection.clone())),
+            _sweeps: Task::spawn(sweeper.run(done)),
+            first_sweep,
+            connection,
+        });
         Ok(())
     }
 
     fn explain_timeout(&self) -> Option<StoreError> {
-        let hosts = self.url.setting("host").filter(|_| self.session.is_err())?;
+        if self.session.is_ok() {
+            return None;
+        }
+        let hosts = self.url.setting("host")?;
         hosts.split(',').find_map(dial::explain_timeout)
     }
 
@@ -302,7 +314,8 @@ impl Server for Etcd {
     }
 
     async fn list(&mut self, start: &[u8]) -> Result<Vec<Bytes>, StoreError> {
-        let (connection, start) = (self.connection()?, self.keys.start(start));
+        let connection = self.connection()?;
+        let start = self.keys.start(start);
         let mut page = Range {
             range_end: range_end(&start),
             limit: PAGE_SIZE,
@@ -322,15 +335,13 @@ impl Server for Etcd {
     }
 
     async fn facts(&mut self) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
-        let (connection, key) = (self.connection()?, self.keys.timer(0));
-        let encryption = match tls_mode(&self.url).uses_tls() {
-            false => "none",
-            true => "tls",
-        };
+        let connection = self.connection()?;
+        let uses_tls = tls_mode(&self.url).uses_tls();
+        let encryption = if uses_tls { "tls" } else { "none" };
         let mut facts = vec![("encryption", encryption.to_owned())];
         let oldest = Range {
             revision: 1,
-            ..Range::of(key)
+            ..Range::of(self.keys.timer(0))
         };
         let oldest = connection
             .call_for_status::<_, RangeResponse>(RANGE, oldest)
