@@ -84,6 +84,8 @@ impl Etcd {
         let connection = self.connection()?;
         let keys = &self.keys;
         let leases = mem::take(&mut self.prepared);
+
+        // A timer without its key seems to have ended, so no write may precede that key (rule S27).
         let own_keys = self.timers.leases().missing_keys();
         let puts = Vec::from_iter(own_keys.iter().map(|&(id, key)| {
             let key = match key {
@@ -92,16 +94,21 @@ impl Etcd {
             };
             Step::put(key, Vec::new(), Some(id))
         }));
+
+        // A write has no leases if its record must be read first. It then counts as a conflict.
         let swaps = Vec::from_iter(iter::zip(writes, &leases).map(|(it, leases)| match leases {
             Some(leases) => record::swap(keys, it, *leases),
             None => Txn::of(record::read(keys, it.key)),
         }));
         let responses = batch::execute(&connection, &puts, swaps).await?;
+
+        // Each request includes the keys or follows them, so one response proves that they exist.
         if responses.iter().any(Result::is_ok) {
             for (id, key) in own_keys {
                 self.timers.leases().handle_key_written(id, key);
             }
         }
+
         let results = iter::zip(writes, leases)
             .zip(responses)
             .map(|((write, leases), response)| Ok(self.handle_response(write, leases, &response?)));
@@ -258,15 +265,19 @@ impl Server for Etcd {
     async fn open(&mut self, notifier: ChangeNotifier) -> Result<(), StoreError> {
         self.session = Err(not_connected());
         self.timers.leases().handle_reconnect();
+
         let first = self.next_member;
         // A short timeout can end this call before a second member is tried.
         self.next_member += 1;
         let probe = sweep::probe(&self.keys, &self.clock);
         let opened = Connection::open(&self.url, &self.logins, &self.clock, first, &probe).await;
+        // Until the next attempt, each call returns the cause of a failure.
         let (connection, must_sweep) = opened
             .map_err(not_executed)
             .inspect_err(|error| self.session = Err(error.clone()))?;
         self.next_member = connection.member + 1;
+
+        // The session owns the background tasks, so they end with the connection.
         let watcher = Watcher {
             keys: self.keys.clone(),
             connection: connection.clone(),
@@ -339,6 +350,8 @@ impl Server for Etcd {
         let uses_tls = tls_mode(&self.url).uses_tls();
         let encryption = if uses_tls { "tls" } else { "none" };
         let mut facts = vec![("encryption", encryption.to_owned())];
+
+        // etcd refuses to read its first revision once its history has been compacted.
         let oldest = Range {
             revision: 1,
             ..Range::of(self.keys.timer(0))
@@ -352,6 +365,7 @@ impl Server for Etcd {
             Err(status) => return Err(connection.explain(&status)),
         };
         facts.push(("was_compacted", was_compacted.to_string()));
+
         match connection
             .call_for_status::<_, StatusResponse>(STATUS, ())
             .await?
@@ -366,6 +380,7 @@ impl Server for Etcd {
             Err(status) if status.message().contains("permission denied") => {}
             Err(status) => return Err(connection.explain(&status)),
         }
+
         Ok(facts
             .into_iter()
             .map(|(name, value)| (name.into(), value.into()))

@@ -259,7 +259,7 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         results
     }
 
-    /// Executes a group on a copy of its record.
+    /// Executes a group on a copy of its record, and decides whether to write, read or finish.
     async fn plan<'a>(
         &mut self,
         group: &Group<'a>,
@@ -269,10 +269,12 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         let now = self.now();
         let random = || self.clock.random();
         let old = self.known.entry(group.key.to_vec()).or_default();
+
         // What it knows is probably out of date, and a long record is costly to send in vain.
         if old.is_far_back() && !group.is_current {
             return Ok(Plan::Read);
         }
+
         let mut draft = Draft::new(
             old.clone(),
             now,
@@ -282,6 +284,8 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         );
         let operations = group.operations.iter();
         let outputs: Outputs = operations.map(|(_, it)| draft.apply(*it)).collect();
+
+        // Without a write, no swap checks the copy. So the outputs count only if it is current.
         if draft.known.stored == old.stored {
             if !group.is_current {
                 return Ok(Plan::Read);
@@ -289,6 +293,9 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
             *old = draft.known;
             return Ok(Plan::Finish(outputs));
         }
+
+        // A late holder needs a gap in the writes of others to renew. Shortly before a gap, only
+        // a waiter that would join the queue holds back.
         let gap = gaps::current(old, wall_time);
         // In a mixed group, a refusal may be due to another operation, which is not written.
         let is_refused = outputs.iter().all(is_refusal);
@@ -298,14 +305,17 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
             None => joins && gaps::is_near(old, wall_time),
         };
         if is_left_alone {
+            // The holder may have renewed, and the outputs may be out of date.
             if !group.is_current {
                 return Ok(Plan::Read);
             }
+            // A refusal is true without its write. `changes` wakes a waiter that lacks its place.
             if is_refused {
                 old.handle_attempt(now, draft.known.is_fair, draft.known.awaited.is_some());
                 old.lacks_place = joins;
                 return Ok(Plan::Finish(outputs));
             }
+            // Any other output needs its write. After a whole gap, the client writes anyway.
             if let Some(gap) = gap
                 && gaps::try_postpone(old, now, gap)
             {
@@ -316,6 +326,7 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         if gap.is_none() {
             draft.known.postponed_since = None;
         }
+
         let write = draft.finish(group.key, old, self.store.wall_time_allowance());
         let known = draft.known;
         self.plan_write(write, known, outputs, deadline).await
@@ -331,14 +342,19 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
     ) -> Result<Plan<'a, S::Version>, StoreError> {
         let old = &self.known[write.key];
         let mut outputs = Some(outputs);
-        // A write that creates a record can be late: meanwhile, a record with a higher fence may have come and gone. So an empty record
-        // comes first, and the fence depends on its version.
+
+        // A write that creates a record can be late: meanwhile, a record with a higher fence may
+        // have come and gone. So an empty record comes first, and the fence depends on its version
+        // (rule S14). The operations follow in the next round.
         if !old.exists && known.stored.fence.is_some() {
             write.holders = Holders::Same;
             known = old.clone();
             known.exists = true;
             outputs = None;
         }
+
+        // Each entry gets a timer, from which a new process can learn that it has ended (rule S27).
+        // Waiters and the result come first, because the store may have cheaper timers for them.
         for waiter in &mut known.stored.queue {
             if waiter.timer.is_none() {
                 waiter.timer = Some(self.store.waiter_timer(waiter.duration()).await?);
@@ -358,6 +374,7 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
                 deadline.handle_reply(self.now());
             }
         }
+
         write.bytes = known.exists.then(|| known.stored.to_bytes());
         Ok(Plan::Write(write, Box::new(known), outputs))
     }
