@@ -1,4 +1,4 @@
-//! Opens the file, checks where it is and what it contains, and identifies it.
+//! Opens the file, checks where it is and what it contains, and notices when it is replaced.
 
 use std::cell::Cell;
 use std::fs::{self, OpenOptions};
@@ -13,6 +13,7 @@ use tenure_client::engine::StoreError;
 
 use crate::error;
 use crate::forks::Opened;
+use crate::identity::Identity;
 use crate::table::{self, SqliteTable};
 
 /// The `application_id` by which SQLite files of Tenure are recognized: `tnr1`.
@@ -23,25 +24,6 @@ const VERSION: i64 = 1;
 const STATEMENTS: usize = 56;
 /// The pause between two attempts to open a file that other clients are using.
 const RETRY_DELAY: Duration = Duration::from_millis(5);
-
-/// Identifies a file, even if its path now leads to another one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Identity(u64, u64);
-
-impl Identity {
-    /// Returns the identity of the file at this path. `None` if there is none.
-    pub(crate) fn at(path: &Path) -> Option<Identity> {
-        #[cfg(unix)]
-        {
-            use std::os::unix::fs::MetadataExt;
-            let file = fs::metadata(path).ok()?;
-            Some(Identity(file.dev(), file.ino()))
-        }
-        // On other systems, an open file cannot be replaced.
-        #[cfg(not(unix))]
-        path.exists().then_some(Identity(0, 0))
-    }
-}
 
 /// An open file with the tables in it.
 pub(crate) struct OpenFile {

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use tenure_client::StoreFault;
 use tenure_client::engine::StoreError;
 
-use crate::file::Identity;
+use crate::identity::Identity;
 
 /// The open files, each with the id of the process that opened it.
 static OPEN: Mutex<Vec<(Identity, u32)>> = Mutex::new(Vec::new());

@@ -48,8 +48,10 @@ mod error;
 mod facts;
 mod file;
 mod forks;
+mod identity;
 mod results;
 mod store;
+mod sweep;
 mod table;
 pub mod transaction;
 

@@ -17,6 +17,7 @@ use crate::error;
 use crate::facts::facts;
 use crate::file::{self, OpenFile};
 use crate::results;
+use crate::sweep::sweep;
 use crate::table::{self, Now, SqliteTable, one, run};
 
 /// How many commands are executed between two deletions of old rows.
@@ -229,7 +230,7 @@ impl Sqlite {
             if open.writes % SWEEP_EVERY == 0 {
                 let now = Now::of((self.wall)());
                 // If this fails, a later call deletes the rows.
-                let _ = self.table.sweep(&open.file.conn, now);
+                let _ = sweep(&open.file.conn, &self.table, now);
             }
         }
         Ok(())
@@ -250,7 +251,7 @@ impl Engine for Sqlite {
         let file = file::open(&self.path, &self.table, timeout)
             .inspect_err(|error| self.open_error = Some(error.clone()))?;
         let version = version(&file.conn).map_err(|error| error::of(&error, &self.path))?;
-        let _ = self.table.sweep(&file.conn, self.now());
+        let _ = sweep(&file.conn, &self.table, self.now());
         if let (Some(uptime), false) = ((self.uptime)(), self.table.is_dotnet()) {
             // If this fails, the next client that opens the file records the clock.
             let _ = clock::update_record(&file.conn, &uptime, self.now());

@@ -8,8 +8,7 @@ use std::time::Duration;
 
 use tenure_client::StoreFault;
 use tenure_client::engine::{
-    Action, AfterRelease, Bytes, Command, KeyInfo, QueueInfo, Reply, ResultChange, StoreError,
-    TokenFactory, Waiter,
+    Action, AfterRelease, Bytes, Command, Reply, ResultChange, StoreError, TokenFactory, Waiter,
 };
 use tenure_core::config::Sharing;
 use tenure_core::fence::DAY_US;
@@ -18,6 +17,7 @@ use tenure_core::record::{HolderEntry, QueueEntry, Record};
 use crate::format::{Entry, Stored, find};
 use crate::gaps;
 use crate::known::{End, Known};
+use crate::operation::{Operation, Output};
 use crate::store::{Holders, Write};
 use crate::time::{Moment, WallTime, micros};
 
@@ -31,59 +31,6 @@ const MIN_TIME_SINCE_EPOCH: Duration = DAY.saturating_mul(365);
 const WAITERS_PER_EXTRA_LEASE: usize = 3;
 /// This limits how long dead waiters stay in the queue.
 const MAX_EXTRA_LEASES: usize = 11;
-
-/// Something to do with the record of a lock. The methods of [`Engine`](tenure_client::engine::Engine) say what each means.
-#[derive(Clone, Copy, Debug)]
-pub enum Operation<'a> {
-    /// Returns [`Output::Reply`], even while a late holder needs the record for its renewal.
-    Execute(&'a Command<'a>),
-    /// Returns [`Output::Reply`] or [`Output::Postponed`].
-    ExecuteOrPostpone {
-        /// The command.
-        command: &'a Command<'a>,
-        /// Whether the client renews the lease. If not, others leave no gaps for it.
-        is_renewed: bool,
-    },
-    /// Returns [`Output::Info`].
-    Inspect,
-    /// Returns the removed token as [`Output::Bytes`].
-    ForceRelease {
-        /// The label of the client.
-        released_by: &'a str,
-        /// The only token to remove.
-        expected_token: Option<&'a [u8]>,
-    },
-    /// Returns [`Output::Bytes`].
-    ReadResult,
-    /// Returns [`Output::Changed`].
-    ChangeResult(&'a ResultChange),
-}
-
-impl<'a> Operation<'a> {
-    pub(crate) fn command(&self) -> Option<&'a Command<'a>> {
-        match *self {
-            Operation::Execute(command) | Operation::ExecuteOrPostpone { command, .. } => {
-                Some(command)
-            }
-            _ => None,
-        }
-    }
-}
-
-/// The result of an [`Operation`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Output {
-    /// The reply to a command.
-    Reply(Reply),
-    /// Nothing was written. Repeat the command after this pause.
-    Postponed(Duration),
-    /// The holders and the waiters.
-    Info(KeyInfo, QueueInfo),
-    /// A token or a stored result.
-    Bytes(Option<Bytes>),
-    /// Whether a result was changed.
-    Changed(bool),
-}
 
 /// What a client will know about a record once its write has succeeded.
 pub(crate) struct Draft<'a, V> {

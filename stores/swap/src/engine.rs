@@ -19,7 +19,7 @@ use tenure_core::time::Tick;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
-use crate::draft::{Operation, Output};
+use crate::operation::{Operation, Output};
 use crate::records::{Records, timed_out};
 use crate::store::{Clock, SwapStore};
 use crate::time::micros;

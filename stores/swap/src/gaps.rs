@@ -16,9 +16,9 @@ use std::time::Duration;
 
 use tenure_client::engine::Action;
 
-use crate::draft::Operation;
 use crate::format::{Entry, find};
 use crate::known::Known;
+use crate::operation::Operation;
 use crate::time::{Moment, WallTime};
 
 /// The unit of lateness, unless the lease is short.

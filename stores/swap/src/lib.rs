@@ -17,15 +17,16 @@ mod format;
 mod gaps;
 pub mod internal;
 mod known;
+mod operation;
 mod place;
 mod records;
 mod store;
 mod time;
 
 pub use connect::first_connection;
-pub use draft::{Operation, Output};
 pub use engine::{Server, SwapEngine, SystemClock};
 pub use format::Timer;
+pub use operation::{Operation, Output};
 pub use records::Records;
 pub use store::{Change, Clock, Foreign, Holders, Loaded, Occupant, SwapStore, Swapped, Write};
 pub use time::micros;

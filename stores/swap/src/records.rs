@@ -9,9 +9,10 @@ use tenure_client::StoreFault;
 use tenure_client::engine::{Action, Bytes, Reply, StoreError};
 
 use crate::deadline::Deadline;
-use crate::draft::{Draft, Operation, Output};
+use crate::draft::Draft;
 use crate::gaps;
 use crate::known::Known;
+use crate::operation::{Operation, Output};
 use crate::store::{Clock, Holders, Loaded, SwapStore, Swapped, Write};
 use crate::time::{Moment, WallTime, micros};
 

@@ -1,0 +1,37 @@
+//! Deletes the rows that are no longer needed, from the tables of locks and of results.
+
+use rusqlite::{Connection, Result, params};
+use tenure_core::fence::DAY_US;
+
+use crate::results;
+use crate::table::{Now, SqliteTable, one, run};
+
+/// Deletes old rows. It reads first, so that other clients are not delayed if there are none.
+pub(crate) fn sweep(conn: &Connection, locks: &SqliteTable, now: Now) -> Result<()> {
+    // Keep rows for a day. After that, the clock yields a higher fencing token than the deleted
+    // one. Besides, a lease that seems to have ended may still be renewed if only the clock was
+    // set.
+    let day_ago = Now::of(now.us.saturating_sub(DAY_US));
+    let swept = [
+        ("tenure_locks", "key", "until_ms"),
+        ("tenure_holders", "key, value", "until_ms"),
+        ("tenure_forced", "key", "until_ms"),
+        ("tenure_queue", "key, value", "alive_ms"),
+        ("tenure_fences", "key", "fence / 1000"),
+    ];
+    let swept = swept.map(|table| (table, day_ago));
+    let swept = swept.into_iter().skip(usize::from(locks.is_dotnet()));
+    let results = (("tenure_results", "key", "until_ms"), now);
+    for ((table, key, until_ms), before) in
+        swept.chain(results::has_table(conn)?.then_some(results))
+    {
+        let over = format!("from {table} where {until_ms} < ?1 limit");
+        let any = format!("select 1 {over} 1");
+        if one(conn, &any, params![before.ms], |row| row.get::<_, i64>(0))?.is_some() {
+            // Delete few rows at a time, so that a lock that waits for this is not delayed much.
+            let delete = format!("delete from {table} where ({key}) in (select {key} {over} 500)");
+            run(conn, &delete, params![before.ms])?;
+        }
+    }
+    Ok(())
+}
