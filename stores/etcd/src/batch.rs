@@ -50,6 +50,10 @@ async fn execute_together(
     mut transactions: Vec<Txn>,
 ) -> Vec<Result<TxnResponse, StoreError>> {
     let count = transactions.len();
+    debug_assert!(
+        count <= MAX_STEPS && common.len() <= MAX_COMMON_STEPS,
+        "a request stays within etcd's limit of steps"
+    );
     if count == 1 && common.is_empty() {
         return vec![connection.call(TXN, transactions.remove(0)).await];
     }

@@ -117,6 +117,10 @@ pub(crate) fn of_record(record: Option<&KeyValue>, revision: i64) -> Loaded<Vers
 
 /// Makes the write, or else reads. The two keys disappear with these leases.
 pub(crate) fn swap(keys: &Keys, write: &Write<'_, Version>, leases: Chosen) -> Txn {
+    debug_assert!(
+        write.version.value.is_some() || write.version.mod_revision == 0,
+        "a revision is compared together with its value"
+    );
     let (record, mark) = (keys.record(write.key), keys.mark(write.key));
     let mut compare = vec![Compare::written(
         record.clone(),

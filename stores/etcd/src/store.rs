@@ -84,6 +84,7 @@ impl Etcd {
         let connection = self.connection()?;
         let keys = &self.keys;
         let leases = mem::take(&mut self.prepared);
+        debug_assert_eq!(leases.len(), writes.len(), "each write was prepared");
 
         // A timer without its key seems to have ended, so no write may precede that key (rule S27).
         let own_keys = self.timers.leases().missing_keys();
@@ -101,6 +102,7 @@ impl Etcd {
             None => Txn::of(record::read(keys, it.key)),
         }));
         let responses = batch::execute(&connection, &puts, swaps).await?;
+        debug_assert_eq!(responses.len(), writes.len(), "each write has one response");
 
         // Each request includes the keys or follows them, so one response proves that they exist.
         if responses.iter().any(Result::is_ok) {

@@ -169,6 +169,11 @@ impl Api {
         lease: &Lease,
         is_new: bool,
     ) -> Result<Option<Lease>, StoreError> {
+        debug_assert_eq!(
+            lease.object()["metadata"]["resourceVersion"].is_string(),
+            !is_new,
+            "a Lease is replaced only at a version that the server has sent"
+        );
         let (method, path) = match is_new {
             true => (Method::POST, self.leases.to_string()),
             false => (Method::PUT, format!("{}/{}", self.leases, lease.name())),
@@ -181,6 +186,7 @@ impl Api {
 
     /// Deletes a Lease. Returns `false` if it has changed.
     pub(crate) async fn delete(&self, lease: &Lease) -> Result<bool, StoreError> {
+        debug_assert!(lease.is_disposable(), "only a Lease of Tenure is deleted");
         let path = format!("{}/{}", self.leases, lease.name());
         let options = lease.delete_options();
         let reply = self.call(Method::DELETE, &path, Some(&options));

@@ -171,6 +171,7 @@ impl Lease {
                 remove(&mut object["spec"], "holderIdentity");
             }
             Holders::New { held_for, tokens } => {
+                debug_assert!(!tokens.is_empty(), "a held Lease names a holder");
                 let identity = identity(tokens, writer.id);
                 metadata["annotations"][HOLDER] = identity.as_str().into();
                 hold(&mut object["spec"], identity, *held_for, writer.steady_time);

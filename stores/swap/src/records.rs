@@ -10,6 +10,7 @@ use tenure_client::engine::{Action, Bytes, Reply, StoreError};
 
 use crate::deadline::Deadline;
 use crate::draft::Draft;
+use crate::format::Stored;
 use crate::gaps;
 use crate::known::Known;
 use crate::operation::{Operation, Output};
@@ -91,6 +92,10 @@ impl Batch {
         outputs: impl IntoIterator<Item = Result<Output, StoreError>>,
     ) {
         for ((index, _), output) in iter::zip(&group.operations, outputs) {
+            debug_assert!(
+                self.outputs[*index].is_none(),
+                "an operation ends only once"
+            );
             self.outputs[*index] = Some(output);
         }
     }
@@ -185,7 +190,10 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
             }
             for group in mem::take(&mut groups) {
                 match self.plan(&group, deadline).await {
-                    Ok(Plan::Finish(outputs)) => batch.finish(&group, outputs),
+                    Ok(Plan::Finish(outputs)) => {
+                        debug_assert!(group.is_current, "an output needs a write or a read");
+                        batch.finish(&group, outputs);
+                    }
                     Ok(_) if !has_time => batch.fail(&group, contended()),
                     Ok(Plan::Write(write, known, outputs)) => {
                         writes.push(write);
@@ -249,12 +257,18 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         batch: &mut Batch,
         deadline: &Deadline,
     ) -> Vec<Result<Swapped<S::Version>, StoreError>> {
+        debug_assert_eq!(
+            BTreeSet::from_iter(writes.iter().map(|write| write.key)).len(),
+            writes.len(),
+            "a swap has one write for each key"
+        );
         if let Err(error) = self.store.prepare(writes).await {
             return writes.iter().map(|_| Err(error.clone())).collect();
         }
         deadline.handle_reply(self.now());
         batch.is_writing = true;
         let results = self.store.swap(writes).await;
+        debug_assert_eq!(results.len(), writes.len(), "each write has one result");
         batch.is_writing = false;
         deadline.handle_reply(self.now());
         results
@@ -348,6 +362,7 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         // have come and gone. So an empty record comes first, and the fence depends on its version
         // (rule S14). The operations follow in the next round.
         if !old.exists && known.stored.fence.is_some() {
+            debug_assert!(old.stored == Stored::default(), "a missing record is empty");
             write.holders = Holders::Same;
             known = old.clone();
             known.exists = true;
@@ -377,6 +392,10 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         }
 
         write.bytes = known.exists.then(|| known.stored.to_bytes());
+        debug_assert!(
+            write.bytes.is_some() || !matches!(write.holders, Holders::New { .. }),
+            "new holders are written with their record"
+        );
         Ok(Plan::Write(write, Box::new(known), outputs))
     }
 
