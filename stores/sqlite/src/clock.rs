@@ -154,9 +154,11 @@ mod tests {
                 sharing: Sharing::Exclusive,
             };
             let hold = |record: &mut Record| record.holders.push(place);
+            conn.execute_batch("begin").unwrap();
             SqliteTable::own()
                 .update(&conn, b"lock:a", None, hold)
                 .unwrap();
+            conn.execute_batch("commit").unwrap();
         }
         conn
     }

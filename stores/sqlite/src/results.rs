@@ -27,6 +27,7 @@ pub(crate) fn change(
     change: &ResultChange,
     now: Now,
 ) -> Result<bool> {
+    debug_assert!(!conn.is_autocommit(), "a result changes in a transaction");
     let is_changed = match &change.token {
         Some(token) => locks.load(conn, key, None)?.is_exclusive_holder(token),
         None => read(conn, key, now)?.is_some(),

@@ -198,6 +198,10 @@ impl Sqlite {
 
     /// Checks that the path still leads to the file that was opened. If the file was deleted, other clients do not see its locks.
     fn check_identity(&self) -> Result<(), StoreError> {
+        debug_assert!(
+            self.open.is_none() || self.open_error.is_none(),
+            "an open file has no error of opening"
+        );
         if let (None, Some(error)) = (&self.open, &self.open_error) {
             return Err(error.clone());
         }

@@ -151,7 +151,8 @@ impl SqliteTable {
         }
     }
 
-    /// Loads the record of a lock, changes it, and saves the differences.
+    /// Loads the record of a lock, changes it, and saves the differences. The caller has begun a
+    /// transaction.
     pub(crate) fn update<T>(
         &self,
         conn: &Connection,
@@ -159,9 +160,14 @@ impl SqliteTable {
         command: Option<&Command<'_>>,
         change: impl FnOnce(&mut Record) -> T,
     ) -> Result<T> {
+        debug_assert!(!conn.is_autocommit(), "a record changes in a transaction");
         let before = self.load(conn, key, command)?;
         let mut after = before.clone();
         let done = change(&mut after);
+        debug_assert!(
+            after.queue.is_empty() || command.and_then(only_holder).is_none(),
+            "nobody joins a queue that was not loaded"
+        );
         if !is_early_heartbeat(&before, &after) {
             self.save(conn, key, &before, &after)?;
         }
@@ -217,6 +223,11 @@ impl SqliteTable {
     }
 
     fn save(&self, conn: &Connection, key: &[u8], before: &Record, after: &Record) -> Result<()> {
+        debug_assert!(after.fence >= before.fence, "a fence never falls");
+        debug_assert!(
+            after.force_release_marker.is_some() || before.force_release_marker.is_none(),
+            "only a sweep removes a marker"
+        );
         let row = row_of(after);
         match row {
             _ if row == row_of(before) => {}
@@ -456,6 +467,7 @@ mod tests {
     fn a_renewal_loads_two_of_many_holders_and_changes_one() {
         let (table, conn) = (SqliteTable::own(), Connection::open_in_memory().unwrap());
         table.create(&conn).unwrap();
+        conn.execute_batch("begin").unwrap();
         let names = Names::new("lock:", "me").unwrap();
         let secret = [7; 16];
         let tokens = TokenFactory::new(&names, &secret, 10);
