@@ -409,7 +409,7 @@ impl LeaseTable {
     /// Handles the outcome of an operation.
     pub fn handle_outcome(&mut self, now: Tick, id: LeaseId, seq: Seq, outcome: Outcome) {
         if let Outcome::Granted { sent_at } = outcome {
-            return self.handle_grant(now, (id, seq), sent_at, None, false);
+            return self.handle_grant(now, id, seq, sent_at, None, false);
         }
         if let (Outcome::Refused { .. }, Some(slot)) = (outcome, self.slot_mut(id)) {
             if !slot.lease.is_single_attempt() {

@@ -53,10 +53,8 @@ impl Pipe {
         matches!(self.link, Link::Down | Link::Requested)
     }
 
-    /// Records the end of the transport's connection. An empty text reports no error, and does not
-    /// replace an earlier one.
-    pub(crate) fn end(&mut self, text: String) {
-        let error = (!text.is_empty()).then_some(text);
+    /// Records the end of the transport's connection. `None` does not replace an earlier error.
+    pub(crate) fn end(&mut self, error: Option<String>) {
         let is_explained = error.is_none() && matches!(self.link, Link::Ended { .. });
         if !self.is_aborted() && !is_explained {
             self.link = Link::Ended { error };

@@ -1,6 +1,6 @@
 //! Opens connections when the driver asks for them, and carries their bytes.
 
-use alloc::string::{String, ToString};
+use alloc::string::ToString;
 use core::convert::Infallible;
 use core::fmt::Display;
 use core::future::poll_fn;
@@ -49,7 +49,7 @@ impl Session<'_> {
             Either::First(Err(error)) => error.to_string(),
             Either::Second(Err(error)) => error.to_string(),
         };
-        self.0.pipe().end(text);
+        self.0.pipe().end(Some(text));
     }
 
     async fn receive<R: Read>(&self, mut reader: R) -> Result<(), R::Error> {
@@ -77,7 +77,7 @@ impl Session<'_> {
 /// Runs the transport. The driver must take its steps after each poll of this future.
 pub(crate) async fn run(locks: &Locks, mut transport: impl Transport) -> Infallible {
     // An earlier transport may have been dropped with its connection.
-    locks.pipe().end(String::new());
+    locks.pipe().end(None);
     loop {
         until(locks, |pipe| pipe.link == Link::Requested).await;
         locks.pipe().link = Link::Connecting;
@@ -85,7 +85,7 @@ pub(crate) async fn run(locks: &Locks, mut transport: impl Transport) -> Infalli
         let aborted = until(locks, Pipe::is_aborted);
         if let Either::Second(result) = select(aborted, transport.connect(Session(locks))).await {
             let text = result.err().map(|error| error.to_string());
-            locks.pipe().end(text.unwrap_or_default());
+            locks.pipe().end(text);
         }
         transport.abort().await;
     }

@@ -138,7 +138,8 @@ impl Settings {
         self.get(name).map(parse).transpose()
     }
 
-    /// Parses a duration such as `250ms`, `5s` or `1m`. `Config::redis_config` later checks that it is in the allowed range.
+    /// Parses a duration such as `250ms`, `5s` or `1m`. `Config::check_shared_settings` later
+    /// checks that it is in the allowed range.
     pub(crate) fn duration(&self, name: &str) -> Result<Option<Duration>, String> {
         let other_name = self
             .get("driver_timeout")

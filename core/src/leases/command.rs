@@ -126,7 +126,7 @@ impl LeaseTable {
         };
         let outcome = match reply {
             Reply::Granted { fence } => {
-                return self.handle_grant(now, (id, op.seq), sent_at, fence, false);
+                return self.handle_grant(now, id, op.seq, sent_at, fence, false);
             }
             Reply::Refused(key_state) => self.outcome_from_key_state(op, key_state),
             // A full queue does not matter if the key has a token of this request (rule S5).
@@ -189,7 +189,8 @@ impl LeaseTable {
     pub(crate) fn handle_grant(
         &mut self,
         now: Tick,
-        (id, seq): (LeaseId, Seq),
+        id: LeaseId,
+        seq: Seq,
         sent_at: Tick,
         fence: Option<u64>,
         reads_key: bool,

@@ -123,7 +123,7 @@ impl ReplyReader<'_> {
         let Exchange { op, subscribes, .. } = *self.exchange;
         let reads_key = !op.shared && !subscribes && self.capabilities.is_tracking();
         self.leases
-            .handle_grant(self.now, (op.id, op.seq), sent_at, fence, reads_key);
+            .handle_grant(self.now, op.id, op.seq, sent_at, fence, reads_key);
     }
 
     /// Works out the result of the operation from this reply. Returns `None` if the result depends on a later reply.

@@ -10,7 +10,7 @@ use crate::time::Tick;
 
 /// A request follows this many redirects in a row without a pause: a `MOVED`, and then an `ASK`.
 const REDIRECTS_WITHOUT_PAUSE: u32 = 2;
-/// The first and the longest pause. It doubles with each redirect.
+/// The base of the pause, which doubles with each redirect, and the longest pause.
 const PAUSES: [Duration; 2] = [Duration::from_millis(2), Duration::from_millis(100)];
 /// After this time, an operation fails. The lease then repeats it as after any temporary error.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(1);
