@@ -220,5 +220,5 @@ fn ten_thousand_held_leases_are_small() {
         size_of::<Lease>()
     );
     // Up to half of a buffer can be empty, because a buffer doubles its size when it grows.
-    assert!(bytes_per_lease < 660, "{bytes_per_lease} bytes for each");
+    assert!(bytes_per_lease < 555, "{bytes_per_lease} bytes for each");
 }

@@ -46,7 +46,7 @@ use patience::Patience;
 use schedule::ScheduledJob;
 use store_observer::StoreObserver;
 use supervise::Supervisor;
-use waiting::{UnusedLocks, WaitResult, Waiter};
+use waiting::{UnusedLocks, WaitContext, WaitResult};
 
 /// Sends to the current channel of the main thread.
 type SharedSender = Arc<Mutex<Sender<RunEvent>>>;
@@ -98,7 +98,6 @@ impl CleanupResult {
 }
 
 /// What one run borrows from the loop that starts it.
-#[derive(Clone, Copy)]
 struct RunContext<'a> {
     args: &'a RunArgs,
     store: &'a SelectedStore,
@@ -285,7 +284,7 @@ fn acquire_and_run(
     }
 
     // With `--once`, the record of an earlier run can end the wait, or make it unnecessary.
-    let waiter = Waiter {
+    let waiting = WaitContext {
         args,
         locks: &locks,
         needs_replicas: internal::replicas_of_url(store.config()) > 0,
@@ -293,7 +292,7 @@ fn acquire_and_run(
         inbox,
         messages,
     };
-    let acquire = || waiting::acquire_all(&waiter, options);
+    let acquire = || waiting::acquire_all(&waiting, options);
     let wait_result = match &mut once {
         Some(once) => {
             let result = once.claim(job.as_deref_mut(), acquire)?;
@@ -340,7 +339,7 @@ fn acquire_and_run(
             }
         }
         WaitResult::Refused(name, refusal) => {
-            let reply = waiting::ask_store_for_holder(&waiter, &name, reply_timeout);
+            let reply = waiting::ask_store_for_holder(&waiting, &name, reply_timeout);
             let result = refusal.report(args, &name, reply, messages, event_log);
             (result, if_unused)
         }

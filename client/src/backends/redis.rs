@@ -86,9 +86,9 @@ fn open_redis<R: Runtime, S: Stream>(
     let logins = logins.inherit(config.succession.as_ref());
     let provider_task = logins.task(Arc::clone(&runtime), redis.connect_timeout);
 
-    let create_client = |runtime: Arc<R>, redis, purpose: Purpose| {
+    let create_client = |runtime: Arc<R>, redis, role: ConnectionRole| {
         create_shared_state(Arc::clone(&runtime), config, |seed| Redis {
-            is_for_replicas: purpose == Purpose::Replicas,
+            is_for_replicas: role == ConnectionRole::Replicas,
             redis: config.with_topology(RedisClient::new(redis, seed)),
             endpoint: endpoint.clone(),
             dialler: Dialler {
@@ -103,9 +103,13 @@ fn open_redis<R: Runtime, S: Stream>(
         })
     };
 
-    let main_connection = create_client(runtime, redis, Purpose::Main)?;
+    let main_connection = create_client(runtime, redis, ConnectionRole::Main)?;
     main_connection.start_with(provider_task);
-    let second_connection = create_client(second_runtime, config_for_replicas, Purpose::Replicas)?;
+    let second_connection = create_client(
+        second_runtime,
+        config_for_replicas,
+        ConnectionRole::Replicas,
+    )?;
     open(
         config,
         Capabilities::REDIS,
@@ -116,7 +120,7 @@ fn open_redis<R: Runtime, S: Stream>(
 
 /// What one of the two connections of a client is for.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Purpose {
+enum ConnectionRole {
     Main,
     /// The locks that replicas must confirm.
     Replicas,

@@ -341,9 +341,11 @@ impl<M: Backend, R: Runtime> SharedReader for Shared<M, R> {
         let reader_selector = &mut state.reader_selector;
         // Do not pause the driver while commands are waiting for the socket to become writable.
         // Only the driver can send them.
-        let in_flight_count = match backend.in_flight_count() {
-            Some(count) if !backend.needs_driver() => Some(count),
-            _ => None,
+        let in_flight_count = backend.in_flight_count();
+        let in_flight_count = if backend.needs_driver() {
+            None
+        } else {
+            in_flight_count
         };
         reader_selector.pause_reading(in_flight_count, backend.leases().has_waiters_in_backoff())
     }

@@ -14,13 +14,6 @@ use super::{
 use crate::error::{Failure, ServerError};
 use crate::time::Tick;
 
-/// What has caused an action: the state that the lease has left, and the input that it got there.
-#[derive(Clone, Copy)]
-struct Trigger {
-    from: State,
-    input: Input,
-}
-
 impl Lease {
     /// Converts the outcome of an operation into an input for the state machine.
     #[cfg_attr(not(target_os = "none"), inline(always))]
@@ -289,7 +282,7 @@ impl Lease {
                 // Fast path: a renewal consists of these two actions. `perform_action` does the same, but is not inlined.
                 LeaseAction::RenewLease => self.renew(),
                 LeaseAction::ReportRenewal => self.report_success_and_schedule_renewal(*action),
-                action => self.perform_action(action, Trigger { from, input }, now),
+                action => self.perform_action(action, from, input, now),
             }
         }
         if self.state == State::CleaningUp {
@@ -332,7 +325,7 @@ impl Lease {
     }
 
     #[inline(never)] // Inlining would slow down renewals.
-    fn perform_action(&mut self, action: LeaseAction, trigger: Trigger, now: Tick) {
+    fn perform_action(&mut self, action: LeaseAction, from: State, input: Input, now: Tick) {
         let confirmed = self.confirmed_attempt;
         match action {
             // Cancel the timer for the next attempt. Otherwise the client would wait for the timer
@@ -386,7 +379,7 @@ impl Lease {
             LeaseAction::ReportFailure => self.end_with_last_failure(),
             LeaseAction::ReportSlowReplies => self.end_with_failure(Failure::SlowReplies),
             LeaseAction::ReportClientClosed => self.end_with_failure(Failure::Closed),
-            LeaseAction::ReportLoss => self.report_loss(trigger.from, trigger.input, now),
+            LeaseAction::ReportLoss => self.report_loss(from, input, now),
 
             // The holder lets go, so its token must be deleted (rule S6). The caller waits only a
             // limited time for the confirmation.

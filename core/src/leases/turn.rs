@@ -44,12 +44,11 @@ impl Default for Turn {
 }
 
 impl Turn {
-    /// Returns the turn after a grant that took `round_trip`. A request that needed more than one
-    /// attempt has met a rival, and begins a new turn.
-    pub(super) fn after_grant(self, now: Tick, round_trip: Duration, attempt: u32) -> Turn {
+    /// Returns the turn after a grant that took `round_trip`. A request that has met a rival
+    /// begins a new one.
+    pub(super) fn after_grant(self, now: Tick, round_trip: Duration, has_met_rival: bool) -> Turn {
         let pause_us = micros(round_trip).saturating_mul(ROUND_TRIPS_PER_PAUSE);
         let pause_us = pause_us.clamp(MIN_PAUSE_US, MAX_PAUSE_US) as u32;
-        let has_met_rival = attempt > 1;
         if has_met_rival || self.length == 0 {
             return Turn {
                 began_at: now,
@@ -76,10 +75,9 @@ impl Turn {
 }
 
 impl LeaseTable {
-    /// Starts the request that has become first in its queue, at once or after a pause. `previous`
-    /// is the request that has left the queue.
+    /// Starts the request that has become first in its queue, at once or after a pause.
     #[inline(never)] // Inlining would slow down locks without waiters.
-    pub(super) fn start_first(&mut self, now: Tick, first: u32, previous: u32) {
+    pub(super) fn start_first(&mut self, now: Tick, first: u32, follows_holder: bool) {
         let slot = &self.slots[first as usize];
         // The store's own queue gives every process its turn.
         let mut turn = match &slot.last_seen {
@@ -89,7 +87,6 @@ impl LeaseTable {
 
         // At the end of a turn, pause so that other processes find the lock free (rule S28). A
         // waiter whose time is nearly up puts the pause off.
-        let follows_holder = self.slots[previous as usize].state.is_held();
         let is_over = turn.length > 0 && turn.after_pauses(turn.began_at, turn.length) <= now;
         if follows_holder && is_over && self.has_rivals {
             let near = turn.after_pauses(now, 2);

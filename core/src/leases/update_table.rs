@@ -155,7 +155,8 @@ impl LeaseTable {
                     // The validity began when the command was sent (rule S1), so its end gives the
                     // round trip.
                     let trip = (now + slot.lease.timing().validity()).saturating_since(valid_until);
-                    let turn = last_seen.turn.after_grant(now, trip, slot.lease.attempt());
+                    let has_met_rival = slot.lease.attempt() > 1;
+                    let turn = last_seen.turn.after_grant(now, trip, has_met_rival);
                     **last_seen = LastSeen {
                         turn,
                         ..LastSeen::default()
@@ -291,7 +292,8 @@ impl LeaseTable {
         // The next request in the queue may time out before the store replies. Copy the last known holder of the lock to that request, so
         // that its `TimedOut` event can still name a holder.
         self.copy_last_holder_and_error(now, index, promoted);
-        self.start_first(now, promoted, index);
+        let follows_holder = self.slots[index as usize].state.is_held();
+        self.start_first(now, promoted, follows_holder);
         Some(promoted)
     }
 }

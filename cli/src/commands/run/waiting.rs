@@ -25,7 +25,7 @@ use crate::inherited_locks;
 use crate::text::escape_unprintable;
 
 /// Everything that is needed to wait for the locks of one run.
-pub(super) struct Waiter<'a> {
+pub(super) struct WaitContext<'a> {
     pub(super) args: &'a RunArgs,
     pub(super) locks: &'a BlockingLocks,
     /// Whether the URL of the store asks for replicas to confirm each lock.
@@ -73,10 +73,10 @@ const RETRY_FOREVER: Retries = Retries {
 /// time, and then tries later ones at once. Every `tenure run` waits in the same order, which
 /// prevents deadlocks.
 pub(super) fn acquire_all(
-    waiter: &Waiter<'_>,
+    waiting: &WaitContext<'_>,
     mut options: LockOptions,
 ) -> Result<WaitResult, ExitError> {
-    let Waiter { args, locks, .. } = *waiter;
+    let WaitContext { args, locks, .. } = *waiting;
 
     // All locks share one deadline.
     let deadline = match args.wait_limit() {
@@ -119,7 +119,7 @@ pub(super) fn acquire_all(
             _ => request,
         };
         let request = request.wait(time_left().map_or(Wait::Forever, Wait::from));
-        match acquire_one(waiter, name, request)? {
+        match acquire_one(waiting, name, request)? {
             Ok(lock) => acquired.0.push(lock),
             Err(WaitResult::Failed(error)) if args.wait_limit() != WaitLimit::NoWait => {
                 return Ok(match error.or_timed_out(holder) {
@@ -147,9 +147,9 @@ pub(super) fn acquire_all(
             }
 
             let request = locks.lock_all(remaining.iter().take(window).map(|name| name.as_bytes()));
-            spawn_attempts(request.options(options.clone()), waiter.sender.clone())?;
+            spawn_attempts(request.options(options.clone()), waiting.sender.clone())?;
             let held_before = acquired.0.len();
-            let result = wait_for_attempts(waiter.inbox, &mut acquired);
+            let result = wait_for_attempts(waiting.inbox, &mut acquired);
             window = 2 * (acquired.0.len() - held_before + 1);
             holder = match result {
                 Ok(None) => continue,
@@ -222,18 +222,18 @@ pub(super) fn handle_signal(signal: i32) -> Result<(), WaitResult> {
 
 /// Acquires one lock. If the lock cannot be acquired, returns the reason as a [`WaitResult`].
 fn acquire_one(
-    waiter: &Waiter<'_>,
+    waiting: &WaitContext<'_>,
     name: &OsStr,
     request: BlockingRequest,
 ) -> Result<Result<BlockingLock, WaitResult>, ExitError> {
-    let Waiter { args, inbox, .. } = *waiter;
+    let WaitContext { args, inbox, .. } = *waiting;
 
     // The request runs on another thread, so that this one can handle signals.
-    send_request(waiter, name, request).map_err(|error| process_or_thread_error(&error))?;
+    send_request(waiting, name, request).map_err(|error| process_or_thread_error(&error))?;
 
     // Dropping `holder_poller` stops the thread that asks the store who holds the lock.
     let mut holder_poller = None;
-    let mut reporter = WaitReporter::new(waiter, name);
+    let mut reporter = WaitReporter::new(waiting, name);
     let mut first_holder_query_at = reporter.first_holder_query_at();
 
     loop {
@@ -246,7 +246,7 @@ fn acquire_one(
             Err(RecvTimeoutError::Timeout) => {
                 first_holder_query_at = None;
                 reporter.report_waiting();
-                holder_poller = start_polling_for_holder(waiter, name);
+                holder_poller = start_polling_for_holder(waiting, name);
             }
             Err(RecvTimeoutError::Disconnected) => {
                 return Ok(Err(WaitResult::Failed(Error::Closed)));
@@ -314,11 +314,11 @@ struct WaitReporter<'a> {
 }
 
 impl<'a> WaitReporter<'a> {
-    fn new(waiter: &Waiter<'a>, name: &'a OsStr) -> Self {
-        let Waiter { args, messages, .. } = *waiter;
+    fn new(waiting: &WaitContext<'a>, name: &'a OsStr) -> Self {
+        let WaitContext { args, messages, .. } = *waiting;
         // Without its replicas, such a request would wait for ever and in silence.
         let may_wait_for_replicas =
-            waiter.needs_replicas && args.wait_limit() == WaitLimit::Forever;
+            waiting.needs_replicas && args.wait_limit() == WaitLimit::Forever;
         WaitReporter {
             args,
             messages,
@@ -409,16 +409,16 @@ impl<'a> WaitReporter<'a> {
 
 /// Requests the lock on a separate thread, which sends the result as an event.
 fn send_request(
-    waiter: &Waiter<'_>,
+    waiting: &WaitContext<'_>,
     name: &OsStr,
     request: BlockingRequest,
 ) -> std::io::Result<()> {
-    let wait_limit = waiter.args.wait_limit();
-    let overdue = waiter
+    let wait_limit = waiting.args.wait_limit();
+    let overdue = waiting
         .args
         .wait_overdue
-        .then(|| (waiter.locks.clone(), name.to_owned()));
-    let sender = waiter.sender.clone();
+        .then(|| (waiting.locks.clone(), name.to_owned()));
+    let sender = waiting.sender.clone();
     let thread = thread::Builder::new().name("tenure-request".to_owned());
     thread.spawn(move || {
         let result = match wait_limit {
@@ -449,13 +449,13 @@ fn send_request(
 /// Returns `None` if the store reports an error or does not reply within `timeout`, and if a signal
 /// ends the wait. The signal goes back into the channel.
 pub(super) fn ask_store_for_holder(
-    waiter: &Waiter<'_>,
+    waiting: &WaitContext<'_>,
     name: &OsStr,
     timeout: Duration,
 ) -> Option<Option<Inspection>> {
-    let Waiter { sender, inbox, .. } = *waiter;
+    let WaitContext { sender, inbox, .. } = *waiting;
     let name = name.to_owned();
-    let locks = waiter.locks.clone();
+    let locks = waiting.locks.clone();
     let replies = sender.clone();
     let thread = thread::Builder::new().name("tenure-inspect".to_owned());
     let inspect = move || drop(replies.send(RunEvent::Inspected(locks.inspect(name.as_bytes()))));
@@ -476,12 +476,12 @@ pub(super) fn ask_store_for_holder(
 
 /// Asks the store repeatedly who holds the lock, and sends the replies as events. Stops when the
 /// returned sender is dropped.
-fn start_polling_for_holder(waiter: &Waiter<'_>, name: &OsStr) -> Option<Sender<()>> {
+fn start_polling_for_holder(waiting: &WaitContext<'_>, name: &OsStr) -> Option<Sender<()>> {
     let (keep_running, stopped) = channel();
     let name = name.to_owned();
-    let locks = waiter.locks.clone();
-    let needs_replicas = waiter.needs_replicas;
-    let sender = waiter.sender.clone();
+    let locks = waiting.locks.clone();
+    let needs_replicas = waiting.needs_replicas;
+    let sender = waiting.sender.clone();
     let thread = thread::Builder::new().name("tenure-inspect".to_owned());
     let spawned = thread.spawn(move || {
         let probe_name = [name.as_bytes(), PROBE_LOCK_SUFFIX].concat();

@@ -344,7 +344,7 @@ impl<E: Engine> EngineClient<E> {
         // A lock's validity counts from the clock reading before the call. The store cannot have
         // begun the lease earlier, however long the call took (rule S1).
         let readings = call.clock_readings;
-        let sent_at = readings.0;
+        let (sent_at, ..) = readings;
 
         // If the store's clock has jumped, the stored expiry times are wrong. Renew every lock to
         // correct them, as after a new connection (rule S12).

@@ -523,16 +523,12 @@ impl Plan {
         };
 
         let last_success = match (origin, &self.found) {
+            _ if !self.is_periodic() => None,
             (Some(Origin::Ran | Origin::RanNotStored), _) => {
                 UNIX_EPOCH.checked_add(Duration::from_millis(ops.unix_ms()))
             }
             (_, Some(run)) if run.succeeded => run.at,
             _ => None,
-        };
-        let last_success = if self.is_periodic() {
-            last_success
-        } else {
-            None
         };
 
         ops.report_once(
