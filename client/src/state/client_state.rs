@@ -548,7 +548,7 @@ impl<M: Backend, R: Runtime> ClientState<M, R> {
         let change = match (was_connected, is_connected) {
             (None | Some(false), true) => 1,
             (Some(true), false) => -1,
-            // Observers also learn that the first attempt to connect has failed.
+            // The first report is sent even without a connection.
             (None, false) => 0,
             (Some(true), true) | (Some(false), false) => return,
         };

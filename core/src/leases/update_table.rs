@@ -69,8 +69,8 @@ impl LeaseTable {
             self.cancelled_ops.push(slot.op(id, op, now));
         }
 
-        // The rest keeps the lists and counters in step with the state. None of them changes while
-        // a lock stays held.
+        // The rest updates the lists, the counters and other requests for the same lock. None of
+        // them changes while a lock stays held.
         let old_state = replace(&mut slot.state, state);
         if stays_held {
             debug_assert!(state.is_held() && other_changed_lease.is_none());
@@ -91,7 +91,7 @@ impl LeaseTable {
             if slot.lease.rotates_tokens() {
                 self.leases_with_token_rotation -= 1;
             }
-            // `EndedWait` reads these after the end of a wait.
+            // `EndedWait` reads these after the end of a wait, before the next request is made.
             if slot.lease.planned_wait_end().is_none() {
                 slot.last_seen = None;
                 slot.extras = None;
@@ -105,6 +105,7 @@ impl LeaseTable {
             } else {
                 self.held_count -= 1;
             }
+            // After a grant or a release of a share, more of this client's waiters may get one.
             if self.slots[index as usize].is_shared() {
                 self.start_companions(now, index);
             }

@@ -245,6 +245,7 @@ impl Node {
                     }
                     continue;
                 }
+                // The reply to `CLIENT TRACKING`, with the text of its error if it has failed.
                 Ok(Some(Incoming::TrackingReply(None))) => {
                     self.capabilities.set_tracking(true);
                     continue;
@@ -265,6 +266,7 @@ impl Node {
                         // Notifications work, so the next reason to poll is worth a report.
                         self.events.last_polling_reason = None;
                     }
+                    // A sentinel confirms a subscription with a push, in place of a reply.
                     if !is_notification && interceptor.handle_push(&push) {
                         self.connection.count_push_as_reply()?;
                     }
@@ -315,6 +317,7 @@ impl Node {
                         .handle_reply(section, &reply.value, events);
                     self.handle_check_result(now, result, tables, interceptor);
                 }
+                // After a restart, old leases may have to run out before the first grant.
                 RequestTag::Uptime => {
                     let uptime = uptime(&reply.value);
                     let result = uptime.map(|uptime| self.handle_uptime(now, uptime, tables));

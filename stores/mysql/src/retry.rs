@@ -103,7 +103,7 @@ pub(crate) fn execute(link: &mut Link, message: Message, mut pending: Pending<'_
     }
 }
 
-/// A release that is executed twice would report that the lock was lost.
+/// Forbids a repeat if a command is a release: executed twice, it would report a lost lock.
 fn repeat_for(commands: &[&Command<'_>]) -> Repeat {
     let is_release = |command: &&Command<'_>| matches!(command.action, Action::Release { .. });
     if commands.iter().any(is_release) {

@@ -8,12 +8,14 @@ use tenure_client::engine::StoreError;
 
 use crate::error;
 
-/// With more abandoned threads than this, each further one delays the next connection by one more second.
+/// With more abandoned threads than this, each further one delays the next connection by one more
+/// second.
 const FEW_THREADS: usize = 16;
 const MAX_THREADS: usize = 128;
 
-/// The threads of closed connections that were still waiting for the server, each with the time of closing. A login or a call on a silent
-/// server ends only when the server replies or closes the socket.
+/// The threads of closed connections that were still waiting for the server, each with the time of
+/// closing. A login or a call on a silent server ends only when the server replies or closes the
+/// socket.
 #[derive(Default)]
 pub(crate) struct AbandonedThreads(Mutex<Vec<(JoinHandle<()>, Instant)>>);
 
@@ -24,8 +26,8 @@ impl AbandonedThreads {
         threads
     }
 
-    /// Fails if no further thread may start now. The attempts become rarer before they stop, because the server may come back without
-    /// closing the old sockets.
+    /// Fails if no further thread may start now. The attempts become rarer before they stop,
+    /// because the server may come back without closing the old sockets.
     pub(crate) fn check(&self) -> Result<(), StoreError> {
         let threads = self.running();
         let delay = Duration::from_secs(threads.len().saturating_sub(FEW_THREADS) as u64);

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use tenure_client::engine::{Bytes, Command, KeyInfo, QueueInfo, Reply, ResultChange};
 
-/// Something to do with the record of a lock. The methods of [`Engine`](tenure_client::engine::Engine) say what each means.
+/// Something to do with the record of a lock. The methods of
+/// [`Engine`](tenure_client::engine::Engine) say what each means.
 #[derive(Clone, Copy, Debug)]
 pub enum Operation<'a> {
     /// Returns [`Output::Reply`], even while a late holder needs the record for its renewal.

@@ -355,6 +355,7 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         outputs: Outputs,
         deadline: &Deadline,
     ) -> Result<Plan<'a, S::Version>, StoreError> {
+        // `plan` has inserted the entry.
         let old = &self.known[write.key];
         let mut outputs = Some(outputs);
 

@@ -358,9 +358,9 @@ impl<E: Engine> EngineClient<E> {
         // any request sees the error (rule S10).
         self.doubt_denials(now, &mut call.result);
 
-        // Any call may have tried to log in. A store can do without a further connection, and then
-        // returns no error for it, so the observers hear of it here. If the store has failed to
-        // open, `reopen` tells them.
+        // Any call may have tried to log in, for example to open a second connection. If that one
+        // is optional, the call succeeds all the same, so the observers hear of the failure here.
+        // If the store has failed to open, `reopen` tells them.
         let failed_login = self.logins.as_ref().and_then(LoginGate::take_failure);
         let login_fault = failed_login.as_ref().map(|(fault, _)| *fault);
         if let Some((fault, text)) = failed_login.or_else(|| self.take_provider_failure()) {
@@ -384,7 +384,9 @@ impl<E: Engine> EngineClient<E> {
                 self.reopen(now, fault, error);
             }
             CallResult::ChangesChecked(changed) => self.handle_changes(now, changed),
+            // Commands for locks.
             CallResult::Executed(replies) => self.handle_executed(now, sent_at, replies),
+            // Reads and writes of the results of `once`.
             CallResult::ResultsFinished(ids, answers) => {
                 self.handle_results(now, sent_at, ids, answers)
             }

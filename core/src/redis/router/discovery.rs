@@ -217,6 +217,7 @@ impl Router {
             }
         };
 
+        // Only sentinels are asked without urgency.
         let interval = if is_urgent {
             ROUND_INTERVAL
         } else {

@@ -234,7 +234,7 @@ impl Interceptor for Inbox {
             | RequestTag::FenceCounter => return true,
         };
 
-        // Every other reply is one to `ASKING`. Hide these, and count as if they did not exist.
+        // After an `ASK`, every second reply answers `ASKING`. Hide these, and do not count them.
         self.current.is_asking |= self.asking.remove(&request);
         if self.current.is_asking {
             let is_reply_to_asking = reply.remaining_replies % 2 == 1;
