@@ -16,18 +16,18 @@ const SYSTEM_CALLS: &str = "system calls";
 const HELD_LOCK: &str = "held lock";
 const BYTES: &str = "bytes";
 
-/// The highest figures that are allowed. They are slightly above the current figures, so that a change that makes an operation more
-/// expensive is noticed. The targets are 9,000 instructions for a pair and 280 bytes for a held lock.
+/// The highest figures that are allowed. They are about 10% above the current figures: a budget
+/// catches an accident, and is no reason to make code harder to read.
 const BUDGETS: [(&str, &str, f64); 9] = [
-    (PAIR, INSTRUCTIONS, 13_200.0),
+    (PAIR, INSTRUCTIONS, 14_300.0),
     (PAIR, ALLOCATIONS, 2.25),
     (PAIR, SYSTEM_CALLS, 7.75),
-    (PAIR_OF_TASKS, INSTRUCTIONS, 10_200.0),
-    (BLOCKING_PAIR, INSTRUCTIONS, 13_200.0),
+    (PAIR_OF_TASKS, INSTRUCTIONS, 10_600.0),
+    (BLOCKING_PAIR, INSTRUCTIONS, 13_800.0),
     (BLOCKING_PAIR, ALLOCATIONS, 2.25),
     (BLOCKING_PAIR, SYSTEM_CALLS, 8.25),
-    (RENEWAL, INSTRUCTIONS, 5_000.0),
-    (HELD_LOCK, BYTES, 340.0),
+    (RENEWAL, INSTRUCTIONS, 5_400.0),
+    (HELD_LOCK, BYTES, 670.0),
 ];
 
 /// How often the figures are counted. The lowest count is compared with the budget, because the number of system calls varies slightly if

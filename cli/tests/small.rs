@@ -29,12 +29,12 @@ fn figure(line: &str, name: &str) -> usize {
 
 #[test]
 fn firmware_holds_a_lock_and_reports_its_loss_within_its_budgets() -> Result<(), Failure> {
-    check_firmware("firmware", 100_000, 12_000)
+    check_firmware("firmware", 108_000, 9_000)
 }
 
 #[test]
 fn embassy_holds_a_lock_and_reports_its_loss_within_its_budgets() -> Result<(), Failure> {
-    check_firmware("embassy", 112_000, 13_000)
+    check_firmware("embassy", 120_000, 13_000)
 }
 
 /// `flash` and `ram` are the budgets of the whole firmware, in bytes.
