@@ -168,6 +168,7 @@ fn page_has_only_languages_that_are_checked() {
                 "sh",
                 "crontab",
                 "ini",
+                "conf",
                 "yaml",
                 "rust",
                 "sql",
@@ -249,6 +250,15 @@ fn systemd_timer_on_three_hosts_runs_its_job_once() {
         }
     }
     assert_eq!(kinds, [false, true]);
+}
+
+#[test]
+fn supervisord_recipe_runs_its_program() {
+    let host = Host::new();
+    for program in blocks("conf") {
+        let (_, rest) = program.split_once("\ncommand=").unwrap();
+        assert_eq!(host.count_runs(rest.lines().next().unwrap(), 2), 2);
+    }
 }
 
 #[test]
