@@ -14,6 +14,7 @@ use crate::commands::man::ManArgs;
 use crate::commands::release::ReleaseArgs;
 use crate::commands::run::args::{
     RunArgs, ScheduleArgs, error_for_once_options, error_for_unsupported_lead_option, for_schedule,
+    with_heading,
 };
 use crate::commands::schema::SchemaArgs;
 use crate::commands::status::StatusArgs;
@@ -53,7 +54,7 @@ pub(crate) struct Args {
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Subcommand {
     Run(Box<RunArgs>),
-    /// Run a command on one host at a time, while others stand by
+    /// Leader election: run a command on one host; others stand by
     #[command(before_help = "Example: tenure lead scheduler -- ./scheduler")]
     #[command(override_usage = "tenure lead NAME [OPTIONS] [--] COMMAND [ARGS]...")]
     #[command(
@@ -69,8 +70,10 @@ pub(crate) enum Subcommand {
     #[command(mut_arg("once", |arg| arg.hide(true)), mut_arg("once_per", |arg| arg.hide(true)))]
     #[command(mut_arg("time_zone", |arg| arg.hide(true)), mut_arg("at_most_once", |arg| arg.hide(true)))]
     #[command(mut_arg("min_hold", |arg| arg.hide_short_help(false)))]
+    #[command(mut_arg("grace", |arg| arg.hide_short_help(false)))]
+    #[command(mut_arg("time_limit", |arg| arg.hide_short_help(true)))]
     Lead(Box<RunArgs>),
-    /// Run a command once in each period, on one of several hosts
+    /// Like cron: run a command once per period, on one of many hosts
     #[command(
         before_help = "Example: tenure schedule job --once-per '30 2 * * *' --start-within 1h -- ./job"
     )]
@@ -122,7 +125,10 @@ impl Args {
     }
 
     fn parse_arguments(arguments: &[OsString]) -> Result<Args, clap::Error> {
-        let mut definition = Args::definition();
+        let mut definition = match arguments.get(1).is_some_and(|word| word == "help") {
+            true => Args::definition_with_headings(),
+            false => Args::definition(),
+        };
         let matches = definition.try_get_matches_from_mut(arguments)?;
         let conflict = error_for_unsupported_lead_option(&matches);
         if let Some(text) = conflict.or_else(|| error_for_once_options(&matches)) {
@@ -149,6 +155,14 @@ impl Args {
             tenure.mut_subcommand(subcommand, |subcommand| {
                 subcommand.disable_help_flag(true).arg(help_option())
             })
+        })
+    }
+
+    /// Returns the definition for `tenure help` and the manual pages. The short help has no room for headings.
+    pub(crate) fn definition_with_headings() -> Command {
+        Args::definition().mut_subcommands(|subcommand| match subcommand.get_name() {
+            "run" | "lead" | "schedule" => subcommand.mut_args(with_heading),
+            _ => subcommand,
         })
     }
 }

@@ -63,7 +63,9 @@ fn run_subcommand() -> ProcessExit {
             Subcommand::Completions(args) => {
                 report_result(completions::completions(&args, Args::definition()))
             }
-            Subcommand::Man(args) => report_result(man::man(&args, Args::definition())),
+            Subcommand::Man(args) => {
+                report_result(man::man(&args, Args::definition_with_headings()))
+            }
         },
         Err(error) => {
             // If printing fails, there is nowhere to report that failure.

@@ -96,6 +96,29 @@ fn long_help_contains_every_option_of_a_subcommand() {
 }
 
 #[test]
+fn long_help_and_manual_page_put_every_option_under_a_heading() {
+    for (subcommand, groups) in [
+        ("run", "Lock Command Store Schedule Output"),
+        ("lead", "Lock Command Store Output"),
+        ("schedule", "Lock Command Store Schedule Output"),
+    ] {
+        let text = help(&format!("help {subcommand}"), "");
+        let headings = text
+            .lines()
+            .filter_map(|line| line.strip_suffix(" options:"));
+        assert_eq!(Vec::from_iter(headings).join(" "), groups, "{text}");
+        // An option without a heading would be listed under this one.
+        assert!(!text.contains("\nOptions:"), "{text}");
+
+        let page = help(&format!("man {subcommand}"), "");
+        for group in groups.split(' ') {
+            let heading = format!("\n.SH \"{} OPTIONS\"\n", group.to_uppercase());
+            assert!(page.contains(&heading), "{group}: {page}");
+        }
+    }
+}
+
+#[test]
 fn misspelled_subcommand_is_a_usage_error_with_a_suggestion() {
     let (status, out, err) = output_of(&mut tenure(&["staus", "a"]));
     assert_eq!((status, &*out), (64, ""));

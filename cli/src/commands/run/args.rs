@@ -16,6 +16,9 @@ use crate::store::StoreArgs;
 #[derive(Debug, clap::Args)]
 #[command(before_help = "Example: tenure run nightly-report --wait 30s -- ./report.sh")]
 #[command(max_term_width = 80)]
+#[command(
+    help_template = "{before-help}{about}\n{usage-heading} {usage}\n\n{all-args}{after-help}"
+)]
 #[command(override_usage = "tenure run NAME [OPTIONS] [--] COMMAND [ARGS]...")]
 #[command(
     after_help = "Exit status: the command's; 75 lock held, 76 lock lost, 69 store unavailable,
@@ -38,11 +41,11 @@ pub(crate) struct RunArgs {
     #[arg(hide_short_help = true, long, value_name = "NAME")]
     pub(crate) also: Vec<OsString>,
 
-    /// Share the lock with others that use --shared
+    /// Read lock: share it with other --shared runs
     #[arg(long, conflicts_with = "limit")]
     pub(crate) shared: bool,
 
-    /// Let up to N processes hold the lock at once
+    /// Semaphore: let up to N processes hold the lock
     #[arg(long, value_name = "N", value_parser = parse_holder_limit)]
     pub(crate) limit: Option<u32>,
 
@@ -111,11 +114,10 @@ pub(crate) struct RunArgs {
     #[arg(hide_short_help = true, long, value_name = "DURATION", value_parser = parse_once)]
     pub(crate) once: Option<Duration>,
 
-    /// Succeed once per 1h, 1d, 1mo or '30 2 * * *'
+    /// Skip if done in this 1h, 1d, 1mo or cron period
     ///
     /// After a success, runs are skipped until the next period of the calendar begins. Days begin at midnight, and weeks on Monday.
-    /// With a cron expression or @daily, a period lasts from one scheduled time to the next. See
-    /// also --once.
+    /// With a cron expression, such as '30 2 * * *' or @daily, a period lasts from one scheduled time to the next. See also --once.
     #[arg(long, value_name = "PERIOD", conflicts_with = "once", value_parser = parse_period)]
     pub(crate) once_per: Option<Period>,
 
@@ -131,8 +133,8 @@ pub(crate) struct RunArgs {
     #[arg(hide_short_help = true, long = "at-least", value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) min_hold: Option<Duration>,
 
-    /// Stop the command after this time, and exit with status 124
-    #[arg(hide_short_help = true, long, value_name = "DURATION", value_parser = parse_time_limit)]
+    /// Stop the command after this time (status 124)
+    #[arg(long, value_name = "DURATION", value_parser = parse_time_limit)]
     pub(crate) time_limit: Option<Duration>,
 
     /// If lost: term, kill or ignore
@@ -219,7 +221,7 @@ pub(crate) struct ScheduleArgs {
     #[arg(long, value_name = "N", default_value_t = 5)]
     pub(crate) attempts: u32,
 
-    /// First pause; it doubles
+    /// First retry delay; it doubles
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_duration)]
     pub(crate) retry_after: Duration,
 
@@ -242,7 +244,9 @@ const NOT_IN_A_LOOP: [&str; 7] = [
 /// Adapts an option of `tenure run` to `tenure schedule`.
 pub(crate) fn for_schedule(arg: clap::Arg) -> clap::Arg {
     match arg.get_id().as_str() {
-        "once_per" => arg.required(true),
+        "once_per" => arg
+            .required(true)
+            .help("Such as 1h, 1d, 1mo or cron's '30 2 * * *'"),
         "wait" => arg.default_value("forever").hide(true),
         // The children of a killed command would overlap with its retry.
         "end_group" => arg.default_value("true").hide(true),
@@ -251,15 +255,31 @@ pub(crate) fn for_schedule(arg: clap::Arg) -> clap::Arg {
         "drain" => arg
             .hide_short_help(false)
             .help("At TERM, let a run finish within --grace"),
-        "time_limit" => arg
-            .hide_short_help(false)
-            .help("Stop a run after this time"),
+        "time_limit" => arg.help("Stop a run after this time"),
         "time_zone" => arg
             .hide_short_help(false)
             .help("Such as Europe/Berlin [default: this host's]"),
         id if NOT_IN_A_LOOP.contains(&id) => arg.hide(true),
         _ => arg,
     }
+}
+
+/// Puts an option of `tenure run`, `lead` or `schedule` under its heading.
+pub(crate) fn with_heading(arg: clap::Arg) -> clap::Arg {
+    let heading = match arg.get_id().as_str() {
+        "also" | "shared" | "limit" | "wait" | "no_wait" | "wait_overdue" | "lease" | "fair"
+        | "max_waiters" | "fenced" | "min_hold" | "label" => "Lock options",
+        "shell_line" | "time_limit" | "on_lost" | "grace" | "drain" | "end_group"
+        | "foreground" => "Command options",
+        "store" | "password_file" | "password_command" | "replicas" | "release_timeout"
+        | "pass_store" => "Store options",
+        "once" | "once_per" | "time_zone" | "at_most_once" | "attempts" | "retry_after"
+        | "start_within" => "Schedule options",
+        "conflict_exit_code" | "lost_exit_code" | "stale_after" | "events" | "events_fd"
+        | "quiet" | "verbose" | "help" => "Output options",
+        _ => return arg,
+    };
+    arg.help_heading(heading)
 }
 
 /// What to do with the command when its lock is lost.

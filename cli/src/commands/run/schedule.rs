@@ -22,7 +22,7 @@ use crate::text::escape_unprintable;
 /// A first run that begins later than this after its time causes a hint.
 const LATE_AFTER: Duration = Duration::from_secs(60);
 
-/// The state of `tenure schedule` that outlasts a run.
+/// The state of `tenure schedule` that is kept between runs.
 pub(super) struct ScheduledJob<'a> {
     args: &'a ScheduleArgs,
     period: Period,
