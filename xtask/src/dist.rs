@@ -46,6 +46,7 @@ pub(crate) fn build(root: &Path) -> Outcome<()> {
         write(&share.join(path), &print(&["completions", shell])?)?;
     }
     copy_licences(root, &share.join("doc/tenure"))?;
+    copy_pages(&root.join("docs"), &share.join("doc/tenure/docs"))?;
 
     let archive = format!("tenure-{}-{ARCH}-linux.tar.gz", env!("CARGO_PKG_VERSION"));
     let mut tar = Command::new("tar");
@@ -83,6 +84,18 @@ fn verbs(help: &str) -> impl Iterator<Item = &str> {
     let entries = lines.map_while(|line| line.strip_prefix("  "));
     let names = entries.filter_map(|entry| entry.split(' ').next());
     names.filter(|name| !["", "help"].contains(name))
+}
+
+/// Messages cite pages, such as `docs/permissions.md`, and those link to others. So the archive has them all.
+fn copy_pages(from: &Path, to: &Path) -> Outcome<()> {
+    fs::create_dir_all(to)?;
+    for entry in fs::read_dir(from)? {
+        let entry = entry?;
+        if entry.path().extension().is_some_and(|it| it == "md") {
+            fs::copy(entry.path(), to.join(entry.file_name()))?;
+        }
+    }
+    Ok(())
 }
 
 /// The binary contains its crates and the C library, so their licences travel with it.

@@ -3,6 +3,7 @@
 use std::env::consts::ARCH;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 use std::process::Command;
 
 use tenure_compatibility::{output, repository};
@@ -10,8 +11,8 @@ use tenure_support::{Authority, Server, ServerVersion};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-#[test]
-fn static_command_resolves_a_name_speaks_tls_and_knows_time_zones() {
+/// Checks the checksum of the archive, and unpacks it into `root`.
+fn unpack(root: &Path) {
     let dist = repository().join("target/dist");
     let archive = format!("tenure-{VERSION}-{ARCH}-linux.tar.gz");
     let mut check = Command::new("sha256sum");
@@ -21,16 +22,39 @@ fn static_command_resolves_a_name_speaks_tls_and_knows_time_zones() {
             .arg(format!("{archive}.sha256"))
             .current_dir(&dist),
     );
-
-    let folder = tempfile::tempdir().unwrap();
-    let root = folder.path();
-    fs::set_permissions(root, Permissions::from_mode(0o755)).unwrap();
     output(
         Command::new("tar")
             .arg("-xf")
             .arg(dist.join(archive))
             .current_dir(root),
     );
+}
+
+#[test]
+fn archive_has_every_page_that_a_message_cites() {
+    let folder = tempfile::tempdir().unwrap();
+    let root = folder.path();
+    unpack(root);
+    let program = fs::read(root.join("bin/tenure")).unwrap();
+    let program = String::from_utf8_lossy(&program);
+    let is_in_path = |c: char| c.is_ascii_alphanumeric() || "-_/".contains(c);
+    let pages = Vec::from_iter(program.split("docs/").skip(1).filter_map(|text| {
+        let (page, rest) = text.split_at(text.find(|c| !is_in_path(c))?);
+        rest.starts_with(".md").then_some(page)
+    }));
+    assert!(pages.contains(&"permissions"), "{pages:?}");
+    for page in pages {
+        let path = format!("share/doc/tenure/docs/{page}.md");
+        assert!(root.join(&path).is_file(), "the archive lacks {path}");
+    }
+}
+
+#[test]
+fn static_command_resolves_a_name_speaks_tls_and_knows_time_zones() {
+    let folder = tempfile::tempdir().unwrap();
+    let root = folder.path();
+    fs::set_permissions(root, Permissions::from_mode(0o755)).unwrap();
+    unpack(root);
     for file in [
         "man/man1/tenure.1",
         "man/man1/tenure-schedule.1",
