@@ -59,6 +59,8 @@ fn breaking_changes_are_found_and_additions_are_not() {
         mod plan { pub struct Plan; impl Plan { pub fn claim(&self) {} } }
         #[doc(hidden)] pub use plan::Plan;
         #[doc(hidden)] pub mod internal { pub fn dial() {} }
+        pub struct Table(u8);
+        pub struct Counter(std::cell::Cell<u8>);
         pub enum Closed { One }
         #[non_exhaustive] pub enum Open { One }
         impl Lock { pub fn fence(&self) -> u64 { 0 } pub fn renew(&self, _other: &Lock) {} }";
@@ -90,6 +92,8 @@ fn breaking_changes_are_found_and_additions_are_not() {
     assert!(report.contains("enum_variant_added"), "{report}");
     let report = after("type", &[("-> u64", "-> i64")]);
     assert!(report.contains("Lock::fence(&self) -> u64"), "{report}");
+    let report = after("shared", &[("Table(u8)", "Table(std::cell::Cell<u8>)")]);
+    assert!(report.contains("Sync for Table"), "{report}");
     let hidden = [
         ("pub fn claim", "pub fn announce(&self) {} pub fn claim"),
         (
@@ -110,6 +114,7 @@ fn breaking_changes_are_found_and_additions_are_not() {
             "mod deep { pub struct Tick; } pub use deep::Tick;",
         ),
         ("Open { One", "Open { One, Two"),
+        ("Counter(std::cell::Cell<u8>)", "Counter(u8)"),
         ("pub fn renew", "pub fn release(self) {} pub const fn renew"),
     ];
     assert_eq!(after("added", &additions), "");
@@ -186,9 +191,14 @@ fn signatures_of(description: &Path, is_selected: impl Fn(u32) -> bool) -> BTree
     let parent_of = |item: &PublicItem| Some((item.id().0, item.parent_id()?.0));
     let parents = BTreeMap::from_iter(api.items().filter_map(parent_of));
     let is_promised = |item: &&PublicItem| {
+        // A type may gain an auto trait such as `Sync`. No program can rely on its absence.
+        let text = item.to_string();
+        if text.starts_with("impl") && text.contains(" !") {
+            return false;
+        }
         let ancestors = successors(Some(item.id().0), |id| parents.get(id).copied());
         // Re-exports can form a circle.
-        !item.to_string().contains("::internal::") && ancestors.take(8).any(&is_selected)
+        !text.contains("::internal::") && ancestors.take(8).any(&is_selected)
     };
     let names = real_names(description);
     let items = api.items().filter(is_promised);
