@@ -31,6 +31,67 @@
 //! The layers below the driver take the time as an argument `now`. Read the clock again for each
 //! call. This crate does not panic on any input.
 //!
+//! # Without `Driver`
+//!
+//! For Redis Cluster or Sentinel, use [`redis::RedisClient`]. Your loop then reads, handles
+//! timeouts, writes and sleeps itself, in the four steps that [`redis`] describes. The programs in
+//! `examples/event-loops` of the repository show this, and the use of another library's connection.
+//!
+//! The compiler does not check the following rules.
+//!
+//! ## Time
+//!
+//! - **Read the clock after every read from the socket.** If you pass the same `now` to all four
+//!   steps, or pass the deadline as `now`, a late reply seems to have arrived in time.
+//! - **Read the clock before `poll_output`, and not after writing to the socket.** Otherwise, the
+//!   lease seems to last longer than it does, and two clients can hold the lock.
+//! - **Use a monotonic clock with 64 bits that keeps running while the machine is suspended,** such
+//!   as `tenure_client::system::Clock` or the boot-time clock of the system. Otherwise, a lock can
+//!   seem to be held after its lease has ended.
+//! - **Do not pass milliseconds to [`Tick::from_micros`](time::Tick::from_micros).** Renewals would
+//!   stop while the lock seems to be held, so two clients could hold it. Use `Tick::from_millis` or
+//!   `Tick::from_duration`.
+//! - **Call `handle_timeout` in every round,** and not only at its deadline.
+//! - **If threads share the client, read the clock while you hold its mutex.** This applies to the
+//!   `now` of `handle_timeout` and `is_held_at`.
+//!
+//! If the `now` of `handle_timeout` goes back by more than half of a lease's margin, the client
+//! loses that lock. It also loses each new such lock until the clock has caught up, so create a new
+//! client.
+//!
+//! ## Sleeping
+//!
+//! - **Call `deadline()` right before each sleep.** Without a timeout, or with an old deadline, no
+//!   lock is renewed and no loss is reported while the server is silent.
+//! - **If unsent bytes are left, also wake up when the socket is writable.** Otherwise, a renewal
+//!   is sent late.
+//! - **While `leases().holds_any_lock()`, sleep for one second at most.** Otherwise, a loss is
+//!   reported late after the machine was suspended.
+//!
+//! ## The socket and secrets
+//!
+//! - **After `Disconnect`, set linger to 0 and close the socket,** which sends a reset. Otherwise,
+//!   the server may execute commands of the old connection after those of the new one.
+//! - **Stop after 16 reads, and call `handle_timeout`.** Otherwise, a server that never stops
+//!   sending keeps the program from handling timeouts.
+//! - **After a write, call `handle_transmitted` before any other method.** If you wait until the
+//!   write completes, each reply is unexpected, and ends the connection.
+//! - **Use new random bytes as the secret of every request.** Two requests with the same secret
+//!   treat each other's key as their own.
+//!
+//! ## The connection of another library
+//!
+//! With [`commands`], you can send lock commands through another Redis library. It is safer to give
+//! Tenure its own socket:
+//!
+//! - After an error, such a library does not report which bytes it has sent. Your program then
+//!   cannot tell whether an unanswered command may have reached the server.
+//! - Other Redis libraries do not send a TCP reset when they close a broken connection. So an old
+//!   command can still reach the server later. If that command recreates the key of a released
+//!   lock, the lock stays taken for one lease (assumption A7 in `docs/safety.md`).
+//! - While a call to such a library blocks the thread, the program neither renews locks nor notices
+//!   losses.
+//!
 //! # Modules
 //!
 //! | module | contents |
