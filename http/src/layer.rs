@@ -20,6 +20,16 @@ use crate::template::{Placeholder, PlaceholderSource, Template, ValueFn};
 ///
 /// The [crate documentation](crate) has an example and says where to add the layer. Clones share
 /// [`max_waiting`](LockLayer::max_waiting).
+///
+/// | option | default | what it limits |
+/// |---|---|---|
+/// | [`wait`](Self::wait) | 0 | how long a request waits for the lock |
+/// | [`max_waiting`](Self::max_waiting) | 100 | how many requests can wait at the same time |
+/// | [`time_limit`](Self::time_limit) | none | how long the handler and its response body may run |
+/// | [`max_hold`](Self::max_hold) | 10 min, or none with a `time_limit` | the lock's validity |
+/// | [`hold_until`](Self::hold_until) | `Body` | whether the response body keeps the lock |
+///
+/// So that it can stop in time, a handler is cancelled up to a third of a lease before `max_hold`.
 #[derive(Clone, Debug)]
 #[must_use = "a layer does nothing until it is added to a service"]
 pub struct LockLayer {
@@ -36,6 +46,8 @@ impl LockLayer {
     /// | `{id}` | the first of these two that exists. Without a router, it prints a warning, because a caller could then choose the lock |
     /// | `{header.idempotency-key}` | the header |
     /// | `{user}` | what a function returns: see [`placeholder`](LockLayer::placeholder) |
+    ///
+    /// The warning for `{id}` is printed once, on standard error.
     ///
     /// `{{` and `}}` stand for braces. A request without a value, with an empty one, or with more than one, is answered with 400.
     ///

@@ -11,6 +11,17 @@ use tenure_core::replicas::Replicas;
 /// [`Request`](crate::Request) has the same methods. Each method changes one option. [`Request::options`](crate::Request::options) replaces
 /// all options, including the defaults of the client.
 ///
+/// [`Config::defaults_for_locks`](crate::Config::defaults_for_locks) sets those defaults.
+///
+/// | option | default | what it limits |
+/// |---|---|---|
+/// | [`wait`](Self::wait) | no limit | how long a request waits for the lock |
+/// | [`lease`](Self::lease) | 30 s | how long the lock stays taken after its holder has crashed |
+/// | [`time_limit`](Self::time_limit) | none | how long the work may run |
+/// | [`max_hold`](Self::max_hold) | none | how long the lock can be valid |
+/// | [`min_hold`](Self::min_hold) | none | how soon the lock can be free again |
+/// | [`max_waiters`](Self::max_waiters) | none | how many requests can wait |
+///
 /// ```
 /// use std::time::Duration;
 /// # use tenure_client as tenure;
@@ -165,6 +176,11 @@ impl LockOptions {
     /// At the limit, the lock is reported as lost with [`Cause::TimeLimit`](crate::Cause::TimeLimit), so [`run`](crate::Request::run)
     /// cancels the work. The lock is no longer renewed, but still protects the work during its [stop window](crate::Held::stop_window).
     ///
+    /// With [`once`](crate::Request::once), the work gets a little less time, because the client
+    /// first reads the record. With [`at_most_once`](LockOptions::at_most_once), it also writes
+    /// one. A periodic job also waits for its history. The limit does not apply to storing the
+    /// result.
+    ///
     /// ```
     /// # use tenure_client as tenure;
     /// # use std::time::Duration;
@@ -186,6 +202,9 @@ impl LockOptions {
     /// of its time, use [`time_limit`](LockOptions::time_limit) instead.
     ///
     /// `max_hold` must be at least as long as the lease. If you do not set a lease, the lease is 30 s or `max_hold`, whichever is shorter.
+    ///
+    /// When `max_hold` ends the lock, the client gives up a result of
+    /// [`once`](crate::Request::once) that it has not stored yet.
     pub const fn max_hold(mut self, max_hold: Duration) -> LockOptions {
         self.lease = self.lease.max_hold(max_hold);
         if self.uses_default_lease {
@@ -202,6 +221,10 @@ impl LockOptions {
     /// Use this if many machines try to start the same periodic task. The task then runs only once per period, even if it ends quickly.
     /// After an early release, other requests find the lock taken, and [`Holder::released_early`](crate::Holder::released_early) is `true`.
     /// Waiters get the lock when the minimum hold time has passed.
+    ///
+    /// This limits how often work runs, whether it succeeds or not. If the work did not start,
+    /// [`Lock::release_unused`](crate::Lock::release_unused) frees the name at once. For a job that
+    /// has to succeed once in each day or hour, use [`once`](crate::Request::once) with a period.
     ///
     /// If a lock is lost because its renewals failed, its key may still exist in the store. If the key still exists when you drop the
     /// [`Lock`](crate::Lock), the minimum hold time applies as usual.
@@ -278,6 +301,11 @@ impl LockOptions {
     /// for the same lock. A non-fair request can bypass the queue when the lock expires, or when a non-fair holder releases the lock.
     /// `docs/safety.md` lists the other exceptions to the order.
     ///
+    /// Without this option, a process whose tasks pass a plain lock on among themselves pauses
+    /// after 20 to 112 round trips. It leaves the lock free for four round trips, each counted as
+    /// at least 1 ms. A single task that drops its guard and asks again at once makes no such
+    /// pause. `docs/guide.md` says when other processes can starve.
+    ///
     /// ```
     /// # use tenure_client as tenure;
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), tenure::Error> {
@@ -353,6 +381,8 @@ impl LockOptions {
     /// All requests that hold a shared lock at the same time have the same [fencing token](LockOptions::fenced). You cannot combine a
     /// shared lock with a [minimum hold time](LockOptions::min_hold). All other options work in the same way as for an exclusive lock.
     ///
+    /// Shared requests always join the lock's queue. `docs/guide.md` lists further limits.
+    ///
     /// ```
     /// # use tenure_client as tenure;
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), tenure::Error> {
@@ -376,6 +406,12 @@ impl LockOptions {
     ///
     /// Requests for the same lock can have different limits, for example during a deployment. The lowest limit among the current holders
     /// then applies. `limit(1)` is an exclusive lock. The other options work in the same way as for a [`shared`](LockOptions::shared) lock.
+    ///
+    /// After a holder releases the lock, the limit that it set can still apply for up to one lease.
+    /// If a holder dies, it counts towards the limit until its lease ends.
+    ///
+    /// On Redis and Valkey, a client that starts to wait just as a permit is released can miss the
+    /// notification. It then gets the permit at its next attempt, within 2 s by default.
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -404,6 +440,9 @@ impl LockOptions {
     /// lock is held, and does not grant it to another client. `docs/replicas.md` describes the limits of this guarantee.
     ///
     /// `replicas=N` in the URL applies to all locks of a client. If a request asks for replicas too, the higher count wins.
+    ///
+    /// The replicas also confirm the record of [`once`](crate::Request::once), in two more round
+    /// trips.
     ///
     /// Waiting for replicas blocks all other commands on a connection, so locks with this option use a second connection. The first request
     /// with this option opens that connection.
