@@ -27,6 +27,8 @@ use crate::transport::Transport;
 /// How many reads or writes run at once. Each write can take a read along, and the server allows
 /// 100 requests on a connection.
 pub(crate) const MAX_REQUESTS: usize = 32;
+/// How often a request is sent, if the server closes each connection before it has read the request.
+const MAX_SENDS: usize = 4;
 /// How many Leases a page has at most.
 const PAGE_SIZE: &str = "200";
 /// More than a page of the largest Leases.
@@ -290,16 +292,16 @@ impl Api {
         path: &str,
         body: Option<&Value>,
     ) -> Result<Response<Body>, StoreError> {
-        let body = body.map_or_else(Body::empty, |body| body.to_string().into_bytes().into());
-        let request = (Request::builder().method(method).uri(path))
-            .header(ACCEPT, "application/json")
-            .header(CONTENT_TYPE, "application/json")
-            .header(USER_AGENT, concat!("tenure/", env!("CARGO_PKG_VERSION")))
-            .body(body);
-        let request = request.map_err(|error| error::of_settings(&error, None))?;
-        let client = locked(&self.client).0.clone();
-        let response = client.send(request).await;
-        response.map_err(|error| error::of_connection(&error, &self.host))
+        let mut sends = 0;
+        loop {
+            let client = locked(&self.client).0.clone();
+            sends += 1;
+            match client.send(request(&method, path, body)?).await {
+                // The client opens a new connection by itself.
+                Err(error) if error::is_sent_too_late(&error) && sends < MAX_SENDS => {}
+                response => return response.map_err(|it| error::of_connection(&it, &self.host)),
+            }
+        }
     }
 
     /// Returns the newest `Date` header.
@@ -314,6 +316,16 @@ impl Api {
             wall_time: self.clock.wall_time(),
         }
     }
+}
+
+fn request(method: &Method, path: &str, body: Option<&Value>) -> Result<Request<Body>, StoreError> {
+    let body = body.map_or_else(Body::empty, |body| body.to_string().into_bytes().into());
+    let request = (Request::builder().method(method).uri(path))
+        .header(ACCEPT, "application/json")
+        .header(CONTENT_TYPE, "application/json")
+        .header(USER_AGENT, concat!("tenure/", env!("CARGO_PKG_VERSION")))
+        .body(body);
+    request.map_err(|error| error::of_settings(&error, None))
 }
 
 fn items(list: &Value) -> impl Iterator<Item = &Value> {

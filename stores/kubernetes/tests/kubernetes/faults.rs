@@ -1,14 +1,15 @@
 //! Locks are kept, and waiters keep waiting, while the API server or the network fails.
 
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, thread};
 
-use tenure_blocking::BlockingLock;
+use tenure_blocking::{BlockingLock, Config, open_with};
 use tenure_support::clients::{ENDLESS, LONG, Waiter, hold, is_refused};
 use tenure_support::process::Signal;
 use tenure_support::servers::kubernetes::{ALL_RIGHTS, Server};
 use tenure_support::wait_until;
-use tenure_support::{Cut, Proxy, Side, eventually};
+use tenure_support::{Cut, Observed, Proxy, Recorder, Side, eventually};
 
 use crate::{connect, namespace, open, queued, try_connect};
 
@@ -231,4 +232,38 @@ fn refusal_of_a_server_that_is_not_ready_ends_no_wait() {
     assert!(error.is_retryable(), "{error}");
     namespace.allow_only("job", "get,update");
     assert!(job.lock().is_held());
+}
+
+/// The server also closes a connection like this after it has refused a login.
+#[test]
+fn connection_that_the_server_closes_in_good_order_is_no_outage() {
+    let namespace = Server::start(&[]).namespace(ALL_RIGHTS);
+    let (stopping, address) = namespace.server.start_twin();
+    let balancer = Proxy::start(address).unwrap();
+    let url = namespace.url_through(balancer.addr()) + "&reply_timeout=60s";
+    let recorder = Arc::new(Recorder::default());
+    let config = Config::from_url(&url)
+        .unwrap()
+        .observe(Arc::clone(&recorder));
+    let locks = open_with(&config, tenure_kubernetes::open).unwrap();
+    let lock = hold(&locks, "job");
+    let outages = || recorder.count(|event| matches!(event, Observed::Disconnected(_)));
+    let earlier_outages = outages();
+
+    balancer.hold(Side::ToServer);
+    balancer.redirect(namespace.server.address());
+    let before = balancer.counts();
+    thread::scope(|scope| {
+        let request = scope.spawn(|| lock.renew_now());
+        wait_until("the request is on its way", || {
+            balancer.counts().to_server != before.to_server
+        });
+        stopping.signal(Signal::TERM);
+        wait_until("the client has noticed", || {
+            request.is_finished() || balancer.counts().connections > before.connections
+        });
+        balancer.release(Side::ToServer);
+        request.join().unwrap().unwrap();
+    });
+    assert_eq!(outages(), earlier_outages, "{:?}", recorder.all());
 }
