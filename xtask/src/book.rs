@@ -1,53 +1,56 @@
 //! `cargo xtask book`: builds the manual with mdBook, and checks its links.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::{fs, io};
 
 use tenure_support::installed;
 
+use crate::links;
 use crate::test::succeeds;
 use crate::workspace::{Workspace, read};
 
 const MDBOOK: &str = "mdbook=0.5";
 
+/// Pages outside the book that only point to another one. Released messages or rustdoc cite them.
+const POINTERS: [&str; 8] = [
+    "architecture",
+    "codec",
+    "decisions/0023-time-and-fences-without-a-clock-in-the-store",
+    "fairness",
+    "fencing",
+    "lease-states",
+    "operations",
+    "outcomes",
+];
+
 /// Writes the manual into `target/book`.
 pub(crate) fn build(root: &Path) -> Result<(), Box<dyn std::error::Error>> {
-    if !Command::new(mdbook()?)
-        .arg("build")
-        .arg(root)
-        .status()?
-        .success()
-    {
+    let status = Command::new(mdbook()?).arg("build").arg(root).status()?;
+    if !status.success() {
         return Err("mdbook has failed".into());
     }
-    let mut complaints = Vec::new();
+
     let files = Workspace::read(root)?.files;
-    for page in files
+    let summary = read(root, "docs/SUMMARY.md")?;
+    let pages = files
         .iter()
-        .filter_map(|file| file.strip_prefix("docs/")?.strip_suffix(".md"))
-    {
-        if page == "SUMMARY" {
-            continue;
-        }
-        if !read(root, "docs/SUMMARY.md")?.contains(&format!("({page}.md)")) {
-            complaints.push(format!("docs/SUMMARY.md lacks {page}.md"));
-            continue;
-        }
-        let file = root.join(format!("target/book/{page}.html"));
-        let html = fs::read_to_string(&file)?;
-        let mut mended = html.clone();
-        for link in html
-            .split("<a href=\"")
-            .skip(1)
-            .filter_map(|rest| rest.split('"').next())
+        .filter_map(|file| file.strip_prefix("docs/")?.strip_suffix(".md"));
+    let pages = Vec::from_iter(pages);
+    let mut complaints = links::broken(root, &files)?;
+    for page in POINTERS.iter().filter(|page| !pages.contains(page)) {
+        complaints.push(format!(
+            "docs/{page}.md must stay, because releases cite it"
+        ));
+    }
+
+    for page in pages {
+        if summary.contains(&format!("({page}.md)")) {
+            redirect_links_out_of_the_book(&root.join(format!("target/book/{page}.html")))?;
+        } else if page != "SUMMARY" && !page.starts_with("internals/") && !POINTERS.contains(&page)
         {
-            match mend(&file, link) {
-                Some(new) => mended = mended.replace(&format!("\"{link}\""), &format!("\"{new}\"")),
-                None => complaints.push(format!("docs/{page}.md: nothing is at {link}")),
-            }
+            complaints.push(format!("docs/SUMMARY.md lacks {page}.md"));
         }
-        fs::write(file, mended)?;
     }
     if !complaints.is_empty() {
         return Err(complaints.join("\n  ").into());
@@ -56,22 +59,20 @@ pub(crate) fn build(root: &Path) -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// Returns a link that works from this page of the book, or `None` if its target does not exist.
-///
-/// The book lies one folder deeper than `docs`, and has no HTML for the other files of the repository.
-fn mend(page: &Path, link: &str) -> Option<String> {
-    let (path, anchor) = link.split_once('#').unwrap_or((link, ""));
-    let target = match path {
-        _ if path.contains("://") => return Some(link.into()),
-        "" => page.to_owned(),
-        _ => page.with_file_name(path),
-    };
-    if let Ok(text) = fs::read_to_string(target) {
-        return (anchor.is_empty() || text.contains(&format!("id=\"{anchor}\"")))
-            .then(|| link.into());
+/// The book has no HTML for other files of the repository, so its links lead to the files themselves.
+fn redirect_links_out_of_the_book(page: &Path) -> io::Result<()> {
+    let html = fs::read_to_string(page)?;
+    let mut redirected = html.clone();
+    let tags = html.split("<a href=\"").skip(1);
+    for link in tags.filter_map(|rest| rest.split('"').next()) {
+        let path = link.split('#').next().unwrap_or_default();
+        if path.is_empty() || path.contains("://") || page.with_file_name(path).is_file() {
+            continue;
+        }
+        let source = format!("../../docs/{}", link.replace(".html", ".md"));
+        redirected = redirected.replace(&format!("\"{link}\""), &format!("\"{source}\""));
     }
-    let outside = format!("../{}", path.replace(".html", ".md"));
-    page.with_file_name(&outside).exists().then_some(outside)
+    fs::write(page, redirected)
 }
 
 /// Returns the installed program, or one from conda-forge.

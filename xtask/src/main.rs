@@ -10,6 +10,7 @@ mod dist;
 mod fetch;
 mod freestanding;
 mod fuzz;
+mod links;
 mod mutants;
 mod oldest_rust;
 mod outcomes;
@@ -79,11 +80,11 @@ For everybody:
                         and the stand-ins for SQL Server and Oracle
 
 When a step fails or a table is out of date:
-  outcomes [--check]    make docs/outcomes.md from tests/outcomes.toml, or check both
+  outcomes [--check]    make docs/internals/outcomes.md from tests/outcomes.toml, or check both
   mutants [--part N/M] [NAME]...
                         run all mutants, those with NAME in their name, or every M-th
   mutants --check       check that the mutants can be applied, and that their tests exist
-  pages [--check]       update the table of rules in docs/rule-tests.md, or check it and the names on the pages
+  pages [--check]       update the table of rules in docs/internals/rule-tests.md, or check it and the names on the pages
   core-rules            check that the core depends on `bytes` only and names no clock, runtime or randomness
   python                run ruff and mypy on the stand-ins
   recipes               check the files in the recipes with the tools that read them
@@ -167,11 +168,11 @@ fn outcomes(root: &Path, check: bool) -> Result<(), String> {
         ));
     }
     let page = table.render();
-    let path = root.join("docs/outcomes.md");
+    let path = root.join("docs/internals/outcomes.md");
     if !check {
         fs::write(&path, page).map_err(|error| format!("{}: {error}", path.display()))?;
     } else if fs::read_to_string(&path).unwrap_or_default() != page {
-        return Err("docs/outcomes.md is out of date; run `cargo xtask outcomes`".into());
+        return Err("docs/internals/outcomes.md is out of date; run `cargo xtask outcomes`".into());
     }
     println!("  {} rows", table.rows.len());
     Ok(())
