@@ -47,6 +47,8 @@ pub(crate) fn build(root: &Path) -> Outcome<()> {
     }
     copy_licences(root, &share.join("doc/tenure"))?;
     copy_pages(&root.join("docs"), &share.join("doc/tenure/docs"))?;
+    let changelog = share.join("doc/tenure/CHANGELOG.md");
+    fs::copy(root.join("CHANGELOG.md"), changelog)?;
 
     let archive = format!("tenure-{}-{ARCH}-linux.tar.gz", env!("CARGO_PKG_VERSION"));
     let mut tar = Command::new("tar");
