@@ -80,8 +80,9 @@
 //!
 //! # Guarantees
 //!
-//! In the repository, `docs/safety.md` lists what is guaranteed and under which assumptions. `docs/outcomes.md` says what happens in each
-//! situation, and `docs/upgrading.md` what stays the same from release to release.
+//! In the repository, `docs/safety.md` lists what is guaranteed and under which assumptions.
+//! `docs/internals/outcomes.md` says what happens in each situation, and `docs/upgrading.md` what
+//! stays the same from release to release.
 
 #[cfg(feature = "macros")]
 #[doc(hidden)]
@@ -188,20 +189,8 @@ mod pages {
     #[doc = include_str!("../docs/guide.md")]
     struct Guide;
 
-    #[doc = include_str!("../docs/monitoring.md")]
-    struct Monitoring;
-
-    #[doc = include_str!("../docs/options.md")]
-    struct Options;
-
-    #[doc = include_str!("../docs/runtimes.md")]
-    struct Runtimes;
-
     #[doc = include_str!("../docs/services.md")]
     struct Services;
-
-    #[doc = include_str!("../docs/testing.md")]
-    struct Testing;
 }
 
 #[cfg(all(
@@ -222,10 +211,6 @@ struct ScheduledJobs;
 #[doc = include_str!("../docs/http.md")]
 struct Http;
 
-#[cfg(all(doctest, feature = "macros", feature = "tokio"))]
-#[doc = include_str!("../docs/from-dotnet.md")]
-struct FromDotnet;
-
 #[cfg(doctest)]
-#[doc = include_str!("../docs/credentials.md")]
-struct Passwords;
+#[doc = include_str!("../docs/urls.md")]
+struct Urls;

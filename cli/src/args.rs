@@ -125,9 +125,10 @@ impl Args {
     }
 
     fn parse_arguments(arguments: &[OsString]) -> Result<Args, clap::Error> {
-        let mut definition = match arguments.get(1).is_some_and(|word| word == "help") {
-            true => Args::definition_with_headings(),
-            false => Args::definition(),
+        let mut definition = if arguments.get(1).is_some_and(|word| word == "help") {
+            Args::definition_with_headings()
+        } else {
+            Args::definition()
         };
         let matches = definition.try_get_matches_from_mut(arguments)?;
         let conflict = error_for_unsupported_lead_option(&matches);

@@ -1,9 +1,11 @@
 //! Work that runs once: one caller runs it, and all others get its stored result.
 //!
-//! **After a crash, the work runs again.** A process can die between the effect of its work and the storing of the result, and no lock can
-//! close this gap. So [`Request::once`](crate::Request::once) promises one run if nothing fails, and at least one otherwise, each under
-//! the lock. [`at_most_once`](crate::LockOptions::at_most_once) chooses the opposite risk. For exactly once, the effect and the
-//! record have to be in one transaction: the modules `postgres` and `mysql` of `tenure` have that.
+//! **After a crash, the work runs again.** A process can die between the effect of its work and the
+//! storing of the result, and no lock can prevent that. So [`Request::once`](crate::Request::once)
+//! promises one run if nothing fails, and at least one otherwise, each under the lock.
+//! [`at_most_once`](crate::LockOptions::at_most_once) chooses the opposite risk. For exactly once,
+//! the effect and the record have to be in one transaction: the modules `postgres` and `mysql` of
+//! `tenure` have that.
 //!
 //! ```
 //! # use tenure_client as tenure;

@@ -22,9 +22,10 @@
 //! | `tenure.once.last_success.timestamp` | `tenure_once_last_success_timestamp_seconds` | gauge | the Unix time at which a periodic job last succeeded, on any host |
 //! | `tenure.connections` | `tenure_connections` | gauge | the number of connections to the store that are up: 0 during an outage. An idle client of a database notices an outage at its next request or [health check](crate::Locks::health) |
 //!
-//! Every metric has the label `tenure.store` (`redis`, `postgres`, `mysql`, `sqlite` or `memory`). If a lock has a
-//! [metric name](crate::LockOptions::metric_name), its metrics also have the label `tenure.lock.name`, whose value is that metric name. The
-//! name of the lock itself is used only for [leaders](crate::Request::lead): with names such as `order:42`, there would be a new time
+//! Every metric has the label `tenure.store` (the [kind of store](crate::ObservedLock::store)). If
+//! a lock has a [metric name](crate::LockOptions::metric_name), its metrics also have the label
+//! `tenure.lock.name`, whose value is that metric name. The name of the lock itself is used only
+//! for [leaders](crate::Request::lead): with names such as `order:42`, there would be a new time
 //! series for every order.
 //!
 //! | label | metric | values |
@@ -32,7 +33,7 @@
 //! | `tenure.lock.outcome` | `acquire.duration` | `acquired`, `held` (the lock was taken, and the request did not wait), `timed_out`, `queue_full`, `cancelled`, `failed` |
 //! | `tenure.lock.outcome` | `hold.duration` | `released`, `abandoned`, `lost` |
 //! | `error.type` | `acquire.duration` with the outcome `failed` | `unavailable`, `denied`, `misconfigured`, `protocol`, `closed`, `other` |
-//! | `tenure.once.outcome` | `once.calls` | `ran`, `replayed`, `not_stored` (the work ran, and may run again), `failed` |
+//! | `tenure.once.outcome` | `once.calls` | `ran`, `replayed`, `not_stored` (the work ran, and may run again), `failed`, `no_result` (the record has no result) |
 //! | `tenure.lock.loss.cause` | `losses` | `expired`, `max_hold`, `time_limit`, `replaced`, `gone`, `forced`, `closed`, `clock_went_back`, `other` |
 //!
 //! For a [transaction lock](crate::TransactionLockOptions), `tenure.store` ends in `_transaction`.

@@ -197,7 +197,7 @@ pub enum StoreFault {
     /// This process has no permission to use stored results, but can still use locks.
     ResultsDenied,
     /// The store has returned an error that the engine does not know, such as that of a proxy whose
-    /// server is away. A waiter outlasts it. Callers and observers see it as
+    /// server is unreachable. A waiter retries after it. Callers and observers see it as
     /// [`Unusable`](StoreFault::Unusable).
     Unknown,
 }

@@ -6,7 +6,7 @@
 //! A driver owns the transport and the clock, and repeats these steps:
 //!
 //! 1. Read from the transport into [`receive_buffer`](RedisClient::receive_buffer) and call [`received`](RedisClient::received). Repeat
-//!    this until the transport has no more bytes.
+//!    this until the transport has no more bytes, but at most 16 times.
 //! 2. Call [`handle_timeout`](RedisClient::handle_timeout). Always do step 1 first. Otherwise a command could time out while its reply is
 //!    waiting to be read.
 //! 3. Call [`poll_output`](RedisClient::poll_output) and do what the returned [`Output`] says. Repeat this until the output is

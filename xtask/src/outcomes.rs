@@ -137,14 +137,14 @@ impl OutcomeTable {
         let mut page = String::from(
             "# Outcomes\n\n\
              Each row says what the caller gets, and what is left on the server.\n\n\
-             [Running once](once.md#after-a-crash), [etcd](etcd.md) and [Kubernetes](kubernetes.md) \
+             [Running once](../once.md#after-a-crash), [etcd](../etcd.md) and [Kubernetes](../kubernetes.md) \
              describe their further cases themselves.\n\n\
              The column *wait* says how each event affects a request that is allowed to wait for its lock:\n\n\
              - *within wait*: the request keeps trying until its `wait` time has passed.\n\
-             - *ends*: the request fails at once. If it has already found the lock taken, it [outlasts most such errors](errors.md#errors-during-a-wait).\n\
+             - *ends*: the request fails at once. If it has already found the lock taken, it [retries after most such errors](../errors.md#errors-during-a-wait).\n\
              - *n/a*: the event does not affect a waiting request.\n\n\
              In the column *tests*, a name with underscores is a test function: `git grep \"fn NAME\"` finds \
-             its file. Most of these tests\nrun on [every store](runtimes.md) where the tested event can happen. A name with \
+             its file. Most of these tests\nrun on [every store](../../tests/conformance/README.md) where the tested event can happen. A name with \
              hyphens is a test in `tests/system/tests/outcomes/rows`, which runs\non Redis and Valkey.\n\n\
              `cargo xtask outcomes` generates this page from `tests/outcomes.toml`.\n",
         );

@@ -11,7 +11,7 @@ use crate::mutants::{self, RULES};
 use crate::workspace::{Workspace, read};
 
 /// The page with the table of rules, tests and mutants.
-const PAGE: &str = "docs/rule-tests.md";
+const PAGE: &str = "docs/internals/rule-tests.md";
 const BEGIN: &str = "<!-- made by `cargo xtask pages` -->\n";
 const END: &str = "<!-- to here -->\n";
 /// The page that defines the rules.
@@ -23,9 +23,9 @@ const CHECKED_PAGES: [&str; 6] = [
     PAGE,
     RULES_PAGE,
     DEFECTS_PAGE,
-    "docs/architecture.md",
-    "docs/lease-states.md",
-    "docs/verification.md",
+    "docs/internals/architecture.md",
+    "docs/internals/lease-states.md",
+    "docs/internals/verification.md",
 ];
 
 /// Writes the table of rules.

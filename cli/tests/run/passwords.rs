@@ -282,7 +282,7 @@ fn password_command_shows_no_secret_and_ends_with_tenure() {
 
 #[test]
 fn recipes_follow_a_rotation_with_imitations_of_vault_and_aws() {
-    let page = include_str!("../../../docs/credentials.md");
+    let page = include_str!("../../../docs/urls.md");
     let recipes = Vec::from_iter(page.split("```sh\n").skip(1));
     assert_eq!(recipes.len(), 3);
     for recipe in recipes {

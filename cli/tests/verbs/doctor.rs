@@ -137,7 +137,7 @@ fn doctor_warns_about_eviction_and_missing_persistence() {
         );
         if kind == ServerVersion::Redis86 {
             let (_, text) = doctor_report(&server.url(), Some(&server));
-            snapshots::assert_equals_block("doctor.md", "evicts", &text);
+            snapshots::assert_equals_block("command-line.md", "evicts", &text);
         }
         let mut client = server.client().unwrap();
         client.config_set("maxmemory-policy", "noeviction").unwrap();

@@ -413,13 +413,16 @@ impl Request {
     /// unavailable. Permanent errors are returned at once: [`Error::Denied`], [`Error::Misconfigured`], [`Error::Protocol`],
     /// [`Error::Closed`] and [`Error::Forked`].
     ///
-    /// A request that has found the lock taken outlasts the first three, for five minutes after the last such answer. It
-    /// [reports](crate::Event::WaitInterrupted) the error, leaves the queue, and asks again every 2 s. It then ends with the lock or with
-    /// that error, never with `TimedOut`. Errors about the lock itself stay final: its key's type, its stored format, its fence and replicas.
+    /// A request that has found the lock taken retries after the first three, for five minutes
+    /// after the last such answer. It [reports](crate::Event::WaitInterrupted) the error, leaves
+    /// the queue, and asks again every 2 s. It then ends with the lock or with that error, never
+    /// with `TimedOut`. Errors about the lock itself stay final: its key's type, its stored format,
+    /// its fence and replicas.
     ///
-    /// The request ends early with [`Error::QueueFull`] if [`max_waiters`](Request::max_waiters) is reached. It ends with
-    /// [`Error::Unavailable`] if the server accepts connections, but leaves seven attempts in a row without a reply. A request that has
-    /// found the lock taken outlasts that too: for five minutes, or always if its wait has no limit.
+    /// The request ends early with [`Error::QueueFull`] if [`max_waiters`](Request::max_waiters) is
+    /// reached. It ends with [`Error::Unavailable`] if the server accepts connections, but leaves
+    /// seven attempts in a row without a reply. A request that has found the lock taken retries
+    /// after that too: for five minutes, or always if its wait has no limit.
     pub fn acquire(self) -> Acquire {
         Acquire(TryAcquire::new(self))
     }

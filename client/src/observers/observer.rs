@@ -141,7 +141,8 @@ impl<'a> ObservedLock<'a> {
         self.details.metric_name
     }
 
-    /// The kind of store: `redis` (also for Valkey), `sqlite`, `postgres`, `mysql` (also for MariaDB) or `memory`.
+    /// The kind of store: `redis` (also for Valkey), `sqlite`, `postgres`, `mysql` (also for
+    /// MariaDB), `sqlserver`, `oracle`, `etcd`, `kubernetes` or `memory`.
     /// For a [transaction lock](crate::TransactionLockOptions), it ends in `_transaction`.
     pub fn store(&self) -> &'static str {
         self.details.store
@@ -230,8 +231,8 @@ pub enum Event<'a> {
         /// The time since the request started.
         waited: Duration,
     },
-    /// A waiter has met an error that [it outlasts](crate::Request::acquire). It has left the queue,
-    /// and asks again in 2 s.
+    /// A waiter has met an error after which [it retries](crate::Request::acquire). It has left the
+    /// queue, and asks again in 2 s.
     #[non_exhaustive]
     WaitInterrupted {
         /// The lock.

@@ -1,7 +1,8 @@
 //! The transition table of a lease.
 //!
-//! [`RULES`] lists how each state reacts to each input. If no rule matches, the input is ignored. This can happen to a late or repeated
-//! input. A test uses the rules to generate the state diagram in `docs/lease-states.md`.
+//! [`RULES`] lists how each state reacts to each input. If no rule matches, the input is ignored.
+//! This can happen to a late or repeated input. A test uses the rules to generate the state diagram
+//! in `docs/internals/lease-states.md`.
 
 #[doc(hidden)]
 pub use crate::compat::lease::table::*;

@@ -1,4 +1,4 @@
-//! Queries that read and write the stored result of a lock: a value beside the lock, which only its holder can write.
+//! Queries that read and write the stored result of a lock: a value next to the lock, which only its holder can write.
 
 use core::time::Duration;
 

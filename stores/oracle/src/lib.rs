@@ -1,7 +1,8 @@
 //! A distributed lock on Oracle Database, for programs that already use one.
 //!
-//! **This store has not run against a real Oracle server.** Its tests use Oracle's own driver, which is a beta version, and a stand-in
-//! that speaks the protocol and follows the documented rules of `DBMS_LOCK`. Try it on your server before you rely on it.
+//! **This store has not run against a real Oracle server.** Its tests use Oracle's own driver,
+//! which is a beta version, and a mock server that speaks the protocol and follows the documented
+//! rules of `DBMS_LOCK`. Try it on your server before you rely on it.
 //!
 //! There are two kinds of locks: session locks, which this page describes, and [transaction locks](transaction). There are no leases in a
 //! table.

@@ -1,7 +1,8 @@
 //! A distributed lock on SQL Server and Azure SQL, for programs that already use such a database.
 //!
-//! **This store has not run against a real SQL Server.** Its tests use the real driver, [tiberius], and a stand-in that speaks the
-//! protocol of the server. The stand-in's locks follow Microsoft's documentation.
+//! **This store has not run against a real SQL Server.** Its tests use the real driver, [tiberius],
+//! and a mock server that speaks the protocol of the server. The mock's locks follow Microsoft's
+//! documentation.
 //!
 //! There are two kinds of locks: session locks, which this page describes, and [transaction locks](transaction). There are no leases in a
 //! table.

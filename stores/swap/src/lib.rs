@@ -5,7 +5,8 @@
 //! every [`SwapStore`].
 //!
 //! A record contains durations instead of end times, so no wall clock decides who holds a lock. In the repository,
-//! `docs/decisions/0023-time-and-fences-without-a-clock-in-the-store.md` has the rules and the reasons.
+//! `docs/internals/decisions/0023-time-and-fences-without-a-clock-in-the-store.md`
+//! has the rules and the reasons.
 
 #![doc(hidden)]
 

@@ -31,7 +31,7 @@ written once, and runs on every runtime and on every store that has the features
 const STORES: &str = "
 ## Stores
 
-Redis8, Valkey9 and Redis7 are simulated servers of `tenure-sim`. SQL Server and Oracle are stand-ins, which speak the
+Redis8, Valkey9 and Redis7 are simulated servers of `tenure-sim`. SQL Server and Oracle are mock servers, which speak the
 protocols of these products. The other stores are real. The first eight rows follow from what each store says that it supports.
 
 `cluster` has three primaries with one replica each. `one node` is a cluster whose only node has all slots. `sentinels` is a primary with two

@@ -77,9 +77,11 @@ impl Request {
     /// [`Error::NoResult`]. Returns [`Error::Misconfigured`] on session locks, and with `shared`, `limit` or `rotate_token`.
     ///
     /// # Cancellation
-    /// Dropping the future drops the work and releases the lock, so the work runs again. A web server does that when its client leaves: use
-    /// [`spawn_with`](Request::spawn_with) there. The client goes on writing the result of finished
-    /// work, also after an outage that has outlasted the lease. [`drain`](Locks::drain) waits for that, but [`close`](Locks::close) does not.
+    /// Dropping the future drops the work and releases the lock, so the work runs again. A web
+    /// server does that when its client leaves: use [`spawn_with`](Request::spawn_with) there. The
+    /// client goes on writing the result of finished work, also after an outage that was longer
+    /// than the lease. [`drain`](Locks::drain) waits for that, but [`close`](Locks::close) does
+    /// not.
     pub async fn once<T: Value, E: From<Error>, Fut>(
         self,
         keep: impl Into<Keep>,

@@ -174,7 +174,7 @@ impl Plan {
     }
 
     /// Returns the record of a success that counts for this call. Returns `None` if there is none,
-    /// or if the store is slow or away.
+    /// or if the store is slow or unreachable.
     ///
     /// # Errors
     /// Errors that a retry does not fix.

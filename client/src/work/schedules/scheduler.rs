@@ -25,11 +25,11 @@ impl Request {
     /// - If `work` returns an error, loses its lock or dies with its process, some replica runs it
     ///   again within the period. The [`Schedule`] has the pauses and the limit. The error is
     ///   dropped, so log it in `work`. A panic ends the loop.
-    /// - Runs never overlap. A run can outlast its period, and then delays the next one. A
+    /// - Runs never overlap. A run that is longer than its period delays the next one. A
     ///   [time limit](Request::time_limit) ends each run, but not the loop.
     /// - Periods that have passed are not made up for.
-    /// - The loop waits for a store that is away. It notices within a minute that the clock was set,
-    ///   or that the host was suspended.
+    /// - The loop waits for an unreachable store. It notices within a minute that the clock was
+    ///   set, or that the host was suspended.
     /// - A drain lets running work finish.
     ///
     /// The lock's name is also its [metric name](Request::metric_name), as in [`lead`](Request::lead).

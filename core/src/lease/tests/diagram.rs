@@ -1,4 +1,5 @@
-//! Generates the state diagram in `docs/lease-states.md` from the transition table. `TENURE_BLESS=1` updates the page.
+//! Generates the state diagram in `docs/internals/lease-states.md` from the transition table.
+//! `TENURE_BLESS=1` updates the page.
 
 use std::collections::BTreeMap;
 use std::format;
@@ -8,7 +9,7 @@ use std::vec::Vec;
 
 use super::super::table::transitions;
 
-const PAGE: &str = "docs/lease-states.md";
+const PAGE: &str = "docs/internals/lease-states.md";
 const BEGIN_MARKER: &str = "<!-- states -->\n";
 const END_MARKER: &str = "<!-- to here -->\n";
 

@@ -52,7 +52,7 @@ fn programs_of_the_first_release_run() {
         &old.join("runtime-tokio/tests/kit_paused.rs"),
     );
 
-    // These two programs need one step each from `docs/upgrading.md`, because the second release changed a type that they use.
+    // These two programs need one step each from the changelog, because the second release changed a type that they use.
     let upgraded = edited(
         &old.join("sim/tests/kit_plain.rs"),
         "        .await\n}",

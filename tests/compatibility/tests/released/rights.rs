@@ -18,7 +18,7 @@ const HOUR: Duration = Duration::from_secs(3_600);
 const ALL: usize = RELEASES.len();
 
 /// The rights for plain locks on Redis 8.4 and newer. For the first release, the last four were optional. It
-/// renewed with a command that can crash Redis 8.6, so `docs/upgrading.md` tells its users to add them.
+/// renewed with a command that can crash Redis 8.6, so the changelog tells its users to add them.
 const REDIS_LOCKS: &str = "+set +delex +eval +evalsha +get +pexpire";
 const REDIS_FAIR: &str = "+eval +evalsha +get +set +del +time +pttl +zrange +zrangebyscore +zscore +zadd +zrem +pexpireat";
 
