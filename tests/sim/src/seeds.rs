@@ -51,6 +51,7 @@ pub(crate) struct Failure {
     pub(crate) seed: u64,
     /// The first line of the message. The panic hook gets all of it.
     pub(crate) cause: String,
+    #[cfg_attr(not(feature = "tokio"), expect(dead_code))]
     pub(crate) place: Option<String>,
     pub(crate) timeline: Option<Timeline>,
 }
