@@ -43,7 +43,11 @@ fn archive_has_every_page_that_a_message_cites() {
         rest.starts_with(".md").then_some(page)
     }));
     assert!(pages.contains(&"permissions"), "{pages:?}");
-    for page in pages {
+    // The pages link to these two.
+    for page in pages
+        .into_iter()
+        .chain(["internals/outcomes", "../CHANGELOG"])
+    {
         let path = format!("share/doc/tenure/docs/{page}.md");
         assert!(root.join(&path).is_file(), "the archive lacks {path}");
     }
