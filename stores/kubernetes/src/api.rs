@@ -27,7 +27,7 @@ use crate::transport::Transport;
 /// How many reads or writes run at once. Each write can take a read along, and the server allows
 /// 100 requests on a connection.
 pub(crate) const MAX_REQUESTS: usize = 32;
-/// How often a request is sent, if the server closes each connection before it has read the request.
+/// How many times a request is sent at most, if the server closes each connection before reading it.
 const MAX_SENDS: usize = 4;
 /// How many Leases a page has at most.
 const PAGE_SIZE: &str = "200";
@@ -298,7 +298,7 @@ impl Api {
             sends += 1;
             match client.send(request(&method, path, body)?).await {
                 // The client opens a new connection by itself.
-                Err(error) if error::is_sent_too_late(&error) && sends < MAX_SENDS => {}
+                Err(error) if error::is_ignored_after_goaway(&error) && sends < MAX_SENDS => {}
                 response => return response.map_err(|it| error::of_connection(&it, &self.host)),
             }
         }

@@ -94,8 +94,9 @@ pub(crate) fn of_connection(error: &(dyn Error + 'static), host: &str) -> StoreE
 /// Returns whether the server was already closing the connection, and so has ignored the request.
 ///
 /// An API server sends GOAWAY when it stops, after it has refused a login, and to spread its load.
-/// It still answers the requests that it has read, so only the others get this error.
-pub(crate) fn is_sent_too_late(error: &(dyn Error + 'static)) -> bool {
+/// It still answers the requests that it has read. In a race, hyper also returns this error after
+/// it has sent only the headers. That changes nothing either, because each of our writes has a body.
+pub(crate) fn is_ignored_after_goaway(error: &(dyn Error + 'static)) -> bool {
     causes(error)
         .filter_map(|cause| cause.downcast_ref::<h2::Error>())
         .any(|it| it.is_go_away() && it.is_remote() && it.reason() == Some(h2::Reason::NO_ERROR))
