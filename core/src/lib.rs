@@ -74,8 +74,9 @@
 //!   the server may execute commands of the old connection after those of the new one.
 //! - **Stop after 16 reads, and call `handle_timeout`.** Otherwise, a server that never stops
 //!   sending keeps the program from handling timeouts.
-//! - **After a write, call `handle_transmitted` before any other method.** If you wait until the
-//!   write completes, each reply is unexpected, and ends the connection.
+//! - **Call `handle_transmitted` as soon as the transport has accepted the bytes,** before any other
+//!   method. If you wait until an asynchronous write completes, each reply is unexpected, and ends
+//!   the connection.
 //! - **Use new random bytes as the secret of every request.** Two requests with the same secret
 //!   treat each other's key as their own.
 //!
