@@ -262,6 +262,9 @@ fn stores(steps: &mut Steps, selected: Option<&[ServerVersion]>) {
     steps.run_alone(tests.apart(steps, "crates of the stores", "--tests", &filter));
     let targets = "--test commands --test race";
     steps.run_alone(tests.apart(steps, "random commands and races", targets, "all()"));
+    // A short lease must survive the load of its own client, but cannot survive a starved server.
+    let busy = "binary(=databases) and test(/^load::/)";
+    steps.run_alone(tests.apart(steps, "busy clients", "--test databases", busy));
     // Beside other steps, a few scenarios on the databases lose their locks to the load.
     let name = "scenarios on every store";
     steps.run_alone(scenarios(steps, name, &selected, "stores::"));
@@ -276,18 +279,11 @@ fn stores(steps: &mut Steps, selected: Option<&[ServerVersion]>) {
     ] {
         steps.defer(tests.together(steps, name, arguments));
     }
-    for (name, targets) in [
-        (
-            "tests for all stores",
-            "--test databases --test full_disk --test urls",
-        ),
-        (
-            "command on databases",
-            "--test verbs --test run -- --ignored",
-        ),
-    ] {
-        steps.defer(tests.apart(steps, name, targets, "all()"));
-    }
+    let targets = "--test databases --test full_disk --test urls";
+    let others = format!("not ({busy})");
+    steps.defer(tests.apart(steps, "tests for all stores", targets, &others));
+    let targets = "--test verbs --test run -- --ignored";
+    steps.defer(tests.apart(steps, "command on databases", targets, "all()"));
 }
 
 /// Runs the tests that need a server, on the servers that `cargo xtask test` leaves out.
