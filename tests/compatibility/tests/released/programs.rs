@@ -135,10 +135,19 @@ fn programs_of_the_fourth_release_run_without_deprecation_warnings() {
 }
 
 #[test]
+#[ignore = "an earlier release"]
 fn programs_of_the_fifth_release_run_without_deprecation_warnings() {
-    let old = checkout(RELEASES[4]);
+    run_programs_since_0_1_1("fifth", &checkout(RELEASES[4]));
+}
+
+#[test]
+fn programs_of_the_sixth_release_run_without_deprecation_warnings() {
+    run_programs_since_0_1_1("sixth", &checkout(RELEASES[5]));
+}
+
+fn run_programs_since_0_1_1(name: &'static str, old: &Path) {
     let loops = old.join("examples/event-loops/src");
-    let mut package = Package::on_this_commit("fifth", "deny", &loops);
+    let mut package = Package::on_this_commit(name, "deny", &loops);
     for name in [
         "cluster",
         "embedded",
@@ -150,9 +159,9 @@ fn programs_of_the_fifth_release_run_without_deprecation_warnings() {
     ] {
         package.add("bin", name, &loops.join(format!("bin/{name}.rs")));
     }
-    package.add_kits_and_examples(&old);
+    package.add_kits_and_examples(old);
     package.add("test", "once", &old.join("tests/attribute/once.rs"));
-    package.add("test", "work", &old.join("runtime-tokio/tests/work.rs"));
+    package.add("test", "work", &test_file(old, "runtime-tokio", "work"));
 
     package.cargo(&["build", "--bins", "--examples"]);
     package.run_kits();
@@ -193,6 +202,13 @@ fn old_names_are_those_of_the_first_release() {
     package.add("bin", "old_names", &repository().join(OLD_NAMES));
     package.cargo(&["build"]);
     package.run_old_names();
+}
+
+/// Returns the file of a test in a crate of a release. Since 0.1.2, it is in a program's folder.
+fn test_file(old: &Path, krate: &str, name: &str) -> PathBuf {
+    let tests = old.join(krate).join("tests");
+    let paths = ["", "sim", "tokio"].map(|folder| tests.join(folder).join(format!("{name}.rs")));
+    paths.into_iter().find(|path| path.exists()).expect(name)
 }
 
 fn address_of(server: &Server) -> String {
@@ -281,17 +297,10 @@ impl Package {
     /// Adds the tests that the manual of a release shows, and its examples.
     fn add_kits_and_examples(&mut self, old: &Path) {
         for name in ["kit_plain", "kit_service"] {
-            self.add(
-                "test",
-                name,
-                &old.join(format!("tests/sim/tests/{name}.rs")),
-            );
+            self.add("test", name, &test_file(old, "tests/sim", name));
         }
-        self.add(
-            "test",
-            "kit_paused",
-            &old.join("runtime-tokio/tests/kit_paused.rs"),
-        );
+        let paused = test_file(old, "runtime-tokio", "kit_paused");
+        self.add("test", "kit_paused", &paused);
         // The examples are only compiled. The shop and the dashboard are left out, because each needs a web server's dependencies.
         for entry in fs::read_dir(old.join("examples")).unwrap() {
             let path = entry.unwrap().path();
