@@ -7,7 +7,8 @@ use rusqlite::{Error, ErrorCode, ffi};
 use tenure_client::StoreFault;
 use tenure_client::engine::StoreError;
 
-const GRANT_ACCESS: &str = "give this user write access to the file and its directory";
+pub(crate) const GRANT_ACCESS: &str =
+    "give this user write access to the file, its -wal and -shm files, and its directory";
 
 /// Converts an error that occurred when the file was opened. If permissions are missing, SQLite only reports that it cannot open the file.
 pub(crate) fn of_opening(error: &Error, path: &Path) -> StoreError {

@@ -28,6 +28,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(5);
 /// An open file with the tables in it.
 pub(crate) struct OpenFile {
     pub(crate) conn: Connection,
+    /// Whether the file is mounted without its folder, which has the log and the shared memory.
+    pub(crate) is_mounted_alone: bool,
     /// The database file, its write-ahead log and its shared memory, as they were when this client first saw them.
     parts: Vec<(PathBuf, Cell<Option<Identity>>)>,
     /// Declared after the connection, and therefore dropped after it.
@@ -104,6 +106,7 @@ fn try_open(path: &Path, table: &SqliteTable, timeout: Duration) -> Result<OpenF
     }
     Ok(OpenFile {
         conn,
+        is_mounted_alone: is_mount_point(path),
         parts,
         _opened: opened,
     })
@@ -127,7 +130,7 @@ fn set_up(conn: &Connection, table: &SqliteTable, timeout: Duration) -> Result<(
     conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true)?;
     conn.busy_timeout(timeout)?;
     if conn.is_readonly(rusqlite::MAIN_DB)? {
-        let text = "give this user write access to the file and its directory";
+        let text = error::GRANT_ACCESS;
         return Err(SetupError::Other(StoreError::new(StoreFault::Denied, text)));
     }
     if table.is_dotnet() {
@@ -207,10 +210,9 @@ fn create(path: &Path) -> Result<(), StoreError> {
     made.map_err(|error| {
         let (fault, advice) = match error.kind() {
             io::ErrorKind::NotFound => (StoreFault::Unusable, "create its directory"),
-            io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem => (
-                StoreFault::Denied,
-                "give this user write access to the file and its directory",
-            ),
+            io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem => {
+                (StoreFault::Denied, error::GRANT_ACCESS)
+            }
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
                 (StoreFault::Full, "make room on the disk")
             }
@@ -274,4 +276,18 @@ fn refuse_network(path: &Path) -> Result<(), StoreError> {
 #[cfg(not(target_os = "linux"))]
 fn refuse_network(_: &Path) -> Result<(), StoreError> {
     Ok(())
+}
+
+/// Returns `false` before Linux 5.8, which does not report this.
+#[cfg(target_os = "linux")]
+fn is_mount_point(path: &Path) -> bool {
+    use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
+
+    let status = statx(CWD, path, AtFlags::empty(), StatxFlags::empty());
+    status.is_ok_and(|status| status.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
+}
+
+#[cfg(not(target_os = "linux"))]
+fn is_mount_point(_: &Path) -> bool {
+    false
 }

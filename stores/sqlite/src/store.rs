@@ -8,7 +8,7 @@ use rusqlite::Connection;
 use tenure_client::engine::{
     Action, Bytes, Command, Engine, KeyInfo, QueueInfo, Reply, ResultChange, StoreError,
 };
-use tenure_client::{Capabilities, StoreFault};
+use tenure_client::{Capabilities, Risk, StoreFault};
 use tenure_core::record::Record;
 
 use crate::clock::{self, Uptime};
@@ -72,10 +72,14 @@ impl Sqlite {
         Now::of((self.wall)())
     }
 
-    fn conn(&self) -> Result<&Connection, StoreError> {
+    fn file(&self) -> Result<&OpenFile, StoreError> {
         let open = self.open.as_ref();
-        open.map(|open| &open.file.conn)
+        open.map(|open| &open.file)
             .ok_or_else(|| StoreError::new(StoreFault::Io, "the file is not open"))
+    }
+
+    fn conn(&self) -> Result<&Connection, StoreError> {
+        Ok(&self.file()?.conn)
     }
 
     fn read<T>(
@@ -271,6 +275,11 @@ impl Engine for Sqlite {
         Ok(())
     }
 
+    fn risk(&self) -> Option<Risk> {
+        let file = &self.open.as_ref()?.file;
+        file.is_mounted_alone.then_some(Risk::MountedFile)
+    }
+
     fn execute(
         &mut self,
         commands: &[Command<'_>],
@@ -378,7 +387,7 @@ impl Engine for Sqlite {
 
     fn facts(&mut self, timeout: Duration) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         self.prepare(timeout)?;
-        Ok(facts(self.conn()?, &self.path, self.now()))
+        Ok(facts(self.file()?, &self.path, self.now()))
     }
 
     fn changes(&mut self, timeout: Duration) -> Result<Option<Vec<Bytes>>, StoreError> {

@@ -209,6 +209,13 @@ pub(super) fn check_sqlite_file(info: &StoreInfo) -> Vec<Check> {
         ),
         _ => Check::ok("file", format!("on a local disk, mode {mode}")),
     });
+    if info.fact("mounted_alone") == Some("yes") {
+        checks.push(Check::warn(
+            "mount",
+            "the file is mounted without its folder: the host and other containers can get the same locks, and damage it",
+            "mount the folder that contains the file",
+        ));
+    }
     checks.push(match info.fact("journal_mode") {
         Some("wal") => Check::ok("journal", "write-ahead log"),
         other => Check::warn(
