@@ -1,6 +1,7 @@
 //! Tests of `tenure run`, `tenure lead` and `tenure schedule`, on real stores.
 
 mod container;
+mod descendants;
 mod events;
 mod guard_process;
 mod harness;

@@ -285,7 +285,10 @@ fn recipes_copy_the_command_from_the_image_of_this_version() {
     let path = "/usr/local/bin/tenure";
     assert!(containerfile.contains(image) && containerfile.contains(path));
     for block in blocks("dockerfile") {
-        assert_eq!(block, format!("COPY --from={image} {path} {path}\n"));
+        assert_eq!(
+            block,
+            format!("COPY --from={image} {path} {path}\nSTOPSIGNAL SIGTERM\n")
+        );
     }
 }
 

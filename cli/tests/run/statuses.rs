@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 use tenure_support::assert_in_time;
 
 use crate::harness::{
-    MarkerFiles, Redis, Run, Store, TIMEOUT, Tenure, ending_signal, eventually, on_every_store,
+    MarkerFiles, Redis, Run, SqliteFile, Store, TIMEOUT, Tenure, ending_signal, eventually,
+    on_every_store,
 };
 
 /// Starts a run that holds the lock until the test drops the returned `Run`.
@@ -489,5 +490,31 @@ fn option_c_runs_a_line_in_the_shell() {
             Some(64),
             "{arguments:?}"
         );
+    }
+}
+
+#[test]
+fn script_that_cannot_find_its_interpreter_gets_the_cause() {
+    let (store, markers) = (SqliteFile::new(), MarkerFiles::new());
+    for (content, cause) in [
+        (r"#!/bin/sh\r\ntrue\r\n", "it has Windows line ends"),
+        (r"#! /no/python -u\n", "`/no/python`, is missing"),
+    ] {
+        // A file that this process has written may still be open in a child of another test.
+        let script = markers.path_string("job");
+        let write = format!("printf '{content}' >{script}; chmod +x {script}");
+        assert_eq!(
+            Tenure::run(&store, &["a", "sh", "-c", &write]).code(),
+            Some(0)
+        );
+
+        let path = format!("/usr/bin:/bin:{}", markers.path_string(""));
+        for program in [&script, "job"] {
+            let output = Tenure::run(&store, &["a", program])
+                .env("PATH", &path)
+                .output();
+            assert_eq!(output.status.code(), Some(127));
+            assert!(stderr(&output).contains(cause), "{output:?}");
+        }
     }
 }

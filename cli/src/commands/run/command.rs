@@ -1,22 +1,20 @@
 //! Starts the command, and detects when a child process stops or ends.
 
-use std::env;
-use std::io::{self, ErrorKind};
-use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::process::CommandExt as _;
-use std::path::Path;
 use std::process::Command;
 
 use rustix::io::Errno;
-use rustix::process::{Pid, WaitOptions, WaitStatus, getpid, wait, waitpid};
+use rustix::process::{
+    Pid, WaitId, WaitIdOptions, WaitOptions, WaitStatus, getpid, wait, waitid, waitpid,
+};
 use tenure::blocking::BlockingLock;
 use tenure_client::internal::Span;
 
 use super::args::RunArgs;
-use crate::exit::{CANNOT_RUN, ExitError, NOT_FOUND, OS_ERROR, ProcessExit};
+use super::program::explain_spawn_error;
+use crate::exit::{ExitError, ProcessExit};
 use crate::inherited_locks;
 use crate::store::SelectedStore;
-use crate::text::escape_unprintable;
 
 /// A change in the state of a child process.
 #[derive(Clone, Copy, Debug)]
@@ -73,23 +71,17 @@ pub(super) fn spawn(
     if let Some(group) = group {
         command.process_group(group.as_raw_nonzero().get());
     }
-    let child = command.spawn().map_err(|error| {
-        let program = escape_unprintable(program.as_bytes());
-        explain_spawn_error(&error, &program, args)
-    })?;
+    let child = command
+        .spawn()
+        .map_err(|error| explain_spawn_error(&error, program, args))?;
     Ok(Pid::from_child(&child))
 }
 
-/// Returns the name of the program if there is no such file.
-pub(super) fn missing_program(args: &RunArgs) -> Option<String> {
-    let program = args.program_and_arguments().into_iter().next()?;
-    let exists = match program.as_bytes().contains(&b'/') {
-        true => Path::new(&program).exists(),
-        false => {
-            env::split_paths(&env::var_os("PATH")?).any(|folder| folder.join(&program).exists())
-        }
-    };
-    (!exists).then(|| escape_unprintable(program.as_bytes()))
+/// Returns whether a signal has killed the command. Does not reap it, so its ID stays reserved.
+pub(super) fn was_killed(command: Pid) -> bool {
+    let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+    let status = waitid(WaitId::Pid(command), options);
+    matches!(status, Ok(Some(status)) if status.terminating_signal().is_some())
 }
 
 /// Returns the next change in the state of the command, or `None` if nothing has changed.
@@ -125,29 +117,5 @@ impl ProcessChange {
         }
         let signal = status.stopping_signal()?;
         Some(ProcessChange::Stopped(process, signal))
-    }
-}
-
-/// Returns the error for a command that did not start. The exit status is the one that a shell would use.
-fn explain_spawn_error(error: &io::Error, program: &str, args: &RunArgs) -> ExitError {
-    let errno = Errno::from_io_error(error);
-    match errno {
-        Some(Errno::AGAIN | Errno::NOMEM | Errno::MFILE | Errno::NFILE) => ExitError::new(
-            OS_ERROR,
-            "no-process",
-            format!("cannot start a process: {error}"),
-        ),
-        Some(Errno::NOEXEC) => ExitError::new(
-            CANNOT_RUN,
-            "cannot-run",
-            format!("{program}: {error}; a script must start with a line such as #!/bin/sh"),
-        ),
-        _ if error.kind() == ErrorKind::NotFound => {
-            // Show the lock name too. The user may have forgotten it: `tenure run make all` runs the command `all` under the lock `make`.
-            let name = escape_unprintable(args.name.as_bytes());
-            let text = format!("command `{program}` was not found (the lock is `{name}`)");
-            ExitError::new(NOT_FOUND, "not-found", text)
-        }
-        _ => ExitError::new(CANNOT_RUN, "cannot-run", format!("{program}: {error}")),
     }
 }

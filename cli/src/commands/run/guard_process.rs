@@ -5,7 +5,12 @@
 //! group's ID.
 //!
 //! The guard process reads from a pipe. Only `tenure` has the other end of this pipe, so the pipe closes when `tenure` dies for any reason.
-//! The guard process then kills its group, including itself. After a normal run, `tenure` kills the guard process.
+//! The guard process then kills the command's descendants and its own group, including itself.
+//! After a normal run, `tenure` kills the guard process.
+//!
+//! The first line in the pipe has the command's ID. Each further line lists the descendants that
+//! `tenure` has found outside the group, and replaces the line before it. With `--foreground`,
+//! there is no further line, and the descendants are spared.
 
 use std::env;
 #[cfg(target_os = "linux")]
@@ -20,7 +25,9 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use rustix::process::{Pid, Signal, kill_current_process_group, kill_process};
+use rustix::process::{Pid, Signal, getpid, kill_current_process_group, kill_process};
+
+use super::tree::{Identity, ProcessTree};
 
 const GUARD_PROCESS_NAME: &str = "tenure-guard";
 
@@ -68,6 +75,18 @@ impl GuardProcess {
         let pipe = self.child.stdin.as_mut();
         let pipe = pipe.ok_or(io::ErrorKind::BrokenPipe)?;
         writeln!(pipe, "{}", process.as_raw_nonzero())
+    }
+
+    /// Tells the guard process to kill the command's descendants too. That includes those which
+    /// `tree` has found, even if their parents have ended by then.
+    pub(super) fn register_tree_to_kill(&mut self, tree: &ProcessTree) {
+        let outside = tree.outside_the_group();
+        let identities = outside.map(|process| process.identity().to_string());
+        let line = Vec::from_iter(identities).join(" ") + "\n";
+        if let Some(pipe) = &mut self.child.stdin {
+            // This fails only if somebody has killed the guard process.
+            let _ = pipe.write_all(line.as_bytes());
+        }
     }
 
     /// Records that the guard process has ended and was reaped.
@@ -126,14 +145,28 @@ fn guard_process_main() {
     if out.write_all(b"!").and_then(|()| out.flush()).is_err() {
         return;
     }
-    let mut line = String::new();
-    let _ = io::stdin().read_line(&mut line);
-    let process = line.trim().parse().ok().and_then(Pid::from_raw);
-    let process = process.map(WatchedProcess::new);
+
+    let mut lines = io::stdin().lines().map_while(Result::ok);
+    let command = lines.next().and_then(|line| line.parse().ok());
+    let command = command.and_then(Pid::from_raw);
+    let watched = command.map(WatchedProcess::new);
     // Block until `tenure` dies, which closes the pipe.
-    let _ = io::stdin().read_to_end(&mut Vec::new());
-    if let Some(process) = process {
-        process.kill();
+    let known_descendants = lines.last();
+
+    // Do not suspend the group before the search. The system answers the death of `tenure` with HUP
+    // to a suspended group, and the children of a script that dies of it could not be found.
+    if let Some(known) = known_descendants {
+        let root = if watched.as_ref().is_some_and(WatchedProcess::has_its_id) {
+            command
+        } else {
+            None
+        };
+        let mut tree = ProcessTree::new(getpid(), root);
+        tree.remember(known.split(' ').filter_map(Identity::parse));
+        tree.kill_other_groups();
+    }
+    if let Some(watched) = watched {
+        watched.send_signal(Signal::KILL);
     }
     let _ = kill_current_process_group(Signal::KILL);
 }
@@ -156,10 +189,10 @@ impl WatchedProcess {
         )
     }
 
-    fn kill(self) {
-        if let Some(process) = self.0 {
-            let _ = rustix::process::pidfd_send_signal(process, Signal::KILL);
-        }
+    /// Returns whether the signal was sent.
+    fn send_signal(&self, signal: Signal) -> bool {
+        let send = |process| rustix::process::pidfd_send_signal(process, signal).is_ok();
+        self.0.as_ref().is_some_and(send)
     }
 }
 
@@ -169,8 +202,17 @@ impl WatchedProcess {
         WatchedProcess(process)
     }
 
-    fn kill(self) {
-        let _ = kill_process(self.0, Signal::KILL);
+    /// Returns whether the signal was sent.
+    fn send_signal(&self, signal: Signal) -> bool {
+        kill_process(self.0, signal).is_ok()
+    }
+}
+
+impl WatchedProcess {
+    /// Returns whether nobody has reaped the process yet.
+    fn has_its_id(&self) -> bool {
+        // Processes ignore URG, and rustix cannot send signal 0 to a pidfd.
+        self.send_signal(Signal::URG)
     }
 }
 

@@ -13,7 +13,7 @@ use tenure_client::internal::{Admission, Clocks, NotDue, Span, Step, Timetable, 
 use super::args::ScheduleArgs;
 use super::messages::Messages;
 use super::waiting::{WaitResult, handle_signal};
-use super::{RunEvent, RunResult, command, signals};
+use super::{RunEvent, RunResult, command, program, signals};
 use crate::exit::{self, ExitError, ProcessExit};
 use crate::output::{Timestamp, format_duration};
 use crate::store::SelectedStore;
@@ -71,7 +71,7 @@ impl<'a> ScheduledJob<'a> {
             span.end_text(),
             span.zone_name(),
         ));
-        if let Some(program) = command::missing_program(&self.args.run) {
+        if let Some(program) = program::missing_program(&self.args.run) {
             let text =
                 format!("warning: the command `{program}` is missing, which will end this loop");
             self.messages.print(&text);

@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, kill_current_process_group, kill_process};
+use rustix::process::{Pid, Signal, getpid, kill_current_process_group, kill_process};
 use signal_hook::consts::{
     SIGCHLD, SIGCONT, SIGINT, SIGKILL, SIGQUIT, SIGSTOP, SIGTERM, SIGTSTP, SIGTTIN, SIGTTOU,
 };
@@ -18,6 +18,7 @@ use super::command::{self, ProcessChange};
 use super::events::EventLog;
 use super::group::SignalTarget;
 use super::guard_process::GuardProcess;
+use super::leftovers::{TIME_TO_SETTLE, report_survivors, warn_of_leftovers};
 use super::messages::Messages;
 use super::once::OnceRun;
 use super::patience::Patience;
@@ -26,6 +27,7 @@ use super::release::{
     report_release_results, rest_of_lease,
 };
 use super::terminal::{Terminal, shell_can_resume_this_process};
+use super::tree::ProcessTree;
 use super::{CleanupResult, RunEvent, RunResult, process_or_thread_error, run_cleanup, signals};
 use crate::exit::{self, ExitError, ProcessExit};
 use crate::output::format_duration;
@@ -61,6 +63,8 @@ struct FinishedCommand {
     shutdown_requested: bool,
     /// Whether the command has ended by itself during `--drain`.
     has_drained: bool,
+    /// Set if the user should hear of any processes that the command has left behind.
+    leftovers: Option<ProcessTree>,
 }
 
 /// The state of a command that was started.
@@ -70,6 +74,8 @@ struct RunningCommand<'a> {
     terminal: &'a mut Option<Terminal>,
     command: Pid,
     group: SignalTarget,
+    /// The command's processes in all groups. `None` with `--foreground`.
+    tree: Option<ProcessTree>,
     /// The signals that `tenure` has sent to the group.
     sent_signals: Vec<i32>,
     /// How the command itself ended, or `None` while the command runs. Other processes of its group can run longer.
@@ -88,6 +94,8 @@ struct RunningCommand<'a> {
     kill_at: Option<Instant>,
     /// With `--drain`: until when the command may finish without a signal.
     drains_until: Option<Instant>,
+    /// After the crash of a leader: until when its other processes may end without a signal.
+    settles_until: Option<Instant>,
     /// When KILL was sent.
     killed_at: Option<Instant>,
 }
@@ -122,7 +130,15 @@ impl Supervisor<'_> {
         self.record_outcome(finished.as_ref().ok());
         self.announce_end(finished.as_ref());
         match finished {
-            Ok(finished) => Ok(self.release_locks(finished, was_held_to_the_end)),
+            Ok(mut finished) => {
+                let messages = self.messages;
+                let leftovers = finished.leftovers.take();
+                let result = self.release_locks(finished, was_held_to_the_end);
+                if let Some(tree) = leftovers {
+                    warn_of_leftovers(tree, messages);
+                }
+                Ok(result)
+            }
             Err(failure) => {
                 release_all_without_min_hold(self.lock, self.extra_locks);
                 Err(failure)
@@ -226,6 +242,10 @@ impl Supervisor<'_> {
         // process group, as with --foreground, the guard process needs the command's process ID.
         // Such a command keeps running if `tenure` is killed before it has sent the ID.
         let _ = guard_process.register_process_to_kill(command);
+        let tree = command_group.map(|group| ProcessTree::new(group, Some(command)));
+        if let Some(tree) = &tree {
+            guard_process.register_tree_to_kill(tree);
+        }
         self.event_log.report("started", |object| {
             object.number("pid", command.as_raw_nonzero().get().unsigned_abs())
         });
@@ -236,6 +256,7 @@ impl Supervisor<'_> {
             terminal,
             command,
             group: command_group.map_or(SignalTarget::CommandOnly, SignalTarget::AllProcesses),
+            tree,
             sent_signals: Vec::new(),
             command_exit_status: None,
             lost_lock_names: Vec::new(),
@@ -245,10 +266,13 @@ impl Supervisor<'_> {
             is_suspended: false,
             kill_at: None,
             drains_until: None,
+            settles_until: None,
             killed_at: None,
         };
+        let process_exit = running.supervise();
         Ok(FinishedCommand {
-            process_exit: running.supervise(),
+            process_exit,
+            leftovers: running.take_leftovers(process_exit),
             was_started: true,
             lost_lock_names: running.lost_lock_names,
             reached_time_limit: running.reached_time_limit,
@@ -271,6 +295,7 @@ impl Supervisor<'_> {
                         reached_time_limit: false,
                         shutdown_requested: true,
                         has_drained: false,
+                        leftovers: None,
                     });
                 }
                 RunEvent::Lost(name, lost) => {
@@ -282,6 +307,7 @@ impl Supervisor<'_> {
                         reached_time_limit: is_time_limit(&lost),
                         shutdown_requested: false,
                         has_drained: false,
+                        leftovers: None,
                     });
                 }
                 _ => {}
@@ -466,9 +492,15 @@ impl RunningCommand<'_> {
     /// other processes of the group have ended.
     fn supervise(&mut self) -> ProcessExit {
         loop {
+            self.end_leftovers_if_settled();
             if let Some(process_exit) = self.command_exit_status
                 && self.can_stop_waiting_for_process_group()
             {
+                if let Some(tree) = &self.tree
+                    && self.kill_at.is_some()
+                {
+                    report_survivors(tree, self.supervisor.messages);
+                }
                 return process_exit;
             }
             match self.next_event() {
@@ -482,20 +514,37 @@ impl RunningCommand<'_> {
                 Err(_) => {
                     self.end_drain_if_due();
                     self.kill_if_due();
+                    if self.has_groups_to_signal() {
+                        self.refresh_tree();
+                    }
                 }
             }
         }
     }
 
+    /// Returns the command's processes, if nothing has stopped them and that may be a mistake.
+    fn take_leftovers(&mut self, process_exit: ProcessExit) -> Option<ProcessTree> {
+        let args = self.supervisor.args;
+        // A job that ends normally may have started a service on purpose.
+        let is_suspect = args.is_leader_mode || process_exit.signal().is_some();
+        // The end of process 1 ends all others.
+        if !is_suspect || self.kill_at.is_some() || getpid().is_init() || args.quiet {
+            return None;
+        }
+        self.tree.take()
+    }
+
     /// Waits for the next event. Returns `Timeout` when it is time to send KILL, or to check whether the processes have ended.
     fn next_event(&self) -> Result<RunEvent, RecvTimeoutError> {
         let inbox = self.supervisor.inbox;
-        let timeout = match (self.kill_at, self.command_exit_status, self.killed_at) {
-            (Some(_), Some(_), _) | (_, _, Some(_)) => Some(GROUP_POLL_INTERVAL),
-            (Some(at), None, None) => Some(at.saturating_duration_since(Instant::now())),
-            (None, _, None) => {
-                (self.drains_until).map(|at| at.saturating_duration_since(Instant::now()))
-            }
+        let must_poll = self.command_exit_status.is_some()
+            || self.killed_at.is_some()
+            || self.has_groups_to_signal();
+        let timeout = if must_poll {
+            Some(GROUP_POLL_INTERVAL)
+        } else {
+            let deadline = self.kill_at.or(self.drains_until);
+            deadline.map(|at| at.saturating_duration_since(Instant::now()))
         };
         match timeout {
             Some(timeout) => inbox.recv_timeout(timeout),
@@ -505,18 +554,17 @@ impl RunningCommand<'_> {
 
     /// Returns whether `tenure` can stop waiting for the other processes of the group. Call this only after the command itself has ended.
     fn can_stop_waiting_for_process_group(&mut self) -> bool {
+        if self.settles_until.is_some() {
+            return false;
+        }
         if self.kill_at.is_none() && self.killed_at.is_none() {
             return true;
         }
-        match (
-            self.group,
-            self.group.have_all_processes_ended(),
-            self.killed_at,
-        ) {
+        match (self.group, self.refresh_tree(), self.killed_at) {
             (SignalTarget::CommandOnly, ..) => true,
             // The group looks empty, but the scan of `/proc` can miss a process that was just forked. Send KILL to the group to be safe.
             (_, Some(true), None) => {
-                self.kill();
+                self.send_signal(Signal::KILL);
                 true
             }
             (_, Some(true), Some(_)) => true,
@@ -527,30 +575,14 @@ impl RunningCommand<'_> {
     }
 
     fn handle_child_status_changes(&mut self) {
+        // A command such as `timeout` leads a group of its own. Only its ID leads to that group.
+        if self.command_exit_status.is_none() && command::was_killed(self.command) {
+            self.remember_descendants();
+        }
         while let Some(change) = command::next_change(self.command) {
             match change {
                 ProcessChange::Ended(process, process_exit) if process == self.command => {
-                    let process_exit = self.choose_how_to_exit(process_exit);
-                    self.command_exit_status = Some(process_exit);
-                    self.shutdown_requested |=
-                        matches!(process_exit, ProcessExit::KeyboardSignal(_));
-                    // If Ctrl-C or a signal from `tenure` killed the command, terminate the rest of its process group too. The other
-                    // processes received the same signal, but may have ignored it.
-                    let ended_on_request = match process_exit {
-                        ProcessExit::Signal(signal) => self.sent_signals.contains(&signal),
-                        ProcessExit::KeyboardSignal(_) => true,
-                        ProcessExit::Status(_) => false,
-                    };
-                    if self.supervisor.args.end_group || ended_on_request || self.kill_at.is_some()
-                    {
-                        let grace = self.grace_of_leftovers();
-                        self.terminate(match self.group.have_all_processes_ended() {
-                            Some(_) => grace,
-                            // Without /proc, `tenure` cannot check whether the rest of the group has exited, so it has to wait for the
-                            // whole grace period. Limit the grace period to keep this wait short.
-                            None => grace.min(MAX_GRACE_WITHOUT_PROCFS),
-                        });
-                    }
+                    self.handle_command_end(process_exit);
                 }
                 ProcessChange::Ended(process, _) if process == self.guard_process.id() => {
                     self.guard_process.mark_as_reaped()
@@ -561,6 +593,50 @@ impl RunningCommand<'_> {
                 _ => {}
             }
         }
+    }
+
+    fn handle_command_end(&mut self, process_exit: ProcessExit) {
+        let process_exit = self.choose_how_to_exit(process_exit);
+        self.command_exit_status = Some(process_exit);
+        self.shutdown_requested |= matches!(process_exit, ProcessExit::KeyboardSignal(_));
+        if let Some(tree) = &mut self.tree {
+            tree.mark_command_as_reaped();
+        }
+
+        // If Ctrl-C or a signal from `tenure` killed the command, terminate its other processes
+        // too. They received the same signal, but may have ignored it.
+        let ended_on_request = match process_exit {
+            ProcessExit::Signal(signal) => self.sent_signals.contains(&signal),
+            ProcessExit::KeyboardSignal(_) => true,
+            ProcessExit::Status(_) => false,
+        };
+        let args = self.supervisor.args;
+        if args.end_group || ended_on_request || self.kill_at.is_some() {
+            self.end_leftovers();
+        } else if args.is_leader_mode && !args.foreground && process_exit.signal().is_some() {
+            // The workers of a leader that has crashed would run beside the next leader.
+            self.settles_until = Some(Instant::now() + TIME_TO_SETTLE);
+        }
+    }
+
+    fn end_leftovers_if_settled(&mut self) {
+        let Some(until) = self.settles_until else {
+            return;
+        };
+        if self.kill_at.is_some() || until <= Instant::now() || self.refresh_tree() == Some(true) {
+            self.settles_until = None;
+            self.end_leftovers();
+        }
+    }
+
+    /// Stops the processes that the command has left behind.
+    fn end_leftovers(&mut self) {
+        let mut grace = self.grace_of_leftovers();
+        // Without /proc, `tenure` cannot see the processes end, and would wait for the whole grace.
+        if self.refresh_tree().is_none() {
+            grace = grace.min(MAX_GRACE_WITHOUT_PROCFS);
+        }
+        self.terminate(grace);
     }
 
     /// Returns how long the processes that the command has left behind may take to end.
@@ -623,8 +699,7 @@ impl RunningCommand<'_> {
         let kill_at = Instant::now() + grace;
         self.kill_at = Some(self.kill_at.map_or(kill_at, |earlier| earlier.min(kill_at)));
         if !grace.is_zero() && !self.sent_signals.contains(&SIGTERM) {
-            self.sent_signals.push(SIGTERM);
-            self.send_signal(Signal::TERM);
+            self.signal_job(Signal::TERM);
             // A stopped process cannot handle TERM until it is resumed.
             self.send_signal(Signal::CONT);
         }
@@ -639,10 +714,48 @@ impl RunningCommand<'_> {
     }
 
     fn kill(&mut self) {
+        // This ends the group's work at once, however long the search for descendants takes.
+        if self.tree.is_some() {
+            self.suspend_command();
+        }
+        if let Some(tree) = &mut self.tree {
+            tree.kill_other_groups();
+        }
         self.send_signal(Signal::KILL);
         self.killed_at = Some(Instant::now());
     }
 
+    /// Sends a signal that can end the command. TERM and INT also go to the job's other groups.
+    fn signal_job(&mut self, signal: Signal) {
+        self.sent_signals.push(signal.as_raw());
+        // If the signal ends a script, nothing shows afterwards whose children its processes were.
+        self.remember_descendants();
+        self.send_signal(signal);
+        if let Some(tree) = &mut self.tree
+            && matches!(signal, Signal::TERM | Signal::INT)
+        {
+            tree.signal_other_groups(signal);
+        }
+    }
+
+    fn remember_descendants(&mut self) {
+        if let Some(tree) = &mut self.tree {
+            tree.refresh();
+            self.guard_process.register_tree_to_kill(tree);
+        }
+    }
+
+    /// Returns whether all processes have ended, or `None` with `--foreground` or without `/proc`.
+    fn refresh_tree(&mut self) -> Option<bool> {
+        self.tree.as_mut()?.refresh()
+    }
+
+    fn has_groups_to_signal(&self) -> bool {
+        let tree = self.tree.as_ref();
+        tree.is_some_and(ProcessTree::has_groups_to_signal)
+    }
+
+    /// Sends a signal to the command and its group.
     fn send_signal(&self, signal: Signal) {
         let command = self.command_exit_status.is_none().then_some(self.command);
         self.group.send_signal(command, signal);
@@ -679,8 +792,7 @@ impl RunningCommand<'_> {
                 .as_ref()
                 .is_some_and(Terminal::is_tenure_in_foreground);
         if !was_delivered_by_terminal && let Some(known_signal) = Signal::from_named_raw(signal) {
-            self.sent_signals.push(signal);
-            self.send_signal(known_signal);
+            self.signal_job(known_signal);
         }
         self.supervisor
             .event_log

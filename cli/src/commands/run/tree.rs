@@ -1,0 +1,177 @@
+//! Follows the processes of the job into other groups, such as those of `timeout` and `su -c`.
+//!
+//! `procfs` reads the table of processes, `rules` decides, and this file sends the signals.
+
+mod process;
+mod procfs;
+mod rules;
+
+use std::collections::{BTreeMap, HashSet};
+
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+
+pub(super) use process::{Identity, Process};
+use rules::{Delivery, Members, Recipient, Roots};
+
+/// How often a search is repeated while it finds something new. Twice is usually enough.
+const MAX_ROUNDS: usize = 10;
+
+/// The command and its descendants. Creating a tree reads nothing.
+pub(super) struct ProcessTree {
+    roots: Roots,
+    /// The result of the last search.
+    running: Vec<Process>,
+    /// The services that any search has seen, by their IDs.
+    detached: BTreeMap<i32, Process>,
+    /// The signal that some groups are still to get.
+    delivery: Option<(Signal, Delivery)>,
+}
+
+impl ProcessTree {
+    pub(super) fn new(guard: Pid, command: Option<Pid>) -> ProcessTree {
+        ProcessTree {
+            roots: Roots {
+                guard: guard.as_raw_pid(),
+                command: command.map(Pid::as_raw_pid),
+                known: HashSet::new(),
+            },
+            running: Vec::new(),
+            detached: BTreeMap::new(),
+            delivery: None,
+        }
+    }
+
+    /// Adds the processes that another tree has found.
+    pub(super) fn remember(&mut self, known: impl IntoIterator<Item = Identity>) {
+        self.roots.known.extend(known);
+    }
+
+    /// From now on, the system may reuse the command's ID.
+    pub(super) fn mark_command_as_reaped(&mut self) {
+        self.roots.command = None;
+    }
+
+    /// Searches for the processes, and signals the groups whose turn has come. Returns whether all
+    /// processes have ended, or `None` if `/proc` cannot be used.
+    pub(super) fn refresh(&mut self) -> Option<bool> {
+        self.search()?;
+        self.signal_due_groups();
+        Some(self.running.is_empty())
+    }
+
+    /// Begins to bring `signal` to the other groups of the last search. The caller has just sent it
+    /// to the groups of the guard and the command.
+    pub(super) fn signal_other_groups(&mut self, signal: Signal) {
+        self.delivery = Some((signal, Delivery::new(&self.running, &self.roots)));
+        self.signal_due_groups();
+    }
+
+    /// Returns whether a group gets its signal only from a later [`refresh`](Self::refresh).
+    pub(super) fn has_groups_to_signal(&self) -> bool {
+        self.delivery.is_some()
+    }
+
+    /// Kills the processes outside the guard's group. The caller must then kill that group, which
+    /// is left suspended.
+    pub(super) fn kill_other_groups(&mut self) {
+        self.delivery = None;
+
+        // Suspend them first. A child that is started after a search could not be found once its
+        // parent is dead.
+        let mut suspended = HashSet::new();
+        for _ in 0..MAX_ROUNDS {
+            self.search();
+            let mut has_suspended_more = false;
+            for process in &self.running {
+                if suspended.insert(process.identity()) {
+                    has_suspended_more |= send_signal(process, Signal::STOP);
+                }
+            }
+            if !has_suspended_more {
+                break;
+            }
+        }
+
+        // Children first, because the system resumes a suspended group when its parent dies.
+        for process in self.outside_the_group().rev() {
+            send_signal(process, Signal::KILL);
+        }
+    }
+
+    /// Returns the result of the last search.
+    pub(super) fn running(&self) -> &[Process] {
+        &self.running
+    }
+
+    /// Returns the processes of the last search that are outside the guard's group.
+    pub(super) fn outside_the_group(&self) -> impl DoubleEndedIterator<Item = &Process> {
+        let running = self.running.iter();
+        running.filter(|process| process.group != self.roots.guard)
+    }
+
+    /// Returns the processes that a stop has spared, or that `tenure` has no permission to kill.
+    pub(super) fn survivors(&self) -> Vec<Process> {
+        let seen = self.running.iter().chain(self.detached.values());
+        let survivors = seen.filter(|process| procfs::is_running(process));
+        survivors.cloned().collect()
+    }
+
+    fn search(&mut self) -> Option<()> {
+        let mut sessions = HashSet::from([procfs::own_session()?]);
+        sessions.extend(self.roots.known.iter().map(|known| known.session));
+
+        // The table has only the leader of a new session, such as that of `su`. So read it again.
+        for _ in 0..MAX_ROUNDS {
+            let table = procfs::read_table(&sessions)?;
+            let Members { running, detached } = rules::find_members(&table, &self.roots);
+            self.roots.known = running.iter().map(Process::identity).collect();
+            self.running = running;
+            for process in detached {
+                self.detached.insert(process.id, process);
+            }
+
+            let session_count = sessions.len();
+            sessions.extend(self.running.iter().map(|process| process.session));
+            if sessions.len() == session_count {
+                break;
+            }
+        }
+        Some(())
+    }
+
+    fn signal_due_groups(&mut self) {
+        let Some((signal, delivery)) = &mut self.delivery else {
+            return;
+        };
+        for recipient in delivery.take_due(&self.running) {
+            // A suspended process cannot handle the signal until it is resumed.
+            for signal in [*signal, Signal::CONT] {
+                match recipient {
+                    Recipient::Process(process) => send_signal(process, signal),
+                    Recipient::GroupOf(leader) => send_signal_to_group(leader, signal),
+                };
+            }
+        }
+        if delivery.is_complete() {
+            self.delivery = None;
+        }
+    }
+}
+
+/// Returns whether the signal was sent.
+fn send_signal(process: &Process, signal: Signal) -> bool {
+    current_id(process).is_some_and(|id| kill_process(id, signal).is_ok())
+}
+
+/// Returns whether the signal was sent.
+fn send_signal_to_group(leader: &Process, signal: Signal) -> bool {
+    current_id(leader).is_some_and(|id| kill_process_group(id, signal).is_ok())
+}
+
+/// Returns `None` if the process has ended since the search, because its ID may be another's now.
+fn current_id(process: &Process) -> Option<Pid> {
+    if !procfs::is_running(process) {
+        return None;
+    }
+    Pid::from_raw(process.id)
+}

@@ -1,0 +1,96 @@
+//! Reads the table of processes from Linux's `/proc`.
+
+use std::collections::HashSet;
+use std::fs;
+
+use nix::unistd::{Pid, getsid};
+use rustix::process::{Signal, getpid};
+
+use super::process::Process;
+
+/// Returns the members of these sessions, and the leaders of all others. Reading every process
+/// would be slow on a large host. Returns `None` if `/proc` cannot be used.
+pub(super) fn read_table(sessions: &HashSet<i32>) -> Option<Vec<Process>> {
+    // If /proc belongs to another PID namespace, its process IDs do not match ours.
+    let own_id = fs::read_link("/proc/self").ok()?;
+    if own_id.to_str() != Some(&getpid().to_string()) {
+        return None;
+    }
+
+    let is_wanted = |id: &i32| {
+        session_of(*id).is_some_and(|session| session == *id || sessions.contains(&session))
+    };
+    let entries = fs::read_dir("/proc").ok()?.flatten();
+    let ids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    Some(ids.filter(is_wanted).filter_map(read_process).collect())
+}
+
+pub(super) fn own_session() -> Option<i32> {
+    session_of(getpid().as_raw_pid())
+}
+
+/// Returns whether the ID still means this process, and the process has not ended.
+pub(super) fn is_running(process: &Process) -> bool {
+    read_process(process.id)
+        .is_some_and(|now| now.identity() == process.identity() && !now.has_ended)
+}
+
+/// Unlike rustix, nix can return 0: the session of kernel threads, or of another PID namespace.
+fn session_of(id: i32) -> Option<i32> {
+    getsid(Some(Pid::from_raw(id))).ok().map(Pid::as_raw)
+}
+
+fn read_process(id: i32) -> Option<Process> {
+    let stat = fs::read(format!("/proc/{id}/stat")).ok()?;
+    parse_stat(&String::from_utf8_lossy(&stat))
+}
+
+fn parse_stat(stat: &str) -> Option<Process> {
+    // The name can itself contain parentheses, so the other fields begin after the last one.
+    let (id, rest) = stat.split_once(" (")?;
+    let (name, rest) = rest.rsplit_once(") ")?;
+    let fields: Vec<&str> = rest.split(' ').collect();
+
+    // The numbers are those of `man proc_pid_stat`, where the name is field 2.
+    let field = |number: usize| fields.get(number - 3).copied();
+    let has_signal = |number: usize, signal: Signal| {
+        let mask: u64 = field(number)?.parse().ok()?;
+        Some(mask & (1 << (signal.as_raw() - 1)) != 0)
+    };
+    Some(Process {
+        id: id.parse().ok()?,
+        name: name.to_owned(),
+        has_ended: matches!(field(3)?, "Z" | "X"),
+        parent: field(4)?.parse().ok()?,
+        group: field(5)?.parse().ok()?,
+        session: field(6)?.parse().ok()?,
+        started_at: field(22)?.parse().ok()?,
+        ignores_hup: has_signal(33, Signal::HUP)?,
+        handles_term: has_signal(34, Signal::TERM)?,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stat_is_read_whatever_the_name_contains() {
+        let stat = "7 (a) Z 1 (b) S 1 42 43 0 -1 4194304 98 0 0 0 0 0 0 0 20 0 1 0 5012 2560000 224 \
+            18446744073709551615 1 1 0 0 0 0 0 1 16384 0 0 0 17 1 0 0 0 0 0\n";
+        let expected = Process {
+            id: 7,
+            name: "a) Z 1 (b".to_owned(),
+            parent: 1,
+            group: 42,
+            session: 43,
+            started_at: 5012,
+            has_ended: false,
+            ignores_hup: true,
+            handles_term: true,
+        };
+        assert_eq!(parse_stat(stat), Some(expected));
+        assert!(parse_stat(&stat.replace(") S ", ") Z ")).unwrap().has_ended);
+        assert_eq!(parse_stat(""), None);
+    }
+}

@@ -1,0 +1,176 @@
+//! Decides from a table of processes which of them belong to the job, and which get a signal.
+//!
+//! Decision 16 gives the reasons. Nothing here reads `/proc` or sends a signal.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+
+use super::process::{Identity, Process};
+
+/// Programs that run foreground work in a new session, and wait for it.
+const SESSION_WRAPPERS: [&str; 4] = ["su", "runuser", "sudo", "dumb-init"];
+
+/// Where the search for the job's processes begins.
+pub(super) struct Roots {
+    /// The guard process, whose ID is also that of its group.
+    pub(super) guard: i32,
+    /// The command, until it is reaped. It may have left the guard's group.
+    pub(super) command: Option<i32>,
+    /// What the last search has found. These belong to the job even after their parents have ended.
+    pub(super) known: HashSet<Identity>,
+}
+
+/// The result of a search.
+#[derive(Default)]
+pub(super) struct Members {
+    /// The processes of the job that have not ended, without the guard process.
+    pub(super) running: Vec<Process>,
+    /// Their children that have made themselves services. No stop reaches them.
+    pub(super) detached: Vec<Process>,
+}
+
+/// Finds the processes of the job. A process belongs to it if its parent or the leader of its group
+/// does, unless it has detached itself.
+pub(super) fn find_members(table: &[Process], roots: &Roots) -> Members {
+    let mut followers: HashMap<i32, Vec<&Process>> = HashMap::new();
+    for process in table {
+        followers.entry(process.parent).or_default().push(process);
+        followers.entry(process.group).or_default().push(process);
+    }
+
+    let is_root = |process: &&Process| {
+        process.group == roots.guard
+            || Some(process.id) == roots.command
+            || roots.known.contains(&process.identity())
+    };
+    let mut found: Vec<&Process> = table.iter().filter(is_root).collect();
+    let mut found_ids: HashSet<i32> = found.iter().map(|process| process.id).collect();
+    let mut detached = Vec::new();
+
+    // A process that has ended still leads to the members of its group.
+    let mut next = 0;
+    while let Some(&process) = found.get(next) {
+        next += 1;
+        for &follower in followers.get(&process.id).into_iter().flatten() {
+            if has_detached(follower, process) {
+                detached.push(follower.clone());
+            } else if found_ids.insert(follower.id) {
+                found.push(follower);
+            }
+        }
+    }
+
+    found.retain(|process| !process.has_ended && process.id != roots.guard);
+    detached.retain(|process| !process.has_ended && !found_ids.contains(&process.id));
+    Members {
+        running: found.into_iter().cloned().collect(),
+        detached,
+    }
+}
+
+/// Returns whether a child has started a new session, or runs under `nohup` in a group of its own.
+fn has_detached(child: &Process, parent: &Process) -> bool {
+    let has_new_session = child.session != parent.session;
+    let is_under_nohup = child.group != parent.group && child.ignores_hup && !parent.ignores_hup;
+    (has_new_session || is_under_nohup) && !is_session_wrapper(parent)
+}
+
+fn is_session_wrapper(process: &Process) -> bool {
+    SESSION_WRAPPERS.contains(&process.name.as_str())
+}
+
+/// `timeout` leaves the group without its parent's knowledge, so no parent passes a signal on to
+/// it. It passes signals on to its new group itself.
+fn is_timeout(process: &Process) -> bool {
+    process.name == "timeout"
+}
+
+/// Who gets a signal.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Recipient<'a> {
+    Process(&'a Process),
+    /// The whole group that this process leads.
+    GroupOf(&'a Process),
+}
+
+/// Brings one request to end, such as TERM, to the job's other groups.
+///
+/// A second signal could cut a clean-up short. So a group gets the signal once, and only when its
+/// parent can no longer pass it on.
+pub(super) struct Delivery {
+    /// The groups that have got the signal.
+    reached: HashSet<i32>,
+    /// The groups that are still to get it. Later groups get none, because they can be a clean-up.
+    waiting: HashSet<i32>,
+}
+
+impl Delivery {
+    /// `running` is from just before the signal went to the groups of the guard and the command.
+    pub(super) fn new(running: &[Process], roots: &Roots) -> Delivery {
+        let mut reached = HashSet::from([roots.guard]);
+        let mut waiting = HashSet::new();
+        for process in running {
+            if Some(process.id) == roots.command {
+                reached.insert(process.group);
+            }
+            waiting.insert(process.group);
+        }
+        waiting.retain(|group| !reached.contains(group));
+
+        // A parent with a handler decides itself when its children end. They get only KILL. `su`
+        // has a handler too, but signals only its own child, and not the rest of that session.
+        for (child, parent) in children_in_other_groups(running) {
+            if parent.handles_term && !is_session_wrapper(parent) && !is_timeout(child) {
+                waiting.remove(&child.group);
+            }
+        }
+        Delivery { reached, waiting }
+    }
+
+    pub(super) fn is_complete(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
+    /// Returns who must get the signal now, and notes that they have it.
+    pub(super) fn take_due<'a>(&mut self, running: &'a [Process]) -> Vec<Recipient<'a>> {
+        let mut due: BTreeMap<i32, Vec<&Process>> = BTreeMap::new();
+        for process in running {
+            if self.waiting.contains(&process.group) {
+                due.entry(process.group).or_default().push(process);
+            }
+        }
+        self.waiting.retain(|group| due.contains_key(group));
+
+        // A parent that still runs may pass the signal on without a handler, as `tini` does.
+        for (child, parent) in children_in_other_groups(running) {
+            let is_due_with_parent = is_timeout(child) && self.reached.contains(&parent.group);
+            if !is_due_with_parent {
+                due.remove(&child.group);
+            }
+        }
+
+        let mut recipients = Vec::new();
+        for (group, members) in due {
+            self.waiting.remove(&group);
+            self.reached.insert(group);
+            match members.iter().find(|member| member.id == group) {
+                Some(leader) if is_timeout(leader) => recipients.push(Recipient::Process(leader)),
+                Some(leader) => recipients.push(Recipient::GroupOf(leader)),
+                // Without its leader, nothing shows that the whole group is the job's.
+                None => recipients.extend(members.into_iter().map(Recipient::Process)),
+            }
+        }
+        recipients
+    }
+}
+
+/// Returns each process whose parent runs in another group of the job, together with that parent.
+fn children_in_other_groups(running: &[Process]) -> impl Iterator<Item = (&Process, &Process)> {
+    let by_id: HashMap<i32, &Process> = running.iter().map(|each| (each.id, each)).collect();
+    running.iter().filter_map(move |child| {
+        let parent = *by_id.get(&child.parent)?;
+        (parent.group != child.group).then_some((child, parent))
+    })
+}
+
+#[cfg(test)]
+mod tests;
