@@ -1,10 +1,11 @@
 //! Tests of which processes a stop reaches, with the real `timeout`, `su` and shells.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::process::Command;
 use std::thread;
 
 use rustix::process::{Signal, geteuid};
+use tenure_support::assert_in_time;
 
 use crate::harness::{
     CLEANUP_TIMEOUT, MarkerFiles, Run, SqliteFile, Store as _, TIMEOUT, Tenure, ending_signal,
@@ -264,10 +265,15 @@ fn foreground_and_on_lost_ignore_stop_no_wrapped_work() {
     assert!(job.is_working());
 
     let job = Job::new();
-    let _run = job.start("run a --on-lost ignore", "timeout 1h WORK; :");
+    let mut run = job.start(
+        "run a --on-lost ignore",
+        "timeout 1h WORK && touch finished",
+    );
     job.store.delete("a");
     assert!(eventually(TIMEOUT, || job.messages().contains("was lost")));
-    assert!(job.is_working());
+    fs::remove_file(job.files.path("work.sh")).unwrap();
+    run.wait();
+    assert!(job.files.has("finished"));
 }
 
 /// The main process starts the work, and then ends in the way of `end`.
@@ -320,6 +326,17 @@ fn leftovers_get_a_warning_and_no_signal() {
         assert_eq!(lines.len(), usize::from(is_named), "{verb}, {end}");
         assert!(lines.iter().all(|line| line.contains("--end-group")));
     }
+}
+
+#[test]
+fn warning_of_leftovers_does_not_delay_the_release() {
+    let job = Job::new();
+    let script = format!("exec timeout 1h sh -c '{}'", main_process("exit 0"));
+    let mut run = job.start("lead a", &script);
+    job.wait_for_release();
+    assert_in_time!(job.lines_on_the_work().is_empty());
+    run.wait();
+    assert_eq!(job.lines_on_the_work().len(), 1);
 }
 
 #[test]

@@ -5,7 +5,8 @@ use std::process::Command;
 
 use rustix::io::Errno;
 use rustix::process::{
-    Pid, WaitId, WaitIdOptions, WaitOptions, WaitStatus, getpid, wait, waitid, waitpid,
+    Pid, WaitId, WaitIdOptions, WaitIdStatus, WaitOptions, WaitStatus, getpid, wait, waitid,
+    waitpid,
 };
 use tenure::blocking::BlockingLock;
 use tenure_client::internal::Span;
@@ -77,11 +78,10 @@ pub(super) fn spawn(
     Ok(Pid::from_child(&child))
 }
 
-/// Returns whether a signal has killed the command. Does not reap it, so its ID stays reserved.
-pub(super) fn was_killed(command: Pid) -> bool {
+/// Returns how the command has ended, if it has. Does not reap it, so its ID stays reserved.
+pub(super) fn peek_at_end(command: Pid) -> Option<WaitIdStatus> {
     let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
-    let status = waitid(WaitId::Pid(command), options);
-    matches!(status, Ok(Some(status)) if status.terminating_signal().is_some())
+    waitid(WaitId::Pid(command), options).ok()?
 }
 
 /// Returns the next change in the state of the command, or `None` if nothing has changed.

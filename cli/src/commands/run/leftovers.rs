@@ -18,8 +18,8 @@ pub(super) fn report_survivors(tree: &ProcessTree, messages: &Messages) {
     let survivors = tree.survivors();
     if !survivors.is_empty() {
         messages.print(&format!(
-            "still running without the lock: {}; `tenure` does not stop detached processes, \
-             or those of other users",
+            "still running without the lock: {}; a stop cannot end services, \
+             or processes of other users",
             describe(&survivors)
         ));
     }

@@ -78,7 +78,9 @@ fn what_is_missing(file: &Path) -> String {
             "the interpreter in its first line, `{}`, is missing or cannot start",
             escape_unprintable(path)
         ),
-        None => "its loader is missing; it may be built for another system".to_owned(),
+        None => {
+            "its loader or interpreter is missing; it may be built for another system".to_owned()
+        }
     }
 }
 

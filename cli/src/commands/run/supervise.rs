@@ -576,7 +576,11 @@ impl RunningCommand<'_> {
 
     fn handle_child_status_changes(&mut self) {
         // A command such as `timeout` leads a group of its own. Only its ID leads to that group.
-        if self.command_exit_status.is_none() && command::was_killed(self.command) {
+        // After a normal end of `tenure run`, it does not matter.
+        if self.command_exit_status.is_none()
+            && let Some(end) = command::peek_at_end(self.command)
+            && (self.supervisor.args.is_leader_mode || !end.exited())
+        {
             self.remember_descendants();
         }
         while let Some(change) = command::next_change(self.command) {
@@ -894,8 +898,8 @@ impl RunningCommand<'_> {
         let _ = low_level::raise(SIGSTOP);
     }
 
-    /// Suspends the command before `tenure` suspends itself, because a suspended `tenure` cannot renew the lock. The guard process keeps
-    /// running, so that it can still kill the command if `tenure` dies.
+    /// Suspends the command before KILL, or before `tenure` suspends itself and so cannot renew the
+    /// lock. The guard process keeps running, so that it can still kill the command if `tenure` dies.
     fn suspend_command(&mut self) {
         self.is_suspended = true;
         self.send_signal(Signal::STOP);

@@ -22,7 +22,7 @@ pub(super) struct Roots {
 /// The result of a search.
 #[derive(Default)]
 pub(super) struct Members {
-    /// The processes of the job that have not ended, without the guard process.
+    /// The processes of the job that have not ended, without the guard process. Oldest first.
     pub(super) running: Vec<Process>,
     /// Their children that have made themselves services. No stop reaches them.
     pub(super) detached: Vec<Process>,
@@ -60,6 +60,7 @@ pub(super) fn find_members(table: &[Process], roots: &Roots) -> Members {
     }
 
     found.retain(|process| !process.has_ended && process.id != roots.guard);
+    found.sort_by_key(|process| (process.started_at, process.id));
     detached.retain(|process| !process.has_ended && !found_ids.contains(&process.id));
     Members {
         running: found.into_iter().cloned().collect(),
@@ -78,8 +79,8 @@ fn is_session_wrapper(process: &Process) -> bool {
     SESSION_WRAPPERS.contains(&process.name.as_str())
 }
 
-/// `timeout` leaves the group without its parent's knowledge, so no parent passes a signal on to
-/// it. It passes signals on to its new group itself.
+/// `timeout` leaves the group without its parent's knowledge, so a script does not pass a signal on
+/// to it. It passes signals on to its new group itself.
 fn is_timeout(process: &Process) -> bool {
     process.name == "timeout"
 }
@@ -116,12 +117,8 @@ impl Delivery {
         }
         waiting.retain(|group| !reached.contains(group));
 
-        // A parent with a handler decides itself when its children end. They get only KILL. `su`
-        // has a handler too, but signals only its own child, and not the rest of that session.
-        for (child, parent) in children_in_other_groups(running) {
-            if parent.handles_term && !is_session_wrapper(parent) && !is_timeout(child) {
-                waiting.remove(&child.group);
-            }
+        for group in delegated_groups(running) {
+            waiting.remove(&group);
         }
         Delivery { reached, waiting }
     }
@@ -160,6 +157,29 @@ impl Delivery {
             }
         }
         recipients
+    }
+}
+
+/// Returns the groups that get only KILL, because a process above them decides when they end.
+fn delegated_groups(running: &[Process]) -> HashSet<i32> {
+    let passes_on = |parent: &Process, child: &Process| {
+        // `su` has a handler too, but signals only its child, and not the rest of that session.
+        let has_handler = parent.handles_term && !is_session_wrapper(parent);
+        // A nested `tenure` follows its command into the group of `timeout`.
+        has_handler && (!is_timeout(child) || parent.name == "tenure")
+    };
+
+    let mut delegated = HashSet::new();
+    loop {
+        let count = delegated.len();
+        for (child, parent) in children_in_other_groups(running) {
+            if passes_on(parent, child) || delegated.contains(&parent.group) {
+                delegated.insert(child.group);
+            }
+        }
+        if delegated.len() == count {
+            return delegated;
+        }
     }
 }
 

@@ -160,6 +160,19 @@ fn group_whose_parent_handles_the_signal_gets_none() {
 }
 
 #[test]
+fn nested_tenure_stops_its_own_job() {
+    let mut job = Job::with(
+        "4 tenure       2 3 1 handler
+         5 tenure-guard 4 5 1 handler
+         6 sh           4 5 1
+         7 timeout      6 7 1 handler
+         8 timeout      4 8 1 handler",
+    );
+    assert_eq!(job.signal(), NOBODY);
+    assert!(job.delivery.unwrap().is_complete());
+}
+
+#[test]
 fn session_of_a_wrapper_belongs_to_the_job() {
     for wrapper in SESSION_WRAPPERS {
         let mut job = Job::with(&format!(
