@@ -238,6 +238,31 @@ fn rule_s20_connection_cut_before_the_grant_takes_only_one_permit() {
     }
 }
 
+/// Returns how long the next step of a loop takes.
+type Time = fn(&World) -> Duration;
+
+/// Acquires, works and pauses in a loop. Returns the number of grants.
+fn run_loop(world: &World, request: Request, work: Time, pause: Option<Time>) -> Arc<AtomicU32> {
+    let clock = world.clone();
+    let grants = Arc::new(AtomicU32::new(0));
+    let counted = Arc::clone(&grants);
+    world.spawn(async move {
+        while let Ok(lock) = request.clone().acquire().await {
+            counted.fetch_add(1, Ordering::Relaxed);
+            clock.sleep(work(&clock)).await;
+            let _ = lock.release().await;
+            if let Some(pause) = pause {
+                clock.sleep(pause(&clock)).await;
+            }
+        }
+    });
+    grants
+}
+
+fn total(counts: &[Arc<AtomicU32>]) -> u32 {
+    counts.iter().map(|it| it.load(Ordering::Relaxed)).sum()
+}
+
 /// Each reader is older than the writer when it becomes first, so they enter one by one.
 #[test]
 fn readers_beside_a_writer_that_always_waits_send_few_bytes() {
@@ -248,28 +273,46 @@ fn readers_beside_a_writer_that_always_waits_send_few_bytes() {
         let reading = world.client();
         let readers = reading.connect(&server).await.unwrap();
         let writers = world.client().connect(&server).await.unwrap();
-        let run_loop = |request: Request, work_ms| {
-            let clock = world.clone();
-            let grants = Arc::new(AtomicU32::new(0));
-            let counted = Arc::clone(&grants);
-            world.spawn(async move {
-                while let Ok(lock) = request.clone().acquire().await {
-                    counted.fetch_add(1, Ordering::Relaxed);
-                    clock.sleep(Duration::from_millis(work_ms)).await;
-                    let _ = lock.release().await;
-                }
-            });
-            grants
-        };
-        let _writes = [(); 2].map(|()| run_loop(writers.lock("n").fair(), 100));
-        let reads = [(); 100].map(|()| run_loop(readers.lock("n").shared(), 30));
+        let _writes =
+            [(); 2].map(|()| run_loop(&world, writers.lock("n").fair(), |_| ms(100), None));
+        let reads =
+            [(); 100].map(|()| run_loop(&world, readers.lock("n").shared(), |_| ms(30), None));
 
         world.sleep(Duration::from_secs(14)).await;
-        let grants: u32 = reads.iter().map(|it| it.load(Ordering::Relaxed)).sum();
+        let grants = total(&reads);
         let bytes = reading.traffic().bytes / u64::from(grants);
         assert!(
             grants > 300 && bytes <= 1_700,
             "{bytes} bytes for each of {grants} grants"
         );
     });
+}
+
+/// When the writer is done, the readers must enter together, before it asks again.
+#[test]
+fn readers_beside_a_frequent_writer_keep_their_rate() {
+    let count_reads = |seed| {
+        let mut sim = Sim::new(seed);
+        let world = sim.world();
+        let server = world.server("db", ServerModel::Redis8);
+        sim.block_on(async move {
+            let connect = async || {
+                let machine = world.client();
+                machine.link(&server, |link| link.latency = (ms(5), ms(5)));
+                machine.connect(&server).await.unwrap()
+            };
+            let readers = connect().await;
+            let writer = connect().await;
+            let pause: Time = |world| ms(25) + world.up_to(ms(50));
+            let _writes = run_loop(&world, writer.lock("n").fair(), |_| ms(5), Some(pause));
+            let work: Time = |world| ms(15) + world.up_to(ms(30));
+            let reads = [(); 50].map(|()| run_loop(&world, readers.lock("n").shared(), work, None));
+
+            world.sleep(Duration::from_secs(5)).await;
+            total(&reads)
+        })
+    };
+    let reads: u32 = (0..3).map(count_reads).sum();
+    // If the first reader after each writer only probed, there would be about 3,700.
+    assert!(reads >= 5_000, "{reads} reads");
 }
