@@ -68,6 +68,16 @@ pub struct RequestAll {
     pub(super) options: LockOptions,
 }
 
+/// Awaiting a request is the same as awaiting [`acquire`](RequestAll::acquire).
+impl IntoFuture for RequestAll {
+    type Output = Result<LockSet, Error>;
+    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.acquire())
+    }
+}
+
 impl RequestAll {
     /// Replaces all options, including the defaults of the client.
     pub fn options(mut self, options: LockOptions) -> RequestAll {

@@ -439,6 +439,24 @@ impl Request {
     }
 }
 
+/// Awaiting a request is the same as awaiting [`acquire`](Request::acquire).
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), tenure_client::Error> {
+/// # let locks = tenure_tokio::memory();
+/// let lock = locks.lock("report").await?;
+/// assert!(lock.is_held());
+/// # Ok(()) }
+/// ```
+impl IntoFuture for Request {
+    type Output = Result<Lock, Error>;
+    type IntoFuture = Acquire;
+
+    fn into_future(self) -> Acquire {
+        self.acquire()
+    }
+}
+
 /// The future returned by [`Request::acquire`]. If the future is dropped, the request is cancelled.
 #[must_use = "futures do nothing unless polled"]
 pub struct Acquire(TryAcquire);

@@ -636,3 +636,34 @@ async fn rule_s5_connection_without_replies_is_reset() {
     // After an orderly close, the kernel would still deliver data that was written before.
     assert_eq!(end.unwrap(), Some(std::io::ErrorKind::ConnectionReset));
 }
+
+#[tokio::test(start_paused = true)]
+async fn awaiting_a_request_acquires_it_with_its_options() -> Result<(), Error> {
+    let locks = memory();
+    let one = locks.lock("a").fenced().await?;
+    let several = tokio::spawn(locks.lock_all(["b", "c"]).into_future());
+    let several = several.await.unwrap()?;
+    assert!(one.fence().is_some() && several.is_held());
+
+    let rivals = [
+        locks.lock("a").wait(SECOND).await.map(drop),
+        locks.lock_all(["c", "d"]).wait(SECOND).await.map(drop),
+    ];
+    for rival in rivals {
+        assert!(matches!(rival, Err(Error::TimedOut { .. })), "{rival:?}");
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn loss_converts_to_errors() -> Result<(), Error> {
+    let locks = memory();
+    let lock = locks.acquire("a").await?;
+    locks.force_release("a").await?;
+    let lost = lock.lost().await;
+
+    assert_eq!(Error::from(lost.clone()), Error::Lost(lost.clone()));
+    let boxed: Box<dyn std::error::Error + Send + Sync> = lost.clone().into();
+    assert_eq!(boxed.downcast_ref(), Some(&lost));
+    Ok(())
+}
