@@ -141,7 +141,8 @@ impl IdempotencyLayer {
     /// Creates a layer that keeps each response for `keep`. Choose it longer than any client may retry. The store must have leases.
     ///
     /// `scope` returns who the caller is, such as the ID of the authenticated user. Each scope has its own keys, so nobody gets the
-    /// response of another caller. `None` and an empty text are answered with 400.
+    /// response of another caller. `None` and an empty text are answered with 400. The scope must be the same in
+    /// every retry, and unique in the store: the user's ID with its tenant, never a token or a session.
     ///
     /// `spawn` must run a task in the background. If the client leaves, or an outer timeout drops the request, this task finishes the
     /// handler and stores the response. The graceful shutdown of a web server does not wait for it, but [`Locks::drain`] does.

@@ -301,6 +301,8 @@ impl LockLayer {
     /// lock is lost. The response is dropped. This also applies if an outer layer, such as a timeout, drops the request. A request
     /// that still waits for its lock is withdrawn all the same.
     ///
+    /// Set it on the outermost `LockLayer`: inside another one, it has no effect.
+    ///
     /// The graceful shutdown of a web server does not wait for this task. [`Locks::drain`] does.
     ///
     /// ```

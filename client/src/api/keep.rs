@@ -14,6 +14,9 @@ impl Held {
     /// The lock can still be lost, or reach its [time limit](crate::LockOptions::time_limit), and a leader can step down. The lock then
     /// protects the work only for the rest of its lease, so long work should [`check`](Held::check) it between its steps.
     ///
+    /// **This is not for async work.** If `work` returns a future or a stream, the lock is kept only
+    /// for that call, and not while the result is polled. Move the guard into the task instead.
+    ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let locks = tenure_tokio::memory();

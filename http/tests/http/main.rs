@@ -4,6 +4,7 @@ mod answers;
 mod common;
 mod disconnects;
 mod idempotency;
+mod manual;
 mod names;
 mod options;
 mod responses;
