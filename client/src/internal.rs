@@ -21,6 +21,8 @@ use crate::credentials::succession::Succession;
 #[cfg(feature = "_tls")]
 pub use crate::net::tls::read_tls_file;
 use crate::os::runtime::Endpoint;
+use crate::state::driver::Driver;
+pub use crate::state::pulse::Pulse;
 pub use crate::types::texts::*;
 pub use crate::url::tls_mode::TlsMode;
 use crate::url::topology::Topology;
@@ -38,6 +40,11 @@ use crate::{Credentials, LockOptions, ObservedLock, Wait};
 /// How connections are opened.
 pub mod dial {
     pub use crate::net::dial::*;
+}
+
+/// Returns what shows another thread whether `driver` runs on time.
+pub fn pulse(driver: &Driver) -> Pulse {
+    driver.pulse.clone()
 }
 
 /// Returns how many replicas must confirm each lock of a client.

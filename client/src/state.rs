@@ -16,6 +16,7 @@ pub(crate) mod driver;
 pub(crate) mod handle;
 pub(crate) mod lock_state;
 pub(crate) mod observer_events;
+pub(crate) mod pulse;
 mod shutdown;
 pub(crate) mod watchers;
 

@@ -24,6 +24,7 @@ mod compat;
 mod memory_runtime;
 mod over;
 mod stream;
+mod watchdog;
 
 use std::future::Future;
 use std::io;
@@ -35,6 +36,7 @@ use std::time::Duration;
 use tenure_client::runtime::{Driver, Endpoint, Runtime, Tick, Timer, connect_with, memory_with};
 use tenure_client::system::{self, Clock, RunningClock};
 use tenure_client::{Config, Error, Locks};
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::time::Instant;
 
 use memory_runtime::MemoryRuntime;
@@ -46,7 +48,10 @@ pub use compat::*;
 
 /// Connects to the server that `url` names, and spawns the driver on the current tokio runtime.
 ///
-/// The driver is the task that renews locks, reads replies and reconnects.
+/// The driver is the task that renews locks, reads replies and reconnects. So the renewals stop
+/// while all workers of the runtime are blocked, and when the runtime ends. On a multi-thread
+/// runtime, the first grant starts one thread for the process, which moves the driver away from a
+/// blocked worker.
 ///
 /// The URL begins with `redis://`, `valkey://` or `redis+unix://`, or with `rediss://` or `valkeys://` if the feature `tls` is enabled.
 /// [`Config::from_url`] describes user, password, database and parameters.
@@ -166,10 +171,16 @@ pub fn memory_config(config: &Config) -> Result<Locks, Error> {
 
 #[track_caller]
 fn spawn(driver: Driver) {
-    tokio::spawn(driver);
+    // With one thread, no worker is left to take over. Paused time and simulations have only one.
+    if Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
+        watchdog::spawn(driver);
+    } else {
+        tokio::spawn(driver);
+    }
 }
 
 /// The [`Runtime`] for tokio. Use it with [`connect_with`] to run the driver on an executor or `LocalSet` of your own.
+/// One blocked worker can delay a driver that you spawn yourself, which [`open_with`] prevents.
 ///
 /// Its clock is that of tokio, and also counts the time during which the machine was suspended. That time is how far the boot-time clock or
 /// the raw monotonic clock of the system, whichever is further, has run ahead of the monotonic clock. The clock never goes back.

@@ -61,6 +61,8 @@ pub(super) struct ClientState<M, R> {
     pub(super) ended_locks: SmallVec<[Arc<LockState>; 2]>,
     /// The waker of the driver's task.
     pub(super) driver_waker: Option<Waker>,
+    /// Woken as soon as a lock is held, for a [`Pulse`](super::pulse::Pulse).
+    pub(super) grant_waker: Option<Waker>,
     /// The tasks that the driver has not taken yet.
     pub(super) new_tasks: Vec<Task>,
     /// How many requests wait for the driver to send them.
@@ -126,6 +128,7 @@ impl<M: Backend, R: Runtime> ClientState<M, R> {
             wakers: Wakers::new(),
             ended_locks: SmallVec::new(),
             driver_waker: None,
+            grant_waker: None,
             new_tasks: Vec::new(),
             batched_request_count: 0,
             spare_secrets: Vec::new(),
@@ -451,6 +454,9 @@ impl<M: Backend, R: Runtime> ClientState<M, R> {
         self.reader_selector.handle_command_sent(in_flight_count);
         if self.has_ended() {
             self.wake_watchers();
+        }
+        if self.grant_waker.is_some() && self.backend.leases().holds_any_lock() {
+            self.wakers.extend(self.grant_waker.take());
         }
     }
 

@@ -14,6 +14,7 @@ use tenure_core::time::Tick;
 use super::backend::Backend;
 use super::blocking_reader::BlockingReader;
 use super::handle::Task;
+use super::pulse::Pulse;
 use super::watchers;
 use super::{ClientState, Shared};
 use crate::os::runtime::{Runtime, Timer};
@@ -49,6 +50,7 @@ pub struct Driver {
     /// The waker with which `replicated_lock_driver` was last polled.
     replicated_lock_driver_waker: Option<Waker>,
     blocking_reader: BlockingReader,
+    pub(crate) pulse: Pulse,
 }
 
 impl Driver {
@@ -65,6 +67,7 @@ impl Driver {
             })
         };
         Driver {
+            pulse: Pulse::new(&shared, second_connection.as_ref()),
             main_driver: driver_of(Arc::clone(&shared)),
             is_main_driver_done: false,
             replicated_lock_driver: second_connection.map(driver_of),
@@ -255,7 +258,8 @@ impl<M: Backend, R: Runtime> Drop for ConnectionDriver<M, R> {
         let _dropped_after_unlock = self.shared.change_and_send(|state, now| {
             state.handle_driver_end(now);
             state.resume_reading_in_driver();
-            (state.driver_waker.take(), take(&mut state.new_tasks))
+            let wakers = [state.driver_waker.take(), state.grant_waker.take()];
+            (wakers, take(&mut state.new_tasks))
         });
     }
 }

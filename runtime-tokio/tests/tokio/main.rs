@@ -1,6 +1,7 @@
 //! Tests of the client on tokio. Only `stream.rs` is apart, because it handles a signal.
 
 mod api;
+mod blocked_workers;
 mod custom_transport;
 mod kit_paused;
 mod lead;

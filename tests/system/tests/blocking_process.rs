@@ -2,7 +2,8 @@
 //!
 //! They run one at a time on the main thread, because a forked process has only the thread that called `fork`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
 use std::fs;
 use std::io;
 use std::process::{Command, ExitCode};
@@ -26,6 +27,7 @@ type Test = fn() -> Outcome;
 
 const LONG: Duration = Duration::from_secs(20);
 const DRIVER: &str = "tenure-driver";
+const WATCHDOG: &str = "tenure-watchdog";
 /// The argument that makes this program run `end_of_main` instead of the tests.
 const END_OF_MAIN: &str = "end-of-main";
 
@@ -39,7 +41,7 @@ fn main() -> ExitCode {
     }
     let mut arguments = Arguments::from_args();
     arguments.test_threads = Some(1);
-    let tests: [(&str, Test); 10] = [
+    let tests: [(&str, Test); 11] = [
         (
             "locks_on_a_cluster_are_released_at_the_end_of_main",
             locks_on_a_cluster_are_released_at_the_end_of_main,
@@ -57,6 +59,10 @@ fn main() -> ExitCode {
             driver_reads_replies_of_concurrent_requests,
         ),
         ("client_leaks_no_resources", client_leaks_no_resources),
+        (
+            "tokio_clients_share_one_watchdog_that_ends_with_them",
+            tokio_clients_share_one_watchdog_that_ends_with_them,
+        ),
         (
             "locks_are_released_at_the_end_of_main",
             locks_are_released_at_the_end_of_main,
@@ -223,6 +229,50 @@ fn client_leaks_no_resources() -> Outcome {
         .is_ok_and(|it| it.is_empty())));
     assert!(eventually(LONG, || open_files().is_ok_and(|count| count == before)));
     Ok(())
+}
+
+fn tokio_clients_share_one_watchdog_that_ends_with_them() -> Outcome {
+    use tokio::runtime::Builder;
+
+    let is_gone = || context_switches(WATCHDOG).is_ok_and(|it| it.is_empty());
+    let short_lock = async |locks: &tenure_client::Locks| locks.acquire("a").await?.release().await;
+    assert!(eventually(LONG, is_gone));
+
+    // Neither a current-thread runtime nor a client that has never held a lock needs the thread.
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    let _on_one_thread = runtime.block_on(async { tenure_tokio::memory().acquire("a").await })?;
+    let runtime = Builder::new_multi_thread().enable_all().build()?;
+    let locks = runtime.block_on(async { tenure_tokio::memory() });
+    assert!(is_gone());
+
+    // Each new thread would get a new ID.
+    let mut thread_ids = BTreeSet::new();
+    for _ in 0..200 {
+        runtime.block_on(async { short_lock(&tenure_tokio::memory()).await })?;
+        thread_ids.extend(ids_of_threads(WATCHDOG)?);
+    }
+    assert_in_time!(thread_ids.len() < 10, "{thread_ids:?}");
+
+    // While its client holds no lock, the thread stays, and sleeps.
+    runtime.block_on(short_lock(&locks))?;
+    let sleeps = || {
+        let before = context_switches(WATCHDOG).unwrap_or_default();
+        thread::sleep(Duration::from_millis(600));
+        before.len() == 1 && context_switches(WATCHDOG).is_ok_and(|after| after == before)
+    };
+    assert!(eventually(LONG, sleeps));
+
+    runtime.block_on(locks.close());
+    assert!(eventually(LONG, is_gone));
+    Ok(())
+}
+
+fn ids_of_threads(name: &str) -> io::Result<Vec<OsString>> {
+    let tasks = fs::read_dir("/proc/self/task")?.flatten();
+    let has_name = |task: &fs::DirEntry| {
+        fs::read_to_string(task.path().join("comm")).is_ok_and(|found| found.trim() == name)
+    };
+    Ok(tasks.filter(has_name).map(|it| it.file_name()).collect())
 }
 
 /// This must work for many locks, even if the server is busy while the process ends.

@@ -1,5 +1,7 @@
 //! Runs replicas of the service on real servers. Triggers in the database are the witness: see `witness.sql`.
 
+mod backups;
+mod blocked_worker;
 mod payments;
 mod replica;
 

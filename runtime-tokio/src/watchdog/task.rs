@@ -1,0 +1,108 @@
+//! Runs a driver in a task that another task can replace at any time.
+
+use std::future::{Future as _, poll_fn};
+use std::pin::Pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::task::{Poll, Waker};
+
+use tenure_client::runtime::Driver;
+use tokio::runtime::Handle;
+
+/// A new task can itself be stuck behind the blocked worker, so a move is repeated. But tasks must
+/// not pile up in a runtime whose workers are all blocked.
+const MAX_UNSTARTED_TASKS: usize = 16;
+
+/// What the tasks of a driver share. `None` once the driver has ended.
+type SharedSeat = Mutex<Option<Seat>>;
+
+struct Seat {
+    driver: Driver,
+    /// How often the driver has moved. Only the task of the last move polls it.
+    moves: u64,
+    /// The waker of that task.
+    waker: Waker,
+    _runtime: Arc<Handle>,
+}
+
+/// Moves a driver between tasks.
+///
+/// Only those tasks own the driver and the runtime's handle. So the end of the runtime still waits
+/// for the last releases, and closes its files.
+pub(super) struct MovableTask {
+    seat: Weak<SharedSeat>,
+    runtime: Weak<Handle>,
+    unstarted_tasks: Arc<AtomicUsize>,
+}
+
+impl MovableTask {
+    /// Spawns the driver on the current runtime.
+    #[track_caller]
+    pub(super) fn spawn(driver: Driver) -> MovableTask {
+        let runtime = Arc::new(Handle::current());
+        let seat = Arc::new(Mutex::new(Some(Seat {
+            driver,
+            moves: 0,
+            waker: Waker::noop().clone(),
+            _runtime: Arc::clone(&runtime),
+        })));
+        let task = MovableTask {
+            seat: Arc::downgrade(&seat),
+            runtime: Arc::downgrade(&runtime),
+            unstarted_tasks: Arc::default(),
+        };
+        runtime.spawn(drive(seat, 0));
+        task
+    }
+
+    /// Spawns a task that takes the driver over. Until it does, the old task may still run it.
+    pub(super) fn move_to_new_task(&self) {
+        let Some(runtime) = self.runtime.upgrade() else {
+            return;
+        };
+        if self.unstarted_tasks.load(Ordering::Relaxed) >= MAX_UNSTARTED_TASKS {
+            return;
+        }
+
+        let unstarted_tasks = Arc::clone(&self.unstarted_tasks);
+        unstarted_tasks.fetch_add(1, Ordering::Relaxed);
+        let seat = self.seat.clone();
+        runtime.spawn(async move {
+            unstarted_tasks.fetch_sub(1, Ordering::Relaxed);
+            if let Some(seat) = seat.upgrade() {
+                if let Some(moves) = take_over(&seat) {
+                    drive(seat, moves).await;
+                }
+            }
+        });
+    }
+}
+
+/// Counts a move, and returns its number. Returns `None` if the driver has ended or is running: an
+/// observer may block it, and must not cost a second worker.
+fn take_over(seat: &SharedSeat) -> Option<u64> {
+    let mut seat = seat.try_lock().ok()?;
+    let seat = seat.as_mut()?;
+    seat.moves += 1;
+    // The old task ends when it next runs.
+    seat.waker.wake_by_ref();
+    Some(seat.moves)
+}
+
+/// Polls the driver until it has ended, or has moved again.
+async fn drive(seat: Arc<SharedSeat>, moves: u64) {
+    poll_fn(|cx| {
+        let mut guard = seat.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(seat) = guard.as_mut().filter(|seat| seat.moves == moves) else {
+            return Poll::Ready(());
+        };
+        seat.waker.clone_from(cx.waker());
+        let poll = Pin::new(&mut seat.driver).poll(cx);
+        if poll.is_ready() {
+            // An old task can keep the seat alive for as long as its worker is blocked.
+            *guard = None;
+        }
+        poll
+    })
+    .await;
+}

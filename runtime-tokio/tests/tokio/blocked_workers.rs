@@ -1,0 +1,73 @@
+//! Tests of a multi-thread runtime whose workers are blocked, in real time and in memory.
+//! `examples/service` has those on servers.
+
+use std::sync::mpsc::channel;
+use std::sync::{Arc, Barrier};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use tenure_client::{Cause, Error, Held};
+use tenure_tokio::memory;
+use tokio::runtime::{Builder, Runtime};
+
+const LEASE: Duration = Duration::from_secs(1);
+const LONG: Duration = Duration::from_secs(20);
+
+fn two_workers() -> Runtime {
+    let mut builder = Builder::new_multi_thread();
+    builder.worker_threads(2).enable_all().build().unwrap()
+}
+
+/// Blocks until the lock is lost, and returns the cause. Gives up after a long time.
+fn block_until_lost(lock: &Held) -> Option<Cause> {
+    let began = Instant::now();
+    while lock.is_held() && began.elapsed() < LONG {
+        thread::sleep(LEASE / 100);
+    }
+    match lock.check() {
+        Err(Error::Lost(lost)) => Some(lost.cause),
+        _ => None,
+    }
+}
+
+#[test]
+fn program_whose_workers_are_all_blocked_loses_its_lock() {
+    let runtime = two_workers();
+    let acquire = async { memory().lock("a").lease(LEASE).await };
+    let lock = runtime.block_on(acquire).unwrap();
+
+    let [blocked, done] = [(); 2].map(|()| Arc::new(Barrier::new(3)));
+    for _ in 0..2 {
+        let barriers = [Arc::clone(&blocked), Arc::clone(&done)];
+        runtime.spawn(async move { barriers.map(|barrier| barrier.wait()) });
+    }
+    blocked.wait();
+    let cause = block_until_lost(&lock);
+    done.wait();
+    assert!(matches!(cause, Some(Cause::Expired { .. })), "{cause:?}");
+}
+
+#[test]
+fn time_limit_hands_the_lock_of_a_blocked_worker_over() {
+    let runtime = two_workers();
+    let locks = runtime.block_on(async { memory() });
+    let (began, has_begun) = channel();
+    let (end, has_ended) = channel::<()>();
+    let request = locks.lock("a").lease(LEASE).time_limit(2 * LEASE);
+    let hung = runtime.spawn(request.run(async move |_| {
+        began.send(()).unwrap();
+        has_ended.recv_timeout(LONG)
+    }));
+    has_begun.recv().unwrap();
+
+    let rival = runtime.block_on(locks.lock("a").wait(LONG).acquire());
+    assert!(rival.is_ok() && !hung.is_finished(), "{rival:?}");
+
+    drop((rival, end));
+    let _ = runtime.block_on(hung);
+    let began = Instant::now();
+    while runtime.metrics().num_alive_tasks() > 1 {
+        assert!(began.elapsed() < LONG, "the old tasks of the driver stay");
+        thread::yield_now();
+    }
+}
