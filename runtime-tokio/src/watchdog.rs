@@ -21,8 +21,8 @@ use task::MovableTask;
 
 /// How late a driver may be. Moving it without need does no harm.
 const TOLERANCE: Duration = Duration::from_millis(50);
-/// The longest pause while a lock is held. A grant does not cut it short, so the first renewal of a
-/// lease of 1 s, which is due after 200 ms, is hardly later than any other.
+/// The longest pause while a lock is held. A grant does not end it, so it must be short enough for
+/// a lease of 1 s, whose first renewal is due after 200 ms.
 const MAX_PAUSE: Duration = Duration::from_millis(250);
 
 /// Hands clients to the thread. The thread ends when the last client has dropped this.

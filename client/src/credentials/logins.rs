@@ -175,6 +175,11 @@ impl Logins {
         Poll::Pending
     }
 
+    /// Removes a waker of [`poll_answer`](Self::poll_answer) whose task has ended.
+    pub(crate) fn forget_waker(&self, waker: &Waker) {
+        self.lock().waiting.retain(|it| !it.will_wake(waker));
+    }
+
     /// Returns how long a connection that has this `timeout` waits for the answer of the provider.
     ///
     /// An outdated password can lock the account, so it waits long. But a provider that is down

@@ -78,8 +78,8 @@ impl MovableTask {
     }
 }
 
-/// Counts a move, and returns its number. Returns `None` if the driver has ended or is running: an
-/// observer may block it, and must not cost a second worker.
+/// Counts a move, and returns its number. Returns `None` if the driver has ended, or is running and
+/// so needs no move.
 fn take_over(seat: &SharedSeat) -> Option<u64> {
     let mut seat = seat.try_lock().ok()?;
     let seat = seat.as_mut()?;

@@ -243,7 +243,8 @@ fn tokio_clients_share_one_watchdog_that_ends_with_them() -> Outcome {
     let _on_one_thread = runtime.block_on(async { tenure_tokio::memory().acquire("a").await })?;
     let runtime = Builder::new_multi_thread().enable_all().build()?;
     let locks = runtime.block_on(async { tenure_tokio::memory() });
-    assert!(is_gone());
+    // A thread gets its name only once it runs.
+    assert!(!eventually(Duration::from_millis(100), || !is_gone()));
 
     // Each new thread would get a new ID.
     let mut thread_ids = BTreeSet::new();

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use tenure_core::error::{ConnectionFault, ServerError};
@@ -30,6 +30,8 @@ pub(super) struct ConnectionLogins {
     /// Whether a link waits for the provider or for its server.
     is_busy: bool,
     ticket: u64,
+    /// The waker with which the driver last waited for an answer.
+    waker: Waker,
     due_at: Tick,
     timer: Option<Pin<Box<dyn Timer>>>,
 }
@@ -70,6 +72,7 @@ impl ConnectionLogins {
             needs_poll: false,
             is_busy: false,
             ticket: 0,
+            waker: Waker::noop().clone(),
             due_at: Tick::MAX,
             timer: None,
         }
@@ -133,6 +136,12 @@ impl ConnectionLogins {
         redis: &mut RedisClient,
         runtime: &impl Runtime,
     ) -> bool {
+        // The driver can move to another task, and the provider may never answer again.
+        if !self.waker.will_wake(cx.waker()) {
+            self.of_servers.forget_waker(&self.waker);
+            self.waker = cx.waker().clone();
+        }
+
         let now = runtime.now();
         let mut runs_again = false;
         if let Poll::Ready(ticket) = self.of_servers.poll_answer(self.ticket, cx) {
