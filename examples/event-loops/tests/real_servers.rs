@@ -47,12 +47,16 @@ impl Program {
 
     /// Waits for a line that starts with `prefix`, and returns it.
     fn wait_for_line(&self, prefix: &str) -> Result<String, Failure> {
+        self.wait_for_any_line(&[prefix])
+    }
+
+    fn wait_for_any_line(&self, prefixes: &[&str]) -> Result<String, Failure> {
         let mut other_lines = Vec::new();
         loop {
             match self.lines.recv_timeout(TIMEOUT) {
-                Ok(line) if line.starts_with(prefix) => return Ok(line),
+                Ok(line) if prefixes.iter().any(|it| line.starts_with(it)) => return Ok(line),
                 Ok(line) => other_lines.push(line),
-                Err(_) => return Err(format!("expected {prefix:?}, got {other_lines:?}").into()),
+                Err(_) => return Err(format!("expected {prefixes:?}, got {other_lines:?}").into()),
             }
         }
     }
@@ -235,11 +239,18 @@ fn thousand_renews_many_in_few_writes() -> Outcome {
         let proxy = Proxy::start(server.addr())?;
         let address = proxy.addr().to_string();
         let program = Program::start(env!("CARGO_BIN_EXE_thousand"), &[&address])?;
-        program.wait_for_line("1000 held")?;
+        // On an overloaded machine, a lease can expire. Any other loss is final.
+        let wait_for_line = |prefix| {
+            let line = program.wait_for_any_line(&[prefix, "lost: "])?;
+            assert_in_time!(!line.starts_with("lost: Expired"), "{line}");
+            assert!(line.starts_with(prefix), "{line}");
+            Ok::<_, Failure>(line)
+        };
+        wait_for_line("1000 held")?;
         // All locks are still held after a reconnect.
         proxy.cut(Cut::Reset);
         assert_eq!(client.keys()?.len(), 1000);
-        let line = program.wait_for_line("5")?;
+        let line = wait_for_line("5")?;
         let numbers: Vec<u32> = line
             .split(' ')
             .filter_map(|word| word.parse().ok())
@@ -248,10 +259,7 @@ fn thousand_renews_many_in_few_writes() -> Outcome {
             return Err(line.into());
         };
         assert_in_time!(renewals >= 5000 && writes * 10 < renewals, "{line}");
-        assert_eq!(
-            program.wait_for_line("1000 released")?,
-            "1000 released, 0 lost"
-        );
+        assert_eq!(wait_for_line("1000 released")?, "1000 released, 0 lost");
         assert_eq!(program.end()?, 0);
         assert!(client.keys()?.is_empty());
     }

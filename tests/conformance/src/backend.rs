@@ -15,7 +15,8 @@ use crate::test_client::ClientApi;
 ///
 /// Unsupported operations return an error. A scenario that declares its needs correctly never calls them.
 pub trait Backend: Send + Sync + 'static {
-    /// Opens a client with these settings and its own connection.
+    /// Opens a client with these settings and its own connection. `prepare` gets the link before
+    /// the client can use it.
     ///
     /// # Errors
     /// If the settings are refused.
@@ -23,6 +24,7 @@ pub trait Backend: Send + Sync + 'static {
         &self,
         runtime: &dyn TestRuntime,
         settings: &dyn Fn(Config) -> Config,
+        prepare: &dyn Fn(&dyn Link),
     ) -> Result<Connected, Error>;
 
     /// Returns the token and the TTL of a key.

@@ -67,10 +67,12 @@ impl Backend for RealServer {
         &self,
         runtime: &dyn TestRuntime,
         settings: &dyn Fn(Config) -> Config,
+        prepare: &dyn Fn(&dyn Link),
     ) -> Result<Connected, Error> {
         let proxy =
             Proxy::start(self.state().server.addr()).map_err(|error| proxy_error(&error))?;
         let config = settings(Config::from_url(&proxy.url())?);
+        prepare(&proxy);
         Ok((runtime.open(&config)?, Box::new(proxy)))
     }
 
@@ -202,6 +204,7 @@ impl Backend for Memory {
         &self,
         runtime: &dyn TestRuntime,
         settings: &dyn Fn(Config) -> Config,
+        prepare: &dyn Fn(&dyn Link),
     ) -> Result<Connected, Error> {
         let config = settings(Config::in_memory());
         let mut first = locked(&self.0);
@@ -212,6 +215,7 @@ impl Backend for Memory {
                 first.insert(api).clone_handle()
             }
         };
+        prepare(&NoLink);
         Ok((api, Box::new(NoLink)))
     }
 }
@@ -243,12 +247,14 @@ impl Backend for Simulated {
         &self,
         _: &dyn TestRuntime,
         settings: &dyn Fn(Config) -> Config,
+        prepare: &dyn Fn(&dyn Link),
     ) -> Result<Connected, Error> {
         let config = Config::from_url(&format!("redis://{}", self.server.host()))?;
         let client = self.world.client();
         let (locks, driver) = connect_with(client.runtime(), &settings(config))?;
+        let link = SimLink(client.clone(), self.server.clone(), self.world.clone());
+        prepare(&link);
         client.spawn(driver);
-        let link = SimLink(client, self.server.clone(), self.world.clone());
         Ok((Box::new(locks), Box::new(link)))
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tenure_client::{Config, Error, LockOptions};
 
-use crate::backend::{Backend, Key, Refusal, ServerEvent};
+use crate::backend::{Backend, Key, Link, NetworkFault, Refusal, ServerEvent};
 use crate::matrix::Combination;
 use crate::runtime::TestRuntime;
 use crate::test_client::{Guard, Recorder, TestClient};
@@ -52,10 +52,34 @@ impl TestContext {
         label: &str,
         settings: impl Fn(Config) -> Config,
     ) -> Result<TestClient, Error> {
+        self.open(label, settings, |_| ())
+    }
+
+    /// Like [`client_with`](Self::client_with), with a fault that begins before the first connection.
+    ///
+    /// # Errors
+    /// If the settings are refused.
+    ///
+    /// # Panics
+    /// If the store has no link.
+    pub fn client_behind(
+        &self,
+        fault: NetworkFault,
+        settings: impl Fn(Config) -> Config,
+    ) -> Result<TestClient, Error> {
+        self.open("a", settings, |link| link.link(fault).expect("a link"))
+    }
+
+    fn open(
+        &self,
+        label: &str,
+        settings: impl Fn(Config) -> Config,
+        prepare: impl Fn(&dyn Link),
+    ) -> Result<TestClient, Error> {
         let events = Arc::new(Recorder::default());
-        let (api, link) = self.backend.open(&*self.runtime, &|config| {
-            settings(config.label(label).observe(Arc::<Recorder>::clone(&events)))
-        })?;
+        let settings =
+            |config: Config| settings(config.label(label).observe(Arc::<Recorder>::clone(&events)));
+        let (api, link) = self.backend.open(&*self.runtime, &settings, &prepare)?;
         Ok(TestClient { api, link, events })
     }
 

@@ -49,7 +49,8 @@ fn main() -> Result<(), Box<dyn Error>> {
                     }
                 }
                 EventKind::Released { .. } => released += 1,
-                EventKind::Lost { .. } => {
+                EventKind::Lost { lost: loss, .. } => {
+                    println!("lost: {:?}", loss.cause);
                     lost += 1;
                     driver.release(event.id);
                 }

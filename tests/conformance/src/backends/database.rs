@@ -14,7 +14,7 @@ use tenure_support::{Failure, Proxy};
 use self::server::{Server, Session};
 use super::{config_for_scenarios, locked, proxy_error, unsupported};
 use crate::Boxed;
-use crate::backend::{Backend, Connected, Impostor, Key, Refusal, ServerEvent};
+use crate::backend::{Backend, Connected, Impostor, Key, Link, Refusal, ServerEvent};
 use crate::runtime::TestRuntime;
 
 /// A kind of database server.
@@ -178,9 +178,11 @@ impl Backend for InDatabase {
         &self,
         runtime: &dyn TestRuntime,
         settings: &dyn Fn(Config) -> Config,
+        prepare: &dyn Fn(&dyn Link),
     ) -> Result<Connected, Error> {
         let proxy = Proxy::start(self.0.server.address).map_err(|error| proxy_error(&error))?;
         let config = settings(config_for_scenarios(&self.url_at(proxy.addr()))?);
+        prepare(&proxy);
         Ok((runtime.open(&config)?, Box::new(proxy)))
     }
 

@@ -83,6 +83,7 @@ impl Backend for Deployed {
         &self,
         runtime: &dyn TestRuntime,
         settings: &dyn Fn(Config) -> Config,
+        prepare: &dyn Fn(&dyn Link),
     ) -> Result<Connected, Error> {
         let host = new_host();
         let (url, servers) = match self {
@@ -97,6 +98,7 @@ impl Backend for Deployed {
             .collect::<io::Result<Vec<_>>>()
             .map_err(|error| proxy_error(&error))?;
         let config = Config::from_url(&url.replace(HOST, &host.to_string()))?;
+        prepare(&proxies);
         Ok((runtime.open(&settings(config))?, Box::new(proxies)))
     }
 

@@ -10,7 +10,7 @@ use tenure_support::{Failure, Proxy};
 
 use super::{locked, proxy_error, unsupported};
 use crate::Boxed;
-use crate::backend::{Backend, Connected, Impostor, Key, ServerEvent};
+use crate::backend::{Backend, Connected, Impostor, Key, Link, ServerEvent};
 use crate::runtime::TestRuntime;
 
 /// The etcd of one scenario.
@@ -42,9 +42,11 @@ impl Backend for InEtcd {
         &self,
         runtime: &dyn TestRuntime,
         settings: &dyn Fn(Config) -> Config,
+        prepare: &dyn Fn(&dyn Link),
     ) -> Result<Connected, Error> {
         let proxy = Proxy::start(self.0.address).map_err(|error| proxy_error(&error))?;
         let config = settings(Config::from_url(&format!("etcd://{}", proxy.addr()))?);
+        prepare(&proxy);
         Ok((runtime.open(&config)?, Box::new(proxy)))
     }
 

@@ -9,7 +9,7 @@ use tenure_client::{Config, Error};
 use tenure_support::Failure;
 
 use super::NoLink;
-use crate::backend::{Backend, Connected, Key};
+use crate::backend::{Backend, Connected, Key, Link};
 use crate::runtime::TestRuntime;
 
 /// The Unix time in milliseconds, which is the unit used in the file.
@@ -45,8 +45,10 @@ impl Backend for InFile {
         &self,
         runtime: &dyn TestRuntime,
         settings: &dyn Fn(Config) -> Config,
+        prepare: &dyn Fn(&dyn Link),
     ) -> Result<Connected, Error> {
         let config = settings(Config::in_file(self.path()));
+        prepare(&NoLink);
         Ok((runtime.open(&config)?, Box::new(NoLink)))
     }
 

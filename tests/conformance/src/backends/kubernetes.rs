@@ -12,7 +12,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::{locked, proxy_error, unsupported};
 use crate::Boxed;
-use crate::backend::{Backend, Connected, Impostor, Key, ServerEvent};
+use crate::backend::{Backend, Connected, Impostor, Key, Link, ServerEvent};
 use crate::runtime::TestRuntime;
 
 /// How many scenarios run at once. On two processors, more of them would slow the server down until their short leases end.
@@ -48,6 +48,7 @@ impl Backend for InKubernetes {
         &self,
         runtime: &dyn TestRuntime,
         settings: &dyn Fn(Config) -> Config,
+        prepare: &dyn Fn(&dyn Link),
     ) -> Result<Connected, Error> {
         let proxy =
             Proxy::start(self.namespace.server.address()).map_err(|error| proxy_error(&error))?;
@@ -55,6 +56,7 @@ impl Backend for InKubernetes {
         let url =
             self.namespace.url_through(proxy.addr()) + "&prefix=lock:&max_clock_difference=0s";
         let config = settings(Config::from_url(&url)?);
+        prepare(&proxy);
         Ok((runtime.open(&config)?, Box::new(proxy)))
     }
 

@@ -83,9 +83,11 @@ impl Backend for Model {
         &self,
         _: &dyn TestRuntime,
         settings: &dyn Fn(Config) -> Config,
+        prepare: &dyn Fn(&dyn Link),
     ) -> Result<Connected, Error> {
         let (process, network) = (self.world.client(), Arc::<Mutex<Network>>::default());
         let link = ModelLink(Arc::clone(&network), process.clone());
+        prepare(&link);
         let engine = ModelEngine {
             model: self.clone(),
             network: Arc::clone(&network),

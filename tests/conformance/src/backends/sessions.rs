@@ -19,7 +19,7 @@ use self::server::Server;
 pub use self::server::SessionServer;
 use super::{config_for_scenarios, locked, proxy_error, unsupported};
 use crate::Boxed;
-use crate::backend::{Backend, Connected, Impostor, Key, ServerEvent};
+use crate::backend::{Backend, Connected, Impostor, Key, Link, ServerEvent};
 use crate::runtime::{TestRuntime, open};
 use crate::test_context::LONG;
 
@@ -85,10 +85,12 @@ impl Backend for InSessions {
         &self,
         runtime: &dyn TestRuntime,
         settings: &dyn Fn(Config) -> Config,
+        prepare: &dyn Fn(&dyn Link),
     ) -> Result<Connected, Error> {
         let proxy = Proxy::start(self.server.address()).map_err(|error| proxy_error(&error))?;
         let (config, proxy) = (settings(self.config_at(proxy.addr())?), Arc::new(proxy));
         locked(&self.proxies).push(Arc::downgrade(&proxy));
+        prepare(&proxy);
         Ok((runtime.open(&config)?, Box::new(proxy)))
     }
 

@@ -30,6 +30,7 @@ scenarios! {
     replies_that_arrive_in_pieces_are_read_correctly: [Link];
     rule_s10_refused_connection_is_reported_as_unavailable: [Link];
     rule_s10_silent_server_is_reported_as_unavailable: [Link];
+    rule_s10_server_that_goes_silent_is_reported_as_unavailable: [Link];
     request_made_before_the_server_starts_is_granted_once_it_runs: [Link];
     health_check_of_an_idle_client_follows_an_outage: [Link];
 }
@@ -401,16 +402,38 @@ async fn rule_s10_refused_connection_is_reported_as_unavailable(test: TestContex
 }
 
 async fn rule_s10_silent_server_is_reported_as_unavailable(test: TestContext) -> Outcome {
-    let client = test.client_with("a", |config| config.connect_timeout(SOON))?;
-    client.inject_fault(NetworkFault::Silent(true))?;
-    // The client may have connected already.
-    client.inject_fault(NetworkFault::Cut)?;
+    let silence = NetworkFault::Silent(true);
+    let client = test.client_behind(silence, |config| config.connect_timeout(SOON))?;
     assert_unavailable(&test, &client, |fault| {
         fault == ConnectionFault::ConnectTimedOut
     })
     .await?;
     client.inject_fault(NetworkFault::Silent(false))?;
     let guard = client.acquire(&test.name("n"), test.options()).await?;
+    assert_in_time!(guard.release().await?.confirmed);
+    Ok(())
+}
+
+/// On some databases, a call logs in again by itself, and has its whole reply timeout for that.
+async fn rule_s10_server_that_goes_silent_is_reported_as_unavailable(test: TestContext) -> Outcome {
+    let client = test.client_with("a", |config| config.connect_timeout(SOON))?;
+    // The short connect timeout can fail a login, so wait for a grant and not for `ready`.
+    let name = test.name("n");
+    let guard = client.acquire(&name, test.options()).await?;
+    assert_in_time!(guard.release().await?.confirmed);
+
+    client.inject_fault(NetworkFault::Silent(true))?;
+    client.inject_fault(NetworkFault::Cut)?;
+    let began = test.now();
+    let waited = client.acquire(&name, test.options().wait(SOON * 2)).await;
+    assert!(test.now() - began >= SOON * 2);
+    let tried = client.try_acquire(&name, test.options()).await;
+    for outcome in [waited.map(drop), tried.map(drop)] {
+        assert!(matches!(outcome, Err(Error::Unavailable(_))), "{outcome:?}");
+    }
+
+    client.inject_fault(NetworkFault::Silent(false))?;
+    let guard = client.acquire(&test.name("other"), test.options()).await?;
     assert_in_time!(guard.release().await?.confirmed);
     Ok(())
 }
@@ -445,11 +468,8 @@ async fn assert_unavailable(
 async fn request_made_before_the_server_starts_is_granted_once_it_runs(
     test: TestContext,
 ) -> Outcome {
-    let client = test.client_with("a", |config| config)?;
+    let client = test.client_behind(NetworkFault::Refused(true), |config| config)?;
     let name = test.name("n");
-    client.inject_fault(NetworkFault::Refused(true))?;
-    // The client may have connected already.
-    client.inject_fault(NetworkFault::Cut)?;
     let waiting = client.acquire(&name, test.options());
     let accepting = async {
         test.until("no connection", || client.count("connect failed") > 0)

@@ -93,9 +93,14 @@ fn requests_of_all_kinds_share_their_round_trips() {
 
 #[test]
 fn rule_s7_locks_survive_while_many_threads_lock_other_names() {
-    on_each_database(|_, database| {
+    on_each_database(|kind, database| {
         let (_proxy, url) = far(database);
-        let (locks, lease) = (&connect_to(&url), Duration::from_secs(4));
+        let locks = &connect_to(&url);
+        let lease = match kind {
+            Database::PostgreSql => Duration::from_secs(4),
+            // The shortest that `docs/mysql.md` allows.
+            _ => Duration::from_secs(10),
+        };
         let stalls = Stalls::watch();
         let kinds = [2, 3, 5, 7].map(request);
         let held = kinds.map(|(name, options)| {
