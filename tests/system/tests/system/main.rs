@@ -8,6 +8,7 @@ mod connections;
 mod fair;
 mod fake_server;
 mod fencing;
+mod imitations;
 mod interop;
 mod lead;
 mod min_hold;
