@@ -249,8 +249,9 @@ fn thousand_renews_many_in_few_writes() -> Outcome {
         wait_for_line("1000 held")?;
         // All locks are still held after a reconnect.
         proxy.cut(Cut::Reset);
-        assert_eq!(client.keys()?.len(), 1000);
+        let key_count = client.keys()?.len();
         let line = wait_for_line("5")?;
+        assert_eq!(key_count, 1000);
         let numbers: Vec<u32> = line
             .split(' ')
             .filter_map(|word| word.parse().ok())

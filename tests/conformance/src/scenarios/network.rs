@@ -421,12 +421,15 @@ async fn rule_s10_server_that_goes_silent_is_reported_as_unavailable(test: TestC
     let name = test.name("n");
     let guard = client.acquire(&name, test.options()).await?;
     assert_in_time!(guard.release().await?.confirmed);
+    // Leases on MySQL log in within a call only after an idle second.
+    test.sleep(SOON * 4).await;
 
     client.inject_fault(NetworkFault::Silent(true))?;
     client.inject_fault(NetworkFault::Cut)?;
     let began = test.now();
     let waited = client.acquire(&name, test.options().wait(SOON * 2)).await;
     assert!(test.now() - began >= SOON * 2);
+    assert_in_time!(test.now() - began < SOON * 8);
     let tried = client.try_acquire(&name, test.options()).await;
     for outcome in [waited.map(drop), tried.map(drop)] {
         assert!(matches!(outcome, Err(Error::Unavailable(_))), "{outcome:?}");

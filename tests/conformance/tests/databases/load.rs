@@ -94,13 +94,15 @@ fn requests_of_all_kinds_share_their_round_trips() {
 #[test]
 fn rule_s7_locks_survive_while_many_threads_lock_other_names() {
     on_each_database(|kind, database| {
-        let (_proxy, url) = far(database);
+        let (proxy, url) = far(database);
         let locks = &connect_to(&url);
-        let lease = match kind {
-            Database::PostgreSql => Duration::from_secs(4),
-            // The shortest that `docs/mysql.md` allows.
-            _ => Duration::from_secs(10),
+        let (lease, task_count) = match kind {
+            // With this queue, a renewal that waited behind all other commands would come too late.
+            Database::PostgreSql => (Duration::from_secs(4), 1_500),
+            // The shortest lease that `docs/mysql.md` allows.
+            _ => (Duration::from_secs(10), 0),
         };
+        proxy.delay(Side::ToServer, Duration::from_millis(40));
         let stalls = Stalls::watch();
         let kinds = [2, 3, 5, 7].map(request);
         let held = kinds.map(|(name, options)| {
@@ -118,6 +120,16 @@ fn rule_s7_locks_survive_while_many_threads_lock_other_names() {
                     }
                 });
             }
+            let tasks = (0..task_count).map(async |number| {
+                let request = locks.clone().into_async().lock(format!("task {number}"));
+                while !is_over.load(Ordering::Relaxed) {
+                    // The queue is long enough for an attempt to time out.
+                    let _ = request.clone().try_acquire().await;
+                }
+            });
+            let runtime = Builder::new_current_thread().build().unwrap();
+            scope.spawn(move || runtime.block_on(join_all(tasks)));
+
             let _ = held[0].lost_timeout(lease);
             is_over.store(true, Ordering::Relaxed);
             // A thread that has timed out ends the test with the scope, which must not hide a loss.
