@@ -43,7 +43,7 @@
 //!
 //! # Poolers
 //!
-//! PgBouncer and similar poolers work in every mode. The client detects them. Since they do not forward notifications, a waiting client
+//! PgBouncer works in every mode. The client detects them. Since they do not forward notifications, a waiting client
 //! checks for free locks 20 times a second, and a holder learns of a forced release at its next renewal.
 //!
 //! # Session locks
