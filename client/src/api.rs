@@ -17,4 +17,5 @@ mod lead;
 pub(crate) mod queries;
 mod request_options;
 pub(crate) mod transaction;
+pub(crate) mod work_poller;
 pub(crate) mod work_scope;

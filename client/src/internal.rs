@@ -10,6 +10,7 @@ use tenure_core::redis::NodeAddress;
 
 pub use crate::api::run_all::finish_all;
 pub use crate::api::transaction::TransactionRequest;
+pub use crate::api::work_poller::WorkPoller;
 pub use crate::api::work_scope::as_work_of;
 pub use crate::backends::leases::client::open_with_logins;
 pub use crate::backends::leases::login_gate::{LoginAttempt, LoginGate};

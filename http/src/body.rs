@@ -107,12 +107,11 @@ where
         let Some(mut body) = this.body.as_mut().as_pin_mut() else {
             return Poll::Ready(this.end.take().map(|end| *end));
         };
-        let lost = this.guard.as_mut().map(|guard| guard.poll_lost(cx));
-        let mut poll = || body.as_mut().poll_frame(cx).map_err(Into::into);
-        let frame = match (lost, &*this.guard) {
-            (Some(Poll::Ready(error)), _) => Some(Err(error.into())),
-            (_, Some(guard)) => ready!(guard.as_work(poll)),
-            (_, None) => ready!(poll()),
+        let mut poll = |cx: &mut Context<'_>| body.as_mut().poll_frame(cx).map_err(Into::into);
+        let frame = match this.guard {
+            Some(guard) => ready!(guard.poll_work(&mut [], cx, poll))
+                .unwrap_or_else(|error| Some(Err(error.into()))),
+            None => ready!(poll(cx)),
         };
         // The server may not poll again once the body reports its end.
         if !matches!(frame, Some(Ok(_))) || body.is_end_stream() {

@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 
 use http::Extensions;
-use tenure_client::internal::as_work_of;
+use tenure_client::internal::WorkPoller;
 use tenure_client::{Error, Lock, WaitLost};
 
 use crate::settings::HoldUntil;
@@ -14,6 +14,8 @@ use crate::settings::HoldUntil;
 #[derive(Debug)]
 pub(crate) struct ResponseGuard {
     lost: WaitLost,
+    /// `None` until the work begins.
+    poller: Option<WorkPoller>,
     lock: Arc<Lock>,
     pub(crate) until: HoldUntil,
 }
@@ -38,6 +40,7 @@ impl ResponseGuard {
         let lock = lock.into();
         ResponseGuard {
             lost: lock.lost(),
+            poller: None,
             lock,
             until,
         }
@@ -45,11 +48,6 @@ impl ResponseGuard {
 
     pub(crate) fn lock(&self) -> &Lock {
         &self.lock
-    }
-
-    /// Calls `poll` as work of the lock, whose requests a drain admits.
-    pub(crate) fn as_work<T>(&self, poll: impl FnOnce() -> T) -> T {
-        as_work_of(&self.lock, poll)
     }
 
     /// Adds the lock to the [`OuterLocks`] of a request.
@@ -67,20 +65,33 @@ impl ResponseGuard {
         }
     }
 
-    /// Ready once the lock is lost.
-    pub(crate) fn poll_lost(&mut self, cx: &mut Context<'_>) -> Poll<Error> {
-        if let Poll::Ready(lost) = Pin::new(&mut self.lost).poll(cx) {
-            return Poll::Ready(Error::Lost(lost));
-        }
-        // After a pause of the process this may be polled before the client has noticed the loss.
-        match self.check() {
-            Ok(()) => Poll::Pending,
-            Err(error) => Poll::Ready(error),
-        }
+    /// Polls work of the lock, unless this lock or one of `outer` is lost.
+    pub(crate) fn poll_work<T>(
+        &mut self,
+        outer: &mut [ResponseGuard],
+        cx: &mut Context<'_>,
+        work: impl FnOnce(&mut Context<'_>) -> Poll<T>,
+    ) -> Poll<Result<T, Error>> {
+        let find_any_loss = |cx: &mut Context<'_>| {
+            let mut outer = outer.iter_mut();
+            let outer_loss = outer.find_map(|guard| find_loss(&guard.lock, &mut guard.lost, cx));
+            outer_loss.or_else(|| find_loss(&self.lock, &mut self.lost, cx))
+        };
+        let poller = (self.poller).get_or_insert_with(|| WorkPoller::new(&self.lock));
+        poller.poll(&self.lock, cx, find_any_loss, work)
     }
 
     /// Returns an error if the lock is lost, or if its lease has expired by the clock.
     pub(crate) fn check(&self) -> Result<(), Error> {
         self.lock.check()
     }
+}
+
+/// Returns the loss of the lock, or else lets `lost` wake the task.
+fn find_loss(lock: &Lock, lost: &mut WaitLost, cx: &mut Context<'_>) -> Option<Error> {
+    if let Poll::Ready(lost) = Pin::new(lost).poll(cx) {
+        return Some(Error::Lost(lost));
+    }
+    // After a pause of the process this may be polled before the client has noticed the loss.
+    lock.check().err()
 }

@@ -100,10 +100,7 @@ where
             inner.call(request).await
         });
         poll_fn(|cx| {
-            if let Poll::Ready(error) = guard.poll_lost(cx) {
-                return Poll::Ready(Err(error));
-            }
-            let response = ready!(guard.as_work(|| handler.as_mut().poll(cx)));
+            let response = ready!(guard.poll_work(&mut [], cx, |cx| handler.as_mut().poll(cx)))?;
             // The handler may have blocked its thread for longer than the lease.
             Poll::Ready(guard.check().map(|()| response))
         })

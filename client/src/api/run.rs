@@ -3,12 +3,12 @@
 use std::fmt;
 use std::future::Future;
 use std::pin::{Pin, pin};
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use crate::api::lock::{Held, Lock};
 use crate::api::locks::{Request, Timeout};
-use crate::api::work_scope::as_work_of;
+use crate::api::work_poller::WorkPoller;
 use crate::types::error::{Error, Lost};
 
 /// How long `run` waits for the server to confirm the release. After this time, `run` returns the work's result anyway.
@@ -206,30 +206,9 @@ impl Lock {
         mut work: Pin<&mut F>,
         mut find_loss: impl FnMut(&mut Context<'_>) -> Option<Lost>,
     ) -> Result<F::Output, Lost> {
-        let mut known_pauses = None;
-        let delay = (self.handle.ops().ok()).and_then(|it| it.simulated_start_delay());
-        let mut start = delay.map(|delay| Box::new(Timeout::new(&self.handle, delay)));
+        let mut poller = WorkPoller::new(self);
         std::future::poll_fn(|cx| {
-            let mut poll_work = |cx: &mut Context<'_>| {
-                if let Some(timeout) = &mut start {
-                    ready!(timeout.poll(cx));
-                    start = None;
-                }
-                as_work_of(self, || work.as_mut().poll(cx))
-            };
-            if let Ok(ops) = self.handle.ops() {
-                let pauses = ready!(ops.poll_running(cx));
-                // A real pause can begin between the checks below and the poll of the work. A
-                // simulated one begins between two polls, so it has to move behind the checks.
-                if known_pauses.replace(pauses).is_some_and(|it| it != pauses) {
-                    cx.waker().wake_by_ref();
-                    return poll_work(cx).map(Ok);
-                }
-            }
-            match find_loss(cx) {
-                Some(lost) => Poll::Ready(Err(lost)),
-                None => poll_work(cx).map(Ok),
-            }
+            poller.poll(self, cx, &mut find_loss, |cx| work.as_mut().poll(cx))
         })
         .await
     }

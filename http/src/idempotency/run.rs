@@ -6,7 +6,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::task::Poll;
+use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use http::{Method, Response, response};
@@ -114,18 +114,13 @@ impl Run {
     /// Runs `work` until it ends or panics, or until one of the locks is lost.
     async fn supervise<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Stop> {
         let mut work = pin!(work);
-        poll_fn(|cx| {
-            for guard in self.outer.iter_mut().chain([&mut self.guard]) {
-                if let Poll::Ready(error) = guard.poll_lost(cx) {
-                    return Poll::Ready(Err(Stop::Lost(error)));
-                }
-            }
+        let mut poll_work = |cx: &mut Context<'_>| {
             // The work is not polled again after a panic.
-            let poll = AssertUnwindSafe(|| work.as_mut().poll(cx).map(Ok));
-            let polled = self.guard.as_work(|| catch_unwind(poll));
+            let polled = catch_unwind(AssertUnwindSafe(|| work.as_mut().poll(cx).map(Ok)));
             polled.unwrap_or_else(|panic| Poll::Ready(Err(Stop::Panic(panic))))
-        })
-        .await
+        };
+        let ended = poll_fn(|cx| self.guard.poll_work(&mut self.outer, cx, &mut poll_work));
+        ended.await.map_err(Stop::Lost)?
     }
 
     async fn refuse(self, rejection: Rejection) -> Response<Bytes> {
