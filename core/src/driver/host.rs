@@ -45,7 +45,8 @@ pub trait Host {
     }
 
     /// Ends the connection or the attempt to connect, and discards its unsent and unread bytes. For
-    /// TCP, send a reset: set linger to zero, and close the socket.
+    /// TCP, send a reset: set linger to zero, and close the socket. With libuv or io_uring, also
+    /// cancel pending operations, and ignore their completions.
     fn abort(&mut self);
 
     /// Returns the time since 1970. It only shows operators when a lock was requested. Default:

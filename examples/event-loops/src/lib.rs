@@ -57,3 +57,7 @@ pub fn abort(socket: impl AsFd) {
     // If this fails, the connection is closed normally. At worst, a key then remains for one TTL.
     let _ = rustix::net::sockopt::set_socket_linger(&socket, Some(Duration::ZERO));
 }
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/event-loops.md")]
+struct Page;

@@ -196,7 +196,7 @@ fn tls_takes_a_lock_only_from_a_server_with_the_right_certificate() -> Outcome {
 #[test]
 fn page_shows_the_code_of_poll() {
     let page = include_str!("../../../docs/event-loops.md");
-    let (_, rest) = page.split_once("```rust\n").unwrap();
+    let (_, rest) = page.split_once("```rust,ignore\n").unwrap();
     let (code, _) = rest.split_once("```").unwrap();
     assert!(include_str!("../src/bin/poll.rs").contains(code));
 }

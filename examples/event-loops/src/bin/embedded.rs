@@ -72,3 +72,7 @@ impl Board for TcpHost {
         std::println!("{}", if open { "open" } else { "closed" });
     }
 }
+
+#[cfg(test)]
+#[path = "embedded/tests.rs"]
+mod tests;

@@ -64,6 +64,11 @@ impl Replica {
         }
     }
 
+    /// Records a failure that no test can expect.
+    pub(super) fn record_defect(&self, what: &str) {
+        self.sim.record_failure(&self.name, what, |_| false);
+    }
+
     pub(super) fn record_error(&self, error: &str) {
         let what = format!("returns an error: {error}");
         self.sim

@@ -1,12 +1,16 @@
 //! Tests of `FaultTest`, and of the faults and reports of `TokioSim`.
 
+mod event_loops;
 mod faults;
+mod layers;
 mod reports;
 mod services;
 mod short_work;
 mod shrinking;
 mod verdicts;
+mod without_fences;
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::Command;
 use std::time::Duration;
 
@@ -34,6 +38,14 @@ fn on_both(test: impl AsyncFnOnce(TokioSim) + Copy + 'static) {
         Ok(())
     });
     network.run().unwrap();
+}
+
+/// Returns the first line of the panic of `test`, if it panics.
+fn failure_of(test: impl FnOnce()) -> Option<String> {
+    let panic = catch_unwind(AssertUnwindSafe(test)).err()?;
+    let text = panic.downcast_ref::<String>().map(String::as_str);
+    let text = text.or(panic.downcast_ref::<&str>().copied()).unwrap();
+    text.lines().next().map(str::to_owned)
 }
 
 fn is_child() -> bool {

@@ -12,7 +12,7 @@ use crate::tokio_faults::{LEASE, SECOND};
 
 const CALL: Duration = Duration::from_millis(5);
 const WORK: Duration = Duration::from_millis(20);
-const LOST: &str = "an update was lost";
+pub(super) const LOST: &str = "an update was lost";
 const STOPPED: &str = "the work has stopped";
 
 #[derive(Default)]
@@ -24,7 +24,7 @@ struct Row {
 }
 
 #[derive(Clone, Default)]
-struct Database(Arc<Mutex<Row>>);
+pub(super) struct Database(Arc<Mutex<Row>>);
 
 impl Database {
     async fn read(&self, fence: Option<u64>) -> u64 {
@@ -46,11 +46,17 @@ impl Database {
     }
 
     /// Without `.fenced()`, the fence is `None`, and the database accepts every write.
-    async fn increment(&self, fence: Option<u64>) -> Result<(), Error> {
+    pub(super) async fn increment(&self, fence: Option<u64>) -> Result<(), Error> {
         let counter = self.read(fence).await;
         sleep(WORK).await;
         self.write(fence, counter + 1).await;
         Ok(())
+    }
+
+    pub(super) fn check(&self, end: Duration) {
+        let row = self.0.lock().unwrap();
+        assert!(row.counter == row.writes, "{LOST}");
+        assert!(row.written_at + 2 * LEASE > end, "{STOPPED}");
     }
 
     async fn increment_if_held(&self, held: &Held) -> Result<(), Error> {
@@ -190,9 +196,7 @@ pub(super) fn check(mistake: Mistake, is_fixed: bool, seed: u64) {
         }
         .run()
     });
-    let row = database.0.lock().unwrap();
-    assert!(row.counter == row.writes, "{LOST}");
-    assert!(row.written_at + 2 * LEASE > sim.now(), "{STOPPED}");
+    database.check(sim.now());
 }
 
 /// If a new tokio makes the armed pauses blind, the first six counts fall to 0.
