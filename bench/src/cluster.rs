@@ -10,8 +10,7 @@ use tenure_support::{Cluster, Server, ServerVersion};
 
 use crate::clients::by_hand::{delete, set, token};
 use crate::clients::{run_all, runtime};
-use crate::measure::{OneCore, cost_on, medians};
-use crate::operations::Repeat;
+use crate::measure::{OneCore, Repeat, cost_on, medians};
 use crate::workloads::{self, rate_rows};
 use crate::{BenchResult, table};
 

@@ -1,16 +1,32 @@
 //! Compares the times and the instructions of several contenders.
 
-use tenure_support::Server;
+use tenure_support::{Server, ServerVersion};
 
-use crate::measure::{cost, medians};
+use crate::measure::{OneCore, cost, medians};
 use crate::operations::prepare;
-use crate::{BenchResult, valgrind};
+use crate::{BenchResult, features, valgrind};
 
 const ROUNDS: usize = 41;
 const TIMES: usize = 200;
 
+pub(crate) fn features(kind: ServerVersion) -> BenchResult<()> {
+    let _one_core = OneCore::enter()?;
+    let primary = Server::start(kind, &[])?;
+    let _replica = primary.start_replica()?;
+    println!("{kind} with one replica");
+    print(features::GROUP, features::CONTENDERS, &primary)
+}
+
+#[cfg(feature = "web")]
+pub(crate) fn web() -> BenchResult<()> {
+    let _one_core = OneCore::enter()?;
+    let server = Server::start(ServerVersion::Redis86, &[])?;
+    println!("a request through a router of axum, locks on redis-8.6");
+    print(crate::web::GROUP, crate::web::CONTENDERS, &server)
+}
+
 /// Prints the cost of each contender in a group. The second name is the contender with which the first one is compared.
-pub(crate) fn print(group: &str, contenders: &[(&str, &str)], server: &Server) -> BenchResult<()> {
+fn print(group: &str, contenders: &[(&str, &str)], server: &Server) -> BenchResult<()> {
     let address = server.addr().to_string();
     let names = || contenders.iter().map(|(name, _)| name);
     let instructions = names().map(|name| valgrind::instructions(group, name, &address));

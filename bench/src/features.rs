@@ -1,19 +1,17 @@
-//! Compares locks with and without each option, on a primary with one replica.
+//! Locks with and without each option, as contenders of a comparison.
 
 use std::time::Duration;
 
 use tenure_client::LockOptions;
-use tenure_support::{Server, ServerVersion};
 
+use crate::BenchResult;
 use crate::clients::runtime;
-use crate::measure::OneCore;
-use crate::operations::Repeat;
-use crate::{BenchResult, compare};
+use crate::measure::Repeat;
 
 pub(crate) const GROUP: &str = "features";
 
 /// Each contender, and the one with which it is compared. The first ones acquire and release a lock, the others renew one.
-const CONTENDERS: &[(&str, &str)] = &[
+pub(crate) const CONTENDERS: &[(&str, &str)] = &[
     ("plain", "plain"),
     ("fenced", "plain"),
     ("fair", "plain"),
@@ -28,14 +26,6 @@ const CONTENDERS: &[(&str, &str)] = &[
 
 /// How many others hold the lock in `beside-10000-holders`.
 const HOLDERS: usize = 10_000;
-
-pub(crate) fn compare(kind: ServerVersion) -> BenchResult<()> {
-    let _one_core = OneCore::enter()?;
-    let primary = Server::start(kind, &[])?;
-    let _replica = primary.start_replica()?;
-    println!("{kind} with one replica");
-    compare::print(GROUP, CONTENDERS, &primary)
-}
 
 /// An acquire and release with these options, or a renewal of a held lock.
 pub(crate) fn prepare(who: &str, address: &str) -> BenchResult<Repeat> {

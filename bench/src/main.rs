@@ -67,10 +67,10 @@ fn main() -> ExitCode {
         #[cfg(feature = "etcd")]
         ["swap", ref names @ ..] => swap::compare(names),
         ["busy"] => busy::compare(),
-        ["features"] => on_the_newest(features::compare),
+        ["features"] => on_the_newest(compare::features),
         ["once"] => once::compare(),
         #[cfg(feature = "web")]
-        ["web"] => web::compare(),
+        ["web"] => compare::web(),
         #[cfg(feature = "databases")]
         ["databases", ref choices @ ..] => databases::compare(choices),
         ["start-up"] => on_the_newest(startup::compare),

@@ -10,6 +10,9 @@ use tenure_support::Server;
 
 use crate::BenchResult;
 
+/// Performs an operation the given number of times.
+pub(crate) type Repeat = Box<dyn FnMut(usize) -> BenchResult<()>>;
+
 /// The seconds that one operation takes.
 #[derive(Clone, Copy)]
 pub(crate) struct Cost {

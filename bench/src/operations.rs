@@ -3,9 +3,7 @@
 use crate::BenchResult;
 use crate::clients::{ClientKind, blocking};
 use crate::features;
-
-/// Performs an operation the given number of times.
-pub(crate) type Repeat = Box<dyn FnMut(usize) -> BenchResult<()>>;
+use crate::measure::Repeat;
 
 /// The number of tasks that use one client at the same time.
 pub(crate) const TASKS: usize = 64;

@@ -7,29 +7,20 @@ use axum::http::{Request, StatusCode};
 use axum::routing::post;
 use redis::aio::MultiplexedConnection;
 use tenure_http::LockLayer;
-use tenure_support::{Server, ServerVersion};
 use tower::ServiceExt as _;
 
+use crate::BenchResult;
 use crate::clients::{by_hand, runtime};
-use crate::measure::OneCore;
-use crate::operations::Repeat;
-use crate::{BenchResult, compare};
+use crate::measure::Repeat;
 
 pub(crate) const GROUP: &str = "web";
 
-const CONTENDERS: &[(&str, &str)] = &[
+pub(crate) const CONTENDERS: &[(&str, &str)] = &[
     ("no-layer", "no-layer"),
     ("beside-a-locked-route", "no-layer"),
     ("locked-by-hand", "locked-by-hand"),
     ("locked", "locked-by-hand"),
 ];
-
-pub(crate) fn compare() -> BenchResult<()> {
-    let _one_core = OneCore::enter()?;
-    let server = Server::start(ServerVersion::Redis86, &[])?;
-    println!("a request through a router of axum, locks on redis-8.6");
-    compare::print(GROUP, CONTENDERS, &server)
-}
 
 /// Prepares requests to a route.
 pub(crate) fn prepare(who: &str, address: &str) -> BenchResult<Repeat> {

@@ -2,7 +2,7 @@
 
 use super::{by_hand, task_name};
 use crate::BenchResult;
-use crate::operations::Repeat;
+use crate::measure::Repeat;
 
 /// Prepares pairs of acquire and release with `tenure-blocking`.
 pub(crate) fn tenure(address: &str) -> BenchResult<Repeat> {

@@ -7,7 +7,7 @@ use tokio::sync::{Mutex, mpsc};
 use super::by_hand::token;
 use super::{run_all, runtime, task_name};
 use crate::BenchResult;
-use crate::operations::Repeat;
+use crate::measure::Repeat;
 
 #[derive(Clone, Copy)]
 pub(crate) enum Step {

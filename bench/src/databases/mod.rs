@@ -13,8 +13,7 @@ use crate::clients::mysql::MySqlClient;
 use crate::clients::postgres::PostgresClient;
 use crate::clients::tenure::Tenure;
 use crate::clients::{DatabaseClient, WorkloadClient, pool};
-use crate::measure::{OneCore, in_turns, median};
-use crate::operations::Repeat;
+use crate::measure::{OneCore, Repeat, in_turns, median};
 use crate::table::Unit;
 use crate::workloads::hand_over::HandOver;
 
