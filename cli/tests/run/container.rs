@@ -4,7 +4,7 @@ use std::process::{Command, Output};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::harness::{MarkerFiles, Redis, Run, Store, TIMEOUT, eventually, on_every_store};
+use crate::harness::{MarkerFiles, Redis, Run, Store, TIMEOUT, eventually, on_redis_and_sqlite};
 
 /// Returns whether this process is allowed to create a PID namespace. On CI, fails if this is not allowed.
 fn can_create_namespace() -> bool {
@@ -68,7 +68,7 @@ fn password_command_works_while_process_1_reaps_all_children() {
     assert!(eventually(TIMEOUT, || connections().contains(" user=second ")));
 }
 
-on_every_store! {
+on_redis_and_sqlite! {
     fn tenure_as_process_1_exits_with_the_status_of_the_command(store) {
         if !can_create_namespace() {
             return;

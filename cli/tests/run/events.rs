@@ -2,7 +2,9 @@
 
 use serde_json::Value;
 
-use crate::harness::{MarkerFiles, Redis, Run, Store, TIMEOUT, Tenure, eventually, on_every_store};
+use crate::harness::{
+    MarkerFiles, Redis, Run, Store, TIMEOUT, Tenure, eventually, on_redis_and_sqlite,
+};
 use crate::statuses::start_holder;
 
 fn parse(text: &str) -> Vec<Value> {
@@ -31,7 +33,7 @@ fn run_with_events(store: &dyn Store, arguments: &[&str]) -> Vec<Value> {
     parse(&markers.read("events"))
 }
 
-on_every_store! {
+on_redis_and_sqlite! {
     fn run_writes_events_from_acquired_to_exit(store) {
         let events = run_with_events(store, &["--fenced", "sh", "-c", "exit 3"]);
         assert_eq!(event_names(&events), ["acquired", "started", "released", "exit"]);

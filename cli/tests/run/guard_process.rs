@@ -7,7 +7,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 
 use crate::harness::{
     CLEANUP_TIMEOUT, MarkerFiles, Run, Store, TIMEOUT, Tenure, assert_unlocked_script, eventually,
-    file_lock_script, on_every_store, random, session_processes,
+    file_lock_script, on_redis_and_sqlite, random, session_processes,
 };
 
 /// Starts a run whose command ignores signals and has a grandchild process.
@@ -33,7 +33,7 @@ fn guard_pid(run: &Run) -> i32 {
         .expect("a guard")
 }
 
-on_every_store! {
+on_redis_and_sqlite! {
     fn killing_tenure_ends_every_process_of_the_command(store) {
         let markers = MarkerFiles::new();
         let mut run = start_stubborn_run(store, &markers, &["--lease", "4s"]);

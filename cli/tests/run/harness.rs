@@ -162,7 +162,7 @@ impl Store for SqliteFile {
 }
 
 /// Defines each test twice: once with a Redis server, and once with a SQLite file.
-macro_rules! on_every_store {
+macro_rules! on_redis_and_sqlite {
     ($($(#[$meta:meta])* fn $name:ident($store:ident) $body:block)*) => {
         $($(#[$meta])* fn $name($store: &dyn $crate::harness::Store) $body)*
 
@@ -179,7 +179,7 @@ macro_rules! on_every_store {
         }
     };
 }
-pub(crate) use on_every_store;
+pub(crate) use on_redis_and_sqlite;
 
 /// A `tenure` command that has not started yet.
 pub(crate) struct Tenure {

@@ -2,13 +2,13 @@
 
 use tenure_support::ServerVersion;
 
-use crate::harness::{Redis, on_every_store};
+use crate::harness::{Redis, on_redis_and_sqlite};
 use crate::once::{json, parts, run, set_record, tenure};
 use crate::statuses::start_holder;
 
 const JOB: &str = "run a --once-per 52w --lease 1h";
 
-on_every_store! {
+on_redis_and_sqlite! {
     fn status_and_list_show_failed_killed_and_successful_runs(store) {
         let check = |limit| tenure(store, &format!("status a --done-within {limit}"), None).code();
         assert_eq!(run(store, "payment --once 1h"), (0, true));

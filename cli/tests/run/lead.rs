@@ -3,7 +3,7 @@
 use rustix::process::Signal;
 
 use crate::harness::{
-    MarkerFiles, Redis, TIMEOUT, Tenure, ending_signal, eventually, on_every_store,
+    MarkerFiles, Redis, TIMEOUT, Tenure, ending_signal, eventually, on_redis_and_sqlite,
 };
 
 /// Returns a script that appends its fencing token to the file `terms`, and then keeps running.
@@ -24,7 +24,7 @@ fn written_fences(markers: &MarkerFiles) -> Vec<u64> {
         .collect()
 }
 
-on_every_store! {
+on_redis_and_sqlite! {
     fn leader_restarts_the_command_after_losing_its_lock(store) {
         let markers = MarkerFiles::new();
         let script = fence_script(&markers);

@@ -6,7 +6,7 @@ use rustix::process::Signal;
 
 use crate::harness::{
     MarkerFiles, Run, Store, TIMEOUT, Tenure, assert_unlocked_script, eventually, file_lock_script,
-    on_every_store,
+    on_redis_and_sqlite,
 };
 
 /// Starts a run of this script, and waits until the script has created the file `runs`.
@@ -29,7 +29,7 @@ fn next_run(store: &dyn Store, markers: &MarkerFiles) -> Tenure {
     Tenure::run(store, &["a", "-w", "20s", "sh", "-c", &script])
 }
 
-on_every_store! {
+on_redis_and_sqlite! {
     fn deleted_key_ends_every_process_of_the_command(store) {
         for on_lost in ["term", "kill"] {
             let markers = MarkerFiles::new();

@@ -2,12 +2,12 @@
 
 use std::thread;
 
-use crate::harness::{MarkerFiles, Tenure, on_every_store};
+use crate::harness::{MarkerFiles, Tenure, on_redis_and_sqlite};
 
 const THREADS: usize = 10;
 const RUNS_PER_THREAD: usize = 20;
 
-on_every_store! {
+on_redis_and_sqlite! {
     fn two_hundred_runs_never_overlap(store) {
         let markers = MarkerFiles::new();
         let (lock_file, fences) = (markers.path_string("lock-file"), markers.path_string("fences"));

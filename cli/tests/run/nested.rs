@@ -2,7 +2,9 @@
 
 use rustix::process::Signal;
 
-use crate::harness::{MarkerFiles, Redis, Run, Store, TIMEOUT, Tenure, eventually, on_every_store};
+use crate::harness::{
+    MarkerFiles, Redis, Run, Store, TIMEOUT, Tenure, eventually, on_redis_and_sqlite,
+};
 
 /// Starts a run that holds the lock `a`. Returns the run, and the `TENURE_HELD` of its command.
 fn hold(store: &dyn Store, option: &str) -> (Run, String) {
@@ -24,7 +26,7 @@ fn assert_refused_as_nested(store: &dyn Store, option: &str, held: &str) {
     }
 }
 
-on_every_store! {
+on_redis_and_sqlite! {
     fn inner_run_waits_for_the_permit_of_another_process(store) {
         let (_outer, held) = hold(store, "--limit=2");
         let (other, _) = hold(store, "--limit=2");

@@ -7,7 +7,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tenure_support::key_of;
 
-use crate::harness::{MarkerFiles, Redis, Store, TIMEOUT, Tenure, eventually, on_every_store};
+use crate::harness::{MarkerFiles, Redis, Store, TIMEOUT, Tenure, eventually, on_redis_and_sqlite};
 use crate::statuses::start_holder;
 
 /// Runs `tenure` with these words, and then `-c` with the line, if there is one.
@@ -41,7 +41,7 @@ pub(crate) fn json(store: &dyn Store, words: &str) -> Value {
     serde_json::from_str(&out).unwrap()
 }
 
-on_every_store! {
+on_redis_and_sqlite! {
     fn only_a_success_is_remembered_until_it_is_forgotten(store) {
         let markers = MarkerFiles::new();
         let words = format!("run a --once 30d --label first --events {}", markers.path_string("events"));

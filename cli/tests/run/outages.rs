@@ -9,7 +9,7 @@ use tenure_support::assert_in_time;
 use tenure_support::{Cut, Proxy, Side};
 
 use crate::harness::{
-    MarkerFiles, Redis, Run, Store as _, TIMEOUT, Tenure, eventually, on_every_store,
+    MarkerFiles, Redis, Run, Store as _, TIMEOUT, Tenure, eventually, on_redis_and_sqlite,
 };
 
 #[test]
@@ -36,7 +36,7 @@ fn waiting_run_prints_why_it_waits_and_prints_again_when_that_changes() {
     assert_reported("Connection refused");
 }
 
-on_every_store! {
+on_redis_and_sqlite! {
     fn lost_event_contains_the_problem_with_the_store(store) {
         let markers = MarkerFiles::new();
         let events = markers.path_string("events");

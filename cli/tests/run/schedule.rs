@@ -5,7 +5,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use rustix::process::Signal;
 use tenure_support::{Cluster, ServerVersion, assert_in_time, wait_until};
 
-use crate::harness::{MarkerFiles, Redis, Run, Store, Tenure, ending_signal, on_every_store};
+use crate::harness::{MarkerFiles, Redis, Run, Store, Tenure, ending_signal, on_redis_and_sqlite};
 
 /// Starts a replica of a daily job, in the middle of a period. Its messages go to the file `log`.
 fn replica(store: &dyn Store, files: &MarkerFiles, log: &str, options: &str, job: &str) -> Run {
@@ -31,7 +31,7 @@ fn stop(replica: Run) {
     assert_eq!(ending_signal(replica.wait_for_all()), Some(15));
 }
 
-on_every_store! {
+on_redis_and_sqlite! {
     fn failed_and_killed_commands_are_retried_until_one_succeeds(store) {
         let files = MarkerFiles::new();
         // The child of the killed shell must not outlive its run.

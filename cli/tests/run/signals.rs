@@ -7,7 +7,7 @@ use rustix::process::Signal;
 
 use crate::harness::{
     CLEANUP_TIMEOUT, MarkerFiles, Run, Store, TIMEOUT, Tenure, assert_unlocked_script,
-    ending_signal, eventually, file_lock_script, on_every_store, processes, random,
+    ending_signal, eventually, file_lock_script, on_redis_and_sqlite, processes, random,
 };
 use crate::statuses::start_holder;
 
@@ -51,7 +51,7 @@ fn assert_free(store: &dyn Store, markers: &MarkerFiles) {
     assert_eq!(Tenure::run(store, &arguments).code(), Some(0));
 }
 
-on_every_store! {
+on_redis_and_sqlite! {
     fn a_signal_ends_the_wait(store) {
         let holder = start_holder(store, "a");
         let markers = MarkerFiles::new();

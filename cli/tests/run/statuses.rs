@@ -8,7 +8,7 @@ use tenure_support::assert_in_time;
 
 use crate::harness::{
     MarkerFiles, Redis, Run, SqliteFile, Store, TIMEOUT, Tenure, ending_signal, eventually,
-    on_every_store,
+    on_redis_and_sqlite,
 };
 
 /// Starts a run that holds the lock until the test drops the returned `Run`.
@@ -24,7 +24,7 @@ fn stderr(output: &Output) -> String {
     String::from_utf8(output.stderr.clone()).unwrap()
 }
 
-on_every_store! {
+on_redis_and_sqlite! {
     fn run_exits_with_the_status_of_the_command(store) {
         for code in [0, 3, 75, 255] {
             let exit_script = format!("exit {code}");

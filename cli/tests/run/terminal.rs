@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 
 use crate::harness::{
-    CLEANUP_TIMEOUT, MarkerFiles, Store, TIMEOUT, ending_signal, eventually, on_every_store,
+    CLEANUP_TIMEOUT, MarkerFiles, Store, TIMEOUT, ending_signal, eventually, on_redis_and_sqlite,
     processes,
 };
 
@@ -129,7 +129,7 @@ impl Drop for TerminalProgram {
 
 const TENURE: &str = env!("CARGO_BIN_EXE_tenure");
 
-on_every_store! {
+on_redis_and_sqlite! {
     fn ctrl_c_ends_a_leader_that_has_lost_its_lock(store) {
         let arguments = [env!("CARGO_BIN_EXE_tenure"), "lead", "a", "--on-lost", "ignore", "sh", "-c", "echo ready; read line"];
         let mut terminal = TerminalProgram::start(store, &arguments);

@@ -5,10 +5,12 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::harness::{MarkerFiles, Redis, Store as _, TIMEOUT, Tenure, eventually, on_every_store};
+use crate::harness::{
+    MarkerFiles, Redis, Store as _, TIMEOUT, Tenure, eventually, on_redis_and_sqlite,
+};
 use crate::statuses::start_holder;
 
-on_every_store! {
+on_redis_and_sqlite! {
     fn command_gets_all_of_its_time_and_is_stopped_under_the_lock(store) {
         let markers = MarkerFiles::new();
         let events = markers.path_string("events");

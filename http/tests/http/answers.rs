@@ -26,8 +26,8 @@ async fn start(
     serve(Router::new().route("/orders/{id}/pay", on_post(pay).route_layer(lock))).await
 }
 
-/// Runs a test on every store, over every version of HTTP.
-async fn on_every_store(test: impl AsyncFn(Store, Version)) {
+/// Runs a test on both stores, over every version of HTTP.
+async fn on_redis_and_sqlite(test: impl AsyncFn(Store, Version)) {
     for version in VERSIONS {
         for store in Store::all() {
             test(store, version).await;
@@ -39,7 +39,7 @@ const PAY_PATH: &str = "/orders/42/pay";
 
 #[tokio::test]
 async fn taken_lock_returns_409_at_once_or_after_the_wait() {
-    on_every_store(async |store, version| {
+    on_redis_and_sqlite(async |store, version| {
         let work = Work::default();
         let first = start(&store.connect().await, &work, |lock| lock).await;
         let second = start(&store.connect().await, &work, |lock| lock).await;
@@ -79,7 +79,7 @@ async fn taken_lock_returns_409_at_once_or_after_the_wait() {
 
 #[tokio::test]
 async fn waiting_request_runs_after_the_first_one_has_finished() {
-    on_every_store(async |store, version| {
+    on_redis_and_sqlite(async |store, version| {
         let work = Work::default();
         let first = start(&store.connect().await, &work, |lock| lock).await;
         let second = start(&store.connect().await, &work, |lock| lock.wait(TIMEOUT)).await;
@@ -97,7 +97,7 @@ async fn waiting_request_runs_after_the_first_one_has_finished() {
 
 #[tokio::test]
 async fn the_lease_is_renewed_while_the_handler_runs() {
-    on_every_store(async |store, version| {
+    on_redis_and_sqlite(async |store, version| {
         let events = Events::default();
         let locks = store.connect_observed(&events).await;
         let work = Work::default();
@@ -116,7 +116,7 @@ async fn the_lease_is_renewed_while_the_handler_runs() {
 
 #[tokio::test]
 async fn lost_lock_cancels_the_handler_and_returns_500() {
-    on_every_store(async |store, version| {
+    on_redis_and_sqlite(async |store, version| {
         let work = Work::default();
         let locks = store.connect().await;
         // Some servers do not notify clients of changes. The client then notices the loss at its next renewal.
@@ -138,7 +138,7 @@ async fn lost_lock_cancels_the_handler_and_returns_500() {
 
 #[tokio::test]
 async fn unreachable_store_returns_503_without_running_the_handler() {
-    on_every_store(async |mut store, version| {
+    on_redis_and_sqlite(async |mut store, version| {
         let work = Work::default();
         let address = start(&store.connect().await, &work, |lock| lock).await;
         let _failed = store.fail();
@@ -158,7 +158,7 @@ async fn unreachable_store_returns_503_without_running_the_handler() {
 
 #[tokio::test]
 async fn http_client_that_disconnects_while_waiting_gets_no_lock() {
-    on_every_store(async |store, version| {
+    on_redis_and_sqlite(async |store, version| {
         let work = Work::default();
         let locks = store.connect().await;
         let lock = locks.acquire("order:42").await.unwrap();
@@ -179,7 +179,7 @@ async fn http_client_that_disconnects_while_waiting_gets_no_lock() {
 
 #[tokio::test]
 async fn request_during_shutdown_returns_503() {
-    on_every_store(async |store, version| {
+    on_redis_and_sqlite(async |store, version| {
         let work = Work::default();
         let locks = store.connect().await;
         let address = start(&locks, &work, |lock| lock).await;

@@ -1,5 +1,5 @@
 //! Generates the state diagram in `docs/internals/lease-states.md` from the transition table.
-//! `TENURE_BLESS=1` updates the page.
+//! `TENURE_REWRITE=1` updates the page.
 
 use std::collections::BTreeMap;
 use std::format;
@@ -16,7 +16,7 @@ const END_MARKER: &str = "<!-- to here -->\n";
 fn generate_state_machine_docs() -> String {
     let mut section = String::from(
         "This section is generated from the transition table in `core/src/lease/table.rs`, which every lease executes. After a change, run\n\
-         `TENURE_BLESS=1 cargo test -p tenure-core --lib diagram`. An input that is not listed for a state is ignored: it can only be a late\n\
+         `TENURE_REWRITE=1 cargo test -p tenure-core --lib diagram`. An input that is not listed for a state is ignored: it can only be a late\n\
          or repeated call.\n\n\
          ```mermaid\nstateDiagram-v2\n    [*] --> Queued\n",
     );
@@ -98,13 +98,13 @@ fn state_diagram_in_the_docs_is_up_to_date() {
     let (before, rest) = page.split_once(BEGIN_MARKER).expect(BEGIN_MARKER);
     let (stored, after) = rest.split_once(END_MARKER).expect(END_MARKER);
     let section = generate_state_machine_docs();
-    if std::env::var_os("TENURE_BLESS").is_some_and(|value| value == "1") {
+    if std::env::var_os("TENURE_REWRITE").is_some() {
         let page = format!("{before}{BEGIN_MARKER}{section}{END_MARKER}{after}");
         std::fs::write(&path, page).expect("the docs can be written");
     } else {
         assert!(
             stored == section,
-            "{PAGE} is stale: run with TENURE_BLESS=1"
+            "{PAGE} is stale: run with TENURE_REWRITE=1"
         );
     }
 }

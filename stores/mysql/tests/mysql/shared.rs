@@ -6,6 +6,7 @@ use std::time::Duration;
 use tenure_blocking::{BlockingLocks, BlockingRequest};
 use tenure_support::race::race;
 use tenure_support::servers::mysql::{Server, on_shared};
+use tenure_support::wait_until;
 
 /// The timeout for anything that a test expects to happen.
 const LONG: Duration = Duration::from_secs(60);
@@ -17,9 +18,9 @@ fn reader(locks: &BlockingLocks) -> BlockingRequest {
 }
 
 fn wait_for_waiters(server: &Server, count: usize) {
-    while server.sql("select token from tenure_queue").len() != count {
-        thread::sleep(Duration::from_millis(5));
-    }
+    wait_until("the requests are in the queue", || {
+        server.sql("select token from tenure_queue").len() == count
+    });
 }
 
 #[test]

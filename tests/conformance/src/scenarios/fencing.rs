@@ -141,7 +141,7 @@ async fn rule_s14_fence_above_refuses_a_value_far_in_the_future(test: TestContex
     let far = fence + 2 * 86_400_000_000;
     let refused = client.acquire(&name, test.options().fence_above(far)).await;
     let Err(Error::Misconfigured(Reason::Failure { failure, .. })) = &refused else {
-        return Err("granted".into());
+        return Err(format!("{:?}", refused.map(drop)).into());
     };
     assert_eq!(
         *failure,
