@@ -7,7 +7,8 @@ use crate::api::locks::Timeout;
 use crate::api::work_scope::as_work_of;
 use crate::types::debug::opaque_debug;
 
-/// Checks for a loss before each poll of the work. All async work under a lock goes through this.
+/// Checks for a loss before each poll of the work. This crate and `tenure-http` poll all work
+/// under a lock through it.
 ///
 /// Outside a simulation, both fields stay without effect.
 pub struct WorkPoller {
@@ -57,6 +58,9 @@ impl WorkPoller {
             ready!(timeout.poll(cx));
             self.start = None;
         }
-        as_work_of(lock, || work(cx)).map(Ok)
+        let output = ready!(as_work_of(lock, || work(cx)));
+        // A pause between two frames of a body has hit no work.
+        self.known_pauses = None;
+        Poll::Ready(Ok(output))
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use super::{Network, State, TokioSim};
+use super::{Network, State, TokioSim, blocking};
 use crate::timeline::Timeline;
 
 thread_local! {
@@ -45,7 +45,11 @@ pub fn log(what: impl Display) {
 /// As [`log`].
 #[track_caller]
 pub fn now() -> Duration {
-    simulation().now()
+    let time = simulation().now();
+    if blocking::is_in_loop() {
+        return blocking::read_clock(time);
+    }
+    time
 }
 
 #[track_caller]

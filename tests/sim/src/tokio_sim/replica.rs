@@ -20,7 +20,7 @@ use super::runtime::{ReplicaRuntime, is_shutting_down};
 ///
 /// Faults affect all tasks of a service that it has [started](Replica::start), and the futures that
 /// were passed to [`run`](Replica::run). They also affect its clients, and the work that these
-/// clients run with `run`, `once` or `lead` in any task.
+/// clients run with `run`, `once`, `lead` or an HTTP layer in any task.
 #[derive(Clone)]
 pub struct Replica {
     pub(super) sim: TokioSim,
@@ -126,7 +126,7 @@ impl Replica {
 
     /// Stops the process until [`resume`](Replica::resume). Its clock keeps running.
     ///
-    /// The pause begins at the worst moment: right after `run`, `once` or `lead` has checked its
+    /// The pause begins at the worst moment: right after `run`, `once`, `lead` or an HTTP layer has checked its
     /// lock. So the work continues until its next `await` that blocks, even if the lock is lost.
     pub fn pause(&self) {
         self.log_fault("is paused");

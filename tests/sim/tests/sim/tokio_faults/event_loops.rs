@@ -1,5 +1,6 @@
 //! Mistakes in a blocking loop around `Driver`. The loop and the test are those of the manual.
 
+use std::panic::AssertUnwindSafe;
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use tenure_sim::{FaultTest, SimHost, TokioSim, check_and_shrink, check_seeds, lo
 use crate::tokio_faults::{LEASE, SECOND, failure_of, is_child, run_child};
 
 const CALL: Duration = Duration::from_millis(5);
-const FAULTS_END: Duration = Duration::from_secs(90);
+const FAULTS_END: Duration = LEASE.saturating_mul(30);
 const TOO_LONG: Duration = Duration::from_millis(2_500);
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -193,6 +194,42 @@ fn loop_that_spins_fails_even_if_panics_are_expected() {
 }
 
 #[test]
+fn loop_that_spins_on_the_time_of_the_simulation_fails() {
+    let program = |_| {
+        while now() < LEASE {}
+        Ok::<_, ConfigError>(())
+    };
+    let failure = failure_of(|| drop(FaultTest::new(LEASE).run_loop(0, program))).unwrap();
+    assert!(failure.starts_with("a spins: "), "{failure}");
+}
+
+#[test]
+fn destructor_that_waits_for_a_time_ends_at_a_crash() {
+    struct Waits;
+    impl Drop for Waits {
+        fn drop(&mut self) {
+            let end = now() + SECOND;
+            while now() < end {
+                spend(CALL);
+            }
+        }
+    }
+
+    let program = |_| -> Result<(), ConfigError> {
+        let _waits = Waits;
+        loop {
+            spend(SECOND);
+        }
+    };
+    assert!(
+        FaultTest::new(LEASE)
+            .run_loop(0, program)
+            .report()
+            .contains("crash")
+    );
+}
+
+#[test]
 fn replica_that_blocks_on_the_mutex_of_another_fails() {
     let mutex = Mutex::new(());
     let starts = std::sync::atomic::AtomicU32::new(0);
@@ -218,6 +255,14 @@ fn errors_and_panics_of_a_loop_are_reported_unless_they_are_expected() {
     assert_eq!(failure, "a returns an error: no power");
     let failure = failure_of(|| drop(test().run_loop(0, panics))).unwrap();
     assert!(failure.starts_with("a panics at ") && failure.ends_with(": no power"));
+
+    let catches = |host| {
+        std::panic::catch_unwind(AssertUnwindSafe(|| panics(host))).or(Ok::<_, &str>(Ok(())))
+    };
+    assert_eq!(
+        failure_of(|| drop(test().run_loop(0, catches))),
+        Some(failure)
+    );
 
     test().expect_errors().run_loop(0, fails);
     test().expect_panics().run_loop(0, panics);
