@@ -3,6 +3,7 @@
 mod bench_and_completions;
 mod databases;
 mod doctor;
+mod first_job;
 mod harness;
 mod help_texts;
 mod installed_files;
