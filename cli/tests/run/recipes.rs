@@ -10,9 +10,9 @@ use std::process::Command;
 use std::time::UNIX_EPOCH;
 
 use rustix::process::{Signal, getgid, getuid};
-use tenure_support::wait_until;
+use tenure_support::{Server, ServerVersion, wait_until};
 
-use crate::harness::{MarkerFiles, Redis, Run, Store as _, ending_signal};
+use crate::harness::{MarkerFiles, Run, ending_signal};
 
 const PAGES: &str = concat!(
     include_str!("../../../docs/recipes.md"),
@@ -38,19 +38,45 @@ fn with_relative_paths(recipe: &str) -> String {
         .replace(" /app/", " ./app/")
 }
 
-/// A folder in place of the root of a host, and a store.
+/// Returns the command of `docs/permissions.md` that creates a user with all rights on this server.
+fn create_user_command(version: ServerVersion) -> &'static str {
+    let server = match version {
+        ServerVersion::Redis86 => "Redis 8.4 and newer",
+        ServerVersion::Valkey91 => "Valkey 9.0 and newer",
+        _ => "Older servers",
+    };
+    let page = include_str!("../../../docs/permissions.md");
+    let (_, block) = page.split_once(&format!("{server}:\n\n```text\n")).unwrap();
+    block.lines().next().unwrap()
+}
+
+/// A folder in place of the root of a host, and a store whose user has only the documented rights.
 struct Host {
     files: MarkerFiles,
-    store: Redis,
+    server: Server,
+    url: String,
 }
 
 impl Host {
     fn new() -> Host {
-        let (files, store) = (MarkerFiles::new(), Redis::start());
+        Host::on(*ServerVersion::selected().last().unwrap())
+    }
+
+    fn on_each_server() -> impl Iterator<Item = Host> {
+        ServerVersion::selected().into_iter().map(Host::on)
+    }
+
+    fn on(version: ServerVersion) -> Host {
+        let server = Server::start(version, &[]).unwrap();
+        let create_user = Vec::from_iter(create_user_command(version).split(' '));
+        server.client().unwrap().ok(&create_user).unwrap();
+        let url = format!("redis://app:password@{}/", server.addr());
+
+        let files = MarkerFiles::new();
         fs::create_dir_all(files.path("etc/tenure")).unwrap();
-        files.write("etc/tenure/store", &store.url());
+        files.write("etc/tenure/store", &url);
         symlink(env!("CARGO_BIN_EXE_tenure"), files.path("tenure")).unwrap();
-        Host { files, store }
+        Host { files, server, url }
     }
 
     fn add_program(&self, name: &str, script: &str) {
@@ -120,7 +146,7 @@ impl Host {
             .args(["sh", "-c", &format!("exec ./{recipe} >log 2>&1 </dev/null")])
             .current_dir(self.files.path(""))
             .env_remove("TENURE_STORE_FILE")
-            .env("TENURE_STORE", self.store.url());
+            .env("TENURE_STORE", &self.url);
         let replica = Run::start_session(command);
         wait_until("the job has succeeded", || {
             let log = self.files.read("log");
@@ -132,11 +158,13 @@ impl Host {
         assert!(ending_signal(status) == Some(15) || status.success());
     }
 
-    /// Checks that an alert sends its request only once the job `report` has succeeded.
+    /// Checks that an alert sends its request only once the job of the first crontab has succeeded.
     fn assert_pings_after_success(&self, recipe: &str) {
+        self.server.client().unwrap().ok(&["FLUSHALL"]).unwrap();
         self.add_program("curl", "#!/bin/sh\necho ping\n");
         for (job, expected) in [("false", ""), ("true", "ping\n")] {
-            let script = format!("tenure run report --once-per 1d {job}; ({recipe}) 2>err; true");
+            let script =
+                format!("tenure run nightly-report --once-per 1d {job}; ({recipe}) 2>err; true");
             assert_eq!(self.shell(&script), expected);
         }
     }
@@ -148,7 +176,7 @@ impl Host {
         let failing = with_relative_paths(recipe);
         loop {
             let started_in = half_minute();
-            self.store.0.client().unwrap().ok(&["FLUSHALL"]).unwrap();
+            self.server.client().unwrap().ok(&["FLUSHALL"]).unwrap();
             self.add_program(failing.rsplit(' ').next().unwrap(), "#!/bin/sh\nexit 3\n");
             assert_eq!(self.shell(&format!("{failing}; echo $?")), "3\n");
             let runs = self.count_runs(recipe, 3);
@@ -183,20 +211,23 @@ fn page_has_only_languages_that_are_checked() {
 
 #[test]
 fn shell_recipes_run_their_jobs() {
-    let host = Host::new();
+    Host::on_each_server().for_each(|host| run_shell_recipes(&host));
+}
+
+fn run_shell_recipes(host: &Host) {
     for block in blocks("sh") {
         if block.contains("/etc/tenure") {
             let owner = format!("-o {} -g {}", getuid().as_raw(), getgid().as_raw());
-            host.add_program(
-                "editor",
-                &format!("#!/bin/sh\necho {} > $1\n", host.store.url()),
-            );
+            host.add_program("editor", &format!("#!/bin/sh\necho {} > $1\n", host.url));
             let report = host.shell(
                 &block
                     .replace("/etc/", "etc/")
                     .replace("-o root -g jobs", &owner),
             );
+            // The test's server keeps nothing on disk. Any other warning is about a right.
+            let is_fine = |line: &str| line.starts_with(['o', ' ']) || line.contains("persistence");
             assert!(report.contains("ok    acquire"), "{report}");
+            assert!(report.lines().all(is_fine), "{report}");
         } else if block.contains("\"$0\"") {
             host.add_program("script", &format!("{block}echo \"$TENURE_NAME\" \"$@\"\n"));
             assert_eq!(host.shell("./script argument"), "tidy-up argument\n");
@@ -218,7 +249,10 @@ fn shell_recipes_run_their_jobs() {
 
 #[test]
 fn crontab_recipes_run_their_jobs() {
-    let host = Host::new();
+    Host::on_each_server().for_each(|host| run_crontab_recipes(&host));
+}
+
+fn run_crontab_recipes(host: &Host) {
     let lines = blocks("crontab").into_iter().flat_map(str::lines);
     for line in lines.filter(|line| !line.starts_with("PATH=")) {
         // Cron ends a command at `%`.
@@ -254,10 +288,11 @@ fn systemd_timer_on_three_hosts_runs_its_job_once() {
 
 #[test]
 fn supervisord_recipe_runs_its_program() {
-    let host = Host::new();
-    for program in blocks("conf") {
-        let (_, rest) = program.split_once("\ncommand=").unwrap();
-        assert_eq!(host.count_runs(rest.lines().next().unwrap(), 2), 2);
+    for host in Host::on_each_server() {
+        for program in blocks("conf") {
+            let (_, rest) = program.split_once("\ncommand=").unwrap();
+            assert_eq!(host.count_runs(rest.lines().next().unwrap(), 2), 2);
+        }
     }
 }
 
@@ -301,7 +336,7 @@ fn commands_of_the_readme_work_on_a_server() {
     for command in commands {
         let host = Host::new();
         assert!(command.contains("--store redis://db1/"), "{command}");
-        let command = command.replace("redis://db1/", &host.store.url());
+        let command = command.replace("redis://db1/", &host.url);
         match command.split(' ').nth(1).unwrap() {
             "schedule" => host.assert_loop_runs_its_job(&command),
             "status" => assert!(host.shell(&format!("{command}; true")).contains("free")),
