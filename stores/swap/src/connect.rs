@@ -1,6 +1,7 @@
 //! Overlaps attempts to connect, so that neither a silent nor a slow server uses up the timeout.
 
 use std::future::poll_fn;
+use std::pin::Pin;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -15,6 +16,13 @@ const HEAD_START: Duration = Duration::from_millis(150);
 const RETRY_INTERVAL: Duration = Duration::from_millis(400);
 const MAX_OPEN_ATTEMPTS: usize = 16;
 
+/// An attempt to connect that has not ended yet.
+struct Attempt<F> {
+    /// How many attempts were started before it.
+    number: usize,
+    future: Pin<Box<F>>,
+}
+
 /// Calls `connect` with the numbers below `addresses` in turn, while earlier attempts continue.
 /// Returns the first connection. Fails once every address has failed and no attempt is open, or
 /// once access is denied.
@@ -26,26 +34,40 @@ pub async fn first_connection<T, F: Future<Output = Result<T, StoreError>>>(
     addresses: usize,
     mut connect: impl FnMut(usize) -> F,
 ) -> Result<T, StoreError> {
-    let pause_after = |started| match started < addresses {
-        true => clock.sleep(HEAD_START),
-        false => clock.sleep(RETRY_INTERVAL),
+    let pause_after = |started| {
+        if started < addresses {
+            clock.sleep(HEAD_START)
+        } else {
+            clock.sleep(RETRY_INTERVAL)
+        }
     };
-    let (mut attempts, mut started) = (vec![(0, Box::pin(connect(0)))], 1);
-    let (mut pause, mut failed_addresses) = (Box::pin(pause_after(started)), 0);
+    let mut attempts = vec![Attempt {
+        number: 0,
+        future: Box::pin(connect(0)),
+    }];
+    let mut started = 1;
+    let mut pause = Box::pin(pause_after(started));
+    let mut failed_addresses = 0;
     poll_fn(|cx| {
         loop {
             let mut index = 0;
-            while let Some((number, attempt)) = attempts.get_mut(index) {
-                let Poll::Ready(result) = attempt.as_mut().poll(cx) else {
+            while let Some(attempt) = attempts.get_mut(index) {
+                let Poll::Ready(result) = attempt.future.as_mut().poll(cx) else {
                     index += 1;
                     continue;
                 };
                 // Only the first attempt counts. While it is silent, further ones are needed.
-                failed_addresses += usize::from(*number < addresses);
+                let is_first_for_address = attempt.number < addresses;
+                if is_first_for_address {
+                    failed_addresses += 1;
+                }
                 let is_last = failed_addresses == addresses && attempts.len() == 1;
                 // All servers have the same users.
-                let is_local = |error: &StoreError| error.fault != StoreFault::Denied;
-                if !result.as_ref().is_err_and(is_local) || is_last {
+                let is_decisive = match &result {
+                    Ok(_) => true,
+                    Err(error) => error.fault == StoreFault::Denied,
+                };
+                if is_decisive || is_last {
                     return Poll::Ready(result);
                 }
                 drop(attempts.remove(index));
@@ -59,7 +81,10 @@ pub async fn first_connection<T, F: Future<Output = Result<T, StoreError>>>(
                 // The oldest attempts stay, because they may only be slow.
                 drop(attempts.remove(MAX_OPEN_ATTEMPTS / 2));
             }
-            attempts.push((started, Box::pin(connect(started % addresses))));
+            attempts.push(Attempt {
+                number: started,
+                future: Box::pin(connect(started % addresses)),
+            });
             started += 1;
             pause.set(pause_after(started));
         }

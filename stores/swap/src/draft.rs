@@ -68,9 +68,13 @@ impl<'a, V: Clone> Draft<'a, V> {
     }
 
     pub(crate) fn apply(&mut self, operation: Operation<'_>) -> Result<Output, StoreError> {
-        let (before, time) = (self.record(), self.wall_time.as_micros());
+        let before = self.record();
+        let time = self.wall_time.as_micros();
         Ok(match operation {
-            Operation::Execute(command) => Output::Reply(self.execute(&before, command, true)),
+            Operation::Execute(command) => {
+                let is_renewed = true;
+                Output::Reply(self.execute(&before, command, is_renewed))
+            }
             Operation::ExecuteOrPostpone {
                 command,
                 is_renewed,
@@ -119,18 +123,9 @@ impl<'a, V: Clone> Draft<'a, V> {
 
     fn execute(&mut self, before: &Record, command: &Command<'_>, is_renewed: bool) -> Reply {
         let mut command = *command;
-        let waiter_token = waiter_of(&mut command).map(|(tokens, waiter)| {
+        let mut waiter_token = waiter_of(&mut command).map(|(tokens, waiter)| {
             let token = tokens.waiter_token().as_bytes().to_vec();
-            // Clients know the ages of other waiters only roughly. So once a waiter has a place, its age does not move it.
-            match find(&self.known.stored.queue, &token) {
-                Some(entry) if self.known.is_running(entry, self.now) => {
-                    waiter.waited = Duration::ZERO;
-                }
-                _ => {
-                    self.known.joined_at.remove(&*token);
-                    waiter.waited += self.delay;
-                }
-            }
+            self.adjust_age(&token, waiter);
             token
         });
         let mut record = before.clone();
@@ -146,7 +141,9 @@ impl<'a, V: Clone> Draft<'a, V> {
             ) => Some(command.tokens.token(attempt).as_bytes().to_vec()),
             _ => None,
         };
-        let waiter_token = waiter_token.filter(|_| !matches!(reply, Reply::Failed { .. }));
+        if matches!(reply, Reply::Failed { .. }) {
+            waiter_token = None;
+        }
         // A write would disturb the renewals of another program, so waiters do not queue behind it.
         if self.known.foreign_holder(self.now).is_none() {
             let is_due = |token: &&[u8]| {
@@ -177,18 +174,37 @@ impl<'a, V: Clone> Draft<'a, V> {
         }
         known.forget_removed_entries();
         if let Action::Acquire { queue, .. } = command.action {
+            let is_fair = queue.is_some();
             let is_refused = matches!(reply, Reply::Refused(_));
-            known.handle_attempt(self.now, queue.is_some(), is_refused);
+            known.handle_attempt(self.now, is_fair, is_refused);
         }
         reply
     }
 
+    /// Sets the age by which [`Record`] places a waiter of this client in the queue.
+    fn adjust_age(&mut self, token: &[u8], waiter: &mut Waiter) {
+        // Clients know the ages of other waiters only roughly. So once a waiter has a place, its age does not move it.
+        match find(&self.known.stored.queue, token) {
+            Some(entry) if self.known.is_running(entry, self.now) => {
+                waiter.waited = Duration::ZERO;
+            }
+            _ => {
+                self.known.joined_at.remove(token);
+                waiter.waited += self.delay;
+            }
+        }
+    }
+
     /// Returns the record with end times.
     fn record(&self) -> Record {
-        let (known, stored) = (&self.known, &self.known.stored);
-        let until = |entry: &Entry| match entry.is_endless() {
-            true => WallTime::NEVER,
-            false => self.wall_time + known.end(entry).left(self.now),
+        let known = &self.known;
+        let stored = &known.stored;
+        let until = |entry: &Entry| {
+            if entry.is_endless() {
+                WallTime::NEVER
+            } else {
+                self.wall_time + known.end(entry).left(self.now)
+            }
         };
         let holder = |entry: &Entry| HolderEntry {
             token: (&entry.value).into(),
@@ -227,9 +243,11 @@ impl<'a, V: Clone> Draft<'a, V> {
     /// Once all leases have ended, other programs may take the lock. So none of these leases can be renewed.
     fn current_holders(&self) -> &[Entry] {
         let holders = &self.known.stored.holders;
-        match (holders.iter()).any(|holder| self.known.is_running(holder, self.now)) {
-            true => holders,
-            false => &[],
+        let is_running = |holder| self.known.is_running(holder, self.now);
+        if holders.iter().any(is_running) {
+            holders
+        } else {
+            &[]
         }
     }
 
@@ -244,7 +262,8 @@ impl<'a, V: Clone> Draft<'a, V> {
             return;
         }
         let gap_time = gaps::time_to_outlast(&self.known, self.real_wall_time);
-        let (old, time) = (mem::take(&mut self.known.stored), self.wall_time);
+        let old = mem::take(&mut self.known.stored);
+        let time = self.wall_time;
         let time_until = |end| WallTime::from_micros(end).saturating_since(time);
         let mut stored = Stored {
             result: old.result,
@@ -254,9 +273,9 @@ impl<'a, V: Clone> Draft<'a, V> {
         };
         for holder in &after.holders {
             let is_same = before.holders.contains(holder) && !is_restarted(&holder.token);
-            let entry = match find(&old.holders, &holder.token).filter(|_| is_same) {
-                Some(entry) => entry.clone(),
-                None => self.new_entry(&holder.token, time_until(holder.until), holder.sharing),
+            let entry = match find(&old.holders, &holder.token) {
+                Some(entry) if is_same => entry.clone(),
+                _ => self.new_entry(&holder.token, time_until(holder.until), holder.sharing),
             };
             stored.holders.push(entry);
         }
@@ -265,10 +284,10 @@ impl<'a, V: Clone> Draft<'a, V> {
         let mut old_queue = VecDeque::from(old.queue);
         for (place, waiter) in after.queue.iter().enumerate() {
             let index = old_queue.iter().position(|it| *it.value == *waiter.token);
-            let entry = index
-                .and_then(|index| old_queue.remove(index))
-                .filter(|_| !is_restarted(&waiter.token))
-                .unwrap_or_else(|| self.new_waiter(waiter, place, gap_time));
+            let entry = match index.and_then(|index| old_queue.remove(index)) {
+                Some(entry) if !is_restarted(&waiter.token) => entry,
+                _ => self.new_waiter(waiter, place, gap_time),
+            };
             stored.queue.push(entry);
         }
         stored.marker = match after.force_release_marker {
@@ -288,7 +307,7 @@ impl<'a, V: Clone> Draft<'a, V> {
             max_holders: sharing.is_shared().then(|| sharing.max_holders()),
             ..Entry::default()
         };
-        let end = End::after(self.now, &entry, true);
+        let end = End::of_own(self.now, &entry);
         self.known.ends.insert(entry.write_id, end);
         entry
     }
@@ -319,7 +338,8 @@ impl<'a, V: Clone> Draft<'a, V> {
         if self.result().is_none() {
             self.known.stored.result = None;
         }
-        let (known, now) = (&mut self.known, self.now);
+        let known = &mut self.known;
+        let now = self.now;
         let time_to_end = |entries: &mut dyn Iterator<Item = &Entry>| {
             let end = entries.map(|entry| known.end(entry).at).max();
             end.unwrap_or(now).saturating_since(now)

@@ -201,7 +201,8 @@ impl<S: Server> SwapEngine<S> {
 
 fn start_runtime() -> std::io::Result<(Handle, oneshot::Sender<()>)> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
-    let (handle, (stop, stopped)) = (runtime.handle().clone(), oneshot::channel());
+    let handle = runtime.handle().clone();
+    let (stop, stopped) = oneshot::channel();
     let run = move || {
         let _ = runtime.block_on(stopped);
         runtime.shutdown_background();
@@ -223,7 +224,8 @@ impl<S: Server> Engine for SwapEngine<S> {
     fn open(&mut self, timeout: Duration) -> Result<(), StoreError> {
         self.silence = None;
         self.records.handle_reconnect();
-        let (notifier, is_first) = (self.notifier.clone(), self.runtime.is_none());
+        let notifier = self.notifier.clone();
+        let is_first = self.runtime.is_none();
         self.call(timeout, async |store| store.open(notifier).await)?;
         // No lock is held yet. A short job would end before the sweep, however often it runs.
         if is_first {
@@ -344,11 +346,13 @@ impl<S: Server> Engine for SwapEngine<S> {
     }
 
     fn polling_settings(&self) -> PollingSettings {
+        let interval_while_waiting = if self.records.waiter_lacks_watch() {
+            Duration::ZERO
+        } else {
+            WATCH_INTERVAL
+        };
         PollingSettings {
-            interval_while_waiting: match self.records.waiter_lacks_watch() {
-                true => Duration::ZERO,
-                false => WATCH_INTERVAL,
-            },
+            interval_while_waiting,
             reports_all_changed_keys: true,
             interval_while_held: WATCH_INTERVAL,
             poll_while_idle: false,

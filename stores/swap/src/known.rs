@@ -70,14 +70,22 @@ pub(crate) struct End {
 
 impl End {
     /// Returns the end of an entry whose write id is new to this client. Its holder began to count earlier, so it stops earlier.
-    pub(crate) fn after(now: Moment, entry: &Entry, is_own: bool) -> End {
+    fn after(now: Moment, entry: &Entry) -> End {
         let at = now + entry.duration();
         End {
             at,
             estimate: at,
-            is_own,
+            is_own: false,
             earliest: at,
             is_overdue: false,
+        }
+    }
+
+    /// Returns the end of an entry that this client creates now.
+    pub(crate) fn of_own(now: Moment, entry: &Entry) -> End {
+        End {
+            is_own: true,
+            ..End::after(now, entry)
         }
     }
 
@@ -99,7 +107,8 @@ impl<V> Known<V> {
     ) -> Result<(), StoreError> {
         let stored = loaded.bytes.as_deref().map(Stored::from_bytes);
         self.stored = stored.transpose()?.unwrap_or_default();
-        (self.version, self.exists) = (loaded.version, loaded.bytes.is_some());
+        self.version = loaded.version;
+        self.exists = loaded.bytes.is_some();
         self.set_revision(loaded.revision);
         if !matches!(loaded.occupant, Occupant::Tenure) {
             self.stored.holders.clear();
@@ -118,7 +127,7 @@ impl<V> Known<V> {
         for entry in self.stored.entries().chain(&self.foreign) {
             let end = End {
                 earliest: previous_look + entry.duration(),
-                ..End::after(now, entry, false)
+                ..End::after(now, entry)
             };
             self.ends.entry(entry.write_id).or_insert(end);
         }
@@ -257,15 +266,18 @@ impl<V> Known<V> {
     /// A renewal is no reason for that. A waiter in the queue is woken only at its turn, because each of its attempts is a write.
     pub(crate) fn take_news(&mut self) -> bool {
         let has_chance = self.awaited.as_ref().is_some_and(|awaited| {
-            let (holders, first) = (self.holder_tokens(), self.stored.queue.first());
+            let holders = self.holder_tokens();
+            let first = self.stored.queue.first();
             let is_first = first.is_some_and(|first| self.own_waiters.contains(&first.value));
-            match self.own_waiters.is_empty() {
-                true => holders != *awaited,
-                false => is_first && holders.len() < awaited.len(),
+            if self.own_waiters.is_empty() {
+                holders != *awaited
+            } else {
+                is_first && holders.len() < awaited.len()
             }
         });
         if has_chance {
-            (self.awaited, self.has_news) = (None, true);
+            self.awaited = None;
+            self.has_news = true;
         }
         mem::take(&mut self.has_news)
     }

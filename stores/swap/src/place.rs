@@ -60,7 +60,10 @@ impl Place {
     /// Returns when a third of the waiters ahead will be gone, if no watch will tell. A turn takes
     /// at least as long as a look, so a slow store gets fewer reads.
     pub(crate) fn next_look(self, look_time: Duration) -> Option<Duration> {
-        let pace = self.pace.filter(|_| !self.needs_watch())?;
+        if self.needs_watch() {
+            return None;
+        }
+        let pace = self.pace?;
         Some(pace.max(look_time) * self.ahead as u32 / 3)
     }
 }

@@ -69,11 +69,23 @@ type Outputs = Vec<Result<Output, StoreError>>;
 
 /// What to do next for a group.
 enum Plan<'a, V> {
-    /// A write, what the client knows after it, and the outputs of its operations. Without outputs,
-    /// the operations follow in the next round.
-    Write(Write<'a, V>, Box<Known<V>>, Option<Outputs>),
+    Write(Write<'a, V>, Box<AfterWrite<V>>),
     Read,
     Finish(Outputs),
+}
+
+/// What holds once a write has succeeded.
+struct AfterWrite<V> {
+    known: Known<V>,
+    /// The outputs of the operations. Without outputs, the operations follow in the next round.
+    outputs: Option<Outputs>,
+}
+
+/// An entry for whose timer the store is asked.
+struct TimedEntry<'a> {
+    key: &'a [u8],
+    write_id: u64,
+    is_overdue: bool,
 }
 
 /// The state of a batch, which outlives its timeout.
@@ -145,7 +157,8 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
             patience: (operations.iter().map(|(_, it)| gaps::patience(it)))
                 .fold(timeout / 3, Duration::min),
         };
-        let (groups, clock) = (groups.collect(), self.clock.clone());
+        let groups = groups.collect();
+        let clock = self.clock.clone();
         let deadline = Deadline::new(self.now(), timeout);
         let rounds = self.run_rounds(groups, &mut batch, &deadline);
         future::or(rounds, deadline.silence(&clock)).await;
@@ -154,7 +167,7 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         for ((key, operation), output) in iter::zip(operations, &mut batch.outputs) {
             self.collect_news(key);
             let is_watched = self.watched.contains_key(*key);
-            if let Some(known) = self.known.get(*key).filter(|_| !is_watched) {
+            if !is_watched && let Some(known) = self.known.get(*key) {
                 self.waiter_lacks_watch |= known.awaited.is_some();
                 self.holder_lacks_watch |= known.is_fair && !known.own_holders.is_empty();
                 if let (Some(place), Some(Ok(output))) = (known.place, output) {
@@ -179,9 +192,12 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         batch: &mut Batch,
         deadline: &Deadline,
     ) {
-        let (mut conflicts, mut has_paused) = (0, false);
+        let mut conflicts = 0;
+        let mut has_paused = false;
         while !groups.is_empty() {
-            let (mut to_read, mut to_write, mut writes) = (Vec::new(), Vec::new(), Vec::new());
+            let mut to_read = Vec::new();
+            let mut to_write = Vec::new();
+            let mut writes = Vec::new();
             let began_at = self.now();
             let has_time = deadline.allows_round(began_at);
             // Others have probably written during the pause.
@@ -195,9 +211,9 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
                         batch.finish(&group, outputs);
                     }
                     Ok(_) if !has_time => batch.fail(&group, contended()),
-                    Ok(Plan::Write(write, known, outputs)) => {
+                    Ok(Plan::Write(write, after)) => {
                         writes.push(write);
-                        to_write.push((group, *known, outputs));
+                        to_write.push((group, *after));
                     }
                     Ok(Plan::Read) => to_read.push(group),
                     Err(error) => batch.fail(&group, error),
@@ -208,16 +224,19 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
             if !writes.is_empty() {
                 results = self.swap(&writes, batch, deadline).await;
             }
-            for ((mut group, mut known, outputs), result) in iter::zip(to_write, results) {
+            for ((mut group, after), result) in iter::zip(to_write, results) {
+                let AfterWrite { mut known, outputs } = after;
                 match result {
                     Ok(Swapped::Done { version, revision }) => {
-                        (known.version, known.confirmed_at) = (version, Some(self.now()));
+                        known.version = version;
+                        known.confirmed_at = Some(self.now());
                         known.set_revision(revision);
                         self.known.insert(group.key.to_vec(), known);
                         match outputs {
                             Some(outputs) => batch.finish(&group, outputs),
                             None => {
-                                (group.is_current, may_pause) = (true, false);
+                                group.is_current = true;
+                                may_pause = false;
                                 groups.push(group);
                             }
                         }
@@ -246,7 +265,8 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
                 let limit = limit.min(batch.patience / 2).max(FIRST_PAUSE);
                 let pause = self.clock.random() % micros(limit);
                 self.clock.sleep(Duration::from_micros(pause)).await;
-                (conflicts, has_paused) = (conflicts + 1, true);
+                conflicts += 1;
+                has_paused = true;
             }
         }
     }
@@ -397,7 +417,7 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
             write.bytes.is_some() || !matches!(write.holders, Holders::New { .. }),
             "new holders are written with their record"
         );
-        Ok(Plan::Write(write, Box::new(known), outputs))
+        Ok(Plan::Write(write, Box::new(AfterWrite { known, outputs })))
     }
 
     /// Takes over a record that was just read. Returns the group, unless it has failed.
@@ -409,7 +429,8 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
     ) -> Option<Group<'a>> {
         let now = self.now();
         let known = self.known.entry(group.key.to_vec()).or_default();
-        if let Err(error) = loaded.and_then(|loaded| known.load(loaded, now, false)) {
+        let is_prompt = false;
+        if let Err(error) = loaded.and_then(|loaded| known.load(loaded, now, is_prompt)) {
             batch.fail(&group, error);
             return None;
         }
@@ -419,10 +440,15 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
 
     /// Asks the store which entries have ended. A new process cannot know that by itself.
     async fn ask_timers(&mut self, groups: &[Group<'_>]) -> Result<(), StoreError> {
-        let (mut entries, mut timers) = (Vec::new(), Vec::new());
+        let mut entries = Vec::new();
+        let mut timers = Vec::new();
         for group in groups {
             for (write_id, timer) in self.known[group.key].timers_to_ask(self.now()) {
-                entries.push((group.key, write_id, self.store.is_overdue(&timer)));
+                entries.push(TimedEntry {
+                    key: group.key,
+                    write_id,
+                    is_overdue: self.store.is_overdue(&timer),
+                });
                 timers.push(timer);
             }
         }
@@ -431,9 +457,9 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         }
         let times_left = self.store.time_left(&timers).await?;
         let now = self.now();
-        for ((key, write_id, is_overdue), left) in iter::zip(entries, times_left) {
-            if let Some(known) = self.known.get_mut(key) {
-                known.set_time_left(write_id, left, is_overdue, now);
+        for (entry, left) in iter::zip(entries, times_left) {
+            if let Some(known) = self.known.get_mut(entry.key) {
+                known.set_time_left(entry.write_id, left, entry.is_overdue, now);
             }
         }
         Ok(())
@@ -466,7 +492,8 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
             }
             is_kept
         });
-        (self.waiter_lacks_watch, self.holder_lacks_watch) = (false, false);
+        self.waiter_lacks_watch = false;
+        self.holder_lacks_watch = false;
         let changed = mem::take(&mut self.changed);
         changed.into_iter().map(Bytes::from).collect()
     }
