@@ -26,7 +26,8 @@ pub(crate) async fn execute(
     for steps in surplus.chunks(MAX_STEPS) {
         let _: TxnResponse = connection.call(TXN, Txn::of(steps.to_vec())).await?;
     }
-    let (mut requests, mut size) = (Vec::<Vec<Txn>>::new(), 0);
+    let mut requests = Vec::<Vec<Txn>>::new();
+    let mut size = 0;
     for transaction in transactions {
         let own_size = transaction.encoded_len();
         size += own_size;

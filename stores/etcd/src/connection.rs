@@ -54,7 +54,8 @@ impl Connection {
         let mut members = Vec::from_iter(iter::zip(list("host"), list("port")).enumerate());
         let count = members.len();
         members.rotate_left(first % count);
-        let (login, has_token) = (begin(logins).await?, AtomicBool::new(false));
+        let login = begin(logins).await?;
+        let has_token = AtomicBool::new(false);
         let spare_login = Mutex::new(());
         let connect = async |number: usize, member, host, dialer| {
             let connection = Connection::to(logins, member, host, dialer).await?;
@@ -200,7 +201,8 @@ impl Connection {
         message: Q,
         token: Option<AsciiMetadataValue>,
     ) -> Result<R, Status> {
-        let (request, path) = (request(message, token), path.parse().expect("it is a path"));
+        let request = request(message, token);
+        let path = path.parse().expect("it is a path");
         let mut grpc = self.grpc().await?;
         let response = grpc.unary(request, path, ProstCodec::default()).await?;
         Ok(response.into_inner())
@@ -213,7 +215,8 @@ impl Connection {
     ) -> Result<Streaming<WatchResponse>, Status> {
         let token = self.token.lock().await.clone();
         let request = request(requests, token);
-        let (mut grpc, path) = (self.grpc().await?, WATCH.parse().expect("it is a path"));
+        let mut grpc = self.grpc().await?;
+        let path = WATCH.parse().expect("it is a path");
         let response = grpc.streaming(request, path, ProstCodec::default()).await?;
         Ok(response.into_inner())
     }

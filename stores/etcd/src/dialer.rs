@@ -36,16 +36,14 @@ impl Dialer {
             .parse()
             .map_err(|_| wrong("check the port".to_owned()))?;
         #[cfg(feature = "_tls")]
-        let tls = match tenure_client::internal::tls_mode(url).uses_tls() {
-            false => None,
-            true => {
-                let mut config = tenure_client::Tls::config_for_database(url).map_err(|text| {
-                    wrong(format!("check the files in ca, cert and key; {text}"))
-                })?;
-                config.alpn_protocols = vec![b"h2".to_vec()];
-                let name = url.setting("server_name").unwrap_or(host);
-                Some((std::sync::Arc::new(config).into(), name.to_owned()))
-            }
+        let tls = if tenure_client::internal::tls_mode(url).uses_tls() {
+            let mut config = tenure_client::Tls::config_for_database(url)
+                .map_err(|text| wrong(format!("check the files in ca, cert and key; {text}")))?;
+            config.alpn_protocols = vec![b"h2".to_vec()];
+            let name = url.setting("server_name").unwrap_or(host);
+            Some((std::sync::Arc::new(config).into(), name.to_owned()))
+        } else {
+            None
         };
         Ok(Dialer {
             address: (host.to_owned(), port),

@@ -77,9 +77,10 @@ impl Keys {
 
     /// Returns the start of the contenders for all locks whose keys begin like this.
     pub(crate) fn start(&self, key: &[u8]) -> Vec<u8> {
-        match self.are_plain {
-            true => key.to_vec(),
-            false => self.escape(key),
+        if self.are_plain {
+            key.to_vec()
+        } else {
+            self.escape(key)
         }
     }
 
@@ -89,9 +90,15 @@ impl Keys {
         let mut name = &rest[..rest.iter().rposition(|byte| *byte == b'/')?];
         let mut key = self.prefix.clone();
         while let Some((byte, rest)) = name.split_first() {
-            let slash = name.strip_prefix(b"%2F").filter(|_| !self.are_plain);
-            key.push(slash.map_or(*byte, |_| b'/'));
-            name = slash.unwrap_or(rest);
+            if !self.are_plain
+                && let Some(after_slash) = name.strip_prefix(b"%2F")
+            {
+                key.push(b'/');
+                name = after_slash;
+            } else {
+                key.push(*byte);
+                name = rest;
+            }
         }
         Some(key)
     }

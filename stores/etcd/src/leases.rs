@@ -255,7 +255,8 @@ impl Leases {
     /// The next use of a timer writes its key again, because the cluster may have been restored.
     pub(crate) fn handle_reconnect(&mut self) {
         for lease in &mut self.known {
-            (lease.needs_timer_key, lease.has_timer_key) = (false, false);
+            lease.needs_timer_key = false;
+            lease.has_timer_key = false;
         }
     }
 
@@ -297,11 +298,13 @@ impl Leases {
 
     /// Returns the leases for a write.
     pub(crate) fn choose(&mut self, now: Now, needs: Needs<'_>) -> Result<Chosen, Missing> {
-        let (mut chosen, mut past_mark) = (Chosen::default(), Duration::ZERO);
+        let mut chosen = Chosen::default();
+        let mut past_mark = Duration::ZERO;
         if let Some(needed) = needs.mark {
             let timer = self.shortest_timer(now, needed, Some(needs.lock));
             let timer = timer.map_err(Missing::Lease)?;
-            (chosen.mark, past_mark) = (timer.attach(needs.lock), timer.left(now) + SECOND);
+            chosen.mark = timer.attach(needs.lock);
+            past_mark = timer.left(now) + SECOND;
         }
         let Some(needed) = needs.record.map(|it| it.min(MAX_NEEDED)) else {
             return Ok(chosen);
@@ -339,10 +342,11 @@ impl Leases {
 
     /// Records a grant or a renewal.
     pub(crate) fn handle_held(&mut self, now: Tick, lock: &[u8], held_for: Duration) {
-        match (MIN_HOLD_AHEAD..=MAX_HOLD_AHEAD).contains(&held_for) {
-            true => self.held.insert(lock.to_vec(), (held_for, now + held_for)),
-            false => self.held.remove(lock),
-        };
+        if (MIN_HOLD_AHEAD..=MAX_HOLD_AHEAD).contains(&held_for) {
+            self.held.insert(lock.to_vec(), (held_for, now + held_for));
+        } else {
+            self.held.remove(lock);
+        }
     }
 
     /// Records that the mark is deleted, and that the record is deleted or has this lease.
@@ -364,7 +368,8 @@ impl Leases {
         let mut holds = BTreeMap::<u64, (Duration, usize)>::new();
         for (needed, _) in self.held.values() {
             let (longest, count) = holds.entry(needed.as_secs()).or_default();
-            (*longest, *count) = (*needed.max(longest), *count + 1);
+            *longest = *needed.max(longest);
+            *count += 1;
         }
         let grants = holds.into_values().flat_map(|(needed, count)| {
             let least = self.least_slack;

@@ -62,7 +62,8 @@ fn create(config: &Config, clock: SystemClock) -> Result<(impl Engine + use<>, L
     if tls_mode(url).uses_tls() && !cfg!(feature = "_tls") {
         return refuse("the URL asks for TLS; enable the feature `tls-aws-lc` or `tls`");
     }
-    let (logins, keys) = (LoginGate::new(config, url), keys::Keys::new(config)?);
+    let logins = LoginGate::new(config, url);
+    let keys = keys::Keys::new(config)?;
     let store = store::Etcd::new(url.clone(), logins.clone(), keys, clock.clone());
     Ok((SwapEngine::new(store, clock), logins))
 }

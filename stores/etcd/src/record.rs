@@ -108,9 +108,10 @@ pub(crate) fn of_record(record: Option<&KeyValue>, revision: i64) -> Loaded<Vers
         },
         revision: revision.cast_unsigned(),
         bytes: record.map(|record| record.value.get(1..).unwrap_or_default().to_vec()),
-        occupant: match has_mark {
-            true => Occupant::Tenure,
-            false => Occupant::Nobody,
+        occupant: if has_mark {
+            Occupant::Tenure
+        } else {
+            Occupant::Nobody
         },
     }
 }
@@ -121,7 +122,8 @@ pub(crate) fn swap(keys: &Keys, write: &Write<'_, Version>, leases: Chosen) -> T
         write.version.value.is_some() || write.version.mod_revision == 0,
         "a revision is compared together with its value"
     );
-    let (record, mark) = (keys.record(write.key), keys.mark(write.key));
+    let record = keys.record(write.key);
+    let mark = keys.mark(write.key);
     let mut compare = vec![Compare::written(
         record.clone(),
         EQUAL,

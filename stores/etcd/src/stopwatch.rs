@@ -69,7 +69,8 @@ pub(crate) async fn read(etcd: &Connection, keys: &Keys) -> Result<Option<Readin
     let TxnResponse {
         succeeded, header, ..
     } = etcd.call(TXN, next).await?;
-    if let Some(id) = if succeeded { old_lap } else { Some(lap) } {
+    let unused_lap = if succeeded { old_lap } else { Some(lap) };
+    if let Some(id) = unused_lap {
         // It may just have ended by itself.
         let _: Result<(), _> = etcd.call(LEASE_REVOKE, LeaseRevoke { id }).await;
     }
@@ -93,20 +94,20 @@ pub(crate) async fn remove_if_unused(
     };
     let removal = Txn::when(is_unused, [keys.stopwatch(), keys.lap()].map(Step::delete));
     let removal = reading.guard(keys, removal);
-    match etcd.call::<_, TxnResponse>(TXN, removal).await?.succeeded {
-        true => {
-            etcd.call(LEASE_REVOKE, LeaseRevoke { id: reading.lap })
-                .await
-        }
-        false => Ok(()),
+    let response: TxnResponse = etcd.call(TXN, removal).await?;
+    if !response.succeeded {
+        return Ok(());
     }
+    etcd.call(LEASE_REVOKE, LeaseRevoke { id: reading.lap })
+        .await
 }
 
 /// Returns for how long a lease has certainly run. etcd rounds the time left down.
 fn seconds_run(lease: &LeaseTimeToLiveResponse) -> u64 {
-    match (0..lease.seconds_granted).contains(&lease.seconds_left) {
-        true => (lease.seconds_granted - lease.seconds_left - 1).cast_unsigned(),
-        false => 0,
+    if (0..lease.seconds_granted).contains(&lease.seconds_left) {
+        (lease.seconds_granted - lease.seconds_left - 1).cast_unsigned()
+    } else {
+        0
     }
 }
 

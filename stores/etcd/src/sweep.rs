@@ -86,7 +86,8 @@ impl Sweeper {
 
     /// Ends the lease for which `own` stands, or else times it from `now`.
     async fn visit(&self, own: &KeyValue, now: Reading) -> Result<(), StoreError> {
-        let (etcd, id) = (&self.etcd, own.lease);
+        let etcd = &self.etcd;
+        let id = own.lease;
         let question = LeaseTimeToLive { id, keys: true };
         let mut lease: LeaseTimeToLiveResponse = etcd.call(LEASE_TIME_TO_LIVE, question).await?;
         if !lease.keys.contains(&own.key) {

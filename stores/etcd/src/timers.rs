@@ -71,7 +71,7 @@ impl Timers {
             });
             match timer {
                 Ok(timer) => return Ok(timer),
-                Err(grant) => self.start(connection, now, grant).await?,
+                Err(grant) => self.start_lease(connection, now, grant).await?,
             }
         }
     }
@@ -92,7 +92,7 @@ impl Timers {
             return false;
         }
         if !self.leases().knows(timer.id) {
-            let _ = self.ask(connection, now, timer.id).await;
+            let _ = self.look_up_lease(connection, now, timer.id).await;
         }
         is_reusable(self.leases().left(now, timer.id), needed)
     }
@@ -103,18 +103,11 @@ impl Timers {
         connection: &Connection,
         writes: &[Write<'_, Version>],
     ) -> Result<Vec<Option<Chosen>>, StoreError> {
-        let (now, mut all) = (self.now(), Vec::new());
+        let now = self.now();
         self.leases().forget_old(now.tick);
+        let mut all = Vec::new();
         while let rest @ [write, ..] = &writes[all.len()..] {
-            let needs = Needs {
-                lock: write.key,
-                mark: match write.holders {
-                    Holders::New { held_for, .. } => Some(held_for),
-                    Holders::Same | Holders::None => None,
-                },
-                record: write.bytes.as_ref().map(|_| write.keep_for),
-                record_lease: (write.version.seen_at > 0).then_some(write.version.lease),
-            };
+            let needs = needs_of(write);
             let chosen = self.leases().choose(now, needs);
             // The other writes probably lack the same, so one round trip serves all.
             match chosen {
@@ -122,12 +115,14 @@ impl Timers {
                 Err(Missing::Record) => all.push(None),
                 Err(Missing::Lease(grant)) => {
                     let count = rest.len().div_ceil(MAX_LOCKS_PER_LEASE);
-                    try_join_all((0..count).map(|_| self.start(connection, now, grant))).await?;
+                    let starts = (0..count).map(|_| self.start_lease(connection, now, grant));
+                    try_join_all(starts).await?;
                 }
                 Err(Missing::TimeLeft) => {
                     let mut ids = BTreeSet::from_iter(rest.iter().map(|it| it.version.lease));
                     ids.retain(|id| !self.leases().knows(*id));
-                    try_join_all(ids.into_iter().map(|id| self.ask(connection, now, id))).await?;
+                    let look_up = |id| self.look_up_lease(connection, now, id);
+                    try_join_all(ids.into_iter().map(look_up)).await?;
                 }
             }
         }
@@ -156,22 +151,19 @@ impl Timers {
             self.clock.sleep(LOOK_AHEAD_INTERVAL).await;
             let now = self.now();
             let grants = self.leases().grants_ahead(now);
-            join_all(
-                grants
-                    .into_iter()
-                    .map(|it| self.start(&connection, now, it)),
-            )
-            .await;
+            let start = |grant| self.start_lease(&connection, now, grant);
+            join_all(grants.into_iter().map(start)).await;
         }
     }
 
-    async fn start(
+    async fn start_lease(
         &self,
         connection: &Connection,
         now: Now,
         grant: Grant,
     ) -> Result<(), StoreError> {
-        let (seconds, sent_at) = (grant.seconds, self.clock.now());
+        let seconds = grant.seconds;
+        let sent_at = self.clock.now();
         let lease: LeaseGrantResponse =
             connection.call(LEASE_GRANT, LeaseGrant { seconds }).await?;
         let mut leases = self.leases();
@@ -180,13 +172,19 @@ impl Timers {
         Ok(())
     }
 
-    async fn ask(&self, connection: &Connection, now: Now, id: u64) -> Result<(), StoreError> {
+    async fn look_up_lease(
+        &self,
+        connection: &Connection,
+        now: Now,
+        id: u64,
+    ) -> Result<(), StoreError> {
         let question = LeaseTimeToLive { id, keys: false };
         let lease: LeaseTimeToLiveResponse = connection.call(LEASE_TIME_TO_LIVE, question).await?;
         // A member that has just lost its leadership says that the lease never ends.
-        let seconds = match (0..=lease.seconds_granted).contains(&lease.seconds_left) {
-            true => lease.seconds_left.cast_unsigned(),
-            false => 0,
+        let seconds = if (0..=lease.seconds_granted).contains(&lease.seconds_left) {
+            lease.seconds_left.cast_unsigned()
+        } else {
+            0
         };
         let kind = Kind::Found;
         self.leases().add(now, id, Grant { kind, seconds });
@@ -203,35 +201,61 @@ impl Timers {
         timers: &[Timer],
     ) -> Result<Vec<Duration>, StoreError> {
         let wall_time = self.clock.wall_time();
-        let estimate = |timer: &Timer| {
-            let left = timer
-                .length_us
-                .checked_sub(wall_time.checked_sub(timer.started_at_us)?)?;
-            (left > 0).then_some(Duration::from_micros(left))
-        };
+        let estimate = |timer: &Timer| estimate_time_left(timer, wall_time);
         // A client with another prefix can have the same lock, but the keys of its timers are elsewhere.
         let is_unclear =
             |timer: &&Timer| timer.scope == self.keys.scope() && estimate(timer).is_none();
         let unclear = timers.iter().filter(is_unclear);
         let unclear = Vec::from_iter(BTreeSet::from_iter(unclear.map(|timer| timer.id)));
-        let mut ended = BTreeSet::new();
-        for ids in unclear.chunks(MAX_STEPS) {
-            let reads = Txn::of(
-                ids.iter()
-                    .map(|id| Step::range(Range::of(self.keys.timer(*id)))),
-            );
-            let response: TxnResponse = connection.call(TXN, reads).await?;
-            let found = ids.iter().zip(&response.responses);
-            ended.extend(
-                found
-                    .filter(|(_, key)| key.found().is_none())
-                    .map(|(id, _)| *id),
-            );
-        }
-        let left = |timer: &Timer| match ended.contains(&timer.id) {
-            true => Duration::ZERO,
-            false => estimate(timer).unwrap_or(Duration::MAX),
+        let ended = self.find_ended(connection, &unclear).await?;
+        let left = |timer: &Timer| {
+            if ended.contains(&timer.id) {
+                Duration::ZERO
+            } else {
+                estimate(timer).unwrap_or(Duration::MAX)
+            }
         };
         Ok(timers.iter().map(left).collect())
     }
+
+    /// Returns the ids of those timers whose keys are gone.
+    async fn find_ended(
+        &self,
+        connection: &Connection,
+        ids: &[u64],
+    ) -> Result<BTreeSet<u64>, StoreError> {
+        let mut ended = BTreeSet::new();
+        for ids in ids.chunks(MAX_STEPS) {
+            let read = |id: &u64| Step::range(Range::of(self.keys.timer(*id)));
+            let reads = Txn::of(ids.iter().map(read));
+            let response: TxnResponse = connection.call(TXN, reads).await?;
+            for (id, key) in ids.iter().zip(&response.responses) {
+                if key.found().is_none() {
+                    ended.insert(*id);
+                }
+            }
+        }
+        Ok(ended)
+    }
+}
+
+/// Returns for how long a write needs its mark and its record.
+fn needs_of<'a>(write: &Write<'a, Version>) -> Needs<'a> {
+    Needs {
+        lock: write.key,
+        mark: match write.holders {
+            Holders::New { held_for, .. } => Some(held_for),
+            Holders::Same | Holders::None => None,
+        },
+        record: write.bytes.as_ref().map(|_| write.keep_for),
+        record_lease: (write.version.seen_at > 0).then_some(write.version.lease),
+    }
+}
+
+/// Returns the time that a timer has left by the wall clock. Returns `None` if that clock says that
+/// the timer has ended, or has not started yet.
+fn estimate_time_left(timer: &Timer, wall_time: u64) -> Option<Duration> {
+    let age_us = wall_time.checked_sub(timer.started_at_us)?;
+    let left_us = timer.length_us.checked_sub(age_us)?;
+    (left_us > 0).then_some(Duration::from_micros(left_us))
 }

@@ -25,8 +25,15 @@ use crate::task::Task;
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const MAX_PAUSE: Duration = Duration::from_secs(5);
 
-/// The key of a lock, and the revision after which to report its changes. `None` ends the watch.
-type Order = (Bytes, Option<i64>);
+/// Starts or ends the watches of a lock.
+struct Order {
+    key: Bytes,
+    /// The revision after which to report changes. `None` ends the watches.
+    after: Option<i64>,
+}
+
+/// The newest [`Order::after`] for the key of each lock.
+type Wanted = HashMap<Bytes, Option<i64>>;
 
 /// The watches of a connection. Dropping this ends them.
 pub(crate) struct Watches {
@@ -36,11 +43,17 @@ pub(crate) struct Watches {
 
 impl Watches {
     pub(crate) fn add(&self, key: &[u8], after: i64) {
-        let _ = self.orders.send((key.into(), Some(after)));
+        let _ = self.orders.send(Order {
+            key: key.into(),
+            after: Some(after),
+        });
     }
 
     pub(crate) fn remove(&self, key: &[u8]) {
-        let _ = self.orders.send((key.into(), None));
+        let _ = self.orders.send(Order {
+            key: key.into(),
+            after: None,
+        });
     }
 }
 
@@ -69,7 +82,7 @@ struct Watch {
 }
 
 impl Subscriptions {
-    fn apply(&mut self, keys: &Keys, (key, after): Order) {
+    fn apply(&mut self, keys: &Keys, Order { key, after }: Order) {
         for watch_id in self.ids.remove(&key).into_iter().flatten() {
             self.watches.remove(&watch_id);
             let _ = self.requests.send(WatchRequest {
@@ -89,10 +102,12 @@ impl Subscriptions {
             ..WatchCreate::default()
         };
         let ids = [of_record, of_contenders].map(|mut create| {
-            let (id, key) = (self.next_id, key.clone());
+            let id = self.next_id;
             self.next_id += 1;
+            let key = key.clone();
             self.watches.insert(id, Watch { key, start });
-            (create.watch_id, create.start_revision) = (id, start + 1);
+            create.watch_id = id;
+            create.start_revision = start + 1;
             let _ = self.requests.send(WatchRequest {
                 create: Some(create),
                 cancel: None,
@@ -113,11 +128,12 @@ impl Watcher {
     }
 
     async fn run(self, mut orders: UnboundedReceiver<Order>) -> Option<()> {
-        let (mut wanted, mut pause) = (HashMap::new(), FIRST_PAUSE);
+        let mut wanted = Wanted::new();
+        let mut pause = FIRST_PAUSE;
         loop {
             if wanted.is_empty() {
                 let order = orders.recv().await?;
-                wanted.extend([order]);
+                wanted.insert(order.key, order.after);
             }
             let start = self.clock.now();
             wanted = self.follow(wanted, &mut orders).await;
@@ -130,11 +146,13 @@ impl Watcher {
                 tokio::time::sleep(with_jitter(pause)).await;
                 pause = MAX_PAUSE.min(2 * pause);
                 let revision = self.connection.revision(&self.keys.timer(0)).await;
-                wanted.extend(std::iter::from_fn(|| orders.try_recv().ok()));
+                while let Ok(order) = orders.try_recv() {
+                    wanted.insert(order.key, order.after);
+                }
                 wanted.retain(|_, after| after.is_some());
                 // If the member does not answer, the next command finds out, and makes the client
                 // choose another one.
-                wanted.keys().for_each(|key| self.report(key, None, false));
+                wanted.keys().for_each(|key| self.report_unknown_state(key));
                 if let Ok(revision) = revision {
                     wanted.values_mut().for_each(|it| *it = Some(revision));
                     break;
@@ -144,11 +162,7 @@ impl Watcher {
     }
 
     /// Follows one stream until it ends, or one of its watches. Returns what it was watching.
-    async fn follow(
-        &self,
-        wanted: HashMap<Bytes, Option<i64>>,
-        orders: &mut UnboundedReceiver<Order>,
-    ) -> HashMap<Bytes, Option<i64>> {
+    async fn follow(&self, wanted: Wanted, orders: &mut UnboundedReceiver<Order>) -> Wanted {
         let (requests, mut to_send) = unbounded_channel();
         let mut subscriptions = Subscriptions {
             requests,
@@ -156,16 +170,20 @@ impl Watcher {
             watches: HashMap::new(),
             next_id: 0,
         };
-        for order in wanted {
-            subscriptions.apply(&self.keys, order);
+        for (key, after) in wanted {
+            subscriptions.apply(&self.keys, Order { key, after });
         }
         let to_send = stream::poll_fn(move |context| to_send.poll_recv(context));
         let mut responses = pin!(stream::once(self.connection.watch(to_send)).try_flatten());
         loop {
             match select(pin!(orders.recv()), responses.next()).await {
                 Either::Left((Some(order), _)) => subscriptions.apply(&self.keys, order),
-                Either::Right((Some(Ok(response)), _))
-                    if self.receive(&mut subscriptions, &response) => {}
+                Either::Right((Some(Ok(response)), _)) => {
+                    let all_watches_work = self.receive(&mut subscriptions, &response);
+                    if !all_watches_work {
+                        break;
+                    }
+                }
                 _ => break,
             }
         }
@@ -188,15 +206,26 @@ impl Watcher {
         }
         for event in &response.events {
             if event.kv.key == self.keys.record(&watch.key) {
-                let value = Some(&event.kv).filter(|_| !event.is_deletion);
+                let value = if event.is_deletion {
+                    None
+                } else {
+                    Some(&event.kv)
+                };
                 let revision = event.kv.mod_revision;
                 let loaded = record::of_record(value, revision);
-                self.report(&watch.key, Some(loaded), revision > watch.start);
+                let is_prompt = revision > watch.start;
+                self.report(&watch.key, Some(loaded), is_prompt);
             } else if event.kv.key != self.keys.mark(&watch.key) {
-                self.report(&watch.key, None, false);
+                self.report_unknown_state(&watch.key);
             }
         }
         !response.canceled
+    }
+
+    /// Tells the engine that the lock may have changed, so that its requests look at it again.
+    fn report_unknown_state(&self, key: &Bytes) {
+        let is_prompt = false;
+        self.report(key, None, is_prompt);
     }
 
     fn report(&self, key: &Bytes, loaded: Option<Loaded<Version>>, is_prompt: bool) {
