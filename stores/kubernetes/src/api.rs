@@ -176,9 +176,10 @@ impl Api {
             !is_new,
             "a Lease is replaced only at a version that the server has sent"
         );
-        let (method, path) = match is_new {
-            true => (Method::POST, self.leases.to_string()),
-            false => (Method::PUT, format!("{}/{}", self.leases, lease.name())),
+        let (method, path) = if is_new {
+            (Method::POST, self.leases.to_string())
+        } else {
+            (Method::PUT, format!("{}/{}", self.leases, lease.name()))
         };
         match self.call(method, &path, Some(lease.object())).await? {
             Reply::Done(object) => Lease::checked(object).map(Some),

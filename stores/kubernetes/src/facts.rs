@@ -12,7 +12,8 @@ const VERBS: [&str; 6] = ["get", "create", "update", "delete", "list", "watch"];
 const REVIEWS: &str = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews";
 
 pub(crate) async fn facts(api: &Api) -> Result<Vec<(&'static str, String)>, StoreError> {
-    let (config, names) = (&api.transport().config, api.only_names());
+    let config = &api.transport().config;
+    let names = api.only_names();
     let namespace = &config.default_namespace;
     let is_checked =
         config.cluster_url.scheme_str() == Some("https") && !config.accept_invalid_certs;
@@ -31,7 +32,12 @@ pub(crate) async fn facts(api: &Api) -> Result<Vec<(&'static str, String)>, Stor
     let ask = async |verb| {
         let mut about = json!({"namespace": namespace, "group": "coordination.k8s.io", "resource": "leases", "verb": verb});
         // The request that creates a Lease has no name that a rule could match.
-        about["name"] = json!(names.first().filter(|_| verb != "create"));
+        let name = if verb == "create" {
+            None
+        } else {
+            names.first()
+        };
+        about["name"] = json!(name);
         let review = json!({"spec": {"resourceAttributes": about}});
         match api.call(Method::POST, REVIEWS, Some(&review)).await {
             Ok(Reply::Done(review)) => Ok((review["status"]["allowed"] != true).then_some(verb)),

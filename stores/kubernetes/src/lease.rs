@@ -55,12 +55,12 @@ impl Lease {
             &metadata["annotations"],
             &object["spec"],
         ];
-        match metadata["resourceVersion"].is_string()
-            && maps.iter().all(|it| it.is_object() || it.is_null())
-        {
-            true => Ok(Lease(Arc::new(object))),
-            false => Err(error::not_kubernetes()),
+        let is_lease = metadata["resourceVersion"].is_string()
+            && maps.iter().all(|it| it.is_object() || it.is_null());
+        if !is_lease {
+            return Err(error::not_kubernetes());
         }
+        Ok(Lease(Arc::new(object)))
     }
 
     pub(crate) fn object(&self) -> &Value {
@@ -151,9 +151,10 @@ impl Lease {
 
     /// Returns the object to send for a write. It keeps `uid` and `resourceVersion`, which are the conditions of the write.
     pub(crate) fn after(write: &Write<'_, Lease>, writer: &Writer) -> Lease {
-        let mut object = match write.version.exists() {
-            true => write.version.object().clone(),
-            false => new_object(write.key),
+        let mut object = if write.version.exists() {
+            write.version.object().clone()
+        } else {
+            new_object(write.key)
         };
         let keep_until = writer.latest_time.saturating_add(micros(write.keep_for));
         let metadata = &mut object["metadata"];

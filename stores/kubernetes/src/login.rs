@@ -55,8 +55,12 @@ impl Login {
         self: &Arc<Login>,
     ) -> Result<Arc<Transport>, StoreError> {
         let newest = self.state.borrow().newest.clone();
-        self.get(newest.as_ref().filter(|_| self.logins.has_provider()))
-            .await
+        let outdated = if self.logins.has_provider() {
+            newest.as_ref()
+        } else {
+            None
+        };
+        self.get(outdated).await
     }
 
     /// Returns the newest credentials. If there are none but `outdated`, fetches others first.
@@ -95,11 +99,16 @@ impl Login {
         let provided = self.logins.begin_async(tokio::time::sleep).await?;
         let token = String::from_utf8_lossy(provided.secret().unwrap_or_default());
         let login = &mut config.auth_info;
-        (login.token, login.token_file) = (Some((*token).into()), None);
-        (login.username, login.password) = (None, None);
-        (login.exec, login.auth_provider) = (None, None);
-        (login.client_certificate, login.client_certificate_data) = (None, None);
-        (login.client_key, login.client_key_data) = (None, None);
+        login.token = Some((*token).into());
+        login.token_file = None;
+        login.username = None;
+        login.password = None;
+        login.exec = None;
+        login.auth_provider = None;
+        login.client_certificate = None;
+        login.client_certificate_data = None;
+        login.client_key = None;
+        login.client_key_data = None;
         Transport::new(config).await
     }
 

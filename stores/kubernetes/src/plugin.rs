@@ -28,7 +28,8 @@ pub(crate) async fn resolve(login: &mut AuthInfo) -> Result<Option<Timestamp>, S
     let fail = |cause: &str| error::of_plugin(name(&plugin), cause);
     let output = run(&plugin).await.map_err(|it| fail(&it.to_string()))?;
     if !output.status.success() {
-        let (status, said) = (output.status, String::from_utf8_lossy(&output.stderr));
+        let status = output.status;
+        let said = String::from_utf8_lossy(&output.stderr);
         return Err(fail(&format!(
             "it has failed with {status}: {}",
             said.trim()
@@ -72,9 +73,11 @@ async fn run(plugin: &ExecConfig) -> io::Result<Output> {
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()?;
-    let (stdout, stderr) = (read(child.stdout.take()), read(child.stderr.take()));
+    let stdout = read(child.stdout.take());
+    let stderr = read(child.stderr.take());
     let output = async {
-        let (stdout, stderr) = (stdout.await??, stderr.await??);
+        let stdout = stdout.await??;
+        let stderr = stderr.await??;
         loop {
             if let Some(status) = child.try_wait()? {
                 return Ok(Output {

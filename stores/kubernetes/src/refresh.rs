@@ -45,10 +45,12 @@ async fn run(api: Api) {
 /// expiry, and then grow again.
 fn pause(expires_at: Timestamp, now: Timestamp) -> Duration {
     let distance = expires_at.duration_since(now).unsigned_abs();
-    MIN_PAUSE.max(match now < expires_at {
-        true => distance - MAX_LEAD.min(distance / 2),
-        false => distance.min(MAX_LEAD),
-    })
+    let pause = if now < expires_at {
+        distance - MAX_LEAD.min(distance / 2)
+    } else {
+        distance.min(MAX_LEAD)
+    };
+    MIN_PAUSE.max(pause)
 }
 
 #[cfg(test)]

@@ -43,9 +43,10 @@ where
         Err((cause, error)) => {
             let is_starting = *cause == Cause::NotReady;
             if logins.handle_refused_request(is_starting) {
-                let advice = match is_starting {
-                    true => "wait until the API server is ready",
-                    false => "try again",
+                let advice = if is_starting {
+                    "wait until the API server is ready"
+                } else {
+                    "try again"
                 };
                 error.fault = StoreFault::Busy;
                 error.text = format!("{advice}, or {}", error.text);
@@ -59,7 +60,8 @@ async fn attempt<T, F>(api: &Api, request: impl Fn() -> F) -> Result<T, (Cause, 
 where
     F: Future<Output = Result<T, StoreError>>,
 {
-    let (transport, refused_logins) = (api.transport(), api.refused_logins());
+    let transport = api.transport();
+    let refused_logins = api.refused_logins();
     let refusal = match request().await {
         Err(error) if is_refusal(&error) => error,
         result => return result.map_err(|error| (Cause::AsReported, error)),
@@ -69,10 +71,12 @@ where
     let cause = match api.readiness().await {
         // It may have become ready just now.
         Ok(StatusCode::OK) if !needs_login => Cause::AsReported,
-        Ok(status) if matches!(status.as_u16(), 403 | 429 | 500..) => match needs_login {
-            true => Cause::NotReady,
-            false => return Err((Cause::NotReady, refusal)),
-        },
+        Ok(status) if matches!(status.as_u16(), 403 | 429 | 500..) => {
+            if !needs_login {
+                return Err((Cause::NotReady, refusal));
+            }
+            Cause::NotReady
+        }
         Err(error) if error.fault.is_temporary() && !needs_login => {
             return Err((Cause::AsReported, error));
         }

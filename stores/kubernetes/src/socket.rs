@@ -11,10 +11,8 @@ use hyper_util::rt::TokioIo;
 use tenure_client::internal::dial::tokio::{Resetter, Socket, connect};
 
 pub(crate) async fn open(server: Uri, resetter: Resetter) -> io::Result<TokioIo<Pin<Direct>>> {
-    let default_port = match server.scheme() == Some(&Scheme::HTTPS) {
-        true => 443,
-        false => 80,
-    };
+    let is_https = server.scheme() == Some(&Scheme::HTTPS);
+    let default_port = if is_https { 443 } else { 80 };
     let stream = connect(host(&server), server.port_u16().unwrap_or(default_port)).await?;
     Ok(TokioIo::new(Pin::new(Direct(resetter.add(stream)))))
 }

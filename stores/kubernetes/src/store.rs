@@ -78,7 +78,8 @@ impl Kubernetes {
 
     async fn prepare_writes(&mut self) -> Result<(Api, Writer), StoreError> {
         let api = self.api.clone()?;
-        let (latest_time, now) = (latest_time(&api).await?, self.clock.now());
+        let latest_time = latest_time(&api).await?;
+        let now = self.clock.now();
         if now >= self.next_sweep {
             self.next_sweep = now + sweep::INTERVAL;
             let sweep = sweep::sweep(api.clone());
@@ -107,7 +108,8 @@ async fn latest_time(api: &Api) -> Result<u64, StoreError> {
 }
 
 async fn held_keys(api: &Api, start: &[u8]) -> Result<Vec<Bytes>, StoreError> {
-    let (mut pages, mut keys) = (pin!(api.pages("")), Vec::new());
+    let mut pages = pin!(api.pages(""));
+    let mut keys = Vec::new();
     while let Some(leases) = pages.try_next().await? {
         let held = leases.iter().filter(|lease| lease.holder().is_some());
         let held = held
@@ -168,7 +170,8 @@ impl SwapStore for Kubernetes {
 
     /// The engine asks right after a read, so the newest header is recent.
     async fn time_left(&mut self, timers: &[Timer]) -> Result<Vec<Duration>, StoreError> {
-        let (date, now) = (self.api.clone()?.date()?, self.clock.now());
+        let date = self.api.clone()?.date()?;
+        let now = self.clock.now();
         let left = |timer| date.time_left(timer, self.allowance, now);
         Ok(timers.iter().map(left).collect())
     }
@@ -210,7 +213,9 @@ impl Server for Kubernetes {
     const HAS_RIGHTS_PER_LOCK: bool = true;
 
     async fn open(&mut self, notifier: ChangeNotifier) -> Result<(), StoreError> {
-        (self.api, self.watch, self.refresh) = (Err(not_connected()), None, None);
+        self.api = Err(not_connected());
+        self.watch = None;
+        self.refresh = None;
         self.api = self.connect().await;
         self.refresh = Some(Refresh::start(self.api.clone()?));
         self.watch = Some(Watch::new(

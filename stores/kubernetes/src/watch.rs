@@ -50,6 +50,15 @@ struct Watcher {
     notifier: ChangeNotifier,
 }
 
+/// How the client has learned the state of a Lease.
+#[derive(PartialEq)]
+enum Source {
+    /// The server has sent it as it changed.
+    Event,
+    /// It may have changed long before.
+    Read,
+}
+
 impl Watch {
     pub(crate) fn new(api: Api, changes: Sender<Change<Lease>>, notifier: ChangeNotifier) -> Watch {
         let watcher = Arc::new(Watcher {
@@ -83,7 +92,8 @@ impl Watch {
     }
 
     pub(crate) fn remove(&mut self, key: &[u8]) {
-        let (name, mut keys) = (name_of(key), locked(&self.watcher.keys));
+        let name = name_of(key);
+        let mut keys = locked(&self.watcher.keys);
         keys.remove(&name);
         locked(&self.watcher.unread).remove(&name);
         if let Some(task) = self.tasks.remove(&Some(name)) {
@@ -182,21 +192,21 @@ impl Watcher {
             },
             _ => return None,
         };
-        self.report(&name, loaded, true);
+        self.report(&name, loaded, Source::Event);
         Some(())
     }
 
     async fn read_unread(&self) -> Result<(), StoreError> {
         let names = mem::take(&mut *locked(&self.unread));
         let read = |name: String| async move {
-            self.report(&name, self.api.get(&name).await?.loaded(), false);
+            self.report(&name, self.api.get(&name).await?.loaded(), Source::Read);
             Ok(())
         };
         let reads = stream::iter(names).map(read).buffer_unordered(MAX_READS);
         reads.try_collect().await
     }
 
-    fn report(&self, name: &str, loaded: Loaded<Lease>, is_prompt: bool) {
+    fn report(&self, name: &str, loaded: Loaded<Lease>, source: Source) {
         let Some(key) = locked(&self.keys).get(name).cloned() else {
             return;
         };
@@ -205,7 +215,7 @@ impl Watcher {
             // Without a revision, the engine could not tell whether this state is older than the one that it knows.
             loaded: Some(loaded).filter(|loaded| loaded.revision != 0),
             received_at: self.api.now().tick,
-            is_prompt,
+            is_prompt: source == Source::Event,
         });
         self.notifier.notify();
     }

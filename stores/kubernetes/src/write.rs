@@ -19,17 +19,20 @@ pub(crate) async fn swap_one(
     conflicts: &Mutex<Conflicts>,
     write: &Write<'_, Lease>,
 ) -> Result<Swapped<Lease>, StoreError> {
-    let (name, sent_at) = (name_of(write.key), api.now().tick);
+    let name = name_of(write.key);
+    let sent_at = api.now().tick;
     let reads_early = locked(conflicts).needs_early_read(write.key, sent_at);
     let early_read = pin!(OptionFuture::from(reads_early.then(|| api.get(&name))));
     let attempt = pin!(try_write(api, writer, write));
     // A write that succeeds does not wait for the read.
     let (result, early_read) = match select(attempt, early_read).await {
         Either::Left((result, read)) => (result, Either::Left(read)),
-        Either::Right((lease, attempt)) => {
+        Either::Right((mut lease, attempt)) => {
             let read_at = api.now().tick;
             let result = attempt.await;
-            let lease = lease.filter(|_| is_fresh(sent_at, read_at, api.now().tick));
+            if lease.is_some() && !is_fresh(sent_at, read_at, api.now().tick) {
+                lease = None;
+            }
             (result, Either::Right(ready(lease)))
         }
     };
@@ -67,7 +70,8 @@ async fn try_write(
     write: &Write<'_, Lease>,
 ) -> Result<Option<Lease>, StoreError> {
     let old = &write.version;
-    let (names, name) = (api.only_names(), name_of(write.key));
+    let names = api.only_names();
+    let name = name_of(write.key);
     // The right to create covers all names. But this account could neither renew nor release others.
     if !old.exists() && !names.is_empty() && !names.contains(&name) {
         api.get(&name).await?;
