@@ -54,6 +54,8 @@ impl Connection {
         let mut members = Vec::from_iter(iter::zip(list("host"), list("port")).enumerate());
         let count = members.len();
         members.rotate_left(first % count);
+
+        // All attempts share one login, so that the gate gets only one result for them.
         let login = begin(logins).await?;
         let has_token = AtomicBool::new(false);
         let spare_login = Mutex::new(());
@@ -72,10 +74,14 @@ impl Connection {
             let found: RangeResponse = connection.call(RANGE, probe.clone()).await?;
             Ok::<_, StoreError>((connection, !found.kvs.is_empty()))
         };
+
+        // `turn` is a position in `members`, and `number` counts the attempts. Each round through
+        // the members begins with another address of a host name.
         let attempt = async |turn: usize, number: usize| {
             let (member, (host, port)) = members[turn];
             let dialer = Dialer::new(url, host, port, (first + number) / count)?;
             let result = connect(number, member, host, dialer.clone()).await;
+            // A refused certificate can look like a broken connection. Ask for the real reason.
             #[cfg(feature = "_tls")]
             if result.as_ref().is_err_and(|it| it.fault.is_temporary())
                 && let Ok(Some(refusal)) =
@@ -85,6 +91,7 @@ impl Connection {
             }
             result
         };
+
         let mut attempts = 0;
         let next = |turn| {
             attempts += 1;

@@ -124,6 +124,9 @@ pub(crate) fn swap(keys: &Keys, write: &Write<'_, Version>, leases: Chosen) -> T
     );
     let record = keys.record(write.key);
     let mark = keys.mark(write.key);
+
+    // The record must be unchanged. The revision alone does not prove that, because a cluster that
+    // is restored from a snapshot repeats its revisions.
     let mut compare = vec![Compare::written(
         record.clone(),
         EQUAL,
@@ -136,6 +139,8 @@ pub(crate) fn swap(keys: &Keys, write: &Write<'_, Version>, leases: Chosen) -> T
         value: Some(value.to_vec()),
         ..Compare::default()
     }));
+
+    // Holders must still have their mark. A new mark needs a lock without any contender.
     let creation = |result, key, range_end| Compare {
         result,
         target: CREATE_REVISION,
@@ -151,6 +156,7 @@ pub(crate) fn swap(keys: &Keys, write: &Write<'_, Version>, leases: Chosen) -> T
         let contenders = keys.contenders(write.key);
         compare.push(creation(EQUAL, contenders.clone(), range_end(&contenders)));
     }
+
     // To name a lease, the user needs the rights for all of its keys. To keep it, the user does not.
     let new_lease = Some(leases.record).filter(|lease| *lease != write.version.lease);
     let mut success = vec![match value_after(write) {
@@ -162,6 +168,7 @@ pub(crate) fn swap(keys: &Keys, write: &Write<'_, Version>, leases: Chosen) -> T
         Holders::None => Some(Step::delete(mark)),
         Holders::New { .. } => Some(Step::put(mark, Vec::new(), Some(leases.mark))),
     });
+
     Txn {
         compare,
         success,

@@ -41,6 +41,8 @@ pub(crate) async fn read(etcd: &Connection, keys: &Keys) -> Result<Option<Readin
     let reads = [keys.stopwatch(), keys.lap()].map(|key| Step::range(Range::of(key)));
     let found: TxnResponse = etcd.call(TXN, Txn::of(reads)).await?;
     let [count, old_lap] = [0, 1].map(|index| found.responses.get(index)?.found());
+
+    // A lap whose key is gone has run for its whole length.
     let old_lap = old_lap.map(|key| key.lease);
     let lap_seconds = match old_lap {
         Some(id) => {
@@ -52,6 +54,9 @@ pub(crate) async fn read(etcd: &Connection, keys: &Keys) -> Result<Option<Readin
     if lap_seconds < MIN_LAP_SECONDS {
         return Ok(None);
     }
+
+    // Store the new count and the next lap together. The condition keeps two clients from both
+    // adding the same lap.
     let seconds = count.and_then(KeyValue::number);
     let seconds = seconds.map_or(0, |it: u64| it.saturating_add(lap_seconds));
     let grant = LeaseGrant {
@@ -69,11 +74,13 @@ pub(crate) async fn read(etcd: &Connection, keys: &Keys) -> Result<Option<Readin
     let TxnResponse {
         succeeded, header, ..
     } = etcd.call(TXN, next).await?;
+
     let unused_lap = if succeeded { old_lap } else { Some(lap) };
     if let Some(id) = unused_lap {
         // It may just have ended by itself.
         let _: Result<(), _> = etcd.call(LEASE_REVOKE, LeaseRevoke { id }).await;
     }
+
     Ok(succeeded.then_some(Reading {
         seconds,
         revision: found.header.revision,

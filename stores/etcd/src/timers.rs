@@ -2,6 +2,19 @@
 //!
 //! No lease is ever kept alive. A leader whose disk stalls can delete a lease right after confirming a keep-alive, but a lease without
 //! keep-alives has only one end. [`Leases`] decides which leases to start, and this module asks etcd.
+//!
+//! Each entry of a record, such as a holder or a waiter, names a timer that outlasts it. A new
+//! process has not seen when the entry was written, so only the timer tells it that the entry has
+//! ended. A timer may therefore end late, but never early (rule S27). Many entries share one timer.
+//!
+//! The parts are used in this order:
+//!
+//! 1. [`Timers::get`] returns the timer for a new entry.
+//! 2. [`Timers::choose`] returns the leases with which etcd deletes the keys of a write: the
+//!    record, and the *mark* that keeps other programs out while Tenure holds the lock.
+//! 3. [`Timers::handle_written`] notes which locks are held. [`Timers::start_ahead`] starts their
+//!    next timers in the background, so that a renewal is one round trip.
+//! 4. [`Timers::time_left`] tells any client that reads the record which timers have ended.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -25,9 +38,11 @@ use crate::messages::{
 };
 use crate::record::Version;
 
+/// The timers of one client. They outlive its connections.
 pub(crate) struct Timers {
     clock: SystemClock,
     keys: Keys,
+    /// Shared with the task of [`Timers::start_ahead`]. It is never locked during a request.
     leases: Mutex<Leases>,
     /// Wakes [`Timers::start_ahead`].
     lock_is_held: Notify,
@@ -55,12 +70,16 @@ impl Timers {
     }
 
     /// Returns a timer that runs for at least `needed`. The next write must include its key.
+    ///
+    /// `choose` finds a known lease that fits, or else says which one to start.
     pub(crate) async fn get(
         &self,
         connection: &Connection,
         needed: Duration,
         choose: fn(&mut Leases, Now, Duration) -> Result<&Lease, Grant>,
     ) -> Result<Timer, StoreError> {
+        // The clocks are read only once. So a new lease fits in the next pass, however long etcd
+        // took to grant it.
         let now = self.now();
         loop {
             let timer = choose(&mut self.leases(), now, needed).map(|lease| Timer {
@@ -84,13 +103,16 @@ impl Timers {
         timer: &Timer,
         needed: Duration,
     ) -> bool {
+        // The estimate relies on wall clocks, so it may only refuse a timer. That saves a request.
+        // A timer with another scope has its key under another prefix.
         let now = self.now();
         let end_us = timer.started_at_us.saturating_add(timer.length_us);
-        // The wall clocks only save the question.
         let estimate = Duration::from_micros(end_us.saturating_sub(now.wall_us));
         if timer.scope != self.keys.scope() || !is_reusable(estimate, needed) {
             return false;
         }
+
+        // If the request fails, the lease stays unknown, and so counts as ended.
         if !self.leases().knows(timer.id) {
             let _ = self.look_up_lease(connection, now, timer.id).await;
         }
@@ -105,11 +127,16 @@ impl Timers {
     ) -> Result<Vec<Option<Chosen>>, StoreError> {
         let now = self.now();
         self.leases().forget_old(now.tick);
+
+        // `rest` is the writes that have no result yet. If its first one lacks something, the loop
+        // gets that from etcd, and tries the same write again.
         let mut all = Vec::new();
         while let rest @ [write, ..] = &writes[all.len()..] {
             let needs = needs_of(write);
             let chosen = self.leases().choose(now, needs);
-            // The other writes probably lack the same, so one round trip serves all.
+
+            // The other writes probably lack the same lease or answer. So ask for all of `rest`
+            // in one round trip.
             match chosen {
                 Ok(chosen) => all.push(Some(chosen)),
                 Err(Missing::Record) => all.push(None),
@@ -129,7 +156,8 @@ impl Timers {
         Ok(all)
     }
 
-    /// Records a write that has succeeded.
+    /// Records a write that has succeeded. A release makes room on the leases of its lock, and a
+    /// grant or a renewal means that the next renewal will need a timer.
     pub(crate) fn handle_written(&self, write: &Write<'_, Version>, chosen: Chosen) {
         match write.holders {
             Holders::Same => {}
@@ -156,6 +184,10 @@ impl Timers {
         }
     }
 
+    /// Asks etcd for a new lease, and remembers it.
+    ///
+    /// Its time counts from `now`, which must precede the request. So the client never believes
+    /// that a lease runs for longer than it does.
     async fn start_lease(
         &self,
         connection: &Connection,
@@ -167,11 +199,14 @@ impl Timers {
         let lease: LeaseGrantResponse =
             connection.call(LEASE_GRANT, LeaseGrant { seconds }).await?;
         let mut leases = self.leases();
+        // While etcd is slow, short timers get more slack.
         leases.grant_time = self.clock.now().saturating_since(sent_at);
         leases.add(now, lease.id, grant);
         Ok(())
     }
 
+    /// Asks etcd how long a lease has left, and remembers it. This is for a lease that the client
+    /// has found on a record or in a timer. `now` must precede the request.
     async fn look_up_lease(
         &self,
         connection: &Connection,
@@ -180,7 +215,9 @@ impl Timers {
     ) -> Result<(), StoreError> {
         let question = LeaseTimeToLive { id, keys: false };
         let lease: LeaseTimeToLiveResponse = connection.call(LEASE_TIME_TO_LIVE, question).await?;
-        // A member that has just lost its leadership says that the lease never ends.
+
+        // A member that has just lost its leadership says that the lease never ends. Such a lease
+        // counts as ended, so that no write relies on it.
         let seconds = if (0..=lease.seconds_granted).contains(&lease.seconds_left) {
             lease.seconds_left.cast_unsigned()
         } else {
@@ -191,7 +228,8 @@ impl Timers {
         Ok(())
     }
 
-    /// Returns zero for each timer that has ended.
+    /// Returns the time that each timer has left. Zero means that etcd has deleted its key. Any
+    /// other value is an estimate, and [`Duration::MAX`] means that there is none.
     ///
     /// While the wall clock says that a timer runs, etcd is not asked. That saves a request for most refusals. A wrong clock can only make
     /// this client believe it for one more length of the timer.
@@ -202,12 +240,15 @@ impl Timers {
     ) -> Result<Vec<Duration>, StoreError> {
         let wall_time = self.clock.wall_time();
         let estimate = |timer: &Timer| estimate_time_left(timer, wall_time);
+
         // A client with another prefix can have the same lock, but the keys of its timers are elsewhere.
+        // They would seem to have ended, so this client does not look for them.
         let is_unclear =
             |timer: &&Timer| timer.scope == self.keys.scope() && estimate(timer).is_none();
         let unclear = timers.iter().filter(is_unclear);
         let unclear = Vec::from_iter(BTreeSet::from_iter(unclear.map(|timer| timer.id)));
         let ended = self.find_ended(connection, &unclear).await?;
+
         let left = |timer: &Timer| {
             if ended.contains(&timer.id) {
                 Duration::ZERO
@@ -248,6 +289,7 @@ fn needs_of<'a>(write: &Write<'a, Version>) -> Needs<'a> {
             Holders::Same | Holders::None => None,
         },
         record: write.bytes.as_ref().map(|_| write.keep_for),
+        // If the version is only a guess, the record may exist with any lease.
         record_lease: (write.version.seen_at > 0).then_some(write.version.lease),
     }
 }

@@ -2,6 +2,18 @@
 //!
 //! All watches share one stream. A connection has a limited number of streams, and each request
 //! needs one.
+//!
+//! The store sends an [`Order`] through [`Watches`] to start or end the watches of a lock. The
+//! [`Watcher`] executes the orders in a background task, and sends each [`Change`] to the engine.
+//! A lock has two watches:
+//!
+//! - One for its record. Each event contains the new state, so the engine needs no read.
+//! - One for its *contenders*, which are the keys of all programs that hold the lock or wait for
+//!   it. If one of them is deleted, the lock may be free.
+//!
+//! [`Subscriptions`] has the state of one stream. If the stream or any watch on it fails, the
+//! watcher replaces the whole stream. It does not fetch the changes that it has missed, because
+//! etcd may have compacted them. Instead, it reports that each lock may have changed.
 
 use std::collections::HashMap;
 use std::pin::pin;
@@ -57,11 +69,13 @@ impl Watches {
     }
 }
 
+/// The task that follows the watches of one connection.
 pub(crate) struct Watcher {
     pub(crate) keys: Keys,
     pub(crate) connection: Connection,
     pub(crate) clock: SystemClock,
     pub(crate) changes: Sender<Change<Version>>,
+    /// Wakes the client, so that it takes the `changes`.
     pub(crate) notifier: ChangeNotifier,
 }
 
@@ -71,17 +85,21 @@ struct Subscriptions {
     /// The watches of each lock: for its record, and for its contenders.
     ids: HashMap<Bytes, [i64; 2]>,
     watches: HashMap<i64, Watch>,
-    /// A gRPC proxy ignores the ids of a client, but it also counts from 0.
+    /// The id of the next watch. A gRPC proxy ignores the ids of a client, and counts the watches
+    /// of a stream from 0. The client counts in the same way, so that the ids agree.
     next_id: i64,
 }
 
 struct Watch {
+    /// The key of the lock.
     key: Bytes,
-    /// Changes up to this revision happened before the watch.
+    /// Changes up to this revision happened before the watch. This is first the revision of the
+    /// order, and then the one at which etcd has created the watch.
     start: i64,
 }
 
 impl Subscriptions {
+    /// Ends the present watches of the lock, and starts new ones if the order asks for them.
     fn apply(&mut self, keys: &Keys, Order { key, after }: Order) {
         for watch_id in self.ids.remove(&key).into_iter().flatten() {
             self.watches.remove(&watch_id);
@@ -90,17 +108,20 @@ impl Subscriptions {
                 cancel: Some(WatchCancel { watch_id }),
             });
         }
+
         let Some(start) = after else { return };
         let of_record = WatchCreate {
             key: keys.record(&key),
             ..WatchCreate::default()
         };
+        // A new contender cannot free the lock, so only deletions matter.
         let of_contenders = WatchCreate {
             key: keys.contenders(&key),
             range_end: range_end(&keys.contenders(&key)),
             filters: vec![WITHOUT_PUTS],
             ..WatchCreate::default()
         };
+
         let ids = [of_record, of_contenders].map(|mut create| {
             let id = self.next_id;
             self.next_id += 1;
@@ -127,29 +148,40 @@ impl Watcher {
         }
     }
 
+    /// Follows one stream after another. Returns only if no more orders can come.
     async fn run(self, mut orders: UnboundedReceiver<Order>) -> Option<()> {
         let mut wanted = Wanted::new();
         let mut pause = FIRST_PAUSE;
         loop {
+            // A client that watches nothing opens no stream.
             if wanted.is_empty() {
                 let order = orders.recv().await?;
                 wanted.insert(order.key, order.after);
             }
+
+            // If a stream has lasted, its end is a new failure, and the pauses begin anew.
             let start = self.clock.now();
             wanted = self.follow(wanted, &mut orders).await;
             if self.clock.now() > start + MAX_PAUSE {
                 pause = FIRST_PAUSE;
             }
+
             // A stream ends after a compaction or a restore, when the login has expired, and when
             // the member or its leader is gone.
             while !wanted.is_empty() {
                 tokio::time::sleep(with_jitter(pause)).await;
                 pause = MAX_PAUSE.min(2 * pause);
+
+                // The next stream starts at the current revision. Any key with the prefix will do
+                // for this read. It also renews a login that has expired, which a stream cannot.
                 let revision = self.connection.revision(&self.keys.timer(0)).await;
                 while let Ok(order) = orders.try_recv() {
                     wanted.insert(order.key, order.after);
                 }
                 wanted.retain(|_, after| after.is_some());
+
+                // The report follows that read, so a change is either seen by the requests of the
+                // lock, or sent on the next stream.
                 // If the member does not answer, the next command finds out, and makes the client
                 // choose another one.
                 wanted.keys().for_each(|key| self.report_unknown_state(key));
@@ -161,7 +193,8 @@ impl Watcher {
         }
     }
 
-    /// Follows one stream until it ends, or one of its watches. Returns what it was watching.
+    /// Opens a stream, and follows it until it ends or one of its watches fails. Returns what it
+    /// was watching.
     async fn follow(&self, wanted: Wanted, orders: &mut UnboundedReceiver<Order>) -> Wanted {
         let (requests, mut to_send) = unbounded_channel();
         let mut subscriptions = Subscriptions {
@@ -173,6 +206,9 @@ impl Watcher {
         for (key, after) in wanted {
             subscriptions.apply(&self.keys, Order { key, after });
         }
+
+        // Opening the stream is part of `responses`. So orders are taken meanwhile, and a failure
+        // to open ends the loop like any later error.
         let to_send = stream::poll_fn(move |context| to_send.poll_recv(context));
         let mut responses = pin!(stream::once(self.connection.watch(to_send)).try_flatten());
         loop {
@@ -194,16 +230,20 @@ impl Watcher {
     /// Reports the changes in a response. Returns whether all watches still work.
     fn receive(&self, subscriptions: &mut Subscriptions, response: &WatchResponse) -> bool {
         let Some(watch) = subscriptions.watches.get_mut(&response.watch_id) else {
-            // The refusal of a new watch has no id.
+            // Late responses for a watch that this client has ended do not matter. But the refusal
+            // of a new watch has no id, so it also arrives here.
             return !(response.created && response.canceled);
         };
+
         if response.created {
-            // After a restore, the watch would skip all changes up to its start.
+            // A restore from a snapshot sets the revision back. The watch would then skip all
+            // changes up to its start.
             if response.header.revision < watch.start {
                 return false;
             }
             watch.start = response.header.revision;
         }
+
         for event in &response.events {
             if event.kv.key == self.keys.record(&watch.key) {
                 let value = if event.is_deletion {
@@ -213,9 +253,12 @@ impl Watcher {
                 };
                 let revision = event.kv.mod_revision;
                 let loaded = record::of_record(value, revision);
+                // A new watch first catches up with changes whose time is not known.
                 let is_prompt = revision > watch.start;
                 self.report(&watch.key, Some(loaded), is_prompt);
             } else if event.kv.key != self.keys.mark(&watch.key) {
+                // The key of another program is gone, but further ones may remain. Tenure's own
+                // key, the mark, needs no report, because a release also changes the record.
                 self.report_unknown_state(&watch.key);
             }
         }
@@ -228,6 +271,7 @@ impl Watcher {
         self.report(key, None, is_prompt);
     }
 
+    /// Sends a change to the engine. `is_prompt` says that etcd has sent it as it happened.
     fn report(&self, key: &Bytes, loaded: Option<Loaded<Version>>, is_prompt: bool) {
         let _ = self.changes.send(Change {
             key: key.clone(),

@@ -24,11 +24,14 @@ pub(crate) async fn facts(api: &Api) -> Result<Vec<(&'static str, String)>, Stor
         ("is_certificate_checked", is_checked.to_string()),
     ];
     facts.extend((!names.is_empty()).then(|| ("only_names", names.join(", "))));
-    // A cluster can forbid both kinds of request.
+
+    // A cluster can forbid the requests for its version and for the rights. Their facts are then
+    // left out.
     if let Ok(Reply::Done(version)) = api.call(Method::GET, "/version", None).await {
         let version = version["gitVersion"].as_str();
         facts.extend(version.map(|it| ("server_version", it.to_owned())));
     }
+
     let ask = async |verb| {
         let mut about = json!({"namespace": namespace, "group": "coordination.k8s.io", "resource": "leases", "verb": verb});
         // The request that creates a Lease has no name that a rule could match.
@@ -48,6 +51,7 @@ pub(crate) async fn facts(api: &Api) -> Result<Vec<(&'static str, String)>, Stor
         let missing = Vec::from_iter(missing.into_iter().flatten());
         facts.push(("missing_rights", missing.join(", ")));
     }
+
     let now = api.now();
     let difference = api.date()?.wall_time(now).abs_diff(now.wall_time);
     facts.push(("clock_difference_ms", (difference / 1_000).to_string()));

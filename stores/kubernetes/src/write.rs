@@ -21,6 +21,9 @@ pub(crate) async fn swap_one(
 ) -> Result<Swapped<Lease>, StoreError> {
     let name = name_of(write.key);
     let sent_at = api.now().tick;
+
+    // The reply to a conflict does not contain the Lease. After a recent slow conflict, a read goes
+    // out together with the write, to save a round trip.
     let reads_early = locked(conflicts).needs_early_read(write.key, sent_at);
     let early_read = pin!(OptionFuture::from(reads_early.then(|| api.get(&name))));
     let attempt = pin!(try_write(api, writer, write));
@@ -36,6 +39,7 @@ pub(crate) async fn swap_one(
             (result, Either::Right(ready(lease)))
         }
     };
+
     let refusal = match result {
         Ok(Some(version)) => {
             let revision = version.revision();
@@ -51,12 +55,16 @@ pub(crate) async fn swap_one(
         }
         Err(error) => return Err(error),
     };
+
+    // The engine needs the current Lease for its next round.
     locked(conflicts).handle_conflict(write.key, sent_at, api.now().tick);
     let lease = match early_read.await {
         // The read can have come before the rival's write.
         Some(Ok(lease)) if lease.object() != write.version.object() => lease,
         _ => api.get(&name).await?,
     };
+
+    // If the Lease exists after all, the refusal to create it was only a conflict.
     match refusal {
         Some(error) if !lease.exists() => Err(error),
         _ => Ok(Swapped::Conflict(lease.loaded())),

@@ -1,4 +1,15 @@
 //! Overlaps attempts to connect, so that neither a silent nor a slow server uses up the timeout.
+//!
+//! A silent server looks like a slow one. So the client does not give up an attempt when it starts
+//! the next one, and takes the first connection that any of them makes. There are three phases:
+//!
+//! 1. Each address gets its first attempt, one every [`HEAD_START`].
+//! 2. While one of these is still open, the addresses get further attempts in turn, one every
+//!    [`RETRY_INTERVAL`].
+//! 3. Once all first attempts have failed, no more are started. If the open ones fail too, the
+//!    last error is the result.
+//!
+//! This module has no timeout. The caller drops the future, and with it all open attempts.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -14,6 +25,7 @@ use crate::store::Clock;
 const HEAD_START: Duration = Duration::from_millis(150);
 /// The time between further attempts. A balancer may pass each of them to another server.
 const RETRY_INTERVAL: Duration = Duration::from_millis(400);
+/// Limits the sockets that silent servers can tie up.
 const MAX_OPEN_ATTEMPTS: usize = 16;
 
 /// An attempt to connect that has not ended yet.
@@ -47,22 +59,30 @@ pub async fn first_connection<T, F: Future<Output = Result<T, StoreError>>>(
     }];
     let mut started = 1;
     let mut pause = Box::pin(pause_after(started));
+    // The number of addresses whose first attempt has failed.
     let mut failed_addresses = 0;
+
+    // The loop runs again after each new attempt, because a future must be polled once before it
+    // can wake this task.
     poll_fn(|cx| {
         loop {
+            // Remove the attempts that have ended, unless one of them decides the result.
             let mut index = 0;
             while let Some(attempt) = attempts.get_mut(index) {
                 let Poll::Ready(result) = attempt.future.as_mut().poll(cx) else {
                     index += 1;
                     continue;
                 };
-                // Only the first attempt counts. While it is silent, further ones are needed.
+
+                // Only the first attempt of an address counts. While it is silent, further ones
+                // are needed, even if some of them fail. After a success, the count is not used.
                 let is_first_for_address = attempt.number < addresses;
                 if is_first_for_address {
                     failed_addresses += 1;
                 }
                 let is_last = failed_addresses == addresses && attempts.len() == 1;
-                // All servers have the same users.
+
+                // All servers have the same users, so the others would deny access too.
                 let is_decisive = match &result {
                     Ok(_) => true,
                     Err(error) => error.fault == StoreFault::Denied,
@@ -72,10 +92,14 @@ pub async fn first_connection<T, F: Future<Output = Result<T, StoreError>>>(
                 }
                 drop(attempts.remove(index));
             }
-            // Otherwise attempts that fail slowly would overlap for ever, and hide their error.
+
+            // Once every address has failed, only wait for the open attempts. Otherwise attempts
+            // that fail slowly would overlap for ever, and hide their error.
             if failed_addresses == addresses {
                 return Poll::Pending;
             }
+
+            // The next attempt waits for the pause, even if the previous one has already failed.
             std::task::ready!(pause.as_mut().poll(cx));
             if attempts.len() == MAX_OPEN_ATTEMPTS {
                 // The oldest attempts stay, because they may only be slow.

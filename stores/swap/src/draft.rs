@@ -70,6 +70,7 @@ impl<'a, V: Clone> Draft<'a, V> {
     pub(crate) fn apply(&mut self, operation: Operation<'_>) -> Result<Output, StoreError> {
         let before = self.record();
         let time = self.wall_time.as_micros();
+
         Ok(match operation {
             Operation::Execute(command) => {
                 let is_renewed = true;
@@ -81,6 +82,7 @@ impl<'a, V: Clone> Draft<'a, V> {
             } => Output::Reply(self.execute(&before, command, is_renewed)),
             Operation::Inspect => {
                 let mut info = before.inspect(time);
+                // Callers see that the leases have probably ended, even before that is certain.
                 if self.known.is_overdue(self.now) {
                     info.remaining = info.remaining.and(Some(Duration::ZERO));
                 }
@@ -101,6 +103,7 @@ impl<'a, V: Clone> Draft<'a, V> {
             }
             Operation::ReadResult => Output::Bytes(self.result().map(Bytes::from)),
             Operation::ChangeResult(ResultChange { token, value, .. }) => {
+                // A change with a token needs the lock. One without a token needs a stored result.
                 let is_changed = match token {
                     Some(token) => before.is_exclusive_holder(token),
                     None => self.result().is_some(),
@@ -121,6 +124,7 @@ impl<'a, V: Clone> Draft<'a, V> {
         (self.known.is_running(result, self.now)).then_some(&result.value)
     }
 
+    /// Executes a command on the copy. `is_renewed` says whether the client renews the lease.
     fn execute(&mut self, before: &Record, command: &Command<'_>, is_renewed: bool) -> Reply {
         let mut command = *command;
         let mut waiter_token = waiter_of(&mut command).map(|(tokens, waiter)| {
@@ -128,6 +132,7 @@ impl<'a, V: Clone> Draft<'a, V> {
             self.adjust_age(&token, waiter);
             token
         });
+
         let mut record = before.clone();
         let reply = record.execute(self.wall_time.as_micros(), &command);
         let granted_token = match (&reply, command.action) {
@@ -144,8 +149,11 @@ impl<'a, V: Clone> Draft<'a, V> {
         if matches!(reply, Reply::Failed { .. }) {
             waiter_token = None;
         }
+
         // A write would disturb the renewals of another program, so waiters do not queue behind it.
         if self.known.foreign_holder(self.now).is_none() {
+            // A grant always starts its entry anew. A waiter does so only when its place is about
+            // to end, because every write goes to all waiters.
             let is_due = |token: &&[u8]| {
                 let entry = find(&self.known.stored.queue, token);
                 entry.is_none_or(|it| {
@@ -157,6 +165,8 @@ impl<'a, V: Clone> Draft<'a, V> {
                 waiter_token.as_deref().filter(is_due),
             ];
             self.store(before, record, &restarted);
+
+            // From this time, other clients see when the next renewal is late, and leave it a gap.
             let mut holders = self.known.stored.holders.iter_mut();
             let own = holders.find(|it| Some(&it.value) == granted_token.as_ref());
             debug_assert_eq!(own.is_some(), granted_token.is_some(), "a grant is written");
@@ -165,6 +175,9 @@ impl<'a, V: Clone> Draft<'a, V> {
                     is_renewed.then(|| (self.real_wall_time - self.delay).as_micros());
             }
         }
+
+        // Remember what this client holds and waits for. That decides what it watches, and which
+        // changes wake its requests.
         let known = &mut self.known;
         for (own, token) in [
             (&mut known.own_holders, granted_token),
@@ -211,6 +224,7 @@ impl<'a, V: Clone> Draft<'a, V> {
             until: until(entry).as_micros(),
             sharing: entry.sharing(),
         };
+
         // The stored order counts. So each waiter has joined before the one behind it.
         let mut least_age = Duration::ZERO;
         let mut queue = Vec::from_iter(stored.queue.iter().rev().map(|entry| {
@@ -227,6 +241,7 @@ impl<'a, V: Clone> Draft<'a, V> {
             }
         }));
         queue.reverse();
+
         Record {
             holders: match known.foreign_holder(self.now) {
                 Some(foreign) => vec![holder(foreign)],
@@ -261,6 +276,7 @@ impl<'a, V: Clone> Draft<'a, V> {
         if after == *before && !tokens.any(|token| is_restarted(token)) {
             return;
         }
+
         let gap_time = gaps::time_to_outlast(&self.known, self.real_wall_time);
         let old = mem::take(&mut self.known.stored);
         let time = self.wall_time;
@@ -271,6 +287,7 @@ impl<'a, V: Clone> Draft<'a, V> {
             shared_fence: after.shared_fence,
             ..Stored::default()
         };
+
         for holder in &after.holders {
             let is_same = before.holders.contains(holder) && !is_restarted(&holder.token);
             let entry = match find(&old.holders, &holder.token) {
@@ -279,6 +296,8 @@ impl<'a, V: Clone> Draft<'a, V> {
             };
             stored.holders.push(entry);
         }
+
+        // The record stores the order of the waiters, and not the times at which they joined.
         after.queue.sort_by_key(|waiter| waiter.joined_at);
         // The order hardly changes, so each search ends near the front.
         let mut old_queue = VecDeque::from(old.queue);
@@ -290,6 +309,7 @@ impl<'a, V: Clone> Draft<'a, V> {
             };
             stored.queue.push(entry);
         }
+
         stored.marker = match after.force_release_marker {
             marker if marker == before.force_release_marker => old.marker,
             marker => marker
@@ -338,6 +358,8 @@ impl<'a, V: Clone> Draft<'a, V> {
         if self.result().is_none() {
             self.known.stored.result = None;
         }
+
+        // Other programs do not read the record, so the store must show them who holds the lock.
         let known = &mut self.known;
         let now = self.now;
         let time_to_end = |entries: &mut dyn Iterator<Item = &Entry>| {
@@ -352,11 +374,14 @@ impl<'a, V: Clone> Draft<'a, V> {
                 tokens: Vec::from_iter(holders.iter().map(|holder| holder.value.clone())),
             },
         };
+
         // The next fence after a deletion comes from a wall clock, so all wall clocks must have passed this fence first.
         let fence = known.stored.fence.map(WallTime::from_micros);
         let fence_end = fence.map_or(WallTime::EPOCH, |fence| fence + wall_time_allowance);
         let keep_fence_for = fence_end.saturating_since(self.real_wall_time);
         let keep_for = time_to_end(&mut known.stored.entries()).max(keep_fence_for);
+
+        // A record that need not be kept is deleted.
         known.exists = !keep_for.is_zero();
         if !known.exists {
             known.stored = Stored::default();
@@ -365,6 +390,7 @@ impl<'a, V: Clone> Draft<'a, V> {
             known.foreign = None;
         }
         known.forget_removed_entries();
+
         Write {
             key,
             version: old.version.clone(),

@@ -110,6 +110,8 @@ impl<V> Known<V> {
         self.version = loaded.version;
         self.exists = loaded.bytes.is_some();
         self.set_revision(loaded.revision);
+
+        // The holders in the record count only while other programs see Tenure as the holder.
         if !matches!(loaded.occupant, Occupant::Tenure) {
             self.stored.holders.clear();
         }
@@ -123,6 +125,9 @@ impl<V> Known<V> {
             }),
             Occupant::Nobody | Occupant::Tenure => None,
         };
+
+        // The duration of an entry counts from when this client first received its write id. So
+        // an entry that is already known keeps its end (rule S27).
         let previous_look = self.confirmed_at.replace(now).unwrap_or(Moment::LONG_AGO);
         for entry in self.stored.entries().chain(&self.foreign) {
             let end = End {
@@ -131,6 +136,9 @@ impl<V> Known<V> {
             };
             self.ends.entry(entry.write_id).or_insert(end);
         }
+
+        // A waiter's age was stored at the time of its write. If that time is not known, assume
+        // the earliest one, so that nobody overtakes the waiter.
         let written_at = if is_prompt { now } else { previous_look };
         for waiter in &self.stored.queue {
             if !self.joined_at.contains_key(&*waiter.value) {
@@ -138,6 +146,7 @@ impl<V> Known<V> {
                 self.joined_at.insert(waiter.value[..].into(), joined_at);
             }
         }
+
         self.has_news |= self.forget_removed_entries();
         Ok(())
     }

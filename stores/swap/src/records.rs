@@ -142,6 +142,8 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
     ) -> Vec<Result<Output, StoreError>> {
         self.receive_changes();
         self.forget_unused();
+
+        // The operations on one key share a write.
         let mut by_key: BTreeMap<&[u8], Vec<_>> = BTreeMap::new();
         for (index, (key, operation)) in operations.iter().enumerate() {
             by_key.entry(key).or_default().push((index, *operation));
@@ -157,6 +159,8 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
             patience: (operations.iter().map(|(_, it)| gaps::patience(it)))
                 .fold(timeout / 3, Duration::min),
         };
+
+        // If the store falls silent, the rounds are cancelled. `batch` keeps what has finished.
         let groups = groups.collect();
         let clock = self.clock.clone();
         let deadline = Deadline::new(self.now(), timeout);
@@ -164,6 +168,9 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         future::or(rounds, deadline.silence(&clock)).await;
         self.batch_time = self.now().saturating_since(deadline.started_at);
         self.has_timed_out = batch.outputs.iter().any(Option::is_none);
+
+        // Without a watch, no change wakes the requests of a lock. So note the missing watches,
+        // and let a waiter that is far back in the queue look again in time.
         for ((key, operation), output) in iter::zip(operations, &mut batch.outputs) {
             self.collect_news(key);
             let is_watched = self.watched.contains_key(*key);
@@ -175,6 +182,8 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
                 }
             }
         }
+
+        // An operation without an output may have been executed if writes were on their way.
         let no_reply = || {
             Err(StoreError {
                 maybe_executed: batch.is_writing,
@@ -194,16 +203,20 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
     ) {
         let mut conflicts = 0;
         let mut has_paused = false;
+
         while !groups.is_empty() {
             let mut to_read = Vec::new();
             let mut to_write = Vec::new();
             let mut writes = Vec::new();
             let began_at = self.now();
             let has_time = deadline.allows_round(began_at);
+
             // Others have probably written during the pause.
             if mem::take(&mut has_paused) && has_time {
                 to_read = mem::take(&mut groups);
             }
+
+            // Once the time is up, a group can still finish, but it gets no further read or write.
             for group in mem::take(&mut groups) {
                 match self.plan(&group, deadline).await {
                     Ok(Plan::Finish(outputs)) => {
@@ -219,6 +232,9 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
                     Err(error) => batch.fail(&group, error),
                 }
             }
+
+            // A group returns to `groups` after a conflict, or if only its empty record was
+            // written. A pause may follow only if all that return are refusals with a conflict.
             let mut may_pause = to_read.is_empty();
             let mut results = Vec::new();
             if !writes.is_empty() {
@@ -248,6 +264,7 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
                     Err(error) => batch.fail(&group, error),
                 }
             }
+
             if !to_read.is_empty() {
                 let keys = Vec::from_iter(to_read.iter().map(|group| group.key));
                 for (group, loaded) in iter::zip(to_read, self.store.read(&keys).await) {
@@ -255,9 +272,12 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
                 }
                 deadline.handle_reply(self.now());
             }
+
+            // The next round must know which entries have ended in the records that were loaded.
             if let Err(error) = self.ask_timers(&groups).await {
                 return (groups.iter()).for_each(|group| batch.fail(group, error.clone()));
             }
+
             // Holders try again at once. Waiters that only keep their places make room for them.
             if may_pause && !groups.is_empty() {
                 let round_time = self.now().saturating_since(began_at);
@@ -429,6 +449,7 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
     ) -> Option<Group<'a>> {
         let now = self.now();
         let known = self.known.entry(group.key.to_vec()).or_default();
+        // A read does not tell when the record was written.
         let is_prompt = false;
         if let Err(error) = loaded.and_then(|loaded| known.load(loaded, now, is_prompt)) {
             batch.fail(&group, error);
