@@ -120,7 +120,8 @@ impl Cluster {
     /// Begins to move the slot of `key` to `target`, key by key. Does nothing if the slot is already open.
     pub fn open_slot(&self, key: &str, target: &ServerHandle) {
         let mut state = self.lock();
-        let (slot, target) = (slot_of(key.as_bytes()), state.index_of(target));
+        let slot = slot_of(key.as_bytes());
+        let target = state.index_of(target);
         let source = state.map.owners[slot];
         if source != target {
             let target = *state.open_slots.entry(slot).or_insert(target);
@@ -130,7 +131,8 @@ impl Cluster {
 
     /// Moves a key to the target of its slot, if the slot is open.
     pub fn move_key(&self, key: &str) {
-        let (state, slot) = (self.lock(), slot_of(key.as_bytes()));
+        let state = self.lock();
+        let slot = slot_of(key.as_bytes());
         if let Some(target) = state.open_slots.get(&slot) {
             state.move_keys(state.map.owners[slot], *target, |it| it == key.as_bytes());
         }
@@ -139,7 +141,8 @@ impl Cluster {
     /// Gives the slot of `key` and its keys to `target` in one step. If the slot is open, that migration is completed first.
     pub fn move_slot(&self, key: &str, target: &ServerHandle) {
         let mut state = self.lock();
-        let (slot, target) = (slot_of(key.as_bytes()), state.index_of(target));
+        let slot = slot_of(key.as_bytes());
+        let target = state.index_of(target);
         state.close_slot(slot);
         let source = state.map.owners[slot];
         state.hand_over(source, target, |it| it == slot);
@@ -147,11 +150,13 @@ impl Cluster {
 
     /// Completes all migrations, and replaces `old` with a new node that has all its slots and keys. If `old` runs, it redirects.
     pub fn fail_over(&self, old: &ServerHandle) -> ServerHandle {
-        let (new, mut state) = (self.add_node(), self.lock());
+        let new = self.add_node();
+        let mut state = self.lock();
         for slot in Vec::from_iter(state.open_slots.keys().copied()) {
             state.close_slot(slot);
         }
-        let (source, target) = (state.index_of(old), state.index_of(&new));
+        let source = state.index_of(old);
+        let target = state.index_of(&new);
         state.hand_over(source, target, |_| true);
         new
     }
@@ -275,7 +280,8 @@ impl Server {
         };
         let slot = slot_of(keys.first()?);
         let missing = keys.iter().filter(|key| self.keys.stored(key).is_none());
-        let (missing, owner) = (missing.count(), node.map.owners[slot]);
+        let missing = missing.count();
+        let owner = node.map.owners[slot];
         let redirect = |kind, to: usize| format!("{kind} {slot} {}:{PORT}", node.map.hosts[to]);
         let try_again = || "TRYAGAIN Multiple keys request during rehashing of slot".to_owned();
         let error = match (node.open_slots.get(&slot), &mut node.refusal) {
@@ -320,7 +326,8 @@ impl SlotMap {
         };
         let mut end = 0;
         let ranges = self.owners.chunk_by(|a, b| a == b).map(|range| {
-            let (host, start) = (&self.hosts[range[0]], end);
+            let host = &self.hosts[range[0]];
+            let start = end;
             end += range.len() as i64;
             let mut items = vec![ServerReply::Int(start), ServerReply::Int(end - 1)];
             items.push(node(host.clone()));

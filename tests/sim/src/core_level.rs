@@ -25,7 +25,7 @@ use crate::encode::{encode, encode_push};
 use crate::history::{Fault, MIN_EVENTS, Report, sharing, waiter_lease};
 use crate::keys::ServerModel;
 use crate::server::Server;
-use crate::tap::CommandStream;
+use crate::tap::{CommandStream, SendTime};
 use crate::tracking::Push;
 use machine::ReplayableClient;
 
@@ -98,6 +98,15 @@ enum RequestPhase {
     Lost,
 }
 
+/// The arguments of [`History::flush`].
+#[derive(Clone, Copy)]
+struct Flush {
+    /// Whether the socket accepts all bytes. Otherwise it accepts one write of at most 100 bytes.
+    whole: bool,
+    /// Whether the state machine has just handled its timeouts.
+    timeouts_handled: bool,
+}
+
 /// Runs the core-level history of `seed`. If `record` is set, the report contains a trace.
 pub fn run(seed: u64, record: bool) -> Report {
     let mut rng = Rng::new(seed ^ 0xc0de_1e7e_1000);
@@ -106,9 +115,10 @@ pub fn run(seed: u64, record: bool) -> Report {
     let epoch = Duration::from_secs(1_700_000_000);
     let assumed = faults::draw_assumptions(&mut rng);
     // The drift is either within the margin, or can be far beyond it.
-    let max: i64 = match assumed.has(Assumption::A2) {
-        true => 40_000,
-        false => 400_000,
+    let max: i64 = if assumed.has(Assumption::A2) {
+        40_000
+    } else {
+        400_000
     };
     let nodes = 2 + rng.next_u64() % 2;
     let nodes = (0..nodes as usize).map(|client| {
@@ -243,11 +253,15 @@ impl History {
             }
         }
         this.machine.timeout(now);
-        self.flush(node, whole, true);
+        let flush = Flush {
+            whole,
+            timeouts_handled: true,
+        };
+        self.flush(node, flush);
     }
 
     /// Handles the outputs of the state machine. If timeouts were just handled, checks that an idle machine has no overdue deadline.
-    fn flush(&mut self, node: usize, whole: bool, timeouts_handled: bool) {
+    fn flush(&mut self, node: usize, flush: Flush) {
         let now = self.local(node);
         let part = 1 + self.below(100) as usize;
         loop {
@@ -268,7 +282,7 @@ impl History {
                 Output::Disconnect => self.abort(node),
                 Output::Connect => self.nodes[node].is_connecting = true,
                 Output::Transmit(bytes) => {
-                    let n = if whole {
+                    let n = if flush.whole {
                         bytes.len()
                     } else {
                         bytes.len().min(part)
@@ -278,13 +292,13 @@ impl History {
                     send_buffer.extend_from_slice(&bytes[..n]);
                     self.record_sent(node, &send_buffer);
                     self.send_buffer = send_buffer;
-                    if !whole {
+                    if !flush.whole {
                         return;
                     }
                 }
                 Output::Idle => {
                     let deadline = self.nodes[node].machine.redis().deadline();
-                    if timeouts_handled && deadline.is_due(now) {
+                    if flush.timeouts_handled && deadline.is_due(now) {
                         self.report_violation(format!(
                             "idle at {now:?} with a deadline of {deadline:?}"
                         ));
@@ -297,7 +311,12 @@ impl History {
 
     /// Sends bytes, and splits them into commands for the server and the ledger.
     fn record_sent(&mut self, node: usize, bytes: &[u8]) {
-        let (now, client_time, stamp) = (self.now, self.local(node), self.stamp());
+        let client_time = self.local(node);
+        let time = SendTime {
+            stamp: self.stamp(),
+            at: self.now,
+            client_time,
+        };
         self.log(|| format!("node {node} writes {}", bytes.escape_ascii()));
         let this = &mut self.nodes[node];
         let Some(connection) = &mut this.connection else {
@@ -307,7 +326,7 @@ impl History {
         let from = (this.client, connection.number);
         let ledger = &mut self.ledger;
         let up = &mut connection.up;
-        up.write(from, bytes, (stamp, now, client_time), |command| {
+        up.write(from, bytes, time, |command| {
             ledger.sent(command);
         });
         up.arrived += bytes.len() as u64;
@@ -325,13 +344,15 @@ impl History {
     }
 
     fn handle_event(&mut self, node: usize, id: LeaseId, kind: &EventKind) {
-        let (now, stamp) = (self.local(node), self.stamp());
+        let now = self.local(node);
+        let stamp = self.stamp();
         self.log(|| format!("node {node} lease {} reports {kind:?}", id.to_bits()));
         let Some(active) = self.nodes[node].leases.get_mut(&id.to_bits()) else {
             // The caller has already dropped the request.
             return;
         };
-        let (request, phase) = (active.request, active.phase);
+        let request = active.request;
+        let phase = active.phase;
         let is_expected = match (kind, phase) {
             (EventKind::Acquired { fence, .. }, RequestPhase::Requested) => {
                 active.phase = RequestPhase::Held;
@@ -451,7 +472,8 @@ impl History {
     /// Executes the next command of a connection, and returns the encoded reply.
     fn execute(&mut self, up: &mut CommandStream, resp3: &mut bool) -> Option<Vec<u8>> {
         let command = up.next()?;
-        let (now, ledger) = (self.now, &mut self.ledger);
+        let now = self.now;
+        let ledger = &mut self.ledger;
         let counts = &mut self.report.counts;
         let reply = self
             .server
@@ -475,11 +497,14 @@ impl History {
             2 | 3 => Wait::For(Duration::from_micros(1 + self.below(1_500_000))),
             _ => Wait::Forever,
         };
-        let sharing = match self.has_shared_locks {
-            true => sharing(lease.as_millis() / 27),
-            false => Sharing::Exclusive,
+        let sharing = if self.has_shared_locks {
+            sharing(lease.as_millis() / 27)
+        } else {
+            Sharing::Exclusive
         };
-        let is_fair = sharing.is_shared() || (lease.as_millis() / 3).is_multiple_of(3);
+        let asks_for_fairness = (lease.as_millis() / 3).is_multiple_of(3);
+        let is_fair = sharing.is_shared() || asks_for_fairness;
+        let limits_waiters = asks_for_fairness && (lease.as_millis() / 9).is_multiple_of(2);
         let spec = RequestSpec {
             lease,
             wait,
@@ -492,10 +517,7 @@ impl History {
                 0 if !sharing.is_shared() => lease * 3 / 2,
                 _ => Duration::ZERO,
             },
-            max_waiters: (lease.as_millis() / 9)
-                .is_multiple_of(2)
-                .then_some(1)
-                .filter(|_| (lease.as_millis() / 3).is_multiple_of(3)),
+            max_waiters: limits_waiters.then_some(1),
             // The server has no replicas at this level.
             replicas: None,
             sharing,
@@ -538,17 +560,21 @@ impl History {
 
     /// Picks a random lease of a node, and may release, abandon, renew or drop it.
     fn use_random_lease(&mut self, node: usize) {
-        let (now, true_now, stamp) = (self.local(node), self.now, self.stamp());
+        let now = self.local(node);
+        let true_now = self.now;
+        let stamp = self.stamp();
         let count = self.nodes[node].leases.len() as u64;
         if count == 0 {
             return;
         }
-        let (at, what) = (self.below(count) as usize, self.below(10));
+        let at = self.below(count) as usize;
+        let what = self.below(10);
         let this = &mut self.nodes[node];
-        let Some((bits, active)) = this.leases.iter_mut().nth(at) else {
+        let Some((&bits, active)) = this.leases.iter_mut().nth(at) else {
             return;
         };
-        let (bits, id, request) = (*bits, active.id, active.request);
+        let id = active.id;
+        let request = active.request;
         let action = match (active.phase, what) {
             (RequestPhase::Held, 0..=3) => {
                 active.phase = RequestPhase::Releasing;
@@ -584,7 +610,11 @@ impl History {
 
     fn flush_sometimes(&mut self, node: usize) {
         if self.below(2) == 0 {
-            self.flush(node, true, false);
+            let flush = Flush {
+                whole: true,
+                timeouts_handled: false,
+            };
+            self.flush(node, flush);
         }
     }
 
@@ -611,24 +641,13 @@ impl History {
                     .and_then(|lease| lease.valid_until());
                 let valid_until = valid_until.unwrap_or(now);
                 let request = active.request;
-                if self.ledger.rotates(request) {
-                    let own = leases
-                        .lease(active.id)
-                        .and_then(|lease| lease.own_token_attempt_numbers().next());
-                    let token = own
-                        .and_then(|own| leases.tokens(active.id).map(|tokens| tokens.token(own)));
-                    // Only a token from a rotation counts. Both clones may have written a token with the original secret.
-                    let acquired = leases.tokens(active.id).map(|tokens| tokens.token(1));
-                    let secret = |token: &Token| secret(token.as_bytes()).to_vec();
-                    let fresh = token.filter(|token| {
-                        acquired.as_ref().map(secret) != Some(secret(token))
-                            && !self.cloned_tokens.contains(token.as_bytes())
-                    });
-                    if fresh.is_some() && rotated.insert(request, number).is_some() {
-                        broken.push(format!(
-                            "A5 two clones hold the lock of request {request}, although both have rotated their token"
-                        ));
-                    }
+                if self.ledger.rotates(request)
+                    && self.has_rotated_token(node, active.id)
+                    && rotated.insert(request, number).is_some()
+                {
+                    broken.push(format!(
+                        "A5 two clones hold the lock of request {request}, although both have rotated their token"
+                    ));
                 }
                 let key = leases.key(active.id);
                 let on_server = self.server.tokens(self.now, key);
@@ -659,12 +678,30 @@ impl History {
             .for_each(|text| self.report_violation(text));
     }
 
+    /// Returns whether a lease has a token from a rotation that no clone of its process knows.
+    fn has_rotated_token(&self, node: &Node, id: LeaseId) -> bool {
+        let leases = node.machine.redis().leases();
+        let own = leases
+            .lease(id)
+            .and_then(|lease| lease.own_token_attempt_numbers().next());
+        let token = own.and_then(|own| leases.tokens(id).map(|tokens| tokens.token(own)));
+        // Only a token from a rotation counts. Both clones may have written a token with the original secret.
+        let acquired = leases.tokens(id).map(|tokens| tokens.token(1));
+        let secret = |token: &Token| secret(token.as_bytes()).to_vec();
+        token.is_some_and(|token| {
+            acquired.as_ref().map(secret) != Some(secret(&token))
+                && !self.cloned_tokens.contains(token.as_bytes())
+        })
+    }
+
     /// Ends all faults and drops all requests. Checks that every state machine finishes and that no lock stays on the server.
     fn shut_down(&mut self) {
         self.log(|| "all faults end, and all requests are dropped".to_owned());
         self.heal();
         for node in 0..self.nodes.len() {
-            let (now, true_now, stamp) = (self.local(node), self.now, self.stamp());
+            let now = self.local(node);
+            let true_now = self.now;
+            let stamp = self.stamp();
             let this = &mut self.nodes[node];
             for active in std::mem::take(&mut this.leases).into_values() {
                 self.ledger

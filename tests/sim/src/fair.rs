@@ -20,6 +20,24 @@ pub(crate) struct ScriptRun<'a> {
 
 pub(crate) type ScriptResult<T> = Result<T, ServerReply>;
 
+/// The arguments of `ACQUIRE_FAIR`, and the key of the fence counter.
+struct AcquireArguments<'a> {
+    token: &'a [u8],
+    /// The length of the lease.
+    ms: &'a [u8],
+    /// The queue entry. Empty if the request does not wait.
+    entry: &'a [u8],
+    waited_us: &'a [u8],
+    counter: &'a [u8],
+    /// The number that the fence must exceed. Empty if the request needs no fence.
+    floor: &'a [u8],
+    max_waiters: Option<i64>,
+    /// The maximum number of holders, or `*`. `None` if the request is exclusive.
+    limit: Option<&'a [u8]>,
+    /// The tokens of the earlier attempts of a shared request.
+    earlier_tokens: &'a [Vec<u8>],
+}
+
 impl Server {
     /// `ACQUIRE_FAIR`
     pub(crate) fn acquire_fair(
@@ -28,7 +46,7 @@ impl Server {
         keys: &[Vec<u8>],
         arguments: &[Vec<u8>],
     ) -> ServerReply {
-        let ([key, _, _, counter], [token, ms, entry, waited_us, floor, max_waiters @ ..]) =
+        let ([key, _, _, counter], [token, ms, entry, waited_us, floor, optional @ ..]) =
             (keys, arguments)
         else {
             return ServerReply::Error(
@@ -43,26 +61,25 @@ impl Server {
             Some(KeyValue::Text(token)) => Some(token.clone()),
             Some(KeyValue::List(_) | KeyValue::Sorted(_)) => return ServerReply::Int(0),
         };
-        let (max_waiters, limit) = (
-            max_waiters
-                .first()
-                .and_then(|max_waiters| number(max_waiters)),
-            max_waiters.get(1..),
-        );
-        let shared_args = limit.and_then(<[_]>::split_first);
-        let max_waiters = max_waiters.filter(|max_waiters| *max_waiters > 0);
-        let result = run.acquire_fair(
-            current,
-            (token, ms),
-            (entry, waited_us, max_waiters),
-            (counter, floor),
-            shared_args,
-        );
+        let max_waiters = optional.first().and_then(|max_waiters| number(max_waiters));
+        let arguments = AcquireArguments {
+            token,
+            ms,
+            entry,
+            waited_us,
+            counter,
+            floor,
+            max_waiters: max_waiters.filter(|max_waiters| *max_waiters > 0),
+            limit: optional.get(1).map(Vec::as_slice),
+            earlier_tokens: optional.get(2..).unwrap_or_default(),
+        };
+        let result = run.acquire_fair(current, arguments);
         let wrote = run.wrote;
         let reply = result.unwrap_or_else(|reply| reply);
-        match wrote {
-            true => self.fail_if_injected(reply),
-            false => reply,
+        if wrote {
+            self.fail_if_injected(reply)
+        } else {
+            reply
         }
     }
 
@@ -110,13 +127,21 @@ impl<'a> ScriptRun<'a> {
     fn acquire_fair(
         &mut self,
         mut current: Option<Vec<u8>>,
-        (token, ms): (&[u8], &[u8]),
-        (entry, waited_us, max_waiters): (&[u8], &[u8], Option<i64>),
-        (counter, floor): (&[u8], &[u8]),
-        shared_args: Option<(&Vec<u8>, &[Vec<u8>])>,
+        arguments: AcquireArguments<'_>,
     ) -> ScriptResult<ServerReply> {
+        let AcquireArguments {
+            token,
+            ms,
+            entry,
+            waited_us,
+            counter,
+            floor,
+            max_waiters,
+            limit,
+            earlier_tokens,
+        } = arguments;
         self.remove_expired_waiters()?;
-        let mut holders = self.holders_without(shared_args.map_or(&[], |(_, earlier)| earlier))?;
+        let mut holders = self.holders_without(earlier_tokens)?;
         let first = self.first()?;
         let ticket = self.ticket(entry, waited_us)?;
         let own = hand_over_token(entry);
@@ -130,9 +155,9 @@ impl<'a> ScriptRun<'a> {
             Some((other, before)) => other == entry || (!entry.is_empty() && ticket < *before),
         };
         let has_room = current.is_none()
-            && match (&holders, shared_args) {
+            && match (&holders, limit) {
                 (None, _) => true,
-                (Some(holders), Some((limit, _))) => holders.have_room(limit),
+                (Some(holders), Some(limit)) => holders.have_room(limit),
                 (Some(_), None) => false,
             };
         if was_handed_over || (has_room && is_first) {
@@ -149,7 +174,7 @@ impl<'a> ScriptRun<'a> {
                 };
                 fence = i64::try_from(issued).unwrap_or(i64::MAX);
             }
-            let Some((limit, _)) = shared_args else {
+            let Some(limit) = limit else {
                 self.set(token, ms)?;
                 self.leave(entry)?;
                 return Ok(ServerReply::Int(fence));
@@ -160,7 +185,7 @@ impl<'a> ScriptRun<'a> {
             }
             let ms = number(ms).and_then(|ms| u64::try_from(ms).ok());
             self.add(token, ms.unwrap_or_default(), limit)?;
-            if let Some(own) = own.filter(|_| was_admitted) {
+            if was_admitted && let Some(own) = own {
                 self.remove_member(own)?;
             }
             self.leave(entry)?;
@@ -274,14 +299,13 @@ impl<'a> ScriptRun<'a> {
 
     /// Removes the waiters whose waiter lease has expired.
     fn remove_expired_waiters(&mut self) -> ScriptResult<()> {
-        let (queue, alive) = (&self.keys[1], &self.keys[2]);
+        let alive = &self.keys[2];
         self.read(alive);
         let ms = self.now_ms();
         let alive = self.server.keys.scores(alive)?;
         let dead = alive.iter().filter(|(_, until)| **until <= ms);
         let mut dead: Vec<_> = dead.map(|(entry, until)| (*until, entry.clone())).collect();
         dead.sort();
-        let _ = queue;
         dead.into_iter()
             .try_for_each(|(_, entry)| self.leave(&entry))
     }
@@ -320,7 +344,8 @@ impl<'a> ScriptRun<'a> {
     }
 
     fn join(&mut self, entry: &[u8], ticket: i64) -> ScriptResult<()> {
-        let (queue, alive) = (&self.keys[1], &self.keys[2]);
+        let queue = &self.keys[1];
+        let alive = &self.keys[2];
         let until = self.now_ms() + i64::try_from(waiter_lease(entry)).unwrap_or(0);
         self.check_memory()?;
         self.server.keys.add(queue, entry, ticket)?;
@@ -410,9 +435,10 @@ impl Keys {
         let expires = self.expires(key);
         let mut scores = self.scores(key)?;
         if scores.remove(member).is_some() {
-            match scores.is_empty() {
-                true => drop(self.remove(key)),
-                false => self.put(key, KeyValue::Sorted(scores), expires),
+            if scores.is_empty() {
+                self.remove(key);
+            } else {
+                self.put(key, KeyValue::Sorted(scores), expires);
             }
         }
         Ok(())

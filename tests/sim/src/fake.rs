@@ -89,8 +89,8 @@ impl FakeServer {
     pub fn send<A: AsRef<[u8]>>(&mut self, connection: usize, words: &[A]) {
         let words: Vec<Vec<u8>> = words.iter().map(|word| word.as_ref().to_vec()).collect();
         let state = self.connections.entry(connection).or_default();
-        let (now, resp3) = (self.now, &mut state.resp3);
-        let reply = self.server.execute(now, connection, &words, resp3);
+        let resp3 = &mut state.resp3;
+        let reply = self.server.execute(self.now, connection, &words, resp3);
         let late = self.server.keys.tracking.take_after_reply();
         self.send_notifications();
         let state = self.connections.entry(connection).or_default();

@@ -33,9 +33,10 @@ impl Server {
             for (name, value) in &self.settings {
                 if matches(&pattern, name.as_bytes()) {
                     // If the argument is not a pattern, the reply keeps its upper and lower case.
-                    let spelled = match is_literal {
-                        true => String::from_utf8_lossy(wanted).into_owned(),
-                        false => name.clone(),
+                    let spelled = if is_literal {
+                        String::from_utf8_lossy(wanted).into_owned()
+                    } else {
+                        name.clone()
                     };
                     found.insert(name, (spelled, value.clone()));
                 }

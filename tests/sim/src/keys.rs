@@ -128,7 +128,8 @@ pub(crate) enum RemovalCause {
 impl Keys {
     /// Removes expired keys. Their readers are notified later: when a command accesses the key, or in [`sweep`](Keys::sweep).
     pub(crate) fn expire(&mut self, now_ms: u64) {
-        let (tracking, removals) = (&mut self.tracking, &mut self.removals);
+        let tracking = &mut self.tracking;
+        let removals = &mut self.removals;
         self.entries.retain(|key, entry| match entry.expires {
             Some(at) if at <= now_ms => {
                 tracking.mark_expired(key, at);
@@ -256,7 +257,8 @@ impl Keys {
             }
         };
         let both_before = start < 0 && end < 0 && start > end;
-        let (from, to) = (place(start), place(end).min(len - 1));
+        let from = place(start);
+        let to = place(end).min(len - 1);
         if both_before || from > to {
             return ServerReply::Bulk(Vec::new());
         }
@@ -482,6 +484,8 @@ pub(crate) fn number(text: &[u8]) -> Option<i64> {
         [b'1'..=b'9', ..] => true,
         _ => false,
     };
-    let text = std::str::from_utf8(text).ok().filter(|_| plain)?;
-    text.parse().ok()
+    if !plain {
+        return None;
+    }
+    std::str::from_utf8(text).ok()?.parse().ok()
 }

@@ -9,7 +9,7 @@ use tenure_core::commands;
 use tenure_core::time::Tick;
 
 use crate::keys::{Entries, KeyValue};
-use crate::net::Link;
+use crate::net::{Direction, Link};
 use crate::runtime::SimRuntime;
 use crate::server::{Executed, Role, Server, ServerMode};
 use crate::shared::StoredToken;
@@ -127,7 +127,8 @@ impl Client {
 
     /// Returns what this client has done on the network so far.
     pub fn traffic(&self) -> Traffic {
-        let (inner, mut traffic) = (self.world.lock(), Traffic::default());
+        let inner = self.world.lock();
+        let mut traffic = Traffic::default();
         for connection in inner.connections.iter().filter(|it| it.client == self.id) {
             traffic.dials += 1;
             traffic.open_connections += u64::from(!connection.aborted && !connection.dropped);
@@ -186,8 +187,8 @@ impl Client {
             let connection = &inner.connections[id];
             if connection.client == self.id && connection.server == server.id && !connection.dropped
             {
-                inner.end(id, false);
-                inner.end(id, true);
+                inner.end(id, Direction::ToClient);
+                inner.end(id, Direction::ToServer);
             }
         }
     }
@@ -236,7 +237,7 @@ impl ServerHandle {
         inner.servers[self.id].1.down = true;
         for id in 0..inner.connections.len() {
             if inner.connections[id].server == self.id && !inner.connections[id].dropped {
-                inner.end(id, false);
+                inner.end(id, Direction::ToClient);
                 inner.connections[id].dropped = true;
             }
         }
@@ -246,9 +247,10 @@ impl ServerHandle {
     /// Starts the server again, with or without its data.
     pub fn start(&self, with_data: bool) {
         self.with(|server, now| {
-            let entries = match with_data {
-                true => server.keys.entries().clone(),
-                false => Entries::new(),
+            let entries = if with_data {
+                server.keys.entries().clone()
+            } else {
+                Entries::new()
             };
             server.restart(now, entries);
         });

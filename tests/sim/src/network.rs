@@ -9,8 +9,8 @@ use tenure_core::time::Tick;
 
 use crate::encode::{encode, encode_push};
 use crate::keys::ServerReply;
-use crate::net::{Link, Pipe};
-use crate::tap::{SentCommand, TapEvent};
+use crate::net::{Direction, Link, Pipe};
+use crate::tap::{SendTime, SentCommand, TapEvent};
 use crate::tracking::Push;
 use crate::world::{EventId, ScheduledEvent, WorldState};
 
@@ -37,13 +37,13 @@ impl WorldState {
             ScheduledEvent::Wake(waker) => vec![waker],
             ScheduledEvent::Arrive {
                 connection,
-                to_server,
+                direction,
                 bytes,
-            } => self.arrive(connection, to_server, bytes),
+            } => self.arrive(connection, direction, bytes),
             ScheduledEvent::End {
                 connection,
-                to_server,
-            } => self.ended(connection, to_server),
+                direction,
+            } => self.ended(connection, direction),
             ScheduledEvent::Replicated { server } => {
                 self.replicated(server);
                 Vec::new()
@@ -68,15 +68,19 @@ impl WorldState {
     }
 
     /// Sends bytes in chunks that arrive in order.
-    pub(crate) fn send(&mut self, id: usize, to_server: bool, bytes: &[u8]) {
-        let (client, server) = (self.connections[id].client, self.connections[id].server);
+    pub(crate) fn send(&mut self, id: usize, direction: Direction, bytes: &[u8]) {
+        let client = self.connections[id].client;
+        let server = self.connections[id].server;
         let link = self.link(client, server);
         for chunk in bytes.chunks(link.max_chunk.max(1)) {
             let latency = self.latency(client, server);
             let arrival = (self.now + latency).as_micros();
-            let pipe = self.pipe(id, to_server);
+            let pipe = self.pipe(id, direction);
             pipe.in_flight += chunk.len();
-            if link.silent || (link.holds_replies && !to_server) || !pipe.held_back.is_empty() {
+            if link.silent
+                || (link.holds_replies && direction == Direction::ToClient)
+                || !pipe.held_back.is_empty()
+            {
                 pipe.held_back.push_back(chunk.to_vec());
                 continue;
             }
@@ -86,27 +90,27 @@ impl WorldState {
                 at,
                 ScheduledEvent::Arrive {
                     connection: id,
-                    to_server,
+                    direction,
                     bytes: chunk.to_vec(),
                 },
             );
         }
     }
 
-    fn arrive(&mut self, id: usize, to_server: bool, bytes: Vec<u8>) -> Vec<Waker> {
+    fn arrive(&mut self, id: usize, direction: Direction, bytes: Vec<u8>) -> Vec<Waker> {
         let connection = &self.connections[id];
-        let gone = if to_server {
+        let gone = if direction == Direction::ToServer {
             connection.dropped
         } else {
             connection.aborted
         };
-        let pipe = self.pipe(id, to_server);
+        let pipe = self.pipe(id, direction);
         pipe.in_flight = pipe.in_flight.saturating_sub(bytes.len());
         let mut wakers: Vec<Waker> = pipe.writer.take().into_iter().collect();
         if gone {
             return wakers;
         }
-        if to_server {
+        if direction == Direction::ToServer {
             // Only the count is needed, because the bytes were parsed when the client wrote them.
             self.connections[id].written.arrived += bytes.len() as u64;
             self.serve(id);
@@ -119,12 +123,12 @@ impl WorldState {
     }
 
     /// Delivers the end of the stream to the reader.
-    fn ended(&mut self, id: usize, to_server: bool) -> Vec<Waker> {
-        let pipe = self.pipe(id, to_server);
+    fn ended(&mut self, id: usize, direction: Direction) -> Vec<Waker> {
+        let pipe = self.pipe(id, direction);
         pipe.closed = true;
         let mut wakers: Vec<Waker> = pipe.reader.take().into_iter().collect();
         wakers.extend(pipe.caller.take());
-        if to_server {
+        if direction == Direction::ToServer {
             let connection = &mut self.connections[id];
             connection.dropped = true;
             let server = &mut self.servers[connection.server].1;
@@ -136,11 +140,12 @@ impl WorldState {
     }
 
     /// Closes one direction gracefully. The reader sees the end after all bytes in flight.
-    pub(crate) fn end(&mut self, id: usize, to_server: bool) {
-        let (client, server) = (self.connections[id].client, self.connections[id].server);
+    pub(crate) fn end(&mut self, id: usize, direction: Direction) {
+        let client = self.connections[id].client;
+        let server = self.connections[id].server;
         let latency = self.latency(client, server);
         let arrival = (self.now + latency).as_micros();
-        let pipe = self.pipe(id, to_server);
+        let pipe = self.pipe(id, direction);
         if !pipe.held_back.is_empty() {
             pipe.closes_after_held_back = true;
             return;
@@ -151,7 +156,7 @@ impl WorldState {
             at,
             ScheduledEvent::End {
                 connection: id,
-                to_server,
+                direction,
             },
         );
     }
@@ -162,7 +167,14 @@ impl WorldState {
             return;
         }
         let link = self.link(self.connections[id].client, self.connections[id].server);
-        let is_in_flight = |event: &ScheduledEvent| matches!(event, ScheduledEvent::Arrive { connection, to_server: true, .. } if *connection == id);
+        let is_in_flight = |event: &ScheduledEvent| match event {
+            ScheduledEvent::Arrive {
+                connection,
+                direction,
+                ..
+            } => *connection == id && *direction == Direction::ToServer,
+            _ => false,
+        };
         let keys: Vec<_> = self
             .events
             .iter()
@@ -177,7 +189,7 @@ impl WorldState {
         }
         late.extend(self.connections[id].up.held_back.drain(..));
         let Some(delay) = link.late_commands else {
-            self.end(id, true);
+            self.end(id, Direction::ToServer);
             return;
         };
         let mut at = self.now + delay;
@@ -186,7 +198,7 @@ impl WorldState {
                 at,
                 ScheduledEvent::Arrive {
                     connection: id,
-                    to_server: true,
+                    direction: Direction::ToServer,
                     bytes,
                 },
             );
@@ -196,7 +208,7 @@ impl WorldState {
             at,
             ScheduledEvent::End {
                 connection: id,
-                to_server: true,
+                direction: Direction::ToServer,
             },
         );
     }
@@ -209,32 +221,33 @@ impl WorldState {
     ) {
         let link = self.links.entry((client, server)).or_default();
         change(link);
-        let (silent, holds_replies) = (link.silent, link.holds_replies);
+        let silent = link.silent;
+        let holds_replies = link.holds_replies;
         // Send the chunks that were held back, in order.
         for id in 0..self.connections.len() {
             let connection = &self.connections[id];
             if connection.client != client || connection.server != server {
                 continue;
             }
-            for to_server in [true, false] {
-                if silent || (holds_replies && !to_server) {
+            for direction in [Direction::ToServer, Direction::ToClient] {
+                if silent || (holds_replies && direction == Direction::ToClient) {
                     continue;
                 }
-                let held_back = std::mem::take(&mut self.pipe(id, to_server).held_back);
+                let held_back = std::mem::take(&mut self.pipe(id, direction).held_back);
                 for chunk in held_back {
-                    self.pipe(id, to_server).in_flight -= chunk.len();
-                    self.send(id, to_server, &chunk);
+                    self.pipe(id, direction).in_flight -= chunk.len();
+                    self.send(id, direction, &chunk);
                 }
-                if std::mem::take(&mut self.pipe(id, to_server).closes_after_held_back) {
-                    self.end(id, to_server);
+                if std::mem::take(&mut self.pipe(id, direction).closes_after_held_back) {
+                    self.end(id, direction);
                 }
             }
         }
     }
 
-    fn pipe(&mut self, id: usize, to_server: bool) -> &mut Pipe {
+    fn pipe(&mut self, id: usize, direction: Direction) -> &mut Pipe {
         let connection = &mut self.connections[id];
-        if to_server {
+        if direction == Direction::ToServer {
             &mut connection.up
         } else {
             &mut connection.down
@@ -255,7 +268,11 @@ impl WorldState {
         let client = connection.client;
         let client_time = Tick::from_micros(self.clients[client].clock.read(self.now));
         self.stamp += 1 << 16;
-        let first_byte = (self.stamp, self.now, client_time);
+        let first_byte = SendTime {
+            stamp: self.stamp,
+            at: self.now,
+            client_time,
+        };
         let tap = &mut self.tap;
         connection
             .written
@@ -274,7 +291,8 @@ impl WorldState {
             if server.frozen || server.down || connection.dropped {
                 return;
             }
-            let (now, tap) = (self.now, &mut self.tap);
+            let now = self.now;
+            let tap = &mut self.tap;
             let mut on_executed = |command: &Arc<SentCommand>, reply: &ServerReply| {
                 if let Some(tap) = tap {
                     tap.push(TapEvent::Executed(Arc::clone(command), reply.clone(), now));
@@ -295,7 +313,8 @@ impl WorldState {
                 self.counts.late_commands += u64::from(connection.aborted);
                 match server.wait(now, &command, connection.last_change) {
                     Some(Ok(wait)) => {
-                        let (until, server) = (wait.until(), connection.server);
+                        let until = wait.until();
+                        let server = connection.server;
                         connection.pending_wait = Some(wait);
                         if until > now && until != Tick::MAX {
                             self.schedule(until, ScheduledEvent::Replicated { server });
@@ -316,7 +335,8 @@ impl WorldState {
                             &mut self.counts,
                             on_executed,
                         );
-                        let (after, at) = (server.keys.changes, connection.server);
+                        let after = server.keys.changes;
+                        let at = connection.server;
                         if after != before {
                             connection.last_change = after;
                             self.replicate(at);
@@ -325,26 +345,31 @@ impl WorldState {
                     }
                 }
             };
-            let connection = &self.connections[id];
-            let bytes = encode(&reply, connection.resp3);
-            if self.trace.is_some() {
-                let line = format!("{command} -> {reply:?}");
-                self.log(&line);
-            }
-            let done = (self.now, command, reply);
-            let at = self.connections[id].server;
-            self.tap_removals(at);
-            let server = &mut self.servers[at].1;
-            server.executed.push(done);
-            if server.keys.tracking.is_idle() {
-                self.send(id, false, &bytes);
-                continue;
-            }
-            let late = server.keys.tracking.take_after_reply();
-            self.send_notifications(at);
-            self.send(id, false, &bytes);
-            self.send_pushes(late);
+            self.send_reply(id, command, reply);
         }
+    }
+
+    /// Records that a server has answered a command, and sends the reply and any notifications.
+    fn send_reply(&mut self, id: usize, command: Arc<SentCommand>, reply: ServerReply) {
+        let connection = &self.connections[id];
+        let bytes = encode(&reply, connection.resp3);
+        if self.trace.is_some() {
+            let line = format!("{command} -> {reply:?}");
+            self.log(&line);
+        }
+        let done = (self.now, command, reply);
+        let at = self.connections[id].server;
+        self.tap_removals(at);
+        let server = &mut self.servers[at].1;
+        server.executed.push(done);
+        if server.keys.tracking.is_idle() {
+            self.send(id, Direction::ToClient, &bytes);
+            return;
+        }
+        let late = server.keys.tracking.take_after_reply();
+        self.send_notifications(at);
+        self.send(id, Direction::ToClient, &bytes);
+        self.send_pushes(late);
     }
 
     /// Sends the pending notifications of a server, and schedules its next sweep.
@@ -384,7 +409,7 @@ impl WorldState {
                 let line = format!("push to connection {}: {key}", push.to);
                 self.log(&line);
             }
-            self.send(push.to, false, &encode_push(&push));
+            self.send(push.to, Direction::ToClient, &encode_push(&push));
         }
     }
 

@@ -18,7 +18,9 @@ impl Keys {
         let Some(Ok(cursor)) = cursor else {
             return error("ERR invalid cursor");
         };
-        let (mut pattern, mut count, mut kind) = (None, 10_usize, None);
+        let mut pattern = None;
+        let mut count = 10_usize;
+        let mut kind = None;
         for option in options.chunks(2) {
             match option {
                 [name, value] if name.eq_ignore_ascii_case(b"MATCH") => pattern = Some(value),

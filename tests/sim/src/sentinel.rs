@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use crate::encode::encode;
 use crate::keys::{ServerModel, ServerReply};
 use crate::machine::ServerHandle;
+use crate::net::Direction;
 use crate::server::{Role, Server};
 use crate::world::World;
 
@@ -82,7 +83,7 @@ impl Sentinel {
             let connection = &world.connections[id];
             if !connection.dropped && !world.servers[self.0.id].1.frozen {
                 let bytes = encode(&message, connection.resp3);
-                world.send(id, false, &bytes);
+                world.send(id, Direction::ToClient, &bytes);
             }
         }
     }
@@ -95,7 +96,8 @@ impl Sentinel {
                 return Default::default();
             };
             let text = format!("{} {} 6379 {new} 6379", state.name, state.primary);
-            (state.epoch, state.primary) = (epoch, new);
+            state.epoch = epoch;
+            state.primary = new;
             (text, state.subscribers.clone())
         })
     }

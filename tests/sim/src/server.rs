@@ -173,7 +173,8 @@ impl Server {
         self.repeats = self.repeats.saturating_sub(1);
         counts.repeated += u64::from(repeats);
         let failing = self.script_fails;
-        let (id, words) = (command.connection, &command.words);
+        let id = command.connection;
+        let words = &command.words;
         let mut reply = self.execute(now, id, words, resp3);
         on_executed(command, &reply);
         if repeats {
@@ -222,27 +223,14 @@ impl Server {
         }
         match (name.as_slice(), args) {
             (b"HELLO", args) => self.hello(args, resp3),
-            (b"AUTH", [.., password]) => {
-                let right = self
-                    .password
-                    .as_deref()
-                    .is_none_or(|own| own.as_bytes() == password.as_slice());
-                if right {
-                    ServerReply::Ok
-                } else {
-                    ServerReply::Error("WRONGPASS invalid username-password pair".to_owned())
-                }
-            }
+            (b"AUTH", [.., password]) => self.auth(password),
             (b"CLIENT", [what, options @ ..]) if what.eq_ignore_ascii_case(b"TRACKING") => {
                 self.tracking(connection, options)
             }
             (b"CLIENT", [what, yes])
                 if what.eq_ignore_ascii_case(b"CACHING") && yes.eq_ignore_ascii_case(b"YES") =>
             {
-                match self.keys.tracking.opt_in(connection) {
-                    true => ServerReply::Ok,
-                    false => ServerReply::Error("ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled".to_owned()),
-                }
+                self.caching(connection)
             }
             (b"SELECT" | b"CLIENT", _) => ServerReply::Ok,
             (b"RESET", []) => {
@@ -262,10 +250,13 @@ impl Server {
             (b"TYPE", [key]) => self.keys.kind(key),
             (b"ZRANK", [key, member]) => self.keys.rank(key, member),
             (b"ZRANGEBYSCORE", [key, from, to, limit, start, count, option])
-                if option == b"WITHSCORES" && limit == b"LIMIT" && start == b"0"
+                if option == b"WITHSCORES"
+                    && limit == b"LIMIT"
+                    && start == b"0"
                     && matches!((&from[..], &to[..]), (b"(0", b"+inf") | (b"-inf", b"(0")) =>
             {
-                self.keys.members_with_sign(key, if to == b"+inf" { 1 } else { -1 }, count)
+                self.keys
+                    .members_with_sign(key, if to == b"+inf" { 1 } else { -1 }, count)
             }
             (b"PEXPIRE", [key, ms]) => self.keys.expire_in(key, ms, now_ms),
             (b"SCAN", [cursor, options @ ..]) => self.keys.scan(self.server_model, cursor, options),
@@ -279,9 +270,12 @@ impl Server {
                 self.config_get(names)
             }
             (b"DEL", keys) if !keys.is_empty() => self.keys.delete(keys),
-            (b"DELEX", keys @ [_]) if self.server_model == ServerModel::Redis8 => self.keys.delete(keys),
+            (b"DELEX", keys @ [_]) if self.server_model == ServerModel::Redis8 => {
+                self.keys.delete(keys)
+            }
             (b"DELEX", [key, ifeq, value])
-                if self.server_model == ServerModel::Redis8 && ifeq.eq_ignore_ascii_case(b"IFEQ") =>
+                if self.server_model == ServerModel::Redis8
+                    && ifeq.eq_ignore_ascii_case(b"IFEQ") =>
             {
                 match self.keys.delete_if(key, value) {
                     Ok(deleted) => ServerReply::Int(i64::from(deleted)),
@@ -290,10 +284,12 @@ impl Server {
                     ),
                 }
             }
-            (b"DELIFEQ", [key, value]) if self.server_model == ServerModel::Valkey9 => self
-                .keys
-                .delete_if(key, value)
-                .map_or_else(|error| error, |deleted| ServerReply::Int(i64::from(deleted))),
+            (b"DELIFEQ", [key, value]) if self.server_model == ServerModel::Valkey9 => {
+                self.keys.delete_if(key, value).map_or_else(
+                    |error| error,
+                    |deleted| ServerReply::Int(i64::from(deleted)),
+                )
+            }
             (b"EVALSHA", [sha, count, rest @ ..]) => self.evalsha(sha, count, rest, now),
             (b"EVAL", [text, count, rest @ ..]) => self.eval(text, count, rest, now),
             (b"SCRIPT", [what]) if what.eq_ignore_ascii_case(b"FLUSH") => {
@@ -366,7 +362,8 @@ impl Server {
                 "NOPERM User default has no permissions to run the 'client|tracking' command",
             );
         }
-        let (mut no_loop, mut opt_in) = (false, false);
+        let mut no_loop = false;
+        let mut opt_in = false;
         for option in options {
             match option.to_ascii_uppercase().as_slice() {
                 b"NOLOOP" => no_loop = true,
@@ -385,6 +382,14 @@ impl Server {
         ServerReply::Ok
     }
 
+    /// `CLIENT CACHING YES`
+    fn caching(&mut self, connection: usize) -> ServerReply {
+        if self.keys.tracking.opt_in(connection) {
+            return ServerReply::Ok;
+        }
+        ServerReply::Error("ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled".to_owned())
+    }
+
     /// `FLUSHALL [ASYNC|SYNC]`. `FLUSHDB` does the same, because there is only one database.
     fn flush(&mut self, options: &[Vec<u8>]) -> ServerReply {
         let in_background = match options {
@@ -397,6 +402,19 @@ impl Server {
         self.keys
             .flush(self.server_model == ServerModel::Redis8 && !in_background);
         ServerReply::Ok
+    }
+
+    /// `AUTH [user] password`
+    fn auth(&self, password: &[u8]) -> ServerReply {
+        let right = self
+            .password
+            .as_deref()
+            .is_none_or(|own| own.as_bytes() == password);
+        if right {
+            ServerReply::Ok
+        } else {
+            ServerReply::Error("WRONGPASS invalid username-password pair".to_owned())
+        }
     }
 
     fn hello(&mut self, args: &[Vec<u8>], resp3: &mut bool) -> ServerReply {
@@ -472,7 +490,9 @@ impl Server {
             Ok(parts) => parts,
             Err(error) => return error,
         };
-        if let (true, [counter]) = (text == EXTEND_FENCE_COUNTER.as_bytes(), keys) {
+        if text == EXTEND_FENCE_COUNTER.as_bytes()
+            && let [counter] = keys
+        {
             return self.extend_fence_counter(now, counter);
         }
         let known = [
@@ -516,7 +536,7 @@ impl Server {
             return nil();
         };
         if script.sha == commands::FORCE_RELEASE.sha {
-            let reply = self.remove(key, keys.get(1), arguments, now_ms);
+            let reply = self.force_release(key, keys.get(1), arguments, now_ms);
             return self.fail_if_injected(reply);
         }
         if script.sha == commands::CHANGE_RESULT.sha {
@@ -579,7 +599,7 @@ impl Server {
     }
 
     /// `FORCE_RELEASE`: releases a lock by force. If the key had a token of Tenure, writes the label of the operator to the helper key.
-    fn remove(
+    fn force_release(
         &mut self,
         key: &[u8],
         helper: Option<&Vec<u8>>,

@@ -45,13 +45,24 @@ pub(crate) enum TapEvent {
     Removal(Removal, Tick),
 }
 
+/// When a socket accepted a byte.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SendTime {
+    /// A sequence number that orders commands and the actions of callers.
+    pub(crate) stamp: u64,
+    /// The true time.
+    pub(crate) at: Tick,
+    /// The same instant on the client's clock.
+    pub(crate) client_time: Tick,
+}
+
 /// The commands that a client has written to one connection, and the number of bytes that have arrived.
 #[derive(Debug, Default)]
 pub(crate) struct CommandStream {
     /// The bytes of an incomplete command.
     tail: Vec<u8>,
-    /// The stamp, the true time and the client's time of the first byte in `tail`.
-    first_byte: Option<(u64, Tick, Tick)>,
+    /// When the first byte in `tail` was sent.
+    first_byte: Option<SendTime>,
     pub(crate) total: u64,
     pub(crate) arrived: u64,
     /// Complete commands that were not executed yet, with their end offsets in the stream.
@@ -64,32 +75,31 @@ impl CommandStream {
         &mut self,
         (client, connection): (usize, usize),
         bytes: &[u8],
-        (stamp, at, client_time): (u64, Tick, Tick),
+        mut time: SendTime,
         mut on_command: impl FnMut(&Arc<SentCommand>),
     ) {
         let mut end = self.total - self.tail.len() as u64;
         self.total += bytes.len() as u64;
         self.tail.extend_from_slice(bytes);
         let mut taken = 0;
-        let mut stamp = stamp;
         while taken < self.tail.len() {
-            let first_byte = *self.first_byte.get_or_insert((stamp, at, client_time));
+            let first_byte = *self.first_byte.get_or_insert(time);
             let Some((words, len)) = Server::parse(&self.tail[taken..]) else {
                 break;
             };
             // `ASKING` and the next command are one request, which counts from its first byte.
             self.first_byte = (words == [b"ASKING"]).then_some(first_byte);
             // Commands of one write keep their order.
-            stamp += 1;
+            time.stamp += 1;
             taken += len;
             end += len as u64;
             let command = Arc::new(SentCommand {
                 client,
                 connection,
                 words,
-                at: first_byte.1,
-                client_time: first_byte.2,
-                stamp: first_byte.0,
+                at: first_byte.at,
+                client_time: first_byte.client_time,
+                stamp: first_byte.stamp,
             });
             on_command(&command);
             self.waiting.push_back((end, command));

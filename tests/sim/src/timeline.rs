@@ -194,7 +194,11 @@ pub(crate) struct Recorder<C> {
 
 impl<C: Fn() -> Option<Duration>> Recorder<C> {
     fn now(&self) -> Option<Duration> {
-        (self.clock)().filter(|_| !self.timeline.state().has_ended)
+        let now = (self.clock)()?;
+        if self.timeline.state().has_ended {
+            return None;
+        }
+        Some(now)
     }
 
     fn record(&self, event: &Event<'_>) -> Option<()> {
@@ -210,12 +214,14 @@ impl<C: Fn() -> Option<Duration>> Recorder<C> {
             self.timeline.note(self.now()?, &self.who, &what);
             return Some(());
         }
-        let (id, now) = (lock.context::<RequestId>()?, self.now()?);
+        let id = lock.context::<RequestId>()?;
+        let now = self.now()?;
         let mut state = self.timeline.state();
         let request = state.requests.get_mut(id)?;
         let what = match event {
             Event::Renewed { .. } => {
-                (request.renewed_at, request.will_end) = (now, has_hold_limit(&lock));
+                request.renewed_at = now;
+                request.will_end = has_hold_limit(&lock);
                 return None;
             }
             Event::Acquired { .. } => match fence_of(&lock) {
@@ -232,7 +238,9 @@ impl<C: Fn() -> Option<Duration>> Recorder<C> {
             _ => return None,
         };
         if let Event::Acquired { .. } = event {
-            (request.is_held, request.since, request.will_end) = (true, now, true);
+            request.is_held = true;
+            request.since = now;
+            request.will_end = true;
         } else {
             state.requests.remove(id);
         }

@@ -88,9 +88,10 @@ impl TrackingTable {
     /// Starts a command. Notifications that are left from the previous command now come before the reply.
     pub(crate) fn begin(&mut self, connection: usize, command: &[u8]) {
         self.current = Some(connection);
-        let session = self.sessions.get_mut(&connection);
         // Other `CLIENT` commands do not use up `CLIENT CACHING YES`.
-        if let Some(session) = session.filter(|_| !command.eq_ignore_ascii_case(b"CLIENT")) {
+        if let Some(session) = self.sessions.get_mut(&connection)
+            && !command.eq_ignore_ascii_case(b"CLIENT")
+        {
             session.caching = match session.caching {
                 Caching::Next => Caching::Now,
                 _ => Caching::No,
@@ -132,10 +133,10 @@ impl TrackingTable {
                 to: reader,
                 key: Some(key.to_vec()),
             };
-            match self.current == Some(reader) {
-                true if session.no_loop => {}
-                true => self.after_reply.push(push),
-                false => self.before_reply.push(push),
+            if self.current != Some(reader) {
+                self.before_reply.push(push);
+            } else if !session.no_loop {
+                self.after_reply.push(push);
             }
         }
     }
@@ -168,9 +169,10 @@ impl TrackingTable {
         self.expired.clear();
         for to in self.sessions.keys().copied() {
             let push = Push { to, key: None };
-            match self.current == Some(to) && !before_the_reply {
-                true => self.after_reply.push(push),
-                false => self.before_reply.push(push),
+            if self.current == Some(to) && !before_the_reply {
+                self.after_reply.push(push);
+            } else {
+                self.before_reply.push(push);
             }
         }
     }

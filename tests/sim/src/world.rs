@@ -15,7 +15,7 @@ use crate::clock::MachineClock;
 use crate::executor::{Executor, Task, TaskOwner};
 use crate::keys::ServerModel;
 use crate::machine::{Client, ServerHandle};
-use crate::net::{Link, NetworkConnection, Pipe};
+use crate::net::{Direction, Link, NetworkConnection, Pipe};
 use crate::server::Server;
 use crate::tap::{CommandStream, TapEvent};
 use crate::timeline::Timeline;
@@ -114,12 +114,12 @@ pub(crate) enum ScheduledEvent {
     Wake(Waker),
     Arrive {
         connection: usize,
-        to_server: bool,
+        direction: Direction,
         bytes: Vec<u8>,
     },
     End {
         connection: usize,
-        to_server: bool,
+        direction: Direction,
     },
     /// A change arrives at a replica, or a `WAIT` times out.
     Replicated {
@@ -565,7 +565,7 @@ impl World {
         let taken = bytes.len().min(room);
         inner.counts.partial_writes += u64::from(taken < bytes.len());
         inner.record_sent(id, &bytes[..taken]);
-        inner.send(id, true, &bytes[..taken]);
+        inner.send(id, Direction::ToServer, &bytes[..taken]);
         Ok(taken)
     }
 
@@ -592,13 +592,13 @@ impl World {
 
     /// Closes the server's end of a connection gracefully.
     pub(crate) fn hang_up(&self, id: usize) {
-        self.lock().end(id, false);
+        self.lock().end(id, Direction::ToClient);
     }
 
     pub(crate) fn close(&self, id: usize) {
         let mut inner = self.lock();
         if !inner.connections[id].aborted {
-            inner.end(id, true);
+            inner.end(id, Direction::ToServer);
         }
     }
 }
