@@ -261,6 +261,8 @@ impl Server {
         let Role::Cluster(node) = &mut self.role else {
             return None;
         };
+
+        // `ASKING` applies only to the next command, even if that one has no key.
         let is_asking = node.asking.remove(&connection);
         let keys = match (name, args) {
             (b"ASKING", []) => return node.asking.insert(connection).then_some(ServerReply::Ok),
@@ -278,6 +280,10 @@ impl Server {
             ) => args.get(..1)?,
             _ => return None,
         };
+
+        // While a slot is open, its source serves the keys that it still has. Its target serves
+        // a command only after `ASKING`. If a command has several keys, it needs them all on one
+        // node, or it gets `TRYAGAIN`.
         let slot = slot_of(keys.first()?);
         let missing = keys.iter().filter(|key| self.keys.stored(key).is_none());
         let missing = missing.count();

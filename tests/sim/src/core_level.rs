@@ -114,6 +114,7 @@ pub fn run(seed: u64, record: bool) -> Report {
     let start = Tick::from_micros(0);
     let epoch = Duration::from_secs(1_700_000_000);
     let assumed = faults::draw_assumptions(&mut rng);
+
     // The drift is either within the margin, or can be far beyond it.
     let max: i64 = if assumed.has(Assumption::A2) {
         40_000
@@ -133,6 +134,7 @@ pub fn run(seed: u64, record: bool) -> Report {
             leases: BTreeMap::new(),
         }
     });
+
     let mut history = History {
         nodes: nodes.collect(),
         now: start,
@@ -155,6 +157,7 @@ pub fn run(seed: u64, record: bool) -> Report {
     if !assumed.has(Assumption::A2) {
         history.record_fault(Fault::Drift);
     }
+
     history.run();
     history.report
 }
@@ -273,6 +276,7 @@ impl History {
                 let fresh = (self.below(10) > 0).then_some(fresh.to_le_bytes());
                 self.nodes[node].machine.provide_random_bytes(fresh);
             }
+
             match self.nodes[node].machine.poll(now) {
                 Output::Lease(event) => self.handle_event(node, event.id, &event.kind),
                 Output::Query(_) => {}
@@ -351,6 +355,8 @@ impl History {
             // The caller has already dropped the request.
             return;
         };
+
+        // Each phase of a request allows only certain events (rule S8).
         let request = active.request;
         let phase = active.phase;
         let is_expected = match (kind, phase) {
@@ -497,6 +503,8 @@ impl History {
             2 | 3 => Wait::For(Duration::from_micros(1 + self.below(1_500_000))),
             _ => Wait::Forever,
         };
+
+        // The lease is random, so it also decides the sharing, the fairness and the fence.
         let sharing = if self.has_shared_locks {
             sharing(lease.as_millis() / 27)
         } else {
@@ -522,6 +530,7 @@ impl History {
             replicas: None,
             sharing,
         };
+
         let mut secret = [0; 16];
         secret[..8].copy_from_slice(&self.rng.next_u64().to_le_bytes());
         let client = self.nodes[node].client;
@@ -543,6 +552,7 @@ impl History {
             },
             requested_at_ms: 0,
         };
+
         if let Some(id) = self.nodes[node].machine.acquire(now, &acquire) {
             self.log(|| {
                 let lease = id.to_bits();
@@ -567,6 +577,7 @@ impl History {
         if count == 0 {
             return;
         }
+
         let at = self.below(count) as usize;
         let what = self.below(10);
         let this = &mut self.nodes[node];
@@ -575,6 +586,7 @@ impl History {
         };
         let id = active.id;
         let request = active.request;
+
         let action = match (active.phase, what) {
             (RequestPhase::Held, 0..=3) => {
                 active.phase = RequestPhase::Releasing;
@@ -604,6 +616,7 @@ impl History {
             }
             _ => return,
         };
+
         self.log(|| format!("node {node} {action} lease {bits}"));
         self.flush_sometimes(node);
     }
@@ -623,6 +636,7 @@ impl History {
         let mut held = Vec::new();
         let mut rotated = BTreeMap::new();
         let mut broken = Vec::new();
+
         for (number, node) in self.nodes.iter().enumerate() {
             let now = Tick::from_micros(node.clock.read(self.now));
             let leases = node.machine.redis().leases();
@@ -636,11 +650,14 @@ impl History {
                         active.phase
                     ));
                 }
+
                 let valid_until = leases
                     .lease(active.id)
                     .and_then(|lease| lease.valid_until());
                 let valid_until = valid_until.unwrap_or(now);
                 let request = active.request;
+
+                // Clones share their requests. After a rotation, only one of them may hold.
                 if self.ledger.rotates(request)
                     && self.has_rotated_token(node, active.id)
                     && rotated.insert(request, number).is_some()
@@ -649,6 +666,7 @@ impl History {
                         "A5 two clones hold the lock of request {request}, although both have rotated their token"
                     ));
                 }
+
                 let key = leases.key(active.id);
                 let on_server = self.server.tokens(self.now, key);
                 let validity_end = node.clock.when(self.now, valid_until.as_micros());
@@ -672,6 +690,7 @@ impl History {
                 }
             }
         }
+
         broken.extend(self.ledger.check_holders(&mut held));
         broken
             .into_iter()
@@ -685,6 +704,7 @@ impl History {
             .lease(id)
             .and_then(|lease| lease.own_token_attempt_numbers().next());
         let token = own.and_then(|own| leases.tokens(id).map(|tokens| tokens.token(own)));
+
         // Only a token from a rotation counts. Both clones may have written a token with the original secret.
         let acquired = leases.tokens(id).map(|tokens| tokens.token(1));
         let secret = |token: &Token| secret(token.as_bytes()).to_vec();
@@ -710,6 +730,7 @@ impl History {
             }
             this.machine.close(now);
         }
+
         // Run for longer than any lease, in steps that are small enough to handle deadlines on time.
         for _ in 0..1_500 {
             for node in 0..self.nodes.len() {
@@ -732,12 +753,14 @@ impl History {
                 self.report_violation(format!("S6 {left} leases of node {node} do not end"));
             }
         }
+
         // Wait for the longest minimum hold time. The ledger may have added 1 ms per request to make a lease unique.
         self.advance(Duration::from_millis(LEASE_RANGE_MS.1 + self.report.requests) * 3 / 2);
         if self.has_shared_locks {
             // A dead waiter keeps its place for one waiter lease. If the lock is handed over to it, the key stays for another one.
             self.advance(2 * DEFAULT_WAITER_LEASE);
         }
+
         let now_ms = self.server.now_ms(self.now);
         self.server.keys.expire(now_ms);
         // Fence counters stay for a day.

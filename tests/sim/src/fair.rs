@@ -53,6 +53,7 @@ impl Server {
                 "ERR wrong number of keys or arguments for this script".to_owned(),
             );
         };
+
         let mut run = ScriptRun::begin(self, now, keys);
         run.read(key);
         let current = match run.server.keys.stored(key) {
@@ -61,6 +62,7 @@ impl Server {
             Some(KeyValue::Text(token)) => Some(token.clone()),
             Some(KeyValue::List(_) | KeyValue::Sorted(_)) => return ServerReply::Int(0),
         };
+
         let max_waiters = optional.first().and_then(|max_waiters| number(max_waiters));
         let arguments = AcquireArguments {
             token,
@@ -74,6 +76,8 @@ impl Server {
             earlier_tokens: optional.get(2..).unwrap_or_default(),
         };
         let result = run.acquire_fair(current, arguments);
+
+        // An injected fault waits for a script that writes.
         let wrote = run.wrote;
         let reply = result.unwrap_or_else(|reply| reply);
         if wrote {
@@ -140,16 +144,22 @@ impl<'a> ScriptRun<'a> {
             limit,
             earlier_tokens,
         } = arguments;
+
         self.remove_expired_waiters()?;
         let mut holders = self.holders_without(earlier_tokens)?;
         let first = self.first()?;
         let ticket = self.ticket(entry, waited_us)?;
+
+        // The lock may already belong to this request: another script has admitted it to a shared
+        // lock, or has handed the lock over to it.
         let own = hand_over_token(entry);
         let was_admitted = holders.is_some() && {
             let members = self.server.keys.scores(&self.keys[0])?;
             members.contains_key(token) || own.is_some_and(|own| members.contains_key(own))
         };
         let was_handed_over = was_admitted || current.is_some() && current.as_deref() == own;
+
+        // Otherwise the request needs room, and no waiter may be ahead of it.
         let is_first = match &first {
             None => true,
             Some((other, before)) => other == entry || (!entry.is_empty() && ticket < *before),
@@ -160,6 +170,9 @@ impl<'a> ScriptRun<'a> {
                 (Some(holders), Some(limit)) => holders.have_room(limit),
                 (Some(_), None) => false,
             };
+
+        // The fence comes first, because it can be refused. The holders of a shared lock have a
+        // common fence, as long as it exceeds their floors.
         if was_handed_over || (has_room && is_first) {
             let mut fence = 1;
             let common = holders.take().and_then(|holders| holders.fence);
@@ -174,11 +187,15 @@ impl<'a> ScriptRun<'a> {
                 };
                 fence = i64::try_from(issued).unwrap_or(i64::MAX);
             }
+
             let Some(limit) = limit else {
                 self.set(token, ms)?;
                 self.leave(entry)?;
                 return Ok(ServerReply::Int(fence));
             };
+
+            // A shared lock is a sorted set. The token of the request replaces the one from a
+            // hand-over or an admission, and the next waiters may have room too.
             if current.is_some() {
                 self.wrote = true;
                 self.server.keys.remove(&self.keys[0]);
@@ -195,6 +212,8 @@ impl<'a> ScriptRun<'a> {
             self.admit()?;
             return Ok(ServerReply::Int(fence));
         }
+
+        // The request does not get the lock. If the lock is free, the first waiter gets it.
         if current.is_none()
             && holders.is_none()
             && let Some((head, _)) = first
@@ -205,6 +224,9 @@ impl<'a> ScriptRun<'a> {
         if !entry.is_empty() && !full {
             self.join(entry, ticket)?;
         }
+
+        // The reply names a holder. For shared holders it has -1 in place of the TTL, because the
+        // key's TTL does not say when the next of them leaves.
         let key = &self.keys[0];
         self.read(key);
         let ttl = self.server.keys.pttl(key, self.now_us / 1_000);
@@ -255,6 +277,8 @@ impl<'a> ScriptRun<'a> {
     ) -> ScriptResult<ServerReply> {
         self.remove_expired_waiters()?;
         self.leave(entry)?;
+
+        // Remove every token of the request from a shared lock, also that of an admission.
         let own = hand_over_token(entry);
         let is_shared = match self.server.keys.stored(&self.keys[0]) {
             Some(KeyValue::Sorted(scores)) => is_lock(scores),
@@ -269,14 +293,19 @@ impl<'a> ScriptRun<'a> {
                 was_held |= self.remove_member(token)? && at < holder_token_count;
             }
         }
+
+        // The next waiter of the same process joins first, so that it can get the lock at once.
         if !next.is_empty() {
             let ticket = self.ticket(next, waited_us)?;
             self.join(next, ticket)?;
         }
+
         if is_shared && self.holders()?.is_some() {
             self.admit()?;
             return Ok(ServerReply::Int(i64::from(was_held)));
         }
+
+        // No shared holder remains. Pass the lock on, unless it belongs to another request.
         let is_ours = |current: &Vec<u8>| tokens.contains(current) || Some(&**current) == own;
         if is_shared || current.as_ref().is_some_and(is_ours) {
             match self.first()? {
@@ -286,6 +315,7 @@ impl<'a> ScriptRun<'a> {
                 }
             }
         }
+
         was_held |= tokens
             .iter()
             .take(holder_token_count)

@@ -27,6 +27,8 @@ impl Server {
                 "ERR wrong number of keys or arguments for this script".to_owned(),
             );
         };
+
+        // The key must be absent, or contain the token to replace if there is one.
         self.keys.track_read(key);
         if self.server_model == ServerModel::Redis7 {
             // If a script reads any key, Redis 7 tracks all keys of the script.
@@ -39,6 +41,8 @@ impl Server {
         if current.as_ref() != replaced.first() {
             return current.map_or(ServerReply::Null, ServerReply::Bulk);
         }
+
+        // All checks come before the first write, because scripts do not roll back (rule S14).
         let now_us = self.clock.read(now);
         self.keys.track_read(counter);
         let NextFence {
@@ -53,6 +57,7 @@ impl Server {
                 "OOM command not allowed when used memory > 'maxmemory'.".to_owned(),
             );
         }
+
         let digits = fence.to_string().into_bytes();
         self.keys
             .put(counter, KeyValue::Text(digits), Some(counter_expires));

@@ -351,6 +351,7 @@ impl Keys {
             Ok(options) => options,
             Err(error) => return error,
         };
+
         self.tracking.notify_if_expired(key);
         let exists = self.entries.contains_key(key);
         let old = match self.text(key) {
@@ -363,6 +364,7 @@ impl Keys {
             }
             Err(_) => None,
         };
+
         let writes = match &options.only_if_equal {
             Some(expected) => old.as_ref() == Some(expected),
             None => true,
@@ -370,6 +372,7 @@ impl Keys {
         if writes {
             self.put(key, KeyValue::Text(value.clone()), options.expires);
         }
+
         match (options.get, old) {
             (true, Some(old)) => ServerReply::Bulk(old),
             (true, None) => ServerReply::Null,
@@ -422,6 +425,7 @@ impl SetOptions {
         let mut options = SetOptions::default();
         let mut ttl: Option<(i64, &Vec<u8>)> = None;
         let mut words = words.iter();
+
         // Real servers check the syntax of all options before they parse the TTL.
         while let Some(word) = words.next() {
             match word.to_ascii_uppercase().as_slice() {
@@ -459,6 +463,7 @@ impl SetOptions {
                 _ => return error(SYNTAX),
             }
         }
+
         if let Some((unit, value)) = ttl {
             let Some(value) = number(value) else {
                 return error(NOT_A_NUMBER);

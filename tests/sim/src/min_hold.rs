@@ -17,6 +17,7 @@ impl Server {
                 "ERR wrong number of keys or arguments for this script".to_owned(),
             );
         };
+
         self.keys.track_read(key);
         let current = match self.keys.text(key) {
             Ok(Some(current)) => current.clone(),
@@ -25,6 +26,9 @@ impl Server {
         if current == *placeholder {
             return ServerReply::Int(1);
         }
+
+        // Only the first `count` tokens stand for a hold. No work was done under the others, so
+        // the minimum hold time does not apply to them.
         let Some(at) = tokens.iter().position(|token| *token == current) else {
             return ServerReply::Int(0);
         };
@@ -33,6 +37,8 @@ impl Server {
             self.keys.remove(key);
             return self.fail_if_injected(ServerReply::Int(0));
         }
+
+        // If `SET` is refused, the old token keeps the lock taken for the same time.
         let now_ms = self.now_ms(now);
         let set = [
             key.to_vec(),

@@ -166,6 +166,8 @@ impl WorldState {
         if std::mem::replace(&mut self.connections[id].aborted, true) {
             return;
         }
+
+        // Take back what has not reached the server: the scheduled chunks, then those held back.
         let link = self.link(self.connections[id].client, self.connections[id].server);
         let is_in_flight = |event: &ScheduledEvent| match event {
             ScheduledEvent::Arrive {
@@ -188,10 +190,13 @@ impl WorldState {
             }
         }
         late.extend(self.connections[id].up.held_back.drain(..));
+
         let Some(delay) = link.late_commands else {
             self.end(id, Direction::ToServer);
             return;
         };
+
+        // The chunks arrive late but in order, and the end of the stream follows them.
         let mut at = self.now + delay;
         for bytes in late {
             self.schedule(
@@ -291,6 +296,7 @@ impl WorldState {
             if server.frozen || server.down || connection.dropped {
                 return;
             }
+
             let now = self.now;
             let tap = &mut self.tap;
             let mut on_executed = |command: &Arc<SentCommand>, reply: &ServerReply| {
@@ -298,6 +304,8 @@ impl WorldState {
                     tap.push(TapEvent::Executed(Arc::clone(command), reply.clone(), now));
                 }
             };
+
+            // A `WAIT` blocks the later commands of its connection until it has a reply.
             let (command, reply) = if let Some(wait) = &connection.pending_wait {
                 let Some(reply) = wait.reply(server, now) else {
                     return;
@@ -313,6 +321,7 @@ impl WorldState {
                 self.counts.late_commands += u64::from(connection.aborted);
                 match server.wait(now, &command, connection.last_change) {
                     Some(Ok(wait)) => {
+                        // The next round checks whether the wait is already satisfied.
                         let until = wait.until();
                         let server = connection.server;
                         connection.pending_wait = Some(wait);
@@ -335,6 +344,8 @@ impl WorldState {
                             &mut self.counts,
                             on_executed,
                         );
+
+                        // A later `WAIT` on this connection waits for this change.
                         let after = server.keys.changes;
                         let at = connection.server;
                         if after != before {
@@ -345,6 +356,7 @@ impl WorldState {
                     }
                 }
             };
+
             self.send_reply(id, command, reply);
         }
     }
@@ -357,11 +369,13 @@ impl WorldState {
             let line = format!("{command} -> {reply:?}");
             self.log(&line);
         }
+
         let done = (self.now, command, reply);
         let at = self.connections[id].server;
         self.tap_removals(at);
         let server = &mut self.servers[at].1;
         server.executed.push(done);
+
         if server.keys.tracking.is_idle() {
             self.send(id, Direction::ToClient, &bytes);
             return;

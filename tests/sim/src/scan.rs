@@ -18,6 +18,7 @@ impl Keys {
         let Some(Ok(cursor)) = cursor else {
             return error("ERR invalid cursor");
         };
+
         let mut pattern = None;
         let mut count = 10_usize;
         let mut kind = None;
@@ -42,14 +43,18 @@ impl Keys {
                 _ => return error(SYNTAX),
             }
         }
+
+        // A scan finds the expired keys that match, so their readers are notified.
         let is_match = |key: &[u8]| pattern.is_none_or(|pattern| matches(pattern, key));
         self.tracking.notify_expired(is_match);
+
         let ahead = self.iter().map(|(key, entry)| (hash(key), key, entry));
         let mut ahead: Vec<_> = ahead.filter(|(hash, ..)| *hash >= cursor).collect();
         ahead.sort_by_key(|(hash, ..)| *hash);
         // Keys with the same hash must be on the same page.
         let last = ahead.get(count.saturating_sub(1)).map(|(hash, ..)| *hash);
         let more = last.filter(|last| ahead.iter().any(|(hash, ..)| hash > last));
+
         let page = ahead
             .into_iter()
             .take_while(|(hash, ..)| last.is_none_or(|last| *hash <= last))

@@ -39,11 +39,14 @@ impl Server {
             Ok(parts) => parts,
             Err(error) => return error,
         };
+
+        // This script has no hash, so it is not cached.
         if text == EXTEND_FENCE_COUNTER.as_bytes()
             && let [counter] = keys
         {
             return self.extend_fence_counter(now, counter);
         }
+
         let known = [
             &commands::RENEW,
             &commands::REPLACE_TOKEN,
@@ -64,6 +67,8 @@ impl Server {
                 "ERR the simulated server knows only the scripts of this library".to_owned(),
             );
         };
+
+        // `EVAL` also loads the script for later `EVALSHA` commands.
         if !self.scripts.iter().any(|known| known.sha == script.sha) {
             self.scripts.push(script);
         }
@@ -84,6 +89,7 @@ impl Server {
         let Some(key) = keys.first() else {
             return nil();
         };
+
         if script.sha == commands::FORCE_RELEASE.sha {
             let reply = self.force_release(key, keys.get(1), arguments, now_ms);
             return self.fail_if_injected(reply);
@@ -106,6 +112,8 @@ impl Server {
         if script.sha == commands::RELEASE_WITH_MIN_HOLD.sha {
             return self.keep_locked(now, key, arguments);
         }
+
+        // `RELEASE`, `RENEW` and `REPLACE_TOKEN` write only if the key has the expected token.
         let clears = script.sha == commands::RELEASE.sha;
         // The remaining scripts begin with a `GET`, which is tracked like any other read.
         self.keys.track_read(key);
@@ -118,6 +126,7 @@ impl Server {
             (None, _) => return ServerReply::Null,
             (Some(value), _) => return ServerReply::Bulk(value.clone()),
         }
+
         let reply = if clears {
             self.keys.delete(&keys[..1])
         } else if script.sha == commands::RENEW.sha {
@@ -156,6 +165,9 @@ impl Server {
         now_ms: u64,
     ) -> ServerReply {
         self.keys.track_read(key);
+
+        // Find the token to remove. For a shared lock without an expected token, the first holder
+        // stands for all.
         let expected_token = arguments.get(1);
         let mut removes_all_holders = false;
         let value = match self.keys.stored(key) {
@@ -183,6 +195,8 @@ impl Server {
         if expected_token.is_some() && expected_token != value.as_ref() {
             return ServerReply::Int(0);
         }
+
+        // Read the TTL while the key exists. The key of a shared lock stays if holders remain.
         let ServerReply::Int(ttl) = self.keys.pttl(key, now_ms) else {
             return ServerReply::Int(0);
         };
@@ -195,12 +209,16 @@ impl Server {
             ServerReply::Array(left) if !removes_all_holders && !left.is_empty() => {}
             _ => drop(self.keys.delete(&[key.to_vec()])),
         }
+
+        // If the key was no lock, the reply is 2 for another type and 1 for a string.
         let Some(value) = value else {
             return ServerReply::Int(2);
         };
         if !value.starts_with(b"tn1:") || value.len() > 256 {
             return ServerReply::Int(1);
         }
+
+        // The note lasts for the rest of the lease, but at least a minute and at most 30 days.
         let Some(by) = arguments.first() else {
             return ServerReply::Error("ERR attempt to concatenate a nil value".to_owned());
         };

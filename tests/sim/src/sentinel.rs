@@ -123,6 +123,7 @@ impl Server {
         let Role::Sentinel(state) = &mut self.role else {
             return None;
         };
+
         let error = |text: &str| ServerReply::Error(text.to_owned());
         Some(match (name, args) {
             (b"HELLO" | b"AUTH" | b"CLIENT" | b"PING", _) => return None,

@@ -211,6 +211,8 @@ impl Server {
             .map(|word| word.to_ascii_uppercase())
             .unwrap_or_default();
         let args = words.get(1..).unwrap_or_default();
+
+        // A cluster node, a sentinel or the server's mode may answer in place of the command.
         let early_reply = self
             .route(connection, &name, args)
             .or_else(|| self.answer_as_sentinel(connection, &name, args))
@@ -218,6 +220,7 @@ impl Server {
         if let Some(reply) = early_reply {
             return reply;
         }
+
         match (name.as_slice(), args) {
             (b"HELLO", args) => self.hello(args, resp3),
             (b"AUTH", [.., password]) => self.auth(password),
@@ -317,6 +320,7 @@ impl Server {
                 | b"ZRANGEBYSCORE"
         );
         let is_write = !(is_handshake || is_info || is_read);
+
         let server_mode = match self.role {
             Role::Replica => ServerMode::ReadOnly,
             _ => self.server_mode,
@@ -428,6 +432,8 @@ impl Server {
                 );
             }
         };
+
+        // The words are `AUTH user password`. A refused `HELLO` does not change the protocol.
         let given = args
             .iter()
             .position(|word| word.eq_ignore_ascii_case(b"AUTH"))
@@ -444,6 +450,7 @@ impl Server {
             _ => {}
         }
         *resp3 = protocol == 3;
+
         let server = match self.server_model {
             ServerModel::Redis7 | ServerModel::Redis8 => "redis",
             ServerModel::Valkey8 | ServerModel::Valkey9 => "valkey",

@@ -19,6 +19,8 @@ impl World {
     ) -> Poll<io::Result<usize>> {
         let mut inner = self.lock();
         let now = inner.now;
+
+        // A later poll of the same dial: the state of the link and the server decides the result.
         if let Some(id) = *connection {
             let link = inner.link(client, inner.connections[id].server);
             let server = &inner.servers[inner.connections[id].server].1;
@@ -37,6 +39,8 @@ impl World {
                 Poll::Ready(Ok(id))
             };
         }
+
+        // The first poll creates the connection, and wakes the task after one round trip.
         let Some(server) = inner.servers.iter().position(|(name, _)| name == host) else {
             return Poll::Ready(Err(io::ErrorKind::NotFound.into()));
         };

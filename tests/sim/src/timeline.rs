@@ -203,6 +203,8 @@ impl<C: Fn() -> Option<Duration>> Recorder<C> {
 
     fn record(&self, event: &Event<'_>) -> Option<()> {
         let lock = event.lock()?;
+
+        // The outcome of `once` changes no request, so it only adds a line.
         if let Event::Once { origin, error, .. } = event {
             let what = match origin {
                 Some(Origin::Ran) => format!("has run `{lock}`, and stored the result"),
@@ -214,6 +216,7 @@ impl<C: Fn() -> Option<Duration>> Recorder<C> {
             self.timeline.note(self.now()?, &self.who, &what);
             return Some(());
         }
+
         let id = lock.context::<RequestId>()?;
         let now = self.now()?;
         let mut state = self.timeline.state();
@@ -237,6 +240,8 @@ impl<C: Fn() -> Option<Duration>> Recorder<C> {
             Event::Abandoned { .. } => format!("abandons `{lock}`"),
             _ => return None,
         };
+
+        // A hold ends by itself unless it is renewed. Every other event here ends the request.
         if let Event::Acquired { .. } = event {
             request.is_held = true;
             request.since = now;
@@ -244,6 +249,8 @@ impl<C: Fn() -> Option<Duration>> Recorder<C> {
         } else {
             state.requests.remove(id);
         }
+
+        // `note` locks the state again.
         drop(state);
         self.timeline.note(now, &self.who, &what);
         Some(())
