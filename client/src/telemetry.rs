@@ -61,22 +61,35 @@ use std::time::Duration;
 use crate::observers::observer::Event;
 use crate::types::error::Error;
 
-/// If the event ends a request, returns the value of the label `tenure.lock.outcome`, the value of the label `error.type`, and how long the
-/// request waited. Only a failed request has an error type.
-fn outcome(event: &Event<'_>) -> Option<(&'static str, Option<&'static str>, Duration)> {
+/// How a request has ended.
+struct RequestEnd {
+    /// The value of the label `tenure.lock.outcome`.
+    outcome: &'static str,
+    /// The value of the label `error.type`. Only a failed request has one.
+    error_type: Option<&'static str>,
+    waited: Duration,
+}
+
+/// Returns `None` unless the event ends a request.
+fn request_end(event: &Event<'_>) -> Option<RequestEnd> {
+    let end = |outcome, error_type, waited| RequestEnd {
+        outcome,
+        error_type,
+        waited,
+    };
     Some(match event {
-        Event::Acquired { waited, .. } => ("acquired", None, *waited),
-        Event::HeldByOther { waited, .. } => ("held", None, *waited),
-        Event::Cancelled { waited, .. } => ("cancelled", None, *waited),
+        Event::Acquired { waited, .. } => end("acquired", None, *waited),
+        Event::HeldByOther { waited, .. } => end("held", None, *waited),
+        Event::Cancelled { waited, .. } => end("cancelled", None, *waited),
         Event::Failed { error, waited, .. } => match error {
-            Error::TimedOut { .. } => ("timed_out", None, *waited),
-            Error::QueueFull => ("queue_full", None, *waited),
-            Error::Unavailable(_) => ("failed", Some("unavailable"), *waited),
-            Error::Denied(_) => ("failed", Some("denied"), *waited),
-            Error::Misconfigured(_) => ("failed", Some("misconfigured"), *waited),
-            Error::Protocol(_) => ("failed", Some("protocol"), *waited),
-            Error::Closed => ("failed", Some("closed"), *waited),
-            _ => ("failed", Some("other"), *waited),
+            Error::TimedOut { .. } => end("timed_out", None, *waited),
+            Error::QueueFull => end("queue_full", None, *waited),
+            Error::Unavailable(_) => end("failed", Some("unavailable"), *waited),
+            Error::Denied(_) => end("failed", Some("denied"), *waited),
+            Error::Misconfigured(_) => end("failed", Some("misconfigured"), *waited),
+            Error::Protocol(_) => end("failed", Some("protocol"), *waited),
+            Error::Closed => end("failed", Some("closed"), *waited),
+            _ => end("failed", Some("other"), *waited),
         },
         _ => return None,
     })

@@ -55,7 +55,8 @@ impl Locks {
         connections
             .flat_map(|handle| handle.ops())
             .for_each(|ops| ops.drain());
-        let (locks, deadline) = (self.clone(), self.now() + limit);
+        let locks = self.clone();
+        let deadline = self.now() + limit;
         let mut timeouts = Vec::from_iter(
             self.handle
                 .connections()
@@ -73,9 +74,10 @@ impl Locks {
                 let finished =
                     connections.try_fold(true, |all, handle| Some(all & result(handle)?));
                 let has_late_writes = backlog.late_writes.load(Ordering::SeqCst) > 0;
-                match finished.filter(|_| !has_late_writes) {
-                    None if !is_late => Poll::Pending,
-                    finished => Poll::Ready(finished == Some(true)),
+                match finished {
+                    Some(finished) if !has_late_writes => Poll::Ready(finished),
+                    _ if is_late => Poll::Ready(false),
+                    _ => Poll::Pending,
                 }
             });
             let finished = finished.await && !backlog.has_cut_off_work.load(Ordering::SeqCst);

@@ -244,9 +244,10 @@ impl fmt::Display for Inspection {
         if let Some(remaining) = self.remaining {
             // Round up, so that the text never shows 0 s for a lock that is held.
             let seconds = remaining.as_secs() + u64::from(remaining.subsec_nanos() > 0);
-            match self.released_early {
-                true => write!(f, ", released, free in {seconds} s")?,
-                false => write!(f, ", lease expires in {seconds} s")?,
+            if self.released_early {
+                write!(f, ", released, free in {seconds} s")?;
+            } else {
+                write!(f, ", lease expires in {seconds} s")?;
             }
         }
         if let Some(fence) = self.fence {
@@ -274,18 +275,22 @@ impl fmt::Display for Removed {
 /// Formats a time as in RFC 3339, in UTC.
 fn rfc3339(time: SystemTime) -> String {
     let secs = time.duration_since(UNIX_EPOCH).unwrap_or_default();
-    let (days, secs) = (secs.as_secs() / 86_400, secs.as_secs() % 86_400);
+    let days = secs.as_secs() / 86_400;
+    let secs = secs.as_secs() % 86_400;
     // Let each year begin on 1 March, so that a leap day is the last day of its year. The calendar repeats every 400 years, and `era`
     // counts these periods.
     let days = days + 719_468;
-    let (era, day) = (days / 146_097, days % 146_097);
+    let era = days / 146_097;
+    let day = days % 146_097;
     let year = (day - day / 1_460 + day / 36_524 - day / 146_096) / 365;
     let day = day - (365 * year + year / 4 - year / 100);
     let month = (5 * day + 2) / 153;
     let day_of_month = day - (153 * month + 2) / 5 + 1;
     let month = if month < 10 { month + 3 } else { month - 9 };
     let year = era * 400 + year + u64::from(month < 3);
-    let (hour, minute, second) = (secs / 3_600, secs / 60 % 60, secs % 60);
+    let hour = secs / 3_600;
+    let minute = secs / 60 % 60;
+    let second = secs % 60;
     format!("{year:04}-{month:02}-{day_of_month:02}T{hour:02}:{minute:02}:{second:02}Z")
 }
 

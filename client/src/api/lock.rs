@@ -174,7 +174,8 @@ impl Held {
     ///
     /// If renewals keep failing, the client reports the lock as lost before the lease expires. This gives the work time to stop.
     pub fn remaining(&self) -> Duration {
-        let (now, until) = (self.handle.now(), self.lock_state.valid_until());
+        let now = self.handle.now();
+        let until = self.lock_state.valid_until();
         until.map_or(Duration::ZERO, |until| until.saturating_since(now))
     }
 
@@ -263,7 +264,8 @@ impl Held {
     /// # Cancellation
     /// Dropping the future does not cancel the renewal.
     pub async fn renew_now(&self) -> Result<(), Error> {
-        let (lock_state, mut is_sent) = (&*self.lock_state, false);
+        let lock_state = &*self.lock_state;
+        let mut is_sent = false;
         let previous_renewal = lock_state.last_renewal();
         let mut watcher = self.watcher(lock_state);
         let renewal = std::future::poll_fn(move |cx| {
@@ -271,14 +273,16 @@ impl Held {
             let watcher = &mut watcher;
             let ops = self.handle.ops()?;
             let is_waiting = lock_state.last_renewal() == previous_renewal;
-            let is_reading = match std::mem::replace(&mut is_sent, true) {
-                false => ops.renew(lock_state, cx),
-                true => is_waiting && ops.try_read_own_reply(cx),
+            let is_reading = if is_sent {
+                is_waiting && ops.try_read_own_reply(cx)
+            } else {
+                is_sent = true;
+                ops.renew(lock_state, cx)
             };
-            match is_reading {
-                true => Poll::Pending,
-                false => lock_state.poll_renewed(previous_renewal, &mut watcher.id, cx),
+            if is_reading {
+                return Poll::Pending;
             }
+            lock_state.poll_renewed(previous_renewal, &mut watcher.id, cx)
         });
         renewal.await
     }
@@ -318,10 +322,13 @@ impl Future for Release {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Lock { held, has_ended } = &mut self.0;
-        let (lock_state, ops) = (&held.lock_state, held.handle.ops()?);
-        let is_reading = match std::mem::replace(has_ended, true) {
-            false => ops.release(lock_state, cx),
-            true => lock_state.is_releasing() && ops.try_read_own_reply(cx),
+        let lock_state = &held.lock_state;
+        let ops = held.handle.ops()?;
+        let is_reading = if *has_ended {
+            lock_state.is_releasing() && ops.try_read_own_reply(cx)
+        } else {
+            *has_ended = true;
+            ops.release(lock_state, cx)
         };
         if is_reading {
             return Poll::Pending;
@@ -349,10 +356,10 @@ impl Future for WaitLost {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Lost> {
         let watcher = &mut self.0;
-        match watcher.owner_process.is_current() {
-            true => watcher.lock_state.poll_lost(&mut watcher.id, cx),
-            false => Poll::Ready(Lost::closed()),
+        if !watcher.owner_process.is_current() {
+            return Poll::Ready(Lost::closed());
         }
+        watcher.lock_state.poll_lost(&mut watcher.id, cx)
     }
 }
 

@@ -109,7 +109,8 @@ impl RequestAll {
         };
         let time_left = || deadline.map(|deadline| deadline.saturating_since(self.locks.now()));
         let mut locks = AcquiredSoFar(Vec::with_capacity(self.names.len()));
-        let (mut holder, mut window) = (None, usize::MAX);
+        let mut holder = None;
+        let mut window = usize::MAX;
         while let Some(name) = self.names.iter().nth(locks.0.len()) {
             let wait = time_left().map_or(Wait::Forever, Wait::from);
             let lock = self.request(name).wait(wait).acquire().await;
@@ -191,8 +192,9 @@ impl RequestAll {
     ) -> Result<Option<Holder>, Error> {
         let names = self.names.iter().skip(locks.0.len()).take(count);
         let attempts = Vec::from_iter(names.map(|name| self.request(name).try_acquire()));
-        let (held_before, mut acquired_count, mut holder) =
-            (locks.0.len(), attempts.len(), Ok(None));
+        let held_before = locks.0.len();
+        let mut acquired_count = attempts.len();
+        let mut holder = Ok(None);
         join_all(attempts, |index, attempt| {
             let refusal = match attempt {
                 Ok(Attempt::Acquired(lock)) => return locks.0.push(lock),
@@ -200,7 +202,8 @@ impl RequestAll {
                 Err(error) => Err(error),
             };
             if index < acquired_count {
-                (acquired_count, holder) = (index, refusal);
+                acquired_count = index;
+                holder = refusal;
             }
         })
         .await;
@@ -227,9 +230,10 @@ async fn join_all<F: Future + Unpin>(futures: Vec<F>, mut on_output: impl FnMut(
                 polled.map(|output| on_output(*index, output)).is_pending()
             });
         });
-        match futures.is_empty() {
-            true => Poll::Ready(()),
-            false => Poll::Pending,
+        if futures.is_empty() {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
         }
     })
     .await;

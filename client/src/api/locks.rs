@@ -185,7 +185,8 @@ impl Locks {
     /// Returns the same errors as [`inspect`](Locks::inspect). The client reads the names in pages, and the timeout applies to each page,
     /// not to the whole query.
     pub fn list(&self, start: impl AsRef<[u8]>) -> List {
-        let (start, limit) = (start.into(), DEFAULT_LIST_LIMIT);
+        let start = start.into();
+        let limit = DEFAULT_LIST_LIMIT;
         List(QueryFuture::new(&self.handle, Query::List { start, limit }))
     }
 
@@ -242,7 +243,8 @@ impl Locks {
     /// # Errors
     /// See [`force_release`](Locks::force_release).
     pub fn release_by_token(&self, name: impl AsRef<[u8]>, token: &OwnerToken) -> ForceRelease {
-        let (name, token) = (name.into(), token.as_str().into());
+        let name = name.into();
+        let token = token.as_str().into();
         let query = Query::ReleaseByToken { name, token };
         ForceRelease(QueryFuture::new(&self.handle, query))
     }

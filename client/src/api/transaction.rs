@@ -78,7 +78,8 @@ impl fmt::Debug for HoldTimer {
 
 impl Drop for HoldTimer {
     fn drop(&mut self) {
-        let (lock, held) = (self.reporter.lock(), self.acquired_at.elapsed());
+        let lock = self.reporter.lock();
+        let held = self.acquired_at.elapsed();
         self.reporter.report(&Event::Dropped { lock, held });
     }
 }
@@ -92,10 +93,9 @@ struct Reporter {
 
 impl Reporter {
     fn lock(&self) -> ObservedLock<'_> {
-        let (name, details) = (&*self.name, &self.details);
         ObservedLock {
-            name,
-            details,
+            name: &self.name,
+            details: &self.details,
             fence: None,
         }
     }
@@ -125,12 +125,11 @@ impl TransactionRequest {
             has_time_limit: AtomicBool::new(false),
         };
         details.report_start(name, &options.observers);
-        let (name, observers) = (name.into(), options.observers.clone());
         TransactionRequest {
             reporter: Arc::new(Reporter {
-                name,
+                name: name.into(),
                 details,
-                observers,
+                observers: options.observers.clone(),
             }),
             limit: match options.wait {
                 Wait::Now => Duration::ZERO,
@@ -155,8 +154,9 @@ impl TransactionRequest {
         &mut self,
         locked: Result<bool, E>,
     ) -> Result<Option<Attempt<HoldTimer>>, E> {
-        let (reporter, waited) = (&self.reporter, self.started_at.elapsed());
-        let (lock, holder) = (reporter.lock(), &Holder::UNKNOWN);
+        let reporter = &self.reporter;
+        let waited = self.started_at.elapsed();
+        let lock = reporter.lock();
         let report_failure = |error: &Error| {
             reporter.report(&Event::Failed {
                 lock,
@@ -170,7 +170,7 @@ impl TransactionRequest {
             Ok(false) if self.limit.is_zero() => {
                 reporter.report(&Event::HeldByOther {
                     lock,
-                    holder,
+                    holder: &Holder::UNKNOWN,
                     waited,
                 });
             }
@@ -184,20 +184,21 @@ impl TransactionRequest {
             }
         }
         self.has_ended = true;
-        Ok(Some(match locked? {
-            true => Attempt::Acquired(HoldTimer {
-                reporter: Arc::clone(reporter),
-                acquired_at: Instant::now(),
-            }),
-            false => Attempt::Held(Holder::UNKNOWN),
-        }))
+        if !locked? {
+            return Ok(Some(Attempt::Held(Holder::UNKNOWN)));
+        }
+        Ok(Some(Attempt::Acquired(HoldTimer {
+            reporter: Arc::clone(reporter),
+            acquired_at: Instant::now(),
+        })))
     }
 }
 
 impl Drop for TransactionRequest {
     fn drop(&mut self) {
         if !self.has_ended {
-            let (lock, waited) = (self.reporter.lock(), self.started_at.elapsed());
+            let lock = self.reporter.lock();
+            let waited = self.started_at.elapsed();
             self.reporter.report(&Event::Cancelled { lock, waited });
         }
     }

@@ -122,8 +122,10 @@ impl Logins {
 
     fn follow(&mut self, last: &Logins, age_of_last: Duration) {
         self.offset = last.offset + age_of_last;
-        let (last, mut state) = (last.lock(), self.lock());
-        (state.newest, state.has_logged_in) = (last.newest.clone(), last.has_logged_in);
+        let last = last.lock();
+        let mut state = self.lock();
+        state.newest = last.newest.clone();
+        state.has_logged_in = last.has_logged_in;
         state.servers = last.servers.clone();
         state.servers.values_mut().for_each(Refusals::reset_grace);
     }
@@ -157,7 +159,8 @@ impl Logins {
     pub(crate) fn ask(&self) -> u64 {
         let mut state = self.lock();
         state.is_asked = true;
-        let (ticket, task) = (state.answers, state.task.take());
+        let ticket = state.answers;
+        let task = state.task.take();
         drop(state);
         task.into_iter().for_each(Waker::wake);
         ticket
@@ -206,8 +209,10 @@ impl Logins {
         server: &str,
         timeout: Duration,
     ) -> Result<Login, NoLogin> {
-        let (now, mut state) = (now + self.offset, self.lock());
-        let (error, has_logged_in) = (state.error.clone(), state.has_logged_in);
+        let now = now + self.offset;
+        let mut state = self.lock();
+        let error = state.error.clone();
+        let has_logged_in = state.has_logged_in;
         let Some(newest) = state.newest.clone() else {
             let text = error.unwrap_or_else(|| "the provider has not answered yet".to_owned());
             return Err(NoLogin::Missing(text));
@@ -230,14 +235,16 @@ impl Logins {
 
     /// Returns whether a refusal by `server` would be temporary.
     pub(crate) fn is_refusal_temporary(&self, now: Tick, server: &str) -> bool {
-        let (now, mut state) = (now + self.offset, self.lock());
+        let now = now + self.offset;
+        let mut state = self.lock();
         state.has_logged_in && state.server(server).is_recent(now)
     }
 
     pub(crate) fn handle_accepted(&self, server: &str, login: &Login) {
         self.handle_known(server, login);
         let mut state = self.lock();
-        (state.has_logged_in, state.pause) = (true, Duration::ZERO);
+        state.has_logged_in = true;
+        state.pause = Duration::ZERO;
     }
 
     /// Makes the next refusal of each server count as its first since a success.
@@ -271,10 +278,11 @@ impl Logins {
         refusal: Refusal,
         schedule: Schedule,
     ) -> bool {
-        let selected = self
-            .schedule
-            .filter(|_| refusal.fault == StoreFault::Denied);
-        let schedule = selected.unwrap_or(schedule);
+        let schedule = if refusal.fault == StoreFault::Denied {
+            self.schedule.unwrap_or(schedule)
+        } else {
+            schedule
+        };
         (self.lock().server(server)).handle_refused(now + self.offset, login, refusal, schedule);
         self.is_refusal_temporary(now, server)
     }
@@ -293,7 +301,8 @@ impl Logins {
         if let Ok(credentials) = answer {
             state.newest = Some(Login(Some(credentials)));
         }
-        (state.answers, state.is_asked) = (state.answers + 1, false);
+        state.answers += 1;
+        state.is_asked = false;
         state.is_fresh = true;
         state.pause = (2 * state.pause).clamp(PAUSE[0], PAUSE[1]);
         let waiting = take(&mut state.waiting);
@@ -308,13 +317,16 @@ impl Logins {
         runtime: Arc<R>,
         connect_timeout: Duration,
     ) -> Option<BoxFuture<'static, ()>> {
-        let (provider, logins) = (self.provider.clone()?, self.clone());
+        let provider = self.provider.clone()?;
+        let logins = self.clone();
         Some(Box::pin(async move {
-            let (runtime, mut limit, mut ends_at) = (&*runtime, connect_timeout, None);
+            let runtime = &*runtime;
+            let mut limit = connect_timeout;
             if !provider.can_be_cancelled {
                 // The next call would only run beside this one.
                 limit = limit.max(MAX_CALL_TIME);
             }
+            let mut ends_at = None;
             let mut fresh_until = Tick::ZERO;
             loop {
                 let asked = || poll_fn(|cx| logins.poll_asked(cx));
@@ -346,9 +358,10 @@ impl Logins {
     fn poll_asked(&self, cx: &mut Context<'_>) -> Poll<()> {
         let mut state = self.lock();
         state.task = Some(cx.waker().clone());
-        match state.is_asked {
-            true => Poll::Ready(()),
-            false => Poll::Pending,
+        if state.is_asked {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
         }
     }
 }
@@ -368,7 +381,8 @@ async fn until<R: Runtime, T>(
     deadline: Tick,
     work: impl Future<Output = T>,
 ) -> Option<T> {
-    let (mut work, mut timer) = (pin!(work), pin!(runtime.timer()));
+    let mut work = pin!(work);
+    let mut timer = pin!(runtime.timer());
     if deadline == Tick::MAX {
         return Some(work.await);
     }

@@ -181,7 +181,11 @@ impl Tls {
 
 /// With `tls` alone, this is always ring: an installed provider may lack what the server needs.
 fn provider() -> Option<Arc<CryptoProvider>> {
-    let installed = CryptoProvider::get_default().filter(|_| cfg!(feature = "tls-aws-lc"));
+    let installed = if cfg!(feature = "tls-aws-lc") {
+        CryptoProvider::get_default()
+    } else {
+        None
+    };
     (installed.cloned()).or_else(|| built_in_provider().map(Arc::new))
 }
 
@@ -219,8 +223,10 @@ impl Connector {
         hosts: &[NodeAddress],
     ) -> Result<Connector, Error> {
         let mut names = vec![server_name(tls, first).map_err(Error::invalid_input)?];
-        for host in hosts.iter().skip(1).filter(|_| tls.server_name.is_none()) {
-            names.push(parse_name(&host.host).map_err(Error::invalid_input)?);
+        if tls.server_name.is_none() {
+            for host in hosts.iter().skip(1) {
+                names.push(parse_name(&host.host).map_err(Error::invalid_input)?);
+            }
         }
         let connector = Connector {
             names,
@@ -291,7 +297,8 @@ fn parse_name(name: &str) -> Result<ServerName<'static>, &'static str> {
 fn read_root_certificates(
     file: &Path,
 ) -> Result<(Arc<RootCertStore>, Vec<CertificateDer<'static>>), String> {
-    let (mut roots, certificates) = (RootCertStore::empty(), read_certificates(file)?);
+    let mut roots = RootCertStore::empty();
+    let certificates = read_certificates(file)?;
     match roots.add_parsable_certificates(certificates.iter().cloned()) {
         (0, _) => Err(format!(
             "{} has a bad certificate, and no other",
@@ -302,7 +309,8 @@ fn read_root_certificates(
 }
 
 fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let (text, file) = (read_tls_file(file)?, file.display());
+    let text = read_tls_file(file)?;
+    let file = file.display();
     match CertificateDer::pem_slice_iter(&text).collect::<Result<Vec<_>, _>>() {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
         // Do not include the parser's error, because it may contain parts of the file.
@@ -311,7 +319,8 @@ fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String
 }
 
 fn read_private_key(file: &Path) -> Result<PrivateKeyDer<'static>, String> {
-    let (text, file) = (read_tls_file(file)?, file.display());
+    let text = read_tls_file(file)?;
+    let file = file.display();
     let key = PrivateKeyDer::from_pem_slice(&text);
     key.map_err(|_| format!("{file} contains no unencrypted private key in PEM format"))
 }

@@ -17,15 +17,16 @@ pub struct ClockStep {
 impl fmt::Display for ClockStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ClockStep { by, forwards } = self;
-        match forwards {
-            true => write!(
+        if *forwards {
+            write!(
                 f,
                 "the store's clock was set forwards by {by:?}; leases may have expired early"
-            ),
-            false => write!(
+            )
+        } else {
+            write!(
                 f,
                 "the store's clock was set back by {by:?}; locks of holders that have died stay taken for longer"
-            ),
+            )
         }
     }
 }
@@ -50,12 +51,14 @@ impl ClockComparison {
         margin: impl FnOnce() -> Duration,
     ) -> Option<ClockStep> {
         let store_ahead_of = |tick: Tick| i128::from(store_us) - i128::from(tick.as_micros());
-        let (min_ahead, max_ahead) = (store_ahead_of(after), store_ahead_of(before));
+        let min_ahead = store_ahead_of(after);
+        let max_ahead = store_ahead_of(before);
         let previous_ahead = *self.0.get_or_insert(max_ahead);
         // The readings allow any offset in this range. Assume the offset that is closest to the previous one.
         let ahead = *self.0.insert(previous_ahead.clamp(min_ahead, max_ahead));
         let by_us = u64::try_from(ahead.abs_diff(previous_ahead)).unwrap_or(u64::MAX);
-        let (by, forwards) = (Duration::from_micros(by_us), ahead > previous_ahead);
+        let by = Duration::from_micros(by_us);
+        let forwards = ahead > previous_ahead;
         (by > MIN_MARGIN && by > margin()).then_some(ClockStep { by, forwards })
     }
 }

@@ -4,7 +4,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use tenure_core::lease::Cause;
 
-use super::outcome;
+use super::request_end;
 use crate::observers::observer::{Event, ObservedLock};
 use crate::types::outcome::Origin;
 
@@ -61,10 +61,10 @@ pub(super) fn record(instruments: &impl Instruments, event: &Event<'_>) {
         write(Metric::HeldLocks, -1.0, &[]);
         write(Metric::HoldDuration, held, &[(OUTCOME, Some(outcome))]);
     };
-    if let Some((outcome, error_type, waited)) = outcome(event) {
-        let labels = [(OUTCOME, Some(outcome)), (ERROR_TYPE, error_type)];
+    if let Some(end) = request_end(event) {
+        let labels = [(OUTCOME, Some(end.outcome)), (ERROR_TYPE, end.error_type)];
         write(Metric::PendingRequests, -1.0, &[]);
-        write(Metric::AcquireDuration, waited.as_secs_f64(), &labels);
+        write(Metric::AcquireDuration, end.waited.as_secs_f64(), &labels);
     }
     match event {
         Event::Acquired { .. } => write(Metric::HeldLocks, 1.0, &[]),

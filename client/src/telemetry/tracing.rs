@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use tracing::{Span, debug, field, info, info_span, warn};
 
-use super::outcome;
+use super::request_end;
 use crate::observers::observer::{Event, LockContext, ObservedLock, Observer};
 use crate::types::error::Error;
 
@@ -159,7 +159,7 @@ fn is_repeat(event: &Event<'_>) -> bool {
 
 /// Logs the result of a request within its span, and ends the span.
 fn end_acquire_span(event: &Event<'_>) {
-    let (Some(lock), Some((outcome, error_type, waited))) = (event.lock(), outcome(event)) else {
+    let (Some(lock), Some(end)) = (event.lock(), request_end(event)) else {
         return;
     };
     let Some(LockLog { span, .. }) = lock.context() else {
@@ -167,12 +167,13 @@ fn end_acquire_span(event: &Event<'_>) {
     };
     let mut span = span.lock().unwrap_or_else(PoisonError::into_inner);
     let span = &std::mem::replace(&mut *span, Span::none());
-    span.record("tenure.lock.outcome", outcome);
-    if let Some(error_type) = error_type {
+    span.record("tenure.lock.outcome", end.outcome);
+    if let Some(error_type) = end.error_type {
         span.record("error.type", error_type);
         span.record("otel.status_code", "ERROR");
     }
     let lock = lock.to_string();
+    let waited = end.waited;
     match event {
         Event::Acquired { .. } => debug!(parent: span, lock, ?waited, "acquired"),
         Event::HeldByOther { holder, .. } => debug!(parent: span, lock, %holder, "already held"),

@@ -455,7 +455,8 @@ impl LockOptions {
     /// # Ok(()) }
     /// ```
     pub const fn replicas(mut self, count: u8, within: Duration) -> LockOptions {
-        let (ms, max_ms) = (within.as_nanos().div_ceil(1_000_000), u32::MAX as u128);
+        let ms = within.as_nanos().div_ceil(1_000_000);
+        let max_ms = u32::MAX as u128;
         let mut replicas = self.replica_settings();
         replicas.count = count;
         replicas.within_ms = if ms > max_ms { u32::MAX } else { ms as u32 };

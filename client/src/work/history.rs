@@ -57,7 +57,8 @@ impl Locks {
     /// See [`history`](Locks::history).
     pub async fn jobs(&self) -> Result<Jobs, Error> {
         check_store(self.capabilities.once)?;
-        let (mut jobs, now_ms) = (Jobs::default(), self.handle.ops()?.unix_ms());
+        let mut jobs = Jobs::default();
+        let now_ms = self.handle.ops()?.unix_ms();
         for part in index::lock_names() {
             let stored = read_bytes(&self.handle, &part).await;
             let stored = stored.or_else(default_without_table)?;

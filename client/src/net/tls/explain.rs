@@ -153,7 +153,8 @@ fn extract_quoted_name(shown: &str) -> &str {
 
 /// Explains why a client certificate and its key cannot be used.
 pub(super) fn invalid_client_certificate(chain: &Path, key: &Path, error: &Error) -> String {
-    let (chain, key) = (chain.display(), key.display());
+    let chain = chain.display();
+    let key = key.display();
     match error {
         Error::InconsistentKeys(_) => {
             format!("the key in {key} does not belong to the first certificate in {chain}")

@@ -148,9 +148,10 @@ impl<S: Stream> TlsStream<S> {
             pending: false,
         };
         let read = self.tls.read_tls(&mut reader);
-        match reader.pending {
-            true => Poll::Pending,
-            false => Poll::Ready(read),
+        if reader.pending {
+            Poll::Pending
+        } else {
+            Poll::Ready(read)
         }
     }
 

@@ -44,7 +44,8 @@ impl Index {
                     .parse::<u64>()
                     .ok()
             };
-            let (until_ms, length) = (number()?, number()?.try_into().ok()?);
+            let until_ms = number()?;
+            let length = number()?.try_into().ok()?;
             let (name, after) = fields.next()?.split_at_checked(length)?;
             rest = after.strip_prefix(b"\n")?;
             if until_ms > now_ms {

@@ -55,7 +55,8 @@ impl Recorder {
     }
 
     pub(crate) fn begin(&self) -> Writing {
-        let (entry, earlier) = (self.entry.clone(), self.earlier.clone());
+        let entry = self.entry.clone();
+        let earlier = self.earlier.clone();
         self.write(move |runs| {
             if let Some(earlier) = &earlier {
                 runs.add_record(earlier);
@@ -79,7 +80,8 @@ impl Recorder {
     }
 
     fn write(&self, change: impl FnOnce(&mut Runs) + Send + Sync + 'static) -> Writing {
-        let (Request { handle, name, .. }, keep) = (self.job.clone(), self.keep);
+        let Request { handle, name, .. } = self.job.clone();
+        let keep = self.keep;
         Writing::of(&self.job.handle, async move {
             let lock = lock(&handle, runs::lock_name(&name)).await?;
             let part = index::lock_name(&name);

@@ -91,7 +91,8 @@ impl Entry {
     }
 
     pub(super) fn ended(mut self, now_ms: u64, exit_status: Option<u8>) -> Entry {
-        (self.run.ended_at, self.run.exit_status) = (time(now_ms), exit_status);
+        self.run.ended_at = time(now_ms);
+        self.run.exit_status = exit_status;
         self
     }
 
@@ -101,7 +102,8 @@ impl Entry {
 
     fn parse(line: &str) -> Option<Entry> {
         let mut fields = line.splitn(8, ':');
-        let (id, number) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
+        let id = fields.next()?.parse().ok()?;
+        let number = fields.next()?.parse().ok()?;
         let mut next_time = || fields.next()?.parse().ok().map(time);
         Some(Entry {
             id,
@@ -178,7 +180,10 @@ impl Runs {
 
     /// Adds a success that has left only its result, as those of earlier releases do.
     pub(super) fn add_record(&mut self, record: &LastRun) {
-        let Some(label) = record.label.as_ref().filter(|_| record.succeeded) else {
+        if !record.succeeded {
+            return;
+        }
+        let Some(label) = &record.label else {
             return;
         };
         let is_known = |Entry { run, .. }: &Entry| run.ended_at >= record.at;
@@ -189,8 +194,9 @@ impl Runs {
             run.label == *label && run.period_start == record.period_start
         });
         let Entry { run, .. } = self.success.insert(own.unwrap_or_default());
-        (run.label, run.period_start, run.ended_at) =
-            (label.clone(), record.period_start, record.at);
+        run.label = label.clone();
+        run.period_start = record.period_start;
+        run.ended_at = record.at;
     }
 
     pub(super) fn begin(&mut self, mut entry: Entry) {
@@ -208,9 +214,10 @@ impl Runs {
         for place in [&mut self.open, &mut self.failure] {
             place.take_if(|known| known.id == entry.id);
         }
-        match has_succeeded {
-            true => self.success = Some(entry),
-            false => self.failure = Some(entry),
+        if has_succeeded {
+            self.success = Some(entry);
+        } else {
+            self.failure = Some(entry);
         }
     }
 
@@ -271,9 +278,10 @@ pub(super) fn hash(bytes: &[u8]) -> u64 {
 }
 
 fn time(unix_ms: u64) -> Option<SystemTime> {
-    UNIX_EPOCH
-        .checked_add(Duration::from_millis(unix_ms))
-        .filter(|_| unix_ms > 0)
+    if unix_ms == 0 {
+        return None;
+    }
+    UNIX_EPOCH.checked_add(Duration::from_millis(unix_ms))
 }
 
 fn unix_ms(time: Option<SystemTime>) -> u64 {

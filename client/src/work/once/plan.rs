@@ -333,7 +333,8 @@ impl Plan {
     /// at most a tenth of the time that the work is sure to have.
     pub async fn announce(&self, held: &Held) {
         if self.is_periodic() {
-            let (found, now_ms) = (self.found.clone(), self.unix_ms());
+            let found = self.found.clone();
+            let now_ms = self.unix_ms();
             let recorder = Recorder::new(&self.request, &self.terms, &self.token, found, now_ms);
             let recorder = self.recorder.get_or_init(|| recorder);
             let time_limit = self.request.options.time_limit.unwrap_or(Duration::MAX);

@@ -213,10 +213,8 @@ impl Terms {
     }
 
     fn record(&self, state: char, label: &str, now_ms: u64, result: &[u8]) -> (Bytes, Duration) {
-        let (expiry, period) = (
-            now_ms.saturating_add(self.keep.as_millis() as u64),
-            self.period_start_ms,
-        );
+        let expiry = now_ms.saturating_add(self.keep.as_millis() as u64);
+        let period = self.period_start_ms;
         let head = format!("tr1:{state}:{now_ms}:{expiry}:{period}:{label}\n");
         ([head.as_bytes(), result].concat().into(), self.keep)
     }

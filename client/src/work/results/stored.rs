@@ -44,22 +44,22 @@ pub(crate) async fn change_record(
     held.renew_now().await?;
     let written: Option<Bytes> = change.value.as_ref().map(|(bytes, _)| bytes.clone());
     let found = QueryFuture::result(&held.handle, held.name(), None).await?;
-    match found == Answer::StoredResult(written) {
-        true => Ok(()),
-        false => Err(Error::from_failure(
+    if found != Answer::StoredResult(written) {
+        return Err(Error::from_failure(
             Failure::Connection(ConnectionFault::Closed),
             Some("the record of the run was lost in a failover".into()),
-        )),
+        ));
     }
+    Ok(())
 }
 
 pub(crate) fn check_store(can_store_results: bool) -> Result<(), Error> {
-    match can_store_results {
-        true => Ok(()),
-        false => Err(Error::invalid_input(
+    if !can_store_results {
+        return Err(Error::invalid_input(
             "this store cannot keep results, which `once` needs; session locks never can, so use leases",
-        )),
+        ));
     }
+    Ok(())
 }
 
 pub(crate) fn default_without_table<T: Default>(error: Error) -> Result<T, Error> {

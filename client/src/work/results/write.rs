@@ -70,7 +70,8 @@ pub(crate) struct Writing {
 impl Write {
     /// Sends nothing until the result is awaited or dropped.
     pub(crate) fn prepare(self) -> Writing {
-        let (keeper, refusal) = (Keeper::new(&self.held), Arc::default());
+        let keeper = Keeper::new(&self.held);
+        let refusal = Arc::default();
         let mut unstored = (self.purpose == Purpose::Success).then(|| Unstored::new(&self));
         Writing {
             refusal: Arc::clone(&refusal),
@@ -158,9 +159,10 @@ impl Unstored {
 impl Drop for Unstored {
     fn drop(&mut self) {
         let Held { handle, lock_state } = &self.held;
-        let (Ok(ops), backlog) = (handle.ops(), &handle.client.backlog) else {
+        let Ok(ops) = handle.ops() else {
             return;
         };
+        let backlog = &handle.client.backlog;
         if self.error.is_some() {
             backlog.remove_failing(self.size);
         }
@@ -219,7 +221,10 @@ impl Writing {
 
 impl Drop for Writing {
     fn drop(&mut self) {
-        let attempts = self.attempts.take().filter(|_| self.outlives_caller);
+        let attempts = self.attempts.take();
+        if !self.outlives_caller {
+            return;
+        }
         if let (Some(attempts), Ok(ops)) = (attempts, self.handle.ops()) {
             ops.finish_in_driver(Box::pin(async { drop(attempts.await) }));
         }

@@ -97,7 +97,8 @@ impl Timetable {
         // After a step back, the store says whether the earlier period is done.
         if !self.period.contains(&now.wall) {
             self.period = self.schedule.period.around(now.wall)?;
-            (self.attempts, self.request_at) = (0, now.steady);
+            self.attempts = 0;
+            self.request_at = now.steady;
         }
         let pause = self.request_at.saturating_sub(now.steady);
         if !pause.is_zero() {
@@ -142,9 +143,10 @@ impl Timetable {
     /// Notes a record that keeps the job from running. An operator may remove that of an
     /// interrupted run, or one from the future, so the loop asks again.
     pub fn handle_record(&mut self, now: Clocks, run: &LastRun) {
-        match run.succeeded && run.at.is_some_and(|at| at < self.period.end) {
-            true => self.finish_period(),
-            false => self.request_at = now.steady + RECHECK_AFTER,
+        if run.succeeded && run.at.is_some_and(|at| at < self.period.end) {
+            self.finish_period();
+        } else {
+            self.request_at = now.steady + RECHECK_AFTER;
         }
     }
 
@@ -163,15 +165,17 @@ impl Timetable {
             self.finish_period();
             return NotDue::GivenUp(self.attempts);
         }
-        let (first, left) = (self.schedule.retry_after, self.time_left(now));
+        let first = self.schedule.retry_after;
+        let left = self.time_left(now);
         let doubled = first.saturating_mul(2_u32.saturating_pow(self.attempts - 1));
         let longest = first.max(LONG_PAUSE).min(left / 2);
         let pause = doubled.min(longest).max(MIN_PAUSE);
         let pause = pause + max_handicap.min(pause / 2);
         self.request_at = now.steady + pause;
-        match pause < left {
-            true => NotDue::Pause(pause),
-            false => NotDue::PeriodOver,
+        if pause < left {
+            NotDue::Pause(pause)
+        } else {
+            NotDue::PeriodOver
         }
     }
 
