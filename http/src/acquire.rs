@@ -54,9 +54,10 @@ pub(crate) struct WaitingSlot<'a>(&'a AtomicUsize);
 impl WaitingSlot<'_> {
     /// Returns `None` if the request may not wait.
     pub(crate) fn join(settings: &LayerSettings) -> Option<WaitingSlot<'_>> {
-        let limit = match settings.wait.is_zero() {
-            true => 0,
-            false => settings.max_waiting,
+        let limit = if settings.wait.is_zero() {
+            0
+        } else {
+            settings.max_waiting
         };
         let joined = |waiting| (waiting < limit).then_some(waiting + 1);
         let count = &settings.waiting;

@@ -56,7 +56,9 @@ impl<R, E> Future for ResponseFuture<R, E> {
 impl<R, E> Drop for ResponseFuture<R, E> {
     fn drop(&mut self) {
         let request = self.request.take();
-        let request = request.filter(|_| self.started.load(Ordering::Relaxed));
+        if !self.started.load(Ordering::Relaxed) {
+            return;
+        }
         if let (Some(request), Some(spawn)) = (request, &self.spawn) {
             spawn(Box::pin(async move { drop(request.await) }));
         }

@@ -57,7 +57,11 @@ where
         let started = Arc::new(AtomicBool::new(false));
         // If an outer layer already holds a lock for this request, that layer decides what happens when the client leaves.
         let is_outermost = request.extensions().get::<OuterLocks>().is_none();
-        let spawn = settings.spawn.clone().filter(|_| is_outermost);
+        let spawn = if is_outermost {
+            settings.spawn.clone()
+        } else {
+            None
+        };
         let response = respond(inner, settings, request, Arc::clone(&started));
         ResponseFuture::new(Box::pin(response), started, spawn)
     }

@@ -24,7 +24,8 @@ pub(super) fn parse(headers: &HeaderMap) -> Option<Vec<u8>> {
 
 /// Reads the inside of a string of RFC 9651.
 fn unescape(quoted: &[u8]) -> Option<Vec<u8>> {
-    let (mut bytes, mut key) = (quoted.iter().copied(), Vec::new());
+    let mut bytes = quoted.iter().copied();
+    let mut key = Vec::new();
     while let Some(byte) = bytes.next() {
         key.push(match byte {
             b'\\' => bytes.next().filter(|byte| matches!(byte, b'"' | b'\\'))?,

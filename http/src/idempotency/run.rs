@@ -160,9 +160,10 @@ impl Run {
                     let (sender, receiver) = relay(body.size_hint().exact());
                     let spawn = Arc::clone(&self.layer.spawn);
                     spawn(Box::pin(self.stream(body, sender, outcome)));
-                    match is_sent {
-                        true => ResponseBody::relayed(receiver),
-                        false => ResponseBody::full(Bytes::new()),
+                    if is_sent {
+                        ResponseBody::relayed(receiver)
+                    } else {
+                        ResponseBody::full(Bytes::new())
                     }
                 })
             }
@@ -195,7 +196,8 @@ impl Run {
     fn outcome(&self, head: &response::Parts, data: Option<&Bytes>) -> Outcome {
         use RejectionReason::{HandlerFailed, Lost, TimeLimit};
 
-        let (layer, fingerprint) = (&self.layer, &self.key.0.fingerprint);
+        let layer = &self.layer;
+        let fingerprint = &self.key.0.fingerprint;
         let without_response = match (head.extensions.get(), head.extensions.get()) {
             (Some(Refused(HandlerFailed | TimeLimit)), _) if layer.replays_failures => {
                 stored::interrupted(fingerprint)
@@ -205,7 +207,9 @@ impl Run {
             (None, None) if !(layer.remember)(head.status) => return Outcome::Failed,
             (None, None | Some(OnRetry::Replay)) => stored::done(fingerprint),
         };
-        let data = data.filter(|_| layer.stores_responses);
+        if !layer.stores_responses {
+            return Outcome::Done(without_response);
+        }
         let result =
             data.and_then(|it| stored::response(fingerprint, head, &layer.more_headers, it));
         Outcome::Done(result.unwrap_or(without_response))

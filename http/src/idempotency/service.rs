@@ -60,7 +60,8 @@ where
     }
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
-        let (inner, layer) = (self.inner.clone(), Arc::clone(&self.layer));
+        let inner = self.inner.clone();
+        let layer = Arc::clone(&self.layer);
         let started = Arc::new(AtomicBool::new(false));
         let has_started = Arc::clone(&started);
         let response = Box::pin(async move {
@@ -177,9 +178,12 @@ impl IdempotencyLayer {
             return Err(too_large());
         }
         let read = RequestBody::read(body, limit).await;
-        read.map_err(|error| match error.is::<LengthLimitError>() {
-            true => too_large(),
-            false => self.reject(RejectionReason::RequestIncomplete),
+        read.map_err(|error| {
+            if error.is::<LengthLimitError>() {
+                too_large()
+            } else {
+                self.reject(RejectionReason::RequestIncomplete)
+            }
         })
     }
 
