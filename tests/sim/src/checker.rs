@@ -222,7 +222,8 @@ impl Checker {
     /// Records that two servers accept writes for `duration`. Each one lacks the writes of the other, which breaks A3.
     pub(crate) fn allow_second_primary(&self, duration: Duration) {
         self.process_tap();
-        let (until, mut state) = (self.world.true_time() + duration, self.lock());
+        let until = self.world.true_time() + duration;
+        let mut state = self.lock();
         state.second_primary_until = Some(until);
         state
             .ledger
@@ -461,7 +462,8 @@ impl Observer for ClientObserver {
             let event_counts = state.event_counts.entry(client_and_name).or_default();
             event_counts.ended += ends;
             if holds > 0 {
-                (event_counts.granted_at, event_counts.ended_at) = (Some(now), None);
+                event_counts.granted_at = Some(now);
+                event_counts.ended_at = None;
             } else if holds < 0 {
                 event_counts.ended_at = Some(now);
             }

@@ -87,7 +87,8 @@ impl Report {
     pub fn too_small(&self) -> Option<String> {
         let small = self.clients < MIN_CLIENTS || self.events < MIN_EVENTS;
         ((small || self.faults.is_empty()) && self.violations.is_empty()).then(|| {
-            let (clients, events) = (self.clients, self.events);
+            let clients = self.clients;
+            let events = self.events;
             let faults: u64 = self.faults.values().sum();
             format!("the history is too small: {clients} clients, {events} events, {faults} faults")
         })
@@ -381,8 +382,10 @@ fn run_history(sim: &mut Sim, seed: u64) -> Report {
 
 /// Spawns a task that calls `Checker::probe` at random times, until the history is dropped.
 fn spawn_probes(history: &SharedHistory) {
-    let (world, checker) = (history.world.clone(), history.checker.clone());
-    let (scale, probes) = (history.scale, Arc::clone(&history.probes));
+    let world = history.world.clone();
+    let checker = history.checker.clone();
+    let scale = history.scale;
+    let probes = Arc::clone(&history.probes);
     let running = Arc::downgrade(&history.running);
     history.world.clone().spawn(async move {
         while let Some(running) = running.upgrade() {

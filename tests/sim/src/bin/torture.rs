@@ -117,14 +117,13 @@ fn torture(options: &TortureOptions) -> ExitCode {
     // A panic is reported as a violation, so the hook does not have to print it.
     std::panic::set_hook(Box::new(|_| {}));
     let started_at = Instant::now();
-    let (totals, next) = (
-        Mutex::new(Totals::default()),
-        AtomicU64::new(options.seeds.start),
-    );
+    let totals = Mutex::new(Totals::default());
+    let next = AtomicU64::new(options.seeds.start);
     // Each history runs on one thread, so every processor can run its own history.
-    let threads = match options.replay {
-        true => 1,
-        false => std::thread::available_parallelism().map_or(1, usize::from),
+    let threads = if options.replay {
+        1
+    } else {
+        std::thread::available_parallelism().map_or(1, usize::from)
     };
     std::thread::scope(|scope| {
         for _ in 0..threads {
@@ -137,9 +136,10 @@ fn torture(options: &TortureOptions) -> ExitCode {
                     if late || seed >= options.seeds.end {
                         return;
                     }
-                    let report = match options.core {
-                        true => core_level::run(seed, options.replay),
-                        false => history::run(seed, options.replay),
+                    let report = if options.core {
+                        core_level::run(seed, options.replay)
+                    } else {
+                        history::run(seed, options.replay)
                     };
                     let mut totals = totals
                         .lock()
@@ -164,9 +164,10 @@ fn torture(options: &TortureOptions) -> ExitCode {
         options.seeds.start
     );
     totals.print(started_at.elapsed().as_secs_f64());
-    let kinds = match options.core {
-        true => core_level::FAULTS.to_vec(),
-        false => history::faults().collect(),
+    let kinds = if options.core {
+        core_level::FAULTS.to_vec()
+    } else {
+        history::faults().collect()
     };
     let mut missing = totals.missing_faults(&kinds);
     let (core_level_only, transitions) = transitions(options.core);
@@ -305,7 +306,8 @@ fn transitions(core: bool) -> (Vec<String>, Vec<String>) {
         reached.count(),
         transitions::all().count()
     );
-    let (mut core_level_only, mut missing) = (Vec::new(), Vec::new());
+    let mut core_level_only = Vec::new();
+    let mut missing = Vec::new();
     for (state, input, _) in transitions::all() {
         let transition = format!("transition {state:?} {input:?}");
         match transitions::times_taken(state, input) {

@@ -89,12 +89,12 @@ impl Fences {
             None => !is_fenced,
             Some(fence) => is_fenced && issued.contains(&fence),
         };
-        match is_valid {
-            true => Ok(()),
-            false => Err(format!(
+        if !is_valid {
+            return Err(format!(
                 "S14 request {request} got the fence {fence:?}, but the server issued {issued:?}"
-            )),
+            ));
         }
+        Ok(())
     }
 }
 

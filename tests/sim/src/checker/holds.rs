@@ -88,10 +88,9 @@ pub(super) fn probe(state: &mut CheckerState, world: &World) -> Vec<Held> {
         let Some(view) = hold.held.clone() else {
             continue;
         };
-        let (client, key) = {
-            let request = &state.ledger.requests[&hold.request];
-            (state.clients[&request.client].clone(), request.key.clone())
-        };
+        let request = &state.ledger.requests[&hold.request];
+        let client = state.clients[&request.client].clone();
+        let key = request.key.clone();
         if client.is_killed() {
             ended_locks.extend(hold.held.take());
             continue;
@@ -222,9 +221,10 @@ fn check_reported_in_time(
     if matches!(view.check(), Err(Error::Lost(lost)) if lost.cause == Cause::Gone) {
         let known_for = now.saturating_since(*hold.key_gone_at.get_or_insert(now));
         // Replicas that do not confirm delay all commands on the connection, including those of other locks.
-        let max = match state.ledger.is_replicated(hold.request) {
-            true => timing.lease(),
-            false => timing.reply_timeout() * 2,
+        let max = if state.ledger.is_replicated(hold.request) {
+            timing.lease()
+        } else {
+            timing.reply_timeout() * 2
         };
         if known_for > max + IMMEDIATE && !client.was_paused_within(known_for * 2) {
             report_violation(format!(

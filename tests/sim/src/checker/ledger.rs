@@ -172,12 +172,12 @@ impl Ledger {
     pub(crate) fn check_give_up(&self, id: u64, left: Duration) -> Result<(), String> {
         let timing = &self.requests[&id].timing;
         let window = timing.validity() - timing.give_up_after();
-        match left <= window {
-            true => Ok(()),
-            false => Err(format!(
+        if left > window {
+            return Err(format!(
                 "S7 request {id} gave up with {left:?} of validity left, although the stop window is {window:?}"
-            )),
+            ));
         }
+        Ok(())
     }
 
     /// Records that the guard of a lock is gone. An abandoned lock must not be cleaned up.
@@ -367,11 +367,15 @@ impl Ledger {
         valid_until: Tick,
     ) -> Result<(), String> {
         let request = &self.requests[&id];
-        let is_own = |token: &[u8]| match request.spec.rotate_token {
+        let is_own = |token: &[u8]| {
             // An unanswered rotation or a clone of the process may have replaced the token.
-            true => self.traffic.request_of(token) == Some(id),
-            false if request.cloned => secret(token) == secret(&confirmed.token),
-            false => token == confirmed.token,
+            if request.spec.rotate_token {
+                self.traffic.request_of(token) == Some(id)
+            } else if request.cloned {
+                secret(token) == secret(&confirmed.token)
+            } else {
+                token == confirmed.token
+            }
         };
         let lasts = |ends: Option<Tick>| {
             ends.is_none_or(|ends| ends + ROUNDING_ERROR >= valid_until)
@@ -384,14 +388,16 @@ impl Ledger {
             return Ok(());
         }
         let key = &request.key;
-        Err(match exists {
-            true => format!("S1 {key} expires before the validity of request {id} ends"),
-            false => {
-                let on_server = on_server.iter().map(|(token, _)| token.escape_ascii());
-                let on_server: Vec<_> = on_server.map(|token| token.to_string()).collect();
-                format!("S1 request {id} is valid, but the server has {on_server:?} in {key}")
-            }
-        })
+        if exists {
+            return Err(format!(
+                "S1 {key} expires before the validity of request {id} ends"
+            ));
+        }
+        let on_server = on_server.iter().map(|(token, _)| token.escape_ascii());
+        let on_server: Vec<_> = on_server.map(|token| token.to_string()).collect();
+        Err(format!(
+            "S1 request {id} is valid, but the server has {on_server:?} in {key}"
+        ))
     }
 
     /// S1 and S20: a key has no more holders than their lowest limit allows. S14: all its holders with a fence have the same fence.

@@ -16,9 +16,18 @@ const DRIFT: f64 = 0.1;
 /// The tolerance for events that the checker sees a little late.
 const TOLERANCE: Duration = Duration::from_millis(5);
 
-/// The keys that must stay taken. Each has the ID of the request, the time of the release, and the earliest time of the next grant.
+/// The keys that must stay taken.
 #[derive(Default)]
-pub(super) struct KeptTaken(BTreeMap<Vec<u8>, (u64, Tick, Tick)>);
+pub(super) struct KeptTaken(BTreeMap<Vec<u8>, KeptKey>);
+
+#[derive(Clone, Copy)]
+struct KeptKey {
+    request: u64,
+    /// The time of the release.
+    since: Tick,
+    /// The earliest time of the next grant.
+    until: Tick,
+}
 
 impl Ledger {
     /// Records that the caller got the lock, so its minimum hold time applies.
@@ -80,7 +89,8 @@ fn check_release(
         .iter()
         .filter(|write| write.succeeded);
     let first = successful.next()?;
-    let (granted, last) = (first.at, successful.next_back().unwrap_or(first));
+    let granted = first.at;
+    let last = successful.next_back().unwrap_or(first);
     let cloned = request.cloned;
     // The earliest end of the minimum hold time on any clock.
     let min_hold_end = granted
@@ -95,8 +105,13 @@ fn check_release(
     let client = request.client;
     // A repeated release does not change the placeholder.
     let before = ledger.min_hold.0.get(key);
-    if before.is_none_or(|(owner, ..)| *owner != id) {
-        ledger.min_hold.0.insert(key.to_vec(), (id, now, until));
+    if before.is_none_or(|kept| kept.request != id) {
+        let kept = KeptKey {
+            request: id,
+            since: now,
+            until,
+        };
+        ledger.min_hold.0.insert(key.to_vec(), kept);
     }
     // If the server has lost the last token, it may have the token of an earlier attempt of the same request.
     let forgotten = last.token != token
@@ -108,7 +123,7 @@ fn check_release(
 }
 
 fn check_grant(ledger: &Ledger, key: &[u8], command: &SentCommand, now: Tick) -> Option<String> {
-    let (_, since, until) = *ledger.min_hold.0.get(key)?;
+    let KeptKey { since, until, .. } = *ledger.min_hold.0.get(key)?;
     let name = String::from_utf8_lossy(key);
     let excused = ledger.broken_since(&name, command.client, since);
     (now < until && !excused)

@@ -127,7 +127,9 @@ impl Notifications {
     /// Records that a value was deleted or replaced, or has expired.
     pub(super) fn removed(&mut self, removal: Removal, at: Tick) {
         let Removal { key, value, cause } = removal;
-        if let Some(value) = value.filter(|_| cause != RemovalCause::Expired) {
+        if let Some(value) = value
+            && cause != RemovalCause::Expired
+        {
             self.removed_at.entry(value).or_insert(at);
         }
         let sweep_delay = match cause {
@@ -210,9 +212,10 @@ impl Notifications {
     }
 
     fn reaction_time(&self, client: usize) -> Duration {
-        match self.threads.contains(&client) {
-            true => REACTION_TIME + THREAD_DELAY,
-            false => REACTION_TIME,
+        if self.threads.contains(&client) {
+            REACTION_TIME + THREAD_DELAY
+        } else {
+            REACTION_TIME
         }
     }
 
@@ -233,6 +236,23 @@ pub(super) fn check(state: &mut CheckerState, now: Tick) {
     let Some(mut notifications) = state.notifications.take() else {
         return;
     };
+    let mut violations = check_waiters(state, &mut notifications, now);
+    violations.extend(check_holders(state, &notifications, now));
+    let old = now - MAX_RECONNECT_TIME * 3;
+    notifications
+        .waiting
+        .retain(|_, waiter| waiter.ended_at.is_none_or(|ended_at| ended_at > old));
+    state.notifications = Some(notifications);
+    let texts = violations.into_iter().map(|text| format!("{now:?} {text}"));
+    state.ledger.violations.extend(texts);
+}
+
+/// Returns a violation for each expected attempt that is overdue and has no excuse.
+fn check_waiters(
+    state: &CheckerState,
+    notifications: &mut Notifications,
+    now: Tick,
+) -> Vec<String> {
     let mut violations = Vec::new();
     for expected in std::mem::take(&mut notifications.expected_attempts) {
         let ExpectedAttempt {
@@ -281,9 +301,10 @@ pub(super) fn check(state: &mut CheckerState, now: Tick) {
             .filter(|waiter| waiter.client == *client && waiter.key == *key)
             .any(|waiter| waiter.ended_at.is_none_or(|ended_at| ended_at > *due));
         if waits && !(*after_cut && held) {
-            let reason = match after_cut {
-                true => "its connection was cut",
-                false => "the name became free",
+            let reason = if *after_cut {
+                "its connection was cut"
+            } else {
+                "the name became free"
             };
             violations.push(format!(
                 "S9 client {client} waits for {} and makes no attempt by {due:?}, although {reason} at {since:?}",
@@ -291,6 +312,12 @@ pub(super) fn check(state: &mut CheckerState, now: Tick) {
             ));
         }
     }
+    violations
+}
+
+/// Returns a violation for each holder that should know by now that its token was removed.
+fn check_holders(state: &CheckerState, notifications: &Notifications, now: Tick) -> Vec<String> {
+    let mut violations = Vec::new();
     for hold in state.holds.iter().filter(|hold| hold.is_relied_on()) {
         let request = &state.ledger.requests[&hold.request];
         let client = request.client;
@@ -300,7 +327,10 @@ pub(super) fn check(state: &mut CheckerState, now: Tick) {
             .and_then(|token| notifications.removed_at.get(token));
         // With `rotate_token`, the holder replaces its own token.
         let must_report = !state.clients[&client].is_killed() && !request.spec.rotate_token;
-        let Some(removed_at) = removed_at.filter(|_| must_report) else {
+        if !must_report {
+            continue;
+        }
+        let Some(removed_at) = removed_at else {
             continue;
         };
         let cut = notifications
@@ -317,11 +347,5 @@ pub(super) fn check(state: &mut CheckerState, now: Tick) {
             ));
         }
     }
-    let old = now - MAX_RECONNECT_TIME * 3;
-    notifications
-        .waiting
-        .retain(|_, waiter| waiter.ended_at.is_none_or(|ended_at| ended_at > old));
-    state.notifications = Some(notifications);
-    let texts = violations.into_iter().map(|text| format!("{now:?} {text}"));
-    state.ledger.violations.extend(texts);
+    violations
 }

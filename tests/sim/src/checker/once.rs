@@ -69,7 +69,8 @@ impl CheckedRequest {
         at_most_once: bool,
         work: impl Future<Output = bool>,
     ) -> Result<Once<u64>, Option<Error>> {
-        let (checker, id) = (self.checker.clone(), self.id);
+        let checker = self.checker.clone();
+        let id = self.id;
         // The wait begins only after the first read. If that finds a result, no request is made.
         self.started(true);
         self.may_be_unreported();
@@ -80,20 +81,23 @@ impl CheckedRequest {
             .lock()
             .ledger
             .add_call(id, keep, at_most_once, began);
-        let request = locks.lock(name).options(match at_most_once {
-            true => options.at_most_once(),
-            false => options,
+        let request = locks.lock(name).options(if at_most_once {
+            options.at_most_once()
+        } else {
+            options
         });
         let mut has_run = false;
         let checked_work = async |held: Held| {
             has_run = true;
-            let (checker, hold) = (&checker, self.add_hold(&held));
+            let checker = &checker;
+            let hold = self.add_hold(&held);
             let _watch = Watch { checker, hold };
             checker.check_call(|ledger, now| ledger.start_work(id, now));
             let has_succeeded = work.await;
-            checker.lock().ledger.call(id).work = match has_succeeded {
-                true => Work::Succeeded,
-                false => Work::Failed,
+            checker.lock().ledger.call(id).work = if has_succeeded {
+                Work::Succeeded
+            } else {
+                Work::Failed
             };
             has_succeeded.then_some(id).ok_or(None)
         };
@@ -239,10 +243,10 @@ impl Ledger {
         if let (Ok(once), Some(success)) = (result, &mut self.call(id).success) {
             success.is_relied_on = once.origin == Origin::Ran;
         }
-        match is_right {
-            true => Ok(()),
-            false => Err(format!("S25 call {id} has no reason to return {result:?}")),
+        if !is_right {
+            return Err(format!("S25 call {id} has no reason to return {result:?}"));
         }
+        Ok(())
     }
 }
 
@@ -293,8 +297,8 @@ fn check_change(
         }
         None => matches!(call.work, Work::NotStarted | Work::Failed),
     };
-    match is_right {
-        true => result,
-        false => Err(format!("S25 the change does not fit the work of call {id}")),
+    if !is_right {
+        return Err(format!("S25 the change does not fit the work of call {id}"));
     }
+    result
 }

@@ -58,12 +58,16 @@ impl Checker {
             return;
         };
         outage.ended = Some(now);
-        let (client, began) = (outage.client, outage.began);
+        let client = outage.client;
+        let began = outage.began;
         let mut violations = Vec::new();
         for hold in &state.holds {
             // No lock can have been granted or renewed during the outage.
             let survives = hold.is_relied_on() && hold.confirmed().is_some();
-            let Some((holder, lease)) = client_and_lease(state, hold).filter(|_| survives) else {
+            if !survives {
+                continue;
+            }
+            let Some((holder, lease)) = client_and_lease(state, hold) else {
                 continue;
             };
             let lasted = on_client_clock(state, holder, now.saturating_since(began));

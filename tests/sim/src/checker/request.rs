@@ -97,7 +97,8 @@ impl CheckedRequest {
     pub fn held(mut self, held: &Held) -> HoldMarker {
         self.check_wait_time();
         self.has_ended = true;
-        let (checker, hold) = (self.checker.clone(), self.add_hold(held));
+        let checker = self.checker.clone();
+        let hold = self.add_hold(held);
         HoldMarker { checker, hold }
     }
 

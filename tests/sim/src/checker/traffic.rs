@@ -166,9 +166,10 @@ fn handle_wait(ledger: &mut Ledger, command: &SentCommand, reply: &ServerReply, 
     let wanted = ledger.requests[&ms].spec.replicas;
     let enough = wanted.is_some_and(|(n, _)| count == u64::from(n))
         && matches!(reply, ServerReply::Int(n) if n.unsigned_abs() >= count);
-    match enough {
-        true => traffic.confirmed_and_unconfirmed.0 += 1,
-        false => traffic.confirmed_and_unconfirmed.1 += 1,
+    if enough {
+        traffic.confirmed_and_unconfirmed.0 += 1;
+    } else {
+        traffic.confirmed_and_unconfirmed.1 += 1;
     }
     let writes = traffic.writes.get_mut(&ms).into_iter().flatten();
     for write in writes.filter(|write| write.stamp == stamp) {
@@ -217,10 +218,10 @@ fn check_sharing(ledger: &Ledger, parsed: LockCommand<'_>) -> Result<(), String>
     let mut others = earlier
         .iter()
         .filter_map(|token| ledger.traffic.request_by_secret(token));
-    match others.any(|other| other != ms) {
-        true => Err("S3 the command removes an attempt of another request".to_owned()),
-        false => Ok(()),
+    if others.any(|other| other != ms) {
+        return Err("S3 the command removes an attempt of another request".to_owned());
     }
+    Ok(())
 }
 
 fn check_sent(ledger: &mut Ledger, command: &SentCommand) -> Result<(), String> {
@@ -265,10 +266,10 @@ fn check_sent(ledger: &mut Ledger, command: &SentCommand) -> Result<(), String> 
                 .traffic
                 .request_of(token)
                 .map(|id| &ledger.requests[&id]);
-            match request.is_some_and(|it| it.client == command.client && it.key.as_bytes() == key)
-            {
-                true => Ok(()),
-                false => Err("S25 a change of a record without the token of its lock".to_owned()),
+            if request.is_some_and(|it| it.client == command.client && it.key.as_bytes() == key) {
+                Ok(())
+            } else {
+                Err("S25 a change of a record without the token of its lock".to_owned())
             }
         }
         LockCommand::Release { key, token } => check_released_token(ledger, command, key, token),

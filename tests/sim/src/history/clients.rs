@@ -23,14 +23,16 @@ pub(super) fn name(number: usize) -> String {
 /// Creates a client machine and starts its process.
 pub(super) fn start(history: &SharedHistory) {
     // Together with the drift of the server, this is either within the margin, or can be far beyond it.
-    let max: u64 = match history.checker.assumes(&[Assumption::A2]) {
-        true => 40_000,
-        false => 400_000,
+    let max: u64 = if history.checker.assumes(&[Assumption::A2]) {
+        40_000
+    } else {
+        400_000
     };
     let drift = history.world.below(2 * max + 1) as i64 - max as i64;
     let client = history.world.client_with_drift(drift);
     lock(&history.clients).push(client.clone());
-    let (busy, history) = (history.task_guard("a client"), history.clone());
+    let busy = history.task_guard("a client");
+    let history = history.clone();
     client.clone().spawn(async move {
         let _busy = busy;
         for _ in 0..1 + history.world.below(2) {
@@ -89,11 +91,15 @@ async fn run_client(history: &SharedHistory, client: &Client) {
     };
     let alive = Arc::new(());
     for _ in 0..1 + history.world.below(3) {
-        let (history, client) = (history.clone(), client.clone());
-        let (locks, callers) = (locks.clone(), callers.clone());
-        let (busy, alive) = (history.task_guard("a task"), Arc::clone(&alive));
+        let history = history.clone();
+        let client = client.clone();
+        let locks = locks.clone();
+        let callers = callers.clone();
+        let busy = history.task_guard("a task");
+        let alive = Arc::clone(&alive);
         client.clone().spawn(async move {
-            let (_busy, _alive) = (busy, alive);
+            let _busy = busy;
+            let _alive = alive;
             while history.is_running() {
                 if history.world.chance(600) {
                     let pause = history.up_to(200);
@@ -143,9 +149,10 @@ async fn random_request(
     let (min, max) = history.scale.leases;
     let lease = min + world.up_to(max - min);
     let is_once = history.has_once && world.chance(700);
-    let sharing = match history.has_shared_locks && !is_once {
-        true => sharing(lease.as_micros() / 7),
-        false => Sharing::Exclusive,
+    let sharing = if history.has_shared_locks && !is_once {
+        sharing(lease.as_micros() / 7)
+    } else {
+        Sharing::Exclusive
     };
     let spec = RequestSpec {
         lease,
@@ -183,10 +190,12 @@ async fn random_request(
     let polls_late = world.chance(100);
     checked.started(polls_late);
     let mut future: Pin<Box<dyn Future<Output = Result<Option<_>, Error>> + Send>> = if tries {
-        let (callers, trying) = (callers.clone(), request.try_acquire());
+        let callers = callers.clone();
+        let trying = request.try_acquire();
         Box::pin(async move { Ok(callers.call(trying).await?.acquired()) })
     } else {
-        let (callers, acquiring) = (callers.clone(), request.acquire());
+        let callers = callers.clone();
+        let acquiring = request.acquire();
         Box::pin(async move { callers.call(acquiring).await.map(Some) })
     };
     let mut result = None;
@@ -286,7 +295,8 @@ async fn run_work(
         let checked = Arc::clone(&checked);
         move || checked.lock().ok().and_then(|mut checked| checked.take())
     };
-    let (inner, duration) = (world.clone(), world.up_to(timeout));
+    let inner = world.clone();
+    let duration = world.up_to(timeout);
     let running = request.run(|held| async move {
         let marker = take().map(|checked| checked.held(&held));
         inner.sleep(duration).await;
@@ -321,14 +331,16 @@ async fn run_once(
     // Most records expire during the history, so that the work runs several times.
     let keep =
         Duration::from_millis(1) + history.up_to(if world.chance(30) { 60_000 } else { 1_500 });
-    let (at_most_once, duration) = (world.chance(400), world.up_to(world.up_to(timeout)));
+    let at_most_once = world.chance(400);
+    let duration = world.up_to(world.up_to(timeout));
     let work = async {
         world.sleep(duration).await;
         world.chance(700)
     };
-    let limit = match world.chance(300) {
-        true => world.up_to(timeout),
-        false => Duration::from_secs(20),
+    let limit = if world.chance(300) {
+        world.up_to(timeout)
+    } else {
+        Duration::from_secs(20)
     };
     let result = within(world, limit, checked.once(locks, keep, at_most_once, work)).await;
     world.log(|| format!("once for {keep:?}, at most once: {at_most_once}, returns {result:?}"));

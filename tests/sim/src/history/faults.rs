@@ -194,11 +194,9 @@ pub(super) fn start(
     kinds: Vec<Fault>,
     fault_counts: &Arc<Mutex<BTreeMap<Fault, u64>>>,
 ) {
-    let (busy, history, fault_counts) = (
-        history.task_guard("the fault injector"),
-        history.clone(),
-        Arc::clone(fault_counts),
-    );
+    let busy = history.task_guard("the fault injector");
+    let history = history.clone();
+    let fault_counts = Arc::clone(fault_counts);
     // Without a gap, faults that take no time would follow each other forever, and the clock would stand still.
     let max_gap = history.up_to(1_500).max(Duration::from_millis(1));
     history.world.clone().spawn(async move {
@@ -224,14 +222,13 @@ pub(super) fn start_outages(
     history: &SharedHistory,
     fault_counts: &Arc<Mutex<BTreeMap<Fault, u64>>>,
 ) {
-    let (busy, history, fault_counts) = (
-        history.task_guard("outages"),
-        history.clone(),
-        Arc::clone(fault_counts),
-    );
+    let busy = history.task_guard("outages");
+    let history = history.clone();
+    let fault_counts = Arc::clone(fault_counts);
     history.world.clone().spawn(async move {
         let _busy = busy;
-        let (world, server) = (&history.world, &history.server);
+        let world = &history.world;
+        let server = &history.server;
         let max = history.scale.leases.1;
         loop {
             world.sleep(world.up_to(max)).await;
@@ -284,13 +281,15 @@ async fn inject(history: &SharedHistory, fault: Fault) {
         server: topology::random_server(history),
         ..history.clone()
     };
-    let (world, server) = (&history.world, &history.server);
+    let world = &history.world;
+    let server = &history.server;
     let duration = |max| history.up_to(max);
     let victim = random_client(history).await;
     let name = clients::name(world.below(history.names as u64) as usize);
     match fault {
         Fault::Delay => {
-            let (a, b) = (duration(200), duration(200));
+            let a = duration(200);
+            let b = duration(200);
             with_link_fault(history, &victim, |link| link.latency = (a.min(b), a.max(b))).await;
         }
         Fault::Split => {

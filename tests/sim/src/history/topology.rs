@@ -87,7 +87,9 @@ fn random_key(history: &SharedHistory) -> String {
 
 /// Injects one of the [faults of the topology](Topology::faults).
 pub(super) async fn inject(history: &SharedHistory, fault: Fault) {
-    let (world, checker, key) = (&history.world, &history.checker, random_key(history));
+    let world = &history.world;
+    let checker = &history.checker;
+    let key = random_key(history);
     let pause = |max| world.sleep(history.up_to(max));
     match &history.topology {
         Topology::OneServer(_) => {}
@@ -120,16 +122,18 @@ pub(super) async fn inject(history: &SharedHistory, fault: Fault) {
             epoch,
         } => {
             let next = *lock(epoch) + 1;
-            let (old, new) = (&servers[(next + 1) % 2], &servers[next % 2]);
+            let old = &servers[(next + 1) % 2];
+            let new = &servers[next % 2];
             let delays = [200, 200, 600, 1_500].map(|max| history.up_to(max));
             checker.allow_second_primary(delays.iter().sum());
             new.fail_over(old.snapshot(), 0);
             *lock(epoch) = next;
             for (sentinel, delay) in sentinels.iter().zip(delays) {
                 world.sleep(delay).await;
-                match world.chance(800) {
-                    true => sentinel.announce(next as u64, new),
-                    false => sentinel.learn(next as u64, new),
+                if world.chance(800) {
+                    sentinel.announce(next as u64, new);
+                } else {
+                    sentinel.learn(next as u64, new);
                 }
             }
             world.sleep(delays[3]).await;
