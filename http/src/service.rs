@@ -83,6 +83,8 @@ where
         Ok(name) => name,
         Err(error) => return Ok(refuse(&settings, &Rejection::no_name(&settings, error))),
     };
+
+    // If an outer layer holds the same lock, the request would wait for itself.
     let outer = parts.extensions.get::<HeldLock>();
     if outer.is_some_and(|held| held.name() == name.as_bytes()) {
         return Ok(refuse(&settings, &Rejection::nested(&settings)));
@@ -91,11 +93,14 @@ where
         Ok(lock) => lock,
         Err(rejection) => return Ok(refuse(&settings, &rejection)),
     };
+
+    // The handler and inner layers find the lock in the extensions.
     parts.extensions.insert(HeldLock::new(lock.held()));
     let method = parts.method.clone();
     let mut guard = ResponseGuard::new(lock, settings.hold_until);
     guard.announce(&mut parts.extensions);
     started.store(true, Ordering::Relaxed);
+
     // The handler is dropped at the end of this block, before the lock.
     let result = {
         let request = Request::from_parts(parts, body);
@@ -110,9 +115,11 @@ where
         })
         .await
     };
+
     match result {
         Ok(response) => {
             let response = response?;
+            // A body that is never sent must not keep the lock.
             let keep = settings.hold_until == HoldUntil::Body && has_body(&method, &response);
             let guard = keep.then_some(guard);
             Ok(response.map(|body| ResponseBody::new(body, guard)))

@@ -51,6 +51,7 @@ impl Locks {
     /// # }
     /// ```
     pub fn drain(&self, limit: Duration) -> impl Future<Output = Drained> + Send + use<> {
+        // This part runs at the call, so the drain begins even if nobody polls the future.
         let connections = self.handle.connections();
         connections
             .flat_map(|handle| handle.ops())
@@ -62,6 +63,7 @@ impl Locks {
                 .connections()
                 .map(|handle| Timeout::new(handle, limit)),
         );
+
         async move {
             let result =
                 |handle: &Arc<Handle>| handle.ops().map_or(Some(true), |ops| ops.drain_result());
@@ -81,6 +83,8 @@ impl Locks {
                 }
             });
             let finished = finished.await && !backlog.has_cut_off_work.load(Ordering::SeqCst);
+
+            // The releases get some time even if the holders have used up the limit.
             let time_left = deadline.saturating_since(locks.now());
             let released = locks.close_within(time_left.max(MIN_RELEASE_TIME)).await;
             let stored = backlog.unstored_results.load(Ordering::SeqCst) == 0;

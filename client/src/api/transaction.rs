@@ -164,6 +164,7 @@ impl TransactionRequest {
                 waited,
             })
         };
+
         match &locked {
             Ok(true) => reporter.report(&Event::Acquired { lock, waited }),
             Ok(false) if waited < self.limit => return Ok(None),
@@ -183,6 +184,8 @@ impl TransactionRequest {
                 report_failure(&Error::from_failure(failure, Some(text.into())));
             }
         }
+
+        // The observers know the outcome now, so `drop` must not report a cancellation.
         self.has_ended = true;
         if !locked? {
             return Ok(Some(Attempt::Held(Holder::UNKNOWN)));

@@ -326,9 +326,12 @@ impl Logins {
                 // The next call would only run beside this one.
                 limit = limit.max(MAX_CALL_TIME);
             }
+
             let mut ends_at = None;
             let mut fresh_until = Tick::ZERO;
             loop {
+                // Wait until somebody asks, or until the credentials need a refresh. The last
+                // answer may stop being fresh during that wait.
                 let asked = || poll_fn(|cx| logins.poll_asked(cx));
                 let refresh_at = refresh_at(runtime.now(), ends_at);
                 if until(runtime, fresh_until.min(refresh_at), asked())
@@ -338,6 +341,8 @@ impl Logins {
                     logins.lock().is_fresh = false;
                     until(runtime, refresh_at, asked()).await;
                 }
+
+                // A provider that is slower than the limit gets more time for its next call.
                 let answer = until(runtime, runtime.now() + limit, provider.call()).await;
                 let answer = answer.unwrap_or_else(|| {
                     let text = format!("the provider has not answered within {limit:?}");
@@ -349,6 +354,8 @@ impl Logins {
                 }
                 fresh_until = runtime.now() + patience::PAUSE;
                 logins.handle_answer(answer);
+
+                // Repeated refusals must not flood the provider with calls.
                 let pause = logins.lock().pause;
                 until(runtime, runtime.now() + pause, std::future::pending::<()>()).await;
             }

@@ -61,11 +61,14 @@ pub(super) fn record(instruments: &impl Instruments, event: &Event<'_>) {
         write(Metric::HeldLocks, -1.0, &[]);
         write(Metric::HoldDuration, held, &[(OUTCOME, Some(outcome))]);
     };
+
+    // Every end of a request counts here, including a grant, which also starts a hold below.
     if let Some(end) = request_end(event) {
         let labels = [(OUTCOME, Some(end.outcome)), (ERROR_TYPE, end.error_type)];
         write(Metric::PendingRequests, -1.0, &[]);
         write(Metric::AcquireDuration, end.waited.as_secs_f64(), &labels);
     }
+
     match event {
         Event::Acquired { .. } => write(Metric::HeldLocks, 1.0, &[]),
         Event::Renewed {

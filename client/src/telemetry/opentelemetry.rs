@@ -56,6 +56,7 @@ impl OpenTelemetry {
             let counter = meter.u64_counter(name).with_unit(unit);
             counter.with_description(description).build()
         };
+
         OpenTelemetry {
             acquire_duration: histogram(
                 "tenure.lock.acquire.duration",

@@ -56,6 +56,7 @@ impl Observer for Tracing {
     fn event(&self, event: &Event<'_>) {
         let is_repeat = is_repeat(event);
         match event {
+            // A failure that lasts causes only one warning.
             Event::RenewalFailed { lock, error } if is_repeat => {
                 debug!(parent: None, %lock, %error, "renewal failed again");
             }
@@ -65,6 +66,8 @@ impl Observer for Tracing {
             Event::WaitInterrupted {
                 is_repeat: true, ..
             } => {}
+
+            // Requests, locks and their work.
             Event::WaitInterrupted { lock, error, .. } => {
                 warn!(parent: None, %lock, %error, "still waiting after an error");
             }
@@ -105,6 +108,7 @@ impl Observer for Tracing {
             Event::Dropped { lock, held } => debug!(parent: None, %lock, ?held, "released"),
             Event::PeriodMismatch { lock, mismatch } => warn!(parent: None, %lock, "{mismatch}"),
             Event::Abandoned { lock, held } => debug!(parent: None, %lock, ?held, "abandoned"),
+
             // Only connections to Redis and Valkey have a protocol version. For other stores, there is nothing to log.
             Event::Connected(server) if server.protocol == 0 => {}
             Event::Connected(server) => {
@@ -119,6 +123,7 @@ impl Observer for Tracing {
             Event::NoNotifications(why) => {
                 warn!(parent: None, %why, "the lock server does not notify waiters");
             }
+
             Event::Risk(risk @ crate::Risk::LocalToNode) => {
                 warn!(parent: None, %risk, "locks are valid on one node only")
             }
@@ -135,6 +140,7 @@ impl Observer for Tracing {
             Event::ClockStepped(step) => {
                 warn!(parent: None, ?step, "the clock of the store was set");
             }
+
             _ => end_acquire_span(event),
         }
     }

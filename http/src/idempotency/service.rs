@@ -98,6 +98,8 @@ impl IdempotencyLayer {
         let settings = &*self.lock.settings;
         let (mut parts, body) = request.into_parts();
         let name = self.name(&parts).map_err(|reason| self.reject(reason))?;
+
+        // If an outer layer holds the same lock, the request would wait for itself.
         let outer = OuterLocks::keep(&parts.extensions);
         if outer
             .iter()
@@ -105,6 +107,8 @@ impl IdempotencyLayer {
         {
             return Err(Rejection::nested(settings));
         }
+
+        // The fingerprint tells a retry from another request with the same key. It covers the body.
         let (data, body) = self.read(&parts, body).await?;
         let fingerprint = Fingerprint::new(&parts, &data, &self.normalize);
         drop(data);
@@ -118,6 +122,8 @@ impl IdempotencyLayer {
                 return Ok(Ok(response?.map(ResponseBody::full)));
             }
         };
+
+        // This request runs the handler. From here on, it continues even if its client leaves.
         started.store(true, Ordering::Relaxed);
         let key = IdempotencyKey::new(lock.held(), fingerprint, self.keep);
         parts.extensions.insert(key.clone());
@@ -125,6 +131,7 @@ impl IdempotencyLayer {
         parts.extensions.get_or_insert(HeldLock::new(lock.held()));
         let guard = ResponseGuard::new(lock, HoldUntil::Body);
         guard.announce(&mut parts.extensions);
+
         let run = Run {
             layer: Arc::clone(self),
             key,

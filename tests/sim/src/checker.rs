@@ -431,6 +431,7 @@ impl Observer for ClientObserver {
         if self.client.is_killed() {
             return;
         }
+
         self.checker
             .world
             .log(|| format!("client {} reports {event:?}", self.client.id()));
@@ -444,6 +445,9 @@ impl Observer for ClientObserver {
                 .ledger
                 .interrupted(self.client.id(), lock.name());
         }
+
+        // Count the ends of requests, and the locks that are held. If the second count falls below
+        // zero, the client has reported the end of a lock twice.
         let (ends, holds) = match event {
             Event::Acquired { .. } => (1, 1),
             Event::HeldByOther { .. } | Event::Failed { .. } | Event::Cancelled { .. } => (1, 0),
@@ -470,6 +474,7 @@ impl Observer for ClientObserver {
             event_counts.holds += holds;
             event_counts.holds < 0
         };
+
         if ended_twice {
             self.checker.report_violation(format!(
                 "S8 client {} reported the end of a lock twice: {event:?}",

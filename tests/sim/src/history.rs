@@ -232,6 +232,7 @@ fn run_history(sim: &mut Sim, seed: u64) -> Report {
     // The setup has its own generator, because running tasks advance the generator of the world.
     let mut rng = Rng::new(seed ^ 0x5eed_0f7e_5700);
     let mut below = |bound: u64| rng.next_u64() % bound;
+
     let world = sim.world();
     let server_model = [
         ServerModel::Redis8,
@@ -239,6 +240,7 @@ fn run_history(sim: &mut Sim, seed: u64) -> Report {
         ServerModel::Redis7,
     ][below(3) as usize];
     let server = world.server_with_drift("db", server_model, below(40_001) as i64 - 20_000);
+
     // About half of the histories keep all assumptions except A7, so that no violation is excused.
     let mut assumed = Assumptions::ALL.without(Assumption::A7);
     let kind = match below(TIMING_CHECKS_ONE_IN) {
@@ -251,6 +253,7 @@ fn run_history(sim: &mut Sim, seed: u64) -> Report {
         (HistoryKind::Any, 4) => Topology::sentinels(&server),
         _ => Topology::OneServer(server.clone()),
     };
+    // A failover by sentinels leaves two primaries for a while, which loses writes.
     if matches!(topology, Topology::Sentinels { .. }) {
         assumed = assumed.without(Assumption::A3);
     }
@@ -271,6 +274,7 @@ fn run_history(sim: &mut Sim, seed: u64) -> Report {
         // These histories delete and replace keys to cause notifications.
         assumed = assumed.without(Assumption::A3).without(Assumption::A6);
     }
+
     let checker = Checker::new(&world, &server, assumed);
     topology.servers()[1..]
         .iter()
@@ -286,6 +290,7 @@ fn run_history(sim: &mut Sim, seed: u64) -> Report {
         HistoryKind::Outages => checker.check_outages(),
         HistoryKind::Notifications => checker.check_notifications(),
     }
+
     let replicas = match (kind, seed % REPLICATED_ONE_IN) {
         (HistoryKind::Any, extra @ 1..=2) => extra as u8,
         _ => 0,
@@ -293,6 +298,7 @@ fn run_history(sim: &mut Sim, seed: u64) -> Report {
     for replica in 0..u64::from(replicas) {
         server.add_replica(scale.ms(1 + (seed / REPLICATED_ONE_IN + 30 * replica) % MAX_LAG_MS));
     }
+
     let kinds = faults::choose(assumed, replicas > 0, &topology, &mut below);
     let history = SharedHistory {
         world: world.clone(),
@@ -316,8 +322,10 @@ fn run_history(sim: &mut Sim, seed: u64) -> Report {
     for _ in 0..MIN_CLIENTS as u64 + below(3) {
         clients::start(&history);
     }
+
     let finished = history.clone();
     let faults: Arc<Mutex<BTreeMap<Fault, u64>>> = Arc::default();
+    // Drift is never injected: each client gets it with its clock. So count it here.
     if !assumed.has(Assumption::A2) {
         lock(&faults).insert(Fault::Drift, 1);
     }
@@ -339,6 +347,7 @@ fn run_history(sim: &mut Sim, seed: u64) -> Report {
                 }
             }
         }
+
         spawn_probes(&history);
         history.all_done().await;
         while history.events() < MIN_EVENTS {
@@ -347,6 +356,8 @@ fn run_history(sim: &mut Sim, seed: u64) -> Report {
             clients::start(&history);
             history.all_done().await;
         }
+
+        // Whatever has happened, the locks must work again once the faults have ended.
         faults::heal(&history);
         if clients::within(&history.world, STUCK_AFTER, check_recovery(&history))
             .await
@@ -358,6 +369,7 @@ fn run_history(sim: &mut Sim, seed: u64) -> Report {
         }
         history.checker.finish();
     });
+
     let (grants, losses) = checker.grants_and_losses();
     Report {
         violations: checker.violations(),
@@ -405,6 +417,7 @@ async fn check_recovery(history: &SharedHistory) {
     let world = &history.world;
     world.log(|| "all faults have ended".to_owned());
     world.sleep(RECOVERY_TIME).await;
+
     // Check this only after the sleep, when all late commands have arrived.
     let clocks = [Assumption::A1, Assumption::A2, Assumption::A3];
     if history.checker.assumes(&clocks) && can_clean_up_everything(history) {
@@ -419,6 +432,7 @@ async fn check_recovery(history: &SharedHistory) {
             ));
         }
     }
+
     let client = world.client();
     let Ok((locks, _)) = clients::connect(history, &client).await else {
         history.checker.report_violation(
@@ -426,12 +440,15 @@ async fn check_recovery(history: &SharedHistory) {
         );
         return;
     };
+
+    // The new client may have to wait for a key that a dead client has left.
     let lease = Duration::from_secs(1);
     let mut longest = history.scale.longest_lease() + history.scale.ms(faults::MAX_COMMAND_DELAY);
     if history.has_shared_locks {
         // A dead waiter keeps its place for one waiter lease. If the lock is handed over to it, the key stays for another one.
         longest += 2 * DEFAULT_WAITER_LEASE;
     }
+
     for name in 0..history.names {
         let name = clients::name(name);
         let spec = RequestSpec::wait(lease, longest + RECOVERY_TIME);
@@ -471,6 +488,8 @@ async fn check_recovery(history: &SharedHistory) {
             }
         }
     }
+
+    // After the longest lease, even a key that nobody has cleaned up must have expired.
     drop(locks);
     world.sleep(longest + Duration::from_secs(1)).await;
     for (key, token, ends) in remaining_tokens(history) {

@@ -116,9 +116,11 @@ const MAX_FAILED_SEEDS: usize = 20;
 fn torture(options: &TortureOptions) -> ExitCode {
     // A panic is reported as a violation, so the hook does not have to print it.
     std::panic::set_hook(Box::new(|_| {}));
+
     let started_at = Instant::now();
     let totals = Mutex::new(Totals::default());
     let next = AtomicU64::new(options.seeds.start);
+
     // Each history runs on one thread, so every processor can run its own history.
     let threads = if options.replay {
         1
@@ -136,6 +138,7 @@ fn torture(options: &TortureOptions) -> ExitCode {
                     if late || seed >= options.seeds.end {
                         return;
                     }
+
                     let report = if options.core {
                         core_level::run(seed, options.replay)
                     } else {
@@ -149,12 +152,14 @@ fn torture(options: &TortureOptions) -> ExitCode {
                         print_trace(&report.trace, options.all);
                     }
                     if totals.failed_seeds.len() >= MAX_FAILED_SEEDS {
+                        // Stop all threads. The gap keeps their last increments from wrapping.
                         next.store(u64::MAX - 1_000, Ordering::Relaxed);
                     }
                 }
             });
         }
     });
+
     let totals = totals
         .into_inner()
         .unwrap_or_else(|poisoned| poisoned.into_inner());
@@ -164,6 +169,8 @@ fn torture(options: &TortureOptions) -> ExitCode {
         options.seeds.start
     );
     totals.print(started_at.elapsed().as_secs_f64());
+
+    // A run without violations says nothing about the faults and transitions that never occurred.
     let kinds = if options.core {
         core_level::FAULTS.to_vec()
     } else {
@@ -182,6 +189,7 @@ fn torture(options: &TortureOptions) -> ExitCode {
         [] => println!("all expected faults and transitions occurred"),
         missing => println!("NEVER OCCURRED: {}", missing.join(", ")),
     }
+
     totals.print_result();
     let incomplete = options.complete && !missing.is_empty();
     ExitCode::from(u8::from(!totals.failed_seeds.is_empty() || incomplete))

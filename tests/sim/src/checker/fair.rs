@@ -57,6 +57,8 @@ impl Queues {
         at: Tick,
     ) -> Result<(), String> {
         let parsed = LockCommand::parse(&command.words);
+
+        // The order of requests depends on when they began, which their commands reveal.
         if let LockCommand::AcquireFair {
             entry, waited_us, ..
         }
@@ -75,12 +77,14 @@ impl Queues {
                 .or_insert(requested_at);
             *earliest = requested_at.min(*earliest);
         }
+
         // While its slot migrates, a script can remove the first waiter from the queue, and then fail to hand the lock over to it.
         if let LockCommand::AcquireFair { key, .. } | LockCommand::HandOver { key, .. } = parsed
             && matches!(reply, ServerReply::Error(text) if text.contains("non local key"))
         {
             self.waiting.retain(|_, waiter| waiter.key != key);
         }
+
         match parsed {
             LockCommand::AcquireFair {
                 key,
@@ -90,6 +94,7 @@ impl Queues {
                 token,
                 ..
             } => match reply {
+                // The lock is granted.
                 ServerReply::Int(1..) => {
                     self.waiting.remove(&ms);
                     // If a command for a shared lock is executed twice, it succeeds both times. The second success is not a new grant.
@@ -111,6 +116,7 @@ impl Queues {
                 }
                 // The queue is full.
                 ServerReply::Array(items) if items.len() > 2 => Ok(()),
+                // The lock is taken, and the request joins the queue or keeps its place.
                 ServerReply::Array(_) if !entry.is_empty() => {
                     self.entries.insert(entry.to_vec(), ms);
                     let lease = entry.split(|byte| *byte == b' ').next().unwrap_or_default();
@@ -124,6 +130,8 @@ impl Queues {
                         is_shared: !limit.is_empty(),
                         overtaken_by: None,
                     });
+
+                    // A waiter whose lease has run out has lost its place, so others may pass it.
                     let overtaken_by = waiting.overtaken_by.take();
                     if waiting.until < at {
                         waiting.since = at;
@@ -144,6 +152,7 @@ impl Queues {
                 }
                 Ok(())
             }
+            // A request that is not fair may overtake the queue, so this is only counted.
             parsed @ LockCommand::Acquire { key, .. } if parsed.wrote(reply) => {
                 let overtakes = self.waiters(key, at).next().is_some();
                 self.overtake_count += u64::from(overtakes);

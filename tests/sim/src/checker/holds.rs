@@ -95,10 +95,13 @@ pub(super) fn probe(state: &mut CheckerState, world: &World) -> Vec<Held> {
             ended_locks.extend(hold.held.take());
             continue;
         }
+
         let id = hold.request;
         let mut report_violation = |text: String| violations.push(format!("{text} (request {id})"));
         let is_held = view.is_held();
         let lost = poll_lost(hold, &mut report_violation);
+
+        // S7: a loss needs a reason, and must not come too early.
         if let Some(lost) = &lost {
             let stamp = world.stamp();
             let confirmed = hold.confirmed;
@@ -121,6 +124,8 @@ pub(super) fn probe(state: &mut CheckerState, world: &World) -> Vec<Held> {
                 outage_violation.into_iter().for_each(&mut report_violation);
             }
         }
+
+        // A lock that has ended never counts as held again.
         if is_held && (hold.loss_reported || hold.guard_ended) {
             report_violation("S1 still held after it was lost or released".to_owned());
         }
@@ -128,6 +133,9 @@ pub(super) fn probe(state: &mut CheckerState, world: &World) -> Vec<Held> {
             report_violation("S2 held again after is_held returned false".to_owned());
         }
         hold.seen_not_held |= !is_held;
+
+        // S1: the validity rests on a write. Unless a fault excuses it, the server keeps the token
+        // of that write until the validity ends.
         if is_held && !hold.loss_reported && !hold.guard_ended {
             let valid_until = client.now() + view.remaining();
             match state
@@ -151,6 +159,7 @@ pub(super) fn probe(state: &mut CheckerState, world: &World) -> Vec<Held> {
                 }
             }
         }
+
         if !hold.loss_reported && !hold.guard_ended {
             check_reported_in_time(
                 state,
@@ -166,6 +175,8 @@ pub(super) fn probe(state: &mut CheckerState, world: &World) -> Vec<Held> {
             ended_locks.extend(hold.held.take());
         }
     }
+
+    // Mutual exclusion can be checked only when all holders of this instant are known.
     violations.extend(state.ledger.check_holders(&mut held));
     state.holds = holds;
     for text in violations {

@@ -111,6 +111,7 @@ impl Ledger {
         while self.requests.contains_key(&id) {
             id += 1;
         }
+
         let mut spec = RequestSpec {
             lease: Duration::from_millis(id),
             ..spec
@@ -125,6 +126,7 @@ impl Ledger {
         let timing = lease
             .build()
             .expect("the options of a checked request must be valid");
+
         let request = LedgerRequest {
             client,
             name: name.to_owned(),
@@ -337,6 +339,7 @@ impl Ledger {
                 ),
             });
         };
+
         let changed = request
             .guard_token
             .as_ref()
@@ -344,6 +347,7 @@ impl Ledger {
         if changed && !request.cloned && !request.spec.rotate_token {
             return Err("S5 the token of a held lock changed".to_owned());
         }
+
         let confirmed = ValidityStart {
             at: write.at,
             token: write.token.clone(),

@@ -81,6 +81,7 @@ fn check_release(
     let id = ledger.traffic.request_of(token)?;
     let request = &ledger.requests[&id];
     request.granted?;
+
     // The caller may have seen the grant late, so count from the first successful write.
     let mut successful = ledger
         .traffic
@@ -92,6 +93,7 @@ fn check_release(
     let granted = first.at;
     let last = successful.next_back().unwrap_or(first);
     let cloned = request.cloned;
+
     // The earliest end of the minimum hold time on any clock.
     let min_hold_end = granted
         + request
@@ -103,6 +105,7 @@ fn check_release(
     let taken = Duration::from_millis(ms);
     let until = min_hold_end.min(now + taken.mul_f64(1.0 - DRIFT).saturating_sub(TOLERANCE));
     let client = request.client;
+
     // A repeated release does not change the placeholder.
     let before = ledger.min_hold.0.get(key);
     if before.is_none_or(|kept| kept.request != id) {
@@ -113,6 +116,7 @@ fn check_release(
         };
         ledger.min_hold.0.insert(key.to_vec(), kept);
     }
+
     // If the server has lost the last token, it may have the token of an earlier attempt of the same request.
     let forgotten = last.token != token
         && (ledger.promoted_since(last.at) || ledger.broken_since(&request.key, client, last.at));

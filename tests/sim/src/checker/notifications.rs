@@ -236,8 +236,10 @@ pub(super) fn check(state: &mut CheckerState, now: Tick) {
     let Some(mut notifications) = state.notifications.take() else {
         return;
     };
+
     let mut violations = check_waiters(state, &mut notifications, now);
     violations.extend(check_holders(state, &notifications, now));
+
     let old = now - MAX_RECONNECT_TIME * 3;
     notifications
         .waiting
@@ -267,16 +269,19 @@ fn check_waiters(
             notifications.expected_attempts.push(expected);
             continue;
         }
+
         if state.clients[client].is_killed()
             || (!after_cut && notifications.is_reconnecting(*client, *since))
         {
             continue;
         }
+
         // If a request in the same process holds the lock, the waiters make no attempt.
         let held = state.holds.iter().any(|hold| {
             let request = &state.ledger.requests[&hold.request];
             hold.is_relied_on() && request.client == *client && request.key.as_bytes() == key
         });
+
         // The process may also assume that it holds the lock until it checks the key.
         let name = key.strip_prefix(b"lock:").unwrap_or(key).to_vec();
         let event_counts = state.event_counts.get(&(*client, name));
@@ -296,6 +301,8 @@ fn check_waiters(
             }
             continue;
         }
+
+        // Only a request that has waited for the whole time owes an attempt.
         let waits = notifications
             .waiting_at(*since)
             .filter(|waiter| waiter.client == *client && waiter.key == *key)

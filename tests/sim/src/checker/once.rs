@@ -71,9 +71,11 @@ impl CheckedRequest {
     ) -> Result<Once<u64>, Option<Error>> {
         let checker = self.checker.clone();
         let id = self.id;
+
         // The wait begins only after the first read. If that finds a result, no request is made.
         self.started(true);
         self.may_be_unreported();
+
         // The checker knows a request by its lease, so it could not follow a second one for a late write.
         let options = tenure_client::internal::without_late_writes(self.options());
         let began = checker.world.true_time();
@@ -86,6 +88,7 @@ impl CheckedRequest {
         } else {
             options
         });
+
         let mut has_run = false;
         let checked_work = async |held: Held| {
             has_run = true;
@@ -101,6 +104,7 @@ impl CheckedRequest {
             };
             has_succeeded.then_some(id).ok_or(None)
         };
+
         let result = request.once(keep, checked_work).await;
         checker.check_call(|ledger, _| ledger.end_call(id, &result));
         if let (Err(Some(error)), false) = (&result, has_run) {

@@ -113,6 +113,8 @@ pub(super) fn executed(ledger: &mut Ledger, command: &SentCommand, reply: &Serve
     else {
         return;
     };
+
+    // An attempt that the client has to send again does not count as an attempt.
     if let LockCommand::Acquire { token, .. } | LockCommand::AcquireFair { token, .. } = parsed
         && (needs_resend(&parsed, reply) || ledger.traffic.has_router && reply.is_redirect())
         // A clone of the process may have written the token.
@@ -127,6 +129,7 @@ pub(super) fn executed(ledger: &mut Ledger, command: &SentCommand, reply: &Serve
     {
         ledger.traffic.met_replica.insert(ms);
     }
+
     let is_shared = ledger
         .requests
         .get(&ms)
@@ -142,6 +145,7 @@ pub(super) fn executed(ledger: &mut Ledger, command: &SentCommand, reply: &Serve
             .violations
             .push(format!("{at:?} {violation}: {command}"));
     }
+
     // If a write is executed twice, the second result does not undo the first.
     let last_write = &mut ledger.traffic.last_write;
     if last_write.get(&command.connection) != Some(&(ms, command.stamp)) {
@@ -227,6 +231,7 @@ fn check_sharing(ledger: &Ledger, parsed: LockCommand<'_>) -> Result<(), String>
 fn check_sent(ledger: &mut Ledger, command: &SentCommand) -> Result<(), String> {
     let parsed = LockCommand::parse(&command.words);
     check_sharing(ledger, parsed)?;
+
     match parsed {
         LockCommand::Wait { .. } | LockCommand::Harmless => Ok(()),
         LockCommand::Unknown => {
@@ -235,6 +240,7 @@ fn check_sent(ledger: &mut Ledger, command: &SentCommand) -> Result<(), String> 
         LockCommand::Acquire { key, token, ms, .. }
         | LockCommand::AcquireFair { key, token, ms, .. } => {
             check_write(ledger, command, key, token, ms)?;
+
             let (_, attempts) = &ledger.traffic.secrets[&ms];
             // A command that removes an earlier attempt of its request is a token replacement.
             let replaces_token =
@@ -298,6 +304,7 @@ fn check_write(
     token: &[u8],
     ms: u64,
 ) -> Result<(), String> {
+    // The lease length identifies the request, which must be this client's and still be active.
     let Some(request) = ledger.requests.get(&ms) else {
         return Err("S5c no request has this lease length".to_owned());
     };
@@ -312,6 +319,8 @@ fn check_write(
     {
         return Err("S4 a write after its request or lock has ended".to_owned());
     }
+
+    // A token belongs to one request, and its clean-up is final.
     let first = !ledger.traffic.tokens.contains_key(token);
     let known = ledger
         .traffic
@@ -329,6 +338,8 @@ fn check_write(
     if known.cleared_stamp.is_some_and(|it| it < command.stamp) && !cloned {
         return Err("S5b a token is written again after its clean-up was sent".to_owned());
     }
+
+    // A request keeps its secret, unless it begins again after an error or rotates its token.
     let may_restart = request.may_restart && request.granted.is_none();
     let Traffic {
         secrets,
@@ -349,6 +360,8 @@ fn check_write(
     if own != secret(token) && !rotates {
         return Err("S5 a request with two secrets".to_owned());
     }
+
+    // Each attempt has a new token with a higher number. Clones of a process cannot ensure that.
     let renews = matches!(LockCommand::parse(&command.words), LockCommand::Swap { old, new, .. } if old == new);
     if is_attempt(command) {
         *attempts += 1;
@@ -367,6 +380,8 @@ fn check_write(
             return Err("S5 the attempt number did not increase".to_owned());
         }
     }
+
+    // The validity of a lock must later be traced to one of these writes.
     let write = Write {
         stamp: command.stamp,
         client_time: command.client_time,
@@ -440,12 +455,15 @@ fn check_clean_ups(ledger: &mut Ledger, command: &SentCommand) -> Result<(), Str
             return Ok(());
         }
     };
+
     if ledger.traffic.has_partial_writes || ledger.traffic.has_router {
         return Ok(());
     }
     let Some(mut clean_ups) = ledger.traffic.clean_ups.remove(&command.client) else {
         return Ok(());
     };
+
+    // Keep the clean-ups that are not due yet. For the others, look for a token that was left.
     let sender = ledger.traffic.request_by_secret(token);
     let mut missed = None;
     clean_ups.retain_mut(|clean_up| {
@@ -473,6 +491,7 @@ fn check_clean_ups(ledger: &mut Ledger, command: &SentCommand) -> Result<(), Str
         false
     });
     ledger.traffic.clean_ups.insert(command.client, clean_ups);
+
     missed.map_or(Ok(()), |(ms, token)| {
         let token = token.escape_ascii();
         Err(format!(

@@ -73,6 +73,7 @@ impl<'a> LockCommand<'a> {
         let Some((name, args)) = words.split_first() else {
             return LockCommand::Unknown;
         };
+
         match (name.as_slice(), args) {
             (b"HELLO" | b"AUTH" | b"SELECT" | b"CLIENT" | b"PING" | b"INFO", _) => {
                 LockCommand::Harmless
@@ -83,11 +84,15 @@ impl<'a> LockCommand<'a> {
             },
             (b"GET" | b"GETRANGE" | b"PTTL" | b"TYPE" | b"SCAN", _) => LockCommand::Harmless,
             (b"ZRANK" | b"ZRANGEBYSCORE" | b"TIME", _) => LockCommand::Harmless,
+
+            // Plain commands that change a lock.
             (b"SET", [key, token, options @ ..]) => LockCommand::set(key, token, options),
             (b"DELEX", [key, ifeq, token]) if ifeq == b"IFEQ" => {
                 LockCommand::Release { key, token }
             }
             (b"DELIFEQ", [key, token]) => LockCommand::Release { key, token },
+
+            // Scripts. The word after the script is the number of its keys.
             (b"EVAL", [text, _, _]) if text == EXTEND_FENCE_COUNTER.as_bytes() => {
                 LockCommand::Harmless
             }

@@ -200,6 +200,8 @@ impl History {
         if self.assumed.has(broken) {
             return;
         }
+
+        // The ledger must learn of the fault, so that it excuses the consequences.
         let client = self.nodes[node].client;
         match broken {
             Assumption::A1 => {

@@ -89,6 +89,8 @@ async fn run_client(history: &SharedHistory, client: &Client) {
     let Ok((locks, callers)) = connect(history, client).await else {
         return;
     };
+
+    // Each task keeps a clone, so the count shows when all of them have ended.
     let alive = Arc::new(());
     for _ in 0..1 + history.world.below(3) {
         let history = history.clone();
@@ -114,6 +116,8 @@ async fn run_client(history: &SharedHistory, client: &Client) {
             }
         });
     }
+
+    // Close the client under its tasks. Sometimes nobody waits for the result.
     if history.world.chance(200) {
         history
             .world
@@ -127,6 +131,7 @@ async fn run_client(history: &SharedHistory, client: &Client) {
             let _ = within(&history.world, Duration::from_secs(1), closing).await;
         }
     }
+
     drop(locks);
     while Arc::strong_count(&alive) > 1 {
         history.world.sleep(Duration::from_millis(50)).await;
@@ -146,6 +151,7 @@ async fn random_request(
         let timeout = Duration::from_millis(1) + history.up_to(2_500);
         return inspect_or_list(world, locks, &name, timeout).await;
     }
+
     let (min, max) = history.scale.leases;
     let lease = min + world.up_to(max - min);
     let is_once = history.has_once && world.chance(700);
@@ -176,9 +182,12 @@ async fn random_request(
             .then_some((history.replicas, lease / 8)),
         sharing,
     };
+
     let checked = history.checker.register(client, &name, spec);
     let request = locks.lock(&name).options(checked.options());
     world.log(|| format!("client {} requests {name}: {spec:?}", client.id()));
+
+    // `once` and `run` own their guard. All other requests get the guard here.
     let timeout = Duration::from_millis(1) + history.up_to(2_500);
     if is_once {
         return run_once(history, checked, locks, timeout).await;
@@ -198,6 +207,8 @@ async fn random_request(
         let acquiring = request.acquire();
         Box::pin(async move { callers.call(acquiring).await.map(Some) })
     };
+
+    // Callers may poll late, or cancel the request at any moment.
     let mut result = None;
     if polls_late {
         // Poll the future once, and then ignore it for a while.
@@ -212,6 +223,7 @@ async fn random_request(
         };
     }
     drop(future);
+
     match result {
         // The future was dropped. Dropping `checked` reports this to the checker.
         None => Ok(()),
@@ -364,6 +376,8 @@ async fn hold_lock(
         _ => lease,
     };
     let end = world.now() + world.up_to(duration);
+
+    // Work in steps, so that manual renewals fall between the automatic ones. A loss ends the work.
     while world.now() < end {
         let left = end.saturating_sub(world.now());
         if within(
@@ -380,6 +394,7 @@ async fn hold_lock(
             let _ = within(world, world.up_to(left), callers.call(guard.renew_now())).await;
         }
     }
+
     match world.below(20) {
         0 => guard.abandon(),
         1..=4 => drop(guard),
@@ -390,6 +405,7 @@ async fn hold_lock(
             drop(guard);
         }
         6..=7 => {
+            // The short limit may cancel the release while it is under way.
             let _ = within(
                 world,
                 world.up_to(Duration::from_millis(2)),

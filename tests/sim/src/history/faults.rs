@@ -232,6 +232,7 @@ pub(super) fn start_outages(
         let max = history.scale.leases.1;
         loop {
             world.sleep(world.up_to(max)).await;
+
             let kinds = [
                 Fault::Silence,
                 Fault::HoldReplies,
@@ -248,6 +249,8 @@ pub(super) fn start_outages(
             let victim = random_client(&history).await;
             world.log(|| format!("OUTAGE {fault:?} of {duration:?} at client {}", victim.id()));
             *lock(&fault_counts).entry(fault).or_default() += 1;
+
+            // The checker judges each loss by the length of the outage, so it must know both ends.
             let affects_all = matches!(fault, Fault::Freeze | Fault::Restart);
             history
                 .checker
@@ -262,6 +265,7 @@ pub(super) fn start_outages(
                     victim.cut(server);
                 }
             }
+
             world.sleep(duration).await;
             match fault {
                 Fault::Freeze => server.thaw(),
@@ -286,7 +290,9 @@ async fn inject(history: &SharedHistory, fault: Fault) {
     let duration = |max| history.up_to(max);
     let victim = random_client(history).await;
     let name = clients::name(world.below(history.names as u64) as usize);
+
     match fault {
+        // The network.
         Fault::Delay => {
             let a = duration(200);
             let b = duration(200);
@@ -321,6 +327,8 @@ async fn inject(history: &SharedHistory, fault: Fault) {
             with_link_fault(history, &victim, |link| link.window = window).await;
         }
         Fault::Repeat => server.repeat_commands(1 + world.below(12) as u32),
+
+        // The process or the machine of a client.
         Fault::PauseProcess => {
             // Usually slow down the link first, so that replies arrive during the pause.
             if world.chance(600) {
@@ -349,6 +357,8 @@ async fn inject(history: &SharedHistory, fault: Fault) {
             world.sleep(duration(500)).await;
             clients::start(history);
         }
+
+        // The server stops, or loses its data.
         Fault::Freeze => {
             server.freeze();
             world.sleep(duration(1_500)).await;
@@ -371,6 +381,8 @@ async fn inject(history: &SharedHistory, fault: Fault) {
                 .assumption_broken(Assumption::A3, Scope::Server);
             server.flush();
         }
+
+        // Another program changes the key of a lock.
         Fault::Delete => {
             history
                 .checker
@@ -401,6 +413,8 @@ async fn inject(history: &SharedHistory, fault: Fault) {
                 .assumption_broken(Assumption::A6, Scope::Name(&name));
             server.delete(&format!("lock:{name}"));
         }
+
+        // Logins and notifications.
         Fault::Password => {
             history.checker.allow_denied();
             server.password("changed");
@@ -416,11 +430,14 @@ async fn inject(history: &SharedHistory, fault: Fault) {
             server.refuse_tracking(false);
         }
         Fault::OverflowTracking => server.overflow_tracking(),
+
         // Complete clients cannot be cloned, and the drift of a clock is chosen when the clock is created.
         Fault::Clone | Fault::Drift => {}
         Fault::MoveKeys | Fault::MoveSlot | Fault::PlannedFailOver | Fault::SecondPrimary => {
             topology::inject(history, fault).await;
         }
+
+        // The server answers with errors.
         Fault::ReadOnly => with_server_mode(history, ServerMode::ReadOnly).await,
         Fault::Loading => with_server_mode(history, ServerMode::Loading).await,
         Fault::Busy => with_server_mode(history, ServerMode::Busy).await,
@@ -430,6 +447,8 @@ async fn inject(history: &SharedHistory, fault: Fault) {
         Fault::TryAgain => with_server_mode(history, ServerMode::TryAgain).await,
         Fault::ForgetScripts => server.forget_scripts(),
         Fault::FailScript => server.fail_next_script(),
+
+        // The server's clock, and its replicas.
         Fault::StepForward => step_clock(history, 1 + world.below(3_000) as i64),
         Fault::StepBack => step_clock(history, -1 - world.below(500) as i64),
         Fault::FailOver => {

@@ -91,6 +91,7 @@ pub(super) async fn inject(history: &SharedHistory, fault: Fault) {
     let checker = &history.checker;
     let key = random_key(history);
     let pause = |max| world.sleep(history.up_to(max));
+
     match &history.topology {
         Topology::OneServer(_) => {}
         Topology::Cluster(cluster) => {
@@ -100,6 +101,8 @@ pub(super) async fn inject(history: &SharedHistory, fault: Fault) {
                     let target = cluster.add_node();
                     checker.add_server(&target);
                     cluster.open_slot(&key, &target);
+
+                    // Move single keys, so that a lock and its helpers can be on different nodes.
                     for _ in 0..4 {
                         pause(400).await;
                         let helpers = ["fence", "queue", "alive", "result"];
@@ -113,6 +116,7 @@ pub(super) async fn inject(history: &SharedHistory, fault: Fault) {
                 Fault::MoveSlot => cluster.move_slot(&key, &random_server(history)),
                 _ => checker.add_server(&cluster.fail_over(&cluster.owner(&key))),
             }
+
             pause(300).await;
             cluster.gossip();
         }
@@ -125,6 +129,9 @@ pub(super) async fn inject(history: &SharedHistory, fault: Fault) {
             let old = &servers[(next + 1) % 2];
             let new = &servers[next % 2];
             let delays = [200, 200, 600, 1_500].map(|max| history.up_to(max));
+
+            // Both servers accept writes until the old one is demoted. Meanwhile, the sentinels
+            // learn of the new primary one by one.
             checker.allow_second_primary(delays.iter().sum());
             new.fail_over(old.snapshot(), 0);
             *lock(epoch) = next;
@@ -136,6 +143,7 @@ pub(super) async fn inject(history: &SharedHistory, fault: Fault) {
                     sentinel.learn(next as u64, new);
                 }
             }
+
             world.sleep(delays[3]).await;
             old.demote();
             checker.assumption_broken(Assumption::A3, Scope::Server);
