@@ -51,12 +51,12 @@ impl Address {
         let tuned = Opts::from_url(&format!("mysql://host?{}", url.driver_parameters()));
         let tuned =
             tuned.map_err(|error| input(format!("the URL of the database is wrong: {error}")))?;
-        let keepalive = tuned
-            .tcp_keepalive()
-            .or(Some(match url.has_session_locks() {
-                true => dial::KEEPALIVE_OF_SESSIONS,
-                false => dial::KEEPALIVE,
-            }));
+        let default_keepalive = if url.has_session_locks() {
+            dial::KEEPALIVE_OF_SESSIONS
+        } else {
+            dial::KEEPALIVE
+        };
+        let keepalive = tuned.tcp_keepalive().or(Some(default_keepalive));
         // Set both limits, because the driver would otherwise query them. Without `prefer_socket(false)`, it would connect a second time if
         // the server has a Unix socket.
         let plain = OptsBuilder::from_opts(tuned)
@@ -161,7 +161,7 @@ impl Address {
         let addresses = address.map(|it| vec![it]);
         // If this login fails, the next one tries TLS again.
         let mut lacks_tls = mem::take(&mut self.lacks_tls);
-        if let Some(encrypted) = self.encrypted.as_ref().filter(|_| !lacks_tls) {
+        if !lacks_tls && let Some(encrypted) = &self.encrypted {
             let settings = self
                 .with_login(encrypted, attempt)
                 .resolved_ips(addresses.clone());

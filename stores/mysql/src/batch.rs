@@ -13,7 +13,7 @@ use crate::fair::{self};
 use crate::key_row::MySqlKeyRow;
 use crate::plain::{self, new_token, tokens};
 use crate::queue::AttemptParameters;
-use crate::reply::{Answer, answer, key_state};
+use crate::reply::{Answer, answer, state_for_other};
 use crate::shared::{self, Release, waiter_token};
 use crate::shared_batch;
 use crate::sql::BEGIN;
@@ -80,7 +80,7 @@ pub(crate) fn keep_places(table: &mut MySqlTable<'_>, commands: &[&Command<'_>])
             || state.has_token(&command.tokens.waiter_token())
             || *new_token(command) == *state.token.as_deref()?;
         (state.is_own && state.is_held() && !has_turn)
-            .then(|| Answer::from(Reply::Refused(key_state(state, false))))
+            .then(|| Answer::from(Reply::Refused(state_for_other(state))))
     };
     Ok(commands.iter().zip(states).map(answer).collect())
 }

@@ -317,9 +317,10 @@ pub(crate) fn locked_table(error: MySqlError) -> MySqlError {
 
 /// Returns the error for a missing reply. The server may still execute the statement.
 pub(crate) fn no_answer(timeout: Duration) -> MySqlError {
-    let (fault, advice) = match timeout < SHORT_TIMEOUT {
-        true => (StoreFault::Busy, LOCKED),
-        false => (StoreFault::Io, "check that the server is running"),
+    let (fault, advice) = if timeout < SHORT_TIMEOUT {
+        (StoreFault::Busy, LOCKED)
+    } else {
+        (StoreFault::Io, "check that the server is running")
     };
     let text =
         format!("{advice}, or check whether the server is overloaded; no reply within {timeout:?}");
@@ -331,9 +332,10 @@ pub(crate) fn no_answer(timeout: Duration) -> MySqlError {
 
 /// Returns the error for a message that was not sent, because earlier ones have used up the time.
 pub(crate) fn out_of_time(was_blocked: bool) -> MySqlError {
-    let advice = match was_blocked {
-        true => LOCKED,
-        false => "check whether the server is overloaded",
+    let advice = if was_blocked {
+        LOCKED
+    } else {
+        "check whether the server is overloaded"
     };
     let text = format!("{advice}; earlier statements have used up the time");
     MySqlError::new(StoreFault::Busy, text)

@@ -17,7 +17,9 @@ use crate::sql::{DAY_US, Hex, NOW, clamp, list};
 /// Returns statements that acquire the lock if it is the turn of this request, and otherwise add the request to the queue. If they are
 /// executed twice, the request may already have the lock.
 pub(crate) fn acquire(request: &AttemptParameters<'_>) -> String {
-    let (name, token, ttl) = (Hex(request.key), Hex(&request.token), request.ttl_us);
+    let name = Hex(request.key);
+    let token = Hex(&request.token);
+    let ttl = request.ttl_us;
     let waiting = request.waiting();
     let (fence, fence_ok) = match request.floor.map(clamp) {
         None => ("fence".to_owned(), "true".to_owned()),
@@ -69,7 +71,8 @@ pub(crate) fn release(
     leaving: &[u8],
     next: Option<&(Bytes, Waiter)>,
 ) -> String {
-    let (name, leaving) = (Hex(key), Hex(leaving));
+    let name = Hex(key);
+    let leaving = Hex(leaving);
     let select = Select {
         now: "@now_us",
         // The request was only waiting. Without it, the waiters behind it may be able to share the lock.

@@ -30,10 +30,10 @@ pub(crate) fn stored(key: &[u8]) -> Cow<'_, [u8]> {
 
 /// Reverses [`stored`].
 pub(crate) fn original(stored: Bytes) -> Bytes {
-    let shortened = stored
-        .trim_ascii_end()
-        .strip_suffix(b"{")
-        .filter(|_| stored.len() == COLUMN_SIZE);
+    if stored.len() != COLUMN_SIZE {
+        return stored;
+    }
+    let shortened = stored.trim_ascii_end().strip_suffix(b"{");
     let Some((start, rest)) = shortened.and_then(|key| key.split_at_checked(MAX_PREFIX_LENGTH))
     else {
         return stored;

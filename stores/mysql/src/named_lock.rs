@@ -74,7 +74,8 @@ async fn ask(connection: &mut impl Queryable, sql: String) -> Result<bool, Error
 }
 
 fn lock_sql(name: &[u8], wait_ms: u32) -> String {
-    let (name, seconds) = (name_sql(name), wait_ms.div_ceil(1_000));
+    let name = name_sql(name);
+    let seconds = wait_ms.div_ceil(1_000);
     format!("select get_lock({name}, {seconds})")
 }
 
@@ -84,7 +85,9 @@ fn unlock_sql(name: &[u8]) -> String {
 
 /// Returns an expression for the name that a session lock has. Only MariaDB reads the comment.
 fn name_sql(name: &[u8]) -> String {
-    let [mariadb, mysql] = [false, true].map(|it| SessionLockName::new(name, it).literal());
+    let literal = |ignores_case| SessionLockName::new(name, ignores_case).literal();
+    let mariadb = literal(false);
+    let mysql = literal(true);
     format!("coalesce(/*M! {mariadb}, */ {mysql})")
 }
 

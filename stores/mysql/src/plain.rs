@@ -15,7 +15,9 @@ pub(crate) fn statements(commands: &[&Command<'_>]) -> String {
         BTreeSet::from_iter(commands.iter().map(|it| it.key)).len(),
         commands.len()
     );
-    let (mut attempts, mut renewals, mut deletions) = (Vec::new(), Vec::new(), Vec::new());
+    let mut attempts = Vec::new();
+    let mut renewals = Vec::new();
+    let mut deletions = Vec::new();
     let mut writes = String::new();
     for &command in commands {
         match command.action {
@@ -30,10 +32,8 @@ pub(crate) fn statements(commands: &[&Command<'_>]) -> String {
                 holder_token_count,
                 after_release: AfterRelease::KeepLocked(rest),
             } => {
-                let (held, placeholder) = (
-                    &attempts[..holder_token_count.min(attempts.len())],
-                    command.tokens.placeholder(),
-                );
+                let held = &attempts[..holder_token_count.min(attempts.len())];
+                let placeholder = command.tokens.placeholder();
                 writes += &format!(
                     "update tenure_locks set token = if(token in ({}), {}, ''), until_us = if(token = '', 0, {NOW} + {})
                       where name = {} and token in ({});",
@@ -52,7 +52,8 @@ pub(crate) fn statements(commands: &[&Command<'_>]) -> String {
     }
     if !deletions.is_empty() {
         let (keys, tokens): (Vec<_>, Vec<_>) = deletions.into_iter().unzip();
-        let (keys, tokens) = (list(keys), list(tokens.concat()));
+        let keys = list(keys);
+        let tokens = list(tokens.concat());
         writes += &format!(
             "update tenure_locks set token = '', until_us = 0 where name in ({keys}) and token in ({tokens});"
         );
@@ -69,18 +70,20 @@ pub(crate) fn statements(commands: &[&Command<'_>]) -> String {
         writes += &acquire(attempts);
     }
     // While the lease lasts, no other client changes the row between the read and the release.
-    let [before, after] = [true, false].map(|is_release| {
-        let commands = commands
-            .iter()
-            .filter(|command| matches!(command.action, Action::Release { .. }) == is_release);
-        let keys = Vec::from_iter(commands.map(|command| command.key));
-        if keys.is_empty() {
-            String::new()
-        } else {
-            Select::ROW.of(keys)
-        }
-    });
+    let is_release = |command: &&Command<'_>| matches!(command.action, Action::Release { .. });
+    let before = select_rows(commands.iter().copied().filter(is_release));
+    let after = select_rows(commands.iter().copied().filter(|it| !is_release(it)));
     before + &writes + &after
+}
+
+/// Returns the statement that selects the rows of these commands, or nothing if there are none.
+fn select_rows<'a>(commands: impl Iterator<Item = &'a Command<'a>>) -> String {
+    let keys = Vec::from_iter(commands.map(|command| command.key));
+    if keys.is_empty() {
+        String::new()
+    } else {
+        Select::ROW.of(keys)
+    }
 }
 
 /// Returns the statement that writes the token of each attempt whose key is free.
@@ -88,8 +91,10 @@ fn acquire(mut attempts: Vec<&Command<'_>>) -> String {
     // The rows are locked in this order, so that two clients cannot block each other.
     attempts.sort_unstable_by_key(|command| command.key);
     let rows = attempts.iter().map(|command| {
-        let (name, token, ttl) = (Hex(command.key), new_token(command), micros(command.ttl));
+        let name = Hex(command.key);
+        let token = new_token(command);
         let token = Hex(&token);
+        let ttl = micros(command.ttl);
         let Some(floor) = command.fence.map(clamp) else {
             return format!("({name}, {token}, {NOW} + {ttl}, 0)");
         };
@@ -109,12 +114,12 @@ fn acquire(mut attempts: Vec<&Command<'_>>) -> String {
 
 /// Returns the statement that replaces the token of the attempt `old`, if the key has it.
 fn swap(command: &Command<'_>, old: u32) -> String {
-    let (old, new, ttl) = (
-        command.tokens.token(old),
-        new_token(command),
-        micros(command.ttl),
-    );
-    let (name, old, new) = (Hex(command.key), Hex(old.as_bytes()), Hex(&new));
+    let name = Hex(command.key);
+    let old = command.tokens.token(old);
+    let old = Hex(old.as_bytes());
+    let new = new_token(command);
+    let new = Hex(&new);
+    let ttl = micros(command.ttl);
     let (fence, fence_ok) = match command.fence.map(clamp) {
         None => Default::default(),
         Some(floor) => (

@@ -42,7 +42,8 @@ impl<'a> AttemptParameters<'a> {
     /// Returns the token of the waiter that must be served before this request, as SQL. For an exclusive lock this is the previous waiter,
     /// with a limit of three holders the third one before it, and for a reader the nearest writer.
     pub(crate) fn ahead(&self) -> String {
-        let (name, waiting) = (Hex(self.key), self.waiting());
+        let name = Hex(self.key);
+        let waiting = self.waiting();
         let (kind, offset) = match self.sharing.max_holders() {
             u32::MAX => (" and waiter.most = 1", 0),
             most => ("", most.saturating_sub(1)),
@@ -57,23 +58,25 @@ impl<'a> AttemptParameters<'a> {
     /// Returns the condition, as SQL, that the attempt changes nothing but the place of its request in the queue. `None` if it does not wait,
     /// or if the waiters must be counted. `earlier` are the tokens of its unanswered attempts.
     pub(crate) fn only_joins(&self, earlier: Vec<Bytes>) -> Option<String> {
-        let (waiting, waiter) = self
-            .waiter
-            .as_ref()
-            .filter(|_| self.max_waiters.is_none())?;
-        let (name, waited) = (Hex(self.key), micros(waiter.waited));
+        if self.max_waiters.is_some() {
+            return None;
+        }
+        let (waiting, waiter) = self.waiter.as_ref()?;
+        let name = Hex(self.key);
+        let waited = micros(waiter.waited);
         let own = list(
             earlier
                 .into_iter()
                 .chain([self.token.clone(), waiting.clone()]),
         );
-        let has_no_room = match self.sharing.is_shared() {
-            false => "true".to_owned(),
-            true => format!(
+        let has_no_room = if self.sharing.is_shared() {
+            format!(
                 "(select min(came_us) from tenure_queue where name = {name}) < least({NOW} - {waited},
                   ifnull((select came_us from tenure_queue where name = {name} and token = {}), {NOW}))",
                 Hex(waiting)
-            ),
+            )
+        } else {
+            "true".to_owned()
         };
         Some(format!(
             "ifnull((select token not in ({own})
@@ -122,7 +125,9 @@ pub(crate) fn join(key: &[u8], waiter: Option<&(Bytes, Waiter)>, condition: &str
     let Some((token, waiter)) = waiter else {
         return String::new();
     };
-    let (name, token, lease) = (Hex(key), Hex(token), micros(waiter.lease));
+    let name = Hex(key);
+    let token = Hex(token);
+    let lease = micros(waiter.lease);
     let came = format!("@now_us - {}", micros(waiter.waited));
     let most = waiter.sharing.max_holders();
     format!(

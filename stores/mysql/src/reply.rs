@@ -24,7 +24,8 @@ impl From<Reply> for Answer {
 
 /// Returns `None` if another client changed the lock at the same time, and the command must be repeated.
 pub(crate) fn answer(command: &Command<'_>, mut state: MySqlKeyRow) -> Option<Answer> {
-    let (tokens, ahead) = (&command.tokens, Some(state.ahead.take()));
+    let tokens = &command.tokens;
+    let ahead = Some(state.ahead.take());
     let granted = Reply::Granted {
         fence: command.fence.map(|_| unsigned(state.fence)),
     };
@@ -41,16 +42,17 @@ pub(crate) fn answer(command: &Command<'_>, mut state: MySqlKeyRow) -> Option<An
             }),
             ..
         } if !state.is_held() || state.has_token(&tokens.waiter_token()) => return None,
-        Action::Acquire { .. } if state.is_full => Reply::QueueFull(key_state(state, false)),
-        Action::Acquire { .. } => Reply::Refused(key_state(state, false)),
+        Action::Acquire { .. } if state.is_full => Reply::QueueFull(state_for_other(state)),
+        Action::Acquire { .. } => Reply::Refused(state_for_other(state)),
         Action::Swap { .. } if state.is_own => Reply::Granted { fence: None },
         Action::Swap { .. } | Action::Read { .. } if command.sharing.is_shared() => {
             // The other holders do not matter to this request.
-            let holder = match state.is_own {
-                true => Some(KeyHolder::Token(new_token(command))),
-                false => state.is_shared().then_some(KeyHolder::Nobody),
+            let holder = if state.is_own {
+                Some(KeyHolder::Token(new_token(command)))
+            } else {
+                state.is_shared().then_some(KeyHolder::Nobody)
             };
-            let found = key_state(state, false);
+            let found = state_for_other(state);
             Reply::Refused(KeyState {
                 holder: holder.unwrap_or(found.holder),
                 ..found
@@ -60,9 +62,8 @@ pub(crate) fn answer(command: &Command<'_>, mut state: MySqlKeyRow) -> Option<An
         Action::Swap { old_attempt, .. } if state.has_token(&tokens.token(old_attempt)) => {
             fence_error(command, &state)?
         }
-        Action::Swap { .. } | Action::Read { .. } => {
-            Reply::Refused(key_state(state, has_new_token))
-        }
+        Action::Read { .. } if has_new_token => Reply::Refused(state_for_holder(state)),
+        Action::Swap { .. } | Action::Read { .. } => Reply::Refused(state_for_other(state)),
         Action::Release {
             attempts,
             holder_token_count,
@@ -84,17 +85,27 @@ pub(crate) fn answer(command: &Command<'_>, mut state: MySqlKeyRow) -> Option<An
     Some(Answer { reply, ahead })
 }
 
-/// Describes who holds the lock. A token whose lease has ended still counts if it `is_own`, because nobody has replaced it.
-pub(crate) fn key_state(state: MySqlKeyRow, is_own: bool) -> KeyState {
-    let (is_held, is_shared, remaining) = (state.is_held(), state.is_shared(), state.remaining());
-    let holder = match state.token.filter(|_| is_held || is_own) {
+/// Describes the lock for a request that does not own its token.
+pub(crate) fn state_for_other(mut state: MySqlKeyRow) -> KeyState {
+    if !state.is_held() {
+        state.token = None;
+    }
+    state_for_holder(state)
+}
+
+/// Describes the lock for the owner of its token. A token whose lease has ended still counts,
+/// because nobody has replaced it.
+fn state_for_holder(state: MySqlKeyRow) -> KeyState {
+    let is_shared = state.is_shared();
+    let remaining = state.remaining();
+    let holder = match state.token {
         Some(_) if is_shared => KeyHolder::SharedHolders,
         Some(token) => KeyHolder::Token(token),
         None => KeyHolder::Nobody,
     };
     KeyState {
         // For a shared lock, the end of the last lease does not say when another request can join.
-        remaining: remaining.filter(|_| !is_shared && holder != KeyHolder::Nobody),
+        remaining: if is_shared { None } else { remaining },
         force_release_marker: state.note,
         ..KeyState::new(holder)
     }

@@ -65,9 +65,10 @@ pub(crate) fn change(
         + &claim(table.connection.cluster, keys(), "true")
         + &String::from_iter(statements)
         + "commit";
-    let repeat_for = match held.is_empty() {
-        true => REPEAT_FOR,
-        false => REPEAT_FOR_HOLDERS,
+    let repeat_for = if held.is_empty() {
+        REPEAT_FOR
+    } else {
+        REPEAT_FOR_HOLDERS
     };
     let until = Instant::now() + repeat_for;
     loop {
@@ -154,7 +155,8 @@ impl Sweep {
 }
 
 pub(crate) fn sweep(table: &mut MySqlTable<'_>) -> Result<(), MySqlError> {
-    let (mut sweep, mut names) = (Sweep::default(), Vec::new());
+    let mut sweep = Sweep::default();
+    let mut names = Vec::new();
     while let Some(sql) = sweep.next_statement(names) {
         names = column(table.query(sql)?).collect();
     }

@@ -45,16 +45,17 @@ pub(crate) fn execute(link: &mut Link, message: Message, mut pending: Pending<'_
         link.locked_keys.clear();
     }
     // A holder depends on its renewals, so only their own rows shorten their wait.
-    let mut has_checked_rows = match is_renewal {
-        true => pending
+    let mut has_checked_rows = if is_renewal {
+        pending
             .iter()
-            .any(|(command, _)| link.locked_keys.contains(command.key)),
-        false => was_blocked,
+            .any(|(command, _)| link.locked_keys.contains(command.key))
+    } else {
+        was_blocked
     };
-    if has_checked_rows {
-        fail_locked(link, &mut pending, budget, false);
-    }
     let mut maybe_executed = false;
+    if has_checked_rows {
+        fail_locked(link, &mut pending, budget, maybe_executed);
+    }
     loop {
         let commands = Vec::from_iter(pending.iter().map(|(command, _)| *command));
         if commands.is_empty() {
@@ -74,11 +75,11 @@ pub(crate) fn execute(link: &mut Link, message: Message, mut pending: Pending<'_
             Err(error) => error,
         };
         maybe_executed |= error.maybe_executed;
-        let is_blocked =
-            error::is_lock_timeout(&error) && !std::mem::replace(&mut has_checked_rows, true);
-        let is_culprit_unknown = match is_blocked {
-            true => !fail_locked(link, &mut pending, budget, maybe_executed),
-            false => error::is_undone(&error),
+        let is_culprit_unknown = if error::is_lock_timeout(&error) && !has_checked_rows {
+            has_checked_rows = true;
+            !fail_locked(link, &mut pending, budget, maybe_executed)
+        } else {
+            error::is_undone(&error)
         };
         if is_culprit_unknown && pending.len() > 1 {
             for (command, result) in pending {

@@ -78,9 +78,12 @@ impl SessionLockName {
     }
 
     fn chars_to_compare(&self) -> impl Iterator<Item = char> {
-        self.text.chars().map(|char| match self.ignores_case {
-            true => char.to_lowercase().next().unwrap_or(char),
-            false => char,
+        self.text.chars().map(|char| {
+            if self.ignores_case {
+                char.to_lowercase().next().unwrap_or(char)
+            } else {
+                char
+            }
         })
     }
 }
@@ -183,7 +186,8 @@ impl Session for MySqlSession {
         }
         let version: Option<String> = value(greeting, 2);
         self.ignores_case = !version.unwrap_or_default().contains("MariaDB");
-        (self.connection, self.applied_idle_timeout) = (Ok(connection), None);
+        self.connection = Ok(connection);
+        self.applied_idle_timeout = None;
         Ok(())
     }
 

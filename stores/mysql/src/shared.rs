@@ -70,7 +70,9 @@ pub(crate) fn waiter_token(tokens: TokenFactory<'_>) -> Bytes {
 /// If this attempt already holds a share, the message was sent twice, and the share is kept. The first copy may be executed last, after the
 /// lock was granted for the second one.
 pub(crate) fn acquire(request: &AttemptParameters<'_>, earlier: &[Bytes]) -> String {
-    let (name, token, ttl) = (Hex(request.key), Hex(&request.token), request.ttl_us);
+    let name = Hex(request.key);
+    let token = Hex(&request.token);
+    let ttl = request.ttl_us;
     let most = request.sharing.max_holders();
     let waiting = request.waiting();
     let earlier = list(earlier.to_vec());
@@ -359,7 +361,8 @@ pub(crate) fn force_release(
     by: &[u8],
     expected_token: Option<&[u8]>,
 ) -> Result<Option<Bytes>, MySqlError> {
-    let (name, note) = (Hex(key), Hex(by));
+    let name = Hex(key);
+    let note = Hex(by);
     let whose = if expected_token.is_some() {
         "@removed"
     } else {

@@ -46,7 +46,8 @@ impl fmt::Display for Signal {
 /// Returns a hint for `select`, and an expression that waits for a user-level lock for at most `limit`, which is at least 1 ms.
 pub(crate) fn get_lock_within(name: impl fmt::Display, limit: Duration) -> (String, String) {
     // MySQL accepts only whole seconds, so the hint ends the statement. MariaDB ignores the hint and the second comment.
-    let (ms, seconds) = (limit.as_millis(), limit.as_secs_f32());
+    let ms = limit.as_millis();
+    let seconds = limit.as_secs_f32();
     (
         format!("/*+ max_execution_time({ms}) */"),
         format!("get_lock({name}, {seconds:.3} /*!80000 + 1 */)"),
@@ -145,7 +146,8 @@ impl Signals {
     /// Returns the statements that free and take signals, or nothing. If they succeed, call [`confirm`](Signals::confirm).
     pub(crate) fn statement(&mut self) -> String {
         let now = Instant::now();
-        let (mut frees, mut takes) = (Vec::new(), Vec::new());
+        let mut frees = Vec::new();
+        let mut takes = Vec::new();
         for (signal, state) in &mut self.signals {
             if matches!(*state, State::Held(until) | State::Wanted(until) if until < now) {
                 *state = State::Unused;

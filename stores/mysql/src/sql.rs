@@ -52,9 +52,10 @@ impl fmt::Display for Hex<'_> {
 /// Formats values for `in (..)`. An empty list becomes `null`, because `in ()` is not allowed.
 pub(crate) fn list(values: impl IntoIterator<Item: Deref<Target = [u8]>>) -> String {
     let literals = Vec::from_iter(values.into_iter().map(|value| Hex(&value).to_string()));
-    match literals.is_empty() {
-        true => "null".to_owned(),
-        false => literals.join(","),
+    if literals.is_empty() {
+        "null".to_owned()
+    } else {
+        literals.join(",")
     }
 }
 

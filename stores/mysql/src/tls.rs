@@ -25,9 +25,10 @@ pub(crate) fn settings(url: &DatabaseUrl, mode: TlsMode) -> Result<SslOpts, Stri
         None if checks_chain => system_authorities().map(Into::into).collect(),
         _ => Vec::new(),
     };
-    let name = match skips_only_name {
-        true => Some(ANY_NAME),
-        false => url.setting("server_name"),
+    let name = if skips_only_name {
+        Some(ANY_NAME)
+    } else {
+        url.setting("server_name")
     };
     // The driver needs some authority even if it checks nothing.
     let is_replaced =

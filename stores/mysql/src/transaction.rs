@@ -145,7 +145,8 @@ pub async fn once<T: Value, E: From<tenure_client::Error> + From<Error>>(
 /// # Errors
 /// The error of a statement. The user needs `delete` on `tenure_results`.
 pub async fn delete_expired(connection: &mut Conn) -> Result<u64, Error> {
-    let (mut sweep, mut names) = (Sweep::default(), Vec::<Vec<u8>>::new());
+    let mut sweep = Sweep::default();
+    let mut names = Vec::<Vec<u8>>::new();
     while let Some(sql) = sweep.next_statement(names) {
         names = connection.query(sql).await?;
     }

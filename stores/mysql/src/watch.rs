@@ -80,13 +80,19 @@ impl Watched {
 
     /// Returns the signal that is freed when this client may get the lock.
     fn signal(&self) -> Option<Signal> {
-        self.ahead.or(self.holder).filter(|_| self.held.is_none())
+        if self.held.is_some() {
+            return None;
+        }
+        self.ahead.or(self.holder)
     }
 
     fn see(&mut self, holder: Option<Signal>, ahead: Option<Signal>) {
-        let (now, signal) = (Instant::now(), self.signal());
+        let now = Instant::now();
+        let signal = self.signal();
         if (holder, ahead) != (self.holder, self.ahead) {
-            (self.holder, self.ahead, self.changed_at) = (holder, ahead, now);
+            self.holder = holder;
+            self.ahead = ahead;
+            self.changed_at = now;
         }
         if self.signal() != signal {
             self.misses = 0;
@@ -187,16 +193,21 @@ impl WatchedKeys {
 
     /// Returns the keys for which a waiter should make another attempt without a check: because a wait has ended, or their time is over.
     pub(crate) fn take_ended(&mut self, wait: Option<(Signal, WaitEnd)>) -> Vec<Bytes> {
-        let (now, mut ended) = (Instant::now(), Vec::new());
+        let now = Instant::now();
+        let mut ended = Vec::new();
         self.keys.retain(|key, watched| {
             let end = wait
                 .filter(|(signal, _)| watched.signal() == Some(*signal))
                 .map(|(_, end)| end);
             match end {
                 // Each woken waiter holds the signal for a moment. If they waited for it again, they could keep waking each other.
-                Some(WaitEnd::Woken) => (watched.misses, watched.read_at) = (MAX_MISSES, Some(now)),
+                Some(WaitEnd::Woken) => {
+                    watched.misses = MAX_MISSES;
+                    watched.read_at = Some(now);
+                }
                 Some(WaitEnd::NoSignal) => {
-                    (watched.misses, watched.read_at) = (watched.misses + 1, None)
+                    watched.misses += 1;
+                    watched.read_at = None;
                 }
                 Some(WaitEnd::TimedOut) | None => {}
             }
@@ -230,42 +241,44 @@ impl WatchedKeys {
     }
 
     /// Returns each key with the time until its next check. All awaited locks together cost about one statement a second each.
-    fn schedule(
-        &self,
-        awaited: Option<Signal>,
-    ) -> impl Iterator<Item = (&Bytes, &Watched, Duration)> {
+    fn schedule(&self, awaited: Option<Signal>) -> impl Iterator<Item = (&Watched, Duration)> {
         let count = self
             .keys
             .values()
             .filter(|watched| watched.held.is_none())
             .count();
-        let (now, max_interval) = (Instant::now(), MAX_INTERVAL / count.max(1) as u32);
-        self.keys.iter().map(move |(key, watched)| {
-            (
-                key,
-                watched,
-                watched.time_to_check(now, awaited, max_interval),
-            )
-        })
+        let now = Instant::now();
+        let max_interval = MAX_INTERVAL / count.max(1) as u32;
+        self.keys
+            .values()
+            .map(move |watched| (watched, watched.time_to_check(now, awaited, max_interval)))
     }
 
     /// Returns the time until the next check while the client waits for this signal. `None` if there are no keys.
     pub(crate) fn time_to_check(&self, awaited: Option<Signal>) -> Option<Duration> {
-        self.schedule(awaited).map(|(.., time)| time).min()
+        self.schedule(awaited).map(|(_, time)| time).min()
     }
 
     /// Returns the keys that are due for a check, and the statement that reads them. If one held or awaited lock is due, all of that kind
     /// are checked.
     pub(crate) fn due(&self, awaited: Option<Signal>) -> Option<(Vec<Bytes>, String)> {
-        let mut is_due = [false; 2];
-        let kind = |watched: &Watched| usize::from(watched.held.is_some());
-        for (_, watched, time) in self.schedule(awaited) {
-            is_due[kind(watched)] |= time < MIN_INTERVAL / 4;
+        let mut is_held_due = false;
+        let mut is_awaited_due = false;
+        for (watched, time) in self.schedule(awaited) {
+            let is_due = time < MIN_INTERVAL / 4;
+            if watched.held.is_some() {
+                is_held_due |= is_due;
+            } else {
+                is_awaited_due |= is_due;
+            }
         }
-        let due = self
-            .keys
-            .iter()
-            .filter(|(_, watched)| is_due[kind(watched)]);
+        let due = self.keys.iter().filter(|(_, watched)| {
+            if watched.held.is_some() {
+                is_held_due
+            } else {
+                is_awaited_due
+            }
+        });
         let waiting = due.clone().flat_map(|(_, watched)| &watched.waiting);
         let sharing = Vec::from_iter(
             waiting

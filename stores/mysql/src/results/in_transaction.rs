@@ -34,7 +34,8 @@ pub(crate) fn claim_sql(call: &InTransaction) -> [String; 3] {
 /// Writes the record. The first statement fails if the server has rolled the transaction back, and the work has ignored that error.
 pub(crate) fn store_sql(call: &InTransaction, value: &impl Value) -> String {
     let (record, keep_us) = call.success(value);
-    let (savepoint, name) = (&call.savepoint, stored(&call.key));
+    let savepoint = &call.savepoint;
+    let name = stored(&call.key);
     format!(
         "release savepoint {savepoint}_open;
         update tenure_results set value = {}, until_us = {NOW} + {keep_us} where name = {} /*M! and @@in_transaction */;

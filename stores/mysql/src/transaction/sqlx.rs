@@ -77,7 +77,8 @@ pub async fn once<T: Value, E: From<tenure_client::Error> + From<Error>>(
 /// # Errors
 /// The error of a statement.
 pub async fn delete_expired(pool: &MySqlPool) -> Result<u64, Error> {
-    let (mut sweep, mut names) = (Sweep::default(), Vec::<Vec<u8>>::new());
+    let mut sweep = Sweep::default();
+    let mut names = Vec::<Vec<u8>>::new();
     while let Some(sql) = sweep.next_statement(names) {
         let rows = pool.fetch_all(AssertSqlSafe(sql)).await?;
         names = rows
