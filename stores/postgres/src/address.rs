@@ -141,9 +141,10 @@ fn common_settings(url: &DatabaseUrl) -> Result<Config, Error> {
         config.application_name("tenure");
     }
     if !url.driver_parameters().contains("keepalives_idle") {
-        config.keepalives_idle(match url.has_session_locks() {
-            true => dial::KEEPALIVE_OF_SESSIONS,
-            false => dial::KEEPALIVE,
+        config.keepalives_idle(if url.has_session_locks() {
+            dial::KEEPALIVE_OF_SESSIONS
+        } else {
+            dial::KEEPALIVE
         });
     }
     Ok(config)

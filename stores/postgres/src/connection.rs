@@ -147,19 +147,20 @@ impl PostgresConnection {
         messages: Vec<String>,
     ) -> Result<Vec<MessageReply>, PostgresError> {
         let client = self.client()?;
-        let (cancel, missed_standby) = (
-            Arc::clone(&self.login.cancel),
-            Arc::clone(&self.login.missed_standby),
-        );
+        let cancel = Arc::clone(&self.login.cancel);
+        let missed_standby = Arc::clone(&self.login.missed_standby);
         let may_cancel = self.prepared.is_some();
-        let early = match may_cancel {
-            true => CANCEL_EARLY_BY.min(timeout / 8),
-            false => Duration::ZERO,
+        let early = if may_cancel {
+            CANCEL_EARLY_BY.min(timeout / 8)
+        } else {
+            Duration::ZERO
         };
         let (replies, cancelling) = self.runtime.run(async move {
             let cancel_at = time::Instant::now() + (timeout - early);
             // A cancelled commit looks like a success, although the standby does not have it. So no later reply counts.
-            let (client, cancel, missed_standby) = (&client, &cancel, &missed_standby);
+            let client = &client;
+            let cancel = &cancel;
+            let missed_standby = &missed_standby;
             let execute = |sql: String| async move {
                 let mut reply = pin!(client.simple_query(&sql));
                 let in_time = time::timeout_at(cancel_at, &mut reply).await;
@@ -194,7 +195,8 @@ impl PostgresConnection {
         sql: String,
         cancelled: impl Future<Output = ()> + Send + Unpin + 'static,
     ) -> Result<bool, PostgresError> {
-        let (client, cancel) = (self.client()?, Arc::clone(&self.login.cancel));
+        let client = self.client()?;
+        let cancel = Arc::clone(&self.login.cancel);
         let wait = async move {
             let (reply, end) = match select(pin!(client.simple_query(&sql)), cancelled).await {
                 Either::Left((Ok(reply), _)) => {
@@ -240,9 +242,10 @@ impl PostgresConnection {
         timeout: Duration,
         is_subscribed: bool,
     ) -> Result<(), PostgresError> {
-        let sql = match is_subscribed {
-            true => "listen tenure_released",
-            false => "unlisten tenure_released",
+        let sql = if is_subscribed {
+            "listen tenure_released"
+        } else {
+            "unlisten tenure_released"
         };
         self.runtime.set_never_pauses(is_subscribed);
         self.message(timeout, sql.to_owned())?;
@@ -256,13 +259,13 @@ impl PostgresConnection {
     }
 
     fn client(&self) -> Result<Arc<Client>, PostgresError> {
-        match self.is_open() {
-            true => Ok(Arc::clone(&self.login.client)),
-            false => Err(PostgresError {
+        if !self.is_open() {
+            return Err(PostgresError {
                 maybe_executed: false,
                 ..error::closed()
-            }),
+            });
         }
+        Ok(Arc::clone(&self.login.client))
     }
 
     fn run<T: Send + 'static>(

@@ -57,9 +57,10 @@ pub(crate) fn lacks_standby(table: &PostgresTable<'_>) -> Result<bool, PostgresE
 }
 
 pub(crate) fn read(table: &PostgresTable<'_>) -> Result<Vec<(Bytes, Bytes)>, PostgresError> {
-    let publications = match table.greet()?.version >= 150_000 {
-        true => PUBLICATIONS_SINCE_15,
-        false => PUBLICATIONS,
+    let publications = if table.greet()?.version >= 150_000 {
+        PUBLICATIONS_SINCE_15
+    } else {
+        PUBLICATIONS
     };
     let mut rows = table.query(FACTS)?;
     rows.extend(table.query(publications)?);

@@ -74,8 +74,10 @@ pub(crate) fn add_acquire(
     attempt: u32,
     queue: QueueOptions,
 ) -> usize {
-    let (tokens, waiter) = (&command.tokens, queue.waiter.as_ref());
-    let (token, waiting) = (tokens.token(attempt), tokens.waiter_token());
+    let tokens = &command.tokens;
+    let waiter = queue.waiter.as_ref();
+    let token = tokens.token(attempt);
+    let waiting = tokens.waiter_token();
     let values = [
         key,
         bytes("TOKEN", Some(token.as_bytes())),
@@ -99,13 +101,16 @@ pub(crate) fn acquire_reply(command: &Command<'_>, row: &SimpleQueryRow) -> Opti
     let [has_turn, has_fence, is_full] =
         ["has_turn", "has_fence", "is_full"].map(|column| row.get(column) == Some("t"));
     let state = PostgresKeyRow::of(row);
-    Some(match has_turn {
-        true if has_fence => Reply::Granted {
+    Some(if has_turn && has_fence {
+        Reply::Granted {
             fence: command.fence.map(|_| state.fence),
-        },
-        true => state.fence_error(command.fence)?,
-        false if is_full => Reply::QueueFull(state.for_other()),
-        false => Reply::Refused(state.for_other()),
+        }
+    } else if has_turn {
+        state.fence_error(command.fence)?
+    } else if is_full {
+        Reply::QueueFull(state.for_other())
+    } else {
+        Reply::Refused(state.for_other())
     })
 }
 
@@ -141,7 +146,8 @@ pub(crate) fn release_reply(command: &Command<'_>, results: &[Rows]) -> Option<R
     else {
         return None;
     };
-    let (share, lock) = (results[0].first()?, results[1].first()?);
+    let share = results[0].first()?;
+    let lock = results[1].first()?;
     // Which of the attempts held the lock, counted from 1.
     let place = share
         .get("own_place")

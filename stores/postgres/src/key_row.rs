@@ -66,9 +66,14 @@ impl PostgresKeyRow {
 
     /// Describes the lock for the owner of its token. A token whose lease has ended still counts, because nobody has replaced it.
     pub(crate) fn for_holder(self) -> KeyState {
-        let (is_shared, remaining) = (self.is_shared(), self.remaining());
+        let is_shared = self.is_shared();
+        let remaining = if self.token.is_some() && !is_shared {
+            self.remaining()
+        } else {
+            None
+        };
         KeyState {
-            remaining: remaining.filter(|_| self.token.is_some() && !is_shared),
+            remaining,
             force_release_marker: self.note,
             ..KeyState::new(match self.token {
                 Some(_) if is_shared => KeyHolder::SharedHolders,

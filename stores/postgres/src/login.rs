@@ -54,7 +54,8 @@ impl Login {
         listener: &Listener,
         if_no_reply: impl Fn(PostgresError),
     ) -> Result<Login, PostgresError> {
-        let (mut config, file) = (host.config.clone(), url.setting("passfile"));
+        let mut config = host.config.clone();
+        let file = url.setting("passfile");
         let uses_file = config.get_password().is_none();
         if uses_file {
             if let Some(password) = password_file::password(file, host) {
@@ -85,10 +86,10 @@ impl Login {
             let dialled = dialled.map_err(error::of_dial)?;
             let login = Login::open_with(config.clone(), dialled, url, host, listener).await?;
             let needs_primary = url.setting("target") == Some("primary");
-            match needs_primary && value(&login.client, READ_ONLY).await?.as_deref() == Some("on") {
-                true => Err(error::read_only()),
-                false => Ok(login),
+            if needs_primary && value(&login.client, READ_ONLY).await?.as_deref() == Some("on") {
+                return Err(error::read_only());
             }
+            Ok(login)
         };
         let mut addresses = match config.get_hostaddrs().first() {
             Some(address) => vec![(*address, host.port).into()],
@@ -211,7 +212,9 @@ where
     ));
     let token = client.cancel_token();
     let cancel = move || -> BoxFuture<'static, ()> {
-        let (token, tls, peer) = (token.clone(), tls.clone(), dialled.peer.clone());
+        let token = token.clone();
+        let tls = tls.clone();
+        let peer = dialled.peer.clone();
         Box::pin(async move {
             if let Ok(other) = Dialled::to(peer, &Config::new()).await {
                 drop(token.cancel_query_raw(other.socket, tls).await);

@@ -166,7 +166,8 @@ impl<'a> Message<'a> {
             let ids = self.statements.values().map(|(id, _)| *id);
             prepared.borrow_mut().extend(ids);
         }
-        let (mut results, mut rows) = (Vec::new(), Vec::new());
+        let mut results = Vec::new();
+        let mut rows = Vec::new();
         for part in reply {
             match part {
                 SimpleQueryMessage::Row(row) => rows.push(row),
@@ -277,7 +278,8 @@ fn array(values: impl Iterator<Item = Option<impl std::fmt::Display>>) -> String
 fn to_hex(value: &[u8]) -> String {
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
     let mut text = vec![0; 2 * value.len()];
-    let (digits, mut at) = (&mut text[..], 0);
+    let digits = &mut text[..];
+    let mut at = 0;
     // Without optimizations, iterator adapters take seconds for a burst of large results.
     for byte in value {
         digits[at] = DIGITS[usize::from(*byte >> 4)];

@@ -35,21 +35,22 @@ fn read(file: &Path, host: &Host) -> io::Result<String> {
         .get_user()
         .or(own_name.as_deref())
         .unwrap_or_default();
-    let (port, database) = (
-        host.port.to_string(),
-        host.config.get_dbname().unwrap_or(user),
-    );
+    let port = host.port.to_string();
+    let database = host.config.get_dbname().unwrap_or(user);
     let text = String::from_utf8_lossy(&fs::read(file)?).into_owned();
     let find_for = |name| find(&text, [name, &port, database, user]);
-    find_for(&host.name)
-        .or_else(|| find_for("localhost").filter(|_| host.is_socket()))
-        .ok_or_else(|| io::Error::other("no line matches"))
+    let mut password = find_for(&host.name);
+    if password.is_none() && host.is_socket() {
+        password = find_for("localhost");
+    }
+    password.ok_or_else(|| io::Error::other("no line matches"))
 }
 
 fn default_file() -> Option<PathBuf> {
-    let (folder, file) = match cfg!(windows) {
-        true => ("APPDATA", "postgresql/pgpass.conf"),
-        false => ("HOME", ".pgpass"),
+    let (folder, file) = if cfg!(windows) {
+        ("APPDATA", "postgresql/pgpass.conf")
+    } else {
+        ("HOME", ".pgpass")
     };
     Some(Path::new(&env::var_os(folder)?).join(file))
 }
@@ -59,7 +60,8 @@ fn find(text: &str, wanted: [&str; 4]) -> Option<String> {
     text.lines()
         .filter(|line| !line.starts_with('#'))
         .find_map(|line| {
-            let (mut fields, mut chars) = (vec![String::new()], line.chars());
+            let mut fields = vec![String::new()];
+            let mut chars = line.chars();
             while let Some(c) = chars.next() {
                 match c {
                     ':' => fields.push(String::new()),
@@ -71,7 +73,10 @@ fn find(text: &str, wanted: [&str; 4]) -> Option<String> {
                 .iter()
                 .zip(wanted)
                 .all(|(field, wanted)| field == "*" || field == wanted);
-            fields.into_iter().nth(4).filter(|_| matches)
+            if !matches {
+                return None;
+            }
+            fields.into_iter().nth(4)
         })
 }
 

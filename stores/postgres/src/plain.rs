@@ -97,7 +97,8 @@ pub(crate) struct Replacement<'a> {
 
 /// Returns the replacements that execute a command. A release has one for each token that the key may have.
 pub(crate) fn replacements<'a>(command: &Command<'a>, place: usize) -> Vec<Replacement<'a>> {
-    let (key, tokens) = (command.key, &command.tokens);
+    let key = command.key;
+    let tokens = &command.tokens;
     let grant = |old: Option<u32>, new: u32| Replacement {
         key,
         place,

@@ -25,9 +25,11 @@ pub(crate) async fn announced_process(client: &Client) -> Option<i32> {
     theirs.write_all(b"S").await.ok()?;
     let token = client.cancel_token();
     token.cancel_query_raw(ours, NoCipher).await.ok()?;
-    let (_length, code) = (theirs.read_i32().await.ok()?, theirs.read_i32().await.ok()?);
+    let _length = theirs.read_i32().await.ok()?;
+    let code = theirs.read_i32().await.ok()?;
     if code == SSL_REQUEST {
-        let (_length, _code) = (theirs.read_i32().await.ok()?, theirs.read_i32().await.ok()?);
+        let _length = theirs.read_i32().await.ok()?;
+        let _code = theirs.read_i32().await.ok()?;
     }
     theirs.read_i32().await.ok()
 }

@@ -43,7 +43,8 @@ pub(crate) fn connect(
     listener: &Listener,
     timeout: Duration,
 ) -> Result<(Login, Survey), PostgresError> {
-    let (started_at, file) = (Instant::now(), address.url.setting("passfile"));
+    let started_at = Instant::now();
+    let file = address.url.setting("passfile");
     let uses_file = address.url.password().is_none();
     let hosts = address.hosts.iter();
     let passwords = hosts.map(|host| uses_file.then(|| password_file::password(file, host)));
@@ -82,7 +83,8 @@ fn record_failure(attempt: &LoginAttempt, error: &mut PostgresError) {
     }
     let fault = attempt.handle_failure(error.fault, &error.text);
     if fault != error.fault {
-        (error.fault, error.cause) = (fault, Cause::NoLogin);
+        error.fault = fault;
+        error.cause = Cause::NoLogin;
     }
 }
 
@@ -93,7 +95,8 @@ fn ask_all_hosts(
     listener: &Listener,
     timeout: Duration,
 ) -> Vec<Result<Primary, PostgresError>> {
-    let (started_at, count) = (Instant::now(), address.hosts.len());
+    let started_at = Instant::now();
+    let count = address.hosts.len();
     let (sender, receiver) = mpsc::channel();
     for (index, mut host) in address.hosts.iter().cloned().enumerate() {
         let Ok(attempt) = &attempts[index] else {
@@ -105,7 +108,9 @@ fn ask_all_hosts(
         if let Some(password) = attempt.secret() {
             host.config.password(password);
         }
-        let (url, listener, sender) = (address.url.clone(), listener.clone(), sender.clone());
+        let url = address.url.clone();
+        let listener = listener.clone();
+        let sender = sender.clone();
         runtime.spawn(time_limited(timeout, async move {
             // The final answer replaces this one.
             let if_no_reply = |error| drop(sender.send((index, Err(error))));
@@ -167,7 +172,8 @@ fn choose(
     let rank = |index: &usize| match &answers[*index] {
         Ok(primary) => (0, Reverse(primary.timeline)),
         Err(error) if !error.fault.is_temporary() => (1, Reverse(0)),
-        Err(error) => (2 + u8::from(is_outage(error)), Reverse(0)),
+        Err(error) if !is_outage(error) => (2, Reverse(0)),
+        Err(_) => (3, Reverse(0)),
     };
     let best = (0..answers.len()).min_by_key(rank).unwrap_or(0);
     let chosen = match &answers[best] {
@@ -205,6 +211,18 @@ fn choose(
         .learnt
         .newest_timeline
         .fetch_max(chosen.timeline, Ordering::Relaxed);
+    Ok((best, survey(address, answers, chosen)))
+}
+
+/// Describes each host. Returns nothing if there is only one.
+fn survey(
+    address: &Address,
+    answers: &[Result<Primary, PostgresError>],
+    chosen: &Primary,
+) -> Survey {
+    if answers.len() <= 1 {
+        return Survey::new();
+    }
     let state = |answer: &Result<Primary, PostgresError>| match answer {
         Ok(primary) if primary.started_at == chosen.started_at => {
             format!("primary, timeline {}", primary.timeline)
@@ -216,8 +234,7 @@ fn choose(
         let name = format!("host {}:{}", host.name, host.port);
         (name.into_bytes().into(), state(answer).into_bytes().into())
     });
-    let survey = facts.filter(|_| answers.len() > 1).collect();
-    Ok((best, survey))
+    facts.collect()
 }
 
 fn is_outage(error: &PostgresError) -> bool {
@@ -226,9 +243,9 @@ fn is_outage(error: &PostgresError) -> bool {
 
 /// Describes a host that has not answered as a primary.
 fn state_after(error: &PostgresError) -> String {
-    let (_advice, cause) = error.text.split_once("; ").unwrap_or(("", &error.text));
-    match *error == error::read_only() {
-        true => "read-only".to_owned(),
-        false => format!("{HOST_IS_UNREACHABLE}: {cause}"),
+    if *error == error::read_only() {
+        return "read-only".to_owned();
     }
+    let (_advice, cause) = error.text.split_once("; ").unwrap_or(("", &error.text));
+    format!("{HOST_IS_UNREACHABLE}: {cause}")
 }

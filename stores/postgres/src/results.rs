@@ -62,9 +62,10 @@ pub(crate) fn change(
     table: &PostgresTable<'_>,
     changes: &[(Bytes, ResultChange)],
 ) -> Result<Vec<bool>, PostgresError> {
-    let lock_timeout = match changes.iter().any(|(_, change)| change.token.is_some()) {
-        true => HOLDER_LOCK_TIMEOUT,
-        false => SHORT_LOCK_TIMEOUT,
+    let lock_timeout = if changes.iter().any(|(_, change)| change.token.is_some()) {
+        HOLDER_LOCK_TIMEOUT
+    } else {
+        SHORT_LOCK_TIMEOUT
     };
     let mut message = Message::new(table.connection, lock_timeout.min(table.timeout / 4 * 3));
     // Rows are locked in the order of their keys, so that two clients cannot block each other.

@@ -50,10 +50,8 @@ pub(crate) fn current(table: &PostgresTable<'_>) -> Result<Option<String>, Postg
 
 /// Makes the session use this search path.
 pub(crate) fn select(table: &PostgresTable<'_>, path: &str) -> Result<(), PostgresError> {
-    let (sql, path): (_, Param) = (
-        "select set_config('search_path', $1, false)",
-        (Box::new(path.to_owned()), Type::TEXT),
-    );
+    let sql = "select set_config('search_path', $1, false)";
+    let path: Param = (Box::new(path.to_owned()), Type::TEXT);
     table
         .connection
         .query(table.timeout, sql, vec![path])
@@ -70,15 +68,15 @@ pub(crate) fn check_behind_pooler(
         .iter()
         .flat_map(|row| (0..3).map(|column| row.get::<_, &str>(column)));
     let squash = |text: &str| text.replace([' ', '\\'], "");
-    match names.any(|name| squash(name) == squash(path)) {
-        true => Ok(()),
-        false => Err(PostgresError::new(
-            StoreFault::WrongSettings,
-            format!(
-                "run `alter role USER set search_path = {path}`, or connect directly; a pooler cannot select a schema"
-            ),
-        )),
+    if names.any(|name| squash(name) == squash(path)) {
+        return Ok(());
     }
+    Err(PostgresError::new(
+        StoreFault::WrongSettings,
+        format!(
+            "run `alter role USER set search_path = {path}`, or connect directly; a pooler cannot select a schema"
+        ),
+    ))
 }
 
 /// Checks that a client that finds no tables has looked in the right schema. Otherwise, it would report held locks as free.

@@ -272,10 +272,10 @@ impl Session for PostgresSession {
     fn owners(&mut self, ids: &[i64], timeout: Duration) -> Result<Vec<Owner>, StoreError> {
         if ids.is_empty() {
             // The connection reports its own end, so the server need not be asked.
-            return match self.has_ended() {
-                true => Err(error::closed().into()),
-                false => Ok(Vec::new()),
-            };
+            if self.has_ended() {
+                return Err(error::closed().into());
+            }
+            return Ok(Vec::new());
         }
         let rows = self.query(Prepared::Owners, ids, timeout)?;
         let owner = |row: &Row| Some((row.get::<_, Option<i64>>(0)?, owner(row)));

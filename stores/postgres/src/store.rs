@@ -132,9 +132,12 @@ impl Postgres {
         self.has_missed_standby &= greeting.names_standby;
         self.lacks_standby =
             greeting.names_standby && facts::lacks_standby(&table).unwrap_or(false);
-        let (first, path) = (self.first_schema.as_deref(), self.address.search_path());
-        if let Some(path) = first.or(path).filter(|_| self.is_pooled) {
-            schema::check_behind_pooler(&table, path)?;
+        let first = self.first_schema.as_deref();
+        let path = self.address.search_path();
+        if self.is_pooled {
+            if let Some(path) = first.or(path) {
+                schema::check_behind_pooler(&table, path)?;
+            }
         } else if let Some(path) = first.or(self.address.url.setting("search_path")) {
             schema::select(&table, path)?;
             greeting = table.greet()?;
@@ -152,13 +155,12 @@ impl Postgres {
                 return Err(error::missing_tables());
             }
             let created = schema::create_tables(&table, is_schema_named);
-            created.map_err(|error| match self.had_tables() {
-                // A restore may still bring them back.
-                true => PostgresError {
-                    fault: StoreFault::Io,
-                    ..error
-                },
-                false => error,
+            created.map_err(|mut error| {
+                if self.had_tables() {
+                    // A restore may still bring them back.
+                    error.fault = StoreFault::Io;
+                }
+                error
             })?;
             greeting.has_results_table = true;
         }
@@ -223,7 +225,8 @@ impl Postgres {
         timeout: Duration,
         query: impl Fn(&PostgresTable<'_>) -> Result<T, PostgresError>,
     ) -> Result<T, PostgresError> {
-        let (creates_tables, mut since) = (self.creates_tables, self.lacks_results_since.take());
+        let creates_tables = self.creates_tables;
+        let mut since = self.lacks_results_since.take();
         let is_restoring = self.incomplete_since.is_some();
         let result = self.query(timeout, |table| match query(&table) {
             Err(error) if error.cause == Cause::IncompleteTables => {
@@ -243,7 +246,7 @@ impl Postgres {
             Err(error) if !is_restoring => Err(results::explain(error)),
             result => result,
         });
-        self.lacks_results_since = since.filter(|_| result.is_err());
+        self.lacks_results_since = if result.is_err() { since } else { None };
         result
     }
 
@@ -266,9 +269,10 @@ impl Postgres {
         let is_renewal_of_other_key = |command: &Command<'_>| {
             matches!(command.action, Action::Swap { .. }) && !keys.contains(command.key)
         };
-        match commands.iter().all(is_renewal_of_other_key) {
-            true => MAX_LOCK_TIMEOUT,
-            false => SHORT_LOCK_TIMEOUT,
+        if commands.iter().all(is_renewal_of_other_key) {
+            MAX_LOCK_TIMEOUT
+        } else {
+            SHORT_LOCK_TIMEOUT
         }
     }
 
@@ -483,9 +487,10 @@ impl Engine for Postgres {
 
     fn polling_settings(&self) -> PollingSettings {
         PollingSettings {
-            interval_while_waiting: match self.is_pooled {
-                true => POLL_EVERY,
-                false => CHECK_INTERVAL,
+            interval_while_waiting: if self.is_pooled {
+                POLL_EVERY
+            } else {
+                CHECK_INTERVAL
             },
             reports_all_changed_keys: true,
             ..PollingSettings::default()

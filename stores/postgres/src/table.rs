@@ -240,7 +240,11 @@ impl PostgresTable<'_> {
                 .flat_map(|tokens| tokens.split(','));
             let tokens: Vec<Bytes> = tokens.filter_map(|token| hex(Some(token))).collect();
             KeyInfo {
-                remaining: state.remaining().filter(|_| !tokens.is_empty()),
+                remaining: if tokens.is_empty() {
+                    None
+                } else {
+                    state.remaining()
+                },
                 fence: (state.fence > 0).then_some(state.fence),
                 tokens,
             }

@@ -55,7 +55,8 @@ impl Awaited {
         commands: &[Command<'_>],
         replies: &[Result<Reply, PostgresError>],
     ) -> bool {
-        let (mut finished, mut refused) = (Vec::new(), HashSet::new());
+        let mut finished = Vec::new();
+        let mut refused = HashSet::new();
         for (command, reply) in commands.iter().zip(replies) {
             let Some(waiting) = waiting_token(command) else {
                 continue;

@@ -27,12 +27,10 @@ pub(crate) fn record_sql(call: &InTransaction) -> String {
 /// Writes the record. With `repeatable read`, an update would also find a row that was deleted since the transaction began, and fail.
 pub(crate) fn store_sql(call: &InTransaction, value: &impl Value) -> String {
     let (record, keep_us) = call.success(value);
-    let (savepoint, key, record, now) = (
-        &call.savepoint,
-        literal(&call.key),
-        literal(&record),
-        write_time!(),
-    );
+    let savepoint = &call.savepoint;
+    let key = literal(&call.key);
+    let record = literal(&record);
+    let now = write_time!();
     format!(
         "insert into tenure_results (key, value, until_us) values ({key}, {record}, {now} + {keep_us})
           on conflict (key) do update set value = excluded.value, until_us = excluded.until_us;
