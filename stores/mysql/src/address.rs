@@ -48,6 +48,8 @@ impl Address {
         let host = host.ok_or_else(|| {
             input("the URL names no host; write mysql://HOST/DATABASE, or add socket=PATH".into())
         })?;
+
+        // The driver parses only its own parameters. The placeholder `host` is replaced below.
         let tuned = Opts::from_url(&format!("mysql://host?{}", url.driver_parameters()));
         let tuned =
             tuned.map_err(|error| input(format!("the URL of the database is wrong: {error}")))?;
@@ -72,6 +74,9 @@ impl Address {
             .wait_timeout(Some(u32::MAX as usize))
             .tcp_keepalive(keepalive)
             .prefer_socket(false);
+
+        // A Unix socket never uses TLS. A token in clear text needs a mode that cannot fall back to
+        // an unencrypted connection.
         let mode = match url.setting("socket") {
             Some(_) => TlsMode::Off,
             None => tls_mode(url),
@@ -82,6 +87,7 @@ impl Address {
                 "cleartext_token=true needs TLS; connect to a host, and add tls=verify-full".into(),
             ));
         }
+
         let encrypted = match mode {
             TlsMode::Off => None,
             #[cfg(feature = "_tls")]
@@ -102,6 +108,7 @@ impl Address {
                 ));
             }
         };
+
         Ok(Address {
             logins: LoginGate::new(config, url),
             has_used_tables: learnt(config),

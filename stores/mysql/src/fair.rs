@@ -21,6 +21,9 @@ pub(crate) fn acquire(request: &AttemptParameters<'_>) -> String {
     let token = Hex(&request.token);
     let ttl = request.ttl_us;
     let waiting = request.waiting();
+
+    // A new fencing token exceeds the last one and the floor, and is at least the server's time.
+    // None is issued if the last one or the floor is more than a day ahead of that time.
     let (fence, fence_ok) = match request.floor.map(clamp) {
         None => ("fence".to_owned(), "true".to_owned()),
         Some(floor) => (
@@ -28,6 +31,7 @@ pub(crate) fn acquire(request: &AttemptParameters<'_>) -> String {
             format!("greatest(@fence, {floor}) <= @now_us + {DAY_US}"),
         ),
     };
+
     let came = request.came();
     // If this message hands the lock over to the first waiter, that waiter no longer counts.
     let full = request.full("@waiters - (not @taken)");
@@ -39,6 +43,9 @@ pub(crate) fn acquire(request: &AttemptParameters<'_>) -> String {
         ahead: &request.ahead(),
         ..Select::ROW
     };
+
+    // The statements read the lock and the queue, and decide whose turn it is. A free lock goes to
+    // this request or to the first waiter. For an attempt that only joins, `locked` matches no row.
     let locked = format!("if(@joins, null, {name})");
     format!(
         "select lock_row.token, lock_row.until_us > @now_us, lock_row.fence, first_waiter.token, first_waiter.came_us, first_waiter.lease_us, own_place.came_us,

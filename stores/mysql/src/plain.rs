@@ -15,6 +15,9 @@ pub(crate) fn statements(commands: &[&Command<'_>]) -> String {
         BTreeSet::from_iter(commands.iter().map(|it| it.key)).len(),
         commands.len()
     );
+
+    // Attempts, renewals and deletions are collected, because each kind shares one statement. A
+    // swap that changes the token or the fence, and a release that keeps the lock, have their own.
     let mut attempts = Vec::new();
     let mut renewals = Vec::new();
     let mut deletions = Vec::new();
@@ -50,6 +53,8 @@ pub(crate) fn statements(commands: &[&Command<'_>]) -> String {
             Action::Read { .. } => {}
         }
     }
+
+    // A release only clears the row, so the last fencing token stays in it.
     if !deletions.is_empty() {
         let (keys, tokens): (Vec<_>, Vec<_>) = deletions.into_iter().unzip();
         let keys = list(keys);
@@ -69,6 +74,7 @@ pub(crate) fn statements(commands: &[&Command<'_>]) -> String {
     if !attempts.is_empty() {
         writes += &acquire(attempts);
     }
+
     // While the lease lasts, no other client changes the row between the read and the release.
     let is_release = |command: &&Command<'_>| matches!(command.action, Action::Release { .. });
     let before = select_rows(commands.iter().copied().filter(is_release));

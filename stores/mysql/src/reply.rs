@@ -30,7 +30,10 @@ pub(crate) fn answer(command: &Command<'_>, mut state: MySqlKeyRow) -> Option<An
         fence: command.fence.map(|_| unsigned(state.fence)),
     };
     let has_new_token = state.token == Some(new_token(command));
+
     let reply = match command.action {
+        // The row shows the state after an attempt. If the lock was available but not granted,
+        // either no fencing token could be issued, or another client has changed the lock.
         Action::Acquire { queue: None, .. } if has_new_token => granted,
         Action::Acquire { queue: None, .. } if !state.is_held() => fence_error(command, &state)?,
         Action::Acquire { .. } if state.is_own => granted,
@@ -44,6 +47,8 @@ pub(crate) fn answer(command: &Command<'_>, mut state: MySqlKeyRow) -> Option<An
         } if !state.is_held() || state.has_token(&tokens.waiter_token()) => return None,
         Action::Acquire { .. } if state.is_full => Reply::QueueFull(state_for_other(state)),
         Action::Acquire { .. } => Reply::Refused(state_for_other(state)),
+
+        // The token of a share is not in the row of the lock, so `is_own` says whether it is held.
         Action::Swap { .. } if state.is_own => Reply::Granted { fence: None },
         Action::Swap { .. } | Action::Read { .. } if command.sharing.is_shared() => {
             // The other holders do not matter to this request.
@@ -58,12 +63,16 @@ pub(crate) fn answer(command: &Command<'_>, mut state: MySqlKeyRow) -> Option<An
                 ..found
             })
         }
+
+        // An exclusive lock. If it still has the old token, the swap was not executed.
         Action::Swap { .. } if has_new_token => granted,
         Action::Swap { old_attempt, .. } if state.has_token(&tokens.token(old_attempt)) => {
             fence_error(command, &state)?
         }
         Action::Read { .. } if has_new_token => Reply::Refused(state_for_holder(state)),
         Action::Swap { .. } | Action::Read { .. } => Reply::Refused(state_for_other(state)),
+
+        // The row shows the state before the release.
         Action::Release {
             attempts,
             holder_token_count,

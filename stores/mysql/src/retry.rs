@@ -34,6 +34,9 @@ pub(crate) fn execute(link: &mut Link, message: Message, mut pending: Pending<'_
     if pending.is_empty() {
         return;
     }
+
+    // If a statement has recently timed out on a locked row, look for locked rows before the
+    // message is sent.
     let is_renewal = pending
         .iter()
         .all(|(command, _)| matches!(command.action, Action::Swap { .. }));
@@ -56,6 +59,8 @@ pub(crate) fn execute(link: &mut Link, message: Message, mut pending: Pending<'_
     if has_checked_rows {
         fail_locked(link, &mut pending, budget, maybe_executed);
     }
+
+    // Each round ends the call, or leaves fewer commands for the next one.
     loop {
         let commands = Vec::from_iter(pending.iter().map(|(command, _)| *command));
         if commands.is_empty() {
@@ -74,6 +79,8 @@ pub(crate) fn execute(link: &mut Link, message: Message, mut pending: Pending<'_
             }
             Err(error) => error,
         };
+
+        // After a timeout on a row, ask once which rows are locked, and fail only their commands.
         maybe_executed |= error.maybe_executed;
         let is_culprit_unknown = if error::is_lock_timeout(&error) && !has_checked_rows {
             has_checked_rows = true;
@@ -81,6 +88,8 @@ pub(crate) fn execute(link: &mut Link, message: Message, mut pending: Pending<'_
         } else {
             error::is_undone(&error)
         };
+
+        // Send each command alone, so that only those that cause the error fail.
         if is_culprit_unknown && pending.len() > 1 {
             for (command, result) in pending {
                 execute(link, message, vec![(command, &mut *result)], budget);
@@ -90,6 +99,7 @@ pub(crate) fn execute(link: &mut Link, message: Message, mut pending: Pending<'_
             }
             return;
         }
+
         // The same message would fail again, for example on a locked row of another table.
         if pending.len() == commands.len() {
             return fail(
@@ -130,6 +140,8 @@ fn fail_locked(
             .filter(|(command, _)| writes(command))
             .map(|(command, _)| command.key),
     );
+
+    // Look twice, because other clients of Tenure lock a row only for a moment.
     let locked = link.query(budget, Repeat::Allowed, |table| {
         let locked = table.locked_rows(keys.iter().copied())?;
         if locked.is_empty() {
@@ -138,6 +150,8 @@ fn fail_locked(
         thread::sleep(SHORT_ROW_WAIT);
         table.locked_rows(locked)
     });
+
+    // `None` means that all commands fail, even reads.
     let (error, locked): (_, Option<HashSet<Bytes>>) = match locked {
         Ok(locked) => {
             link.locked_keys.extend(locked.iter().cloned());
@@ -148,6 +162,7 @@ fn fail_locked(
         Err(error) if error.fault == StoreFault::Busy => (error, None),
         Err(_) => return false,
     };
+
     let is_locked = |command: &Command<'_>| {
         locked
             .as_ref()

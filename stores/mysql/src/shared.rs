@@ -76,6 +76,7 @@ pub(crate) fn acquire(request: &AttemptParameters<'_>, earlier: &[Bytes]) -> Str
     let most = request.sharing.max_holders();
     let waiting = request.waiting();
     let earlier = list(earlier.to_vec());
+
     // All holders have the same fencing token. With different ones, the protected resource would accept only the newest holder.
     let (fence, fence_ok, shared) = match request.floor.map(clamp) {
         None => (
@@ -92,6 +93,7 @@ pub(crate) fn acquire(request: &AttemptParameters<'_>, earlier: &[Bytes]) -> Str
             )
         }
     };
+
     let came = request.came();
     let full = request.full("@waiters - @passes");
     let select = Select {
@@ -102,6 +104,10 @@ pub(crate) fn acquire(request: &AttemptParameters<'_>, earlier: &[Bytes]) -> Str
         admits: &format!("@grants and {}", is_awaited(request.key)),
         ahead: &request.ahead(),
     };
+
+    // The statements remove old shares, count the rest, and decide whether it is the turn of this
+    // request. If it is not and nobody holds the lock, `@passes` hands it to the first waiter. For
+    // an attempt that only joins, `locked` matches no row.
     let locked = format!("if(@joins, null, {name})");
     format!(
         "select lock_row.token, lock_row.fence, lock_row.until_us > @now_us and left(lock_row.token, 1) = '*', lock_row.until_us > @now_us and left(lock_row.token, 1) <> '*',

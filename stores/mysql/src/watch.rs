@@ -135,6 +135,7 @@ impl WatchedKeys {
     pub(crate) fn handle_answer(&mut self, command: &Command<'_>, answer: &Answer) {
         let tokens = &command.tokens;
         match (command.action, &answer.reply) {
+            // An exclusive lock is checked while it is held, so that its holder learns of a loss.
             (Action::Acquire { .. } | Action::Swap { .. }, Reply::Granted { .. })
                 if !command.sharing.is_shared() =>
             {
@@ -143,14 +144,18 @@ impl WatchedKeys {
                 watched.has_unqueued_waiter = false;
                 watched.held = Some(new_token(command));
             }
+
             // A shared lock is not checked here. Its holder learns of a loss at the next renewal.
             (Action::Acquire { .. }, Reply::Granted { .. }) => self.leave(command),
+
             (Action::Acquire { queue, .. }, Reply::Refused(found)) => {
                 let waiter = queue.and_then(|queue| queue.waiter);
                 // A queued request makes another attempt within its lease, to keep its place.
                 let time = found.remaining.max(waiter.map(|waiter| waiter.lease));
                 let queued = waiter.map(|waiter| waiter.sharing);
                 let watched = self.wait(command.key, tokens, queued, time.unwrap_or_default());
+
+                // If the statements have not looked for the waiter ahead, the last known one stays.
                 let holder = match &found.holder {
                     KeyHolder::Token(token) => Signal::of(token),
                     _ => None,
@@ -162,6 +167,8 @@ impl WatchedKeys {
                 watched.see(holder, ahead.unwrap_or(watched.ahead));
                 watched.refused_at = watched.read_at;
             }
+
+            // A release can add the next request of this client to the queue, without an attempt.
             (Action::Release { after_release, .. }, Reply::Released { .. }) => {
                 self.leave(command);
                 if let AfterRelease::HandOver {

@@ -42,6 +42,8 @@ impl Address {
         learnt: Arc<Learnt>,
     ) -> Result<Address, Error> {
         let common = common_settings(url)?;
+
+        // As in libpq, `host`, `hostaddr` and `port` are lists whose items belong together.
         let list = |name| url.setting(name).unwrap_or_default().split(',');
         let addresses: Vec<&str> = list("hostaddr").filter(|item| !item.is_empty()).collect();
         if !addresses.is_empty() && addresses.len() != list("host").count() {
@@ -49,8 +51,10 @@ impl Address {
                 "the URL has different numbers of `host` and `hostaddr`; write one address for each host",
             ));
         }
+
         let mut hosts = Vec::new();
         for (index, (name, port)) in list("host").zip(list("port")).enumerate() {
+            // A host without a name is known by its address.
             let address = addresses.get(index).copied();
             let name = if name.is_empty() { address } else { Some(name) };
             let name = name.ok_or_else(|| {
@@ -68,6 +72,8 @@ impl Address {
                     .map_err(|_| input("`hostaddr` in the URL is not an IP address"))?;
                 host.config.hostaddr(address);
             }
+
+            // The driver only decides whether TLS is used. It does not check certificates itself.
             let mode = match tls_mode(url) {
                 // As in psql, the mode does not count for a socket.
                 _ if host.is_socket() => SslMode::Disable,
@@ -85,6 +91,7 @@ impl Address {
             host.config.ssl_mode(mode);
             hosts.push(host);
         }
+
         Ok(Address {
             url: url.clone(),
             logins,

@@ -149,12 +149,15 @@ impl PostgresConnection {
         let client = self.client()?;
         let cancel = Arc::clone(&self.login.cancel);
         let missed_standby = Arc::clone(&self.login.missed_standby);
+
+        // `prepared` is `None` behind a pooler.
         let may_cancel = self.prepared.is_some();
         let early = if may_cancel {
             CANCEL_EARLY_BY.min(timeout / 8)
         } else {
             Duration::ZERO
         };
+
         let (replies, cancelling) = self.runtime.run(async move {
             let cancel_at = time::Instant::now() + (timeout - early);
             // A cancelled commit looks like a success, although the standby does not have it. So no later reply counts.
@@ -176,9 +179,13 @@ impl PostgresConnection {
                 };
                 (reply, cancelling)
             };
+
+            // All messages are sent before the first reply is awaited.
             let done = join_all(messages.into_iter().map(execute)).await;
             done.into_iter().unzip::<_, _, Vec<_>, Vec<_>>()
         })?;
+
+        // The caller may close the connection now, but the cancellation must still be delivered.
         if let Some(task) = cancelling.into_iter().flatten().last() {
             self.runtime.finish_before_stop(task);
         }

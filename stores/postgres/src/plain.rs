@@ -115,6 +115,7 @@ pub(crate) fn replacements<'a>(command: &Command<'a>, place: usize) -> Vec<Repla
             new_attempt,
         } => vec![grant(Some(old_attempt), new_attempt)],
         Action::Read { .. } => Vec::new(),
+
         Action::Release {
             attempts,
             holder_token_count,
@@ -134,6 +135,8 @@ pub(crate) fn replacements<'a>(command: &Command<'a>, place: usize) -> Vec<Repla
                 floor: None,
                 is_release: true,
             };
+
+            // If an attempt is listed twice, its first position says whether it may hold the lock.
             let mut seen = HashSet::new();
             let attempts = attempts.iter().enumerate();
             attempts
@@ -189,11 +192,16 @@ pub(crate) fn reply(
             .is_ok_and(|flag| flag == Some("t"))
     });
     let has_token_of = |attempt| state.has_token(&command.tokens.token(attempt));
+
     Some(match command.action {
+        // A read, and an attempt that finds the lock held, do not need the row to be locked.
         Action::Read { attempt } if has_token_of(attempt) => Reply::Refused(state.for_holder()),
         Action::Read { .. } => Reply::Refused(state.for_former_holder(command)),
         Action::Acquire { .. } if state.is_held() => Reply::Refused(state.for_other()),
+
         _ if !is_locked && !is_replaced => return None,
+
+        // The token was replaced, or the row was locked and so shows why it was not.
         Action::Acquire { .. } | Action::Swap { .. } if is_replaced => Reply::Granted {
             fence: command
                 .fence

@@ -97,6 +97,8 @@ fn ask_all_hosts(
 ) -> Vec<Result<Primary, PostgresError>> {
     let started_at = Instant::now();
     let count = address.hosts.len();
+
+    // Each host has its own task, so that a silent one does not hold up the logins to the others.
     let (sender, receiver) = mpsc::channel();
     for (index, mut host) in address.hosts.iter().cloned().enumerate() {
         let Ok(attempt) = &attempts[index] else {
@@ -125,6 +127,9 @@ fn ask_all_hosts(
             let _ = sender.send((index, answer));
         }));
     }
+
+    // Collect answers until all tasks have ended, or the time is over. The first primary may be an
+    // old one, so the other hosts get a little more time.
     drop(sender);
     let mut answers = Vec::from_iter((0..count).map(|_| None));
     let mut limit = timeout;
@@ -139,6 +144,7 @@ fn ask_all_hosts(
         }
         answers[index] = Some(answer);
     }
+
     let silence = |name| dial::explain_timeout(name).map_or_else(error::no_login, Into::into);
     let answers = answers.into_iter().zip(&address.hosts);
     answers
@@ -176,6 +182,8 @@ fn choose(
         Err(_) => (3, Reverse(0)),
     };
     let best = (0..answers.len()).min_by_key(rank).unwrap_or(0);
+
+    // If even the best answer is an outage, the error describes every host.
     let chosen = match &answers[best] {
         Ok(chosen) => chosen,
         Err(error) if answers.len() == 1 || !is_outage(error) => return Err(error.clone()),
@@ -192,6 +200,8 @@ fn choose(
             ));
         }
     };
+
+    // A primary with an older timeline than one seen before has been replaced, and may lack locks.
     let newest = address.learnt.newest_timeline.load(Ordering::Relaxed);
     if chosen.timeline < newest {
         let text = format!(
@@ -200,6 +210,8 @@ fn choose(
         );
         return Err(PostgresError::new(StoreFault::Io, text));
     }
+
+    // Two servers with the same timeline could both grant a lock. Two names of one server are fine.
     let is_rival = |other: &Primary| {
         other.timeline == chosen.timeline && other.started_at != chosen.started_at
     };
@@ -207,6 +219,7 @@ fn choose(
         let text = "stop one of the servers, or remove it from the URL; two hosts accept writes, and neither has a newer timeline";
         return Err(PostgresError::new(StoreFault::Io, text));
     }
+
     address
         .learnt
         .newest_timeline

@@ -124,6 +124,7 @@ impl Postgres {
             clock: &self.clock,
             timeout: until.saturating_duration_since(Instant::now()),
         };
+
         let mut greeting = table.greet()?;
         if greeting.is_read_only {
             return Err(error::read_only());
@@ -132,6 +133,9 @@ impl Postgres {
         self.has_missed_standby &= greeting.names_standby;
         self.lacks_standby =
             greeting.names_standby && facts::lacks_standby(&table).unwrap_or(false);
+
+        // Select the schema. Behind a pooler, the client can only check it. After a change, the
+        // greeting is read again, because the tables that it finds depend on the schema.
         let first = self.first_schema.as_deref();
         let path = self.address.search_path();
         if self.is_pooled {
@@ -142,12 +146,14 @@ impl Postgres {
             schema::select(&table, path)?;
             greeting = table.greet()?;
         }
+
         // `$user` is another schema for each user.
         let is_schema_named = path.is_some_and(|path| !path.contains("$user"));
         self.lacks_table = !self.creates_tables && !greeting.has_locks_table;
         if self.lacks_table {
             schema::check_without_tables(&table, is_schema_named)?;
         } else if self.creates_tables && !greeting.has_tables {
+            // Tables that have vanished may be in the middle of a restore.
             let is_recent = |since: &mut Instant| since.elapsed() < RECREATE_AFTER;
             if self.had_tables()
                 && is_recent(self.incomplete_since.get_or_insert_with(Instant::now))
@@ -164,15 +170,20 @@ impl Postgres {
             })?;
             greeting.has_results_table = true;
         }
+
+        // A provider of credentials can change the user, who must then find the same tables.
         if first.is_none() && !self.lacks_table && self.address.logins.has_provider() {
             self.first_schema = schema::current(&table)?;
         }
+
         // Only a new client adds the table at once. If it vanishes later, a restore may be running.
         let has_results_table = greeting.has_results_table
             || self.creates_tables && !self.has_connected && schema::create_results_table(&table);
         self.lacks_results_since = (!has_results_table).then(Instant::now);
         self.has_connected = true;
         (self.address.learnt.had_tables).fetch_or(self.creates_tables, Ordering::Relaxed);
+
+        // Only a direct connection keeps its session, and with it settings and prepared statements.
         if !self.is_pooled {
             table.set_up_session()?;
             connection.prepared = Some(Default::default());
@@ -342,10 +353,13 @@ impl Engine for Postgres {
         commands: &[Command<'_>],
         timeout: Duration,
     ) -> Vec<Result<Reply, StoreError>> {
+        // Register the attempts first, so that a release right after a refusal is not missed.
         self.listener.awaited.add_attempts(commands);
         let replies = self.execute_batch(commands, timeout);
         let mut replies = replies.unwrap_or_else(|error| vec![Err(error); commands.len()]);
         let has_waiters = self.listener.awaited.remove_finished(commands, &replies);
+
+        // A success shows that the tables are complete again.
         if replies.iter().any(Result::is_ok) {
             self.incomplete_since = None;
         }
@@ -356,6 +370,9 @@ impl Engine for Postgres {
         {
             self.has_missed_standby = false;
         }
+
+        // An unanswered attempt or renewal must not arrive late. After a normal close, the kernel
+        // would go on sending it, so reset the connection before `handle_error` closes it.
         let mut errors = iter::zip(commands, &replies)
             .filter_map(|(it, reply)| Some((it, reply.as_ref().err()?)));
         let needs_reset = |(command, error): (_, &PostgresError)| {
@@ -371,6 +388,7 @@ impl Engine for Postgres {
             .into_iter()
             .map(|reply| reply.map_err(StoreError::from))
             .collect();
+
         let Ok(connection) = &self.connection else {
             return replies;
         };
@@ -381,6 +399,7 @@ impl Engine for Postgres {
         {
             self.listener.change_notifier.notify();
         }
+
         self.until_sweep = self
             .until_sweep
             .checked_sub(commands.len())
