@@ -1,0 +1,481 @@
+//! The event loop of a command that was started, and the ways to stop that command.
+
+mod suspend;
+
+use std::ffi::{OsStr, OsString};
+use std::sync::mpsc::RecvTimeoutError;
+use std::time::{Duration, Instant};
+
+use rustix::process::{Pid, Signal, getpid};
+use signal_hook::consts::{SIGCHLD, SIGCONT, SIGINT, SIGKILL, SIGQUIT, SIGTERM, SIGTSTP};
+use tenure::{Error, Lost};
+
+use super::{FinishedCommand, Supervisor};
+use crate::commands::run::args::OnLost;
+use crate::commands::run::command::{self, ProcessChange};
+use crate::commands::run::group::SignalTarget;
+use crate::commands::run::guard_process::GuardProcess;
+use crate::commands::run::leftovers::{TIME_TO_SETTLE, report_survivors};
+use crate::commands::run::release::is_time_limit;
+use crate::commands::run::terminal::Terminal;
+use crate::commands::run::tree::ProcessTree;
+use crate::commands::run::{RunEvent, signals};
+use crate::exit::{self, ProcessExit};
+use crate::output::format_duration;
+
+/// The state of a command that was started.
+pub(super) struct RunningCommand<'a> {
+    supervisor: &'a Supervisor<'a>,
+    guard_process: &'a mut GuardProcess,
+    terminal: &'a mut Option<Terminal>,
+    command: Pid,
+    group: SignalTarget,
+    /// The command's processes in all groups. `None` with `--foreground`.
+    tree: Option<ProcessTree>,
+    /// The signals that `tenure` has sent to the group.
+    sent_signals: Vec<i32>,
+    /// How the command itself ended, or `None` while the command runs. Other processes of its group can run longer.
+    command_exit_status: Option<ProcessExit>,
+    /// The locks that were already reported as lost.
+    lost_lock_names: Vec<OsString>,
+    /// Whether one of these locks has only reached `--time-limit`.
+    reached_time_limit: bool,
+    /// Whether `tenure` received TERM or INT, or the command was ended from the keyboard.
+    shutdown_requested: bool,
+    /// Why the store cannot be reached, or why a renewal failed. `None` while the store works.
+    store_problem: Option<Error>,
+    /// Whether `tenure` has suspended the command with STOP and has not resumed it yet.
+    is_suspended: bool,
+    /// When to send KILL. If this field is set, `tenure` waits for the command's whole process group to end, not only for the command.
+    kill_at: Option<Instant>,
+    /// With `--drain`: until when the command may finish without a signal.
+    drains_until: Option<Instant>,
+    /// After the crash of a leader: until when its other processes may end without a signal.
+    settles_until: Option<Instant>,
+    /// When KILL was sent.
+    killed_at: Option<Instant>,
+}
+
+/// How often to check whether the processes of the group have ended.
+const GROUP_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// The longest delay between TERM and KILL on a system without `/proc`, where `tenure` cannot check whether the processes have ended.
+const MAX_GRACE_WITHOUT_PROCFS: Duration = Duration::from_secs(1);
+/// The time from TERM to KILL once the grace of `--drain` is used up, unless that was shorter.
+const GRACE_AFTER_DRAIN: Duration = Duration::from_secs(5);
+/// How long to wait for the processes to exit after KILL. It is safe to stop waiting for a process that is stuck in the kernel, because a
+/// killed process never runs its own code again.
+const KILL_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a process can take to exit after KILL on a busy machine. After a lock is lost, the command must end before another client can
+/// acquire the lock. `tenure` sends KILL at least this long before that deadline. If the deadline is less than 4 s away, `tenure` uses a
+/// quarter of the remaining time instead of this constant.
+const TIME_RESERVED_FOR_KILL: Duration = Duration::from_secs(1);
+
+impl<'a> RunningCommand<'a> {
+    /// With `--foreground`, `command_group` and `tree` are `None`.
+    pub(super) fn new(
+        supervisor: &'a Supervisor<'a>,
+        guard_process: &'a mut GuardProcess,
+        terminal: &'a mut Option<Terminal>,
+        command: Pid,
+        command_group: Option<Pid>,
+        tree: Option<ProcessTree>,
+    ) -> RunningCommand<'a> {
+        RunningCommand {
+            supervisor,
+            guard_process,
+            terminal,
+            command,
+            group: command_group.map_or(SignalTarget::CommandOnly, SignalTarget::AllProcesses),
+            tree,
+            sent_signals: Vec::new(),
+            command_exit_status: None,
+            lost_lock_names: Vec::new(),
+            reached_time_limit: false,
+            shutdown_requested: false,
+            store_problem: None,
+            is_suspended: false,
+            kill_at: None,
+            drains_until: None,
+            settles_until: None,
+            killed_at: None,
+        }
+    }
+
+    /// Supervises the command, and returns how it has ended.
+    pub(super) fn run_to_end(mut self) -> FinishedCommand {
+        let process_exit = self.supervise();
+        FinishedCommand {
+            process_exit,
+            leftovers: self.take_leftovers(process_exit),
+            was_started: true,
+            lost_lock_names: self.lost_lock_names,
+            reached_time_limit: self.reached_time_limit,
+            shutdown_requested: self.shutdown_requested,
+            has_drained: self.drains_until.is_some(),
+        }
+    }
+
+    /// Handles events until the command has ended. If `tenure` is terminating the command's process group, this method also waits until the
+    /// other processes of the group have ended.
+    fn supervise(&mut self) -> ProcessExit {
+        loop {
+            self.end_leftovers_if_settled();
+            if let Some(process_exit) = self.command_exit_status
+                && self.can_stop_waiting_for_process_group()
+            {
+                if let Some(tree) = &self.tree
+                    && self.kill_at.is_some()
+                {
+                    report_survivors(tree, self.supervisor.messages);
+                }
+                return process_exit;
+            }
+            match self.next_event() {
+                Ok(RunEvent::Signal(SIGCHLD)) => self.handle_child_status_changes(),
+                Ok(RunEvent::Signal(SIGCONT)) => self.resume(),
+                Ok(RunEvent::Signal(SIGTSTP)) => self.suspend_command_and_self(),
+                Ok(RunEvent::Signal(signal)) => self.forward_signal(signal),
+                Ok(RunEvent::Lost(name, lost)) => self.handle_loss(&name, &lost),
+                Ok(RunEvent::StoreProblem(store_problem)) => self.store_problem = store_problem,
+                Ok(_) => {}
+                Err(_) => {
+                    self.end_drain_if_due();
+                    self.kill_if_due();
+                    if self.has_groups_to_signal() {
+                        self.refresh_tree();
+                    }
+                }
+            }
+        }
+    }
+
+    /// Returns the command's processes, if nothing has stopped them and that may be a mistake.
+    fn take_leftovers(&mut self, process_exit: ProcessExit) -> Option<ProcessTree> {
+        let args = self.supervisor.args;
+        // A job that ends normally may have started a service on purpose.
+        let is_suspect = args.is_leader_mode || process_exit.signal().is_some();
+        // The end of process 1 ends all others.
+        if !is_suspect || self.kill_at.is_some() || getpid().is_init() || args.quiet {
+            return None;
+        }
+        self.tree.take()
+    }
+
+    /// Waits for the next event. Returns `Timeout` when it is time to send KILL, or to check whether the processes have ended.
+    fn next_event(&self) -> Result<RunEvent, RecvTimeoutError> {
+        let inbox = self.supervisor.inbox;
+        let must_poll = self.command_exit_status.is_some()
+            || self.killed_at.is_some()
+            || self.has_groups_to_signal();
+        let timeout = if must_poll {
+            Some(GROUP_POLL_INTERVAL)
+        } else {
+            let deadline = self.kill_at.or(self.drains_until);
+            deadline.map(|at| at.saturating_duration_since(Instant::now()))
+        };
+        match timeout {
+            Some(timeout) => inbox.recv_timeout(timeout),
+            None => inbox.recv().map_err(RecvTimeoutError::from),
+        }
+    }
+
+    /// Returns whether `tenure` can stop waiting for the other processes of the group. Call this only after the command itself has ended.
+    fn can_stop_waiting_for_process_group(&mut self) -> bool {
+        if self.settles_until.is_some() {
+            return false;
+        }
+        if self.kill_at.is_none() && self.killed_at.is_none() {
+            return true;
+        }
+        match (self.group, self.refresh_tree(), self.killed_at) {
+            (SignalTarget::CommandOnly, ..) => true,
+            // The group looks empty, but the scan of `/proc` can miss a process that was just forked. Send KILL to the group to be safe.
+            (_, Some(true), None) => {
+                self.send_signal(Signal::KILL);
+                true
+            }
+            (_, Some(true), Some(_)) => true,
+            (_, None, Some(_)) => true,
+            (_, Some(false), Some(at)) => at.elapsed() > KILL_TIMEOUT,
+            (_, _, None) => false,
+        }
+    }
+
+    fn handle_child_status_changes(&mut self) {
+        // A command such as `timeout` leads a group of its own. Only its ID leads to that group.
+        // After a normal end of `tenure run`, it does not matter.
+        if self.command_exit_status.is_none()
+            && let Some(end) = command::peek_at_end(self.command)
+            && (self.supervisor.args.is_leader_mode || !end.exited())
+        {
+            self.remember_descendants();
+        }
+        while let Some(change) = command::next_change(self.command) {
+            match change {
+                ProcessChange::Ended(process, process_exit) if process == self.command => {
+                    self.handle_command_end(process_exit);
+                }
+                ProcessChange::Ended(process, _) if process == self.guard_process.id() => {
+                    self.guard_process.mark_as_reaped()
+                }
+                ProcessChange::Stopped(process, signal) if process == self.command => {
+                    self.handle_command_stop(signal);
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn handle_command_end(&mut self, process_exit: ProcessExit) {
+        let process_exit = self.choose_how_to_exit(process_exit);
+        self.command_exit_status = Some(process_exit);
+        self.shutdown_requested |= matches!(process_exit, ProcessExit::KeyboardSignal(_));
+        if let Some(tree) = &mut self.tree {
+            tree.mark_command_as_reaped();
+        }
+
+        // If Ctrl-C or a signal from `tenure` killed the command, terminate its other processes
+        // too. They received the same signal, but may have ignored it.
+        let ended_on_request = match process_exit {
+            ProcessExit::Signal(signal) => self.sent_signals.contains(&signal),
+            ProcessExit::KeyboardSignal(_) => true,
+            ProcessExit::Status(_) => false,
+        };
+        let args = self.supervisor.args;
+        if args.end_group || ended_on_request || self.kill_at.is_some() {
+            self.end_leftovers();
+        } else if args.is_leader_mode && !args.foreground && process_exit.signal().is_some() {
+            // The workers of a leader that has crashed would run beside the next leader.
+            self.settles_until = Some(Instant::now() + TIME_TO_SETTLE);
+        }
+    }
+
+    fn end_leftovers_if_settled(&mut self) {
+        let Some(until) = self.settles_until else {
+            return;
+        };
+        if self.kill_at.is_some() || until <= Instant::now() || self.refresh_tree() == Some(true) {
+            self.settles_until = None;
+            self.end_leftovers();
+        }
+    }
+
+    /// Stops the processes that the command has left behind.
+    fn end_leftovers(&mut self) {
+        let mut grace = self.grace_of_leftovers();
+        // Without /proc, `tenure` cannot see the processes end, and would wait for the whole grace.
+        if self.refresh_tree().is_none() {
+            grace = grace.min(MAX_GRACE_WITHOUT_PROCFS);
+        }
+        self.terminate(grace);
+    }
+
+    /// Returns how long the processes that the command has left behind may take to end.
+    fn grace_of_leftovers(&self) -> Duration {
+        let grace = self.supervisor.args.grace;
+        let Some(until) = self.drains_until else {
+            return grace;
+        };
+        // Whoever has sent TERM sends KILL soon after one grace, and the success is not stored yet.
+        let rest = until.saturating_duration_since(Instant::now());
+        rest.max(grace.min(GRACE_AFTER_DRAIN))
+    }
+
+    /// Decides how `tenure` exits. Normally, `tenure` ends with the same exit status or signal as the command (`process_exit`). There are
+    /// three exceptions:
+    ///
+    /// - If a signal from the keyboard (such as Ctrl-C) ended the command, `tenure` also sends that signal to `tenure`'s own process group.
+    /// - With `--drain`, a command that had to be signalled has not succeeded, so `tenure` terminates itself with TERM.
+    /// - If `tenure` sent INT to the command and later had to end the command with KILL, then `tenure` terminates itself with INT.
+    fn choose_how_to_exit(&self, process_exit: ProcessExit) -> ProcessExit {
+        let was_sent = |signal| self.sent_signals.contains(&signal);
+        let terminal = self.terminal.as_ref();
+        let command_has_terminal = terminal.is_some_and(Terminal::is_given_to_command);
+        match process_exit {
+            ProcessExit::Signal(SIGINT) if command_has_terminal && !was_sent(SIGINT) => {
+                ProcessExit::KeyboardSignal(Signal::INT)
+            }
+            ProcessExit::Signal(SIGQUIT) if command_has_terminal && !was_sent(SIGQUIT) => {
+                ProcessExit::KeyboardSignal(Signal::QUIT)
+            }
+            ProcessExit::Signal(SIGKILL) if self.killed_at.is_some() && was_sent(SIGINT) => {
+                ProcessExit::Signal(SIGINT)
+            }
+            ProcessExit::Status(exit::SUCCESS)
+                if self.supervisor.args.drain
+                    && self.shutdown_requested
+                    && self.drains_until.is_none() =>
+            {
+                ProcessExit::Signal(SIGTERM)
+            }
+            _ => process_exit,
+        }
+    }
+
+    fn end_drain_if_due(&mut self) {
+        if self.command_exit_status.is_none()
+            && self
+                .drains_until
+                .take_if(|at| *at <= Instant::now())
+                .is_some()
+        {
+            let messages = self.supervisor.messages;
+            messages.print("the command has not finished within --grace; sending TERM");
+            self.terminate(self.supervisor.args.grace.min(GRACE_AFTER_DRAIN));
+        }
+    }
+
+    /// Sends TERM to the group. Processes that have not ended after the grace period receive KILL.
+    fn terminate(&mut self, grace: Duration) {
+        let kill_at = Instant::now() + grace;
+        self.kill_at = Some(self.kill_at.map_or(kill_at, |earlier| earlier.min(kill_at)));
+        if !grace.is_zero() && !self.sent_signals.contains(&SIGTERM) {
+            self.signal_job(Signal::TERM);
+            // A stopped process cannot handle TERM until it is resumed.
+            self.send_signal(Signal::CONT);
+        }
+        self.kill_if_due();
+    }
+
+    fn kill_if_due(&mut self) {
+        if self.killed_at.is_none() && self.kill_at.is_some_and(|at| at <= Instant::now()) {
+            self.kill();
+            self.supervisor.event_log.report("killed", |object| object);
+        }
+    }
+
+    fn kill(&mut self) {
+        // This ends the group's work at once, however long the search for descendants takes.
+        if self.tree.is_some() {
+            self.suspend_command();
+        }
+        if let Some(tree) = &mut self.tree {
+            tree.kill_other_groups();
+        }
+        self.send_signal(Signal::KILL);
+        self.killed_at = Some(Instant::now());
+    }
+
+    /// Sends a signal that can end the command. TERM and INT also go to the job's other groups.
+    fn signal_job(&mut self, signal: Signal) {
+        self.sent_signals.push(signal.as_raw());
+        // If the signal ends a script, nothing shows afterwards whose children its processes were.
+        self.remember_descendants();
+        self.send_signal(signal);
+        if let Some(tree) = &mut self.tree
+            && matches!(signal, Signal::TERM | Signal::INT)
+        {
+            tree.signal_other_groups(signal);
+        }
+    }
+
+    fn remember_descendants(&mut self) {
+        if let Some(tree) = &mut self.tree {
+            tree.refresh();
+            self.guard_process.register_tree_to_kill(tree);
+        }
+    }
+
+    /// Returns whether all processes have ended, or `None` with `--foreground` or without `/proc`.
+    fn refresh_tree(&mut self) -> Option<bool> {
+        self.tree.as_mut()?.refresh()
+    }
+
+    fn has_groups_to_signal(&self) -> bool {
+        let tree = self.tree.as_ref();
+        tree.is_some_and(ProcessTree::has_groups_to_signal)
+    }
+
+    /// Sends a signal to the command and its group.
+    fn send_signal(&self, signal: Signal) {
+        let command = self.command_exit_status.is_none().then_some(self.command);
+        self.group.send_signal(command, signal);
+    }
+
+    /// Forwards a signal to the command. If `tenure` is already stopping the command, TERM or INT makes `tenure` send KILL at once.
+    fn forward_signal(&mut self, signal: i32) {
+        let name = signals::short_name(signal);
+        let is_shutdown_signal = matches!(signal, SIGTERM | SIGINT);
+        let args = self.supervisor.args;
+        if args.drain && signal == SIGTERM && !self.shutdown_requested && self.kill_at.is_none() {
+            self.shutdown_requested = true;
+            self.drains_until = Some(Instant::now() + args.grace);
+            let grace = format_duration(args.grace);
+            return (self.supervisor.messages)
+                .print(&format!("received TERM; the command has {grace} to finish"));
+        }
+        self.shutdown_requested |= is_shutdown_signal;
+        self.drains_until
+            .take_if(|_| is_shutdown_signal && self.command_exit_status.is_none());
+        if is_shutdown_signal && self.kill_at.is_some() {
+            self.supervisor
+                .messages
+                .print_verbose(&format!("received {name}; killing the command now"));
+            self.kill_at = Some(Instant::now());
+            return self.kill_if_due();
+        }
+        // With --foreground, `tenure` and the command share a process group, so both receive INT and QUIT from the terminal. Do not send
+        // the signal a second time.
+        let was_delivered_by_terminal = self.supervisor.args.foreground
+            && matches!(signal, SIGINT | SIGQUIT)
+            && self
+                .terminal
+                .as_ref()
+                .is_some_and(Terminal::is_tenure_in_foreground);
+        if !was_delivered_by_terminal && let Some(known_signal) = Signal::from_named_raw(signal) {
+            self.signal_job(known_signal);
+        }
+        self.supervisor
+            .event_log
+            .report("signal", |object| object.text("signal", &name));
+        if is_shutdown_signal && !was_delivered_by_terminal {
+            let grace = self.supervisor.args.grace;
+            self.kill_at = Some(Instant::now() + grace);
+            self.send_signal(Signal::CONT);
+            self.supervisor.messages.print_verbose(&format!(
+                "sent {name} to the command; KILL follows in {}, or at once after another signal",
+                format_duration(grace)
+            ));
+        }
+    }
+
+    fn handle_loss(&mut self, name: &OsStr, lost: &Lost) {
+        // Both `resume` and the `on_lost` callback can report the same lost lock. Ignore the second report.
+        if self
+            .lost_lock_names
+            .iter()
+            .any(|lost_name| lost_name == name)
+        {
+            return;
+        }
+        self.lost_lock_names.push(name.to_owned());
+        self.reached_time_limit |= is_time_limit(lost);
+        let window = self.supervisor.lock.stop_window(lost);
+        let time_until_kill = window.saturating_sub(TIME_RESERVED_FOR_KILL.min(window / 4));
+        let on_lost = match is_time_limit(lost) {
+            true => OnLost::Term,
+            false => self.supervisor.args.on_lost,
+        };
+        let time_to_stop = match on_lost {
+            OnLost::Term => Some(time_until_kill.min(self.supervisor.args.grace)),
+            OnLost::Kill => Some(Duration::ZERO),
+            OnLost::Ignore => None,
+        };
+        // KILL may already be scheduled, because of a signal or another lost lock. Do not move KILL to a later time.
+        let time_left = self.kill_at.map_or(Duration::MAX, |at| {
+            at.saturating_duration_since(Instant::now())
+        });
+        let time_to_stop = time_to_stop.map(|time| time.min(time_left));
+        if let Some(time) = time_to_stop {
+            self.terminate(time);
+        }
+        let consequence = match time_to_stop {
+            None => "the command keeps running".to_owned(),
+            Some(Duration::ZERO) => "killing the command now".to_owned(),
+            Some(time) => format!("the command has {} to stop", format_duration(time)),
+        };
+        // Report the loss last, so that the report does not delay stopping the command.
+        self.supervisor
+            .report_loss(name, lost, self.store_problem.as_ref(), &consequence);
+    }
+}
