@@ -96,7 +96,7 @@ struct CleanupResult {
 impl CleanupResult {
     /// Returns the signal that interrupted `run_cleanup`, if any. Returns `None` if the closure passed to `run_cleanup` finished anyway.
     fn interrupted_by(&self) -> Option<i32> {
-        self.signal.filter(|_| !self.is_finished)
+        if self.is_finished { None } else { self.signal }
     }
 }
 

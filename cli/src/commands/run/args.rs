@@ -321,10 +321,12 @@ impl RunArgs {
     }
 
     pub(crate) fn wait_limit(&self) -> WaitLimit {
-        match self.no_wait {
-            _ if self.is_leader_mode => WaitLimit::Forever,
-            true => WaitLimit::NoWait,
-            false => self.wait,
+        if self.is_leader_mode {
+            WaitLimit::Forever
+        } else if self.no_wait {
+            WaitLimit::NoWait
+        } else {
+            self.wait
         }
     }
 

@@ -90,9 +90,10 @@ pub(super) fn peek_at_end(command: Pid) -> Option<WaitIdStatus> {
 pub(super) fn next_change(command: Pid) -> Option<ProcessChange> {
     let options = WaitOptions::NOHANG | WaitOptions::UNTRACED;
     loop {
-        let change = match getpid().is_init() {
-            true => wait(options),
-            false => waitpid(Some(command), options),
+        let change = if getpid().is_init() {
+            wait(options)
+        } else {
+            waitpid(Some(command), options)
         };
         match change {
             Ok(Some((process, status))) => {

@@ -206,17 +206,15 @@ impl From<&Holder> for HolderInfo {
 impl fmt::Display for HolderInfo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let label = readable_label(self.label.as_deref());
-        match self.released_early {
-            true => {
-                write!(f, "already ran on {label}")?;
-                return match self.remaining.map(format_duration) {
-                    _ if self.is_overdue() => f.write_str(", and the end of --at-least is overdue"),
-                    Some(remaining) => write!(f, "; may run again in {remaining} (--at-least)"),
-                    None => f.write_str("; may not run again yet (--at-least)"),
-                };
-            }
-            false => write!(f, "is held by {label}")?,
+        if self.released_early {
+            write!(f, "already ran on {label}")?;
+            return match self.remaining.map(format_duration) {
+                _ if self.is_overdue() => f.write_str(", and the end of --at-least is overdue"),
+                Some(remaining) => write!(f, "; may run again in {remaining} (--at-least)"),
+                None => f.write_str("; may not run again yet (--at-least)"),
+            };
         }
+        write!(f, "is held by {label}")?;
         if let Some(since) = self.since {
             let ago = format_duration(since.elapsed().unwrap_or_default());
             write!(f, " since {} ({ago} ago)", Timestamp(since))?;

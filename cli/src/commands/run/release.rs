@@ -81,7 +81,8 @@ pub(super) fn report_release_results(
     messages: &Messages,
     event_log: &EventLog,
 ) {
-    let (mut all_confirmed, mut first_failure) = (true, None);
+    let mut all_confirmed = true;
+    let mut first_failure = None;
     for name in args.sorted_names() {
         let why = match cleanup.released.get(name) {
             Some(Ok(released)) if released.confirmed => continue,
@@ -93,14 +94,14 @@ pub(super) fn report_release_results(
             Some(Err(error)) => error.to_string(),
             Some(Ok(_)) | None => "the store did not confirm the release".to_owned(),
         };
-        let (name, lease) = (
-            escape_unprintable(name.as_bytes()),
-            format_duration(args.lease),
-        );
-        messages.print(&match cleanup.is_finished {
-            true => format!("`{name}` may have stayed taken until its lease ended: {why}"),
-            false => format!("`{name}` was not released and stays taken for up to {lease}: {why}"),
-        });
+        let name = escape_unprintable(name.as_bytes());
+        let lease = format_duration(args.lease);
+        let text = if cleanup.is_finished {
+            format!("`{name}` may have stayed taken until its lease ended: {why}")
+        } else {
+            format!("`{name}` was not released and stays taken for up to {lease}: {why}")
+        };
+        messages.print(&text);
         first_failure.get_or_insert(why);
     }
     event_log.report("released", |object| match first_failure {

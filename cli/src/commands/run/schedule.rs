@@ -81,12 +81,11 @@ impl<'a> ScheduledJob<'a> {
 
     /// Reports each period that ends while a run is waiting or working, until the result is dropped.
     pub(super) fn watch_period(&self) -> Sender<()> {
-        let (period, name, messages) = (
-            self.period.clone(),
-            self.name.clone(),
-            self.messages.clone(),
-        );
-        let (mut end, (watching, stopped)) = (self.timetable.period_end(), channel());
+        let period = self.period.clone();
+        let name = self.name.clone();
+        let messages = self.messages.clone();
+        let mut end = self.timetable.period_end();
+        let (watching, stopped) = channel();
         let watch = move || loop {
             let left = end.duration_since(SystemTime::now()).unwrap_or_default();
             if stopped.recv_timeout(left) != Err(RecvTimeoutError::Timeout) {
@@ -208,14 +207,16 @@ impl<'a> ScheduledJob<'a> {
     }
 
     fn report_start(&self, run: &ScheduledRun) {
-        let (start, attempt) = (Timestamp(run.period.start), run.attempt);
+        let start = Timestamp(run.period.start);
+        let attempt = run.attempt;
         let delay = run.period.start.elapsed().unwrap_or_default();
-        let hint = match attempt == 1 && delay > LATE_AFTER && self.args.start_within.is_none() {
-            true => format!(
+        let hint = if attempt == 1 && delay > LATE_AFTER && self.args.start_within.is_none() {
+            format!(
                 "; it is {} late, and --start-within would skip it",
                 format_duration(delay)
-            ),
-            false => String::new(),
+            )
+        } else {
+            String::new()
         };
         self.messages.print(&format!(
             "starting `{}` for {start}, attempt {attempt}{hint}",

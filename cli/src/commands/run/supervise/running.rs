@@ -187,17 +187,20 @@ impl<'a> RunningCommand<'a> {
         if self.kill_at.is_none() && self.killed_at.is_none() {
             return true;
         }
-        match (self.group, self.refresh_tree(), self.killed_at) {
-            (SignalTarget::CommandOnly, ..) => true,
+        let have_all_ended = self.refresh_tree();
+        if matches!(self.group, SignalTarget::CommandOnly) {
+            return true;
+        }
+        match (have_all_ended, self.killed_at) {
             // The group looks empty, but the scan of `/proc` can miss a process that was just forked. Send KILL to the group to be safe.
-            (_, Some(true), None) => {
+            (Some(true), None) => {
                 self.send_signal(Signal::KILL);
                 true
             }
-            (_, Some(true), Some(_)) => true,
-            (_, None, Some(_)) => true,
-            (_, Some(false), Some(at)) => at.elapsed() > KILL_TIMEOUT,
-            (_, _, None) => false,
+            (Some(true), Some(_)) => true,
+            (None, Some(_)) => true,
+            (Some(false), Some(at)) => at.elapsed() > KILL_TIMEOUT,
+            (_, None) => false,
         }
     }
 
@@ -405,8 +408,9 @@ impl<'a> RunningCommand<'a> {
                 .print(&format!("received TERM; the command has {grace} to finish"));
         }
         self.shutdown_requested |= is_shutdown_signal;
-        self.drains_until
-            .take_if(|_| is_shutdown_signal && self.command_exit_status.is_none());
+        if is_shutdown_signal && self.command_exit_status.is_none() {
+            self.drains_until = None;
+        }
         if is_shutdown_signal && self.kill_at.is_some() {
             self.supervisor
                 .messages
@@ -452,9 +456,10 @@ impl<'a> RunningCommand<'a> {
         self.reached_time_limit |= is_time_limit(lost);
         let window = self.supervisor.lock.stop_window(lost);
         let time_until_kill = window.saturating_sub(TIME_RESERVED_FOR_KILL.min(window / 4));
-        let on_lost = match is_time_limit(lost) {
-            true => OnLost::Term,
-            false => self.supervisor.args.on_lost,
+        let on_lost = if is_time_limit(lost) {
+            OnLost::Term
+        } else {
+            self.supervisor.args.on_lost
         };
         let time_to_stop = match on_lost {
             OnLost::Term => Some(time_until_kill.min(self.supervisor.args.grace)),

@@ -23,8 +23,9 @@ impl RunningCommand<'_> {
         let Some(terminal) = self.terminal.as_mut() else {
             return;
         };
-        if let (SIGTTIN | SIGTTOU, SignalTarget::AllProcesses(group), true) =
-            (signal, self.group, terminal.is_tenure_in_foreground())
+        if matches!(signal, SIGTTIN | SIGTTOU)
+            && let SignalTarget::AllProcesses(group) = self.group
+            && terminal.is_tenure_in_foreground()
         {
             // The command was suspended because it tried to use the terminal from the background. Move the command to the foreground.
             terminal.give_to_command(group);
@@ -90,11 +91,10 @@ impl RunningCommand<'_> {
         if self.killed_at.is_some() {
             return;
         }
-        if let (Some(terminal), SignalTarget::AllProcesses(group), true) = (
-            self.terminal.as_mut(),
-            self.group,
-            Terminal::has_terminal_input_and_output(),
-        ) {
+        if let Some(terminal) = self.terminal.as_mut()
+            && let SignalTarget::AllProcesses(group) = self.group
+            && Terminal::has_terminal_input_and_output()
+        {
             terminal.give_to_command(group);
         }
         self.is_suspended = false;
