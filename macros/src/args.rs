@@ -162,10 +162,12 @@ fn unknown_option(name: &str, options: &[&'static str]) -> String {
     let lower = name.to_lowercase();
     let contains_any = |words: &[&str]| words.iter().any(|word| lower.contains(word));
     // Other libraries use these names.
-    let option = match () {
-        () if contains_any(&["wait", "timeout"]) => Some("wait"),
-        () if contains_any(&["lease", "ttl", "expir"]) => Some("lease"),
-        () => closest(name, options.iter().copied()),
+    let option = if contains_any(&["wait", "timeout"]) {
+        Some("wait")
+    } else if contains_any(&["lease", "ttl", "expir"]) {
+        Some("lease")
+    } else {
+        closest(name, options.iter().copied())
     };
     match option {
         Some(option) => format!("unknown option `{name}`: did you mean `{option}`?"),

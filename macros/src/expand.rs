@@ -70,7 +70,8 @@ impl<'a> Expansion<'a> {
         if self.signature.asyncness.is_some() {
             return self.asynchronous(&self.statements());
         }
-        let (body, output) = (self.body, &self.signature.output);
+        let body = self.body;
+        let output = &self.signature.output;
         match returned(output) {
             Returned::Value => self.blocking(),
             Returned::BoxedFuture => {
@@ -87,10 +88,12 @@ impl<'a> Expansion<'a> {
 
     /// Generates code that waits for the lock, and polls `work` while the lock is held.
     fn asynchronous(&self, work: &TokenStream) -> TokenStream {
-        let (request, move_parameters, result) =
-            (self.request(), self.move_parameters(), self.result());
+        let request = self.request();
+        let move_parameters = self.move_parameters();
+        let result = self.result();
         if let Some(keep) = &self.args.keep {
-            let (once, held) = (self.private("once", self.locks.span()), self.held());
+            let once = self.private("once", self.locks.span());
+            let held = self.held();
             let work =
                 quote_spanned!(self.span=> move |#held| async move { #move_parameters #work });
             return match &self.args.spawn_with {
@@ -127,8 +130,9 @@ impl<'a> Expansion<'a> {
             let message = "only an `async` function can be cancelled: remove `spawn_with`";
             return Error::new(spawn.span(), message).to_compile_error();
         }
-        let (request, move_parameters, result) =
-            (self.request(), self.move_parameters(), self.result());
+        let request = self.request();
+        let move_parameters = self.move_parameters();
+        let result = self.result();
         let run = self.private("run", self.locks.span());
         let statements = self.statements();
         let held = self.held();
@@ -152,8 +156,10 @@ impl<'a> Expansion<'a> {
 
     /// Generates the request for the lock, with its options.
     fn request(&self) -> TokenStream {
-        let (locks, template) = (self.locks, &self.args.template);
-        let (literal, format) = (&template.literal, &template.format);
+        let locks = self.locks;
+        let template = &self.args.template;
+        let literal = &template.literal;
+        let format = &template.format;
         let escaped = self.private("Escaped", literal.span());
         let values = template.values.iter();
         let values = values.map(|value| quote_spanned!(literal.span()=> #escaped(&#value)));

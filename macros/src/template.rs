@@ -19,7 +19,8 @@ impl FormatTemplate {
     pub(crate) fn parse(literal: LitStr) -> Result<FormatTemplate> {
         let text = literal.value();
         let error = |message: String| Error::new(literal.span(), message);
-        let (mut format, mut values) = (String::new(), Vec::new());
+        let mut format = String::new();
+        let mut values = Vec::new();
         let mut rest = text.as_str();
         while let Some(at) = rest.find(['{', '}']) {
             let (before, brace) = rest.split_at(at);
