@@ -81,9 +81,10 @@ impl SharedClient {
 
     /// Returns the driver's thread, if it runs in this process.
     pub(crate) fn driver_thread(&self) -> Weak<DriverThread> {
-        match self.is_forked() {
-            true => Weak::new(),
-            false => Weak::clone(&self.driver_thread),
+        if self.is_forked() {
+            Weak::new()
+        } else {
+            Weak::clone(&self.driver_thread)
         }
     }
 
@@ -111,8 +112,10 @@ impl SharedClient {
     #[cfg_attr(not(unix), allow(unused_variables))]
     fn wait<F: Future>(&self, future: F, has_steps: bool) -> F::Output {
         #[cfg(unix)]
-        if let Some(reader) = self.reader.as_ref().filter(|_| !self.is_forked()) {
-            return reader.wait_for(future, has_steps);
+        if let Some(reader) = &self.reader {
+            if !self.is_forked() {
+                return reader.wait_for(future, has_steps);
+            }
         }
         parker::wait(future)
     }

@@ -82,9 +82,10 @@ async fn sleep(time: Duration, owner: &Connection) {
     alarm.set_after(Some(time));
     poll_fn(|cx| {
         receiver.set_waker(cx.waker());
-        match alarm.is_due() {
-            true => Poll::Ready(()),
-            false => Poll::Pending,
+        if alarm.is_due() {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
         }
     })
     .await;

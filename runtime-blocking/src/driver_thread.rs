@@ -165,9 +165,10 @@ impl DriverThread {
     pub(crate) fn timeout(&self, is_reading_paused: bool) -> Option<Duration> {
         let until = lock(&self.alarms).first().map(|(at, _)| *at);
         let left = until.map(|until| until.saturating_since(self.clock.now()));
-        match is_reading_paused {
-            true => Some(left.map_or(CALLER_CHECK_EVERY, |left| left.min(CALLER_CHECK_EVERY))),
-            false => left,
+        if is_reading_paused {
+            Some(left.map_or(CALLER_CHECK_EVERY, |left| left.min(CALLER_CHECK_EVERY)))
+        } else {
+            left
         }
     }
 

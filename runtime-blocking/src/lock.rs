@@ -236,9 +236,10 @@ impl BlockingHeld {
 
 /// Waits for `lost`, but at most for `limit`. The driver's thread does not wait, because that would stop all renewals.
 pub(crate) fn wait_for_loss<F: Future>(lost: F, limit: Duration) -> Option<F::Output> {
-    let limit = match on_driver_thread() {
-        true => Duration::ZERO,
-        false => limit,
+    let limit = if on_driver_thread() {
+        Duration::ZERO
+    } else {
+        limit
     };
     match Instant::now().checked_add(limit) {
         Some(until) => parker::wait_until(pin!(lost), until),

@@ -38,7 +38,8 @@ impl Reader {
         let mut has_begun = false;
         loop {
             if has_steps && has_begun && socket_wait.is_none() {
-                (socket_wait, has_begun) = (self.acquire_read_permit(), false);
+                socket_wait = self.acquire_read_permit();
+                has_begun = false;
             }
             if let Poll::Ready(output) = future.as_mut().poll(&mut cx) {
                 return output;

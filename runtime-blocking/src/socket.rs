@@ -107,9 +107,12 @@ impl SharedSocket {
             }
             let fd = self.as_fd().as_raw_fd();
             // This fails only if memory runs out. Then the driver notices events when its timer fires.
-            let _ = registration.change_poller(|registry, token| match watched {
-                true => registry.register(&mut SourceFd(&fd), token, INTEREST),
-                false => registry.deregister(&mut SourceFd(&fd)),
+            let _ = registration.change_poller(|registry, token| {
+                if watched {
+                    registry.register(&mut SourceFd(&fd), token, INTEREST)
+                } else {
+                    registry.deregister(&mut SourceFd(&fd))
+                }
             });
         }
         #[cfg(not(unix))]

@@ -69,9 +69,10 @@ impl Stream for BlockingStream {
     }
 
     fn poll_write_ready(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.socket.is_writable.load(Ordering::Acquire) {
-            true => Poll::Ready(Ok(())),
-            false => self.wait(cx),
+        if self.socket.is_writable.load(Ordering::Acquire) {
+            Poll::Ready(Ok(()))
+        } else {
+            self.wait(cx)
         }
     }
 
