@@ -89,11 +89,13 @@ impl<'a> Lock<'a> {
 
 impl Drop for Lock<'_> {
     fn drop(&mut self) {
-        let (locks, id) = (self.locks, self.id);
+        let locks = self.locks;
+        let id = self.id;
         locks.requests.borrow_mut().retain(|entry| entry.0 != id);
-        match self.is_handed_out {
-            true => locks.wake_driver().release(id),
-            false => locks.wake_driver().cancel(id),
+        if self.is_handed_out {
+            locks.wake_driver().release(id);
+        } else {
+            locks.wake_driver().cancel(id);
         }
     }
 }

@@ -93,8 +93,13 @@ impl<'a, 'n> Request<'a, 'n> {
 
 fn start<const HAS_OPTIONS: bool>(request: &Request<'_, '_>) -> Result<LeaseId, ConfigError> {
     debug_assert!(HAS_OPTIONS || request.options.replicas.is_none());
+    let replicas = if HAS_OPTIONS {
+        request.options.replicas
+    } else {
+        None
+    };
     let options = Options {
-        replicas: request.options.replicas.filter(|_| HAS_OPTIONS),
+        replicas,
         ..request.options
     };
     let mut driver = request.locks.wake_driver();

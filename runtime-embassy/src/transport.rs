@@ -93,8 +93,11 @@ pub(crate) async fn run(locks: &Locks, mut transport: impl Transport) -> Infalli
 
 /// Waits for a change that the driver makes. The pipe wakes this task after each of them.
 fn until(locks: &Locks, is_met: fn(&Pipe) -> bool) -> impl Future<Output = ()> {
-    poll_fn(move |_| match is_met(&locks.pipe()) {
-        true => Poll::Ready(()),
-        false => Poll::Pending,
+    poll_fn(move |_| {
+        if is_met(&locks.pipe()) {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
+        }
     })
 }
