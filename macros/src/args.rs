@@ -76,6 +76,7 @@ impl LockedArgs {
                 ),
             ));
         };
+
         let mut args = LockedArgs {
             attribute,
             keep: None,
@@ -88,6 +89,8 @@ impl LockedArgs {
             held: None,
             tenure: None,
         };
+
+        // Each option follows a comma. A trailing comma is allowed.
         let mut seen = Vec::new();
         while !input.is_empty() {
             input.parse::<Token![,]>()?;
@@ -104,6 +107,7 @@ impl LockedArgs {
             args.parse_option(&option, input)?;
             seen.push(option);
         }
+
         if attribute == Attribute::Once && args.keep.is_none() {
             let message = "missing `keep`, how long the result is stored: `keep = \"24h\"`";
             return Err(Error::new(args.template.literal.span(), message));
@@ -117,6 +121,8 @@ impl LockedArgs {
         if !options.contains(&name.as_str()) {
             return Err(Error::new(option.span(), unknown_option(&name, &options)));
         }
+
+        // A flag becomes a call of the request's method with the same name.
         if matches!(name.as_str(), "fenced" | "while_draining" | "at_most_once") {
             if input.peek(Token![=]) {
                 let message = format!("`{name}` takes no value: write `{name}`, or leave it out");
@@ -126,6 +132,7 @@ impl LockedArgs {
                 .push(quote_spanned!(option.span()=> .#option()));
             return Ok(());
         }
+
         if input.parse::<Token![=]>().is_err() {
             let message = format!("`{name}` needs a value: `{name} = ..`");
             return Err(Error::new(option.span(), message));
@@ -137,6 +144,8 @@ impl LockedArgs {
             "spawn_with" => self.spawn_with = Some(input.parse()?),
             "held" => self.held = Some(input.parse()?),
             "crate" => self.tenure = Some(input.call(Path::parse_mod_style)?),
+            // The other options take a time. A text such as "30s" is parsed here, so that a mistake
+            // is a compile error. The compiler checks any expression that is not a literal.
             _ => {
                 let value = match input.parse()? {
                     Expr::Lit(literal) => match literal.lit {

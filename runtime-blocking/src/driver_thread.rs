@@ -251,6 +251,7 @@ fn run(
     let mut cx = Context::from_waker(&waker);
     let mut events = Events::with_capacity(64);
     let blocking_reader = driver.blocking_reader();
+
     loop {
         driver_thread.state.store(RUNNING, Ordering::Release);
         let over = Pin::new(&mut driver).poll(&mut cx).is_ready();
@@ -266,9 +267,13 @@ fn run(
         if over {
             break;
         }
+
+        // While callers read their own replies, those replies need not wake this thread.
         let is_reading_paused = blocking_reader.pause_reading();
         first.watch(!is_reading_paused);
         let mut timeout = driver_thread.timeout(is_reading_paused);
+
+        // The exchange fails if the thread was woken since the poll began. It must not sleep then.
         let asleep = driver_thread.state.compare_exchange(
             RUNNING,
             SLEEPING,
@@ -282,15 +287,19 @@ fn run(
             // Collect the events without sleeping. Otherwise callers that keep waking the thread would keep it from reading.
             timeout = Some(Duration::ZERO);
         }
+
         if poller.poll(&mut events, timeout).is_err() {
             // Usually a signal. The pause prevents a busy loop after any other error.
             events.clear();
             thread::sleep(Duration::from_millis(1));
         }
+
         // The thread is awake, so the wakers of the connections need no system call.
         driver_thread.state.store(RUNNING, Ordering::Release);
         driver_thread.handle_events(&events);
     }
+
+    // A handle can outlive the thread, so close the file descriptors of the poller here.
     drop(driver);
     *lock(&driver_thread.poller) = None;
     // From now on, each callback runs on the thread that detects the loss.

@@ -152,16 +152,21 @@ fn run_with_lock(
     messages: &Messages,
     event_log: &EventLog,
 ) -> Result<RunResult, ExitError> {
+    // Signals arrive as events. Their thread outlives the channel of a run, so its sender can be
+    // replaced.
     let (mut sender, mut inbox) = channel();
     let signal_sender = Arc::new(Mutex::new(sender.clone()));
     signals::spawn_signal_thread(Arc::clone(&signal_sender))
         .map_err(|error| process_or_thread_error(&error))?;
+
+    // `keep` says how long a success is remembered. A schedule sets it anew for each run.
     let period = once::period(args)?;
     let mut keep = period.clone().map(Keep::from).or(args.once.map(Keep::from));
     let job = schedule
         .zip(period)
         .map(|(args, period)| ScheduledJob::new(args, period, messages));
     let mut job = job.transpose()?;
+
     let store = SelectedStore::find(&StoreArgs {
         is_quiet: args.quiet,
         ..args.store.clone()
@@ -180,6 +185,7 @@ fn run_with_lock(
         messages.print_verbose(&format!("using {}", store.description()));
         messages.print_verbose(&format!("locks: {}", store.config().describe()));
     }
+
     let connect = |sender| {
         let observer = Arc::new(StoreObserver::new(sender, messages.clone()));
         store.connect_lazily(args.label.as_deref(), observer)
@@ -189,6 +195,7 @@ fn run_with_lock(
         .is_leader_mode
         .then(|| connect(Arc::clone(&signal_sender)));
     let leader = leader.transpose()?;
+
     loop {
         if let Some(job) = &mut job {
             match job.wait(&inbox)? {
@@ -196,6 +203,7 @@ fn run_with_lock(
                 Err(signal) => return Ok(RunResult::from_signal(signal)),
             }
         }
+
         let locks = match &leader {
             Some(locks) => locks.clone(),
             None => connect(Arc::new(Mutex::new(sender.clone())))?,
@@ -211,6 +219,8 @@ fn run_with_lock(
         };
         let result = acquire_and_run(context, locks, keep.clone(), job.as_mut());
         drop(watch);
+
+        // Only a schedule, or a leader that has lost its lock, goes on to another run.
         if let Some(job) = &mut job {
             if let Some(result) = job.conclude(result)? {
                 return Ok(result);

@@ -39,6 +39,8 @@ pub(super) fn spawn(
     let words = args.program_and_arguments();
     let (program, arguments) = words.split_first().expect("a command is required");
     let mut command = Command::new(program);
+
+    // Tell the command about its lock and its period.
     command
         .args(arguments)
         .env("TENURE_NAME", &args.name)
@@ -61,6 +63,8 @@ pub(super) fn spawn(
         Some(token) => command.env("TENURE_TOKEN", token.as_str()),
         None => command.env_remove("TENURE_TOKEN"),
     };
+
+    // A nested `tenure` uses this list to detect that it would wait for its own parent.
     command.env(
         inherited_locks::LOCK_LIST_VARIABLE,
         inherited_locks::held_locks_env_value(
@@ -68,7 +72,9 @@ pub(super) fn spawn(
             args.holder_limit(),
         ),
     );
+
     store.set_variables(&mut command, args.pass_store);
+
     if let Some(group) = group {
         command.process_group(group.as_raw_nonzero().get());
     }

@@ -1,4 +1,16 @@
 //! Supervises the command while the lock is held, and releases the lock afterwards.
+//!
+//! [`Supervisor::run`] takes these steps:
+//!
+//! 1. It starts the guard process, and then the command. The guard process comes first, so that it
+//!    can kill the command if `tenure` dies.
+//! 2. [`RunningCommand`] handles signals and lost locks until the command has ended.
+//! 3. With `--once` or `--once-per`, it records the outcome. This comes before the release, so that
+//!    the next holder finds the record.
+//! 4. It releases the locks, and decides how the run ends.
+//!
+//! This file also words the reports of lost locks. A loss can show before the command starts, while
+//! it runs, or only at the release.
 
 mod running;
 
@@ -73,12 +85,15 @@ impl Supervisor<'_> {
         if let Some(once) = &self.once {
             once.announce(&self.lock);
         }
+
         let finished = self.run_with_guard_process(store);
+
         // During an outage, writing the record can use up the lease. That does not concern the command.
         let was_held_to_the_end =
             self.lock.is_held() && self.extra_locks.iter().all(|lock| lock.is_held());
         self.record_outcome(finished.as_ref().ok());
         self.announce_end(finished.as_ref());
+
         match finished {
             Ok(mut finished) => {
                 let messages = self.messages;
@@ -105,6 +120,7 @@ impl Supervisor<'_> {
             return once.withdraw(&self.lock);
         };
         match finished.process_exit {
+            // A run that has lost a lock or has reached its time limit counts as interrupted.
             _ if !finished.lost_lock_names.is_empty() => {}
             ProcessExit::Status(exit::SUCCESS) => {
                 once.succeed(&self.lock, self.messages, self.event_log)
@@ -117,6 +133,7 @@ impl Supervisor<'_> {
         }
     }
 
+    /// With `--once` or `--once-per`, adds the end of the run to the history of its job.
     fn announce_end(&self, finished: Result<&FinishedCommand, &ExitError>) {
         let status = match finished {
             Ok(finished) if finished.reached_time_limit => exit::TIME_LIMIT,
@@ -196,6 +213,7 @@ impl Supervisor<'_> {
         if let Some(tree) = &tree {
             guard_process.register_tree_to_kill(tree);
         }
+
         self.event_log.report("started", |object| {
             object.number("pid", command.as_raw_nonzero().get().unsigned_abs())
         });
@@ -340,6 +358,8 @@ impl Supervisor<'_> {
         }
     }
 
+    /// Reports a loss or the end of `--time-limit`, as a message and as an event. `consequence`
+    /// says what happens to the command.
     fn report_loss(
         &self,
         name: &OsStr,
@@ -359,6 +379,8 @@ impl Supervisor<'_> {
                 object.number("stop_window_ms", window_ms)
             });
         }
+
+        // An expiry alone does not tell the user why the renewals have failed.
         let cause = match (&lost.cause, store_problem) {
             (Cause::Expired { .. }, Some(why)) => format!("{}: {why}", describe_loss(lost)),
             _ => describe_loss(lost),

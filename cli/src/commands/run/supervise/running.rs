@@ -1,4 +1,21 @@
 //! The event loop of a command that was started, and the ways to stop that command.
+//!
+//! [`RunningCommand::supervise`] waits for signals, lost locks and its own deadlines. The module
+//! [`suspend`] handles job control, such as Ctrl-Z.
+//!
+//! A stop has two steps. The command first gets a signal that it can handle, and `kill_at` is set.
+//! At that time, whatever still runs gets KILL. A stop has one of these causes:
+//!
+//! - `tenure` receives TERM or INT, and passes it on. With `--drain`, the first TERM only sets
+//!   `drains_until`, and the stop begins if the command still runs at that time.
+//! - A lock reaches its time limit, or is lost without `--on-lost ignore`. The stop must be over
+//!   before another client can acquire the lock, so the command may get less time than `--grace`.
+//! - The command has ended, and its other processes must not go on without the lock. After the
+//!   crash of a leader, they first have until `settles_until` to end by themselves.
+//!
+//! A second cause can move `kill_at` to an earlier time, but never to a later one. Once a stop has
+//! begun, the loop also waits for the command's other processes (except with `--foreground`),
+//! because the locks are released next. They are not children of `tenure`, so the loop must poll.
 
 mod suspend;
 
@@ -130,6 +147,7 @@ impl<'a> RunningCommand<'a> {
                 }
                 return process_exit;
             }
+
             match self.next_event() {
                 Ok(RunEvent::Signal(SIGCHLD)) => self.handle_child_status_changes(),
                 Ok(RunEvent::Signal(SIGCONT)) => self.resume(),
@@ -138,6 +156,7 @@ impl<'a> RunningCommand<'a> {
                 Ok(RunEvent::Lost(name, lost)) => self.handle_loss(&name, &lost),
                 Ok(RunEvent::StoreProblem(store_problem)) => self.store_problem = store_problem,
                 Ok(_) => {}
+                // A deadline has passed, or it is time to poll.
                 Err(_) => {
                     self.end_drain_if_due();
                     self.kill_if_due();
@@ -187,6 +206,8 @@ impl<'a> RunningCommand<'a> {
         if self.kill_at.is_none() && self.killed_at.is_none() {
             return true;
         }
+
+        // A stop is under way. With `--foreground`, it concerns only the command itself.
         let have_all_ended = self.refresh_tree();
         if matches!(self.group, SignalTarget::CommandOnly) {
             return true;
@@ -198,6 +219,7 @@ impl<'a> RunningCommand<'a> {
                 true
             }
             (Some(true), Some(_)) => true,
+            // Without `/proc`, `tenure` cannot see the processes end, so KILL must be enough.
             (None, Some(_)) => true,
             (Some(false), Some(at)) => at.elapsed() > KILL_TIMEOUT,
             (_, None) => false,
@@ -213,6 +235,7 @@ impl<'a> RunningCommand<'a> {
         {
             self.remember_descendants();
         }
+
         while let Some(change) = command::next_change(self.command) {
             match change {
                 ProcessChange::Ended(process, process_exit) if process == self.command => {
@@ -253,6 +276,7 @@ impl<'a> RunningCommand<'a> {
         }
     }
 
+    /// After the crash of a leader, ends the time in which its other processes get no signal.
     fn end_leftovers_if_settled(&mut self) {
         let Some(until) = self.settles_until else {
             return;
@@ -315,6 +339,7 @@ impl<'a> RunningCommand<'a> {
         }
     }
 
+    /// Begins the stop if the command has used up the grace of `--drain`.
     fn end_drain_if_due(&mut self) {
         if self.command_exit_status.is_none()
             && self
@@ -372,6 +397,8 @@ impl<'a> RunningCommand<'a> {
         }
     }
 
+    /// Searches for the command's descendants, so that `tenure` and the guard process can still
+    /// kill them after their parents have ended.
     fn remember_descendants(&mut self) {
         if let Some(tree) = &mut self.tree {
             tree.refresh();
@@ -400,6 +427,8 @@ impl<'a> RunningCommand<'a> {
         let name = signals::short_name(signal);
         let is_shutdown_signal = matches!(signal, SIGTERM | SIGINT);
         let args = self.supervisor.args;
+
+        // With `--drain`, the command does not get the first TERM, so that it can finish its work.
         if args.drain && signal == SIGTERM && !self.shutdown_requested && self.kill_at.is_none() {
             self.shutdown_requested = true;
             self.drains_until = Some(Instant::now() + args.grace);
@@ -407,10 +436,15 @@ impl<'a> RunningCommand<'a> {
             return (self.supervisor.messages)
                 .print(&format!("received TERM; the command has {grace} to finish"));
         }
+
+        // Any other TERM or INT ends the drain. A command that has already ended still counts as
+        // drained, because it needed no signal.
         self.shutdown_requested |= is_shutdown_signal;
         if is_shutdown_signal && self.command_exit_status.is_none() {
             self.drains_until = None;
         }
+
+        // Whoever asks for a shutdown during a stop does not want to wait for the grace.
         if is_shutdown_signal && self.kill_at.is_some() {
             self.supervisor
                 .messages
@@ -418,6 +452,7 @@ impl<'a> RunningCommand<'a> {
             self.kill_at = Some(Instant::now());
             return self.kill_if_due();
         }
+
         // With --foreground, `tenure` and the command share a process group, so both receive INT and QUIT from the terminal. Do not send
         // the signal a second time.
         let was_delivered_by_terminal = self.supervisor.args.foreground
@@ -432,6 +467,8 @@ impl<'a> RunningCommand<'a> {
         self.supervisor
             .event_log
             .report("signal", |object| object.text("signal", &name));
+
+        // TERM and INT begin a stop. A suspended process cannot handle them until it is resumed.
         if is_shutdown_signal && !was_delivered_by_terminal {
             let grace = self.supervisor.args.grace;
             self.kill_at = Some(Instant::now() + grace);
@@ -443,6 +480,7 @@ impl<'a> RunningCommand<'a> {
         }
     }
 
+    /// Stops the command as `--on-lost` says, and reports the loss.
     fn handle_loss(&mut self, name: &OsStr, lost: &Lost) {
         // Both `resume` and the `on_lost` callback can report the same lost lock. Ignore the second report.
         if self
@@ -454,6 +492,9 @@ impl<'a> RunningCommand<'a> {
         }
         self.lost_lock_names.push(name.to_owned());
         self.reached_time_limit |= is_time_limit(lost);
+
+        // The command must have ended before another client can acquire the lock. A time limit
+        // always stops the command, whatever `--on-lost` says.
         let window = self.supervisor.lock.stop_window(lost);
         let time_until_kill = window.saturating_sub(TIME_RESERVED_FOR_KILL.min(window / 4));
         let on_lost = if is_time_limit(lost) {
@@ -466,6 +507,7 @@ impl<'a> RunningCommand<'a> {
             OnLost::Kill => Some(Duration::ZERO),
             OnLost::Ignore => None,
         };
+
         // KILL may already be scheduled, because of a signal or another lost lock. Do not move KILL to a later time.
         let time_left = self.kill_at.map_or(Duration::MAX, |at| {
             at.saturating_duration_since(Instant::now())
@@ -474,6 +516,7 @@ impl<'a> RunningCommand<'a> {
         if let Some(time) = time_to_stop {
             self.terminate(time);
         }
+
         let consequence = match time_to_stop {
             None => "the command keeps running".to_owned(),
             Some(Duration::ZERO) => "killing the command now".to_owned(),

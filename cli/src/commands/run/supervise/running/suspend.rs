@@ -1,4 +1,16 @@
 //! Suspends and resumes the command together with `tenure`, and passes the terminal between them.
+//!
+//! A suspended `tenure` cannot renew its locks. So it suspends the command before itself, and
+//! checks the locks before it resumes the command. It suspends itself only if a shell can resume it
+//! later.
+//!
+//! A suspension can begin on either side:
+//!
+//! - The command is suspended first, for example by Ctrl-Z while it has the terminal. The shell
+//!   watches only `tenure`, so [`RunningCommand::handle_command_stop`] follows the command.
+//! - `tenure` receives TSTP, which [`RunningCommand::suspend_command_and_self`] handles.
+//!
+//! Both end with CONT, which [`RunningCommand::resume`] handles.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
@@ -16,13 +28,17 @@ impl RunningCommand<'_> {
     /// Called when a signal such as TSTP has suspended the command. If `tenure` runs in a shell with job control, `tenure` suspends itself
     /// too, so that the shell shows a stopped job.
     pub(super) fn handle_command_stop(&mut self, signal: i32) {
+        // `tenure` has suspended the command itself.
         if self.is_suspended {
             return;
         }
+
+        // Without a terminal, there is no job control.
         let is_stopped_by_terminal = matches!(signal, SIGTSTP | SIGTTIN | SIGTTOU);
         let Some(terminal) = self.terminal.as_mut() else {
             return;
         };
+
         if matches!(signal, SIGTTIN | SIGTTOU)
             && let SignalTarget::AllProcesses(group) = self.group
             && terminal.is_tenure_in_foreground()
@@ -31,6 +47,7 @@ impl RunningCommand<'_> {
             terminal.give_to_command(group);
             return self.send_signal(Signal::CONT);
         }
+
         if !shell_can_resume_this_process() {
             // If the terminal has suspended the command (as with Ctrl-Z), resume the command now. There is no shell that can do it later.
             if is_stopped_by_terminal {
@@ -38,6 +55,9 @@ impl RunningCommand<'_> {
             }
             return;
         }
+
+        // The command's other processes may still run. They must not go on while nobody renews the
+        // locks.
         terminal.take_back_from_command();
         self.suspend_command();
         // Suspend the process group of `tenure` too, because a shell expects all processes of a job to stop together.
@@ -53,6 +73,7 @@ impl RunningCommand<'_> {
         if waits_for_command_to_suspend || !shell_can_resume_this_process() {
             return;
         }
+
         if let Some(terminal) = self.terminal.as_mut() {
             terminal.take_back_from_command();
         }
@@ -82,6 +103,7 @@ impl RunningCommand<'_> {
                 losses.push((OsStr::from_bytes(lock.name()), lost));
             }
         }
+
         // Start with the lost lock that leaves the command the least time to stop, because that lock may require an immediate KILL. If
         // another lock came first, `tenure` could send TERM and CONT, and the suspended command would run again.
         losses.sort_by_cached_key(|(_, lost)| self.supervisor.lock.stop_window(lost));
@@ -91,6 +113,8 @@ impl RunningCommand<'_> {
         if self.killed_at.is_some() {
             return;
         }
+
+        // An interactive command needs the terminal before it continues.
         if let Some(terminal) = self.terminal.as_mut()
             && let SignalTarget::AllProcesses(group) = self.group
             && Terminal::has_terminal_input_and_output()
