@@ -118,10 +118,10 @@ impl Args {
 
     /// Parses the command line. The first argument is the name of this program.
     pub(crate) fn from_command_line(arguments: &[OsString]) -> Result<Args, clap::Error> {
-        match is_lock_name_missing(arguments) {
-            true => Err(missing_name_error(&arguments[1])),
-            false => Args::parse_arguments(arguments),
+        if is_lock_name_missing(arguments) {
+            return Err(missing_name_error(&arguments[1]));
         }
+        Args::parse_arguments(arguments)
     }
 
     fn parse_arguments(arguments: &[OsString]) -> Result<Args, clap::Error> {
@@ -171,8 +171,10 @@ impl Args {
 /// Returns whether a subcommand has no lock name before the first `--`. Without this check, `tenure run -- make test` would run the
 /// command `test` under the lock `make`.
 fn is_lock_name_missing(arguments: &[OsString]) -> bool {
-    let first_dashes = arguments.iter().position(|argument| argument == "--");
-    let (Some(dashes_at), true) = (first_dashes, takes_a_command(arguments)) else {
+    if !takes_a_command(arguments) {
+        return false;
+    }
+    let Some(dashes_at) = arguments.iter().position(|argument| argument == "--") else {
         return false;
     };
     let Err(error) = Args::parse_arguments(&arguments[..dashes_at]) else {

@@ -16,10 +16,10 @@ pub(crate) fn parse_wait(text: &str) -> Result<WaitLimit, String> {
         return Ok(WaitLimit::Forever);
     }
     let limit = parse_duration(text).map_err(|error| format!("{error}, or `forever`"))?;
-    Ok(match limit.is_zero() {
-        true => WaitLimit::NoWait,
-        false => WaitLimit::For(limit),
-    })
+    if limit.is_zero() {
+        return Ok(WaitLimit::NoWait);
+    }
+    Ok(WaitLimit::For(limit))
 }
 
 /// Parses a number with a unit. A number without a unit means seconds, as in `flock` and `timeout`.

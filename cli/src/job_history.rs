@@ -43,7 +43,8 @@ pub(crate) fn is_done_within(history: &History, limit: Duration) -> bool {
 pub(crate) fn details(history: &History) -> String {
     let line = |key: &str, run: &Option<JobRun>, if_unended: &str| {
         let run = run.as_ref()?;
-        let (who, at) = (readable_label(Some(&run.label)), latest_time(run)?);
+        let who = readable_label(Some(&run.label));
+        let at = latest_time(run)?;
         let when = format!("at {} ({})", Timestamp(at), ago(at));
         let mut text = match run.ended_at {
             Some(_) => format!("{key:<8} on {who} {when}"),
@@ -85,7 +86,8 @@ pub(crate) fn table_row(name: &[u8], history: &History) -> [String; 5] {
 
 /// Returns the state of the job, and its latest run.
 pub(crate) fn latest(history: &History) -> (&'static str, Option<&JobRun>) {
-    let (success, failure) = (history.last_success.as_ref(), history.last_failure.as_ref());
+    let success = history.last_success.as_ref();
+    let failure = history.last_failure.as_ref();
     // The clocks of two hosts can differ, so their times do not order the runs.
     let period = |run: Option<&JobRun>| run.map(|run| run.period_start);
     let is_from_the_future = !is_done_within(history, Duration::MAX);

@@ -12,10 +12,10 @@ use crate::text::{readable_label, unescaped_label};
 
 /// Returns the remembered run. A store that keeps no runs has none.
 pub(crate) fn read(locks: &BlockingLocks, name: &[u8]) -> Result<Option<LastRun>, Error> {
-    match locks.capabilities().once {
-        true => locks.last_run(name),
-        false => Ok(None),
+    if !locks.capabilities().once {
+        return Ok(None);
     }
+    locks.last_run(name)
 }
 
 /// Returns text such as `3 min ago`.
@@ -37,10 +37,12 @@ pub(crate) fn who_and_when(run: &LastRun) -> String {
 
 /// Returns the lines that follow those about the lock.
 pub(crate) fn details(run: &LastRun) -> String {
-    let text = match run.succeeded {
-        _ if run.at.is_none() => "Record:  a history, or of an unknown format\n".to_owned(),
-        true => format!("Done:    {}\n", who_and_when(run)),
-        false => format!("Began:   {}, and has not finished\n", who_and_when(run)),
+    let text = if run.at.is_none() {
+        "Record:  a history, or of an unknown format\n".to_owned()
+    } else if run.succeeded {
+        format!("Done:    {}\n", who_and_when(run))
+    } else {
+        format!("Began:   {}, and has not finished\n", who_and_when(run))
     };
     text + &validity(run)
 }

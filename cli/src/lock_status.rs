@@ -85,25 +85,23 @@ impl LockStatus<'_> {
             let ago = format_duration(since.elapsed().unwrap_or_default());
             add_line("Since:", &format!("{} ({ago} ago)", Timestamp(since)));
         }
-        match (
-            inspection.remaining.map(format_duration),
-            inspection.released_early,
-        ) {
+        match inspection.remaining.map(format_duration) {
             _ if self.is_overdue() => add_line("Lease:", "overdue; its time is up"),
-            (Some(remaining), true) => add_line("Free in:", &remaining),
-            (Some(remaining), false) => {
+            Some(remaining) if inspection.released_early => add_line("Free in:", &remaining),
+            Some(remaining) => {
                 add_line("Lease:", &format!("expires in {remaining} unless renewed"))
             }
-            (None, _) => add_line("Lease:", "does not expire"),
+            None => add_line("Lease:", "does not expire"),
         }
         if let Some(fence) = inspection.fence {
             add_line("Fence:", &fence.to_string());
         }
         if let Some(limit) = inspection.limit {
             let used = inspection.others.len() + 1;
-            let used = match used == MAX_LISTED && limit as usize > used {
-                true => format!("at least {used}"),
-                false => used.to_string(),
+            let used = if used == MAX_LISTED && limit as usize > used {
+                format!("at least {used}")
+            } else {
+                used.to_string()
             };
             add_line("In use:", &format!("{used} of {limit} permits"));
         }

@@ -23,6 +23,7 @@ mod print;
 mod store;
 mod text;
 
+use std::ffi::OsString;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use args::{Args, Subcommand};
@@ -67,20 +68,23 @@ fn run_subcommand() -> ProcessExit {
                 report_result(man::man(&args, Args::definition_with_headings()))
             }
         },
-        Err(error) => {
-            // If printing fails, there is nowhere to report that failure.
-            let _ = error.print();
-            if error.kind() == ErrorKind::DisplayHelp && Args::has_store_option(&arguments) {
-                let _ = print::print(&format!(
-                    "Store in use: {}\n",
-                    SelectedStore::describe_for_help_text()
-                ));
-            }
-            match error.use_stderr() {
-                true => ProcessExit::Status(exit::USAGE),
-                false => ProcessExit::Status(exit::SUCCESS),
-            }
-        }
+        Err(error) => report_help_or_usage_error(&error, &arguments),
+    }
+}
+
+fn report_help_or_usage_error(error: &clap::Error, arguments: &[OsString]) -> ProcessExit {
+    // If printing fails, there is nowhere to report that failure.
+    let _ = error.print();
+    if error.kind() == ErrorKind::DisplayHelp && Args::has_store_option(arguments) {
+        let _ = print::print(&format!(
+            "Store in use: {}\n",
+            SelectedStore::describe_for_help_text()
+        ));
+    }
+    if error.use_stderr() {
+        ProcessExit::Status(exit::USAGE)
+    } else {
+        ProcessExit::Status(exit::SUCCESS)
     }
 }
 

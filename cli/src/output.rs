@@ -137,17 +137,20 @@ impl std::fmt::Display for Timestamp {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let since_epoch = self.0.duration_since(UNIX_EPOCH).unwrap_or_default();
         let secs = since_epoch.as_secs();
-        let (days, secs) = (secs / 86_400 + 719_468, secs % 86_400);
+        let days = secs / 86_400 + 719_468;
+        let secs = secs % 86_400;
         // In this calculation, a year begins in March, so that a leap day is the last day of the year. An `era` is a period of 400 years.
-        let (era, day_of_era) = (days / 146_097, days % 146_097);
+        let era = days / 146_097;
+        let day_of_era = days % 146_097;
         let year =
             (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
         let day_of_year = day_of_era - (365 * year + year / 4 - year / 100);
         let month = (5 * day_of_year + 2) / 153;
         let day_of_month = day_of_year - (153 * month + 2) / 5 + 1;
-        let (month, extra_year) = match month < 10 {
-            true => (month + 3, 0),
-            false => (month - 9, 1),
+        let (month, extra_year) = if month < 10 {
+            (month + 3, 0)
+        } else {
+            (month - 9, 1)
         };
         write!(
             f,
@@ -157,9 +160,10 @@ impl std::fmt::Display for Timestamp {
             secs / 60 % 60,
             secs % 60
         )?;
-        match f.alternate() {
-            true => write!(f, ".{:03}Z", since_epoch.subsec_millis()),
-            false => f.write_str("Z"),
+        if f.alternate() {
+            write!(f, ".{:03}Z", since_epoch.subsec_millis())
+        } else {
+            f.write_str("Z")
         }
     }
 }

@@ -31,8 +31,9 @@ pub(crate) fn start_polling<T: Send + 'static>(
 /// Returns `Ok(error)` if the error is temporary, such as a lost connection. Returns `Err` for a permanent error, such as a missing
 /// permission.
 pub(crate) fn fail_if_permanent(error: Error) -> Result<Error, ExitError> {
-    match error.is_retryable() && !is_refusal_of_the_system(&error) {
-        true => Ok(error),
-        false => Err(error.into()),
+    if error.is_retryable() && !is_refusal_of_the_system(&error) {
+        Ok(error)
+    } else {
+        Err(error.into())
     }
 }

@@ -88,11 +88,12 @@ pub(crate) fn print_json(value: &Value) -> Result<(), ExitError> {
 fn json_line(value: &Value) -> String {
     let mut line = String::new();
     for c in value.to_string().chars() {
-        match c.is_control() {
+        if c.is_control() {
             // In compact JSON, a control character can only be inside a string, where a `\u` escape is valid. Four digits are enough,
             // because all control characters are below U+0100.
-            true => drop(write!(line, "\\u{:04x}", u32::from(c))),
-            false => line.push(c),
+            let _ = write!(line, "\\u{:04x}", u32::from(c));
+        } else {
+            line.push(c);
         }
     }
     line
@@ -122,9 +123,10 @@ impl Style {
             Style::Warning => 33,
             Style::Bad => 31,
         };
-        match colored {
-            true => format!("\x1b[{style_code}m{text}\x1b[0m"),
-            false => text.to_owned(),
+        if colored {
+            format!("\x1b[{style_code}m{text}\x1b[0m")
+        } else {
+            text.to_owned()
         }
     }
 }

@@ -228,9 +228,10 @@ impl SelectedStore {
     /// Describes where the store is and which setting has selected it. The description contains no user name and no password.
     pub(crate) fn description(&self) -> String {
         let scheme = self.url.split(':').next().unwrap_or_default();
-        let server = match scheme.to_ascii_lowercase().contains("valkey") {
-            true => "valkey",
-            false => "redis",
+        let server = if scheme.to_ascii_lowercase().contains("valkey") {
+            "valkey"
+        } else {
+            "redis"
         };
         let location = if let Some(path) = self.config.file() {
             let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());

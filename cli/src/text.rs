@@ -7,9 +7,10 @@ pub(crate) fn escape_unprintable(bytes: &[u8]) -> String {
     let mut text = String::new();
     for chunk in bytes.utf8_chunks() {
         for c in chunk.valid().chars() {
-            match is_printable(c) {
-                true => text.push(c),
-                false => text.extend(c.escape_debug()),
+            if is_printable(c) {
+                text.push(c);
+            } else {
+                text.extend(c.escape_debug());
             }
         }
         text += &chunk.invalid().escape_ascii().to_string();

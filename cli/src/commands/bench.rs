@@ -90,10 +90,10 @@ pub(crate) fn bench(args: &BenchArgs) -> Result<u8, ExitError> {
 
 impl Measurement {
     fn per_second(&self) -> f64 {
-        match self.elapsed.is_zero() {
-            true => 0.0,
-            false => self.durations.count() as f64 / self.elapsed.as_secs_f64(),
+        if self.elapsed.is_zero() {
+            return 0.0;
         }
+        self.durations.count() as f64 / self.elapsed.as_secs_f64()
     }
 
     fn text(&self, with_bars: bool) -> String {

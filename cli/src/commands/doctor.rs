@@ -108,8 +108,10 @@ pub(crate) fn doctor(args: &DoctorArgs) -> Result<u8, ExitError> {
 /// Runs the checks on another thread, so that nothing that hangs can keep this process from ending.
 /// Also returns an exit status if the store could not be examined.
 fn check_within_time_limit(args: &DoctorArgs) -> Result<(Vec<Check>, Option<u8>), ExitError> {
-    let (report, (sender, result)) = (Report::default(), channel());
-    let (shared, store) = (report.clone(), args.store.clone());
+    let report = Report::default();
+    let (sender, result) = channel();
+    let shared = report.clone();
+    let store = args.store.clone();
     thread::Builder::new()
         .name("tenure-doctor".to_owned())
         .spawn(move || drop(sender.send(check_store(&store, &shared))))
@@ -191,7 +193,7 @@ fn check_from_connection_error(config: &Config, error: &Error) -> Check {
         }
         _ => false,
     };
-    if let Some(source) = exit::login_source().filter(|_| concerns_login) {
+    if concerns_login && let Some(source) = exit::login_source() {
         return Check::fail(
             "reach",
             error.to_string(),

@@ -87,7 +87,8 @@ fn list_jobs(
         .names
         .iter()
         .filter(|name| name.starts_with(args.prefix.as_bytes()));
-    let (mut jobs, mut table) = (Vec::new(), TextTable::default());
+    let mut jobs = Vec::new();
+    let mut table = TextTable::default();
     table.add_row(Style::Bold, job_history::HEADINGS);
     let mut result = Ok(exit::SUCCESS);
     let shown = Vec::from_iter(names.by_ref().take(args.limit).map(|name| &**name));
@@ -116,9 +117,10 @@ fn list_jobs(
         print_json(&json!({"jobs": jobs, "more": is_cut || listed.more}))?;
         return result;
     }
-    match jobs.is_empty() {
-        true => report_empty(store, "no periodic jobs have run lately"),
-        false => print(&table.render(args.color.is_enabled(), None))?,
+    if jobs.is_empty() {
+        report_empty(store, "no periodic jobs have run lately");
+    } else {
+        print(&table.render(args.color.is_enabled(), None))?;
     }
     if is_cut {
         eprintln!("tenure: there are more jobs; raise --limit to see them");

@@ -212,13 +212,13 @@ fn render_page(command: Command) -> std::io::Result<String> {
     }
     let mut last_sections = Roff::new();
     last_sections.control("SH", ["EXIT STATUS"]);
-    match (takes_a_command || is_main_page, exit_statuses) {
-        (true, _) => {
-            last_sections.text([roman("The exit status of the command, or:")]);
-            add_entries(&mut last_sections, &EXIT_STATUSES);
-        }
-        (false, "") => drop(last_sections.text([roman("0, or 64 for a usage error.")])),
-        (false, exit_statuses) => drop(last_sections.text([join_lines(exit_statuses)])),
+    if takes_a_command || is_main_page {
+        last_sections.text([roman("The exit status of the command, or:")]);
+        add_entries(&mut last_sections, &EXIT_STATUSES);
+    } else if exit_statuses.is_empty() {
+        last_sections.text([roman("0, or 64 for a usage error.")]);
+    } else {
+        last_sections.text([join_lines(exit_statuses)]);
     }
     if has_store_option || is_main_page {
         last_sections.control("SH", ["ENVIRONMENT"]);
@@ -230,9 +230,10 @@ fn render_page(command: Command) -> std::io::Result<String> {
         add_entries(&mut last_sections, &FILES);
     }
     last_sections.control("SH", ["EXAMPLES"]);
-    match command_name == "run" || is_main_page {
-        true => add_entries(&mut last_sections, &EXAMPLES),
-        false => drop(last_sections.text([bold(example.trim_start_matches("Example: "))])),
+    if command_name == "run" || is_main_page {
+        add_entries(&mut last_sections, &EXAMPLES);
+    } else {
+        last_sections.text([bold(example.trim_start_matches("Example: "))]);
     }
     last_sections.to_writer(&mut page)?;
     Ok(String::from_utf8_lossy(&page).into_owned())

@@ -72,9 +72,10 @@ const MAX_INPUT_LENGTH: u64 = 1024;
 
 pub(crate) fn release(args: &ReleaseArgs) -> Result<u8, ExitError> {
     // Read the token before connecting, so that an invalid token is reported even if the store cannot be reached.
-    let token = match args.force {
-        true => None,
-        false => Some(read_token(args)?),
+    let token = if args.force {
+        None
+    } else {
+        Some(read_token(args)?)
     };
     let store = SelectedStore::find_without_creating(&args.store)?;
     let locks = store.connect()?;
@@ -83,9 +84,10 @@ pub(crate) fn release(args: &ReleaseArgs) -> Result<u8, ExitError> {
         Some(token) => (release_by_token(&locks, name, &token)?, None),
         None => release_by_force(&locks, name, args.keep_run)?,
     };
-    match args.json {
-        true => print_json(&result.json(name, forgotten.as_ref()))?,
-        false => print(&result.text(name, forgotten.as_ref(), &store))?,
+    if args.json {
+        print_json(&result.json(name, forgotten.as_ref()))?;
+    } else {
+        print(&result.text(name, forgotten.as_ref(), &store))?;
     }
     if matches!(result, ReleaseResult::NotReleased(_)) {
         let inspection = locks.inspect(name)?;
@@ -145,9 +147,10 @@ fn release_by_force(
         Some(run) => Ok(locks.forget(name)?.then_some(run)),
         None => Ok(None),
     });
-    let removed = match is_free {
-        true => None,
-        false => locks.force_release(name)?,
+    let removed = if is_free {
+        None
+    } else {
+        locks.force_release(name)?
     };
     Ok((
         removed.map_or(ReleaseResult::AlreadyFree, ReleaseResult::Released),
@@ -157,11 +160,12 @@ fn release_by_force(
 
 /// Asks the user on the terminal, and returns whether the user has confirmed the release.
 fn ask_for_confirmation(is_free: bool) -> bool {
-    match is_free {
-        true => eprint!("\nThe work can then run again. Type `yes` to forget this run: "),
-        false => eprint!(
+    if is_free {
+        eprint!("\nThe work can then run again. Type `yes` to forget this run: ");
+    } else {
+        eprint!(
             "\nThe holder keeps working until it is notified. Type `yes` to release the lock: "
-        ),
+        );
     }
     let _ = io::stderr().flush();
     let mut line = String::new();

@@ -72,12 +72,13 @@ pub(crate) fn status(args: &StatusArgs) -> Result<u8, ExitError> {
     } else {
         let id = id.map(|id| format!("Id:      {id}\n")).unwrap_or_default();
         let mut runs = job_history::details(&history);
-        runs.extend(run.map(
-            |run| match run.succeeded && history.last_success.is_some() {
-                true => last_run::validity(&run),
-                false => last_run::details(&run),
-            },
-        ));
+        runs.extend(run.map(|run| {
+            if run.succeeded && history.last_success.is_some() {
+                last_run::validity(&run)
+            } else {
+                last_run::details(&run)
+            }
+        }));
         let note = match store.note_on_default() {
             Some(note) if inspection.is_none() => format!("Note:    {note}\n"),
             _ => String::new(),
@@ -96,7 +97,8 @@ pub(crate) fn status(args: &StatusArgs) -> Result<u8, ExitError> {
             Ok(exit::SUCCESS)
         }
         (None, Some(limit)) if !job_history::is_done_within(&history, limit) => {
-            let (name, limit) = (escape_unprintable(name), format_duration(limit));
+            let name = escape_unprintable(name);
+            let limit = format_duration(limit);
             let mut text = format!("`{name}` has not succeeded within {limit}");
             if history == History::default() {
                 text += "; only runs with --once or --once-per are recorded";

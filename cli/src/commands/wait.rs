@@ -54,7 +54,8 @@ pub(crate) fn wait(args: &WaitArgs) -> Result<u8, ExitError> {
     config.key(args.name.as_bytes())?;
     // How long the last check may take, when the time to wait is over.
     let check_timeout = connect_timeout(&config) + reply_timeout(&config);
-    let (name, interval) = (args.name.clone(), args.interval);
+    let name = args.name.clone();
+    let interval = args.interval;
     let (sender, results) = channel();
     // The last check is made when the time is over, however long the interval is.
     let pause = move || interval.min(time_left());

@@ -67,13 +67,15 @@ pub(crate) fn watch(args: &WatchArgs) -> Result<u8, ExitError> {
     let (sender, events) = channel();
     let interrupt_sender = sender.clone();
     on_interrupt(move || drop(interrupt_sender.send(WatchEvent::Interrupted)))?;
-    let (prefix, interval) = (args.prefix.clone(), args.interval);
+    let prefix = args.prefix.clone();
+    let interval = args.interval;
     let list = move || WatchEvent::PollResult(locks.list_up_to(MAX_NAMES, prefix.as_bytes()));
     start_polling(move || interval, sender, list)?;
-    match stdout().is_terminal() && !args.json {
-        true => redraw_table(&events, args.color.is_enabled()),
-        false => print_changes(&events, args.json),
-    }?;
+    if stdout().is_terminal() && !args.json {
+        redraw_table(&events, args.color.is_enabled())?;
+    } else {
+        print_changes(&events, args.json)?;
+    }
     Ok(exit::SUCCESS)
 }
 
@@ -145,9 +147,10 @@ fn print_changes(events: &Receiver<WatchEvent>, json: bool) -> Result<(), ExitEr
             }
         };
         for change in new_changes {
-            match json {
-                true => print_json(&change.json())?,
-                false => print(&change.text())?,
+            if json {
+                print_json(&change.json())?;
+            } else {
+                print(&change.text())?;
             }
         }
     }
@@ -204,10 +207,11 @@ impl ChangeTracker {
     }
 
     fn mark_store_unreachable(&mut self, error: Error) -> Vec<Change> {
-        match std::mem::replace(&mut self.is_unreachable, true) {
-            true => Vec::new(),
-            false => vec![Change::for_store("unreachable", Some(error.to_string()))],
+        if self.is_unreachable {
+            return Vec::new();
         }
+        self.is_unreachable = true;
+        vec![Change::for_store("unreachable", Some(error.to_string()))]
     }
 }
 

@@ -20,9 +20,10 @@ pub(super) fn url(creates: bool) -> Result<String, ExitError> {
             "there is no home directory for the default store; set XDG_STATE_HOME, {STORE_OPTION_HINT}"
         ))
     })?;
-    let usable = match creates {
-        true => create(&path),
-        false => path.try_exists().map(drop),
+    let usable = if creates {
+        create(&path)
+    } else {
+        path.try_exists().map(drop)
     };
     usable.map_err(|error| {
         let path = path.display();

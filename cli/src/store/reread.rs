@@ -16,7 +16,8 @@ pub(super) fn follow_login(
     file: PathBuf,
     newest_url: Arc<Mutex<String>>,
 ) -> Config {
-    let (first, source) = (config.clone(), StoreSource::File(file.clone()));
+    let first = config.clone();
+    let source = StoreSource::File(file.clone());
     // The first call cannot fail, even if the file is being replaced.
     let already_read = Mutex::new(login(&first, &first));
     config.blocking_credentials(move || {
@@ -47,7 +48,10 @@ fn server(config: &Config) -> (Option<String>, Option<&str>) {
 
 /// Returns the login of `now`, for a client that has started with `first`.
 fn login(now: &Config, first: &Config) -> Option<Credentials> {
-    let (user, password) = login_of_url(now).filter(|_| now.store_kind() == first.store_kind())?;
+    if now.store_kind() != first.store_kind() {
+        return None;
+    }
+    let (user, password) = login_of_url(now)?;
     let credentials = password_from_url(password).valid_for(FILE_VALIDITY);
     Some(match (user, login_of_url(first)) {
         (Some(user), _) => credentials.user(user),

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 /// Reads to the end. Fails if there are more than `max_kib` KiB.
 pub(super) fn read(input: impl Read, max_kib: u64) -> io::Result<Vec<u8>> {
-    let (mut input, mut bytes) = (input.take(max_kib * 1024 + 1), Vec::new());
+    let mut input = input.take(max_kib * 1024 + 1);
+    let mut bytes = Vec::new();
     input.read_to_end(&mut bytes)?;
     match input.limit() {
         0 => Err(io::Error::other(format!("more than {max_kib} KiB"))),

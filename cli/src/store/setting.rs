@@ -61,12 +61,12 @@ const MAX_FILE_KIB: u64 = 1024;
 /// Returns the store's URL and the source of that URL. Returns `None` if no store is configured.
 pub(super) fn find_store_url(args: &StoreArgs) -> Result<Option<(String, StoreSource)>, ExitError> {
     if let Some(url) = &args.store {
-        return match url.is_empty() {
-            true => Err(ExitError::usage(
+        if url.is_empty() {
+            return Err(ExitError::usage(
                 "--store is empty; remove it to use the default store",
-            )),
-            false => Ok(Some((url.clone(), StoreSource::CommandLine))),
-        };
+            ));
+        }
+        return Ok(Some((url.clone(), StoreSource::CommandLine)));
     }
     if let Some(url) = non_empty_variable("TENURE_STORE")? {
         let url = url.into_string();

@@ -69,7 +69,9 @@ pub(super) fn hand_over(
     max_duration: Duration,
     stop: &AtomicBool,
 ) -> Result<Measurement, ExitError> {
-    let (holder, waiter, name) = (store.connect()?, store.connect()?, unique_name());
+    let holder = store.connect()?;
+    let waiter = store.connect()?;
+    let name = unique_name();
     let bench_start = Instant::now();
     let mut durations = Histogram::default();
     thread::scope(|scope| {

@@ -47,25 +47,33 @@ fn check_map(config: &Config, info: &StoreInfo) -> Vec<Check> {
     let covered = nodes.iter().map(|node| node.slot_count).sum();
     let open = nodes.iter().filter_map(|node| node.fact("open_slots"));
     checks.push(check_slots(covered, &Vec::from_iter(open)));
-    let confirming = replicas_of_url(config).into();
-    let has_shards = count_primaries(&nodes) > 1;
-    let (mut of_nodes, mut of_primaries) = (Vec::new(), Vec::new());
-    for node in &nodes {
+    checks.extend(check_settings(&nodes, replicas_of_url(config).into()));
+    checks.push(failover::check_cluster_timeout(info));
+    checks
+}
+
+fn check_settings(nodes: &[Node<'_>], confirming: u64) -> Vec<Check> {
+    let has_shards = count_primaries(nodes) > 1;
+    let mut of_nodes = Vec::new();
+    let mut of_primaries = Vec::new();
+    for node in nodes {
         let Ok(answer) = &node.answer else { continue };
+        let with_address = |check| (node.address, check);
         let mut checks =
             facts::check_server(&answer.info, &answer.server, answer.times, confirming);
         // Replicas belong to a cluster.
         checks.retain(|check| check.name != "replication");
-        checks.extend(failover::check_coverage(&answer.info).filter(|_| has_shards));
-        if node.slot_count > 0 {
-            let checks = failover::check_primary(&answer.info, confirming).into_iter();
-            of_primaries.extend(checks.map(|check| (node.address, check)));
+        if has_shards {
+            checks.extend(failover::check_coverage(&answer.info));
         }
-        of_nodes.extend(checks.into_iter().map(|check| (node.address, check)));
+        of_nodes.extend(checks.into_iter().map(with_address));
+        if node.slot_count > 0 {
+            let checks = failover::check_primary(&answer.info, confirming);
+            of_primaries.extend(checks.into_iter().map(with_address));
+        }
     }
-    checks.extend(sum_up(of_nodes, nodes.len(), "nodes"));
-    checks.extend(sum_up(of_primaries, count_primaries(&nodes), "primaries"));
-    checks.push(failover::check_cluster_timeout(info));
+    let mut checks = sum_up(of_nodes, nodes.len(), "nodes");
+    checks.extend(sum_up(of_primaries, count_primaries(nodes), "primaries"));
     checks
 }
 
@@ -76,7 +84,8 @@ fn count_primaries(nodes: &[Node<'_>]) -> usize {
 fn check_answers(nodes: &[Node<'_>]) -> Vec<Check> {
     let fix = "start it, or let it announce an address that this machine can reach (cluster-announce-ip, cluster-announce-port)";
     let problems = nodes.iter().filter_map(|node| {
-        let (address, error) = (node.address, node.answer.as_ref().err()?);
+        let error = node.answer.as_ref().err()?;
+        let address = node.address;
         let why = match error {
             Error::Unavailable(_) => {
                 format!("the cluster announces {address}, which cannot be reached: {error}")
@@ -126,32 +135,49 @@ fn check_slots(covered: u64, open_lists: &[&str]) -> Check {
 
 /// Joins the checks that have the same result. A problem names its nodes, unless all `node_count` nodes have it.
 fn sum_up(checks: Vec<(&str, Check)>, node_count: usize, noun: &str) -> Vec<Check> {
-    let mut groups: Vec<(Check, Vec<&str>)> = Vec::new();
+    let mut groups: Vec<Group<'_>> = Vec::new();
     for (address, check) in checks {
-        let is_ok = check.status == CheckStatus::Ok;
-        let is_same = |other: &Check| {
-            (other.name, other.status) == (check.name, check.status)
-                && (is_ok || other.detail == check.detail)
-        };
-        match groups.iter_mut().find(|(other, _)| is_same(other)) {
-            Some((other, addresses)) => {
-                if !other.detail.contains(&check.detail) {
-                    other.detail += &format!("; {}", check.detail);
-                }
-                addresses.push(address);
-            }
-            None => {
-                let last = groups
-                    .iter()
-                    .rposition(|(other, _)| other.name == check.name);
-                groups.insert(
-                    last.map_or(groups.len(), |last| last + 1),
-                    (check, vec![address]),
-                );
-            }
+        if let Some(group) = groups.iter_mut().find(|group| group.has_result_of(&check)) {
+            group.add(address, &check);
+            continue;
         }
+        let last = groups
+            .iter()
+            .rposition(|group| group.check.name == check.name);
+        let position = last.map_or(groups.len(), |last| last + 1);
+        let addresses = vec![address];
+        groups.insert(position, Group { check, addresses });
     }
-    let name_nodes = |(mut check, addresses): (Check, Vec<&str>)| {
+    groups
+        .into_iter()
+        .map(|group| group.into_check(node_count, noun))
+        .collect()
+}
+
+struct Group<'a> {
+    check: Check,
+    addresses: Vec<&'a str>,
+}
+
+impl<'a> Group<'a> {
+    fn has_result_of(&self, check: &Check) -> bool {
+        self.check.name == check.name
+            && self.check.status == check.status
+            && (check.status == CheckStatus::Ok || self.check.detail == check.detail)
+    }
+
+    fn add(&mut self, address: &'a str, check: &Check) {
+        if !self.check.detail.contains(&check.detail) {
+            self.check.detail += &format!("; {}", check.detail);
+        }
+        self.addresses.push(address);
+    }
+
+    fn into_check(self, node_count: usize, noun: &str) -> Check {
+        let Group {
+            mut check,
+            addresses,
+        } = self;
         let shown = addresses[..addresses.len().min(SHOWN_ADDRESSES)].join(", ");
         check.detail += &match addresses.len() {
             count if count == node_count => format!(" (all {noun})"),
@@ -162,8 +188,7 @@ fn sum_up(checks: Vec<(&str, Check)>, node_count: usize, noun: &str) -> Vec<Chec
             count => format!(" ({shown} and {} more)", count - SHOWN_ADDRESSES),
         };
         check
-    };
-    groups.into_iter().map(name_nodes).collect()
+    }
 }
 
 #[cfg(test)]

@@ -14,35 +14,11 @@ use super::facts::{split_address, with_prefix};
 /// a file, and for a database that has not answered.
 pub(super) fn check_encryption(config: &Config, info: Option<&StoreInfo>) -> Option<Check> {
     let mode = TlsMode::named(config.tls_mode())?;
-    let (encryption, is_local, fix) = match config.endpoint() {
-        Some(Endpoint::Tcp { host, .. }) => {
-            let encryption = if mode.uses_tls() { "tls" } else { "none" };
-            let facts = |prefix| {
-                info.into_iter()
-                    .flat_map(move |info| with_prefix(info, prefix))
-            };
-            let others = facts("node ")
-                .chain(facts("sentinel "))
-                .map(|(address, _)| address);
-            let mut others = others.chain(info.and_then(|info| info.fact("primary")));
-            (
-                encryption,
-                is_loopback(host) && others.all(|address| is_loopback(split_address(address).0)),
-                "enable TLS on the server, and use a rediss:// URL",
-            )
-        }
-        Some(_) => ("socket", true, ""),
-        None => {
-            let url = config.database()?;
-            let hosts = url.setting("hostaddr").or(url.setting("host"))?;
-            let fix = "enable TLS on the server, and add tls=verify-full to the URL";
-            (
-                info?.fact("encryption")?,
-                hosts.split(',').all(is_loopback),
-                fix,
-            )
-        }
-    };
+    let Transport {
+        encryption,
+        is_local,
+        fix,
+    } = find_transport(config, info, mode)?;
     Some(match (encryption, mode) {
         ("socket", _) => Check::ok("tls", "not needed for a Unix socket"),
         ("none", _) if is_local => Check::ok("tls", "not needed on this machine"),
@@ -65,22 +41,69 @@ pub(super) fn check_encryption(config: &Config, info: Option<&StoreInfo>) -> Opt
     })
 }
 
+struct Transport<'a> {
+    encryption: &'a str,
+    is_local: bool,
+    fix: &'static str,
+}
+
+fn find_transport<'a>(
+    config: &Config,
+    info: Option<&'a StoreInfo>,
+    mode: TlsMode,
+) -> Option<Transport<'a>> {
+    Some(match config.endpoint() {
+        Some(Endpoint::Tcp { host, .. }) => {
+            let facts = |prefix| {
+                info.into_iter()
+                    .flat_map(move |info| with_prefix(info, prefix))
+            };
+            let others = facts("node ")
+                .chain(facts("sentinel "))
+                .map(|(address, _)| address);
+            let mut others = others.chain(info.and_then(|info| info.fact("primary")));
+            Transport {
+                encryption: if mode.uses_tls() { "tls" } else { "none" },
+                is_local: is_loopback(host)
+                    && others.all(|address| is_loopback(split_address(address).0)),
+                fix: "enable TLS on the server, and use a rediss:// URL",
+            }
+        }
+        Some(_) => Transport {
+            encryption: "socket",
+            is_local: true,
+            fix: "",
+        },
+        None => {
+            let url = config.database()?;
+            let hosts = url.setting("hostaddr").or(url.setting("host"))?;
+            Transport {
+                encryption: info?.fact("encryption")?,
+                is_local: hosts.split(',').all(is_loopback),
+                fix: "enable TLS on the server, and add tls=verify-full to the URL",
+            }
+        }
+    })
+}
+
 /// Checks each host of a URL that has several.
 pub(super) fn check_hosts(info: &StoreInfo) -> impl Iterator<Item = Check> {
     with_prefix(info, "host ").map(|(host, state)| {
         let text = format!("{host}: {state}");
-        match () {
-            () if state.starts_with(HOST_IS_SECOND_PRIMARY) => Check::fail(
+        if state.starts_with(HOST_IS_SECOND_PRIMARY) {
+            Check::fail(
                 "host",
                 text,
                 "stop this server, or make it a standby: clients that reach only this host take other locks",
-            ),
-            () if state.starts_with(HOST_IS_UNREACHABLE) => Check::warn(
+            )
+        } else if state.starts_with(HOST_IS_UNREACHABLE) {
+            Check::warn(
                 "host",
                 text,
                 "start it, or remove it from the URL: if it is the newest primary, this client takes other locks",
-            ),
-            () => Check::ok("host", text),
+            )
+        } else {
+            Check::ok("host", text)
         }
     })
 }

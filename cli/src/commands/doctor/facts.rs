@@ -62,23 +62,7 @@ pub(super) fn check_database(info: &StoreInfo) -> Vec<Check> {
         checks.push(Check::ok("persistence", text));
         return checks;
     }
-    let settings = [
-        ("fsync", "on", &["off"][..]),
-        ("synchronous_commit", "on", &["off"]),
-        ("innodb_flush_log_at_trx_commit", "1", &["0", "2"]),
-    ];
-    let unsafe_setting = settings.into_iter().find(|(setting, _, unsafe_values)| {
-        info.fact(setting)
-            .is_some_and(|value| unsafe_values.contains(&value))
-    });
-    checks.push(match unsafe_setting {
-        Some((setting, safe, _)) => Check::warn(
-            "persistence",
-            "after a crash, the server may have forgotten the latest locks",
-            format!("set {setting} to {safe}"),
-        ),
-        None => Check::ok("persistence", "locks survive a crash of the server"),
-    });
+    checks.push(check_durability(info));
     if info.fact("may_delete") == Some("no") {
         checks.push(Check::warn(
             "clean-up",
@@ -117,20 +101,59 @@ pub(super) fn check_database(info: &StoreInfo) -> Vec<Check> {
     checks
 }
 
+struct DurabilitySetting {
+    name: &'static str,
+    safe_value: &'static str,
+    unsafe_values: &'static [&'static str],
+}
+
+const DURABILITY_SETTINGS: [DurabilitySetting; 3] = [
+    DurabilitySetting {
+        name: "fsync",
+        safe_value: "on",
+        unsafe_values: &["off"],
+    },
+    DurabilitySetting {
+        name: "synchronous_commit",
+        safe_value: "on",
+        unsafe_values: &["off"],
+    },
+    DurabilitySetting {
+        name: "innodb_flush_log_at_trx_commit",
+        safe_value: "1",
+        unsafe_values: &["0", "2"],
+    },
+];
+
+fn check_durability(info: &StoreInfo) -> Check {
+    let unsafe_setting = DURABILITY_SETTINGS.iter().find(|setting| {
+        info.fact(setting.name)
+            .is_some_and(|value| setting.unsafe_values.contains(&value))
+    });
+    match unsafe_setting {
+        Some(setting) => Check::warn(
+            "persistence",
+            "after a crash, the server may have forgotten the latest locks",
+            format!("set {} to {}", setting.name, setting.safe_value),
+        ),
+        None => Check::ok("persistence", "locks survive a crash of the server"),
+    }
+}
+
 /// Warns if the server accepts only a few more connections.
 fn check_connections(info: &StoreInfo) -> Option<Check> {
     let most = number(info, "max_connections")?;
     let reserved = number(info, "superuser_reserved_connections").unwrap_or(0);
     let free = most.saturating_sub(reserved + number(info, "used_connections")?);
     let text = format!("{free} of {most} are free");
-    Some(match free < MIN_FREE_CONNECTIONS.max(most / 10) {
-        true => Check::warn(
+    if free < MIN_FREE_CONNECTIONS.max(most / 10) {
+        return Some(Check::warn(
             "connections",
             format!("only {text}; each process that holds or waits for a lock needs one"),
             "raise max_connections, use a pooler, or let fewer processes wait: see docs/recipes.md",
-        ),
-        false => Check::ok("connections", text),
-    })
+        ));
+    }
+    Some(Check::ok("connections", text))
 }
 
 /// Checks whether PostgreSQL publishes the tables for logical replication. Fails if it would publish tables that do not exist yet.
@@ -155,19 +178,19 @@ pub(super) fn check_publication(info: &StoreInfo) -> Option<Check> {
 /// Checks that a failover keeps the locks of a primary with replicas. The text begins with `subject`.
 pub(super) fn check_confirmations(subject: &str, replicas: u64, confirming: u64) -> Check {
     let enough = enough_confirmations(replicas);
-    match confirming >= enough {
-        true => Check::ok(
+    if confirming >= enough {
+        return Check::ok(
             "replication",
             format!("{subject}each lock is confirmed by {confirming} of the replicas"),
-        ),
-        false => Check::warn(
-            "replication",
-            format!("{subject}a failover can lose locks"),
-            format!(
-                "if two jobs at once would do harm, add replicas={enough} to the URL; fences alone are not enough: see docs/failures.md"
-            ),
-        ),
+        );
     }
+    Check::warn(
+        "replication",
+        format!("{subject}a failover can lose locks"),
+        format!(
+            "if two jobs at once would do harm, add replicas={enough} to the URL; fences alone are not enough: see docs/failures.md"
+        ),
+    )
 }
 
 /// With so many replicas, a primary has a majority of the servers.
@@ -232,21 +255,22 @@ pub(super) fn check_sqlite_file(info: &StoreInfo) -> Vec<Check> {
         .and_then(|bytes| bytes.parse::<u64>().ok());
     checks.extend(free_bytes.map(|bytes| {
         let text = format!("{} MB are free", bytes >> 20);
-        match bytes < MIN_FREE_BYTES {
-            true => Check::warn(
+        if bytes < MIN_FREE_BYTES {
+            return Check::warn(
                 "space",
                 text,
                 "free some disk space: on a full disk, new locks may be refused",
-            ),
-            false => Check::ok("space", text),
+            );
         }
+        Check::ok("space", text)
     }));
     let clock_step_us = info
         .fact("clock_step_us")
         .and_then(|us| us.parse::<i64>().ok());
     checks.push(match clock_step_us {
         Some(us) => {
-            let (amount, direction) = (format_duration(Duration::from_micros(us.unsigned_abs())), clock_step_direction(us));
+            let amount = format_duration(Duration::from_micros(us.unsigned_abs()));
+            let direction = if us < 0 { "back" } else { "forwards" };
             Check::warn(
                 "clock",
                 format!("this machine's clock was set {direction} by {amount} while locks were held"),
@@ -257,13 +281,6 @@ pub(super) fn check_sqlite_file(info: &StoreInfo) -> Vec<Check> {
     });
     checks.push(Check::ok("persistence", "locks survive a restart"));
     checks
-}
-
-fn clock_step_direction(us: i64) -> &'static str {
-    match us < 0 {
-        true => "back",
-        false => "forwards",
-    }
 }
 
 fn check_version(info: &StoreInfo, server: &ServerInfo) -> Check {
@@ -321,9 +338,10 @@ fn check_clock(info: &StoreInfo, (query_start, query_end): (SystemTime, SystemTi
     // clocks differ.
     let behind = query_start.duration_since(clock).unwrap_or_default();
     let ahead = clock.duration_since(query_end).unwrap_or_default();
-    let (difference, relation) = match behind > ahead {
-        true => (behind, "behind"),
-        false => (ahead, "ahead of"),
+    let (difference, relation) = if behind > ahead {
+        (behind, "behind")
+    } else {
+        (ahead, "ahead of")
     };
     if difference > MAX_CLOCK_DIFFERENCE {
         let text = format!(

@@ -77,17 +77,18 @@ impl<'a> Probe<'a> {
         }
         durations.sort_unstable();
         let count = durations.len();
-        let (p50, p99) = (durations[count / 2], durations[count * 99 / 100]);
+        let p50 = durations[count / 2];
+        let p99 = durations[count * 99 / 100];
         let format_ms = |duration: Duration| format!("{:.2} ms", duration.as_secs_f64() * 1_000.0);
         let text = format!("p50 {}, p99 {} of {count}", format_ms(p50), format_ms(p99));
-        Some(match p99 > SHORT_LEASE_REPLY_TIMEOUT {
-            true => Check::warn(
+        if p99 > SHORT_LEASE_REPLY_TIMEOUT {
+            return Some(Check::warn(
                 "round-trip",
                 text,
                 "use leases much longer than 1 s: with 1 s, the server must reply to renewals within 93 ms",
-            ),
-            false => Check::ok("round-trip", text),
-        })
+            ));
+        }
+        Some(Check::ok("round-trip", text))
     }
 
     /// Checks which operations this user is allowed to execute on the store.
@@ -295,10 +296,11 @@ impl<'a> Probe<'a> {
 
     /// Returns `advice` on Redis and Valkey, and general advice on the other stores.
     fn redis_advice(&self, advice: &str) -> String {
-        match self.is_redis {
-            true => advice.to_owned(),
-            false => "check the load of the store and the permissions of this user, and run tenure doctor again".to_owned(),
+        if self.is_redis {
+            return advice.to_owned();
         }
+        "check the load of the store and the permissions of this user, and run tenure doctor again"
+            .to_owned()
     }
 
     fn request(&self) -> BlockingRequest {
@@ -326,27 +328,7 @@ impl<'a> Probe<'a> {
 fn check_notifications(config: &Config, probe: &Probe<'_>) -> Check {
     let reports = Arc::<ConnectionObserver>::default();
     let config = config.clone().max_poll_interval(Duration::MAX);
-    let notification_delay = (|| {
-        let waiting_client = connect_config(&config.observe(reports.clone()))?;
-        let lock = probe.request().acquire()?;
-        let waiting_request = waiting_client
-            .lock(&probe.name)
-            .lease(LEASE)
-            .wait(NOTIFICATION_TIMEOUT);
-        let waiter = thread::Builder::new().spawn(move || {
-            let lock = waiting_request.acquire()?;
-            let acquired_at = Instant::now();
-            release(lock).map(|_| acquired_at)
-        });
-        let no_thread = |error| Reason::Input(ExitError::no_thread(error).text.into());
-        let waiter = waiter.map_err(|error| Error::Misconfigured(no_thread(error)))?;
-        // Give `waiting_client` time to start waiting for the lock.
-        thread::sleep(Duration::from_millis(100));
-        let released_at = Instant::now();
-        release(lock)?;
-        let acquired_at = waiter.join().map_err(|_| Error::Closed)??;
-        Ok::<Duration, Error>(acquired_at.saturating_duration_since(released_at))
-    })();
+    let notification_delay = measure_notification_delay(&config.observe(reports.clone()), probe);
     let fix = "allow +client|tracking +client|caching +get +pttl, and connect without a proxy, which may not support RESP3";
     let fix = &*probe.redis_advice(fix);
     let notification_problem = match &notification_delay {
@@ -368,6 +350,28 @@ fn check_notifications(config: &Config, probe: &Probe<'_>) -> Check {
                 .caused_by(&error)
         }
     }
+}
+
+fn measure_notification_delay(config: &Config, probe: &Probe<'_>) -> Result<Duration, Error> {
+    let waiting_client = connect_config(config)?;
+    let lock = probe.request().acquire()?;
+    let waiting_request = waiting_client
+        .lock(&probe.name)
+        .lease(LEASE)
+        .wait(NOTIFICATION_TIMEOUT);
+    let waiter = thread::Builder::new().spawn(move || {
+        let lock = waiting_request.acquire()?;
+        let acquired_at = Instant::now();
+        release(lock).map(|_| acquired_at)
+    });
+    let no_thread = |error| Reason::Input(ExitError::no_thread(error).text.into());
+    let waiter = waiter.map_err(|error| Error::Misconfigured(no_thread(error)))?;
+    // Give `waiting_client` time to start waiting for the lock.
+    thread::sleep(Duration::from_millis(100));
+    let released_at = Instant::now();
+    release(lock)?;
+    let acquired_at = waiter.join().map_err(|_| Error::Closed)??;
+    Ok(acquired_at.saturating_duration_since(released_at))
 }
 
 /// Returns whether the error means that the store does not support the operation.

@@ -21,7 +21,10 @@ pub(super) fn most_agreed<'a>(seeds: &'a [Node<'a>]) -> Option<&'a Node<'a>> {
 
 /// Checks that all seeds answer, and belong to one cluster. The check `reach` covers a single seed.
 pub(super) fn check(seeds: &[Node<'_>]) -> Vec<Check> {
-    let Some(reference) = most_agreed(seeds).filter(|_| seeds.len() > 1) else {
+    if seeds.len() <= 1 {
+        return Vec::new();
+    }
+    let Some(reference) = most_agreed(seeds) else {
         return Vec::new();
     };
     let mut checks = Vec::from_iter(
@@ -37,7 +40,8 @@ pub(super) fn check(seeds: &[Node<'_>]) -> Vec<Check> {
 }
 
 fn find_problem(seed: &Node<'_>, reference: &Node<'_>) -> Option<Check> {
-    let (address, fix) = (seed.address, "repair it, or remove it from the URL");
+    let address = seed.address;
+    let fix = "repair it, or remove it from the URL";
     Some(match &seed.answer {
         Err(error) => {
             Check::warn("seeds", format!("{address} cannot be used: {error}"), fix).caused_by(error)
