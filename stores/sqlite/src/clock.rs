@@ -73,7 +73,8 @@ pub(crate) fn update_record(conn: &Connection, uptime: &Uptime, now: Now) -> Res
         if by.abs() <= slewed + STEP / 10 {
             return Ok(());
         }
-        (fresh.step_us, fresh.until_ms) = (last_record.step_us, last_record.until_ms);
+        fresh.step_us = last_record.step_us;
+        fresh.until_ms = last_record.until_ms;
         if by.abs() > slewed + STEP {
             // These leases had not ended by the old time.
             let before_ms = (uptime.us + last_record.ahead_us) / 1_000;

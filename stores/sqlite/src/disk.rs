@@ -29,7 +29,8 @@ pub(crate) fn restart_log(conn: &Connection) -> Result<bool> {
 fn wal_checkpoint(conn: &Connection, mode: &str) -> Result<bool> {
     let checkpoint = format!("pragma wal_checkpoint({mode})");
     conn.query_row(&checkpoint, [], |row| {
-        let (busy, frames): (i64, i64) = (row.get(0)?, row.get(1)?);
+        let busy: i64 = row.get(0)?;
+        let frames: i64 = row.get(1)?;
         Ok(busy == 0 && frames >= 0)
     })
 }
@@ -47,10 +48,10 @@ pub(crate) fn has_pages(conn: &Connection, path: &Path, pages: i64) -> Result<bo
 
 /// Extends the file to the length of the database.
 pub(crate) fn extend_file(conn: &Connection, path: &Path) -> Result<()> {
-    match has_pages(conn, path, pages(conn)?)? {
-        true => Ok(()),
-        false => checkpoint(conn),
+    if has_pages(conn, path, pages(conn)?)? {
+        return Ok(());
     }
+    checkpoint(conn)
 }
 
 fn ask(conn: &Connection, pragma: &str) -> Result<i64> {

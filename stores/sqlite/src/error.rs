@@ -13,13 +13,13 @@ pub(crate) const GRANT_ACCESS: &str =
 /// Converts an error that occurred when the file was opened. If permissions are missing, SQLite only reports that it cannot open the file.
 pub(crate) fn of_opening(error: &Error, path: &Path) -> StoreError {
     let cannot = error.sqlite_error_code() == Some(ErrorCode::CannotOpen);
-    match cannot && is_refused(access_checks(path)) {
-        true => StoreError::new(
+    if cannot && is_refused(access_checks(path)) {
+        return StoreError::new(
             StoreFault::Denied,
             format!("{GRANT_ACCESS}; SQLite says: {error}"),
-        ),
-        false => of(error, path),
+        );
     }
+    of(error, path)
 }
 
 /// Returns whether one of these checks failed because this user lacks a permission.

@@ -123,8 +123,11 @@ impl From<rusqlite::Error> for SetupError {
     }
 }
 
+fn unusable(text: &str) -> SetupError {
+    SetupError::Other(StoreError::new(StoreFault::Unusable, text))
+}
+
 fn set_up(conn: &Connection, table: &SqliteTable, timeout: Duration) -> Result<(), SetupError> {
-    let unusable = |text: &str| SetupError::Other(StoreError::new(StoreFault::Unusable, text));
     conn.set_prepared_statement_cache_capacity(STATEMENTS);
     // Without this setting, SQLite plans some statements again for each value, which takes ten times as long as executing them.
     conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true)?;
@@ -134,26 +137,34 @@ fn set_up(conn: &Connection, table: &SqliteTable, timeout: Duration) -> Result<(
         return Err(SetupError::Other(StoreError::new(StoreFault::Denied, text)));
     }
     if table.is_dotnet() {
-        // The file belongs to another program, so do not change its settings. Write only if necessary, because that can block its readers.
-        if !table.is_registered(conn).unwrap_or(false) {
-            conn.execute_batch("begin immediate")?;
-            if conn.pragma_query_value(None, "application_id", |row| row.get::<_, i64>(0))?
-                == APPLICATION
-            {
-                return Err(unusable(
-                    "remove `table` from the URL: other clients use this file without it",
-                ));
-            }
-            table.create(conn)?;
-            if !table.is_registered(conn)? {
-                return Err(unusable(
-                    "use the same `table` as the other clients of this file, or drop tenure_shared_table to choose another",
-                ));
-            }
-            conn.execute_batch("commit")?;
-        }
+        set_up_shared_file(conn, table)
+    } else {
+        set_up_own_file(conn, table)
+    }
+}
+
+fn set_up_shared_file(conn: &Connection, table: &SqliteTable) -> Result<(), SetupError> {
+    // The file belongs to another program, so do not change its settings. Write only if necessary, because that can block its readers.
+    if table.is_registered(conn).unwrap_or(false) {
         return Ok(());
     }
+    conn.execute_batch("begin immediate")?;
+    if conn.pragma_query_value(None, "application_id", |row| row.get::<_, i64>(0))? == APPLICATION {
+        return Err(unusable(
+            "remove `table` from the URL: other clients use this file without it",
+        ));
+    }
+    table.create(conn)?;
+    if !table.is_registered(conn)? {
+        return Err(unusable(
+            "use the same `table` as the other clients of this file, or drop tenure_shared_table to choose another",
+        ));
+    }
+    conn.execute_batch("commit")?;
+    Ok(())
+}
+
+fn set_up_own_file(conn: &Connection, table: &SqliteTable) -> Result<(), SetupError> {
     // Read all three values in one statement, because another client could create the tables between two statements.
     let (application, version, is_empty): (i64, i64, bool) = conn.query_row(
         "select application_id, user_version, not exists (select 1 from sqlite_schema) from pragma_application_id, pragma_user_version",

@@ -183,7 +183,8 @@ impl Sqlite {
     }
 
     fn execute(&self, command: &Command<'_>) -> Result<Reply, StoreError> {
-        let (key, needs) = (command.key, Some(command));
+        let key = command.key;
+        let needs = Some(command);
         if let Action::Acquire { queue: None, .. } | Action::Read { .. } = command.action {
             // A refused request only reads, so it does not delay other clients that write.
             let reply = self.read(|conn, now| {
@@ -252,7 +253,8 @@ fn version(conn: &Connection) -> rusqlite::Result<i64> {
 
 impl Engine for Sqlite {
     fn open(&mut self, timeout: Duration) -> Result<(), StoreError> {
-        (self.open, self.open_error) = (None, None);
+        self.open = None;
+        self.open_error = None;
         if !self.creates_file && matches!(self.path.try_exists(), Ok(false)) {
             return Ok(());
         }
@@ -260,7 +262,9 @@ impl Engine for Sqlite {
             .inspect_err(|error| self.open_error = Some(error.clone()))?;
         let version = version(&file.conn).map_err(|error| error::of(&error, &self.path))?;
         let _ = sweep(&file.conn, &self.table, self.now());
-        if let (Some(uptime), false) = ((self.uptime)(), self.table.is_dotnet()) {
+        if let Some(uptime) = (self.uptime)()
+            && !self.table.is_dotnet()
+        {
             // If this fails, the next client that opens the file records the clock.
             let _ = clock::update_record(&file.conn, &uptime, self.now());
         }

@@ -19,12 +19,14 @@ pub(crate) fn sweep(conn: &Connection, locks: &SqliteTable, now: Now) -> Result<
         ("tenure_queue", "key, value", "alive_ms"),
         ("tenure_fences", "key", "fence / 1000"),
     ];
-    let swept = swept.map(|table| (table, day_ago));
-    let swept = swept.into_iter().skip(usize::from(locks.is_dotnet()));
+    let swept = swept.into_iter().map(|table| (table, day_ago));
     let results = (("tenure_results", "key", "until_ms"), now);
     for ((table, key, until_ms), before) in
         swept.chain(results::has_table(conn)?.then_some(results))
     {
+        if table == "tenure_locks" && locks.is_dotnet() {
+            continue;
+        }
         let over = format!("from {table} where {until_ms} < ?1 limit");
         let any = format!("select 1 {over} 1");
         if one(conn, &any, params![before.ms], |row| row.get::<_, i64>(0))?.is_some() {

@@ -181,7 +181,8 @@ impl SqliteTable {
         key: &[u8],
         command: Option<&Command<'_>>,
     ) -> Result<Record> {
-        let (mut record, mut is_shared) = (Record::default(), false);
+        let mut record = Record::default();
+        let mut is_shared = false;
         let mut load = conn.prepare_cached(&self.load)?;
         let mut rows = load.query(params![key])?;
         while let Some(row) = rows.next()? {
@@ -238,7 +239,8 @@ impl SqliteTable {
             let delete = format!("delete from {table} where key = ?1 and value = ?2");
             run(conn, &delete, params![key, token])
         };
-        let (mut old, new) = (sharing(before), sharing(after));
+        let mut old = sharing(before);
+        let new = sharing(after);
         if old.is_empty() != new.is_empty() {
             // An older version of Tenure leaves these rows behind when it acquires the lock.
             let delete = "delete from tenure_holders where key = ?1";
@@ -251,7 +253,8 @@ impl SqliteTable {
         }
         for place in new {
             let put = "insert or replace into tenure_holders (key, value, until_ms, most) values (?1, ?2, ?3, ?4)";
-            let (until_ms, most) = (ms(place.until), place.sharing.max_holders());
+            let until_ms = ms(place.until);
+            let most = place.sharing.max_holders();
             run(conn, put, params![key, &*place.token, until_ms, most])?;
         }
         let (gone, new) = changes(&before.queue, &after.queue);
@@ -261,15 +264,16 @@ impl SqliteTable {
         for entry in new {
             let put = "insert or replace into tenure_queue (key, value, came_us, alive_ms, lease_ms, most)
                 values (?1, ?2, ?3, ?4, ?5, ?6)";
-            let (came_us, alive_ms) = (integer(entry.joined_at), ms(entry.until));
-            let (lease_ms, most) = (
-                integer(entry.lease.as_millis()),
-                entry.sharing.max_holders(),
-            );
+            let came_us = integer(entry.joined_at);
+            let alive_ms = ms(entry.until);
+            let lease_ms = integer(entry.lease.as_millis());
+            let most = entry.sharing.max_holders();
             let entry = params![key, &*entry.token, came_us, alive_ms, lease_ms, most];
             run(conn, put, entry)?;
         }
-        if let Some(fence) = after.fence.filter(|_| after.fence != before.fence) {
+        if let Some(fence) = after.fence
+            && after.fence != before.fence
+        {
             let put = "insert or replace into tenure_fences (key, fence) values (?1, ?2)";
             run(conn, put, params![key, integer(fence)])?;
         }
@@ -333,9 +337,10 @@ fn only_holder(command: &Command<'_>) -> Option<u32> {
 /// Returns the holders of a shared lock. Empty if the lock is exclusive.
 fn sharing(record: &Record) -> &[HolderEntry] {
     let is_shared = |place: &HolderEntry| place.sharing.is_shared();
-    match record.holders.first().is_some_and(is_shared) {
-        true => &record.holders,
-        false => &[],
+    if record.holders.first().is_some_and(is_shared) {
+        &record.holders
+    } else {
+        &[]
     }
 }
 
