@@ -32,9 +32,9 @@ impl AbandonedThreads {
         let threads = self.running();
         let delay = Duration::from_secs(threads.len().saturating_sub(FEW_THREADS) as u64);
         let is_early = threads.last().is_some_and(|(_, at)| at.elapsed() < delay);
-        match is_early || threads.len() >= MAX_THREADS {
-            true => Err(error::too_many_threads(threads.len())),
-            false => Ok(()),
+        if is_early || threads.len() >= MAX_THREADS {
+            return Err(error::too_many_threads(threads.len()));
         }
+        Ok(())
     }
 }

@@ -47,7 +47,8 @@ impl Connection {
         if address.has_tls {
             Tls::install_provider_for_driver();
         }
-        let (config, host) = (address.settings(&attempt)?, address.host.clone());
+        let config = address.settings(&attempt)?;
+        let host = address.host.clone();
         let (calls, queue) = mpsc::channel();
         let (report, outcomes) = mpsc::channel();
         let thread = thread::Builder::new().name("tenure-oracle".to_owned());
@@ -116,8 +117,11 @@ impl Connection {
                 return Err(self.failure.insert(error::driver_panicked()).clone());
             }
             Err(RecvTimeoutError::Timeout) => {
-                let look_up =
-                    dial::explain_timeout(&self.address.host).filter(|_| !self.is_logged_in);
+                let look_up = if self.is_logged_in {
+                    None
+                } else {
+                    dial::explain_timeout(&self.address.host)
+                };
                 let error = look_up.unwrap_or_else(error::no_reply);
                 self.failure = (busy_until <= deadline).then(|| error.clone());
                 return Err(error);

@@ -129,10 +129,12 @@ impl Handles {
         }
         let names: Vec<String> = due.into_iter().map(|(name, _)| name.clone()).collect();
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
-        match names.is_empty() {
-            true if must_ask => connection.ping().map_err(error::of),
-            true => Ok(()),
-            false => self.owners(connection, &names, now).map(drop),
+        if !names.is_empty() {
+            self.owners(connection, &names, now).map(drop)
+        } else if must_ask {
+            connection.ping().map_err(error::of)
+        } else {
+            Ok(())
         }
     }
 

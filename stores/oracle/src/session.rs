@@ -94,7 +94,8 @@ impl OracleSession {
             return Err(error::standby(&greeting.role));
         }
         self.logins.clear();
-        (self.connection, self.greeting) = (Some(connection), greeting);
+        self.connection = Some(connection);
+        self.greeting = greeting;
         Ok(())
     }
 
@@ -140,7 +141,8 @@ impl Session for OracleSession {
     /// Tries the hosts in their order. Each gets an equal share of the remaining time.
     fn open(&mut self, timeout: Duration) -> Result<(), StoreError> {
         let deadline = Instant::now() + timeout;
-        let (count, mut result) = (self.addresses.len(), Err(error::closed()));
+        let count = self.addresses.len();
+        let mut result = Err(error::closed());
         for at in 0..count {
             let left = deadline.saturating_duration_since(Instant::now());
             result = self.open_at(at, left / (count - at) as u32);
@@ -188,8 +190,9 @@ impl Session for OracleSession {
         timeout: Duration,
         _: impl Future<Output = ()> + Send + Unpin + 'static,
     ) -> Result<bool, StoreError> {
+        let name = name.clone();
         let seconds = (limit.min(REFRESH_INTERVAL) + WAIT_TOLERANCE).as_secs();
-        let (name, seconds) = (name.clone(), seconds.max(1));
+        let seconds = seconds.max(1);
         let longest = Duration::from_secs(seconds) + timeout;
         let deadline = Instant::now() + longest;
         let connection = self.connection()?;

@@ -79,9 +79,10 @@ pub fn lock_with(
 }
 
 fn request(connection: &Connection, key: &[u8], seconds: u16) -> Result<bool, Error> {
-    let character_set = match CharacterSet::matters_for(key) {
-        true => CharacterSet::of_language(connection.query_row(LANGUAGE, &[])?.get(0)?),
-        false => CharacterSet::default(),
+    let character_set = if CharacterSet::matters_for(key) {
+        CharacterSet::of_language(connection.query_row(LANGUAGE, &[])?.get(0)?)
+    } else {
+        CharacterSet::default()
     };
     let name = character_set.lock_name(key);
     let mut result = connection.execute(REQUEST, &[&name, &seconds, &DB_TYPE_NUMBER])?;
