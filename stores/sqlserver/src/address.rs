@@ -84,7 +84,8 @@ impl Address {
             match Client::connect(settings, stream.compat_write()).await {
                 Ok(client) => return Ok((client, target.is_encrypted)),
                 Err(DriverError::Routing { host, port }) => {
-                    (target.server, target.port) = (host, Some(port));
+                    target.server = host;
+                    target.port = Some(port);
                 }
                 Err(error) if error::lacks_tls(&error) && mode == TlsMode::Prefer => {
                     target.is_encrypted = false;
@@ -118,9 +119,10 @@ impl Address {
     async fn connect(&self, target: &Target) -> Result<TcpStream, StoreError> {
         let place = |host: &str| {
             let mut place = tiberius::Config::new();
-            match host.contains(':') {
-                true => place.host(format!("[{host}]")),
-                false => place.host(host),
+            if host.contains(':') {
+                place.host(format!("[{host}]"));
+            } else {
+                place.host(host);
             }
             match target.port {
                 Some(port) => place.port(port),
@@ -136,9 +138,10 @@ impl Address {
             let place = place(&address.ip().to_string());
             async move { TcpStream::connect_named(&place).await }
         };
-        let head_start = match self.tries_all_addresses_at_once() {
-            true => Duration::ZERO,
-            false => Duration::MAX,
+        let head_start = if self.tries_all_addresses_at_once() {
+            Duration::ZERO
+        } else {
+            Duration::MAX
         };
         let winner = dial::race(&mut addresses, connect, |_| tokio::time::sleep(head_start));
         let (stream, _) = winner.await.map_err(failed)?;
@@ -192,14 +195,16 @@ impl Address {
 
 fn authentication(attempt: &LoginAttempt, target: &Target) -> Result<AuthMethod, StoreError> {
     let secret = String::from_utf8_lossy(attempt.secret().unwrap_or_default()).into_owned();
-    match attempt.is_token() {
-        false => Ok(AuthMethod::sql_server(attempt.required_user()?, secret)),
-        true if target.is_encrypted => Ok(AuthMethod::aad_token(secret)),
-        true => Err(StoreError::new(
+    if !attempt.is_token() {
+        return Ok(AuthMethod::sql_server(attempt.required_user()?, secret));
+    }
+    if !target.is_encrypted {
+        return Err(StoreError::new(
             StoreFault::WrongSettings,
             "enable TLS on the server, and write tls=verify-full: an access token needs encryption",
-        )),
+        ));
     }
+    Ok(AuthMethod::aad_token(secret))
 }
 
 impl Target {

@@ -44,7 +44,8 @@ impl Connection {
         has_logged_in: bool,
         until: Instant,
     ) -> Result<Connection, StoreError> {
-        let (runtime, started_at) = (OwnRuntime::new()?, Instant::now());
+        let runtime = OwnRuntime::new()?;
+        let started_at = Instant::now();
         let attempt = server
             .logins
             .begin(until.saturating_duration_since(started_at))?;

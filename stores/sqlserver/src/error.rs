@@ -44,25 +44,7 @@ pub(crate) fn of_connect(error: &Error, address: &str) -> StoreError {
 /// Converts an error of the handshake or the login. `has_logged_in` refers to earlier connections.
 pub(crate) fn of_login(error: &Error, has_logged_in: bool) -> StoreError {
     match error {
-        Error::Tls(text) => {
-            // The rest of the text is advice for programs that call the driver themselves.
-            let cause = text.split(" To connect anyway").next().unwrap_or(text);
-            let cause = cause
-                .split_once("handshake: ")
-                .map_or(cause, |parts| parts.1);
-            let advice = match () {
-                () if cause.contains("not valid for name") => {
-                    "set server_name (HostNameInCertificate) to a name in the server's certificate"
-                }
-                () if cause.contains("xpired") || cause.contains("not valid yet") => {
-                    "renew the server's certificate, or correct the clock of this machine"
-                }
-                () => {
-                    "set ca to the authority of the server's certificate, or skip the check with tls=encrypt-only (TrustServerCertificate=true)"
-                }
-            };
-            advise(WrongSettings, advice, cause)
-        }
+        Error::Tls(text) => of_tls(text),
         Error::Io {
             kind: ErrorKind::InvalidInput,
             message,
@@ -88,6 +70,22 @@ pub(crate) fn of_login(error: &Error, has_logged_in: bool) -> StoreError {
             ..of(error)
         },
     }
+}
+
+fn of_tls(text: &str) -> StoreError {
+    // The rest of the text is advice for programs that call the driver themselves.
+    let cause = text.split(" To connect anyway").next().unwrap_or(text);
+    let cause = cause
+        .split_once("handshake: ")
+        .map_or(cause, |parts| parts.1);
+    let advice = if cause.contains("not valid for name") {
+        "set server_name (HostNameInCertificate) to a name in the server's certificate"
+    } else if cause.contains("xpired") || cause.contains("not valid yet") {
+        "renew the server's certificate, or correct the clock of this machine"
+    } else {
+        "set ca to the authority of the server's certificate, or skip the check with tls=encrypt-only (TrustServerCertificate=true)"
+    };
+    advise(WrongSettings, advice, cause)
 }
 
 fn of_server(error: &TokenError) -> StoreError {

@@ -67,17 +67,18 @@ impl SqlServerSession {
         statement: &str,
         timeout: Duration,
     ) -> Result<Vec<Row>, StoreError> {
-        let (until, mut rows) = (Instant::now() + timeout, Vec::new());
+        let until = Instant::now() + timeout;
+        let mut rows = Vec::new();
         for names in names.chunks(MAX_NAMES_PER_BATCH) {
             let parts = (1..=names.len()).map(|at| statement.replace("@name", &format!("@P{at}")));
             let mut batch = Query::new(format!("declare @r int;{}", String::from_iter(parts)));
             names.iter().for_each(|name| batch.bind(name.clone()));
             rows.extend(self.connection()?.query(batch, until)?);
         }
-        match rows.len() == names.len() {
-            true => Ok(rows),
-            false => Err(error::unexpected_reply()),
+        if rows.len() != names.len() {
+            return Err(error::unexpected_reply());
         }
+        Ok(rows)
     }
 }
 
@@ -145,7 +146,8 @@ impl Session for SqlServerSession {
         timeout: Duration,
         cancelled: impl Future<Output = ()> + Send + Unpin + 'static,
     ) -> Result<bool, StoreError> {
-        let (limit, mut batch) = (limit.min(MAX_WAIT), Query::new(WAIT));
+        let limit = limit.min(MAX_WAIT);
+        let mut batch = Query::new(WAIT);
         batch.bind(name.clone());
         batch.bind(limit.as_micros().div_ceil(1_000) as i32);
         let connection = self.connection()?;
@@ -181,9 +183,10 @@ impl Session for SqlServerSession {
     fn facts(&mut self, timeout: Duration) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         let connection = self.connection()?;
         let [database, version] = greet(connection, Instant::now() + timeout)?;
-        let encryption = match connection.is_encrypted {
-            true => "tls",
-            false => "none",
+        let encryption = if connection.is_encrypted {
+            "tls"
+        } else {
+            "none"
         };
         Ok(vec![
             ("version".into(), version.into_bytes().into()),
