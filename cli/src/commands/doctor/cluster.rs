@@ -7,7 +7,7 @@ use tenure_client::internal::replicas_of_url;
 
 use super::nodes::{Node, ask_all};
 use super::report::Report;
-use super::{Check, CheckStatus, facts, failover, seeds};
+use super::{Check, CheckStatus, facts, failover, redis, seeds};
 
 const SLOT_COUNT: u64 = 16_384;
 /// How many addresses a line names.
@@ -60,7 +60,7 @@ fn check_settings(nodes: &[Node<'_>], confirming: u64) -> Vec<Check> {
         let Ok(answer) = &node.answer else { continue };
         let with_address = |check| (node.address, check);
         let mut checks =
-            facts::check_server(&answer.info, &answer.server, answer.times, confirming);
+            redis::check_server(&answer.info, &answer.server, answer.times, confirming);
         // Replicas belong to a cluster.
         checks.retain(|check| check.name != "replication");
         if has_shards {

@@ -5,7 +5,8 @@ use std::time::Duration;
 use tenure::StoreInfo;
 
 use super::Check;
-use super::facts::{check_confirmations, enough_confirmations, number, with_prefix};
+use super::facts::{number, with_prefix};
+use super::redis::{check_confirmations, enough_confirmations};
 
 /// The lease of a lock, unless the user sets another.
 const DEFAULT_LEASE: Duration = Duration::from_secs(30);

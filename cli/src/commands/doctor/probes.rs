@@ -14,7 +14,7 @@ use tenure::{
 
 use super::checked_store::ConnectionObserver;
 use super::report::Report;
-use super::{Check, facts, message_and_advice};
+use super::{Check, database, message_and_advice};
 use crate::exit::ExitError;
 
 /// Tests lock operations on a store.
@@ -247,7 +247,7 @@ impl<'a> Probe<'a> {
         if info
             .flatten()
             .as_ref()
-            .and_then(facts::check_publication)
+            .and_then(database::check_publication)
             .is_some()
         {
             return Check::warn(

@@ -9,7 +9,10 @@ use tenure_client::internal::replicas_of_url;
 use super::checked_store::{CheckedStore, Examination};
 use super::probes::Probe;
 use super::report::Report;
-use super::{Check, CheckStatus, cluster, connection, etcd, facts, failover, kubernetes, standby};
+use super::{
+    Check, CheckStatus, cluster, connection, database, etcd, failover, kubernetes, redis, sqlite,
+    standby,
+};
 use crate::store::SelectedStore;
 
 /// For how long a cluster or sentinels are asked again, if a part of them has not answered.
@@ -25,7 +28,7 @@ pub(super) fn check(store: &SelectedStore, report: &Report) -> Result<(), Error>
     if config.store_kind() == "postgres" && has_tables {
         let store = CheckedStore::connect(config.clone().no_table_creation())?;
         let info = store.locks.store_info().ok();
-        let publication = info.as_ref().and_then(facts::check_publication);
+        let publication = info.as_ref().and_then(database::check_publication);
         if let Some(check) = publication {
             match check.status {
                 CheckStatus::Fail => {
@@ -106,10 +109,10 @@ impl CheckedStore {
     ) -> Vec<Check> {
         let confirming = replicas_of_url(&self.config).into();
         match (self.config.store_kind(), info.fact("topology")) {
-            ("sqlite", _) => facts::check_sqlite_file(info),
+            ("sqlite", _) => sqlite::check_sqlite_file(info),
             ("redis", Some("cluster")) => cluster::check(&self.config, info),
             ("redis", Some("sentinel")) => {
-                let mut checks = facts::check_server(info, server, *times, confirming);
+                let mut checks = redis::check_server(info, server, *times, confirming);
                 checks.retain(|check| {
                     check.name != "replication" || check.status == CheckStatus::Fail
                 });
@@ -119,10 +122,10 @@ impl CheckedStore {
                 checks.extend(failover::check_sentinels(info));
                 checks
             }
-            ("redis", _) => facts::check_server(info, server, *times, confirming),
+            ("redis", _) => redis::check_server(info, server, *times, confirming),
             ("etcd", _) => etcd::check(info),
             ("kubernetes", _) => kubernetes::check(&self.config, info),
-            _ => facts::check_database(info),
+            _ => database::check_database(info),
         }
     }
 

@@ -1,0 +1,109 @@
+//! Checks the file of an SQLite store.
+
+use std::time::Duration;
+
+use tenure::StoreInfo;
+
+use super::Check;
+use crate::output::format_duration;
+
+/// `tenure doctor` warns if the free disk space is below this limit. The SQLite file is small, but its journal can temporarily grow.
+const MIN_FREE_BYTES: u64 = 16 << 20;
+
+/// Checks the SQLite file that contains the locks. The file is always on a local disk, because Tenure refuses to open a file on a network
+/// file system.
+pub(super) fn check_sqlite_file(info: &StoreInfo) -> Vec<Check> {
+    let version = info.fact("sqlite_version").unwrap_or_default();
+    let mode = info.fact("file_mode").unwrap_or_default();
+    let mut checks = vec![Check::ok("version", format!("SQLite {version}"))];
+    // The last digit of the mode contains the permissions of other users.
+    checks.push(match mode.chars().last() {
+        Some('2' | '3' | '6' | '7') => Check::warn(
+            "file",
+            format!("every user of this machine can write to it (mode {mode})"),
+            "run chmod o-w: a user who can write to the file can release any lock",
+        ),
+        _ => Check::ok("file", format!("on a local disk, mode {mode}")),
+    });
+    if info.fact("mounted_alone") == Some("yes") {
+        checks.push(Check::warn(
+            "mount",
+            "the file is mounted without its folder: the host and other containers can get the same locks, and damage it",
+            "mount the folder that contains the file",
+        ));
+    }
+    checks.push(match info.fact("journal_mode") {
+        Some("wal") => Check::ok("journal", "write-ahead log"),
+        other => Check::warn(
+            "journal",
+            format!(
+                "mode {}: readers wait for writers",
+                other.unwrap_or("unknown")
+            ),
+            "set journal_mode to wal while no process uses the file",
+        ),
+    });
+    let free_bytes = info
+        .fact("free_bytes")
+        .and_then(|bytes| bytes.parse::<u64>().ok());
+    checks.extend(free_bytes.map(|bytes| {
+        let text = format!("{} MB are free", bytes >> 20);
+        if bytes < MIN_FREE_BYTES {
+            return Check::warn(
+                "space",
+                text,
+                "free some disk space: on a full disk, new locks may be refused",
+            );
+        }
+        Check::ok("space", text)
+    }));
+    let clock_step_us = info
+        .fact("clock_step_us")
+        .and_then(|us| us.parse::<i64>().ok());
+    checks.push(match clock_step_us {
+        Some(us) => {
+            let amount = format_duration(Duration::from_micros(us.unsigned_abs()));
+            let direction = if us < 0 { "back" } else { "forwards" };
+            Check::warn(
+                "clock",
+                format!("this machine's clock was set {direction} by {amount} while locks were held"),
+                "let chrony or ntpd adjust the clock gradually, or set it while no locks are held: it decides when leases expire",
+            )
+        }
+        None => Check::ok("clock", "no jumps while locks were held"),
+    });
+    checks.push(Check::ok("persistence", "locks survive a restart"));
+    checks
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::CheckStatus;
+    use super::super::facts::tests::info;
+    use super::*;
+
+    #[test]
+    fn doctor_warns_about_low_disk_space_and_loose_file_permissions() {
+        let problems = |facts: &[(&str, &str)]| {
+            let checks = check_sqlite_file(&info(facts));
+            let problems = checks
+                .iter()
+                .filter(|check| check.status != CheckStatus::Ok);
+            problems.map(|check| check.name).collect::<Vec<_>>()
+        };
+        let healthy = [
+            ("journal_mode", "wal"),
+            ("file_mode", "600"),
+            ("free_bytes", "99999999"),
+        ];
+        assert_eq!(problems(&healthy), Vec::<&str>::new());
+        let with_clock_step = [&healthy[..], &[("clock_step_us", "-3600000000")]].concat();
+        assert_eq!(problems(&with_clock_step), ["clock"]);
+        let unhealthy = [
+            ("journal_mode", "delete"),
+            ("file_mode", "666"),
+            ("free_bytes", "9"),
+        ];
+        assert_eq!(problems(&unhealthy), ["file", "journal", "space"]);
+    }
+}
