@@ -53,11 +53,14 @@ impl LockStatus<'_> {
         let mut add_line = |key: &str, value: &str| {
             let _ = writeln!(text, "{key:<8} {value}");
         };
+
         add_line("Name:", &escape_unprintable(self.name));
         let Some(inspection) = self.inspection else {
             add_line("State:", self.state().name());
             return text;
         };
+
+        // A holder is "you" if it is a `tenure run` that has started this process.
         let holder_limits_of_outer_runs =
             inherited_locks::holder_limits_of_outer_runs(self.name, inspection);
         let describe_holder = |index: usize, label| match holder_limits_of_outer_runs[index] {
@@ -81,6 +84,7 @@ impl LockStatus<'_> {
         for (index, other_label) in (1..).zip(&inspection.others) {
             add_line("", &describe_holder(index, Some(other_label)));
         }
+
         if let Some(since) = inspection.since {
             let ago = format_duration(since.elapsed().unwrap_or_default());
             add_line("Since:", &format!("{} ({ago} ago)", Timestamp(since)));
@@ -96,7 +100,9 @@ impl LockStatus<'_> {
         if let Some(fence) = inspection.fence {
             add_line("Fence:", &fence.to_string());
         }
+
         if let Some(limit) = inspection.limit {
+            // A full list may have been cut, so its length is only a lower bound.
             let used = inspection.others.len() + 1;
             let used = if used == MAX_LISTED && limit as usize > used {
                 format!("at least {used}")
@@ -105,6 +111,7 @@ impl LockStatus<'_> {
             };
             add_line("In use:", &format!("{used} of {limit} permits"));
         }
+
         for (index, (label, since)) in waiters(inspection).enumerate() {
             let waited = since.map(|since| format_duration(since.elapsed().unwrap_or_default()));
             let waited = waited
@@ -113,6 +120,7 @@ impl LockStatus<'_> {
             let key = if index == 0 { "Waiting:" } else { "" };
             add_line(key, &format!("{}{waited}", readable_label(Some(label))));
         }
+
         for warning in &inspection.warnings {
             add_line("Warning:", &warning.to_string());
         }
@@ -165,6 +173,7 @@ impl LockStatus<'_> {
         let Some(inspection) = self.inspection else {
             return json;
         };
+
         add_holder(&mut json, inspection.label.as_deref(), inspection.since);
         let remaining = inspection.remaining.map(|remaining| remaining.as_millis());
         if let Some(Ok(ms)) = remaining.map(u64::try_from) {
@@ -176,6 +185,7 @@ impl LockStatus<'_> {
         if let Some(fence) = inspection.fence {
             json.insert("fence".into(), fence.into());
         }
+
         if !inspection.others.is_empty() {
             let others = inspection.others.iter().map(|other| unescaped_label(other));
             json.insert("others".into(), others.collect());
@@ -191,6 +201,7 @@ impl LockStatus<'_> {
             });
             json.insert("waiters".into(), waiters.collect());
         }
+
         json.insert("you".into(), self.is_held_by_enclosing_tenure_run().into());
         let warnings = inspection
             .warnings

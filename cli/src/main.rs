@@ -72,6 +72,7 @@ fn run_subcommand() -> ProcessExit {
     }
 }
 
+/// Prints a usage error, the help or the version. `clap` returns all three as errors.
 fn report_help_or_usage_error(error: &clap::Error, arguments: &[OsString]) -> ProcessExit {
     // If printing fails, there is nowhere to report that failure.
     let _ = error.print();

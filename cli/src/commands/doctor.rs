@@ -189,6 +189,9 @@ const ADVICE_BY_TEXT: [(&str, &str); 5] = [
 fn check_from_connection_error(config: &Config, error: &Error) -> Check {
     let socket = connection::socket_path(config);
     let is_missing = socket.as_ref().is_some_and(|path| !path.exists());
+
+    // If the login comes from a file or a command, the advice names that source. With sentinels,
+    // a refusal can also be due to their own password.
     let concerns_login = match error {
         Error::Denied(_) => !config.has_sentinels(),
         Error::Unavailable(Reason::Failure { failure, .. }) => {
@@ -203,6 +206,8 @@ fn check_from_connection_error(config: &Config, error: &Error) -> Check {
             format!("check the login from {source}"),
         );
     }
+
+    // The errors of files and databases contain their own advice.
     if let Some((message, advice)) = message_and_advice(error) {
         let advice = match error {
             Error::Unavailable(_) if is_missing => SOCKET_ADVICE,
@@ -210,11 +215,14 @@ fn check_from_connection_error(config: &Config, error: &Error) -> Check {
         };
         return Check::fail("reach", message, advice);
     }
+
+    // Only the text identifies some errors of clusters and sentinels.
     let text = error.to_string();
     let known = ADVICE_BY_TEXT.iter().find(|(part, _)| text.contains(part));
     if let Some((_, advice)) = known {
         return Check::fail("reach", text, *advice);
     }
+
     let advice = match error {
         Error::Denied(_) if config.has_sentinels() => {
             "check the password of the servers before the @, and that of the sentinels in sentinel_password; percent-encode them"

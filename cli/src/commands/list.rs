@@ -87,6 +87,7 @@ fn list_jobs(
         .names
         .iter()
         .filter(|name| name.starts_with(args.prefix.as_bytes()));
+
     let mut jobs = Vec::new();
     let mut table = TextTable::default();
     table.add_row(Style::Bold, job_history::HEADINGS);
@@ -112,11 +113,14 @@ fn list_jobs(
             jobs.push(job);
         }
     }
+
+    // `names` still has the jobs beyond the limit.
     let is_cut = names.next().is_some();
     if args.json {
         print_json(&json!({"jobs": jobs, "more": is_cut || listed.more}))?;
         return result;
     }
+
     if jobs.is_empty() {
         report_empty(store, "no periodic jobs have run lately");
     } else {

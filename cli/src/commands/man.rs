@@ -210,6 +210,7 @@ fn render_page(command: Command) -> std::io::Result<String> {
     if is_main_page {
         man.render_subcommands_section(&mut page)?;
     }
+
     let mut last_sections = Roff::new();
     last_sections.control("SH", ["EXIT STATUS"]);
     if takes_a_command || is_main_page {
@@ -220,6 +221,7 @@ fn render_page(command: Command) -> std::io::Result<String> {
     } else {
         last_sections.text([join_lines(exit_statuses)]);
     }
+
     if has_store_option || is_main_page {
         last_sections.control("SH", ["ENVIRONMENT"]);
         add_entries(&mut last_sections, &ENVIRONMENT);
@@ -229,12 +231,14 @@ fn render_page(command: Command) -> std::io::Result<String> {
         last_sections.control("SH", ["FILES"]);
         add_entries(&mut last_sections, &FILES);
     }
+
     last_sections.control("SH", ["EXAMPLES"]);
     if command_name == "run" || is_main_page {
         add_entries(&mut last_sections, &EXAMPLES);
     } else {
         last_sections.text([bold(example.trim_start_matches("Example: "))]);
     }
+
     last_sections.to_writer(&mut page)?;
     Ok(String::from_utf8_lossy(&page).into_owned())
 }

@@ -126,6 +126,7 @@ fn release_by_force(
         inspection: inspection.as_ref(),
     };
     let is_free = status.state() == Availability::Free;
+
     // A problem with the record must not keep the lock taken, so it is reported last.
     let run = match (!keeps_run).then(|| last_run::read(locks, name)) {
         Some(Err(error @ (Error::Denied(_) | Error::Misconfigured(_)))) => {
@@ -138,10 +139,13 @@ fn release_by_force(
     if is_free && run_details.is_none() {
         return Ok((ReleaseResult::AlreadyFree, run?));
     }
+
+    // Show what will be removed. Only a user at a terminal is asked, so that scripts do not block.
     eprint!("{}{}", status.details(), run_details.unwrap_or_default());
     if io::stdin().is_terminal() && io::stderr().is_terminal() && !ask_for_confirmation(is_free) {
         return Ok((ReleaseResult::NotReleased(status.state()), None));
     }
+
     // Forget first, so that the next holder does not find the record.
     let forgotten = run.and_then(|run| match run {
         Some(run) => Ok(locks.forget(name)?.then_some(run)),

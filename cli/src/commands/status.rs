@@ -52,13 +52,17 @@ pub(crate) fn status(args: &StatusArgs) -> Result<u8, ExitError> {
         name,
         inspection: inspection.as_ref(),
     };
+
+    // Show the lock even if its history cannot be read. That error is reported last.
     let (run, history) = read_runs(&locks, name);
     let error = history.as_ref().err().cloned().map(job_history::read_error);
     let history = history.unwrap_or_default();
+
     #[cfg(feature = "postgres")]
     let id = tenure::postgres::session_lock_id(store.config(), name);
     #[cfg(not(feature = "postgres"))]
     let id: Option<i64> = None;
+
     if args.json {
         let mut fields = status.json();
         // A string, because many programs read JSON numbers with only 53 bits.
@@ -73,6 +77,7 @@ pub(crate) fn status(args: &StatusArgs) -> Result<u8, ExitError> {
         let id = id.map(|id| format!("Id:      {id}\n")).unwrap_or_default();
         let mut runs = job_history::details(&history);
         runs.extend(run.map(|run| {
+            // The history already has a line for the success.
             if run.succeeded && history.last_success.is_some() {
                 last_run::validity(&run)
             } else {
@@ -89,6 +94,7 @@ pub(crate) fn status(args: &StatusArgs) -> Result<u8, ExitError> {
             advice(&status, locks.capabilities().force_release)
         ))?;
     }
+
     match (error, args.done_within) {
         (Some(error), Some(_)) => Err(error),
         // The rights to inspect a lock are enough to show it.

@@ -47,6 +47,7 @@ pub(crate) fn wait(args: &WaitArgs) -> Result<u8, ExitError> {
     };
     let started_at = Instant::now();
     let time_left = move || limit.saturating_sub(started_at.elapsed());
+
     let config = SelectedStore::find_without_creating(&args.store)?
         .config()
         .clone();
@@ -54,6 +55,7 @@ pub(crate) fn wait(args: &WaitArgs) -> Result<u8, ExitError> {
     config.key(args.name.as_bytes())?;
     // How long the last check may take, when the time to wait is over.
     let check_timeout = connect_timeout(&config) + reply_timeout(&config);
+
     let name = args.name.clone();
     let interval = args.interval;
     let (sender, results) = channel();

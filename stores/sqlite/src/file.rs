@@ -132,10 +132,13 @@ fn set_up(conn: &Connection, table: &SqliteTable, timeout: Duration) -> Result<(
     // Without this setting, SQLite plans some statements again for each value, which takes ten times as long as executing them.
     conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true)?;
     conn.busy_timeout(timeout)?;
+
+    // SQLite silently opens a file for reading only if this user may not write to it.
     if conn.is_readonly(rusqlite::MAIN_DB)? {
         let text = error::GRANT_ACCESS;
         return Err(SetupError::Other(StoreError::new(StoreFault::Denied, text)));
     }
+
     if table.is_dotnet() {
         set_up_shared_file(conn, table)
     } else {
@@ -143,11 +146,13 @@ fn set_up(conn: &Connection, table: &SqliteTable, timeout: Duration) -> Result<(
     }
 }
 
+/// Sets up a file whose table of locks is shared with programs of the .NET library.
 fn set_up_shared_file(conn: &Connection, table: &SqliteTable) -> Result<(), SetupError> {
     // The file belongs to another program, so do not change its settings. Write only if necessary, because that can block its readers.
     if table.is_registered(conn).unwrap_or(false) {
         return Ok(());
     }
+
     conn.execute_batch("begin immediate")?;
     if conn.pragma_query_value(None, "application_id", |row| row.get::<_, i64>(0))? == APPLICATION {
         return Err(unusable(
@@ -164,6 +169,7 @@ fn set_up_shared_file(conn: &Connection, table: &SqliteTable) -> Result<(), Setu
     Ok(())
 }
 
+/// Sets up a file that belongs to Tenure. Refuses the file of another program or a newer version.
 fn set_up_own_file(conn: &Connection, table: &SqliteTable) -> Result<(), SetupError> {
     // Read all three values in one statement, because another client could create the tables between two statements.
     let (application, version, is_empty): (i64, i64, bool) = conn.query_row(
@@ -185,6 +191,7 @@ fn set_up_own_file(conn: &Connection, table: &SqliteTable) -> Result<(), SetupEr
             ));
         }
     }
+
     let mode: String =
         conn.pragma_update_and_check(None, "journal_mode", "wal", |row| row.get(0))?;
     if !mode.eq_ignore_ascii_case("wal") {
@@ -194,6 +201,7 @@ fn set_up_own_file(conn: &Connection, table: &SqliteTable) -> Result<(), SetupEr
     }
     // A crash of the system may undo the last writes. But it also ends the processes that hold the locks.
     conn.pragma_update(None, "synchronous", "normal")?;
+
     // Do not write to a file that already has its tables, because this would need room on the disk.
     if !table::is_complete(conn)? {
         conn.execute_batch("begin immediate")?;

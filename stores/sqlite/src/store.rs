@@ -36,7 +36,7 @@ pub(crate) struct Sqlite {
     /// Reads the uptime of the machine. Returns `None` if `wall` is not the clock of the system.
     uptime: fn() -> Option<Uptime>,
     open: Option<Open>,
-    /// Why the last attempt to open the file failed. Jobs that were queued after it return the same error.
+    /// Why the last attempt to open the file failed. Calls that were queued after it return the same error.
     open_error: Option<StoreError>,
 }
 

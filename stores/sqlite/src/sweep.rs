@@ -24,6 +24,7 @@ pub(crate) fn sweep(conn: &Connection, locks: &SqliteTable, now: Now) -> Result<
     for ((table, key, until_ms), before) in
         swept.chain(results::has_table(conn)?.then_some(results))
     {
+        // The table of the .NET library takes the place of this one, and is not swept.
         if table == "tenure_locks" && locks.is_dotnet() {
             continue;
         }

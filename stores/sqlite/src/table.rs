@@ -183,6 +183,9 @@ impl SqliteTable {
     ) -> Result<Record> {
         let mut record = Record::default();
         let mut is_shared = false;
+
+        // One statement returns up to three rows: the holder, the marker and the fencing token. For
+        // a shared lock, the first row stands for all holders, and has their common fencing token.
         let mut load = conn.prepare_cached(&self.load)?;
         let mut rows = load.query(params![key])?;
         while let Some(row) = rows.next()? {
@@ -207,6 +210,8 @@ impl SqliteTable {
                 }
             }
         }
+
+        // Many clients can share a lock or wait for it, so skip the rows that are not needed.
         let needed = command.and_then(|command| Some((command.tokens, only_holder(command)?)));
         record.holders = match needed {
             _ if !is_shared => record.holders,
@@ -229,12 +234,15 @@ impl SqliteTable {
             after.force_release_marker.is_some() || before.force_release_marker.is_none(),
             "only a sweep removes a marker"
         );
+
+        // Write only what has changed, because every write wakes the waiters of other processes.
         let row = row_of(after);
         match row {
             _ if row == row_of(before) => {}
             Some((token, until)) => run(conn, &self.put, params![key, token, ms(until)])?,
             None => run(conn, &self.delete, params![key])?,
         }
+
         let delete = |table: &str, token: &[u8]| {
             let delete = format!("delete from {table} where key = ?1 and value = ?2");
             run(conn, &delete, params![key, token])
@@ -257,6 +265,7 @@ impl SqliteTable {
             let most = place.sharing.max_holders();
             run(conn, put, params![key, &*place.token, until_ms, most])?;
         }
+
         let (gone, new) = changes(&before.queue, &after.queue);
         for entry in gone {
             delete("tenure_queue", &entry.token)?;
@@ -271,6 +280,7 @@ impl SqliteTable {
             let entry = params![key, &*entry.token, came_us, alive_ms, lease_ms, most];
             run(conn, put, entry)?;
         }
+
         if let Some(fence) = after.fence
             && after.fence != before.fence
         {

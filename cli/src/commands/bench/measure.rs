@@ -26,10 +26,12 @@ pub(super) fn acquire_and_release(
     max_duration: Duration,
     stop: &AtomicBool,
 ) -> Result<Measurement, ExitError> {
+    // Connect first, so that the logins are not measured.
     let mut clients_and_names = Vec::new();
     for _ in 0..client_count {
         clients_and_names.push((store.connect()?, unique_name()));
     }
+
     let bench_start = Instant::now();
     let durations = thread::scope(|scope| {
         let threads = clients_and_names.iter().map(|(locks, name)| {
@@ -44,17 +46,20 @@ pub(super) fn acquire_and_release(
                 Ok::<Histogram, Error>(durations)
             })
         });
+
         // Iterators are lazy: without `collect`, the threads would run one after the other.
         let threads = threads.collect::<Result<Vec<_>, _>>().map_err(|error| {
             stop.store(true, Relaxed);
             ExitError::no_thread(error)
         })?;
+
         let mut total = Histogram::default();
         for thread in threads {
             total.merge(&thread.join().unwrap_or(Err(Error::Closed))?);
         }
         Ok::<Histogram, ExitError>(total)
     })?;
+
     Ok(Measurement {
         title_and_json_name: ("acquire and release", "acquire_release"),
         durations,
@@ -72,9 +77,12 @@ pub(super) fn hand_over(
     let holder = store.connect()?;
     let waiter = store.connect()?;
     let name = unique_name();
+
     let bench_start = Instant::now();
     let mut durations = Histogram::default();
     thread::scope(|scope| {
+        // In each round, the waiter acquires the lock on its own thread, and reports when it got
+        // it. The thread ends when `round_sender` is dropped.
         let (round_sender, rounds) = channel::<()>();
         let (grant_sender, grants) = channel::<Result<Instant, Error>>();
         let request = waiter.lock(&name).lease(lease).wait(MAX_WAIT);
@@ -90,6 +98,8 @@ pub(super) fn hand_over(
             }
         });
         spawned.map_err(ExitError::no_thread)?;
+
+        // The holder starts a round only when it has the lock, so that the waiter must wait.
         let request = holder.lock(&name).lease(lease).wait(MAX_WAIT);
         while bench_start.elapsed() < max_duration && !stop.load(Relaxed) {
             let lock = request.clone().acquire()?;
@@ -106,6 +116,7 @@ pub(super) fn hand_over(
         }
         Ok::<(), ExitError>(())
     })?;
+
     Ok(Measurement {
         title_and_json_name: ("hand-over to a waiting client", "hand_over"),
         durations,

@@ -19,6 +19,7 @@ pub(super) fn check_encryption(config: &Config, info: Option<&StoreInfo>) -> Opt
         is_local,
         fix,
     } = find_transport(config, info, mode)?;
+
     Some(match (encryption, mode) {
         ("socket", _) => Check::ok("tls", "not needed for a Unix socket"),
         ("none", _) if is_local => Check::ok("tls", "not needed on this machine"),
@@ -41,9 +42,13 @@ pub(super) fn check_encryption(config: &Config, info: Option<&StoreInfo>) -> Opt
     })
 }
 
+/// How the client reaches the server.
 struct Transport<'a> {
+    /// `none` or `socket`. Any other value means that the connection is encrypted.
     encryption: &'a str,
+    /// Whether all known servers are on this machine.
     is_local: bool,
+    /// How to enable TLS for this kind of store.
     fix: &'static str,
 }
 
@@ -54,6 +59,7 @@ fn find_transport<'a>(
 ) -> Option<Transport<'a>> {
     Some(match config.endpoint() {
         Some(Endpoint::Tcp { host, .. }) => {
+            // The client also connects to servers that the URL does not name.
             let facts = |prefix| {
                 info.into_iter()
                     .flat_map(move |info| with_prefix(info, prefix))

@@ -15,6 +15,8 @@ pub(super) fn check_database(info: &StoreInfo) -> Vec<Check> {
     checks.extend(check_connections(info));
     checks.extend(super::writers::check(info));
     checks.extend(super::standby::check(info));
+
+    // Session locks are not stored in tables, so the remaining checks do not apply to them.
     if info.fact("locks") == Some("session") {
         checks.extend(info.fact("database").map(|name| {
             Check::ok(
@@ -26,6 +28,7 @@ pub(super) fn check_database(info: &StoreInfo) -> Vec<Check> {
         checks.push(Check::ok("persistence", text));
         return checks;
     }
+
     checks.push(check_durability(info));
     if info.fact("may_delete") == Some("no") {
         checks.push(Check::warn(
@@ -34,6 +37,7 @@ pub(super) fn check_database(info: &StoreInfo) -> Vec<Check> {
             "grant this user delete on tenure_locks, tenure_holders and tenure_queue",
         ));
     }
+
     checks.extend(info.fact("schema").map(|schema| match info.fact("other_schemas") {
         Some(others) => Check::warn(
             "schema",
@@ -42,6 +46,8 @@ pub(super) fn check_database(info: &StoreInfo) -> Vec<Check> {
         ),
         None => Check::ok("schema", schema),
     }));
+
+    // Replication and backups of the database can include the tables of the locks.
     checks.extend(check_publication(info));
     if number(info, "other_tables").is_some_and(|count| count > 0) {
         checks.push(Check::warn(
@@ -50,6 +56,8 @@ pub(super) fn check_database(info: &StoreInfo) -> Vec<Check> {
             "dump with --single-transaction, or give the locks a database of their own",
         ));
     }
+
+    // Missing notifications are the sign of a pooler, which has a second risk.
     if info.fact("notifications") == Some("no") {
         checks.push(Check::warn(
             "notifications",
@@ -65,6 +73,7 @@ pub(super) fn check_database(info: &StoreInfo) -> Vec<Check> {
     checks
 }
 
+/// A setting that decides whether a commit is on the disk before the server confirms it.
 struct DurabilitySetting {
     name: &'static str,
     safe_value: &'static str,
@@ -89,6 +98,7 @@ const DURABILITY_SETTINGS: [DurabilitySetting; 3] = [
     },
 ];
 
+/// Checks that locks survive a crash of the server. Reports only the first unsafe setting.
 fn check_durability(info: &StoreInfo) -> Check {
     let unsafe_setting = DURABILITY_SETTINGS.iter().find(|setting| {
         info.fact(setting.name)

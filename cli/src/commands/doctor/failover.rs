@@ -80,11 +80,15 @@ pub(super) fn check_primary(info: &StoreInfo, confirming: u64) -> Vec<Check> {
         ),
         _ => check_confirmations("", replicas, confirming),
     };
+
     // The server reports this number only if `min-replicas-to-write` is set.
     let good = number(info, "min_slaves_good_slaves");
     let of_server = good.map_or(0, |_| number(info, "min_replicas_to_write").unwrap_or(1));
+    // Both the server and the URL can demand replicas. The higher number counts.
     let (needed, setting) =
         (of_server, "min-replicas-to-write").max((confirming, "the URL asks for"));
+
+    // A failover turns one replica into the primary. So there must be one more than `needed`.
     let enough = enough_confirmations(replicas);
     let old_primary = match good.unwrap_or(replicas) {
         0 if needed == 0 => return vec![replication],
@@ -142,6 +146,8 @@ pub(super) fn check_sentinels(info: &StoreInfo) -> Vec<Check> {
             "unless a failover is under way, check that the sentinels reach each other: clients of two primaries take different locks",
         ),
     }));
+
+    // The URL must name enough sentinels, and all that exist.
     let count = sentinels.len();
     if count < MIN_SENTINELS {
         checks.push(Check::warn(
@@ -160,12 +166,14 @@ pub(super) fn check_sentinels(info: &StoreInfo) -> Vec<Check> {
             "name them all in the URL",
         ));
     }
+
     if checks.is_empty() {
         checks.push(Check::ok(
             "sentinels",
             format!("all {count} name the primary {primary}"),
         ));
     }
+
     if info.fact("may_wait") == Some("no") {
         checks.push(Check::warn(
             "partition",

@@ -331,6 +331,9 @@ fn check_notifications(config: &Config, probe: &Probe<'_>) -> Check {
     let notification_delay = measure_notification_delay(&config.observe(reports.clone()), probe);
     let fix = "allow +client|tracking +client|caching +get +pttl, and connect without a proxy, which may not support RESP3";
     let fix = &*probe.redis_advice(fix);
+
+    // The client reports a problem asynchronously. After a failure, wait for that report, because
+    // it names the cause.
     let notification_problem = match &notification_delay {
         Ok(_) => reports.notification_problem(),
         Err(_) => reports.wait_for_notification_problem(),
@@ -352,9 +355,11 @@ fn check_notifications(config: &Config, probe: &Probe<'_>) -> Check {
     }
 }
 
+/// Returns the time from the release of a lock until a waiting client with `config` has it.
 fn measure_notification_delay(config: &Config, probe: &Probe<'_>) -> Result<Duration, Error> {
     let waiting_client = connect_config(config)?;
     let lock = probe.request().acquire()?;
+
     let waiting_request = waiting_client
         .lock(&probe.name)
         .lease(LEASE)
@@ -366,6 +371,7 @@ fn measure_notification_delay(config: &Config, probe: &Probe<'_>) -> Result<Dura
     });
     let no_thread = |error| Reason::Input(ExitError::no_thread(error).text.into());
     let waiter = waiter.map_err(|error| Error::Misconfigured(no_thread(error)))?;
+
     // Give `waiting_client` time to start waiting for the lock.
     thread::sleep(Duration::from_millis(100));
     let released_at = Instant::now();

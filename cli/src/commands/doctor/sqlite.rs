@@ -16,6 +16,7 @@ pub(super) fn check_sqlite_file(info: &StoreInfo) -> Vec<Check> {
     let version = info.fact("sqlite_version").unwrap_or_default();
     let mode = info.fact("file_mode").unwrap_or_default();
     let mut checks = vec![Check::ok("version", format!("SQLite {version}"))];
+
     // The last digit of the mode contains the permissions of other users.
     checks.push(match mode.chars().last() {
         Some('2' | '3' | '6' | '7') => Check::warn(
@@ -32,6 +33,7 @@ pub(super) fn check_sqlite_file(info: &StoreInfo) -> Vec<Check> {
             "mount the folder that contains the file",
         ));
     }
+
     checks.push(match info.fact("journal_mode") {
         Some("wal") => Check::ok("journal", "write-ahead log"),
         other => Check::warn(
@@ -43,6 +45,7 @@ pub(super) fn check_sqlite_file(info: &StoreInfo) -> Vec<Check> {
             "set journal_mode to wal while no process uses the file",
         ),
     });
+
     let free_bytes = info
         .fact("free_bytes")
         .and_then(|bytes| bytes.parse::<u64>().ok());
@@ -57,6 +60,8 @@ pub(super) fn check_sqlite_file(info: &StoreInfo) -> Vec<Check> {
         }
         Check::ok("space", text)
     }));
+
+    // The store reports a jump of the clock only if locks were held at that time.
     let clock_step_us = info
         .fact("clock_step_us")
         .and_then(|us| us.parse::<i64>().ok());
@@ -72,6 +77,7 @@ pub(super) fn check_sqlite_file(info: &StoreInfo) -> Vec<Check> {
         }
         None => Check::ok("clock", "no jumps while locks were held"),
     });
+
     checks.push(Check::ok("persistence", "locks survive a restart"));
     checks
 }
