@@ -158,9 +158,10 @@ impl Capabilities {
     /// Sets whether the server sends notifications. Call this after the reply to `CLIENT TRACKING`, and whenever notifications turn out to
     /// be unreliable.
     pub fn set_tracking(&mut self, is_tracking: bool) {
-        self.tracking = match is_tracking {
-            true => Tracking::On,
-            false => Tracking::Off,
+        self.tracking = if is_tracking {
+            Tracking::On
+        } else {
+            Tracking::Off
         };
     }
 

@@ -165,15 +165,17 @@ impl LeaseConfig {
             return Err(ConfigError::Margin { margin, lease });
         }
         let validity = lease - margin;
-        let renew_every = match (self.renew, self.renew_every) {
-            (false, _) => Duration::ZERO,
-            (true, Some(every)) => every,
-            (true, None) => lease / 5,
+        let renew_every = match self.renew_every {
+            _ if !self.renew => Duration::ZERO,
+            Some(every) => every,
+            None => lease / 5,
         };
-        let give_up_after = self.give_up_after.unwrap_or(match self.renew {
-            true => lease * 2 / 3,
-            false => validity.saturating_sub(margin),
-        });
+        let default_give_up_after = if self.renew {
+            lease * 2 / 3
+        } else {
+            validity.saturating_sub(margin)
+        };
+        let give_up_after = self.give_up_after.unwrap_or(default_give_up_after);
         let is_in_order = renew_every < give_up_after && give_up_after < validity;
         if !is_in_order || (self.renew && renew_every.is_zero()) {
             return Err(ConfigError::Intervals {
@@ -220,9 +222,10 @@ impl Replicas {
     pub fn check(self, lease: Duration) -> Result<(), ConfigError> {
         let is_in_range = (1..=replicas::MAX_REPLICAS).contains(&self.count) && self.within_ms > 0;
         let replicas = self;
-        match is_in_range && self.within() < lease / 4 {
-            true => Ok(()),
-            false => Err(ConfigError::Replicas { replicas, lease }),
+        if is_in_range && self.within() < lease / 4 {
+            Ok(())
+        } else {
+            Err(ConfigError::Replicas { replicas, lease })
         }
     }
 }

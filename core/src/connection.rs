@@ -241,7 +241,8 @@ impl<T: Copy> Connection<T> {
     }
 
     pub(crate) fn set_credentials(&mut self, user: Option<&str>, password: &str) {
-        (self.config.user, self.config.password) = (user.map(Into::into), Some(password.into()));
+        self.config.user = user.map(Into::into);
+        self.config.password = Some(password.into());
     }
 
     /// Logs in again. Call this only if the connection is ready.
@@ -288,9 +289,10 @@ impl<T: Copy> Connection<T> {
     // It has two callers: for a single server, and for the nodes of a router.
     #[cfg_attr(not(target_os = "none"), inline(always))]
     pub fn poll(&mut self) -> Result<Option<Incoming<'_, T>>, ConnectionFault> {
-        match self.received.has_remaining() {
-            true => self.poll_frame(),
-            false => Ok(None),
+        if self.received.has_remaining() {
+            self.poll_frame()
+        } else {
+            Ok(None)
         }
     }
 

@@ -19,7 +19,8 @@ pub(crate) fn write(number: u64, out: &mut [u8; BUFFER_LEN]) -> usize {
     if number < HUNDRED_MILLION {
         return write_leading_digits(number as u32, out);
     }
-    let (high, low) = (number / HUNDRED_MILLION, (number % HUNDRED_MILLION) as u32);
+    let high = number / HUNDRED_MILLION;
+    let low = (number % HUNDRED_MILLION) as u32;
     let len = if high < HUNDRED_MILLION {
         write_leading_digits(high as u32, out)
     } else {

@@ -82,8 +82,8 @@ impl MemoryStore {
             // This store has no settings to report.
             QueryStep::StoreInfo => QueryReply::StoreInfo(StoreFacts::default()),
             QueryStep::ForceRelease(release) => {
-                let (by, expected_token) =
-                    (&release.released_by, release.expected_token.as_deref());
+                let by = &release.released_by;
+                let expected_token = release.expected_token.as_deref();
                 let record = self.records.get_mut(&release.key);
                 let token =
                     record.and_then(|record| record.force_release(unix_us, by, expected_token));

@@ -128,10 +128,13 @@ impl Names {
     /// ```
     pub fn name_of(&self, key: &[u8]) -> Option<Vec<u8>> {
         let escaped = key.strip_prefix(self.prefix.as_bytes())?;
-        let name = match self.uses_plain_keys {
-            true if self.is_helper_key(escaped) => return None,
-            true => escaped.to_vec(),
-            false => unescape(escaped)?,
+        if self.uses_plain_keys && self.is_helper_key(escaped) {
+            return None;
+        }
+        let name = if self.uses_plain_keys {
+            escaped.to_vec()
+        } else {
+            unescape(escaped)?
         };
         (1..=MAX_NAME_LENGTH).contains(&name.len()).then_some(name)
     }

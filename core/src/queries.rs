@@ -513,9 +513,10 @@ impl Queries {
     /// transmit buffer. It must return `false` if any byte of these commands has been sent.
     pub fn close(&mut self, mut withdraw: impl FnMut(QueryId) -> bool) {
         while let Some((&id, _)) = self.pending.first_key_value() {
-            let failure = match self.is_unanswered_force_release(id, withdraw(id)) {
-                true => Failure::OutcomeUnknown,
-                false => Failure::Closed,
+            let failure = if self.is_unanswered_force_release(id, withdraw(id)) {
+                Failure::OutcomeUnknown
+            } else {
+                Failure::Closed
             };
             self.finish_with_error(id, failure, &[]);
         }

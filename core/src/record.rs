@@ -255,9 +255,10 @@ impl Record {
             (Some(_), None) => false,
         };
         if is_reserved || (comes_first && self.has_room(command.sharing)) {
-            let reply = match command.sharing.is_shared() {
-                true => self.grant_shared(now, command, attempt),
-                false => self.grant(now, command, attempt),
+            let reply = if command.sharing.is_shared() {
+                self.grant_shared(now, command, attempt)
+            } else {
+                self.grant(now, command, attempt)
             };
             if let Reply::Granted { .. } = reply {
                 if entry.is_some() {
@@ -348,10 +349,11 @@ impl Record {
                     self.holders.retain(|holder| holder.until > now);
                 }
                 let had_own_token = was_held || had_unanswered_token || was_reserved;
-                match self.holders.is_empty() {
-                    false if was_shared => self.grant_shared_lock_to_waiters(now),
-                    true if was_shared || had_own_token => self.hand_over_to_first_waiter(now),
-                    _ => {}
+                let is_free = self.holders.is_empty();
+                if is_free && (was_shared || had_own_token) {
+                    self.hand_over_to_first_waiter(now);
+                } else if was_shared {
+                    self.grant_shared_lock_to_waiters(now);
                 }
             }
         }
@@ -434,7 +436,8 @@ impl Record {
         // Hide the other holders of a shared lock. If the client saw them, it would wrongly conclude that one of them had overwritten the
         // client's token.
         if self.is_shared() && command.sharing.is_shared() {
-            (state.holder, state.remaining) = (KeyHolder::Nobody, None);
+            state.holder = KeyHolder::Nobody;
+            state.remaining = None;
         }
         state
     }

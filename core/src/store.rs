@@ -265,9 +265,10 @@ impl<'a> TokenFactory<'a> {
     #[cfg_attr(not(target_os = "none"), inline(always))]
     pub(crate) fn write_token(&self, token: &mut Token, attempt: u32) {
         let (time_ms, secret) = self.time_and_secret(attempt);
-        let kind = match self.is_fenced {
-            true => TokenKind::Fenced,
-            false => TokenKind::Unfenced,
+        let kind = if self.is_fenced {
+            TokenKind::Fenced
+        } else {
+            TokenKind::Unfenced
         };
         token.write(kind, self.names.label(), time_ms, secret, attempt);
     }
@@ -292,7 +293,8 @@ impl<'a> TokenFactory<'a> {
     /// That happens if a command is executed again after it was refused.
     pub(crate) fn recognize(&self, token: &[u8]) -> Option<(TokenParts, bool)> {
         let parsed = Token::parse(token)?;
-        let (attempt, time_ms) = (parsed.attempt, parsed.requested_at_ms.unwrap_or(0));
+        let attempt = parsed.attempt;
+        let time_ms = parsed.requested_at_ms.unwrap_or(0);
         let (known_ms, &secret) = self.time_and_secret(attempt);
         let is_forgotten = known_ms == self.requested_at_ms
             && known_ms < time_ms
@@ -399,7 +401,8 @@ struct OwnedTokenFactory {
 impl Command<'_> {
     /// Returns an owned copy of the command.
     pub fn to_owned(&self) -> OwnedCommand {
-        let (mut owned_attempts, mut owned_next) = (Box::default(), None);
+        let mut owned_attempts = Box::default();
+        let mut owned_next = None;
         let action = match self.action {
             Action::Acquire { attempt, queue } => Action::Acquire { attempt, queue },
             Action::Swap {

@@ -6,13 +6,12 @@ use crate::resp::{Arg, Value};
 
 /// Passes the arguments of `WAIT n ms` or `WAITAOF 1 n ms` to `on_command`.
 pub(super) fn build_wait_command(replicas: Replicas, mut on_command: impl FnMut(&[Arg<'_>])) {
-    let (count, ms) = (
-        Arg::Int(u64::from(replicas.count)),
-        Arg::Int(u64::from(replicas.within_ms)),
-    );
-    match replicas.on_disk {
-        false => on_command(&["WAIT".into(), count, ms]),
-        true => on_command(&["WAITAOF".into(), Arg::Int(1), count, ms]),
+    let count = Arg::Int(u64::from(replicas.count));
+    let ms = Arg::Int(u64::from(replicas.within_ms));
+    if replicas.on_disk {
+        on_command(&["WAITAOF".into(), Arg::Int(1), count, ms]);
+    } else {
+        on_command(&["WAIT".into(), count, ms]);
     }
 }
 
@@ -21,9 +20,10 @@ pub(super) fn build_wait_command(replicas: Replicas, mut on_command: impl FnMut(
 /// Send `WAIT` on the same connection as the write. On another connection, `WAIT` can report success before the replicas have the write.
 pub(super) fn parse_confirmation(replicas: Replicas, reply: &Value<'_>) -> Option<Failure> {
     let number_at = |at: usize| reply.as_items()?.iter().nth(at)?.as_int();
-    let (primary_count, replica_count) = match replicas.on_disk {
-        false => (Some(1), reply.as_int()),
-        true => (number_at(0), number_at(1)),
+    let (primary_count, replica_count) = if replicas.on_disk {
+        (number_at(0), number_at(1))
+    } else {
+        (Some(1), reply.as_int())
     };
     let confirmed_count = u8::try_from(replica_count.unwrap_or(0).clamp(0, 255)).unwrap_or(0);
     if primary_count.is_some_and(|primary_count| primary_count > 0)

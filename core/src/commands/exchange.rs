@@ -97,7 +97,9 @@ impl Exchange {
         let is_waiting_request = op.waits && (exchange.may_join_fair_queue() || form.reads_ttl());
         let needs_subscription = is_waiting_request || form == CommandForm::ReadAndSubscribe;
         exchange.subscribes = needs_subscription && capabilities.is_tracking();
-        exchange.replicas = op.replicas.filter(|_| exchange.writes());
+        if op.replicas.is_some() && exchange.writes() {
+            exchange.replicas = op.replicas;
+        }
         exchange
     }
 
@@ -121,7 +123,9 @@ impl Exchange {
         capabilities: &mut Capabilities,
         partial_reply: &mut PartialReply,
     ) -> Option<Exchange> {
-        let (exchange, value, sent_at) = (reply.tag.borrow(), reply.value, reply.sent_at);
+        let exchange = reply.tag.borrow();
+        let value = reply.value;
+        let sent_at = reply.sent_at;
         // Fast path: most operations need only one command, which succeeds, so there are no replies to combine.
         if !exchange.subscribes && exchange.replicas.is_none() {
             let mut reader = ReplyReader {
@@ -148,7 +152,10 @@ impl Exchange {
         }
         // Send no follow-up commands if the lease is no longer waiting for this operation.
         let mut op = exchange.op;
-        let form = next_form.filter(|_| leases.awaits_reply(&op))?;
+        let form = next_form?;
+        if !leases.awaits_reply(&op) {
+            return None;
+        }
         op.fair = leases.lease(op.id).is_some_and(Lease::is_fair);
         Some(Exchange::with_command_form(capabilities, op, form))
     }

@@ -50,10 +50,11 @@ pub(super) fn server_info(
         protocol: 3,
         ..ServerInfo::default()
     };
-    let (mut mode, mut is_dragonfly) = (None, false);
     let (Value::Map(fields) | Value::Array(fields)) = *reply else {
         return Ok(info);
     };
+    let mut mode = None;
+    let mut is_dragonfly = false;
     for (key, value) in fields.pairs() {
         match key.as_bytes() {
             Some(b"server") => {

@@ -86,7 +86,8 @@ impl<T: Copy> Connection<T> {
             let end = requests.queue[index].end_position;
             if requests.queue[index].tag.as_ref().is_some_and(&is_match) {
                 requests.queue.remove(index);
-                let (offset, len) = (start - requests.first_unsent_offset, end - start);
+                let offset = start - requests.first_unsent_offset;
+                let len = end - start;
                 requests.unsent.remove(offset as usize, len as usize);
                 for later in requests.queue.range_mut(index..) {
                     later.end_position -= len;
@@ -195,8 +196,10 @@ impl<T: Copy> Requests<T> {
         &mut self,
         value: Value<'a>,
     ) -> Result<Option<Incoming<'a, T>>, ConnectionFault> {
-        let is_expected = self.expects_reply();
-        let first = self.queue.front_mut().filter(|_| is_expected);
+        if !self.expects_reply() {
+            return Err(ConnectionFault::UnexpectedReply);
+        }
+        let first = self.queue.front_mut();
         let first = first.ok_or(ConnectionFault::UnexpectedReply)?;
         first.remaining_replies = first.remaining_replies.saturating_sub(1);
         let answered = *first;

@@ -107,7 +107,8 @@ impl Token {
         let time_len = decimal::write(at_ms, time_buffer);
         after_head[time_len] = b':';
         let label_bytes = &label.as_bytes()[..label.len().min(MAX_LABEL_LENGTH)];
-        let (start, end) = (time_len + 1, time_len + 1 + label_bytes.len());
+        let start = time_len + 1;
+        let end = start + label_bytes.len();
         after_head[start..end].copy_from_slice(label_bytes);
         let tail: &mut [u8; MAX_LEN_AFTER_LABEL] =
             after_head[end..].first_chunk_mut().expect(HAS_ROOM);

@@ -126,7 +126,8 @@ impl LockInfo {
     pub(crate) fn set_queue(&mut self, queue: &QueueInfo) {
         let waiters = queue.waiters.iter().filter_map(|token| Token::parse(token));
         let waiters = waiters.map(|token| (token.label.into(), token.requested_at_ms));
-        (self.waiters, self.limit) = (waiters.collect(), queue.limit);
+        self.waiters = waiters.collect();
+        self.limit = queue.limit;
     }
 
     /// Returns the information about a key that exists. If the key has no token, its value is not a string. The holders are listed in the
@@ -142,7 +143,11 @@ impl LockInfo {
         info.other_holders = others.collect();
         // A token shows whether the holder has a fence, but does not contain the fence.
         let kind = first.and_then(Token::parse).map(|token| token.kind);
-        info.fence = key.fence.filter(|_| kind == Some(TokenKind::Fenced));
+        info.fence = if kind == Some(TokenKind::Fenced) {
+            key.fence
+        } else {
+            None
+        };
         info.remaining = key.remaining;
         if key.remaining.is_none() && !has_session_locks {
             info.warnings.push(Warning::NeverExpires);

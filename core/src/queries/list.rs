@@ -81,7 +81,9 @@ impl ListProgress {
     pub(super) fn next_step(&mut self) -> Option<QueryStep> {
         if self.unread_keys.is_empty() {
             let servers = &mut self.servers;
-            servers.current += usize::from(self.cursor == 0);
+            if self.cursor == 0 {
+                servers.current += 1;
+            }
             let has_next_page = self.cursor != 0 || servers.current < servers.count;
             return (has_next_page && !self.has_more).then(|| self.scan_step());
         }

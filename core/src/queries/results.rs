@@ -37,8 +37,10 @@ impl ResultChange {
 
     /// Returns a change that removes the result, whoever holds the lock. Like a forced release, it is never sent twice.
     pub fn forget() -> ResultChange {
-        let (token, value) = (None, None);
-        ResultChange { token, value }
+        ResultChange {
+            token: None,
+            value: None,
+        }
     }
 }
 

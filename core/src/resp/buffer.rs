@@ -61,7 +61,8 @@ impl Buffer {
     /// Removes all bytes.
     #[inline]
     pub(crate) fn clear(&mut self) {
-        (self.start, self.end) = (0, 0);
+        self.start = 0;
+        self.end = 0;
     }
 
     /// Removes `count` bytes, starting at `index`.
@@ -86,7 +87,8 @@ impl Buffer {
             self.memory.resize(needed.max(2 * self.memory.len()), 0);
         }
         self.memory.copy_within(self.start..self.end, 0);
-        (self.start, self.end) = (0, count);
+        self.start = 0;
+        self.end = count;
     }
 
     #[cfg(test)]

@@ -24,12 +24,15 @@ pub(super) fn parse(line: &[u8]) -> Option<f64> {
 
 fn parse_unsigned(text: &[u8]) -> Option<f64> {
     let mut parts = text.splitn(2, |byte| matches!(byte, b'e' | b'E'));
-    let (number, exponent) = (parts.next()?, parts.next().map_or(Some(0), parse_exponent)?);
+    let number = parts.next()?;
+    let exponent = parts.next().map_or(Some(0), parse_exponent)?;
     let mut parts = number.splitn(2, |byte| *byte == b'.');
-    let (whole, fraction) = (parts.next()?, parts.next().unwrap_or_default());
+    let whole = parts.next()?;
+    let fraction = parts.next().unwrap_or_default();
     // The lowest limb is the first.
     let mut limbs = [0; FRACTION + WHOLE];
-    let (mut is_too_large, mut is_cut) = (false, false);
+    let mut is_too_large = false;
+    let mut is_cut = false;
     let mut place = exponent + (9 * FRACTION + whole.len()) as i64;
     for byte in whole.iter().chain(fraction) {
         let digit = char::from(*byte).to_digit(10)?;
@@ -40,11 +43,13 @@ fn parse_unsigned(text: &[u8]) -> Option<f64> {
             _ => is_too_large |= digit > 0,
         }
     }
-    Some(match is_too_large {
-        true => f64::INFINITY,
-        false if is_zero(&limbs) => 0.0,
-        false => round(&mut limbs, is_cut),
-    })
+    if is_too_large {
+        Some(f64::INFINITY)
+    } else if is_zero(&limbs) {
+        Some(0.0)
+    } else {
+        Some(round(&mut limbs, is_cut))
+    }
 }
 
 fn parse_exponent(text: &[u8]) -> Option<i64> {
@@ -65,7 +70,9 @@ fn round(limbs: &mut [u32; FRACTION + WHOLE], mut is_cut: bool) -> f64 {
     while whole(limbs) >= 1 << 54 || !is_zero(&limbs[FRACTION + 2..]) {
         let mut rest = 0;
         for limb in limbs.iter_mut().rev() {
-            (*limb, rest) = ((rest * BASE + *limb) / 2, *limb % 2);
+            let halved = (rest * BASE + *limb) / 2;
+            rest = *limb % 2;
+            *limb = halved;
         }
         is_cut |= rest > 0;
         exponent += 1;
@@ -74,11 +81,13 @@ fn round(limbs: &mut [u32; FRACTION + WHOLE], mut is_cut: bool) -> f64 {
         let mut carry = 0;
         for limb in limbs.iter_mut() {
             let doubled = 2 * *limb + carry;
-            (*limb, carry) = (doubled % BASE, doubled / BASE);
+            *limb = doubled % BASE;
+            carry = doubled / BASE;
         }
         exponent -= 1;
     }
-    let (kept, has_half) = (whole(limbs) / 2, whole(limbs) % 2 == 1);
+    let kept = whole(limbs) / 2;
+    let has_half = whole(limbs) % 2 == 1;
     let rounds_up = has_half && (is_cut || !is_zero(&limbs[..FRACTION]) || kept % 2 == 1);
     // The highest of the 53 bits is not stored. It adds one to the exponent instead.
     let bits = (exponent << 52) + kept + u64::from(rounds_up);

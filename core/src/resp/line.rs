@@ -39,7 +39,11 @@ pub(super) fn parse_double(line: &[u8]) -> Option<f64> {
     let has_point_before_exponent = line.windows(2).any(|pair| matches!(pair, b".e" | b".E"));
     let is_number =
         is_digit(without_sign(line).first()) && is_digit(line.last()) && !has_point_before_exponent;
-    parse_f64(line).filter(|_| is_inf_or_nan || is_number)
+    if is_inf_or_nan || is_number {
+        parse_f64(line)
+    } else {
+        None
+    }
 }
 
 #[cfg(test)]

@@ -208,13 +208,16 @@ impl Scanner {
     fn scan_frame(&mut self, bytes: &[u8]) -> Result<usize, StopReason> {
         while self.depth > 0 || self.remaining_values[0] > 0 {
             self.scan_value(bytes)?;
-            (self.value_start, self.payload_start) = (self.position, None);
+            self.value_start = self.position;
+            self.payload_start = None;
             while self.depth > 0 && self.remaining_values[usize::from(self.depth)] == 0 {
                 self.depth -= 1;
             }
         }
         self.is_first_frame = false;
-        (self.value_start, self.elements, self.remaining_values[0]) = (0, 0, 1);
+        self.value_start = 0;
+        self.elements = 0;
+        self.remaining_values[0] = 1;
         Ok(core::mem::take(&mut self.position))
     }
 
@@ -277,10 +280,12 @@ impl Scanner {
         }
         self.position += searched_len;
         if self.position > max_end {
-            return Err(Some(match max_end == start.saturating_add(line) {
-                true => ProtocolError::LineTooLong { limit: line },
-                false => ProtocolError::FrameTooLong { limit: frame },
-            }));
+            let error = if max_end == start.saturating_add(line) {
+                ProtocolError::LineTooLong { limit: line }
+            } else {
+                ProtocolError::FrameTooLong { limit: frame }
+            };
+            return Err(Some(error));
         }
         let text = bytes.get(start..self.position).unwrap_or_default();
         self.scan_line_end(bytes)?;
@@ -304,7 +309,8 @@ impl Scanner {
         if end > limit.saturating_sub(2) {
             return Err(ProtocolError::FrameTooLong { limit });
         }
-        (self.payload_start, self.position) = (Some(self.position), end);
+        self.payload_start = Some(self.position);
+        self.position = end;
         Ok(())
     }
 

@@ -52,8 +52,10 @@ impl ReplyReader<'_> {
         remaining_replies: u8,
         partial_reply: &mut PartialReply,
     ) -> Option<CommandForm> {
-        let (exchange, details) = (self.exchange, &mut partial_reply.details);
-        let (id, value) = (exchange.op.id, &value);
+        let exchange = self.exchange;
+        let details = &mut partial_reply.details;
+        let id = exchange.op.id;
+        let value = &value;
         let confirmation_replies = u8::from(exchange.replicas.is_some());
         // Recognize the reply to `CLIENT CACHING YES` by its position: that command is followed by exactly one read and an optional `WAIT`.
         if exchange.subscribes && remaining_replies == 1 + confirmation_replies {
@@ -66,24 +68,28 @@ impl ReplyReader<'_> {
             return None;
         }
         let reads_ttl = exchange.form.reads_ttl();
-        let mut earlier_reply = partial_reply.parsed_reply.take().map(|(reply, _)| reply);
-        let parsed_reply = if let Some(parsed_reply) = earlier_reply.take_if(|_| !reads_ttl) {
-            // An earlier reply contained the result of the operation. The current reply belongs to a later command: either `WAIT`, or the
-            // `GET` that subscribes to the key.
-            if exchange.subscribes && remaining_replies == confirmation_replies {
-                self.handle_subscription_reply(value, &parsed_reply, details);
+        let earlier_reply = partial_reply.parsed_reply.take().map(|(reply, _)| reply);
+        let parsed_reply = match earlier_reply {
+            Some(parsed_reply) if !reads_ttl => {
+                // An earlier reply contained the result of the operation. The current reply belongs to a later command: either `WAIT`, or the
+                // `GET` that subscribes to the key.
+                if exchange.subscribes && remaining_replies == confirmation_replies {
+                    self.handle_subscription_reply(value, &parsed_reply, details);
+                }
+                match remaining_replies {
+                    0 => self.handle_replica_confirmation(parsed_reply, value, sent_at),
+                    _ => parsed_reply,
+                }
             }
-            match remaining_replies {
-                0 => self.handle_replica_confirmation(parsed_reply, value, sent_at),
-                _ => parsed_reply,
-            }
-        } else {
-            if let Some(text) = value.error() {
-                self.leases.set_error_text(id, text);
-            }
-            match reads_ttl && remaining_replies == 0 {
-                true => self.handle_ttl(earlier_reply, value, details),
-                false => self.parse_reply(*value, remaining_replies, details)?,
+            earlier_reply => {
+                if let Some(text) = value.error() {
+                    self.leases.set_error_text(id, text);
+                }
+                if reads_ttl && remaining_replies == 0 {
+                    self.handle_ttl(earlier_reply, value, details)
+                } else {
+                    self.parse_reply(*value, remaining_replies, details)?
+                }
             }
         };
         if remaining_replies == 0 {
@@ -202,10 +208,10 @@ impl ReplyReader<'_> {
             // The key still contains this request's token, so subscribe to changes of the key now. The client checks the token first to
             // avoid subscribing to a deleted key. The server would keep such a subscription until somebody writes the key again.
             (CheckForLoss, Value::Bulk(token)) if self.expects_token(token) => {
-                match self.capabilities.is_tracking() {
-                    true => return Resend(ReadAndSubscribe),
-                    false => expected_holder,
+                if self.capabilities.is_tracking() {
+                    return Resend(ReadAndSubscribe);
                 }
+                expected_holder
             }
             // An acquire script returns 0 if the key has the wrong Redis data type. Ask the server which type the key has.
             (_, Value::Int(0)) if is_script && is_acquire => return Resend(ReadKeyType),
@@ -361,8 +367,10 @@ impl ReplyReader<'_> {
         value: &Value<'_>,
         sent_at: Tick,
     ) -> ParsedReply {
-        let is_granted = matches!(reply, ParsedReply::Reply(Reply::Granted { .. }));
-        let Some(replicas) = self.exchange.replicas.filter(|_| is_granted) else {
+        if !matches!(reply, ParsedReply::Reply(Reply::Granted { .. })) {
+            return reply;
+        }
+        let Some(replicas) = self.exchange.replicas else {
             return reply;
         };
         let text = value.error().unwrap_or_default();
@@ -430,7 +438,8 @@ impl ReplyReader<'_> {
         parsed_reply: ParsedReply,
         details: &ReplyDetails,
     ) -> Option<CommandForm> {
-        let (exchange @ Exchange { op, form, .. }, now) = (*self.exchange, self.now);
+        let exchange @ Exchange { op, form, .. } = *self.exchange;
+        let now = self.now;
         let mut reply = match parsed_reply {
             ParsedReply::Reply(reply) => reply,
             Resend(form) => return Some(form),
