@@ -68,9 +68,10 @@ struct Input<'a> {
 impl Url {
     pub(crate) fn parse(text: &str, environment: Environment<'_>) -> Result<Url, Error> {
         let parse = |text: &str| {
-            let (scheme, rest) = match pairs::is_libpq(text) {
-                true => ("postgres", text),
-                false => schemes::split(text),
+            let (scheme, rest) = if pairs::is_libpq(text) {
+                ("postgres", text)
+            } else {
+                schemes::split(text)
             };
             let scheme = scheme.to_ascii_lowercase();
             let (store, scheme) = schemes::find(&scheme).ok_or_else(|| hints::explain(text))?;

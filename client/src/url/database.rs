@@ -4,7 +4,7 @@ use std::fmt;
 
 use super::pairs::{self, Pair};
 use super::parameters::{self, Meaning, Table};
-use super::settings::{Settings, meaning_of};
+use super::settings::{Settings, Strictness, meaning_of};
 use super::text::{decode_leniently, encode, parse_port, refuse_invisible, split_port};
 use super::{StoreLocation, Url, kinds};
 
@@ -129,11 +129,12 @@ impl<'a> Parts<'a> {
 
     /// Reads the parameters.
     pub(super) fn settings(&self, tables: &[Table]) -> Result<Settings, String> {
-        let settings = Settings::read(&self.pairs, tables, false).map_err(|error| {
+        let settings = Settings::read(&self.pairs, tables, Strictness::Lenient).map_err(|error| {
             // In `postgres://user:abc?def@host`, the `?` is probably a part of the password.
-            match !self.address.contains('@') && self.pairs.iter().any(Pair::has_at_sign) {
-                true => "the URL has an `@` after a `?`; write %3F for a `?` in the password, and %40 for an `@` in a parameter".into(),
-                false => error,
+            if !self.address.contains('@') && self.pairs.iter().any(Pair::has_at_sign) {
+                "the URL has an `@` after a `?`; write %3F for a `?` in the password, and %40 for an `@` in a parameter".into()
+            } else {
+                error
             }
         })?;
         match settings.get("mode") {
@@ -163,12 +164,14 @@ impl<'a> Parts<'a> {
             .filter(|pair| !is_own(pair))
             .map(write)
             .collect();
-        let (scheme, address) = (self.scheme, self.address);
+        let scheme = self.scheme;
+        let address = self.address;
         let url = DatabaseUrl {
             kind,
-            url: match others.is_empty() {
-                true => format!("{scheme}://{address}"),
-                false => format!("{scheme}://{address}?{}", others.join("&")),
+            url: if others.is_empty() {
+                format!("{scheme}://{address}")
+            } else {
+                format!("{scheme}://{address}?{}", others.join("&"))
             },
             shown: format!("{scheme}://{}", place.replace(char::is_control, "?")),
             settings: settings.clone(),
@@ -188,7 +191,11 @@ pub(super) fn parse_other(kind: &'static str, text: &str) -> Result<Url, String>
         .pairs
         .iter()
         .filter(|pair| meaning_of(pair, tables).is_some());
-    let settings = Settings::read(&own.cloned().collect::<Vec<_>>(), tables, true)?;
+    let settings = Settings::read(
+        &own.cloned().collect::<Vec<_>>(),
+        tables,
+        Strictness::Strict,
+    )?;
     // Only the address of a URL is safe to show. With an `@` after the `?`, even that may be the start of a password.
     let place = parts.address.rsplit('@').next().unwrap_or_default();
     let is_ambiguous = !text.contains("://")
@@ -207,13 +214,21 @@ pub(super) fn split_address(address: &str) -> Result<(&str, &str, &str), String>
     let (authority, path) = address.split_once('/').unwrap_or((address, ""));
     let (login, hosts) = authority.rsplit_once('@').unwrap_or(("", authority));
     let database = path.trim_end_matches('/');
-    Err(match () {
-        () if address.contains('#') => "the URL contains `#`; remove a comment, or write `#` in a user or password as %23",
-        () if path.contains('@') => "the URL has a `/` before its `@`; write `/` in a user or password as %2F, and `@` as %40",
-        () if database.contains('/') => "the URL has text after its database; write a `?` before the parameters",
-        () => return Ok((login, hosts, database)),
+    if address.contains('#') {
+        return Err(
+            "the URL contains `#`; remove a comment, or write `#` in a user or password as %23"
+                .into(),
+        );
     }
-    .to_owned())
+    if path.contains('@') {
+        return Err("the URL has a `/` before its `@`; write `/` in a user or password as %2F, and `@` as %40".into());
+    }
+    if database.contains('/') {
+        return Err(
+            "the URL has text after its database; write a `?` before the parameters".into(),
+        );
+    }
+    Ok((login, hosts, database))
 }
 
 /// Takes the user, the password and the database from the address of a URL, unless parameters have set them.
@@ -309,9 +324,10 @@ pub(super) fn store_hosts(settings: &mut Settings, hosts: &[Host], default_port:
     );
     let shown = list(&|(name, port)| {
         let port = port.map(|port| format!(":{port}")).unwrap_or_default();
-        match name.contains([':', '/']) {
-            true => format!("[{name}]{port}"),
-            false => format!("{name}{port}"),
+        if name.contains([':', '/']) {
+            format!("[{name}]{port}")
+        } else {
+            format!("{name}{port}")
         }
     });
     let database = settings.get("database").map(|name| format!("/{name}"));

@@ -32,9 +32,10 @@ pub(super) fn parse(input: &Input<'_>) -> Result<Url, String> {
             "the URL lacks a host; write etcd://HOST, or etcd://A,B,C for several members".into(),
         );
     }
-    let default = match tls_mode::has_details(&settings) {
-        true => TlsMode::VerifyFull,
-        false => TlsMode::Off,
+    let default = if tls_mode::has_details(&settings) {
+        TlsMode::VerifyFull
+    } else {
+        TlsMode::Off
     };
     if tls_mode::resolve(&mut settings, default)? == TlsMode::Prefer {
         return Err(

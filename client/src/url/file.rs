@@ -1,6 +1,6 @@
 //! The URLs of SQLite files.
 
-use super::settings::Settings;
+use super::settings::{Settings, Strictness};
 use super::text::{decode, refuse_invisible};
 use super::{Input, StoreLocation, Url, pairs, parameters};
 
@@ -20,7 +20,7 @@ pub(super) fn parse(input: &Input<'_>) -> Result<Url, String> {
         ));
     }
     let pairs = pairs::of_query(query)?;
-    let settings = Settings::read(&pairs, parameters::SQLITE, true)?;
+    let settings = Settings::read(&pairs, parameters::SQLITE, Strictness::Strict)?;
     let uri = match settings.get("uri") {
         _ if input.scheme == "file" => Some(path),
         // SQLAlchemy writes three slashes before a URI.
@@ -48,9 +48,10 @@ pub(super) fn parse(input: &Input<'_>) -> Result<Url, String> {
     if input.scheme == "file" && !path.starts_with('/') {
         return Err("a relative path after `file:` is ambiguous, because Prisma can start it at the folder of its schema; write an absolute path, or sqlite:path for the current folder".into());
     }
-    let path = match cfg!(windows) {
-        true => without_slash_before_drive(&path).into(),
-        false => path.into(),
+    let path = if cfg!(windows) {
+        without_slash_before_drive(&path).into()
+    } else {
+        path.into()
     };
     Ok(Url {
         location: StoreLocation::File { path, table: None },

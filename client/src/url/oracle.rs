@@ -14,7 +14,7 @@ use super::database::{self, Host, Parts};
 use super::pairs::{self, Pair};
 use super::parameters::Meaning::{Allows, Choice, Ignored, Own, Refused, Sets, Timeout};
 use super::parameters::{COMMON, FALSE, LOGINS, POOLS, TIMEOUTS, TRUE, Table};
-use super::settings::{Settings, meaning_of};
+use super::settings::{Settings, Strictness, meaning_of};
 use super::text::{decode_leniently, encode, parse_port, refuse_invisible, split_port};
 use super::tls_mode::TlsMode;
 use super::{Environment, Input, Url, kinds};
@@ -210,9 +210,10 @@ fn add_server(
     environment: Option<Environment<'_>>,
 ) -> Result<(), String> {
     let text = text.trim();
-    let (server, query) = match text.starts_with('(') {
-        true => descriptor::split(text).ok_or(descriptor::SYNTAX)?,
-        false => text.split_at(text.find('?').unwrap_or(text.len())),
+    let (server, query) = if text.starts_with('(') {
+        descriptor::split(text).ok_or(descriptor::SYNTAX)?
+    } else {
+        text.split_at(text.find('?').unwrap_or(text.len()))
     };
     match query.trim_start().strip_prefix('?') {
         Some(query) => pairs.extend(pairs::of_query(query)?),
@@ -288,14 +289,15 @@ fn add_hosts(pairs: &mut Vec<Pair>, hosts: &[Host]) {
 
 /// Adds a parameter, unless its value is empty.
 fn add(pairs: &mut Vec<Pair>, name: &str, value: impl AsRef<[u8]>) {
-    let (name, value) = (name.to_owned(), Some(encode(value.as_ref())));
+    let name = name.to_owned();
+    let value = Some(encode(value.as_ref()));
     if value.as_deref() != Some("") {
         pairs.push(Pair { name, value });
     }
 }
 
 fn read(pairs: &[Pair]) -> Result<Settings, String> {
-    Settings::read(pairs, TABLES, false)
+    Settings::read(pairs, TABLES, Strictness::Lenient)
 }
 
 /// Fails if a setting has two values. One of them would be ignored.

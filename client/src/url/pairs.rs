@@ -11,9 +11,17 @@ pub(super) struct Pair {
     pub(super) value: Option<String>,
 }
 
+/// How a value of a list is written.
+#[derive(Clone, Copy, PartialEq)]
+enum Quoting {
+    /// In quotes or in braces.
+    Quoted,
+    Bare,
+}
+
 impl Pair {
     /// Creates a parameter of a list. Quotes show that every character of the value is meant.
-    fn new(name: &str, value: &str, is_quoted: bool) -> Result<Pair, String> {
+    fn new(name: &str, value: &str, quoting: Quoting) -> Result<Pair, String> {
         let pair = Pair {
             name: name.trim().to_owned(),
             value: Some(encode(value.as_bytes())),
@@ -22,15 +30,18 @@ impl Pair {
             return Ok(pair);
         }
         refuse_invisible(value)?;
+        if quoting == Quoting::Quoted {
+            return Ok(pair);
+        }
         // The name of a user can contain `#`.
         let has_comment = value.contains(" #") || pair.is("prefix") && value.contains('#');
-        Err(match () {
-            () if is_quoted => return Ok(pair),
-            () if has_comment => "the connection string contains `#`; remove the comment, or put the value in quotes",
-            () if value.contains('?') => "the connection string contains `?`; separate its settings as the others are, or put the value in quotes",
-            () => return Ok(pair),
+        if has_comment {
+            return Err("the connection string contains `#`; remove the comment, or put the value in quotes".into());
         }
-        .to_owned())
+        if value.contains('?') {
+            return Err("the connection string contains `?`; separate its settings as the others are, or put the value in quotes".into());
+        }
+        Ok(pair)
     }
 
     fn is(&self, name: &str) -> bool {
@@ -64,14 +75,21 @@ pub(super) fn of_query(query: &str) -> Result<Vec<Pair>, String> {
             return Ok(pair);
         }
         refuse_invisible(text)?;
-        Err(match () {
-            () if text.contains('#') => "the URL contains `#`; remove a comment, or write `#` in a value as %23",
-            () if text.contains('?') => "the URL contains a second `?`; write `&` between parameters, or `?` in a value as %3F",
-            () if name.starts_with("amp;") => "the URL contains `&amp;`; write `&` between parameters",
-            () if pair.is("prefix") && text.contains(' ') => "the prefix contains a space; remove it, or write it as %20",
-            () => return Ok(pair),
+        if text.contains('#') {
+            return Err(
+                "the URL contains `#`; remove a comment, or write `#` in a value as %23".into(),
+            );
         }
-        .to_owned())
+        if text.contains('?') {
+            return Err("the URL contains a second `?`; write `&` between parameters, or `?` in a value as %3F".into());
+        }
+        if name.starts_with("amp;") {
+            return Err("the URL contains `&amp;`; write `&` between parameters".into());
+        }
+        if pair.is("prefix") && text.contains(' ') {
+            return Err("the prefix contains a space; remove it, or write it as %20".into());
+        }
+        Ok(pair)
     };
     query
         .split('&')
@@ -92,14 +110,16 @@ pub(super) fn is_libpq(text: &str) -> bool {
 /// Splits `host=a password='b c'`. A backslash escapes the next character.
 pub(super) fn of_libpq(text: &str) -> Result<Vec<Pair>, String> {
     const SYNTAX: &str = "the connection string is not a list of name=value; write a value with spaces as 'a b', and a quote in it as \\'";
-    let (mut pairs, mut rest) = (Vec::new(), text.trim_start());
+    let mut pairs = Vec::new();
+    let mut rest = text.trim_start();
     while !rest.is_empty() {
         let (name, after) = rest.split_once('=').ok_or(SYNTAX)?;
         if name.trim_end().contains(char::is_whitespace) {
             return Err(SYNTAX.into());
         }
         let quoted = after.trim_start().strip_prefix('\'');
-        let (mut chars, mut value) = (quoted.unwrap_or(after.trim_start()).chars(), String::new());
+        let mut chars = quoted.unwrap_or(after.trim_start()).chars();
+        let mut value = String::new();
         loop {
             match (chars.next(), quoted) {
                 (None, Some(_)) => return Err(SYNTAX.into()),
@@ -109,7 +129,11 @@ pub(super) fn of_libpq(text: &str) -> Result<Vec<Pair>, String> {
                 (Some(c), _) => value.push(c),
             }
         }
-        pairs.push(Pair::new(name, &value, quoted.is_some())?);
+        let quoting = match quoted {
+            Some(_) => Quoting::Quoted,
+            None => Quoting::Bare,
+        };
+        pairs.push(Pair::new(name, &value, quoting)?);
         rest = chars.as_str().trim_start();
     }
     Ok(pairs)
@@ -119,66 +143,65 @@ pub(super) fn of_libpq(text: &str) -> Result<Vec<Pair>, String> {
 pub(super) fn of_dotnet(text: &str) -> Result<Vec<Pair>, String> {
     const SYNTAX: &str = "the connection string is not a list of name=value; write a value with a `;` in quotes, or `//` after the scheme of a URL";
     let is_separator = |c: char| c == ';' || c.is_whitespace();
-    let (mut pairs, mut rest) = (Vec::new(), text.trim_start_matches(is_separator));
+    let mut pairs = Vec::new();
+    let mut rest = text.trim_start_matches(is_separator);
     while !rest.is_empty() {
         let (name, after) = rest
             .split_once('=')
             .filter(|(name, _)| !name.contains(';'))
             .ok_or(SYNTAX)?;
         let after = after.trim_start();
-        let mut value = String::new();
         if let Some(quote) = after.chars().next().filter(|c| ['"', '\''].contains(c)) {
+            let mut value = String::new();
             rest = after;
             while let Some(quoted) = rest.strip_prefix(quote) {
                 let part;
                 (part, rest) = quoted.split_once(quote).ok_or(SYNTAX)?;
-                value.extend([
-                    part,
-                    if rest.starts_with(quote) {
-                        &after[..1]
-                    } else {
-                        ""
-                    },
-                ]);
+                value.push_str(part);
+                if rest.starts_with(quote) {
+                    value.push(quote);
+                }
             }
             if !rest.trim().is_empty() && !rest.trim_start().starts_with(';') {
                 return Err(SYNTAX.into());
             }
+            pairs.push(Pair::new(name, &value, Quoting::Quoted)?);
         } else {
-            let part;
-            (part, rest) = after.split_once(';').unwrap_or((after, ""));
-            value += part.trim_end();
+            let value;
+            (value, rest) = after.split_once(';').unwrap_or((after, ""));
+            pairs.push(Pair::new(name, value.trim_end(), Quoting::Bare)?);
         }
-        pairs.push(Pair::new(name, &value, after.starts_with(['"', '\'']))?);
         rest = rest.trim_start_matches(is_separator);
     }
-    match pairs.is_empty() {
-        true => Err(SYNTAX.into()),
-        false => Ok(pairs),
+    if pairs.is_empty() {
+        return Err(SYNTAX.into());
     }
+    Ok(pairs)
 }
 
 /// Splits `user=a;password={b;c}`, the form of ODBC and of JDBC for SQL Server. In braces, `}}` stands for `}`.
 pub(super) fn of_jdbc(text: &str) -> Result<Vec<Pair>, String> {
     const SYNTAX: &str = "the connection string is not a list of name=value; write a value with a `;` in braces, and a `}` in it as `}}`";
     let is_separator = |c: char| c == ';' || c.is_whitespace();
-    let (mut pairs, mut rest) = (Vec::new(), text.trim_start_matches(is_separator));
+    let mut pairs = Vec::new();
+    let mut rest = text.trim_start_matches(is_separator);
     while !rest.is_empty() {
         let (name, after) = rest
             .split_once('=')
             .filter(|(name, _)| !name.contains(';'))
             .ok_or(SYNTAX)?;
-        let value;
         if let Some(inner) = after.trim_start().strip_prefix('{') {
             let end = inner.replace("}}", "..").find('}').ok_or(SYNTAX)?;
-            (value, rest) = (&inner[..end], inner[end + 1..].trim_start());
+            let value = &inner[..end];
+            rest = inner[end + 1..].trim_start();
             if !rest.is_empty() && !rest.starts_with(';') {
                 return Err(SYNTAX.into());
             }
-            pairs.push(Pair::new(name, &value.replace("}}", "}"), true)?);
+            pairs.push(Pair::new(name, &value.replace("}}", "}"), Quoting::Quoted)?);
         } else {
+            let value;
             (value, rest) = after.split_once(';').unwrap_or((after, ""));
-            pairs.push(Pair::new(name, value.trim(), false)?);
+            pairs.push(Pair::new(name, value.trim(), Quoting::Bare)?);
         }
         rest = rest.trim_start_matches(is_separator);
     }
@@ -195,7 +218,8 @@ pub(super) fn of_dotnet_or_odbc(text: &str) -> Result<Vec<Pair>, String> {
 
 /// Splits `host:6380,password=a,ssl=True`, the form of StackExchange.Redis, into its addresses and its options.
 pub(super) fn of_stack_exchange(text: &str) -> Result<(Vec<&str>, Vec<Pair>), String> {
-    let (mut addresses, mut pairs) = (Vec::new(), Vec::new());
+    let mut addresses = Vec::new();
+    let mut pairs = Vec::new();
     let mut follows_password = false;
     for item in text
         .split(',')
@@ -203,7 +227,7 @@ pub(super) fn of_stack_exchange(text: &str) -> Result<(Vec<&str>, Vec<Pair>), St
         .filter(|item| !item.is_empty())
     {
         match item.split_once('=') {
-            Some((name, value)) => pairs.push(Pair::new(name, value.trim_start(), false)?),
+            Some((name, value)) => pairs.push(Pair::new(name, value.trim_start(), Quoting::Bare)?),
             None => {
                 follows_password |= pairs.iter().any(Pair::is_password);
                 addresses.push(item);

@@ -111,17 +111,8 @@ fn fill(
 }
 
 fn resolve_tls(settings: &mut Settings, variable: Environment<'_>) -> Result<(), String> {
-    let is_left_to_variables = !tls_mode::is_mentioned(settings);
-    if let Some(mode) = variable("PGSSLMODE").filter(|_| is_left_to_variables) {
-        settings.set(
-            "sslmode",
-            choose("PGSSLMODE", parameters::SSL_MODES, &mode)?,
-        );
-        // The variable was set for psql, so it means what it means there.
-        settings.set("libpq", "true");
-        if !matches!(settings.get("sslmode"), Some("prefer" | "off")) {
-            fill(settings, [("PGSSLROOTCERT", "ca")], variable);
-        }
+    if !tls_mode::is_mentioned(settings) {
+        take_mode_from_variable(settings, variable)?;
     }
     let names_authority = settings.get("ca").is_some();
     let mode = tls_mode::resolve(settings, TlsMode::Prefer)?;
@@ -148,6 +139,26 @@ fn resolve_tls(settings: &mut Settings, variable: Environment<'_>) -> Result<(),
         || settings.get("sslnegotiation") == Some("direct");
     if needs_tls && mode == TlsMode::Prefer {
         settings.set("tls", TlsMode::EncryptOnly.name());
+    }
+    Ok(())
+}
+
+/// Applies `PGSSLMODE`, if it is set.
+fn take_mode_from_variable(
+    settings: &mut Settings,
+    variable: Environment<'_>,
+) -> Result<(), String> {
+    let Some(mode) = variable("PGSSLMODE") else {
+        return Ok(());
+    };
+    settings.set(
+        "sslmode",
+        choose("PGSSLMODE", parameters::SSL_MODES, &mode)?,
+    );
+    // The variable was set for psql, so it means what it means there.
+    settings.set("libpq", "true");
+    if !matches!(settings.get("sslmode"), Some("prefer" | "off")) {
+        fill(settings, [("PGSSLROOTCERT", "ca")], variable);
     }
     Ok(())
 }

@@ -2,7 +2,7 @@
 
 use tenure_core::redis::NodeAddress;
 
-use super::settings::Settings;
+use super::settings::{Settings, Strictness};
 use super::text::{decode, parse_number, refuse_invisible, split_port};
 use super::tls_mode::{self, TlsMode};
 use super::topology::{self, SENTINEL_SYNTAX, Topology};
@@ -115,9 +115,10 @@ fn parse_url(scheme: &str, rest: &str) -> Result<(Address, Settings), String> {
     if is_sentinel && rest.contains(";sentinel://") {
         return Err(format!("this is a list of URLs; {SENTINEL_SYNTAX}"));
     }
-    let (rest, name_in_fragment) = match is_sentinel {
-        true => topology::split_fragment(rest),
-        false => (rest, None),
+    let (rest, name_in_fragment) = if is_sentinel {
+        topology::split_fragment(rest)
+    } else {
+        (rest, None)
     };
     let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
     if rest.contains('#') {
@@ -142,22 +143,19 @@ fn parse_url(scheme: &str, rest: &str) -> Result<(Address, Settings), String> {
         return Err("the URL names a user without a password; write user:password@, :password@ for the default user, or user:@ with a password from elsewhere".into());
     };
     refuse_invisible(&[address, path].concat())?;
-    let (address, path) = match is_socket {
-        true => (Address::Socket(socket(address, path)?), ""),
-        false => {
-            let (hosts, default_port) = (hosts(address)?, DEFAULT_PORT);
-            (
-                Address::Hosts {
-                    hosts,
-                    default_port,
-                },
-                path.get(1..).unwrap_or_default(),
-            )
-        }
+    let (address, path) = if is_socket {
+        (Address::Socket(socket(address, path)?), "")
+    } else {
+        let address = Address::Hosts {
+            hosts: hosts(address)?,
+            default_port: DEFAULT_PORT,
+        };
+        (address, path.get(1..).unwrap_or_default())
     };
-    let (name_in_path, path) = match is_sentinel {
-        true => topology::split_path(path)?,
-        false => (None, path),
+    let (name_in_path, path) = if is_sentinel {
+        topology::split_path(path)?
+    } else {
+        (None, path)
     };
     let database_in_path = database(Some(path).filter(|path| !path.is_empty()))?;
     // Parse the query only after the host has been validated. In `redis://:abc?def@host`, the text after the `?` is part of the
@@ -220,7 +218,7 @@ fn parse_options(scheme: &str, rest: &str) -> Result<(Address, Settings), String
 
 /// Reads the parameters, and decides about TLS.
 fn read(scheme: &str, pairs: &[pairs::Pair]) -> Result<Settings, String> {
-    let mut settings = Settings::read(pairs, parameters::REDIS, true)?;
+    let mut settings = Settings::read(pairs, parameters::REDIS, Strictness::Strict)?;
     let is_tls_scheme = is_tls_scheme(scheme);
     let default = if is_tls_scheme {
         TlsMode::VerifyFull

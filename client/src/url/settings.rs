@@ -23,31 +23,40 @@ pub(crate) struct Settings {
     pub(super) for_driver: String,
 }
 
+/// How strictly [`Settings::read`] reads parameters. Tenure's own are always read strictly.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Strictness {
+    /// Refuses a repeated parameter, and a `%` that stands for itself.
+    Strict,
+    /// Allows both, as database drivers do.
+    Lenient,
+}
+
 impl Settings {
-    /// Reads parameters. Fails if one is unknown, so that typos are noticed. `is_strict` refuses what database drivers allow: a repeated
-    /// parameter, and a `%` that stands for itself. Tenure's own parameters are always read strictly.
+    /// Reads parameters. Fails if one is unknown, so that typos are noticed.
     pub(super) fn read(
         pairs: &[Pair],
         tables: &[Table],
-        is_strict: bool,
+        strictness: Strictness,
     ) -> Result<Settings, String> {
-        let (mut settings, mut seen) = (Settings::default(), BTreeSet::new());
+        let mut settings = Settings::default();
+        let mut seen = BTreeSet::new();
         for (index, pair) in pairs.iter().enumerate() {
             let (name, meaning) =
                 meaning_of(pair, tables).ok_or_else(|| unknown(pairs, index, tables))?;
             let Some(value) = &pair.value else {
                 return Err(format!("the URL gives `{name}` no value; write {name}=.."));
             };
-            let value =
-                match is_strict || matches!(meaning, Meaning::Own | Meaning::Choice("tls", _)) {
-                    true if !seen.insert(name)
-                        && !matches!(meaning, Meaning::List(_) | Meaning::Ignored) =>
-                    {
-                        return Err(format!("the URL gives `{name}` twice"));
-                    }
-                    true => decode(value, name)?.into_bytes(),
-                    false => decode_leniently(value),
-                };
+            let is_own = matches!(meaning, Meaning::Own | Meaning::Choice("tls", _));
+            let value = if strictness == Strictness::Strict || is_own {
+                let may_repeat = matches!(meaning, Meaning::List(_) | Meaning::Ignored);
+                if !seen.insert(name) && !may_repeat {
+                    return Err(format!("the URL gives `{name}` twice"));
+                }
+                decode(value, name)?.into_bytes()
+            } else {
+                decode_leniently(value)
+            };
             settings.apply(name, meaning, value)?;
         }
         Ok(settings)
@@ -141,9 +150,11 @@ impl Settings {
     /// Parses a duration such as `250ms`, `5s` or `1m`. `Config::check_shared_settings` later
     /// checks that it is in the allowed range.
     pub(crate) fn duration(&self, name: &str) -> Result<Option<Duration>, String> {
-        let other_name = self
-            .get("driver_timeout")
-            .filter(|_| name == "connect_timeout");
+        let other_name = if name == "connect_timeout" {
+            self.get("driver_timeout")
+        } else {
+            None
+        };
         let Some(value) = self.get(name).or(other_name) else {
             return Ok(None);
         };
@@ -207,19 +218,21 @@ pub(super) fn choose(
 /// Returns the error for an unknown parameter. The rest of a password with an unescaped `?`, `&` or `;` looks like such a parameter. So
 /// the message shows the name only if it is a plain word with a value, does not follow a password, and no `@` comes after it.
 fn unknown(pairs: &[Pair], index: usize, tables: &[Table]) -> String {
-    let (pair, position) = (&pairs[index], index + 1);
+    let pair = &pairs[index];
+    let position = index + 1;
     let allowed = parameters::own_names(tables);
     if index > 0 && pairs[index - 1].is_password() {
         return format!(
             "query parameter {position} of the URL is not known; if it is a part of the password before it, percent-encode or quote the password; allowed are {allowed}"
         );
     }
-    let shown = match is_short_plain_word(&pair.name)
+    let is_safe_to_show = is_short_plain_word(&pair.name)
         && pair.value.is_some()
-        && !pairs[index..].iter().any(Pair::has_at_sign)
-    {
-        true => format!("`{}`", pair.name),
-        false => position.to_string(),
+        && !pairs[index..].iter().any(Pair::has_at_sign);
+    let shown = if is_safe_to_show {
+        format!("`{}`", pair.name)
+    } else {
+        position.to_string()
     };
     format!("query parameter {shown} of the URL is not known; {IF_UNKNOWN}; allowed are {allowed}")
 }

@@ -113,8 +113,16 @@ const SQLSERVER_ONLY: Table = &[
     ),
 ];
 
+/// How a connection string is written.
+#[derive(Clone, Copy)]
+enum Form {
+    Url,
+    /// The settings are a list with `;`, as in JDBC and ADO.NET.
+    List,
+}
+
 pub(super) fn parse(input: &Input<'_>) -> Result<Url, String> {
-    let (parts, is_list) = split(input)?;
+    let (parts, form) = split(input)?;
     let mut settings = parts.settings(TABLES)?;
     let (login, server, path) = database::split_address(parts.address)?;
     // The driver for Go writes `host/instance?database=name`.
@@ -128,13 +136,12 @@ pub(super) fn parse(input: &Input<'_>) -> Result<Url, String> {
     refuse_unsupported(&settings)?;
     settings.set("mode", "session");
     let place = store_server(&mut settings, server)?;
-    resolve_tls(&mut settings, is_list)?;
+    resolve_tls(&mut settings, form)?;
     parts.finish(kinds::SQLSERVER, TABLES, settings, &place)
 }
 
-/// Also returns whether the settings are a list with `;`, as in JDBC and ADO.NET.
-fn split<'a>(input: &Input<'a>) -> Result<(Parts<'a>, bool), String> {
-    let list = |address, pairs| Ok((Parts::new(input.scheme, address, pairs), true));
+fn split<'a>(input: &Input<'a>) -> Result<(Parts<'a>, Form), String> {
+    let list = |address, pairs| Ok((Parts::new(input.scheme, address, pairs), Form::List));
     let Some(rest) = input.rest.strip_prefix("//") else {
         return list("", pairs::of_dotnet_or_odbc(input.rest)?);
     };
@@ -143,7 +150,7 @@ fn split<'a>(input: &Input<'a>) -> Result<(Parts<'a>, bool), String> {
         !address.contains('?') && list.split('=').next().is_none_or(|key| !key.contains('@'))
     };
     let Some((address, text)) = rest.split_once(';').filter(is_list) else {
-        return Ok((Parts::split(input.scheme, input.rest)?, false));
+        return Ok((Parts::split(input.scheme, input.rest)?, Form::Url));
     };
     let pairs = pairs::of_jdbc(text)?;
     match pairs.first() {
@@ -156,17 +163,16 @@ fn split<'a>(input: &Input<'a>) -> Result<(Parts<'a>, bool), String> {
 
 fn refuse_unsupported(settings: &Settings) -> Result<(), String> {
     let is = |name, value| settings.get(name) == Some(value);
-    Err(match () {
-        () if is("mode", "lease") => "SQL Server has only session locks; remove mode=lease",
-        () if is("intent", "read") => {
-            "ApplicationIntent=ReadOnly leads to a secondary replica, which has locks of its own; remove it"
-        }
-        () if is("windows_login", "true") => {
-            "Windows logins (Integrated Security, Trusted_Connection) are not supported; log in with the user and the password of a SQL Server login"
-        }
-        () => return Ok(()),
+    if is("mode", "lease") {
+        return Err("SQL Server has only session locks; remove mode=lease".into());
     }
-    .to_owned())
+    if is("intent", "read") {
+        return Err("ApplicationIntent=ReadOnly leads to a secondary replica, which has locks of its own; remove it".into());
+    }
+    if is("windows_login", "true") {
+        return Err("Windows logins (Integrated Security, Trusted_Connection) are not supported; log in with the user and the password of a SQL Server login".into());
+    }
+    Ok(())
 }
 
 /// Stores `host`, and either `port` or `instance`. Returns them with the database, for display.
@@ -254,7 +260,7 @@ fn agree<T: PartialEq>(
 }
 
 /// Without any setting, a list checks the certificate, as Microsoft's drivers do. A URL has the default of the other stores.
-fn resolve_tls(settings: &mut Settings, is_list: bool) -> Result<(), String> {
+fn resolve_tls(settings: &mut Settings, form: Form) -> Result<(), String> {
     let is_strict = settings.get("encrypt") == Some("strict");
     let (request, ignores_trust) = match settings.get("encrypt") {
         Some("true") => (Some("require"), false),
@@ -279,9 +285,9 @@ fn resolve_tls(settings: &mut Settings, is_list: bool) -> Result<(), String> {
             .is_some_and(|host| host.ends_with(domain))
     };
     let is_host_checked = name.strip_prefix('*').is_some_and(covers_host);
-    let default = match is_list {
-        true => TlsMode::VerifyFull,
-        false => TlsMode::Prefer,
+    let default = match form {
+        Form::List => TlsMode::VerifyFull,
+        Form::Url => TlsMode::Prefer,
     };
     let mode = tls_mode::resolve(settings, default)?;
     match name.strip_prefix('*') {

@@ -44,7 +44,10 @@ pub(super) fn is_short_plain_word(text: &str) -> bool {
 
 /// Parses a number that consists only of digits.
 pub(super) fn parse_number<T: FromStr>(text: &str) -> Option<T> {
-    text.parse().ok().filter(|_| !text.starts_with('+'))
+    if text.starts_with('+') {
+        return None;
+    }
+    text.parse().ok()
 }
 
 /// Splits `host:port` or `[address]:port`. The port is optional.
@@ -109,9 +112,10 @@ fn escaped_byte(text: &str) -> Option<u8> {
 pub(super) fn encode(bytes: &[u8]) -> String {
     let mut text = String::new();
     for &byte in bytes {
-        match byte.is_ascii_alphanumeric() || b"-._".contains(&byte) {
-            true => text.push(byte.into()),
-            false => _ = write!(text, "%{byte:02X}"),
+        if byte.is_ascii_alphanumeric() || b"-._".contains(&byte) {
+            text.push(byte.into());
+        } else {
+            _ = write!(text, "%{byte:02X}");
         }
     }
     text

@@ -140,9 +140,11 @@ fn requested(settings: &Settings, default: TlsMode) -> TlsMode {
         TlsMode::EncryptOnly if asks_for_checks(settings) => TlsMode::VerifyFull,
         mode => mode,
     };
-    match () {
-        () if is("verify_ca", "false") => mode.min(TlsMode::EncryptOnly),
-        () if is("verify_identity", "false") => mode.min(TlsMode::VerifyChain),
-        () => mode,
+    if is("verify_ca", "false") {
+        mode.min(TlsMode::EncryptOnly)
+    } else if is("verify_identity", "false") {
+        mode.min(TlsMode::VerifyChain)
+    } else {
+        mode
     }
 }

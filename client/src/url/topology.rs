@@ -43,8 +43,10 @@ impl Topology {
             }
             Some(name) => {
                 refuse_invisible(name)?;
-                let (sentinels, name) = (hosts, name.to_owned());
-                return Ok(Topology::Sentinel { sentinels, name });
+                return Ok(Topology::Sentinel {
+                    sentinels: hosts,
+                    name: name.to_owned(),
+                });
             }
             None if scheme.ends_with("+sentinel") => format!(
                 "the URL does not say under which name the sentinels know the primary; {SENTINEL_SYNTAX}"

@@ -16,7 +16,8 @@ const IGNORED: &str = "connect_timeout type method retries delay backup";
 
 /// Splits a text that begins with `(` after the matching `)`.
 pub(super) fn split(text: &str) -> Option<(&str, &str)> {
-    let (mut depth, mut is_quoted) = (0, false);
+    let mut depth = 0;
+    let mut is_quoted = false;
     let end = text.find(|c| {
         match c {
             '"' => is_quoted = !is_quoted,
@@ -35,14 +36,16 @@ pub(super) fn translate(pairs: &mut Vec<Pair>, mut rest: &str) -> Result<(), Str
     while !rest.is_empty() {
         let entry = rest.strip_prefix('(').and_then(|rest| rest.split_once('='));
         let (key, after) = entry.ok_or(SYNTAX)?;
-        let (key, after) = (key.trim().to_ascii_lowercase(), after.trim_start());
+        let key = key.trim().to_ascii_lowercase();
+        let after = after.trim_start();
         let is_in = |keys: &str| keys.split(' ').any(|known| known == key);
         let value;
         (value, rest) = match after.strip_prefix('"') {
             Some(quoted) => quoted.split_once('"').ok_or(SYNTAX)?,
             None => after.split_at(after.find(['(', ')']).ok_or(SYNTAX)?),
         };
-        let (value, is_group) = (value.trim(), rest.starts_with('('));
+        let value = value.trim();
+        let is_group = rest.starts_with('(');
         match (&*key, hosts.last_mut()) {
             _ if is_in(GROUPS) && !value.is_empty() => return Err(SYNTAX.into()),
             ("address", _) => hosts.push(Host::default()),

@@ -40,13 +40,15 @@ fn find_in(file: &Path, alias: &str, depth: usize) -> Result<Option<String>, Str
     let lines = text.trim_start_matches('\u{feff}').lines();
     let code = lines.flat_map(|line| [line.split('#').next().unwrap_or_default(), "\n"]);
     let text: String = code.collect();
-    let (mut rest, mut found) = (&*text, None);
+    let mut rest = &*text;
+    let mut found = None;
     while let Some((names, after)) = rest.split_once('=') {
         let after = after.trim_start();
         let value;
-        (value, rest) = match after.starts_with('(') {
-            true => descriptor::split(after).ok_or_else(|| format!("{file:?} lacks a `)`"))?,
-            false => after.split_once('\n').unwrap_or((after, "")),
+        (value, rest) = if after.starts_with('(') {
+            descriptor::split(after).ok_or_else(|| format!("{file:?} lacks a `)`"))?
+        } else {
+            after.split_once('\n').unwrap_or((after, ""))
         };
         let has_name = |name| {
             names
