@@ -216,6 +216,8 @@ impl Capabilities {
         use ServerError::{NoPerm, NoScript, Other, OutOfMemory, UpstreamFailure, WrongType};
         let is_acquire = matches!(op.kind, OpKind::Acquire { .. });
         let server_failure = |maybe_executed| failure_reply(Failure::Server(error), maybe_executed);
+
+        // An arm that does not return has noted a feature that this server or user lacks.
         match (form, error) {
             // One command of a release has removed the holder's token. The lease must know that before the release is repeated.
             (_, ServerError::Moved | ServerError::TryAgain)
@@ -226,15 +228,19 @@ impl Capabilities {
             (_, ServerError::Moved | ServerError::TryAgain) if self.follows_redirects => {
                 return ParsedReply::Resend(form);
             }
+
+            // The server has not cached the script.
             (CommandForm::Script(ScriptForm::Sha), NoScript) => {
                 return ParsedReply::Resend(CommandForm::Script(ScriptForm::Text));
             }
+            // A proxy that has lost its server cannot say whether the write was executed.
             (SetWithGet | Set | Delex | Delifeq | CommandForm::Script(_), UpstreamFailure) => {
                 return server_failure(true);
             }
             (CommandForm::Script(_), _) => {
                 return server_failure(maybe_executed || may_have_written(error));
             }
+
             (SetWithGet, NoPerm) => self.can_read_keys = false,
             (Set, NoPerm) => {
                 // Earlier, the server denied `SET ... GET`, and the client guessed that the user lacks read permission. Now the server has
@@ -251,6 +257,8 @@ impl Capabilities {
             // The command is unknown or denied, so use a script to release locks from now on. The error can also mean that the key is not a
             // string. The script handles that case too.
             (Delex | Delifeq, Other | NoPerm) => self.native_release_command = None,
+
+            // The key may be the sorted set of a shared lock, or no lock at all.
             (SetWithGet | Set | ReadToken, WrongType) if is_acquire => {
                 return ParsedReply::Resend(CommandForm::ReadKeyType);
             }
@@ -262,6 +270,7 @@ impl Capabilities {
             (SetWithGet | Set | CheckForLoss | CommandForm::CheckSharedHolder, WrongType) => {
                 return refusal_reply(KeyHolder::Unknown);
             }
+
             (ReadToken, NoPerm) => {
                 self.can_read_keys = false;
                 return refusal_reply(KeyHolder::Unknown);
@@ -273,6 +282,8 @@ impl Capabilities {
             }
             _ => return server_failure(maybe_executed),
         }
+
+        // Choose the commands again, without that feature.
         ParsedReply::Resend(self.form(op))
     }
 }

@@ -159,12 +159,16 @@ impl LeaseConfig {
         if lease < MIN_LEASE || lease > MAX_LEASE {
             return Err(ConfigError::Lease(lease));
         }
+
         let min_default_margin = Duration::from_millis(2);
         let margin = self.margin.unwrap_or((lease / 10).max(min_default_margin));
         if margin < MIN_MARGIN || margin >= lease {
             return Err(ConfigError::Margin { margin, lease });
         }
         let validity = lease - margin;
+
+        // A renewal must start before the holder gives up, and the holder must give up while the
+        // lock is still valid.
         let renew_every = match self.renew_every {
             _ if !self.renew => Duration::ZERO,
             Some(every) => every,
@@ -184,6 +188,8 @@ impl LeaseConfig {
                 validity,
             });
         }
+
+        // If a renewal gets no reply, time must remain to try again before the holder gives up.
         let time_to_renew = give_up_after - renew_every;
         let default_reply_timeout = (time_to_renew / 5).min(DEFAULT_REPLY_TIMEOUT);
         let reply_timeout = self.reply_timeout.unwrap_or(default_reply_timeout);
@@ -194,12 +200,14 @@ impl LeaseConfig {
                 max_reply_timeout,
             });
         }
+
         if let Some(max_hold) = self.max_hold.filter(|max_hold| *max_hold < lease) {
             return Err(ConfigError::MaxHold { max_hold, lease });
         }
         if self.min_hold > MAX_LEASE {
             return Err(ConfigError::MinHold(self.min_hold));
         }
+
         Ok(Timing {
             lease: micros(lease),
             validity: micros(validity),

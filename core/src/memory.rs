@@ -56,11 +56,14 @@ impl MemoryStore {
         id: QueryId,
     ) -> Option<Bytes> {
         let unix_us = self.unix_us(now);
+
+        // A query for a stored result has a `result_step` instead of a `step`.
         if let Some(step) = queries.result_step(id) {
             let answer = self.execute_result_step(unix_us, step);
             queries.handle_result_reply(id, answer);
             return None;
         }
+
         let mut released_key = None;
         let reply = match queries.step(id)? {
             QueryStep::Read { keys } => {
@@ -70,6 +73,7 @@ impl MemoryStore {
                 let queue = record.map(|record| record.inspect_queue(unix_us));
                 QueryReply::of_keys(found, false).with_queue(&queue.unwrap_or_default())
             }
+            // All keys fit on one page.
             QueryStep::Scan { start, .. } => {
                 let records = self
                     .records
@@ -91,6 +95,7 @@ impl MemoryStore {
                 QueryReply::of_removed_token(token.as_deref())
             }
         };
+
         queries.handle_reply(now, id, reply);
         released_key
     }

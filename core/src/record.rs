@@ -237,12 +237,16 @@ impl Record {
         let tokens = &command.tokens;
         self.queue.retain(|entry| entry.until > now);
         self.holders.retain(|holder| holder.until > now);
+
         if self.is_shared() {
+            // An unanswered attempt may have been granted. The request must not take two places.
             self.remove_tokens(tokens, command.unanswered_attempts);
         }
+        // The common fence ends with the last shared holder, who may have been removed just now.
         if !self.is_shared() {
             self.shared_fence = None;
         }
+
         let waiter_token = tokens.waiter_token();
         let waiter_token = waiter_token.as_bytes();
         let new_entry = |waiter| self.queue_entry(now, waiter_token, &waiter);
@@ -254,6 +258,7 @@ impl Record {
             (Some(first), Some(own)) => first.token == own.token || own.joined_at < first.joined_at,
             (Some(_), None) => false,
         };
+
         if is_reserved || (comes_first && self.has_room(command.sharing)) {
             let reply = if command.sharing.is_shared() {
                 self.grant_shared(now, command, attempt)
@@ -271,9 +276,13 @@ impl Record {
             }
             return reply;
         }
+
+        // If a holder's lease has ended without a release, nobody has handed the lock over yet.
         if self.holders.is_empty() {
             self.hand_over_to_first_waiter(now);
         }
+
+        // A full queue turns away only new waiters. One that is queued replaces its own entry.
         let state = self.state(now, None);
         if let Some(entry) = entry {
             let was_queued = self.leave_queue(waiter_token).is_some();
@@ -315,8 +324,10 @@ impl Record {
         if was_shared && matches!(after_release, AfterRelease::Delete) {
             return false;
         }
+
         let was_held = self.remove_tokens(tokens, holder_attempts);
         let had_unanswered_token = self.remove_tokens(tokens, unanswered_attempts);
+
         match after_release {
             AfterRelease::Delete => {}
             // The placeholder token keeps the lock taken until the minimum hold time ends.
@@ -340,11 +351,15 @@ impl Record {
                 // the `waiter_token` of this request, remove that token too.
                 let was_reserved = self
                     .remove_holders(|holder| holder.until > now && *holder.token == *waiter_token);
+
+                // The next request joins the queue before the hand-over, so it can get the lock.
                 if let Some((next, waiter)) = next_request {
                     let entry = self.queue_entry(now, next.waiter_token().as_bytes(), &waiter);
                     self.leave_queue(&entry.token);
                     self.queue.push(entry);
                 }
+
+                // Pass on the room that this request, or an expired shared holder, has left.
                 if was_shared {
                     self.holders.retain(|holder| holder.until > now);
                 }

@@ -401,6 +401,8 @@ struct OwnedTokenFactory {
 impl Command<'_> {
     /// Returns an owned copy of the command.
     pub fn to_owned(&self) -> OwnedCommand {
+        // Only a release borrows data, which is copied into these two variables. The other
+        // actions are rebuilt only to get the lifetime `'static`.
         let mut owned_attempts = Box::default();
         let mut owned_next = None;
         let action = match self.action {
@@ -441,6 +443,7 @@ impl Command<'_> {
                 }
             }
         };
+
         OwnedCommand {
             key: self.key.into(),
             tokens: self.tokens.to_owned(),

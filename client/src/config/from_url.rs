@@ -107,6 +107,8 @@ impl Config {
 
     fn of(Url { location, settings }: Url) -> Result<Config, String> {
         let mut config = Config::new(location);
+
+        // Only Redis and Valkey have an endpoint. A database gets its login from its own URL.
         if config.endpoint().is_some() {
             let connection = &mut config.redis.connection;
             connection.user = settings.get("user").map(Into::into);
@@ -115,12 +117,14 @@ impl Config {
                 .get("db")
                 .and_then(|db| db.parse().ok())
                 .unwrap_or(0);
+
             let login = &mut config.sentinel_login;
             login.user = settings.get("sentinel_username").map(Into::into);
             // An empty password without a user says that the sentinels need none.
             let password = settings.get("sentinel_password");
             let password = password.filter(|password| !password.is_empty() || login.user.is_some());
             login.password = password.map(Into::into);
+
             config.wait_after_restart = settings.duration("wait_after_restart")?;
             config.replicas = settings.number("replicas", MAX_REPLICAS)?;
             #[cfg(feature = "_tls")]
@@ -128,9 +132,12 @@ impl Config {
                 config.tls = Some(Tls::of(&settings));
             }
         }
+
         if let Some(table) = settings.get("table") {
             config = config.share_table(table);
         }
+
+        // Some stores have other defaults for their keys. The URL overrides these afterwards.
         if matches!(config.database(), Some(url) if url.has_session_locks()) {
             // Other programs pass the name of a session lock to the database unchanged, without a prefix or escaping. Do the same by
             // default, so that a name refers to the same lock in Tenure and in those programs.
@@ -146,6 +153,7 @@ impl Config {
         }
         config.prefix = settings.get("prefix").map_or(config.prefix, Into::into);
         config.plain_keys = settings.flag("plain_keys")?.unwrap_or(config.plain_keys);
+
         if settings.flag("polling_only")? == Some(true) {
             config = config.polling_only();
         }

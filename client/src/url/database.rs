@@ -264,6 +264,7 @@ pub(super) fn hosts(in_address: &str, settings: &Settings) -> Result<Vec<Host>, 
             .map_err(|_| "the host of the URL is not UTF-8")?;
         hosts.push((name, port));
     }
+
     let ports: Vec<Option<u16>> = match settings.get("port") {
         Some(ports) => {
             let port = |text: &str| (!text.is_empty()).then(|| parse_port(text)).transpose();
@@ -279,6 +280,7 @@ pub(super) fn hosts(in_address: &str, settings: &Settings) -> Result<Vec<Host>, 
             .collect::<Result<_, _>>()?,
         None => Vec::from_iter(hosts.into_iter().map(|(name, _)| (name, None))),
     };
+
     // Without names, `hostaddr` says how many hosts there are.
     let count = settings
         .get("hostaddr")
@@ -287,12 +289,15 @@ pub(super) fn hosts(in_address: &str, settings: &Settings) -> Result<Vec<Host>, 
         [(name, _)] if name.is_empty() && count > 1 => vec![(String::new(), None); count],
         _ => names,
     };
+
     if names.iter().any(|(name, _)| name.contains(['=', ';'])) {
         return Err("the host contains other settings; a URL separates them with `?` and `&`. A string of .NET separates them with `;`, and has no `//` after the scheme".into());
     }
     if ports.len() != names.len() && ports.iter().any(|port| *port != ports[0]) {
         return Err("the URL has different numbers of hosts and ports; write one port for all hosts, or one for each".into());
     }
+
+    // A single port applies to all hosts. A port in the parameter `host` wins over it.
     let with_port = |((name, own_port), port): (Host, &Option<u16>)| (name, own_port.or(*port));
     Ok(names
         .into_iter()

@@ -19,8 +19,12 @@ pub(super) fn parse(input: &Input<'_>) -> Result<Url, String> {
             "write only the path of the file, without `Data Source=`; {SYNTAX}"
         ));
     }
+
     let pairs = pairs::of_query(query)?;
     let settings = Settings::read(&pairs, parameters::SQLITE, Strictness::Strict)?;
+
+    // The path is written either as in a URL, or as in SQLite's own `file:` URI. They differ in
+    // what two slashes mean.
     let uri = match settings.get("uri") {
         _ if input.scheme == "file" => Some(path),
         // SQLAlchemy writes three slashes before a URI.
@@ -36,6 +40,8 @@ pub(super) fn parse(input: &Input<'_>) -> Result<Url, String> {
         format!("the URL of a file has no host; write sqlite:path, or three slashes before an absolute path; {SYNTAX}")
     })?;
     let path = decode(path, "path")?;
+
+    // Refuse a path that may not lead every process to the file that the user means.
     if path.is_empty() || path.ends_with('/') {
         return Err(format!("the URL names no file; {SYNTAX}"));
     }
@@ -48,6 +54,7 @@ pub(super) fn parse(input: &Input<'_>) -> Result<Url, String> {
     if input.scheme == "file" && !path.starts_with('/') {
         return Err("a relative path after `file:` is ambiguous, because Prisma can start it at the folder of its schema; write an absolute path, or sqlite:path for the current folder".into());
     }
+
     let path = if cfg!(windows) {
         without_slash_before_drive(&path).into()
     } else {

@@ -22,6 +22,8 @@ pub(super) fn explain(text: &str) -> String {
     if let Some(hint) = missing_scheme(text) {
         return format!("this connection string has no scheme; write {hint} in front of it");
     }
+
+    // Without `://`, the text could be a login. Quote only what resembles `sqlite` or a path.
     let Some((before, _)) = text.split_once("://") else {
         return match text.split_once(':') {
             Some((scheme, _)) if is_like_sqlite(scheme) => {
@@ -33,6 +35,8 @@ pub(super) fn explain(text: &str) -> String {
             _ => format!("the URL has no scheme; {allowed}"),
         };
     };
+
+    // Only the word directly before `://` is quoted. Any text before it could be secret.
     let is_in_scheme = |c: char| c.is_ascii_alphanumeric() || "+-.".contains(c);
     let last_word = before
         .rsplit(|c| !is_in_scheme(c))
@@ -71,6 +75,7 @@ fn missing_scheme(text: &str) -> Option<&'static str> {
     if text.contains("@tcp(") || text.contains("@unix(") {
         return Some("`mysql://`");
     }
+
     let has_key = |pairs: &[pairs::Pair], keys: &[&str]| {
         let is_key = |name: &str| keys.iter().any(|key| key.eq_ignore_ascii_case(name));
         pairs.iter().any(|pair| is_key(&pair.name))
@@ -84,6 +89,7 @@ fn missing_scheme(text: &str) -> Option<&'static str> {
             |pair: &pairs::Pair| decode_leniently(pair.value.as_deref().unwrap_or_default());
         found.map(move |pair| String::from_utf8_lossy(&value(pair)).to_ascii_lowercase())
     };
+
     // Oracle has `host/service` or a descriptor. A path is the socket of MySQL.
     let is_oracle = |source: String| {
         source.contains("(description")
@@ -94,6 +100,8 @@ fn missing_scheme(text: &str) -> Option<&'static str> {
     if has_key(&pairs, &["user id", "password"]) && values(&["data source"]).any(is_oracle) {
         return Some("`oracle:`");
     }
+
+    // SQL Server has `host,port`, `tcp:host` or `host\instance`.
     let is_sqlserver = |server: String| {
         let has_port = server
             .split_once(',')
@@ -106,6 +114,8 @@ fn missing_scheme(text: &str) -> Option<&'static str> {
     {
         return Some("`sqlserver:`");
     }
+
+    // Several drivers share the remaining keys, so these hints name alternatives.
     if has_key(&pairs, &["host"]) && !has_key(&pairs, &["user id", "uid"])
         || has_key(&pairs, &["username"])
     {
@@ -120,6 +130,8 @@ fn missing_scheme(text: &str) -> Option<&'static str> {
     if has_key(&pairs, &["host", "server", "data source"]) {
         return Some("`mysql:` (or `postgres:`, `sqlserver:` or `oracle:` for these databases)");
     }
+
+    // StackExchange.Redis has `host:port,name=value`.
     let (address, options) = text.split_once(',')?;
     (!address.contains('=') && options.contains('=')).then_some("`redis:`")
 }

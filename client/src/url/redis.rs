@@ -115,6 +115,8 @@ fn parse_url(scheme: &str, rest: &str) -> Result<(Address, Settings), String> {
     if is_sentinel && rest.contains(";sentinel://") {
         return Err(format!("this is a list of URLs; {SENTINEL_SYNTAX}"));
     }
+
+    // Split the URL. An unescaped `#`, `/` or `?` in a password would split it in the wrong place.
     let (rest, name_in_fragment) = if is_sentinel {
         topology::split_fragment(rest)
     } else {
@@ -134,6 +136,7 @@ fn parse_url(scheme: &str, rest: &str) -> Result<(Address, Settings), String> {
     if query.contains('@') && !rest.contains('@') {
         return Err("the URL has a `?` before its `@`; write `?` in a user or password as %3F, and `@` in a parameter as %40".into());
     }
+
     // Split at the last `@`, because users often forget to escape an `@` in a password.
     let (login, address) = authority.rsplit_once('@').unwrap_or(("", authority));
     let Some((user, password)) = login
@@ -142,6 +145,9 @@ fn parse_url(scheme: &str, rest: &str) -> Result<(Address, Settings), String> {
     else {
         return Err("the URL names a user without a password; write user:password@, :password@ for the default user, or user:@ with a password from elsewhere".into());
     };
+
+    // The path is that of a socket, or it names the database. With sentinels, it can also name
+    // the primary.
     refuse_invisible(&[address, path].concat())?;
     let (address, path) = if is_socket {
         (Address::Socket(socket(address, path)?), "")
@@ -158,6 +164,7 @@ fn parse_url(scheme: &str, rest: &str) -> Result<(Address, Settings), String> {
         (None, path)
     };
     let database_in_path = database(Some(path).filter(|path| !path.is_empty()))?;
+
     // Parse the query only after the host has been validated. In `redis://:abc?def@host`, the text after the `?` is part of the
     // password, so an error about the query could reveal it.
     let mut settings = read(scheme, &pairs::of_query(query)?)?;
@@ -168,6 +175,7 @@ fn parse_url(scheme: &str, rest: &str) -> Result<(Address, Settings), String> {
             "with `master_name`, the password before the `@` could be that of the sentinels or of the servers; {SENTINEL_SYNTAX}"
         ));
     }
+
     select_database(&mut settings, database_in_path)?;
     if !user.is_empty() {
         settings.fill("user", decode(user, "user")?);

@@ -277,6 +277,7 @@ fn resolve_tls(settings: &mut Settings, form: Form) -> Result<(), String> {
     if ignores_trust {
         settings.remove("verify_ca");
     }
+
     // Azure's strings name a wildcard, which is no valid name for TLS. Check a name that it covers.
     let name = settings.get("server_name").unwrap_or_default().to_owned();
     let covers_host = |domain: &str| {
@@ -295,6 +296,7 @@ fn resolve_tls(settings: &mut Settings, form: Form) -> Result<(), String> {
         Some(domain) => settings.set("server_name", format!("any{domain}")),
         None => {}
     }
+
     match mode {
         TlsMode::VerifyChain => Err("the driver for SQL Server cannot check a certificate without its name; write tls=verify-full, and set server_name to a name in the certificate".into()),
         TlsMode::Off | TlsMode::Prefer if is_strict => Err("Encrypt=Strict needs TLS, but `tls` does not require it; remove one of them".into()),

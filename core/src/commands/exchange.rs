@@ -126,6 +126,7 @@ impl Exchange {
         let exchange = reply.tag.borrow();
         let value = reply.value;
         let sent_at = reply.sent_at;
+
         // Fast path: most operations need only one command, which succeeds, so there are no replies to combine.
         if !exchange.subscribes && exchange.replicas.is_none() {
             let mut reader = ReplyReader {
@@ -139,6 +140,7 @@ impl Exchange {
                 return None;
             }
         }
+
         let reader = ReplyReader {
             exchange,
             now,
@@ -150,6 +152,7 @@ impl Exchange {
         if reply.remaining_replies == 0 {
             partial_reply.details = ReplyDetails::default();
         }
+
         // Send no follow-up commands if the lease is no longer waiting for this operation.
         let mut op = exchange.op;
         let form = next_form?;

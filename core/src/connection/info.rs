@@ -53,6 +53,7 @@ pub(super) fn server_info(
     let (Value::Map(fields) | Value::Array(fields)) = *reply else {
         return Ok(info);
     };
+
     let mut mode = None;
     let mut is_dragonfly = false;
     for (key, value) in fields.pairs() {
@@ -74,6 +75,8 @@ pub(super) fn server_info(
             _ => {}
         }
     }
+
+    // The mode is judged last, because that needs other fields, which can come in any order.
     Err(ConnectionFault::UnsuitableServer(match mode {
         Some(b"cluster") if accepted != ServerMode::Cluster => UnsuitableServer::Cluster,
         Some(b"sentinel") if accepted != ServerMode::Sentinel => UnsuitableServer::Sentinel,

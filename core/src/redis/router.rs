@@ -391,6 +391,7 @@ impl Router {
 
     fn handle_message(&mut self, now: Tick, tables: &mut Tables, id: NodeId, message: Message) {
         match message {
+            // Replies to the question where the keys are.
             Message::Map(map) => {
                 self.finish_inquiry(id, None);
                 self.handle_map(now, tables, id, map);
@@ -403,8 +404,11 @@ impl Router {
                 self.finish_inquiry(id, None);
                 self.handle_source_failure(now, tables, id, outage);
             }
+
             Message::Doubt => self.handle_doubt(now, id),
             Message::Facts(facts) => self.discovery.facts = facts,
+
+            // If one slot has a new owner, the rest of the map may be out of date too.
             Message::Moved(slot, address) if self.is_cluster() => {
                 let owner =
                     self.members
@@ -414,6 +418,7 @@ impl Router {
                 }
             }
             Message::Moved(..) => {}
+
             Message::OpRedirected(exchange, mut redirect, sent_at) => {
                 // The process may have been paused while the reply was in its socket (rule S21).
                 if now > sent_at + tables.config.reply_timeout {

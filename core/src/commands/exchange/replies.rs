@@ -57,6 +57,7 @@ impl ReplyReader<'_> {
         let id = exchange.op.id;
         let value = &value;
         let confirmation_replies = u8::from(exchange.replicas.is_some());
+
         // Recognize the reply to `CLIENT CACHING YES` by its position: that command is followed by exactly one read and an optional `WAIT`.
         if exchange.subscribes && remaining_replies == 1 + confirmation_replies {
             match value.error().map(ServerError::of) {
@@ -67,6 +68,7 @@ impl ReplyReader<'_> {
             }
             return None;
         }
+
         let reads_ttl = exchange.form.reads_ttl();
         let earlier_reply = partial_reply.parsed_reply.take().map(|(reply, _)| reply);
         let parsed_reply = match earlier_reply {
@@ -92,9 +94,11 @@ impl ReplyReader<'_> {
                 }
             }
         };
+
         if remaining_replies == 0 {
             return self.apply_reply(sent_at, parsed_reply, details);
         }
+
         // If this reply shows that the lock is lost, report the loss now. Do not wait for the operation's remaining replies.
         if let ParsedReply::Reply(reply) = &parsed_reply {
             if let Some(loss) = self.key_loss(reply) {
@@ -176,7 +180,10 @@ impl ReplyReader<'_> {
         let expected_holder = KeyHolder::KnownToken(attempt_of_expected_token(op.kind));
         let unexpected =
             |has_written| failure_reply(Failure::Server(ServerError::Other), has_written);
+
+        // An arm either says who holds the lock, or returns another result.
         refusal_reply(match (form, value) {
+            // A plain `SET` does not return the holder's token.
             (Set, Value::Null) if is_acquire && self.capabilities.can_read_keys => {
                 return Resend(ReadToken);
             }
@@ -189,6 +196,7 @@ impl ReplyReader<'_> {
             (CommandForm::Script(_) | CheckSharedHolder, _) if is_null && op.shared => {
                 self.guess_holder_after_mismatch()
             }
+
             (ReadKeyType, Value::Simple(b"none")) => KeyHolder::Nobody,
             // A sorted set means that the lock is shared. Join the queue, because otherwise a steady stream of new shared holders could
             // keep this request waiting forever.
@@ -201,6 +209,8 @@ impl ReplyReader<'_> {
             (ReadKeyType, _) => {
                 return failure_reply(Failure::Server(ServerError::WrongType), false);
             }
+
+            // Reads with which a holder checks that it still has the lock.
             (CheckSharedHolder, Value::Int(_)) => expected_holder,
             (ReadAndSubscribe, Value::Bulk(token)) if self.expects_token(token) => expected_holder,
             // The key no longer contains this request's token. Read the key again, and also check for a forced release.
@@ -213,6 +223,7 @@ impl ReplyReader<'_> {
                 }
                 expected_holder
             }
+
             // An acquire script returns 0 if the key has the wrong Redis data type. Ask the server which type the key has.
             (_, Value::Int(0)) if is_script && is_acquire => return Resend(ReadKeyType),
             (_, Value::Int(0)) if is_script => KeyHolder::Unknown,
@@ -234,6 +245,7 @@ impl ReplyReader<'_> {
                     _ => Reply::QueueFull(key_state),
                 });
             }
+
             (
                 SetWithGet | CommandForm::Script(_) | ReadToken | CheckForLoss,
                 Value::Bulk(token),
@@ -323,6 +335,7 @@ impl ReplyReader<'_> {
         let (Some(tokens), OpKind::Acquire { attempt }) = (self.leases.tokens(id), kind) else {
             return;
         };
+
         let error = value.error().map(ServerError::of);
         // The token ends at the first space. After a shared lock is handed over to a waiter, the key contains `<token> <limit>`.
         let token = value.as_bytes();
@@ -337,6 +350,7 @@ impl ReplyReader<'_> {
             let has_other_token = token != Some(tokens.token(attempt).as_bytes());
             details.key_changed_after_write = has_other_token && error.is_none();
         }
+
         let mut outcome = None;
         if let ParsedReply::Reply(Reply::Refused(key_state)) = parsed_reply {
             // The key may have changed between the refused attempt and this `GET`. The waiter needs to react only if the key is now gone
@@ -353,6 +367,7 @@ impl ReplyReader<'_> {
                 will_notify: false,
             });
         }
+
         if self.exchange.replicas.is_some() {
             // Discard the notifications received so far, because `GET` has just read the current value. A later notification means that the
             // key has changed again while the client was waiting for the replicas.
@@ -444,6 +459,8 @@ impl ReplyReader<'_> {
             ParsedReply::Reply(reply) => reply,
             Resend(form) => return Some(form),
         };
+
+        // A follow-up only adds a detail to an earlier reply. It must not cause another one.
         let is_follow_up =
             form.reads_ttl() || matches!(form, CommandForm::ReadForceReleaseMarker(_));
         let mut is_free = false;
@@ -458,6 +475,7 @@ impl ReplyReader<'_> {
             key_state.will_notify |= details.is_subscribed && !is_own;
             is_free = key_state.remaining == Some(Duration::ZERO) && !is_own;
         }
+
         // If the reply shows that the lock is lost, send another command to find out whether somebody released the lock by force.
         if !is_follow_up && self.capabilities.can_read_keys {
             if let Some(loss) = self.key_loss(&reply) {
@@ -465,6 +483,7 @@ impl ReplyReader<'_> {
                 return Some(CommandForm::ReadForceReleaseMarker(loss));
             }
         }
+
         let may_have_changed = match &reply {
             // The lock became free before the client subscribed to the lock's key, so the server will not send a notification. Treat the
             // key as changed anyway.
@@ -478,6 +497,7 @@ impl ReplyReader<'_> {
             }
             _ => false,
         };
+
         match reply {
             Reply::Granted { fence } => self.handle_grant(sent_at, fence),
             reply => self.leases.handle_reply(now, &op, sent_at, reply),
