@@ -45,6 +45,7 @@ For everybody:
                           ci             the parts that CI runs for every commit:
                             lint           format, clippy, documentation, and the Python code of the stand-ins
                             no-std         the core without a standard library
+                            oldest-rust    the library with its default features, on the oldest Rust
                             book           the manual and its links
                             searches       every interleaving of a few leases
                             histories      new random histories in the simulated world
@@ -54,7 +55,7 @@ For everybody:
                             networks       partitions, name servers and firewalls in network namespaces; needs root
                             cluster        migrations and failovers on real clusters and behind real sentinels
                           releases       `compatibility` with every release
-                          features       builds with fewer features, and with the oldest Rust
+                          features       builds with fewer features, and the other features on the oldest Rust
                           platforms      a type check for macOS and Windows
                           small          firmware in QEMU, with its size, and WebAssembly in Node; both are installed if missing
                           macro          the compiler messages of `#[locked]`
@@ -90,7 +91,8 @@ When a step fails or a table is out of date:
   recipes               check the files in the recipes with the tools that read them
   freestanding          run the core in a program without a standard library
   fuzz-replay           run every input that fuzzing found
-  oldest-rust           check the library with the oldest Rust that it supports, fetched from Debian
+  oldest-rust [features]
+                        check the library, or its features, with the oldest Rust that it supports, fetched from Debian
   platforms             check the library for macOS and Windows
   small                 build the programs for microcontrollers and WebAssembly
 
@@ -150,7 +152,8 @@ fn run(arguments: &[String]) -> Result<(), String> {
         ["recipes"] => recipes::check(&root),
         ["fuzz-replay"] => fuzz::replay(&root),
         ["freestanding"] => freestanding::check(&root),
-        ["oldest-rust"] => oldest_rust::check(&root),
+        ["oldest-rust"] => oldest_rust::check(&root, oldest_rust::DEFAULT_FEATURES),
+        ["oldest-rust", "features"] => oldest_rust::check(&root, oldest_rust::ALL_FEATURES),
         ["platforms"] => platforms::check(&root),
         ["small"] => small::build(&root),
         _ => Err(format!("unknown: {}\n\n{HELP}", rest.join(" "))),

@@ -12,28 +12,25 @@ use crate::apt::{self, Apt};
 const VERSION: &str = "1.85";
 const SUITE: &str = "trixie";
 
-/// The library as most people use it, then with every feature that needs no newer Rust.
-const CHECKS: [&str; 2] = [
-    "-p tenure",
-    "-p tenure -p tenure-http --features tenure/smol,tenure/blocking,tenure/postgres,tenure/macros,tenure/tls,tenure/tracing,tenure/opentelemetry,tenure/metrics",
-];
+/// The library as most people use it: the core, the client and tokio.
+pub(crate) const DEFAULT_FEATURES: &str = "-p tenure";
+/// Every feature that needs no newer Rust. This takes too long for CI.
+pub(crate) const ALL_FEATURES: &str = "-p tenure -p tenure-http --features tenure/smol,tenure/blocking,tenure/postgres,tenure/macros,tenure/tls,tenure/tracing,tenure/opentelemetry,tenure/metrics";
 
-pub(crate) fn check(root: &Path) -> Result<(), String> {
+pub(crate) fn check(root: &Path, packages: &str) -> Result<(), String> {
     let compiler = compiler().map_err(|error| format!("Rust {VERSION}: {error}"))?;
-    for packages in CHECKS {
-        let status = Command::new("cargo")
-            .arg("check")
-            .args(packages.split(' '))
-            .env("RUSTC", &compiler)
-            .env("CARGO_TARGET_DIR", root.join("target/oldest-rust"))
-            .current_dir(root)
-            .status()
-            .map_err(|error| format!("cargo: {error}"))?;
-        if !status.success() {
-            return Err(format!(
-                "`cargo check {packages}` fails with Rust {VERSION}"
-            ));
-        }
+    let status = Command::new("cargo")
+        .arg("check")
+        .args(packages.split(' '))
+        .env("RUSTC", &compiler)
+        .env("CARGO_TARGET_DIR", root.join("target/oldest-rust"))
+        .current_dir(root)
+        .status()
+        .map_err(|error| format!("cargo: {error}"))?;
+    if !status.success() {
+        return Err(format!(
+            "`cargo check {packages}` fails with Rust {VERSION}"
+        ));
     }
     Ok(())
 }

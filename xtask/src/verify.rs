@@ -26,9 +26,10 @@ enum When {
 type Part = fn(&mut Steps, Option<&[ServerVersion]>);
 
 /// The parts, in order. The steps that they defer start in this order too, so long ones come first.
-const PARTS: [(&str, When, Part); 29] = [
+const PARTS: [(&str, When, Part); 30] = [
     ("lint", When::Always, lint),
     ("no-std", When::Always, no_std),
+    ("oldest-rust", When::Always, oldest_rust),
     ("book", When::Always, book),
     ("searches", When::Always, searches),
     ("histories", When::Always, histories),
@@ -173,7 +174,15 @@ fn features(steps: &mut Steps, _: Option<&[ServerVersion]>) {
             "binary(=verbs) or test(/^tls::/)",
         ));
     }
-    steps.run("oldest Rust", &[], "cargo xtask oldest-rust");
+    steps.run(
+        "features on the oldest Rust",
+        &[],
+        "cargo xtask oldest-rust features",
+    );
+}
+
+fn oldest_rust(steps: &mut Steps, _: Option<&[ServerVersion]>) {
+    steps.run("library on the oldest Rust", &[], "cargo xtask oldest-rust");
 }
 
 fn no_std(steps: &mut Steps, _: Option<&[ServerVersion]>) {
