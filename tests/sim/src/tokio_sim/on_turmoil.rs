@@ -65,9 +65,11 @@ impl Replica {
     where
         F: Future<Output = turmoil::Result> + 'static,
     {
-        let (replica, service) = (self.clone(), Rc::new(service));
+        let replica = self.clone();
+        let service = Rc::new(service);
         network.host(self.name.as_str(), move || {
-            let (process, service) = (replica.clone(), Rc::clone(&service));
+            let process = replica.clone();
+            let service = Rc::clone(&service);
             let run = replica.run(async move { service(process.locks()).await });
             async { run.await.unwrap_or(Ok(())) }
         });

@@ -71,7 +71,8 @@ impl Replica {
     /// # Panics
     /// Panics outside the simulation.
     pub fn locks_with(&self, config: &Config) -> Result<Locks, Error> {
-        let (gate, runtime) = (self.gate(), Handle::current());
+        let gate = self.gate();
+        let runtime = Handle::current();
         let clock = move || {
             let is_dead = gate.has_crashed() || is_shutting_down(&runtime);
             (!is_dead).then(|| gate.replica.sim.now())
@@ -252,9 +253,10 @@ impl Gate {
         {
             faults.locked_work.push(cx.waker().clone());
         }
-        match is_running && !faults.holds_locked_work {
-            true => Poll::Ready(()),
-            false => Poll::Pending,
+        if is_running && !faults.holds_locked_work {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
         }
     }
 
@@ -269,9 +271,10 @@ impl Gate {
     /// Waits until bytes can travel between the replica and the server.
     pub(super) fn poll_link(&self, cx: &Context<'_>) -> Poll<()> {
         // The driver can still be in the poll in which an observer or its work has caused a crash.
-        match self.has_crashed() || self.watch(cx).is_cut_off {
-            true => Poll::Pending,
-            false => Poll::Ready(()),
+        if self.has_crashed() || self.watch(cx).is_cut_off {
+            Poll::Pending
+        } else {
+            Poll::Ready(())
         }
     }
 
