@@ -37,10 +37,7 @@ struct Attempt<F> {
 
 /// Calls `connect` with the numbers below `addresses` in turn, while earlier attempts continue.
 /// Returns the first connection. Fails once every address has failed and no attempt is open, or
-/// once access is denied.
-///
-/// # Panics
-/// If there are no addresses.
+/// once access is denied. There must be at least one address.
 pub async fn first_connection<T, F: Future<Output = Result<T, StoreError>>>(
     clock: &impl Clock,
     addresses: usize,
