@@ -10,7 +10,8 @@ use tenure::Error;
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Error> {
-    // Locks in the memory of this process. With "redis://db1/" they work between servers, where a mutex does not.
+    // Locks in the memory of this process. With "redis://db1/" they work between servers, where a
+    // mutex does not.
     let locks = tenure::connect("memory:").await?;
 
     let tickets = Cell::new(10);

@@ -1,6 +1,7 @@
 //! Level 3: how long a lock lasts, and how long to wait for it.
 //!
-//! A lock is a lease: it ends by itself if its holder crashes. While the holder lives, the lease is renewed.
+//! A lock is a lease: it ends by itself if its holder crashes. While the holder lives, the lease is
+//! renewed.
 //!
 //! Run it with `cargo run --example 03_options`.
 

@@ -1,7 +1,8 @@
 //! Level 4: credit a payment once, although the payment provider reports it three times.
 //!
-//! The attribute `#[locked]` runs a function under a lock. The lock keeps the reports from being handled at the same time, but not
-//! one after the other. So the function also checks whether the payment was credited before.
+//! The attribute `#[locked]` runs a function under a lock. The lock keeps the reports from being
+//! handled at the same time, but not one after the other. So the function also checks whether the
+//! payment was credited before.
 //!
 //! Run it with `cargo run --example 04_payments --features macros`.
 

@@ -1,7 +1,8 @@
 //! Level 5: let your database roll back a transaction whose lock was lost.
 //!
-//! Each holder of a fenced lock gets a higher number than the one before, its fence. The transaction writes the fence as well. If a newer
-//! holder has already been there, nothing is committed.
+//! Each holder of a fenced lock gets a higher number than the one before, its fence. The
+//! transaction writes the fence as well. If a newer holder has already been there, nothing is
+//! committed.
 //!
 //! Run it with `cargo run --example 05_transaction`.
 
@@ -21,7 +22,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let mut bank = Connection::open_in_memory()?;
     bank.execute_batch(SCHEMA)?;
 
-    // The first worker gets the lock and is then paused. Meanwhile, an operator gives the lock to somebody else.
+    // The first worker gets the lock and is then paused. Meanwhile, an operator gives the lock to
+    // somebody else.
     let first = locks.lock("accounts").fenced().acquire().await?;
     locks.force_release("accounts").await?;
 

@@ -32,7 +32,8 @@ async fn main() -> Result<(), Error> {
     let locks = tenure::connect("memory:").await?;
     let printer = &Printer::default();
 
-    // By default, any waiting worker may be next. With `fair`, it is the one that has waited longest.
+    // By default, any waiting worker may be next. With `fair`, it is the one that has waited
+    // longest.
     let request = locks.lock("printer").fair().wait(Duration::from_secs(60));
     let workers = (1..=10).map(|page| request.clone().run(move |_| printer.print(page)));
     try_join_all(workers).await?;

@@ -29,7 +29,8 @@ async fn main() -> Result<(), Error> {
     Ok(())
 }
 
-/// Prints the error and what to do. To repeat work without looking at each error, ask `error.is_retryable()`.
+/// Prints the error and what to do. To repeat work without looking at each error, ask
+/// `error.is_retryable()`.
 fn explain<T>(result: Result<T, Error>) {
     let Err(error) = result else { return };
     let advice = match &error {

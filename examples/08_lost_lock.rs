@@ -1,7 +1,7 @@
 //! Level 8: stop working when the lock is lost.
 //!
-//! A lock is lost if the lock server cannot be reached for too long, if an operator releases it by force, or if it reaches its longest
-//! hold time. Soon after that, somebody else can get it.
+//! A lock is lost if the lock server cannot be reached for too long, if an operator releases it by
+//! force, or if it reaches its longest hold time. Soon after that, somebody else can get it.
 //!
 //! Run it with `cargo run --example 08_lost_lock`.
 
@@ -27,7 +27,8 @@ async fn main() -> Result<(), Error> {
         println!("Cancelled after page {}: {lost}", pages.get());
     }
 
-    // If the work has to clean up, wait for the loss yourself. There is time for it before somebody else gets the lock.
+    // If the work has to clean up, wait for the loss yourself. There is time for it before somebody
+    // else gets the lock.
     let lock = request.acquire().await?;
     tokio::select! {
         () = import(&pages) => println!("Complete"),

@@ -1,7 +1,7 @@
 //! Level 9: refuse writes of a process that was paused and missed the end of its lock.
 //!
-//! No lock can stop such a process, because it does not run when the lock ends. But each new holder gets a higher number, its
-//! fence, and the storage can refuse a lower one.
+//! No lock can stop such a process, because it does not run when the lock ends. But each new holder
+//! gets a higher number, its fence, and the storage can refuse a lower one.
 //!
 //! Run it with `cargo run --example 09_fencing`.
 

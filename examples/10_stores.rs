@@ -1,9 +1,10 @@
 //! Level 10: the same code on every store.
 //!
-//! Code that needs a lock takes a `Locks`. The URL decides where the locks are: tests use the memory, a single machine uses a file, and
-//! several machines use Redis, Valkey or a database.
+//! Code that needs a lock takes a `Locks`. The URL decides where the locks are: tests use the
+//! memory, a single machine uses a file, and several machines use Redis, Valkey or a database.
 //!
-//! Run it with `cargo run --example 10_stores --features sqlite`. To add servers, put their URLs after a `--`, and add their features:
+//! Run it with `cargo run --example 10_stores --features sqlite`. To add servers, put their URLs
+//! after a `--`, and add their features:
 //!
 //! | URL | feature |
 //! |---|---|

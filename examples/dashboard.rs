@@ -1,7 +1,9 @@
-//! A service that lets every metric of `docs/grafana-dashboard.json` occur, and exports them to Prometheus.
+//! A service that lets every metric of `docs/grafana-dashboard.json` occur, and exports them to
+//! Prometheus.
 //!
-//! `cargo run --features metrics --example dashboard` serves them at <http://127.0.0.1:9000/metrics> until you end it. The locks are in
-//! memory, so no server is needed.
+//! `cargo run --features metrics --example dashboard` serves them
+//! at <http://127.0.0.1:9000/metrics> until you end it. The locks are in memory, so no server is
+//! needed.
 
 use std::error::Error;
 use std::hash::{BuildHasher, RandomState};
@@ -115,7 +117,8 @@ async fn release_by_force(locks: Locks) {
     }
 }
 
-/// Stops the process now and then, as a busy machine does. The longer pauses cost it the locks with a short lease.
+/// Stops the process now and then, as a busy machine does. The longer pauses cost it the locks with
+/// a short lease.
 async fn stand_still() -> ! {
     loop {
         for pause in [700, 900, 1_500] {

@@ -1,6 +1,7 @@
 //! Locks for threads, without `async`.
 //!
-//! The methods are those of the async locks. Each client has one background thread, which renews its locks.
+//! The methods are those of the async locks. Each client has one background thread, which renews
+//! its locks.
 //!
 //! ```
 //! # fn main() -> Result<(), tenure::Error> {
@@ -19,8 +20,8 @@ use crate::open::connect_with;
 /// `tenure::connect` lists the URLs.
 ///
 /// # Errors
-/// Returns why the first attempt to connect failed, or [`Error::Misconfigured`] if the URL is malformed or the system cannot start a
-/// thread.
+/// Returns why the first attempt to connect failed, or [`Error::Misconfigured`] if the URL is
+/// malformed or the system cannot start a thread.
 ///
 /// ```
 /// # fn main() -> Result<(), tenure::Error> {
@@ -42,10 +43,12 @@ pub fn connect_config(config: &Config) -> Result<BlockingLocks, Error> {
     Ok(locks)
 }
 
-/// Like [`connect_config`], but does not wait for the server. For programs that must start even if the server cannot be reached.
+/// Like [`connect_config`], but does not wait for the server. For programs that must start even if
+/// the server cannot be reached.
 ///
 /// # Errors
-/// Returns [`Error::Misconfigured`] if the settings cannot work or the system cannot start a thread.
+/// Returns [`Error::Misconfigured`] if the settings cannot work or the system cannot start a
+/// thread.
 pub fn connect_lazily(config: &Config) -> Result<BlockingLocks, Error> {
     open_with(config, connect_with)
 }

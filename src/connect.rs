@@ -21,13 +21,15 @@ use crate::open::connect_with;
 /// | `kubernetes://namespace` | the Leases of a namespace. Needs the feature `kubernetes` |
 /// | `memory:` | the memory of this process, for tests |
 ///
-/// User, password and database are part of the URL, percent-encoded. Parameters follow after a `?`. [`Config::from_url`] lists them.
+/// User, password and database are part of the URL, percent-encoded. Parameters follow after a `?`.
+/// [`Config::from_url`] lists them.
 ///
 /// A task of the current runtime renews the locks. So the renewals stop while all its workers are
 /// blocked, and when it ends.
 ///
 /// # Errors
-/// Returns why the first attempt to connect failed, or [`Error::Misconfigured`] if the URL is malformed.
+/// Returns why the first attempt to connect failed, or [`Error::Misconfigured`] if the URL is
+/// malformed.
 ///
 /// # Cancellation
 /// Dropping the future closes the client.
@@ -72,9 +74,11 @@ pub fn memory_config(config: &Config) -> Result<Locks, Error> {
     tenure_tokio::memory_config(config)
 }
 
-/// Like [`connect_config`], but does not wait for the server. For programs that must start even if the server cannot be reached.
+/// Like [`connect_config`], but does not wait for the server. For programs that must start even if
+/// the server cannot be reached.
 ///
-/// Requests wait for the server as long as their options allow. [`Locks::ready`] waits for the first attempt to connect.
+/// Requests wait for the server as long as their options allow. [`Locks::ready`] waits for the
+/// first attempt to connect.
 ///
 /// # Errors
 /// Returns [`Error::Misconfigured`] if the settings cannot work.

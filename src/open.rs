@@ -5,11 +5,12 @@ use tenure_client::{Config, Error, Locks};
 
 /// Opens the store that `config` names, on any runtime. The caller must run the returned driver.
 ///
-/// Nothing is sent before the driver is polled. Most programs use [`connect`](crate::connect), which spawns the driver.
+/// Nothing is sent before the driver is polled. Most programs use [`connect`](crate::connect),
+/// which spawns the driver.
 ///
 /// # Errors
-/// Returns [`Error::Misconfigured`] if the feature of the store is off, if the prefix, the label, the client name, a timeout or a default
-/// option is invalid, or if a file for TLS cannot be used.
+/// Returns [`Error::Misconfigured`] if the feature of the store is off, if the prefix, the label,
+/// the client name, a timeout or a default option is invalid, or if a file for TLS cannot be used.
 pub fn connect_with<R: Runtime>(runtime: R, config: &Config) -> Result<(Locks, Driver), Error> {
     match config.store_kind() {
         #[cfg(feature = "sqlite")]

@@ -62,8 +62,8 @@ pub fn run<R: RunBlocking, T>(
     request.run(work)
 }
 
-/// Returns what a function without `busy` returns. An error of the body takes precedence over the later loss of the lock, because it says
-/// more.
+/// Returns what a function without `busy` returns. An error of the body takes precedence over the
+/// later loss of the lock, because it says more.
 pub fn result_or_error<T: FromError>(outcome: Result<T, RunError<T>>) -> T {
     match outcome {
         Ok(result) => result,

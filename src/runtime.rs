@@ -1,9 +1,10 @@
 //! Runs a client on another async runtime or executor.
 //!
-//! Most programs use [`connect`](crate::connect), which does everything here for tokio. Use this module in these cases:
+//! Most programs use [`connect`](crate::connect), which does everything here for tokio. Use this
+//! module in these cases:
 //!
-//! - To run the client on an executor or `LocalSet` of your own, pass a [`TokioRuntime`] to [`connect_with`] and spawn the [`Driver`]
-//!   there.
+//! - To run the client on an executor or `LocalSet` of your own, pass a [`TokioRuntime`] to
+//!   [`connect_with`] and spawn the [`Driver`] there.
 //! - To support another async runtime, implement [`Runtime`], [`Stream`] and [`Timer`].
 //! - To use a store that this crate does not know, pass its `open` function to [`open_with`].
 

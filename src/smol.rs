@@ -34,7 +34,8 @@ pub mod runtime {
 /// `tenure::connect` lists the URLs.
 ///
 /// # Errors
-/// Returns why the first attempt to connect failed, or [`Error::Misconfigured`] if the URL is malformed.
+/// Returns why the first attempt to connect failed, or [`Error::Misconfigured`] if the URL is
+/// malformed.
 ///
 /// # Cancellation
 /// Dropping the future closes the client.
@@ -57,7 +58,8 @@ pub async fn connect_config(config: &Config) -> Result<Locks, Error> {
     connect_on(config, tenure_smol::spawn).await
 }
 
-/// Like [`connect_config`], but does not wait for the server. For programs that must start even if the server cannot be reached.
+/// Like [`connect_config`], but does not wait for the server. For programs that must start even if
+/// the server cannot be reached.
 ///
 /// # Errors
 /// Returns [`Error::Misconfigured`] if the settings cannot work.
@@ -65,7 +67,8 @@ pub fn connect_lazily(config: &Config) -> Result<Locks, Error> {
     open_on(config, tenure_smol::spawn)
 }
 
-/// Like [`connect_config`], on another executor. `spawn` receives the driver and must spawn it there.
+/// Like [`connect_config`], on another executor. `spawn` receives the driver and must spawn it
+/// there.
 ///
 /// [`tenure_smol::connect_on`] has examples.
 ///

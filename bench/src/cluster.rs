@@ -1,4 +1,5 @@
-//! Compares Tenure on a cluster with locks written by hand on the cluster clients of `redis` and `fred`, and with Tenure on one server.
+//! Compares Tenure on a cluster with locks written by hand on the cluster clients of `redis` and
+//! `fred`, and with Tenure on one server.
 
 use fred::prelude::{ClientLike as _, Expiration, KeysInterface as _, SetOptions};
 use fred::types::{ClusterHash, CustomCommand};

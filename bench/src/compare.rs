@@ -25,7 +25,8 @@ pub(crate) fn web() -> BenchResult<()> {
     print(crate::web::GROUP, crate::web::CONTENDERS, &server)
 }
 
-/// Prints the cost of each contender in a group. The second name is the contender with which the first one is compared.
+/// Prints the cost of each contender in a group. The second name is the contender with which the
+/// first one is compared.
 fn print(group: &str, contenders: &[(&str, &str)], server: &Server) -> BenchResult<()> {
     let address = server.addr().to_string();
     let names = || contenders.iter().map(|(name, _)| name);

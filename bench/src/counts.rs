@@ -30,8 +30,8 @@ const BUDGETS: [(&str, &str, f64); 9] = [
     (HELD_LOCK, BYTES, 670.0),
 ];
 
-/// How often the figures are counted. The lowest count is compared with the budget, because the number of system calls varies slightly if
-/// threads wait for each other.
+/// How often the figures are counted. The lowest count is compared with the budget, because the
+/// number of system calls varies slightly if threads wait for each other.
 const ROUNDS: usize = 3;
 
 /// Prints the figures of Tenure and of a client written by hand.

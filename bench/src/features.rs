@@ -10,7 +10,8 @@ use crate::measure::Repeat;
 
 pub(crate) const GROUP: &str = "features";
 
-/// Each contender, and the one with which it is compared. The first ones acquire and release a lock, the others renew one.
+/// Each contender, and the one with which it is compared. The first ones acquire and release a
+/// lock, the others renew one.
 pub(crate) const CONTENDERS: &[(&str, &str)] = &[
     ("plain", "plain"),
     ("fenced", "plain"),

@@ -1,7 +1,9 @@
-//! Measures the cost of Tenure, compared with a client written by hand and with a raw socket. It needs Linux.
+//! Measures the cost of Tenure, compared with a client written by hand and with a raw socket. It
+//! needs Linux.
 //!
-//! Times depend on the load of the machine. So the contenders are measured in turns, and only the ratios of their times are meaningful.
-//! Counted figures (instructions, allocations, system calls and bytes) do not depend on the load, so they have [budgets](counts).
+//! Times depend on the load of the machine. So the contenders are measured in turns, and only the
+//! ratios of their times are meaningful. Counted figures (instructions, allocations, system calls
+//! and bytes) do not depend on the load, so they have [budgets](counts).
 
 mod busy;
 mod clients;

@@ -74,7 +74,8 @@ pub(crate) fn medians<T>(
     Ok(medians.collect())
 }
 
-/// Measures each contender once a round, so that whatever else the machine does affects all of them alike.
+/// Measures each contender once a round, so that whatever else the machine does affects all of them
+/// alike.
 pub(crate) fn in_turns<T, M: Clone>(
     rounds: usize,
     contenders: &mut [T],
@@ -114,7 +115,8 @@ fn server_cpu(pid: u32) -> BenchResult<f64> {
 
 /// Keeps this thread, and every thread and process that it starts, on one core until it is dropped.
 ///
-/// If client and server take turns anyway, the time to wake an idle core would otherwise be most of what is measured.
+/// If client and server take turns anyway, the time to wake an idle core would otherwise be most of
+/// what is measured.
 pub(crate) struct OneCore {
     allowed_before: CpuSet,
 }

@@ -1,4 +1,5 @@
-//! Compares a first run and a replay of `once` with an acquire and release of a plain lock. The work is empty, and its result is small.
+//! Compares a first run and a replay of `once` with an acquire and release of a plain lock. The
+//! work is empty, and its result is small.
 
 use std::time::{Duration, Instant};
 

@@ -17,7 +17,8 @@ pub(crate) const BLOCKING_PAIR: &str = "pair, blocking";
 /// Renew one held lock.
 pub(crate) const RENEWAL: &str = "renewal";
 
-/// Prepares an operation with a connected client. `who` is the name of a client, or the group `features` or `web`.
+/// Prepares an operation with a connected client. `who` is the name of a client, or the group
+/// `features` or `web`.
 pub(crate) fn prepare(who: &str, operation: &str, address: &str) -> BenchResult<Repeat> {
     match who {
         features::GROUP => features::prepare(operation, address),

@@ -1,4 +1,5 @@
-//! Compares `tenure run` with `flock` and with the bare command. Measures the time from the start of the process to its end.
+//! Compares `tenure run` with `flock` and with the bare command. Measures the time from the start
+//! of the process to its end.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -1,6 +1,7 @@
 //! The table in which figures of several clients are printed.
 
-/// One figure of several clients, with Tenure first. The value is `None` for a client without this figure.
+/// One figure of several clients, with Tenure first. The value is `None` for a client without this
+/// figure.
 pub(crate) struct FigureRow {
     pub(crate) subject: &'static str,
     pub(crate) figure: &'static str,

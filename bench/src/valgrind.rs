@@ -1,7 +1,8 @@
-//! Counts what an operation costs, in a separate process. valgrind counts instructions and system calls, and the allocator counts
-//! allocations.
+//! Counts what an operation costs, in a separate process. valgrind counts instructions and system
+//! calls, and the allocator counts allocations.
 //!
-//! Each figure is the difference between a long run and a short one, so that start-up and warm-up cancel out.
+//! Each figure is the difference between a long run and a short one, so that start-up and warm-up
+//! cancel out.
 
 use std::process::Command;
 
@@ -36,7 +37,8 @@ pub(crate) fn count(who: &str, operation: &str, address: &str) -> BenchResult<Op
     let system_calls = per_operation(|times| {
         let valgrind = ["valgrind", "--tool=none", "--trace-syscalls=yes"];
         let log = run(&valgrind, who, operation, times, address)?.1;
-        // A call that waits has a second line, without its name. Reading a clock is a system call only under valgrind.
+        // A call that waits has a second line, without its name. Reading a clock is a system call
+        // only under valgrind.
         let is_call = |line: &&str| line.contains(" sys_") && !line.contains("sys_clock_gettime");
         Ok(log.lines().filter(is_call).count() as f64)
     });
@@ -70,7 +72,8 @@ fn per_operation(count: impl Fn(usize) -> BenchResult<f64>) -> BenchResult<f64> 
     Ok((count(LONG)? - count(SHORT)?) / (LONG - SHORT) as f64)
 }
 
-/// Starts this program again, and returns its output and its error output. If `wrapper` is not empty, this command runs the program.
+/// Starts this program again, and returns its output and its error output. If `wrapper` is not
+/// empty, this command runs the program.
 fn run(
     wrapper: &[&str],
     who: &str,

@@ -1,4 +1,5 @@
-//! Measures the cost of a locked route, by requests through axum's router without a socket to the client.
+//! Measures the cost of a locked route, by requests through axum's router without a socket to the
+//! client.
 
 use axum::Router;
 use axum::body::Body;

@@ -100,7 +100,8 @@ pub(crate) enum Subcommand {
 }
 
 impl Args {
-    /// Returns whether the subcommand in `arguments` accepts the option `--store`. For `tenure help run`, the subcommand is `run`.
+    /// Returns whether the subcommand in `arguments` accepts the option `--store`. For
+    /// `tenure help run`, the subcommand is `run`.
     pub(crate) fn has_store_option(arguments: &[OsString]) -> bool {
         let mut arguments = arguments
             .iter()
@@ -140,8 +141,8 @@ impl Args {
 
     /// Returns the definition of the command line.
     ///
-    /// `-h` and `--help` both print the short help, which fits on one screen. The full list of options is in `tenure help SUBCOMMAND` and
-    /// in the manual page.
+    /// `-h` and `--help` both print the short help, which fits on one screen. The full list of
+    /// options is in `tenure help SUBCOMMAND` and in the manual page.
     pub(crate) fn definition() -> Command {
         let help_option = || {
             let option = Arg::new("help").short('h').long("help");
@@ -159,7 +160,8 @@ impl Args {
         })
     }
 
-    /// Returns the definition for `tenure help` and the manual pages. The short help has no room for headings.
+    /// Returns the definition for `tenure help` and the manual pages. The short help has no room
+    /// for headings.
     pub(crate) fn definition_with_headings() -> Command {
         Args::definition().mut_subcommands(|subcommand| match subcommand.get_name() {
             "run" | "lead" | "schedule" => subcommand.mut_args(with_heading),
@@ -168,8 +170,8 @@ impl Args {
     }
 }
 
-/// Returns whether a subcommand has no lock name before the first `--`. Without this check, `tenure run -- make test` would run the
-/// command `test` under the lock `make`.
+/// Returns whether a subcommand has no lock name before the first `--`. Without this check,
+/// `tenure run -- make test` would run the command `test` under the lock `make`.
 fn is_lock_name_missing(arguments: &[OsString]) -> bool {
     if !takes_a_command(arguments) {
         return false;
@@ -258,7 +260,8 @@ mod tests {
             else {
                 continue;
             };
-            // Check only lines with the separator `--`, because the other lines show options without a complete command.
+            // Check only lines with the separator `--`, because the other lines show options
+            // without a complete command.
             if words[program_at..].contains(&"--") && !line.contains("--help") {
                 let parsed = parse(&words[program_at + 2..]);
                 assert!(parsed.is_ok(), "{line}: {}", parsed.unwrap_err());

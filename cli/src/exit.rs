@@ -19,11 +19,13 @@ pub(crate) const NOT_DONE: u8 = 1;
 pub(crate) const USAGE: u8 = 64;
 /// An earlier run with `--at-most-once` was interrupted, so the command was not run.
 pub(crate) const INTERRUPTED: u8 = 65;
-/// The store cannot be reached, does not accept requests at the moment, or cannot be used for locks.
+/// The store cannot be reached, does not accept requests at the moment, or cannot be used for
+/// locks.
 pub(crate) const UNAVAILABLE: u8 = 69;
 /// A bug in `tenure`.
 pub(crate) const BUG: u8 = 70;
-/// The system cannot start a process or thread, or does not allow this process to open enough files.
+/// The system cannot start a process or thread, or does not allow this process to open enough
+/// files.
 pub(crate) const OS_ERROR: u8 = 71;
 /// The file of the default store cannot be created.
 pub(crate) const CANNOT_CREATE_STORE: u8 = 73;
@@ -59,12 +61,14 @@ pub(crate) fn login_source() -> Option<&'static str> {
 pub(crate) enum ProcessExit {
     /// `tenure` exits with this status.
     Status(u8),
-    /// `tenure` terminates itself with this signal, because it received the signal or because the signal killed the command.
+    /// `tenure` terminates itself with this signal, because it received the signal or because the
+    /// signal killed the command.
     Signal(i32),
-    /// The user pressed a key such as Ctrl-C, and the resulting signal killed the command. `tenure` terminates itself with the same signal.
+    /// The user pressed a key such as Ctrl-C, and the resulting signal killed the command. `tenure`
+    /// terminates itself with the same signal.
     ///
-    /// The terminal sends the signal only to the command's process group. `tenure` forwards the signal to its own process group, so that a
-    /// script that started `tenure` stops too.
+    /// The terminal sends the signal only to the command's process group. `tenure` forwards the
+    /// signal to its own process group, so that a script that started `tenure` stops too.
     KeyboardSignal(Signal),
 }
 
@@ -99,8 +103,9 @@ impl ProcessExit {
     /// Ends this process.
     pub(crate) fn exit_process(self) -> ! {
         if let ProcessExit::KeyboardSignal(signal) = self {
-            // Ctrl-C should also stop a shell script that called `tenure`. The script stops only if INT both reaches the shell and kills
-            // `tenure`. So send the signal to the process group, which contains both the shell and `tenure`.
+            // Ctrl-C should also stop a shell script that called `tenure`. The script stops only if
+            // INT both reaches the shell and kills `tenure`. So send the signal to the process
+            // group, which contains both the shell and `tenure`.
             let _ = kill_current_process_group(signal);
         }
         if let Some(signal) = self.signal() {
@@ -110,11 +115,12 @@ impl ProcessExit {
     }
 }
 
-/// Terminates this process with `signal`. Exiting with a status would not be the same: parent processes such as systemd check whether a
-/// child was killed by a signal.
+/// Terminates this process with `signal`. Exiting with a status would not be the same: parent
+/// processes such as systemd check whether a child was killed by a signal.
 ///
-/// Does nothing if this process has PID 1, as in a container, because PID 1 cannot kill itself with a signal. Also does nothing if `signal`
-/// is KILL, because the parent would conclude that another process has killed `tenure`.
+/// Does nothing if this process has PID 1, as in a container, because PID 1 cannot kill itself with
+/// a signal. Also does nothing if `signal` is KILL, because the parent would conclude that another
+/// process has killed `tenure`.
 fn terminate_with_signal(signal: i32) {
     if getpid().is_init() || signal == SIGKILL {
         return;
@@ -150,7 +156,8 @@ impl ExitError {
     }
 }
 
-/// Returns whether an error says that the system has refused a thread or a socket. The library has no separate error for this.
+/// Returns whether an error says that the system has refused a thread or a socket. The library has
+/// no separate error for this.
 pub(crate) fn is_refusal_of_the_system(error: &Error) -> bool {
     let (Error::Misconfigured(reason) | Error::Unavailable(reason)) = error else {
         return false;
@@ -208,7 +215,8 @@ impl From<Error> for ExitError {
 /// Returns whether an option or the URL has to change. Otherwise, something on the server has to.
 fn is_wrong_setting(reason: &Reason) -> bool {
     use ConnectionFault::{Handshake, Store, TlsRefused};
-    /// Parts of the errors for a database that does not exist, for an unknown primary, and for a server that is no sentinel.
+    /// Parts of the errors for a database that does not exist, for an unknown primary, and for a
+    /// server that is no sentinel.
     const WRONG_URL: [&str; 4] = [
         "DB index",
         "SELECT is not allowed",

@@ -1,5 +1,5 @@
-//! Detects nested runs, in which the command of one `tenure run` calls `tenure` again. The outer `tenure run` lists its locks in an
-//! environment variable, which the inner process inherits.
+//! Detects nested runs, in which the command of one `tenure run` calls `tenure` again. The outer
+//! `tenure run` lists its locks in an environment variable, which the inner process inherits.
 
 use std::env;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -7,11 +7,11 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use tenure::Inspection;
 use tenure::blocking::BlockingLock;
 
-/// The environment variable in which `tenure run` lists its locks for nested runs. The list contains only hashes, so that it does not
-/// reveal names or tokens.
+/// The environment variable in which `tenure run` lists its locks for nested runs. The list
+/// contains only hashes, so that it does not reveal names or tokens.
 ///
-/// The list has two entries for each lock: `HASH` and `HASH/LIMIT`, where `LIMIT` is the maximum number of holders. Older versions of
-/// `tenure` write and read only `HASH`.
+/// The list has two entries for each lock: `HASH` and `HASH/LIMIT`, where `LIMIT` is the maximum
+/// number of holders. Older versions of `tenure` write and read only `HASH`.
 pub(crate) const LOCK_LIST_VARIABLE: &str = "TENURE_HELD";
 
 /// Returns whether this process was started by a `tenure run`, directly or indirectly.
@@ -19,16 +19,18 @@ pub(crate) fn has_inherited_locks() -> bool {
     !inherited_lock_list().is_empty()
 }
 
-/// Returns whether any holder of the lock is a `tenure run` that started this process, directly or indirectly.
+/// Returns whether any holder of the lock is a `tenure run` that started this process, directly or
+/// indirectly.
 pub(crate) fn is_held_by_enclosing_tenure_run(name: &[u8], inspection: &Inspection) -> bool {
     holder_limits_of_outer_runs(name, inspection)
         .iter()
         .any(Option::is_some)
 }
 
-/// Returns whether waiting for the lock would deadlock. This process may be nested in one or more `tenure run` processes. They keep their
-/// locks until this process ends. If they alone reach the lock's maximum number of holders, the wait can never succeed. The maximum is
-/// `limit`, unless one of those processes has set a lower limit.
+/// Returns whether waiting for the lock would deadlock. This process may be nested in one or more
+/// `tenure run` processes. They keep their locks until this process ends. If they alone reach the
+/// lock's maximum number of holders, the wait can never succeed. The maximum is `limit`, unless one
+/// of those processes has set a lower limit.
 pub(crate) fn would_deadlock_with_outer_run(
     name: &[u8],
     inspection: &Inspection,
@@ -43,18 +45,20 @@ pub(crate) fn would_deadlock_with_outer_run(
     count >= lowest_limit
 }
 
-/// Returns one item for each holder in `inspection`, in the same order. A holder can be a `tenure run` that is an ancestor of this process.
-/// For such a holder, the item is the holder limit that it requested. For any other holder, the item is `None`.
+/// Returns one item for each holder in `inspection`, in the same order. A holder can be a
+/// `tenure run` that is an ancestor of this process. For such a holder, the item is the holder
+/// limit that it requested. For any other holder, the item is `None`.
 ///
-/// To recognize a holder, this function compares the lock name, the holder's label and the time of the holder's request. It ignores the URL
-/// of the store, because one store can have many URLs.
+/// To recognize a holder, this function compares the lock name, the holder's label and the time of
+/// the holder's request. It ignores the URL of the store, because one store can have many URLs.
 pub(crate) fn holder_limits_of_outer_runs(
     name: &[u8],
     inspection: &Inspection,
 ) -> Vec<Option<u32>> {
     let list = inherited_lock_list();
-    // Older versions of `tenure` do not write a lock's maximum number of holders to `TENURE_HELD`. If the maximum is missing and the lock
-    // currently has one holder, assume 1. If the lock has several holders, assume that there is no maximum.
+    // Older versions of `tenure` do not write a lock's maximum number of holders to `TENURE_HELD`.
+    // If the maximum is missing and the lock currently has one holder, assume 1. If the lock has
+    // several holders, assume that there is no maximum.
     let default_limit = if inspection.others.is_empty() {
         1
     } else {
@@ -80,7 +84,8 @@ pub(crate) fn holder_limits_of_outer_runs(
     limits
 }
 
-/// Returns the value of `TENURE_HELD` for the command: the inherited list of locks, followed by the locks of this process.
+/// Returns the value of `TENURE_HELD` for the command: the inherited list of locks, followed by the
+/// locks of this process.
 pub(crate) fn held_locks_env_value<'a>(
     locks: impl Iterator<Item = &'a BlockingLock>,
     limit: u32,
@@ -102,7 +107,8 @@ fn inherited_lock_list() -> String {
     env::var(LOCK_LIST_VARIABLE).unwrap_or_default()
 }
 
-/// Returns the public part of a token. The token is `tn1:KIND:TIME:LABEL.SECRET.ATTEMPT`, and its public part is `TIME:LABEL`.
+/// Returns the public part of a token. The token is `tn1:KIND:TIME:LABEL.SECRET.ATTEMPT`, and its
+/// public part is `TIME:LABEL`.
 fn token_without_secret(token: &str) -> Option<&str> {
     let (_, after_version) = token.split_once(':')?;
     let (_, after_kind) = after_version.split_once(':')?;
@@ -114,7 +120,8 @@ fn token_without_secret(token: &str) -> Option<&str> {
 /// Hashes the name of a lock and the public part of its token.
 fn fingerprint(name: &[u8], public_part: &str) -> String {
     let bytes = public_part.bytes().chain([0]).chain(name.iter().copied());
-    // Use FNV-1a instead of the hasher of the standard library, because all versions of `tenure` must compute the same hash.
+    // Use FNV-1a instead of the hasher of the standard library, because all versions of `tenure`
+    // must compute the same hash.
     let hash = bytes.fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
     });

@@ -1,4 +1,5 @@
-//! Installs signal handlers, and handles INT and TERM in subcommands that run until they are interrupted.
+//! Installs signal handlers, and handles INT and TERM in subcommands that run until they are
+//! interrupted.
 
 use std::io;
 use std::thread;
@@ -22,10 +23,12 @@ pub(crate) fn on_interrupt(mut handler: impl FnMut() + Send + 'static) -> Result
     result.map(drop).map_err(ExitError::no_thread)
 }
 
-/// Blocks signals on this thread while `action` runs. A thread that `action` starts keeps them blocked.
+/// Blocks signals on this thread while `action` runs. A thread that `action` starts keeps them
+/// blocked.
 ///
-/// `signal-hook` drops a signal that arrives while it installs the handler. So install handlers inside this function, which delays the
-/// signal. Threads that start earlier must also start inside this function, or they would receive the signal instead.
+/// `signal-hook` drops a signal that arrives while it installs the handler. So install handlers
+/// inside this function, which delays the signal. Threads that start earlier must also start inside
+/// this function, or they would receive the signal instead.
 pub(crate) fn with_signals_blocked<T>(action: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     let mut blocked = SigSet::all();
     // Blocking TTOU would let a background job write to a terminal that forbids it.

@@ -230,7 +230,8 @@ impl Availability {
     }
 }
 
-/// Returns the JSON object for a lock that `tenure release` has released. The field names are the same as in [`LockStatus::json`].
+/// Returns the JSON object for a lock that `tenure release` has released. The field names are the
+/// same as in [`LockStatus::json`].
 pub(crate) fn released_lock_json(removed: &Removed) -> Map<String, Value> {
     let mut json = Map::new();
     add_holder(&mut json, removed.label.as_deref(), removed.since);

@@ -89,7 +89,8 @@ fn report_help_or_usage_error(error: &clap::Error, arguments: &[OsString]) -> Pr
     }
 }
 
-/// Returns the exit status for the result of a subcommand. Prints the error if the subcommand has failed.
+/// Returns the exit status for the result of a subcommand. Prints the error if the subcommand has
+/// failed.
 fn report_result(result: Result<u8, ExitError>) -> ProcessExit {
     ProcessExit::Status(result.unwrap_or_else(|failure| {
         eprintln!("tenure: {failure}");

@@ -19,7 +19,8 @@ pub(crate) struct LineWriter {
 /// A message to the thread of a [`LineWriter`].
 enum WriterCommand {
     Write(String),
-    /// Asks the thread to reply with the first write error, or with `Ok` if all earlier lines were written.
+    /// Asks the thread to reply with the first write error, or with `Ok` if all earlier lines were
+    /// written.
     ReportResult(Sender<Result<(), io::Error>>),
 }
 
@@ -38,7 +39,8 @@ impl LineWriter {
     }
 
     pub(crate) fn write_line(&self, line: impl Into<String>) {
-        // `send` fails only if the writer thread has ended. The error can be ignored here, because `flush` fails in that case too.
+        // `send` fails only if the writer thread has ended. The error can be ignored here, because
+        // `flush` fails in that case too.
         let _ = self.commands.send(WriterCommand::Write(line.into()));
     }
 
@@ -59,14 +61,16 @@ impl LineWriter {
 
 /// Executes the commands of a [`LineWriter`] until the writer is dropped.
 fn execute_commands(mut out: impl Write, commands: &Receiver<WriterCommand>) {
-    // Block SIGTTOU. Otherwise, with `stty tostop`, writing to the terminal from the background would suspend this process.
+    // Block SIGTTOU. Otherwise, with `stty tostop`, writing to the terminal from the background
+    // would suspend this process.
     let _ = SigSet::from(Signal::SIGTTOU).thread_block();
     let mut first_error: Option<io::Error> = None;
     for command in commands {
         match command {
             WriterCommand::Write(mut line) => {
                 line.push('\n');
-                // Write the whole line in one call, so that it is not interleaved with the output of other processes.
+                // Write the whole line in one call, so that it is not interleaved with the output
+                // of other processes.
                 let result = out.write_all(line.as_bytes()).and_then(|()| out.flush());
                 first_error = first_error.or(result.err());
             }
@@ -123,7 +127,8 @@ impl JsonObject {
             match c {
                 '"' | '\\' => self.0.extend(['\\', c]),
                 c if c.is_control() => {
-                    // All control characters are below U+0100, so an escape sequence with four digits is enough.
+                    // All control characters are below U+0100, so an escape sequence with four
+                    // digits is enough.
                     let _ = write!(self.0, "\\u{:04x}", u32::from(c));
                 }
                 c => self.0.push(c),
@@ -139,7 +144,8 @@ impl std::fmt::Display for Timestamp {
         let secs = since_epoch.as_secs();
         let days = secs / 86_400 + 719_468;
         let secs = secs % 86_400;
-        // In this calculation, a year begins in March, so that a leap day is the last day of the year. An `era` is a period of 400 years.
+        // In this calculation, a year begins in March, so that a leap day is the last day of the
+        // year. An `era` is a period of 400 years.
         let era = days / 146_097;
         let day_of_era = days % 146_097;
         let year =

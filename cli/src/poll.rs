@@ -11,7 +11,8 @@ use crate::exit::{ExitError, is_refusal_of_the_system};
 /// The shortest pause between two requests to the store.
 const MIN_PAUSE: Duration = Duration::from_millis(20);
 
-/// Calls `ask` and sends its result, with a `pause` between the calls, until the receiver of the channel is dropped.
+/// Calls `ask` and sends its result, with a `pause` between the calls, until the receiver of the
+/// channel is dropped.
 ///
 /// A separate thread does this, so that the caller can end even while the store does not reply.
 pub(crate) fn start_polling<T: Send + 'static>(
@@ -28,8 +29,8 @@ pub(crate) fn start_polling<T: Send + 'static>(
     spawned.map(drop).map_err(ExitError::no_thread)
 }
 
-/// Returns `Ok(error)` if the error is temporary, such as a lost connection. Returns `Err` for a permanent error, such as a missing
-/// permission.
+/// Returns `Ok(error)` if the error is temporary, such as a lost connection. Returns `Err` for a
+/// permanent error, such as a missing permission.
 pub(crate) fn fail_if_permanent(error: Error) -> Result<Error, ExitError> {
     if error.is_retryable() && !is_refusal_of_the_system(&error) {
         Ok(error)

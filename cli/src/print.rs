@@ -58,7 +58,8 @@ pub(crate) struct TextTable {
     rows: Vec<(Style, Vec<String>)>,
 }
 
-/// Writes text to standard output. If the reader has closed the pipe, this process is terminated by SIGPIPE, like most Unix programs.
+/// Writes text to standard output. If the reader has closed the pipe, this process is terminated by
+/// SIGPIPE, like most Unix programs.
 ///
 /// # Errors
 /// Fails if the text cannot be written.
@@ -84,13 +85,14 @@ pub(crate) fn print_json(value: &Value) -> Result<(), ExitError> {
     print(&format!("{}\n", json_line(value)))
 }
 
-/// Formats a value as one line of JSON. Escapes control characters, because they could change the settings of a terminal.
+/// Formats a value as one line of JSON. Escapes control characters, because they could change the
+/// settings of a terminal.
 fn json_line(value: &Value) -> String {
     let mut line = String::new();
     for c in value.to_string().chars() {
         if c.is_control() {
-            // In compact JSON, a control character can only be inside a string, where a `\u` escape is valid. Four digits are enough,
-            // because all control characters are below U+0100.
+            // In compact JSON, a control character can only be inside a string, where a `\u` escape
+            // is valid. Four digits are enough, because all control characters are below U+0100.
             let _ = write!(line, "\\u{:04x}", u32::from(c));
         } else {
             line.push(c);

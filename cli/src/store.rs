@@ -24,7 +24,8 @@ use password::PasswordSource;
 pub(crate) use setting::StoreArgs;
 use setting::{StoreSource, find_store_url};
 
-/// The store that this run uses. The URL can contain a password, so the URL is never printed, and this type does not implement `Debug`.
+/// The store that this run uses. The URL can contain a password, so the URL is never printed, and
+/// this type does not implement `Debug`.
 pub(crate) struct SelectedStore {
     url: String,
     config: Config,
@@ -42,12 +43,14 @@ const HIDDEN_OPTION: &str = "option";
 const MAX_LABEL_LENGTH: usize = 128;
 
 impl SelectedStore {
-    /// Returns the configured store, or the default store if none is configured. The default store is the user's own SQLite file.
+    /// Returns the configured store, or the default store if none is configured. The default store
+    /// is the user's own SQLite file.
     pub(crate) fn find(args: &StoreArgs) -> Result<SelectedStore, ExitError> {
         SelectedStore::select(args, true)
     }
 
-    /// Like [`find`](Self::find), for a command that acquires no lock. It creates no file and no tables.
+    /// Like [`find`](Self::find), for a command that acquires no lock. It creates no file and no
+    /// tables.
     pub(crate) fn find_without_creating(args: &StoreArgs) -> Result<SelectedStore, ExitError> {
         let mut store = SelectedStore::select(args, false)?;
         store.config = store.config.no_table_creation();
@@ -95,7 +98,8 @@ impl SelectedStore {
         Ok(self)
     }
 
-    /// Makes each client go on with what the one before it has learnt, such as logins and the nodes of a cluster.
+    /// Makes each client go on with what the one before it has learnt, such as logins and the nodes
+    /// of a cluster.
     pub(crate) fn with_linked_clients(mut self) -> SelectedStore {
         internal::link_clients(&mut self.config);
         self
@@ -126,7 +130,8 @@ impl SelectedStore {
         }
     }
 
-    /// Returns the store that the user has selected with `--store`, an environment variable or a settings file. Does not open the store.
+    /// Returns the store that the user has selected with `--store`, an environment variable or a
+    /// settings file. Does not open the store.
     pub(crate) fn from_args_or_settings(
         args: &StoreArgs,
     ) -> Result<Option<SelectedStore>, ExitError> {
@@ -136,7 +141,8 @@ impl SelectedStore {
             .transpose()
     }
 
-    /// Returns a description for help texts: the store that `tenure` uses if `--store` is not given. Does not open the store.
+    /// Returns a description for help texts: the store that `tenure` uses if `--store` is not
+    /// given. Does not open the store.
     pub(crate) fn describe_for_help_text() -> String {
         let description =
             SelectedStore::from_args_or_settings(&StoreArgs::default()).map(|store| match store {
@@ -146,7 +152,8 @@ impl SelectedStore {
                     None => "none".to_owned(),
                 },
             });
-        // An error message has the form "problem; advice". Show only the problem, to keep the help text short.
+        // An error message has the form "problem; advice". Show only the problem, to keep the help
+        // text short.
         description.unwrap_or_else(|failure| {
             let text = failure.text.split(';').next();
             format!("none; {}", text.unwrap_or_default())
@@ -179,7 +186,8 @@ impl SelectedStore {
         })
     }
 
-    /// Creates a client without waiting for the connection. If the store cannot be reached, the first request fails.
+    /// Creates a client without waiting for the connection. If the store cannot be reached, the
+    /// first request fails.
     pub(crate) fn connect_lazily(
         &self,
         label: Option<&str>,
@@ -225,7 +233,8 @@ impl SelectedStore {
         })
     }
 
-    /// Describes where the store is and which setting has selected it. The description contains no user name and no password.
+    /// Describes where the store is and which setting has selected it. The description contains no
+    /// user name and no password.
     pub(crate) fn description(&self) -> String {
         let scheme = self.url.split(':').next().unwrap_or_default();
         let server = if scheme.to_ascii_lowercase().contains("valkey") {
@@ -264,8 +273,9 @@ fn is_left_out(kind: &str) -> bool {
     .contains(&(kind, false))
 }
 
-/// Fails if `tenure` has too few file descriptors left to open the store and start its child processes. Without this check, `tenure` could
-/// run out of file descriptors after it has acquired the lock.
+/// Fails if `tenure` has too few file descriptors left to open the store and start its child
+/// processes. Without this check, `tenure` could run out of file descriptors after it has acquired
+/// the lock.
 fn check_open_file_limit() -> Result<(), ExitError> {
     const REQUIRED_OPEN_FILES: usize = 9;
     let open_files: io::Result<Vec<File>> = (0..REQUIRED_OPEN_FILES)
@@ -281,10 +291,11 @@ fn check_open_file_limit() -> Result<(), ExitError> {
     }
 }
 
-/// Appends the host name and the process ID to the user's label, so that the label identifies this process. Shortens the user's label if
-/// the result would be too long.
+/// Appends the host name and the process ID to the user's label, so that the label identifies this
+/// process. Shortens the user's label if the result would be too long.
 fn label_with_host_and_pid(label: &str) -> String {
-    // `%`, spaces and all bytes outside printable ASCII are escaped as `%XX`, which takes three bytes.
+    // `%`, spaces and all bytes outside printable ASCII are escaped as `%XX`, which takes three
+    // bytes.
     let escaped_length = |c: char| match c {
         '!'..='~' if c != '%' => 1,
         _ => 3 * c.len_utf8(),

@@ -2,7 +2,8 @@
 
 use unicode_width::{UnicodeWidthChar as _, UnicodeWidthStr as _};
 
-/// Converts bytes into one line that is safe to print on a terminal. Escapes control characters, invalid UTF-8 and Unicode direction marks.
+/// Converts bytes into one line that is safe to print on a terminal. Escapes control characters,
+/// invalid UTF-8 and Unicode direction marks.
 pub(crate) fn escape_unprintable(bytes: &[u8]) -> String {
     let mut text = String::new();
     for chunk in bytes.utf8_chunks() {
@@ -18,14 +19,17 @@ pub(crate) fn escape_unprintable(bytes: &[u8]) -> String {
     text
 }
 
-/// Returns whether a character can be printed without escaping. A character is printable if `escape_debug` does not change it. Quotes and
-/// backslashes are also printable, although `escape_debug` escapes them.
+/// Returns whether a character can be printed without escaping. A character is printable if
+/// `escape_debug` does not change it. Quotes and backslashes are also printable, although
+/// `escape_debug` escapes them.
 fn is_printable(c: char) -> bool {
-    // Put an `a` before `c`, because `escape_debug` would escape a combining character at the start of a string.
+    // Put an `a` before `c`, because `escape_debug` would escape a combining character at the start
+    // of a string.
     matches!(c, '"' | '\'' | '\\') || format!("a{c}").escape_debug().count() == 2
 }
 
-/// Returns the label of a holder as readable text. `escaped` is the percent-encoded label from the library.
+/// Returns the label of a holder as readable text. `escaped` is the percent-encoded label from the
+/// library.
 pub(crate) fn readable_label(escaped: Option<&str>) -> String {
     let label = escaped.map(unescape);
     label.map_or_else(

@@ -1,4 +1,5 @@
-//! What callers use: the entry point to all locks, requests, guards, and the futures and results of their methods.
+//! What callers use: the entry point to all locks, requests, guards, and the futures and results of
+//! their methods.
 
 // Rustdoc lists methods in the order of their modules, so the main ones come first.
 pub(crate) mod locks;

@@ -1,4 +1,5 @@
-//! Connects the shared state to a store: to Redis, to memory, or to an engine with leases or sessions.
+//! Connects the shared state to a store: to Redis, to memory, or to an engine with leases or
+//! sessions.
 
 mod assemble;
 pub(crate) mod connect;

@@ -1,6 +1,7 @@
 //! The names of the first release, deprecated and hidden from the documentation.
 //!
-//! The crate root re-exports the public items of this module. `engine`, `fence` and `system` re-export the module of their name.
+//! The crate root re-exports the public items of this module. `engine`, `fence` and `system`
+//! re-export the module of their name.
 
 #![allow(deprecated)]
 

@@ -84,7 +84,8 @@ impl Config {
         Config::new(StoreLocation::Memory)
     }
 
-    /// Returns the settings of a client whose locks are in an SQLite file. The crate `tenure-sqlite` opens this file.
+    /// Returns the settings of a client whose locks are in an SQLite file. The crate
+    /// `tenure-sqlite` opens this file.
     ///
     /// ```
     /// use tenure::Config;
@@ -129,11 +130,12 @@ impl Config {
         }
     }
 
-    /// Stops the client from creating or upgrading tables in a database, and from creating an SQLite file. By default, a client creates
-    /// what is missing when it connects.
+    /// Stops the client from creating or upgrading tables in a database, and from creating an
+    /// SQLite file. By default, a client creates what is missing when it connects.
     ///
-    /// Use this for a client that only inspects locks. While the tables or the file are missing, queries find no locks, and requests for
-    /// a lock fail. An SQLite file that exists still gets the tables that it lacks.
+    /// Use this for a client that only inspects locks. While the tables or the file are missing,
+    /// queries find no locks, and requests for a lock fail. An SQLite file that exists still gets
+    /// the tables that it lacks.
     pub fn no_table_creation(mut self) -> Config {
         self.creates_tables = false;
         self
@@ -197,10 +199,12 @@ impl Config {
             .unwrap_or_default()
     }
 
-    /// Disables notifications from the server. Waiters then poll, and the client detects the loss of a lock only at its next renewal.
+    /// Disables notifications from the server. Waiters then poll, and the client detects the loss
+    /// of a lock only at its next renewal.
     ///
-    /// Use this if a proxy between client and server drops notifications. If the server reports that it cannot send notifications, the
-    /// client polls even without this setting. With session locks, this setting keeps waiters out of the server's queue.
+    /// Use this if a proxy between client and server drops notifications. If the server reports
+    /// that it cannot send notifications, the client polls even without this setting. With session
+    /// locks, this setting keeps waiters out of the server's queue.
     pub fn polling_only(mut self) -> Config {
         self.redis.notifications = false;
         self
@@ -218,7 +222,8 @@ impl Config {
         self
     }
 
-    /// Returns `false` after [`no_table_creation`](Config::no_table_creation). For the stores of this project.
+    /// Returns `false` after [`no_table_creation`](Config::no_table_creation). For the stores of
+    /// this project.
     #[doc(hidden)]
     pub fn creates_tables(&self) -> bool {
         self.creates_tables

@@ -1,10 +1,12 @@
-//! Lets you add a store that has a blocking interface, such as an embedded database or a blocking database driver.
+//! Lets you add a store that has a blocking interface, such as an embedded database or a blocking
+//! database driver.
 //!
-//! An [`Engine`] stores the locks. It receives commands, executes each command atomically, and returns the replies. [`tenure_core::store`]
-//! specifies what each command must do.
+//! An [`Engine`] stores the locks. It receives commands, executes each command atomically, and
+//! returns the replies. [`tenure_core::store`] specifies what each command must do.
 //!
-//! The methods of the `Engine` trait are allowed to block. They run on a worker thread, or on a thread that is waiting in the blocking API.
-//! The client does not hold its mutex during these calls, so other threads can still use the client.
+//! The methods of the `Engine` trait are allowed to block. They run on a worker thread, or on a
+//! thread that is waiting in the blocking API. The client does not hold its mutex during these
+//! calls, so other threads can still use the client.
 //!
 //! ```
 //! use std::time::Duration;

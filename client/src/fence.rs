@@ -1,21 +1,25 @@
 //! Protects data from a process that writes after it has lost its lock.
 //!
-//! A fencing token, or fence, is a number that is higher for each new holder of a lock. Request it with
-//! [`fenced`](crate::LockOptions::fenced), read it with [`Held::fence`](crate::Held::fence), and send it with every write.
+//! A fencing token, or fence, is a number that is higher for each new holder of a lock. Request it
+//! with [`fenced`](crate::LockOptions::fenced), read it with [`Held::fence`](crate::Held::fence),
+//! and send it with every write.
 //!
-//! A lock alone cannot prevent every late write. For example, a process checks [`is_held`](crate::Held::is_held) and is then paused. The
-//! lock expires during the pause, but the process still writes when it resumes. Only the storage can refuse this write. The storage must
-//! remember the highest fence that it has seen, and refuse every write with a lower fence. `docs/safety.md` says what can happen without a
-//! fence.
+//! A lock alone cannot prevent every late write. For example, a process checks
+//! [`is_held`](crate::Held::is_held) and is then paused. The lock expires during the pause, but the
+//! process still writes when it resumes. Only the storage can refuse this write. The storage must
+//! remember the highest fence that it has seen, and refuse every write with a lower fence.
+//! `docs/safety.md` says what can happen without a fence.
 //!
 //! How to compare the fence depends on where the data is:
 //!
-//! - In a database table: `UPDATE .. WHERE id = .. AND fence <= ..`. The example `05_transaction` shows this.
+//! - In a database table: `UPDATE .. WHERE id = .. AND fence <= ..`. The example `05_transaction`
+//!   shows this.
 //! - In keys on the Redis or Valkey server that stores the lock: use [`FencedWrite`].
-//! - In another service: send the fence in the HTTP header [`HEADER`]. The service must compare it with the highest fence seen so far.
+//! - In another service: send the fence in the HTTP header [`HEADER`]. The service must compare it
+//!   with the highest fence seen so far.
 //!
-//! As soon as you have the lock, write its fence to the storage, even if you have no data to write yet. Once the storage has seen your
-//! fence, it refuses the writes of earlier holders.
+//! As soon as you have the lock, write its fence to the storage, even if you have no data to write
+//! yet. Once the storage has seen your fence, it refuses the writes of earlier holders.
 
 use tenure_core::error::ConfigError;
 use tenure_core::names::{FENCE_SUFFIX, Names};
@@ -23,10 +27,12 @@ use tenure_core::names::{FENCE_SUFFIX, Names};
 #[doc(hidden)]
 pub use crate::compat::fence::*;
 
-/// The name of the HTTP header that carries the fence, as decimal digits: `Fence: 1796000000000000`.
+/// The name of the HTTP header that carries the fence, as decimal digits:
+/// `Fence: 1796000000000000`.
 ///
-/// There is no standard HTTP header for fencing tokens. If a service has already seen a higher fence than the one in the header, it should
-/// refuse the write with 409 Conflict or 412 Precondition Failed.
+/// There is no standard HTTP header for fencing tokens. If a service has already seen a higher
+/// fence than the one in the header, it should refuse the write with 409 Conflict or 412
+/// Precondition Failed.
 ///
 /// ```
 /// # use tenure_client as tenure;
@@ -40,14 +46,17 @@ pub use crate::compat::fence::*;
 /// ```
 pub const HEADER: &str = "Fence";
 
-/// A script for Redis or Valkey that writes a value only if the writer still holds the lock. The writer proves this with its fence. The
-/// script also refuses the write if the data already has a higher fence.
+/// A script for Redis or Valkey that writes a value only if the writer still holds the lock. The
+/// writer proves this with its fence. The script also refuses the write if the data already has a
+/// higher fence.
 ///
-/// The data must be on the same server as the lock. The check and the write are one atomic step, so only the current holder can write.
-/// Process pauses and clock differences do not affect this guarantee.
+/// The data must be on the same server as the lock. The check and the write are one atomic step, so
+/// only the current holder can write. Process pauses and clock differences do not affect this
+/// guarantee.
 ///
-/// The script stores the data in a Redis hash with the fields `value` and `fence`. Send the script with any Redis client, as
-/// `EVAL <text> 3 <keys> <arguments>`, using the fields of this struct. Pass the integer reply to [`WriteResult::of`].
+/// The script stores the data in a Redis hash with the fields `value` and `fence`. Send the script
+/// with any Redis client, as `EVAL <text> 3 <keys> <arguments>`, using the fields of this struct.
+/// Pass the integer reply to [`WriteResult::of`].
 ///
 /// ```
 /// use tenure::fence::{FencedWrite, WriteResult};
@@ -79,8 +88,9 @@ pub struct FencedWrite {
 pub enum WriteResult {
     /// The value was written.
     Done,
-    /// Nothing was written. Either the writer no longer holds the lock, or the server no longer remembers the lock's latest fence. The
-    /// server keeps that fence for one day, and the holder extends that time every three hours.
+    /// Nothing was written. Either the writer no longer holds the lock, or the server no longer
+    /// remembers the lock's latest fence. The server keeps that fence for one day, and the holder
+    /// extends that time every three hours.
     NotHeld,
     /// Nothing was written, because a later holder has already written.
     Outdated,
@@ -88,7 +98,8 @@ pub enum WriteResult {
 
 /// The source code of the script. Two checks detect that the lock has a new holder:
 ///
-/// - If the new holder uses fencing, the server has stored a new fence for the lock. That fence differs from the one passed to the script.
+/// - If the new holder uses fencing, the server has stored a new fence for the lock. That fence
+///   differs from the one passed to the script.
 /// - If the new holder does not use fencing, the lock's token no longer starts with `tn1:f:`.
 const WRITE_SCRIPT: &str = "\
 local v=redis.call('GET',KEYS[1]) \
@@ -98,14 +109,16 @@ if seen and tonumber(seen)>tonumber(ARGV[1]) then return -1 end \
 redis.call('HSET',KEYS[3],'fence',ARGV[1],'value',ARGV[2]) return 1";
 
 impl FencedWrite {
-    /// Creates a script that writes `value` to the Redis hash whose key is `data`. The writer must hold the lock `name` with the given
-    /// `fence`.
+    /// Creates a script that writes `value` to the Redis hash whose key is `data`. The writer must
+    /// hold the lock `name` with the given `fence`.
     ///
-    /// `prefix` is the client's key prefix, which is `lock:` by default. On a cluster, `data` must be in the same slot as the lock. To
-    /// ensure this, put the lock's key in braces at the start of `data`, as in `{lock:ledger}:total`.
+    /// `prefix` is the client's key prefix, which is `lock:` by default. On a cluster, `data` must
+    /// be in the same slot as the lock. To ensure this, put the lock's key in braces at the start
+    /// of `data`, as in `{lock:ledger}:total`.
     ///
     /// # Errors
-    /// Returns [`ConfigError::Prefix`] or [`ConfigError::Name`] if the prefix or the name is invalid.
+    /// Returns [`ConfigError::Prefix`] or [`ConfigError::Name`] if the prefix or the name is
+    /// invalid.
     pub fn new(
         prefix: &str,
         name: &[u8],

@@ -10,15 +10,17 @@
 //! # Ok(()) }
 //! ```
 //!
-//! This crate needs a runtime crate, such as `tenure-tokio`, to spawn tasks and open sockets. Most programs use the crate `tenure`, which
-//! contains this crate and a runtime crate.
+//! This crate needs a runtime crate, such as `tenure-tokio`, to spawn tasks and open sockets. Most
+//! programs use the crate `tenure`, which contains this crate and a runtime crate.
 //!
 //! # Locks
 //!
-//! - [`Locks`] acquires locks by name. [`Request`] and [`LockOptions`] set how long to wait ([`Wait`]), how long the lease is, and more.
-//! - [`Lock`] is a guard: the lock is held until the guard is released or dropped, or the lock is lost. [`Held`] is a read-only view of the
-//!   lock.
-//! - [`RequestAll`] requests several locks together: all of them or none. The result is a [`LockSet`], a guard for all of them.
+//! - [`Locks`] acquires locks by name. [`Request`] and [`LockOptions`] set how long to wait
+//!   ([`Wait`]), how long the lease is, and more.
+//! - [`Lock`] is a guard: the lock is held until the guard is released or dropped, or the lock is
+//!   lost. [`Held`] is a read-only view of the lock.
+//! - [`RequestAll`] requests several locks together: all of them or none. The result is a
+//!   [`LockSet`], a guard for all of them.
 //! - [`Config`] has the settings of a client: where the server is, and the defaults for all locks.
 //! - [`Capabilities`] says which options the store supports.
 //! - [`once`] runs work once, and stores its result.
@@ -26,21 +28,28 @@
 //!
 //! # Errors
 //!
-//! - [`Attempt`] is the result of `try_acquire`. If the lock is taken, the result is [`Attempt::Held`], not an error.
+//! - [`Attempt`] is the result of `try_acquire`. If the lock is taken, the result is
+//!   [`Attempt::Held`], not an error.
 //! - [`Error`] says what went wrong. [`Error::is_retryable`] says whether a retry can help.
-//! - [`Lost`] and its [`Cause`] say why a lock was lost. [`RunError`] says what happened to the work of [`Request::run`].
-//! - [`Reason`] has the details of an error: a [`ConfigError`], or a [`Failure`] such as a [`ServerError`] or a [`ConnectionFault`].
+//! - [`Lost`] and its [`Cause`] say why a lock was lost. [`RunError`] says what happened to the
+//!   work of [`Request::run`].
+//! - [`Reason`] has the details of an error: a [`ConfigError`], or a [`Failure`] such as a
+//!   [`ServerError`] or a [`ConnectionFault`].
 //!
 //! # Observing and operating
 //!
-//! - [`telemetry`] writes metrics and traces. To write your own logs or metrics, implement [`Observer`], which receives every [`Event`].
-//! - [`Locks::inspect`] shows who holds a lock ([`Inspection`]). [`Locks::list`] lists the locks and their holders ([`Listed`]).
-//! - [`Locks::force_release`] releases a lock that another process holds. [`Locks::store_info`] shows what the server reports about itself.
+//! - [`telemetry`] writes metrics and traces. To write your own logs or metrics, implement
+//!   [`Observer`], which receives every [`Event`].
+//! - [`Locks::inspect`] shows who holds a lock ([`Inspection`]). [`Locks::list`] lists the locks
+//!   and their holders ([`Listed`]).
+//! - [`Locks::force_release`] releases a lock that another process holds. [`Locks::store_info`]
+//!   shows what the server reports about itself.
 //!
 //! # For authors of stores and runtimes
 //!
 //! - [`engine`] lets you store locks in another database or service.
-//! - [`runtime`] lets you run a client on another async runtime. [`system`] provides the clock and the random bytes that a runtime needs.
+//! - [`runtime`] lets you run a client on another async runtime. [`system`] provides the clock and
+//!   the random bytes that a runtime needs.
 
 // Each of these folders imports only from those before it: see `tests/client/layers.rs`.
 mod os;

@@ -1,7 +1,8 @@
 //! Runs a client on an async runtime.
 //!
-//! A client has two parts. The program acquires locks with the handle, [`Locks`](crate::Locks). The [`Driver`] is a future that connects,
-//! renews locks and reads replies. [`connect_with`] and [`memory_with`] return both parts, and the caller spawns the driver.
+//! A client has two parts. The program acquires locks with the handle, [`Locks`](crate::Locks). The
+//! [`Driver`] is a future that connects, renews locks and reads replies. [`connect_with`] and
+//! [`memory_with`] return both parts, and the caller spawns the driver.
 //!
 //! ```
 //! use tenure::Config;
@@ -18,10 +19,11 @@
 //!
 //! - [`Runtime`] connects to an [`Endpoint`], reads a clock and returns random bytes.
 //! - [`Stream`] is an open connection.
-//! - [`Timer`] wakes the driver at a [`Tick`], which is a point in time on the clock of the runtime.
+//! - [`Timer`] wakes the driver at a [`Tick`], which is a point in time on the clock of the
+//!   runtime.
 //!
-//! A runtime for blocking code also uses [`BlockingReader`], which lets a thread read the reply to its own request. [`OwnerProcess`]
-//! detects a forked process.
+//! A runtime for blocking code also uses [`BlockingReader`], which lets a thread read the reply to
+//! its own request. [`OwnerProcess`] detects a forked process.
 
 pub use tenure_core::time::Tick;
 

@@ -1,10 +1,11 @@
-//! The shared state of one client: its state machine and its locks. Callers and the driver use this state.
+//! The shared state of one client: its state machine and its locks. Callers and the driver use this
+//! state.
 //!
-//! Every change has the same steps: lock the state, change it, send the resulting commands, and unlock the state. The client calls wakers
-//! and observers only after these steps.
+//! Every change has the same steps: lock the state, change it, send the resulting commands, and
+//! unlock the state. The client calls wakers and observers only after these steps.
 //!
-//! While earlier commands are in flight, calls such as `acquire` and `release` only queue their commands. The driver then sends the queued
-//! commands in one batch.
+//! While earlier commands are in flight, calls such as `acquire` and `release` only queue their
+//! commands. The driver then sends the queued commands in one batch.
 
 pub(crate) mod admission;
 pub(crate) mod backend;
@@ -37,16 +38,18 @@ use crate::types::error::Error;
 use backend::{Backend, CallRunner};
 use client_state::{ClientState, fill_random};
 
-/// The maximum number of blocking calls to the store that a caller's thread executes in a row. Without a limit, a caller that
-/// already has its result could stay busy with the calls of other callers.
+/// The maximum number of blocking calls to the store that a caller's thread executes in a row.
+/// Without a limit, a caller that already has its result could stay busy with the calls of other
+/// callers.
 const MAX_CALLS_PER_CALLER: u32 = 8;
 
 /// How long a caller's thread keeps executing queued calls to the store. After this time, the
 /// thread starts no further call.
 const MAX_CALL_TIME_PER_CALLER: Duration = Duration::from_millis(100);
 
-/// The maximum number of events that a thread delivers to the observers before it returns to its own work. The driver delivers the
-/// remaining events later. The limit also applies to the driver, so that a flood of events cannot keep it from renewing locks.
+/// The maximum number of events that a thread delivers to the observers before it returns to its
+/// own work. The driver delivers the remaining events later. The limit also applies to the driver,
+/// so that a flood of events cannot keep it from renewing locks.
 const MAX_EVENTS_IN_A_ROW: u64 = 256;
 
 thread_local! {
@@ -54,8 +57,9 @@ thread_local! {
     static MUST_NOT_BLOCK: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Runs a function, and leaves its calls to the store to the worker thread, which executes many commands in one batch. A thread that executes its own calls
-/// would wait for the reply to each command before it queues the next one.
+/// Runs a function, and leaves its calls to the store to the worker thread, which executes many
+/// commands in one batch. A thread that executes its own calls would wait for the reply to each
+/// command before it queues the next one.
 pub(crate) fn without_blocking(calls: impl FnOnce()) {
     struct Restore(bool);
     impl Drop for Restore {
@@ -73,7 +77,8 @@ pub(crate) struct Shared<M, R> {
     runtime: Arc<R>,
     observers: Vec<Arc<dyn Observer>>,
     store_name: &'static str,
-    /// Executes blocking calls if the store is a file or a database. `None` for Redis and for the in-memory store.
+    /// Executes blocking calls if the store is a file or a database. `None` for Redis and for the
+    /// in-memory store.
     call_runner: Option<Arc<dyn CallRunner>>,
     /// A request with a shorter wait leaves its calls to the worker, so that it can end in time.
     min_wait_for_own_calls: Duration,
@@ -118,7 +123,8 @@ impl<M: Backend, R: Runtime> Shared<M, R> {
         self.lock().new_tasks.extend(task);
     }
 
-    /// Runs `change` on the locked state, and sends the resulting commands immediately, if the socket accepts them.
+    /// Runs `change` on the locked state, and sends the resulting commands immediately, if the
+    /// socket accepts them.
     fn change_and_send<T>(&self, change: impl FnOnce(&mut ClientState<M, R>, Tick) -> T) -> T {
         self.change_and_run_calls(|state, now| {
             let result = change(state, now);
@@ -127,7 +133,8 @@ impl<M: Backend, R: Runtime> Shared<M, R> {
         })
     }
 
-    /// Runs `change` on the locked state, and passes it the current time. Then executes the queued calls to a file or database.
+    /// Runs `change` on the locked state, and passes it the current time. Then executes the queued
+    /// calls to a file or database.
     #[inline(always)]
     fn change_and_run_calls<T>(&self, change: impl FnOnce(&mut ClientState<M, R>, Tick) -> T) -> T {
         let (result, driver_ended) = self.change(change);
@@ -139,14 +146,16 @@ impl<M: Backend, R: Runtime> Shared<M, R> {
     #[inline(always)]
     fn change<T>(&self, change: impl FnOnce(&mut ClientState<M, R>, Tick) -> T) -> (T, bool) {
         self.with_state(|state| {
-            // Read the clock before `change` creates a command. The client measures the lease from this time. With a later start time, the
-            // client could still rely on a lock that has already expired on the server.
+            // Read the clock before `change` creates a command. The client measures the lease from
+            // this time. With a later start time, the client could still rely on a lock that has
+            // already expired on the server.
             let now = self.runtime.now_for_sending();
             (change(state, now), state.driver_ended)
         })
     }
 
-    /// Runs `change` on the locked state. Then unlocks the state, drops the locks that have ended, and calls wakers and observers.
+    /// Runs `change` on the locked state. Then unlocks the state, drops the locks that have ended,
+    /// and calls wakers and observers.
     #[inline(always)] // Most calls only lock and unlock the state.
     fn with_state<T>(&self, change: impl FnOnce(&mut ClientState<M, R>) -> T) -> T {
         let mut state = self.lock();
@@ -203,10 +212,12 @@ impl<M: Backend, R: Runtime> Shared<M, R> {
         }
     }
 
-    /// Executes the queued blocking calls to the store, or starts a worker thread for them. If the current thread is allowed to
-    /// block, it executes a few calls itself, including calls that other callers have queued.
+    /// Executes the queued blocking calls to the store, or starts a worker thread for them. If the
+    /// current thread is allowed to block, it executes a few calls itself, including calls that
+    /// other callers have queued.
     ///
-    /// If the driver has ended, the current thread waits for the worker, because the process may be about to exit.
+    /// If the driver has ended, the current thread waits for the worker, because the process may be
+    /// about to exit.
     #[inline(always)] // Most stores have no calls.
     fn run_calls(&self, driver_ended: bool) {
         if let Some(call_runner) = &self.call_runner {
@@ -252,8 +263,8 @@ impl<M: Backend, R: Runtime> Shared<M, R> {
     }
 
     fn lock(&self) -> MutexGuard<'_, ClientState<M, R>> {
-        // The mutex is poisoned if a state machine has panicked, which should never happen. Ignore the poisoning, because otherwise every
-        // destructor that locks the state would panic too.
+        // The mutex is poisoned if a state machine has panicked, which should never happen. Ignore
+        // the poisoning, because otherwise every destructor that locks the state would panic too.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,6 +1,7 @@
 //! Ready-made [observers](crate::Observer) for metrics and traces.
 //!
-//! To use an observer, enable its feature, and pass the observer to [`Config::observe`](crate::Config::observe):
+//! To use an observer, enable its feature, and pass the observer to
+//! [`Config::observe`](crate::Config::observe):
 //!
 //! | feature | observer | writes |
 //! |---|---|---|

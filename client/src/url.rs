@@ -1,6 +1,8 @@
-//! The parser for URLs and other connection strings. Its error messages never contain a part of a password.
+//! The parser for URLs and other connection strings. Its error messages never contain a part of a
+//! password.
 //!
-//! The functions of the parser return the error message as a `String`. [`Url::parse`] converts the message to an [`Error`].
+//! The functions of the parser return the error message as a `String`. [`Url::parse`] converts the
+//! message to an [`Error`].
 
 mod database;
 mod etcd;
@@ -49,7 +51,8 @@ pub(crate) enum StoreLocation {
     Server(Endpoint, Topology),
     File {
         path: PathBuf,
-        /// The name of another lock library's table, if this client shares its locks with that library.
+        /// The name of another lock library's table, if this client shares its locks with that
+        /// library.
         table: Option<String>,
     },
     /// A database, or a store that another crate provides.

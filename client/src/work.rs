@@ -1,4 +1,5 @@
-//! Work on top of a lock. Imports run from `schedules` through `once`, `history` and `results` to `periods`.
+//! Work on top of a lock. Imports run from `schedules` through `once`, `history` and `results` to
+//! `periods`.
 
 pub(crate) mod history;
 pub(crate) mod once;

@@ -1,5 +1,5 @@
-//! Tests of callers that read replies on their own threads, and of forked processes. Each test controls the clock and the connection of the
-//! client.
+//! Tests of callers that read replies on their own threads, and of forked processes. Each test
+//! controls the clock and the connection of the client.
 
 use std::collections::{HashSet, VecDeque};
 use std::future::{Future, ready};
@@ -46,7 +46,8 @@ fn caller_with_the_read_permit_receives_its_reply() {
     client.acquire_read_permit();
 }
 
-/// Requests that are sent in one write share a system call for their secrets. No unused secret is kept for a later write.
+/// Requests that are sent in one write share a system call for their secrets. No unused secret is
+/// kept for a later write.
 #[test]
 fn rule_s5_every_request_has_a_new_secret() {
     let mut client = TestClient::start();
@@ -76,8 +77,8 @@ fn rule_s5_every_request_has_a_new_secret() {
     assert_eq!(secrets.len(), requests.len());
 }
 
-/// The request waits for a lock that this process already holds, so it has sent no command. The next reply on the connection belongs to
-/// another request.
+/// The request waits for a lock that this process already holds, so it has sent no command. The
+/// next reply on the connection belongs to another request.
 #[test]
 fn rule_s17_a_request_that_sent_nothing_does_not_wait_on_the_connection() {
     let mut client = TestClient::start();
@@ -93,7 +94,8 @@ fn rule_s17_a_request_that_sent_nothing_does_not_wait_on_the_connection() {
     assert!(client.blocking_reader.may_keep_reading(permit));
 }
 
-/// The reply to a renewal arrives in time, but no thread reads it until the time at which the client would report the lock as lost.
+/// The reply to a renewal arrives in time, but no thread reads it until the time at which the
+/// client would report the lock as lost.
 #[test]
 fn rule_s2_received_renewal_is_processed_before_the_lock_is_declared_lost() {
     let mut client = TestClient::start();
@@ -111,8 +113,8 @@ fn rule_s2_received_renewal_is_processed_before_the_lock_is_declared_lost() {
     assert!(lock.remaining() > LEASE / 10);
 }
 
-/// The driver has paused reading, because the only command in flight belongs to the caller with the read permit. Then this caller returns
-/// the permit.
+/// The driver has paused reading, because the only command in flight belongs to the caller with the
+/// read permit. Then this caller returns the permit.
 #[test]
 fn rule_s17_driver_resumes_reading_at_once_when_a_permit_is_returned() {
     struct WakeFlag(AtomicBool);
@@ -137,7 +139,8 @@ fn rule_s17_driver_resumes_reading_at_once_when_a_permit_is_returned() {
     assert!(!client.blocking_reader.pause_reading());
 }
 
-/// A waker is allowed to use the client immediately, even from another thread. So the client must unlock its mutex before it calls wakers.
+/// A waker is allowed to use the client immediately, even from another thread. So the client must
+/// unlock its mutex before it calls wakers.
 #[test]
 fn rule_s17_reading_caller_wakes_no_task_while_the_client_mutex_is_locked() {
     struct ClientProbe {
@@ -177,7 +180,8 @@ fn rule_s17_reading_caller_wakes_no_task_while_the_client_mutex_is_locked() {
 #[test]
 #[cfg(unix)]
 fn rule_s18_forked_process_sends_nothing_and_holds_no_lock() {
-    // Without a pending request, a caller would write to the socket itself. With one, it would leave the write to the driver.
+    // Without a pending request, a caller would write to the socket itself. With one, it would
+    // leave the write to the driver.
     fork_and_check(false);
     fork_and_check(true);
 }
@@ -267,12 +271,14 @@ fn rule_s18_returning_a_read_permit_does_nothing_in_a_forked_process() {
     assert!(is_available_after_return());
 }
 
-/// A blocking method acquires the read permit before it checks whether its process was forked. So acquiring the permit must not wait for
-/// the client's mutex, which could stay locked forever in a forked process.
+/// A blocking method acquires the read permit before it checks whether its process was forked. So
+/// acquiring the permit must not wait for the client's mutex, which could stay locked forever in a
+/// forked process.
 #[test]
 fn rule_s18_request_for_a_read_permit_never_blocks() {
     let client = TestClient::start();
-    // From now on, a thread that writes to the connection blocks, and keeps the client's mutex locked.
+    // From now on, a thread that writes to the connection blocks, and keeps the client's mutex
+    // locked.
     let wire = lock_wire(&client.wire);
     client.is_writing.store(false, Ordering::SeqCst);
     let (sender, receiver) = channel();

@@ -1,5 +1,6 @@
-//! Implements the [store](crate::store) on Redis and Valkey. This module turns each [`Command`](crate::store::Command) into server
-//! commands, and the server's replies into a [`Reply`].
+//! Implements the [store](crate::store) on Redis and Valkey. This module turns each
+//! [`Command`](crate::store::Command) into server commands, and the server's replies into a
+//! [`Reply`].
 //!
 //! | operation | Redis >= 8.4 | Valkey >= 9.0 | older versions, from 6.2 |
 //! |---|---|---|---|
@@ -11,21 +12,26 @@
 //! | release before the minimum hold time ends | script: compare, `SET PX` or `DEL` | same | same |
 //! | release | `DELEX key IFEQ token` | `DELIFEQ key token` | script: compare, `DEL` |
 //!
-//! In the handshake, the server reports its kind and version, and the client chooses its commands to match. The report can be wrong, for
-//! example behind a proxy. If the server refuses a command, the client sends an alternative command. The fallback costs only one extra
-//! round trip, because [`Capabilities`] remembers the refusal until the connection ends.
+//! In the handshake, the server reports its kind and version, and the client chooses its commands
+//! to match. The report can be wrong, for example behind a proxy. If the server refuses a command,
+//! the client sends an alternative command. The fallback costs only one extra round trip, because
+//! [`Capabilities`] remembers the refusal until the connection ends.
 //!
-//! If the kind of server is unknown, the client releases locks with a script, because every server supports scripts. Trying `DELEX` or
-//! `DELIFEQ` first would be risky: the server might refuse the command, and the process might exit before it retries with the script.
+//! If the kind of server is unknown, the client releases locks with a script, because every server
+//! supports scripts. Trying `DELEX` or `DELIFEQ` first would be risky: the server might refuse the
+//! command, and the process might exit before it retries with the script.
 //!
-//! If a lock requires confirmation by [replicas](crate::replicas), the client sends `WAIT n ms` or `WAITAOF 1 n ms` after each write.
+//! If a lock requires confirmation by [replicas](crate::replicas), the client sends `WAIT n ms` or
+//! `WAITAOF 1 n ms` after each write.
 //!
-//! If the Redis user has no read permission, the client omits `GET` from its commands. Without `GET`, the client cannot report who holds a
-//! lock, or tell whether a key was deleted or overwritten.
+//! If the Redis user has no read permission, the client omits `GET` from its commands. Without
+//! `GET`, the client cannot report who holds a lock, or tell whether a key was deleted or
+//! overwritten.
 //!
-//! An [`Exchange`] contains one operation and the [commands](CommandForm) chosen for it. If your program has its own connection, send the
-//! commands of each exchange, and pass the replies to [`Exchange::handle_reply`]. Otherwise use [`redis`](crate::redis), which also manages
-//! the connection.
+//! An [`Exchange`] contains one operation and the [commands](CommandForm) chosen for it. If your
+//! program has its own connection, send the commands of each exchange, and pass the replies to
+//! [`Exchange::handle_reply`]. Otherwise use [`redis`](crate::redis), which also manages the
+//! connection.
 
 mod arguments;
 mod confirm;
@@ -63,20 +69,23 @@ pub enum CommandForm {
     Delifeq,
     /// The [script](Script) for the operation.
     Script(ScriptForm),
-    /// `GET key` and `PTTL key`. Sent if the server refused to grant the lock and did not return the holder's token.
+    /// `GET key` and `PTTL key`. Sent if the server refused to grant the lock and did not return
+    /// the holder's token.
     ReadToken,
-    /// `PTTL key`. Sent after a refused attempt if the server's reply already contained the holder's token.
+    /// `PTTL key`. Sent after a refused attempt if the server's reply already contained the
+    /// holder's token.
     ReadTtl,
     /// `TYPE key` and `PTTL key`. Sent after the server reported that the key is not a string.
     ReadKeyType,
-    /// Two `GET` commands that check whether the lock is still held. The first reads the helper key that records a forced release. The
-    /// second reads the lock's key.
+    /// Two `GET` commands that check whether the lock is still held. The first reads the helper key
+    /// that records a forced release. The second reads the lock's key.
     CheckForLoss,
     /// `GET key`. Subscribes the holder of a lock to changes of its key.
     ReadAndSubscribe,
     /// `ZRANK key token`. Checks whether the request still holds a shared lock.
     CheckSharedHolder,
-    /// `GET` of the helper key that records a forced release. Sent after the lock was lost, to find out who released it.
+    /// `GET` of the helper key that records a forced release. Sent after the lock was lost, to find
+    /// out who released it.
     ReadForceReleaseMarker(KeyLoss),
 }
 
@@ -91,7 +100,8 @@ pub struct Capabilities {
     supports_set_ifeq: bool,
     /// The native command that releases a lock. `None` if the client uses a script instead.
     native_release_command: Option<CommandForm>,
-    /// Whether an operation is repeated after `MOVED`, `ASK` or `TRYAGAIN`. The router then decides where and when.
+    /// Whether an operation is repeated after `MOVED`, `ASK` or `TRYAGAIN`. The router then decides
+    /// where and when.
     pub(crate) follows_redirects: bool,
     /// When the last write was sent, if it has passed its `WAIT`.
     pub(crate) confirmed_at: Option<Tick>,
@@ -105,8 +115,8 @@ pub struct Capabilities {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Tracking {
     Off,
-    /// `CLIENT TRACKING` was sent, but has no reply yet. Later commands do not have to wait for that reply, because the server executes
-    /// commands in order.
+    /// `CLIENT TRACKING` was sent, but has no reply yet. Later commands do not have to wait for
+    /// that reply, because the server executes commands in order.
     Requested,
     On,
 }
@@ -125,15 +135,15 @@ impl Capabilities {
     pub fn of(info: &ServerInfo) -> Capabilities {
         let is_at_least = |least| info.version.is_none_or(|version| version >= least);
         let (supports_set_ifeq, native_release_command) = match info.server_kind {
-            // The client avoids `SET .. IFEQ` on Redis, although versions 8.4 and later support it. Redis 8.6 can lose the key or crash if
-            // it resizes its hash table during this command.
+            // The client avoids `SET .. IFEQ` on Redis, although versions 8.4 and later support it.
+            // Redis 8.6 can lose the key or crash if it resizes its hash table during this command.
             ServerKind::Redis => (false, is_at_least((8, 4)).then_some(CommandForm::Delex)),
             ServerKind::Valkey => (
                 is_at_least((8, 1)),
                 is_at_least((9, 0)).then_some(CommandForm::Delifeq),
             ),
-            // Do not use `SET .. IFEQ`, because the server could be Redis 8.6, where this command is not safe. Release locks with a script,
-            // because every server supports scripts.
+            // Do not use `SET .. IFEQ`, because the server could be Redis 8.6, where this command
+            // is not safe. Release locks with a script, because every server supports scripts.
             ServerKind::Unknown => (false, None),
         };
         Capabilities {
@@ -149,14 +159,15 @@ impl Capabilities {
         }
     }
 
-    /// Records that `CLIENT TRACKING ON OPTIN NOLOOP` was sent. From now on, the client can watch a key by sending `CLIENT CACHING YES` and
-    /// then reading the key. The server sends a notification when another client changes a watched key.
+    /// Records that `CLIENT TRACKING ON OPTIN NOLOOP` was sent. From now on, the client can watch a
+    /// key by sending `CLIENT CACHING YES` and then reading the key. The server sends a
+    /// notification when another client changes a watched key.
     pub fn start_tracking(&mut self) {
         self.tracking = Tracking::Requested;
     }
 
-    /// Sets whether the server sends notifications. Call this after the reply to `CLIENT TRACKING`, and whenever notifications turn out to
-    /// be unreliable.
+    /// Sets whether the server sends notifications. Call this after the reply to `CLIENT TRACKING`,
+    /// and whenever notifications turn out to be unreliable.
     pub fn set_tracking(&mut self, is_tracking: bool) {
         self.tracking = if is_tracking {
             Tracking::On
@@ -165,7 +176,8 @@ impl Capabilities {
         };
     }
 
-    /// Returns `true` if the client has asked for notifications about key changes and the server has not refused that request.
+    /// Returns `true` if the client has asked for notifications about key changes and the server
+    /// has not refused that request.
     pub fn is_tracking(&self) -> bool {
         self.tracking != Tracking::Off
     }
@@ -202,7 +214,8 @@ impl Capabilities {
 
     /// Handles an error reply and remembers what the server does not support.
     ///
-    /// A release can consist of several commands. If one of them failed but another one released the lock, set `maybe_executed` to `true`.
+    /// A release can consist of several commands. If one of them failed but another one released
+    /// the lock, set `maybe_executed` to `true`.
     pub(crate) fn handle_error(
         &mut self,
         form: CommandForm,
@@ -219,7 +232,8 @@ impl Capabilities {
 
         // An arm that does not return has noted a feature that this server or user lacks.
         match (form, error) {
-            // One command of a release has removed the holder's token. The lease must know that before the release is repeated.
+            // One command of a release has removed the holder's token. The lease must know that
+            // before the release is repeated.
             (_, ServerError::Moved | ServerError::TryAgain)
                 if self.follows_redirects && maybe_executed =>
             {
@@ -243,29 +257,32 @@ impl Capabilities {
 
             (SetWithGet, NoPerm) => self.can_read_keys = false,
             (Set, NoPerm) => {
-                // Earlier, the server denied `SET ... GET`, and the client guessed that the user lacks read permission. Now the server has
-                // also denied a plain `SET`, so the user lacks write permission. That explains both errors, so undo the guess.
+                // Earlier, the server denied `SET ... GET`, and the client guessed that the user
+                // lacks read permission. Now the server has also denied a plain `SET`, so the user
+                // lacks write permission. That explains both errors, so undo the guess.
                 self.can_read_keys = true;
                 return server_failure(false);
             }
             (SetWithGet, Other) if is_acquire => self.supports_set_nx_get = false,
             (SetWithGet | Set, Other) if !is_acquire => self.supports_set_ifeq = false,
-            // A server whose memory is full refuses `SET`, but still executes a script that extends the TTL.
+            // A server whose memory is full refuses `SET`, but still executes a script that extends
+            // the TTL.
             (SetWithGet | Set, OutOfMemory) if matches!(op.kind, OpKind::Renew { .. }) => {
                 return ParsedReply::Resend(self.script(op));
             }
-            // The command is unknown or denied, so use a script to release locks from now on. The error can also mean that the key is not a
-            // string. The script handles that case too.
+            // The command is unknown or denied, so use a script to release locks from now on. The
+            // error can also mean that the key is not a string. The script handles that case too.
             (Delex | Delifeq, Other | NoPerm) => self.native_release_command = None,
 
             // The key may be the sorted set of a shared lock, or no lock at all.
             (SetWithGet | Set | ReadToken, WrongType) if is_acquire => {
                 return ParsedReply::Resend(CommandForm::ReadKeyType);
             }
-            // The key is no longer a string, so the holder's token is gone. Read the key again, and check whether the lock was released by
-            // force.
+            // The key is no longer a string, so the holder's token is gone. Read the key again, and
+            // check whether the lock was released by force.
             (ReadAndSubscribe, WrongType) => return ParsedReply::Resend(CheckForLoss),
-            // The key is not a string, so it cannot contain a token of this request. There is nothing to release.
+            // The key is not a string, so it cannot contain a token of this request. There is
+            // nothing to release.
             (Delex | Delifeq, WrongType) => return ParsedReply::Reply(Reply::released(false)),
             (SetWithGet | Set | CheckForLoss | CommandForm::CheckSharedHolder, WrongType) => {
                 return refusal_reply(KeyHolder::Unknown);
@@ -276,7 +293,8 @@ impl Capabilities {
                 return refusal_reply(KeyHolder::Unknown);
             }
             (CheckForLoss | ReadAndSubscribe, NoPerm) => {
-                // This user is not allowed to read the key, so the server will send no notifications.
+                // This user is not allowed to read the key, so the server will send no
+                // notifications.
                 self.tracking = Tracking::Off;
                 return server_failure(false);
             }
@@ -289,13 +307,15 @@ impl Capabilities {
 }
 
 impl CommandForm {
-    /// Returns whether the last command is `PTTL`, which reads the remaining time of the holder's lease.
+    /// Returns whether the last command is `PTTL`, which reads the remaining time of the holder's
+    /// lease.
     fn reads_ttl(self) -> bool {
         matches!(self, Self::ReadToken | Self::ReadTtl | Self::ReadKeyType)
     }
 
-    /// Returns the result to report if the server does not reply. Some commands just add details, such as the TTL, to an outcome that is
-    /// already known. For such a command, this method returns the outcome without the details. For any other command, it returns `None`.
+    /// Returns the result to report if the server does not reply. Some commands just add details,
+    /// such as the TTL, to an outcome that is already known. For such a command, this method
+    /// returns the outcome without the details. For any other command, it returns `None`.
     fn fallback_reply(self, kind: OpKind) -> Option<Reply> {
         let holder = match self {
             CommandForm::ReadForceReleaseMarker(KeyLoss::Gone) if kind == OpKind::Release => {

@@ -1,7 +1,8 @@
 //! The names of the first release, deprecated and hidden from the documentation.
 //!
-//! Each module here holds the old names of the public module of the same name, which re-exports them. Enums keep their old names as
-//! re-exports, because variants cannot be imported through a type alias.
+//! Each module here holds the old names of the public module of the same name, which re-exports
+//! them. Enums keep their old names as re-exports, because variants cannot be imported through a
+//! type alias.
 
 #![allow(deprecated)]
 

@@ -27,13 +27,15 @@ pub const MAX_LABEL_LENGTH: usize = 128;
 /// The default reply timeout: 5 s. Renewals can have a [shorter one](LeaseConfig::reply_timeout).
 pub const DEFAULT_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The default limit on how long a waiter pauses between attempts: 10 s. A waiter normally tries again as soon as it is notified, so this
-/// limit matters only if a notification is lost.
+/// The default limit on how long a waiter pauses between attempts: 10 s. A waiter normally tries
+/// again as soon as it is notified, so this limit matters only if a notification is lost.
 pub const DEFAULT_MAX_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The default waiter lease: a waiter of a fair lock keeps its place in the queue for 5 s after each attempt.
+/// The default waiter lease: a waiter of a fair lock keeps its place in the queue for 5 s after
+/// each attempt.
 pub const DEFAULT_WAITER_LEASE: Duration = Duration::from_secs(5);
-/// The minimum waiter lease: 100 ms. The waiter lease is how long a waiter keeps its place in a fair lock's queue after each attempt.
+/// The minimum waiter lease: 100 ms. The waiter lease is how long a waiter keeps its place in a
+/// fair lock's queue after each attempt.
 pub const MIN_WAITER_LEASE: Duration = Duration::from_millis(100);
 
 /// The timing settings of a lease. The defaults depend on the length of the lease.
@@ -45,14 +47,17 @@ pub const MIN_WAITER_LEASE: Duration = Duration::from_millis(100);
 /// | `give_up_after` | two thirds of the lease; without renewal, the lease minus two margins |
 /// | `reply_timeout` | a fifth of the time between `renew_every` and `give_up_after`, at most 5 s |
 ///
-/// With the default timing settings, a client keeps its locks during an outage of up to a third of the lease.
+/// With the default timing settings, a client keeps its locks during an outage of up to a third of
+/// the lease.
 ///
 /// For a lease of 30 s, the worst case looks like this:
 ///
 /// - At 6 s, a renewal is due, and the outage begins.
-/// - At 16 s, the outage ends. The client is still waiting for a connection attempt that it started just before.
+/// - At 16 s, the outage ends. The client is still waiting for a connection attempt that it started
+///   just before.
 /// - By 18.8 s, that attempt has timed out. The client connects again and renews the lease.
-/// - The client keeps the lock, because the renewal succeeds before `give_up_after` (20 s) has passed.
+/// - The client keeps the lock, because the renewal succeeds before `give_up_after` (20 s) has
+///   passed.
 ///
 /// ```
 /// use core::time::Duration;
@@ -80,7 +85,8 @@ pub struct LeaseConfig {
 }
 
 impl LeaseConfig {
-    /// Creates the default settings for a lease of the given length. By default, the lease is renewed automatically.
+    /// Creates the default settings for a lease of the given length. By default, the lease is
+    /// renewed automatically.
     pub const fn new(lease: Duration) -> LeaseConfig {
         LeaseConfig {
             lease,
@@ -100,8 +106,8 @@ impl LeaseConfig {
         self
     }
 
-    /// Sets the safety margin: how much earlier the lease ends for the client than for the server. The margin compensates for clocks that
-    /// run at different speeds.
+    /// Sets the safety margin: how much earlier the lease ends for the client than for the server.
+    /// The margin compensates for clocks that run at different speeds.
     pub const fn margin(mut self, margin: Duration) -> LeaseConfig {
         self.margin = Some(margin);
         self
@@ -113,32 +119,35 @@ impl LeaseConfig {
         self
     }
 
-    /// Sets how long the client can go without a successful renewal before it reports the lock as lost. The time is counted from the moment
-    /// the client sent the last successful renewal.
+    /// Sets how long the client can go without a successful renewal before it reports the lock as
+    /// lost. The time is counted from the moment the client sent the last successful renewal.
     ///
-    /// When the client gives up, the lease is still valid for a while, so no other client can acquire the lock yet. This remaining time is
-    /// called the stop window. The work must stop within this window.
+    /// When the client gives up, the lease is still valid for a while, so no other client can
+    /// acquire the lock yet. This remaining time is called the stop window. The work must stop
+    /// within this window.
     pub const fn give_up_after(mut self, after: Duration) -> LeaseConfig {
         self.give_up_after = Some(after);
         self
     }
 
-    /// Sets how long the client waits for the reply to a renewal. If no reply arrives in this time, the client closes the connection and
-    /// opens a new one. If the client's general reply timeout (5 s by default) is shorter, that timeout applies.
+    /// Sets how long the client waits for the reply to a renewal. If no reply arrives in this time,
+    /// the client closes the connection and opens a new one. If the client's general reply timeout
+    /// (5 s by default) is shorter, that timeout applies.
     pub const fn reply_timeout(mut self, reply_timeout: Duration) -> LeaseConfig {
         self.reply_timeout = Some(reply_timeout);
         self
     }
 
-    /// Sets the maximum hold time, counted from the moment the lock is acquired. The client stops renewing when another renewal would
-    /// exceed this limit. Default: no limit.
+    /// Sets the maximum hold time, counted from the moment the lock is acquired. The client stops
+    /// renewing when another renewal would exceed this limit. Default: no limit.
     pub const fn max_hold(mut self, max_hold: Duration) -> LeaseConfig {
         self.max_hold = Some(max_hold);
         self
     }
 
-    /// Sets the minimum hold time, counted from the moment the lock is acquired. Other clients cannot acquire the lock during this time,
-    /// even if the holder releases it. Default: zero. Maximum: [`MAX_LEASE`].
+    /// Sets the minimum hold time, counted from the moment the lock is acquired. Other clients
+    /// cannot acquire the lock during this time, even if the holder releases it. Default: zero.
+    /// Maximum: [`MAX_LEASE`].
     pub const fn min_hold(mut self, min_hold: Duration) -> LeaseConfig {
         self.min_hold = min_hold;
         self
@@ -213,8 +222,9 @@ impl LeaseConfig {
             validity: micros(validity),
             renew_every: self.renew.then_some(renew_every).map_or(u64::MAX, micros),
             give_up_after: micros(give_up_after),
-            // The timeout is stored in microseconds as a `u32`, so it is capped at 71 minutes. The cap rarely matters, because the
-            // client-wide reply timeout (5 s by default) also applies to renewals.
+            // The timeout is stored in microseconds as a `u32`, so it is capped at 71 minutes. The
+            // cap rarely matters, because the client-wide reply timeout (5 s by default) also
+            // applies to renewals.
             reply_timeout: u32::try_from(micros(reply_timeout).max(1)).unwrap_or(u32::MAX),
             min_hold_ms: micros(self.min_hold).div_ceil(1000) as u32,
             max_hold: self.max_hold.map_or(u64::MAX, micros),
@@ -223,7 +233,8 @@ impl LeaseConfig {
 }
 
 impl Replicas {
-    /// Checks that the number of replicas is in range, and that the confirmation timeout suits a lease of this length.
+    /// Checks that the number of replicas is in range, and that the confirmation timeout suits a
+    /// lease of this length.
     ///
     /// # Errors
     /// Returns [`ConfigError::Replicas`] if the settings do not work with this lease.
@@ -238,11 +249,12 @@ impl Replicas {
     }
 }
 
-/// The validated timing settings of a lease, as [`LeaseConfig::build`] returns them. They do not change while the lock is held.
+/// The validated timing settings of a lease, as [`LeaseConfig::build`] returns them. They do not
+/// change while the lock is held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    // The times are stored as integers, because a `u64` is half the size of a `Duration`. The unit is microseconds, except for
-    // `min_hold_ms`. `u64::MAX` means "never".
+    // The times are stored as integers, because a `u64` is half the size of a `Duration`. The unit
+    // is microseconds, except for `min_hold_ms`. `u64::MAX` means "never".
     lease: u64,
     validity: u64,
     renew_every: u64,
@@ -263,8 +275,8 @@ impl Timing {
         self.lease.div_ceil(1000)
     }
 
-    /// Returns how long the client can rely on the lock: the lease minus the margin. This time starts when the client sends the command
-    /// that acquires or renews the lock.
+    /// Returns how long the client can rely on the lock: the lease minus the margin. This time
+    /// starts when the client sends the command that acquires or renews the lock.
     pub const fn validity(&self) -> Duration {
         Duration::from_micros(self.validity)
     }
@@ -304,8 +316,9 @@ const fn to_optional_duration(time: u64) -> Option<Duration> {
 
 /// How many clients can hold a lock at the same time.
 ///
-/// Clients can request the same lock with different limits. The lowest limit among the holders applies. For example, while a client with a
-/// limit of 3 holds the lock, there are at most 3 holders.
+/// Clients can request the same lock with different limits. The lowest limit among the holders
+/// applies. For example, while a client with a limit of 3 holds the lock, there are at most 3
+/// holders.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Sharing {
     /// Only one client. The lock is exclusive.
@@ -360,7 +373,8 @@ impl From<Duration> for Wait {
 }
 
 impl Wait {
-    /// Returns whether the request makes only one attempt. A wait of less than a microsecond counts as zero.
+    /// Returns whether the request makes only one attempt. A wait of less than a microsecond counts
+    /// as zero.
     ///
     /// ```
     /// use core::time::Duration;
@@ -394,16 +408,16 @@ impl Wait {
 pub enum ConfigError {
     /// The lease is shorter than 20 ms or longer than 30 days.
     Lease(Duration),
-    /// The safety margin is out of range. The client subtracts this margin from the lease, so it must be shorter than the lease. It must
-    /// also be at least 1 ms.
+    /// The safety margin is out of range. The client subtracts this margin from the lease, so it
+    /// must be shorter than the lease. It must also be at least 1 ms.
     Margin {
         /// The requested margin.
         margin: Duration,
         /// The length of the lease.
         lease: Duration,
     },
-    /// The settings break the rule 0 < `renew_every` < `give_up_after` < `validity`. `validity` is the lease minus the safety margin for
-    /// clock drift.
+    /// The settings break the rule 0 < `renew_every` < `give_up_after` < `validity`. `validity` is
+    /// the lease minus the safety margin for clock drift.
     Intervals {
         /// The time between two renewals.
         renew_every: Duration,
@@ -412,8 +426,9 @@ pub enum ConfigError {
         /// The length of the lease minus the safety margin for clock drift.
         validity: Duration,
     },
-    /// The reply timeout is zero, or longer than a third of `give_up_after - renew_every`. The upper limit ensures that the client can try
-    /// one renewal and two reconnects before it gives up the lock.
+    /// The reply timeout is zero, or longer than a third of `give_up_after - renew_every`. The
+    /// upper limit ensures that the client can try one renewal and two reconnects before it gives
+    /// up the lock.
     ReplyTimeout {
         /// The requested reply timeout.
         reply_timeout: Duration,
@@ -439,15 +454,16 @@ pub enum ConfigError {
         /// The length of the prefix in bytes.
         len: usize,
     },
-    /// The number that was passed to `fence_above` is too large. The store cannot create a fencing token above that number.
+    /// The number that was passed to `fence_above` is too large. The store cannot create a fencing
+    /// token above that number.
     FenceAbove(u64),
-    /// `waiter_lease` is shorter than 100 ms or longer than 30 days. This option sets how long a waiter keeps its place in the queue of a
-    /// fair lock after each attempt.
+    /// `waiter_lease` is shorter than 100 ms or longer than 30 days. This option sets how long a
+    /// waiter keeps its place in the queue of a fair lock after each attempt.
     WaiterLease(Duration),
     /// `max_waiters` is zero, so the request could never wait. Use a single attempt instead.
     MaxWaiters,
-    /// The settings for replicas are out of range. Use 1 to 15 replicas. The confirmation timeout must be at least 1 ms, and less than a
-    /// quarter of the lease.
+    /// The settings for replicas are out of range. Use 1 to 15 replicas. The confirmation timeout
+    /// must be at least 1 ms, and less than a quarter of the lease.
     Replicas {
         /// The settings for the replicas.
         replicas: Replicas,
@@ -460,7 +476,8 @@ pub enum ConfigError {
     ZeroLimit,
     /// A shared lock cannot have a minimum hold time.
     SharedMinHold,
-    /// The request has an option that session locks do not support. A session lock is a lock that belongs to a database session.
+    /// The request has an option that session locks do not support. A session lock is a lock that
+    /// belongs to a database session.
     SessionLock {
         /// The name of the option.
         option: &'static str,

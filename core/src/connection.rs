@@ -1,16 +1,18 @@
-//! The protocol state of one connection to Redis or Valkey. This module handles the handshake, requests, replies and push messages, but
-//! does no I/O.
+//! The protocol state of one connection to Redis or Valkey. This module handles the handshake,
+//! requests, replies and push messages, but does no I/O.
 //!
-//! To receive, read from the transport into [`Connection::receive_buffer`], then pass the number of bytes to [`Connection::received`]. To
-//! send, write the bytes from [`Connection::transmit`] to the transport, then pass the number of accepted bytes to
-//! [`Connection::handle_transmitted`]. Both buffers are slices, so you can use them as [`BufMut`](bytes::BufMut) and [`Buf`](bytes::Buf).
+//! To receive, read from the transport into [`Connection::receive_buffer`], then pass the number of
+//! bytes to [`Connection::received`]. To send, write the bytes from [`Connection::transmit`] to the
+//! transport, then pass the number of accepted bytes to [`Connection::handle_transmitted`]. Both
+//! buffers are slices, so you can use them as [`BufMut`](bytes::BufMut) and [`Buf`](bytes::Buf).
 //!
-//! Read the clock before you call `transmit`, and pass that time as `now`. When the transport accepts the first byte of a request, the
-//! connection records this `now` as the request's send time.
+//! Read the clock before you call `transmit`, and pass that time as `now`. When the transport
+//! accepts the first byte of a request, the connection records this `now` as the request's send
+//! time.
 //!
-//! Replies arrive in the order of the requests. If a reply is overdue, end the whole connection. If you continued to use the connection,
-//! later replies could be assigned to the wrong requests. [`Connection::end`] reports for each unanswered request whether the server may
-//! have executed it.
+//! Replies arrive in the order of the requests. If a reply is overdue, end the whole connection. If
+//! you continued to use the connection, later replies could be assigned to the wrong requests.
+//! [`Connection::end`] reports for each unanswered request whether the server may have executed it.
 //!
 //! ```
 //! use bytes::BufMut;
@@ -81,7 +83,8 @@ pub struct ConnectionConfig {
     pub password: Option<Box<str>>,
     /// The number of the database to select. Default: 0.
     pub database: u32,
-    /// The client name that `CLIENT LIST` shows. It must consist of printable characters without spaces.
+    /// The client name that `CLIENT LIST` shows. It must consist of printable characters without
+    /// spaces.
     pub client_name: Option<Box<str>>,
     /// The limits on the size of the server's replies.
     pub limits: Limits,
@@ -106,7 +109,8 @@ pub enum Incoming<'a, T> {
     Ready(ServerInfo),
     /// A reply to a request.
     Response(Response<'a, T>),
-    /// The reply to [`start_tracking`](Connection::start_tracking): the text of the error, or `None` if the server accepted the command.
+    /// The reply to [`start_tracking`](Connection::start_tracking): the text of the error, or
+    /// `None` if the server accepted the command.
     TrackingReply(Option<&'a [u8]>),
     /// A message that the server has sent without a request.
     Push(Value<'a>),
@@ -117,7 +121,8 @@ pub enum Incoming<'a, T> {
 pub struct Response<'a, T> {
     /// The tag of the request.
     pub tag: T,
-    /// The value. It borrows from the receive buffer until the next call of [`poll`](Connection::poll).
+    /// The value. It borrows from the receive buffer until the next call of
+    /// [`poll`](Connection::poll).
     pub value: Value<'a>,
     /// The time at which the request was sent.
     pub sent_at: Tick,
@@ -130,11 +135,13 @@ pub struct Response<'a, T> {
 pub struct UnansweredRequest<T> {
     /// The tag of the request.
     pub tag: T,
-    /// Whether the server may have executed the request. `true` if at least one byte of the request was sent.
+    /// Whether the server may have executed the request. `true` if at least one byte of the request
+    /// was sent.
     pub maybe_executed: bool,
 }
 
-/// The phases of a connection. The phases between `Closed` and `Ready` are the steps of the handshake, in order.
+/// The phases of a connection. The phases between `Closed` and `Ready` are the steps of the
+/// handshake, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ConnectionPhase {
     Closed,
@@ -198,7 +205,8 @@ impl<T: Copy> Connection<T> {
         self.phase == ConnectionPhase::Closed
     }
 
-    /// Returns the error reply that ended the handshake or the connection. The text is empty if there was no error.
+    /// Returns the error reply that ended the handshake or the connection. The text is empty if
+    /// there was no error.
     pub fn fault_text(&self) -> &[u8] {
         &self.fault_text
     }
@@ -212,19 +220,20 @@ impl<T: Copy> Connection<T> {
         self.start_handshake_phase(ConnectionPhase::Hello);
     }
 
-    /// Sends `CLIENT TRACKING ON OPTIN NOLOOP`. After that, you can watch a key by sending `CLIENT CACHING YES` and then reading the key.
-    /// The server sends a notification when another client changes a watched key.
+    /// Sends `CLIENT TRACKING ON OPTIN NOLOOP`. After that, you can watch a key by sending
+    /// `CLIENT CACHING YES` and then reading the key. The server sends a notification when another
+    /// client changes a watched key.
     ///
-    /// The reply arrives as [`Incoming::TrackingReply`], before the replies to later requests. Call this only if the connection [is
-    /// ready](Connection::is_ready) and uses protocol 3. If the server refuses the command with a temporary error, call `start_tracking`
-    /// again later.
+    /// The reply arrives as [`Incoming::TrackingReply`], before the replies to later requests. Call
+    /// this only if the connection [is ready](Connection::is_ready) and uses protocol 3. If the
+    /// server refuses the command with a temporary error, call `start_tracking` again later.
     pub fn start_tracking(&mut self) {
         let words = ["CLIENT", "TRACKING", "ON", "OPTIN", "NOLOOP"];
         self.requests.push_internal(&words.map(Arg::from));
     }
 
-    /// Ends the connection. Calls `on_unanswered` for every request that has no complete reply, in the order in which the requests were
-    /// submitted.
+    /// Ends the connection. Calls `on_unanswered` for every request that has no complete reply, in
+    /// the order in which the requests were submitted.
     pub fn end(&mut self, on_unanswered: impl FnMut(UnansweredRequest<T>)) {
         self.phase = ConnectionPhase::Closed;
         self.requests.end(on_unanswered);
@@ -272,11 +281,13 @@ impl<T: Copy> Connection<T> {
 
     /// Returns the buffer for the transport to read into. It is never empty.
     pub fn receive_buffer(&mut self) -> &mut [u8] {
-        // The buffer cannot grow without limit, because the scanner refuses a frame that exceeds the maximum length.
+        // The buffer cannot grow without limit, because the scanner refuses a frame that exceeds
+        // the maximum length.
         self.received.reserve_space(MIN_RECEIVE_BUFFER_LEN)
     }
 
-    /// Reports that the transport has filled the first `n` bytes of [`receive_buffer`](Connection::receive_buffer).
+    /// Reports that the transport has filled the first `n` bytes of
+    /// [`receive_buffer`](Connection::receive_buffer).
     pub fn received(&mut self, n: usize) {
         self.received.mark_as_written(n);
     }
@@ -284,8 +295,8 @@ impl<T: Copy> Connection<T> {
     /// Returns the next complete message from the server. Call this until it returns `None`.
     ///
     /// # Errors
-    /// Fails if the server violates the protocol or refuses the handshake. After an error, call [`end`](Connection::end) and abort the
-    /// transport.
+    /// Fails if the server violates the protocol or refuses the handshake. After an error, call
+    /// [`end`](Connection::end) and abort the transport.
     // It has two callers: for a single server, and for the nodes of a router.
     #[cfg_attr(not(target_os = "none"), inline(always))]
     pub fn poll(&mut self) -> Result<Option<Incoming<'_, T>>, ConnectionFault> {
@@ -296,7 +307,8 @@ impl<T: Copy> Connection<T> {
         }
     }
 
-    /// Counts the last push message as a reply. In RESP3, the server confirms a subscription with such a message.
+    /// Counts the last push message as a reply. In RESP3, the server confirms a subscription with
+    /// such a message.
     pub(crate) fn count_push_as_reply(&mut self) -> Result<(), ConnectionFault> {
         self.requests.handle_reply(Value::Null).map(drop)
     }
@@ -306,7 +318,8 @@ impl<T: Copy> Connection<T> {
     /// Handles the next frame.
     #[cfg_attr(not(target_os = "none"), inline(always))]
     fn poll_frame(&mut self) -> Result<Option<Incoming<'_, T>>, ConnectionFault> {
-        // Short replies are the most common ones, so try the faster parsers first. The replies of the handshake do not use them.
+        // Short replies are the most common ones, so try the faster parsers first. The replies of
+        // the handshake do not use them.
         let was_ready = self.is_ready();
         let bytes = if was_ready {
             self.received.chunk()
@@ -334,8 +347,9 @@ impl<T: Copy> Connection<T> {
         self.requests.handle_reply(reply)
     }
 
-    /// Returns the length of the next push message or reply to a request. Handles the replies of the handshake itself. Returns `None` if no
-    /// such message is complete, or if the handshake has just ended.
+    /// Returns the length of the next push message or reply to a request. Handles the replies of
+    /// the handshake itself. Returns `None` if no such message is complete, or if the handshake has
+    /// just ended.
     #[inline(never)] // Inlining would slow down the handling of common replies.
     fn next_message(&mut self) -> Result<Option<usize>, ConnectionFault> {
         while let Some(len) = self.next_frame()? {
@@ -364,8 +378,9 @@ impl<T: Copy> Connection<T> {
         Ok(None)
     }
 
-    /// Discards the bytes of an oversized string as they arrive. Once the whole string has arrived, replaces it with an empty string and
-    /// returns `true`. Such a string is too long to be a token, so the client does not need its content.
+    /// Discards the bytes of an oversized string as they arrive. Once the whole string has arrived,
+    /// replaces it with an empty string and returns `true`. Such a string is too long to be a
+    /// token, so the client does not need its content.
     fn skip_oversized_string(&mut self) -> bool {
         // Keep the last bytes of the string, so that the empty string can take their place.
         let kept_len = ENCODED_EMPTY_STRING.len();
@@ -381,8 +396,8 @@ impl<T: Copy> Connection<T> {
         true
     }
 
-    /// Handles a reply of the handshake and sends the next request. During the handshake, the client sends each request only after the
-    /// reply to the previous one.
+    /// Handles a reply of the handshake and sends the next request. During the handshake, the
+    /// client sends each request only after the reply to the previous one.
     fn handle_handshake_reply(&mut self, len: usize) -> Result<(), ConnectionFault> {
         let reply = read(self.received.split_to(len));
         let has_password = self.config.password.is_some();
@@ -397,7 +412,8 @@ impl<T: Copy> Connection<T> {
         Ok(())
     }
 
-    /// Starts a phase of the handshake. Skips every phase that has nothing to send. If no phase is left, the connection is ready.
+    /// Starts a phase of the handshake. Skips every phase that has nothing to send. If no phase is
+    /// left, the connection is ready.
     fn start_handshake_phase(&mut self, first: ConnectionPhase) {
         use ConnectionPhase::{Auth, Hello, Ready, Select, SetName};
         let phases = [Hello, Auth, SetName, Select].into_iter();
@@ -412,8 +428,8 @@ impl<T: Copy> Connection<T> {
 }
 
 impl ConnectionPhase {
-    /// Returns the phase that follows `reply`, the reply to the command of this phase. Stores in `info` what the reply says about the
-    /// server.
+    /// Returns the phase that follows `reply`, the reply to the command of this phase. Stores in
+    /// `info` what the reply says about the server.
     fn next(
         self,
         reply: Value<'_>,
@@ -427,8 +443,8 @@ impl ConnectionPhase {
                 *info = server_info(&reply, accepted_mode)?;
                 Ok(Self::Select)
             }
-            // Fall back to RESP2 if `HELLO` is unknown or denied, or if the server does not support RESP3.
-            // A proxy may also have no route for `HELLO`, or overlook the password in it.
+            // Fall back to RESP2 if `HELLO` is unknown or denied, or if the server does not support
+            // RESP3. A proxy may also have no route for `HELLO`, or overlook the password in it.
             (Self::Hello, Some(error @ (NoPerm | NoProto | NoUpstream | NoAuth | Other)))
                 if error != NoAuth || has_password =>
             {
@@ -447,7 +463,8 @@ impl ConnectionPhase {
 }
 
 impl ConnectionConfig {
-    /// Returns the command that the client sends in this phase of the handshake, or `None` if there is nothing to send.
+    /// Returns the command that the client sends in this phase of the handshake, or `None` if there
+    /// is nothing to send.
     fn command_of(&self, phase: ConnectionPhase) -> Option<Vec<Arg<'_>>> {
         let [user, password, name] = [&self.user, &self.password, &self.client_name]
             .map(|text| text.as_deref().map(Arg::from));
@@ -469,8 +486,9 @@ impl ConnectionConfig {
         })
     }
 
-    /// Returns the text of an error reply. A server can quote the arguments of a command in an error, so the text may contain the password.
-    /// In that case, returns only the part before the password.
+    /// Returns the text of an error reply. A server can quote the arguments of a command in an
+    /// error, so the text may contain the password. In that case, returns only the part before the
+    /// password.
     fn error_text_without_password(&self, reply: Value<'_>) -> Vec<u8> {
         let text = reply.error().unwrap_or_default();
         let password = self.password.as_deref().unwrap_or_default().as_bytes();
@@ -490,7 +508,8 @@ fn check_reply<T: Copy>(
         (None, true) => Ok(()),
         (Some(text), true) if !text.starts_with(b"ERR Protocol error") => Ok(()),
         (None, false) | (Some(_), true) => Err(ConnectionFault::UnexpectedReply),
-        // A server that refuses a connection sends an error with the reason, and then closes the connection.
+        // A server that refuses a connection sends an error with the reason, and then closes the
+        // connection.
         (Some(text), _)
             if phase != ConnectionPhase::Ready
                 && ServerError::of(text) != ServerError::TooManyClients =>
@@ -501,8 +520,9 @@ fn check_reply<T: Copy>(
     }
 }
 
-/// If `bytes` begins with a string whose frame has more than `limit` bytes, returns the length of that frame. Returns `None` if the
-/// string is longer than `MAX_STRING_LENGTH`, the most that a server stores by default.
+/// If `bytes` begins with a string whose frame has more than `limit` bytes, returns the length of
+/// that frame. Returns `None` if the string is longer than `MAX_STRING_LENGTH`, the most that a
+/// server stores by default.
 fn oversized_string_frame_len(bytes: &[u8], limit: usize) -> Option<usize> {
     let after_type = bytes.strip_prefix(b"$")?;
     let digits = after_type.iter().take(10);

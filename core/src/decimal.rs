@@ -2,7 +2,8 @@
 
 use core::str::FromStr;
 
-/// The size of the buffer that [`write`] needs. It is a multiple of eight, because digits are written in groups of eight.
+/// The size of the buffer that [`write`] needs. It is a multiple of eight, because digits are
+/// written in groups of eight.
 pub(crate) const BUFFER_LEN: usize = 24;
 /// 10^8, the first number with more than eight digits.
 const HUNDRED_MILLION: u64 = 100_000_000;
@@ -30,13 +31,13 @@ pub(crate) fn write(number: u64, out: &mut [u8; BUFFER_LEN]) -> usize {
     append_eight_digits(low, out, len)
 }
 
-/// Converts a number below 10^8 to ASCII digits, and returns the digits and their count. The digits are packed into a `u64`, with the first
-/// digit in the lowest byte. Unused bytes are zero.
+/// Converts a number below 10^8 to ASCII digits, and returns the digits and their count. The digits
+/// are packed into a `u64`, with the first digit in the lowest byte. Unused bytes are zero.
 #[cfg_attr(not(target_os = "none"), inline(always))]
 pub(crate) fn digits_of_small_number(number: u32) -> (u64, usize) {
     let digits = to_packed_digits(number);
-    // Set a bit in the byte of the last digit, so that this digit is never removed as a leading zero. Otherwise, the number 0 would have no
-    // digits.
+    // Set a bit in the byte of the last digit, so that this digit is never removed as a leading
+    // zero. Otherwise, the number 0 would have no digits.
     let leading_zeros = (digits | 1 << 56).trailing_zeros() / 8;
     let text = (digits | ASCII_ZEROS) >> (8 * leading_zeros);
     (text, 8 - leading_zeros as usize)
@@ -50,7 +51,8 @@ fn write_leading_digits(number: u32, out: &mut [u8; BUFFER_LEN]) -> usize {
     len
 }
 
-/// Writes a number below 10^8 to `out[len..]` as exactly eight digits, with leading zeros. Returns the new length.
+/// Writes a number below 10^8 to `out[len..]` as exactly eight digits, with leading zeros. Returns
+/// the new length.
 #[cfg_attr(not(target_os = "none"), inline(always))]
 fn append_eight_digits(number: u32, out: &mut [u8; BUFFER_LEN], len: usize) -> usize {
     if let Some(target) = out.get_mut(len..len + 8) {
@@ -59,14 +61,17 @@ fn append_eight_digits(number: u32, out: &mut [u8; BUFFER_LEN], len: usize) -> u
     len + 8
 }
 
-/// The ASCII character `0`, repeated eight times. Adding this constant converts each byte from a value of 0 to 9 into its ASCII digit.
+/// The ASCII character `0`, repeated eight times. Adding this constant converts each byte from a
+/// value of 0 to 9 into its ASCII digit.
 const ASCII_ZEROS: u64 = 0x3030_3030_3030_3030;
 
-/// Returns the eight digits of a number below 10^8, one in each byte. The first digit is in the lowest byte.
+/// Returns the eight digits of a number below 10^8, one in each byte. The first digit is in the
+/// lowest byte.
 ///
-/// The function splits the number into two parts of four digits, then into four parts of two digits, and then into single digits. The parts
-/// share one `u64`, so each step processes all of them at once. To divide by 100 or by 10, the code multiplies and shifts, which is exact
-/// for such small numbers.
+/// The function splits the number into two parts of four digits, then into four parts of two
+/// digits, and then into single digits. The parts share one `u64`, so each step processes all of
+/// them at once. To divide by 100 or by 10, the code multiplies and shifts, which is exact for such
+/// small numbers.
 #[cfg_attr(not(target_os = "none"), inline(always))]
 fn to_packed_digits(number: u32) -> u64 {
     let four_digit_parts = u64::from(number / 10_000) | u64::from(number % 10_000) << 32;

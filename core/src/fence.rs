@@ -1,8 +1,8 @@
 //! Fencing tokens: numbers that grow with every grant of a lock.
 //!
-//! This crate calls a fencing token a *fence*. The holder sends its fence with every write. The resource, such as a database, remembers the
-//! highest fence so far and refuses writes with a lower fence. So a former holder can do no harm, even if it has not noticed the loss of
-//! the lock yet.
+//! This crate calls a fencing token a *fence*. The holder sends its fence with every write. The
+//! resource, such as a database, remembers the highest fence so far and refuses writes with a lower
+//! fence. So a former holder can do no harm, even if it has not noticed the loss of the lock yet.
 //!
 //! A store grants the lock and creates the fence in one transaction:
 //!
@@ -11,8 +11,9 @@
 //! 3. Write the new fence to the counter, and grant the lock.
 //! 4. Return the fence in [`Reply::Granted`](crate::store::Reply::Granted).
 //!
-//! [`counter_expiry_ms`] returns the time at which the store can delete the counter. By then, the current time in microseconds is greater
-//! than the last fence. A new fence is never less than the current time, so fences keep growing even without the counter.
+//! [`counter_expiry_ms`] returns the time at which the store can delete the counter. By then, the
+//! current time in microseconds is greater than the last fence. A new fence is never less than the
+//! current time, so fences keep growing even without the counter.
 //!
 //! ```
 //! use tenure_core::fence::{DAY_US, FenceFault, new_fence};
@@ -34,19 +35,23 @@ pub use crate::compat::fence::*;
 
 /// One day in microseconds.
 ///
-/// Fences are Unix timestamps in microseconds. The store remembers a lock's last fence until that fence is one day old. [`new_fence`] fails
-/// if the last fence, or the lower bound that the caller requests, is more than one day ahead of the clock.
+/// Fences are Unix timestamps in microseconds. The store remembers a lock's last fence until that
+/// fence is one day old. [`new_fence`] fails if the last fence, or the lower bound that the caller
+/// requests, is more than one day ahead of the clock.
 pub const DAY_US: u64 = 86_400_000_000;
 
-/// The highest fence. JSON and Lua use 64-bit floating-point numbers, which represent all integers up to this value exactly.
+/// The highest fence. JSON and Lua use 64-bit floating-point numbers, which represent all integers
+/// up to this value exactly.
 pub const MAX_FENCE: u64 = (1 << 53) - 1;
 
-/// The reason why the store could not create a fence. Without a fence, the store does not grant the lock.
+/// The reason why the store could not create a fence. Without a fence, the store does not grant the
+/// lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum FenceFault {
-    /// The caller's lower bound for the fence (the `floor` argument of [`new_fence`]) is too high. Fences are based on timestamps, and this
-    /// bound is more than a day ahead of the store's clock.
+    /// The caller's lower bound for the fence (the `floor` argument of [`new_fence`]) is too high.
+    /// Fences are based on timestamps, and this bound is more than a day ahead of the store's
+    /// clock.
     FenceAboveTooHigh,
     /// The last fence of this lock is more than a day ahead of the store's clock.
     CounterTooHigh,
@@ -54,13 +59,16 @@ pub enum FenceFault {
     InvalidCounter,
 }
 
-/// Returns the fence (fencing token) for a lock that is being granted. `now_us` is the store's current Unix time in microseconds.
+/// Returns the fence (fencing token) for a lock that is being granted. `now_us` is the store's
+/// current Unix time in microseconds.
 ///
-/// The fence is higher than `counter`, which is the last fence of this lock, and higher than `floor`. It is never lower than `now_us`.
+/// The fence is higher than `counter`, which is the last fence of this lock, and higher than
+/// `floor`. It is never lower than `now_us`.
 ///
 /// # Errors
-/// Returns [`FenceFault::FenceAboveTooHigh`] if `floor` is more than a day ahead of `now_us`, or is at least [`MAX_FENCE`]. Returns
-/// [`FenceFault::CounterTooHigh`] if the same is true of `counter`, or if `now_us` exceeds [`MAX_FENCE`].
+/// Returns [`FenceFault::FenceAboveTooHigh`] if `floor` is more than a day ahead of `now_us`, or is
+/// at least [`MAX_FENCE`]. Returns [`FenceFault::CounterTooHigh`] if the same is true of `counter`,
+/// or if `now_us` exceeds [`MAX_FENCE`].
 pub fn new_fence(now_us: u64, counter: Option<u64>, floor: u64) -> Result<u64, FenceFault> {
     let counter = counter.unwrap_or(0);
     let max_previous = now_us.saturating_add(DAY_US).min(MAX_FENCE - 1);
@@ -73,11 +81,12 @@ pub fn new_fence(now_us: u64, counter: Option<u64>, floor: u64) -> Result<u64, F
     Ok(now_us.max(counter.max(floor) + 1))
 }
 
-/// Returns the expiry time of a lock's fence counter, given the counter's value `fence`. The result is Unix time in milliseconds, on the
-/// store's clock.
+/// Returns the expiry time of a lock's fence counter, given the counter's value `fence`. The result
+/// is Unix time in milliseconds, on the store's clock.
 ///
-/// A fence is a Unix timestamp in microseconds, and the result is one day after that timestamp. The result does not depend on the current
-/// time, so setting the clock back cannot make the counter expire too early.
+/// A fence is a Unix timestamp in microseconds, and the result is one day after that timestamp. The
+/// result does not depend on the current time, so setting the clock back cannot make the counter
+/// expire too early.
 pub const fn counter_expiry_ms(fence: u64) -> u64 {
     fence.div_ceil(1_000) + DAY_US / 1_000
 }
@@ -121,7 +130,8 @@ mod tests {
         let fence = new_fence(now, None, 0).unwrap();
         let deleted_at = counter_expiry_ms(fence) * 1_000;
         assert!(new_fence(deleted_at, None, 0).unwrap() > fence);
-        // Even if the clock is set back by an hour, the fence counter must not expire before the clock has caught up.
+        // Even if the clock is set back by an hour, the fence counter must not expire before the
+        // clock has caught up.
         assert!(
             counter_expiry_ms(new_fence(now - 3_600_000_000, Some(fence), 0).unwrap())
                 > now / 1_000

@@ -35,8 +35,8 @@ pub fn doubts_primary(client: &RedisClient, now: Tick) -> bool {
     client.doubts_primary(now)
 }
 
-/// Returns whether the connection that has just ended may close without a reset, so that its releases
-/// can still arrive. `None` stands for the only server.
+/// Returns whether the connection that has just ended may close without a reset, so that its
+/// releases can still arrive. `None` stands for the only server.
 pub fn may_close_normally(client: &RedisClient, node: Option<NodeId>) -> bool {
     client.may_close_normally(node)
 }
@@ -46,7 +46,8 @@ pub fn has_unanswered_attempt(client: &RedisClient, node: Option<NodeId>) -> boo
     client.has_unanswered_attempt(node)
 }
 
-/// Returns whether a connection stays in use after this fault. After `Denied`, that depends on the store.
+/// Returns whether a connection stays in use after this fault. After `Denied`, that depends on the
+/// store.
 pub fn keeps_connection(fault: StoreFault) -> bool {
     use StoreFault::{Busy, Full, ResultsDenied, Unsupported};
     matches!(fault, Busy | Full | Unsupported | ResultsDenied)

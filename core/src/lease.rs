@@ -1,18 +1,24 @@
-//! A single lock: when to acquire, renew, retry and release it. This module does no I/O and allocates no memory.
+//! A single lock: when to acquire, renew, retry and release it. This module does no I/O and
+//! allocates no memory.
 //!
-//! A [`Lease`] returns the [operation](LeaseOp) that it needs next, receives its [`Outcome`], and reports [events](LeaseEvent). The driver
-//! decides where the operations run: on Redis, in a database or in a test.
+//! A [`Lease`] returns the [operation](LeaseOp) that it needs next, receives its [`Outcome`], and
+//! reports [events](LeaseEvent). The driver decides where the operations run: on Redis, in a
+//! database or in a test.
 //!
 //! `Lease` has four kinds of methods. None of them reads a clock:
 //!
-//! - *Getters* take `&self`: [`is_held_at`](Lease::is_held_at), [`valid_until`](Lease::valid_until), [`deadline`](Lease::deadline).
-//! - *Inputs* report what has happened: [`handle_outcome`](Lease::handle_outcome), [`handle_timeout`](Lease::handle_timeout) and others.
-//! - *Requests* say what the caller wants: [`release`](Lease::release), [`abandon`](Lease::abandon) and others.
-//! - *Outputs* say what the driver has to do: [`poll_op`](Lease::poll_op), [`poll_event`](Lease::poll_event). Call them until they return
-//!   `None`.
+//! - *Getters* take `&self`: [`is_held_at`](Lease::is_held_at),
+//!   [`valid_until`](Lease::valid_until), [`deadline`](Lease::deadline).
+//! - *Inputs* report what has happened: [`handle_outcome`](Lease::handle_outcome),
+//!   [`handle_timeout`](Lease::handle_timeout) and others.
+//! - *Requests* say what the caller wants: [`release`](Lease::release), [`abandon`](Lease::abandon)
+//!   and others.
+//! - *Outputs* say what the driver has to do: [`poll_op`](Lease::poll_op),
+//!   [`poll_event`](Lease::poll_event). Call them until they return `None`.
 //!
-//! After each input or request, call `poll_op` and `poll_event` until they return `None`, and then call `deadline`. It is safe to poll
-//! later, but doing so delays the operations and events. A `Lease` ignores any call that does not apply to its current state.
+//! After each input or request, call `poll_op` and `poll_event` until they return `None`, and then
+//! call `deadline`. It is safe to poll later, but doing so delays the operations and events. A
+//! `Lease` ignores any call that does not apply to its current state.
 //!
 //! ```
 //! use core::time::Duration;
@@ -78,22 +84,26 @@ struct LeaseSettings {
     timing: Timing,
     /// The reply timeout, in milliseconds. `timing` can have a shorter one for renewals.
     reply_timeout_ms: u32,
-    /// Even if the store sends notifications, a waiter tries again after at most this many milliseconds.
+    /// Even if the store sends notifications, a waiter tries again after at most this many
+    /// milliseconds.
     max_poll_interval_ms: u32,
-    /// How long the request keeps its place in the queue after an attempt, in milliseconds. `None` if the lock is not fair.
+    /// How long the request keeps its place in the queue after an attempt, in milliseconds. `None`
+    /// if the lock is not fair.
     waiter_lease_ms: Option<NonZeroU32>,
     /// Whether replicas have to confirm every write.
     has_replicas: bool,
 }
 
-/// The phase of a request, with the data for that phase. A request is either waiting for the lock or has been granted the lock.
+/// The phase of a request, with the data for that phase. A request is either waiting for the lock
+/// or has been granted the lock.
 #[derive(Clone, Copy, Debug)]
 enum LeasePhase {
     Waiting(Waiting),
     Granted(HoldState),
 }
 
-/// The operation that a `Lease` needs the driver to send (`Due`), or that the driver has already taken (`Dispatched`).
+/// The operation that a `Lease` needs the driver to send (`Due`), or that the driver has already
+/// taken (`Dispatched`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CurrentOp {
     Idle,
@@ -101,18 +111,21 @@ enum CurrentOp {
     Dispatched(OpKind),
 }
 
-/// A request for a lock. After the grant, the same value represents the held lock. See the [module documentation](self).
+/// A request for a lock. After the grant, the same value represents the held lock. See the
+/// [module documentation](self).
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Lease {
     state: State,
     phase: LeasePhase,
     settings: LeaseSettings,
-    /// The time of the next attempt to acquire the lock, to renew it, or to delete this request's tokens from the store.
+    /// The time of the next attempt to acquire the lock, to renew it, or to delete this request's
+    /// tokens from the store.
     next_action_at: Option<Tick>,
-    /// The time by which all tokens of this request will have expired on the server. After this time, the client no longer needs to delete
-    /// them. The client sets this field when it loses the connection, or when it fails to delete the tokens. It clears the field when an
-    /// operation writes or renews a token.
+    /// The time by which all tokens of this request will have expired on the server. After this
+    /// time, the client no longer needs to delete them. The client sets this field when it loses
+    /// the connection, or when it fails to delete the tokens. It clears the field when an operation
+    /// writes or renews a token.
     all_tokens_expire_at: Option<Tick>,
     /// The last failure. It is reset to `None` when a reply shows who holds the lock.
     last_failure: Option<Failure>,
@@ -127,20 +140,23 @@ pub struct Lease {
     attempts_to_clean_up: AttemptsToCleanUp,
     rotation: TokenRotation,
     watch: KeyWatch,
-    /// The next event for the driver. While this field is set, `report` discards new events. The final event has its own field,
-    /// `final_event`, so it is never discarded.
+    /// The next event for the driver. While this field is set, `report` discards new events. The
+    /// final event has its own field, `final_event`, so it is never discarded.
     next_event: Option<LeaseEvent>,
-    /// The final event, which reports how the request or the held lock has ended. `None` after the driver has taken the event.
+    /// The final event, which reports how the request or the held lock has ended. `None` after the
+    /// driver has taken the event.
     final_event: Option<LeaseEvent>,
     rng: Rng,
 }
 
 impl Lease {
-    /// Creates a request. It does nothing until [`start_attempts`](Lease::start_attempts) is called.
+    /// Creates a request. It does nothing until [`start_attempts`](Lease::start_attempts) is
+    /// called.
     ///
-    /// `single_attempt_timeout` is the time limit for a request that makes only a [single attempt](Wait::is_single_attempt). If no reply
-    /// arrives in this time, the request fails, and its token is removed from the server. `seed` determines the random delays. It need not
-    /// be secret.
+    /// `single_attempt_timeout` is the time limit for a request that makes only a
+    /// [single attempt](Wait::is_single_attempt). If no reply arrives in this time, the request
+    /// fails, and its token is removed from the server. `seed` determines the random delays. It
+    /// need not be secret.
     pub fn new(
         now: Tick,
         timing: Timing,
@@ -175,42 +191,45 @@ impl Lease {
         }
     }
 
-    /// Sets the reply timeout. Default: 5 s. While the lock is held, [`Timing::reply_timeout`] applies if it is shorter.
+    /// Sets the reply timeout. Default: 5 s. While the lock is held, [`Timing::reply_timeout`]
+    /// applies if it is shorter.
     pub fn with_reply_timeout(mut self, timeout: Duration) -> Lease {
         self.settings.reply_timeout_ms = millis(timeout);
         self
     }
 
-    /// Sets the longest delay between two attempts of a waiter that gets notifications. Values below 400 ms are raised to 400 ms. Default:
-    /// [`DEFAULT_MAX_POLL_INTERVAL`], 10 s.
+    /// Sets the longest delay between two attempts of a waiter that gets notifications. Values
+    /// below 400 ms are raised to 400 ms. Default: [`DEFAULT_MAX_POLL_INTERVAL`], 10 s.
     pub fn with_max_poll_interval(mut self, interval: Duration) -> Lease {
         self.settings.max_poll_interval_ms = millis(interval.max(waiting::MAX_BACKOFF));
         self
     }
 
-    /// Makes the lock fair if `waiter_lease` is set. The store queues the waiters for a fair lock, and grants it in the order of their
-    /// requests. `waiter_lease` is how long a waiter stays in the queue after each attempt.
+    /// Makes the lock fair if `waiter_lease` is set. The store queues the waiters for a fair lock,
+    /// and grants it in the order of their requests. `waiter_lease` is how long a waiter stays in
+    /// the queue after each attempt.
     ///
-    /// The store must maintain the queue of waiters. On [`OpKind::Acquire`], the store grants the lock only if the request is first in
-    /// line, and otherwise adds the request to the queue. On [`OpKind::Release`], the store also removes the request from the queue.
+    /// The store must maintain the queue of waiters. On [`OpKind::Acquire`], the store grants the
+    /// lock only if the request is first in line, and otherwise adds the request to the queue. On
+    /// [`OpKind::Release`], the store also removes the request from the queue.
     pub fn with_fairness(mut self, waiter_lease: Option<Duration>) -> Lease {
         self.settings.waiter_lease_ms =
             waiter_lease.and_then(|lease| NonZeroU32::new(millis(lease)));
         self
     }
 
-    /// Turns a request that is already waiting into a [fair](Lease::with_fairness) request. After each attempt, the waiter keeps its place
-    /// in the queue for [`DEFAULT_WAITER_LEASE`], 5 s.
+    /// Turns a request that is already waiting into a [fair](Lease::with_fairness) request. After
+    /// each attempt, the waiter keeps its place in the queue for [`DEFAULT_WAITER_LEASE`], 5 s.
     pub fn make_fair(&mut self) {
         self.settings.waiter_lease_ms = NonZeroU32::new(millis(DEFAULT_WAITER_LEASE));
         self.mark_maybe_in_queue();
     }
 
-    /// Remembers that this request may be in the store's queue for a fair lock. If the request ends without the lock, the client removes it
-    /// from that queue.
+    /// Remembers that this request may be in the store's queue for a fair lock. If the request ends
+    /// without the lock, the client removes it from that queue.
     ///
-    /// A request can be in the store's queue even before its first attempt. When a process releases the lock, the release command adds
-    /// that process's next waiting request to the queue.
+    /// A request can be in the store's queue even before its first attempt. When a process releases
+    /// the lock, the release command adds that process's next waiting request to the queue.
     fn mark_maybe_in_queue(&mut self) {
         self.attempts_to_clean_up.may_be_in_queue |= self.is_fair() && !self.is_single_attempt();
     }
@@ -222,7 +241,8 @@ impl Lease {
         self.settings.waiter_lease_ms.is_some()
     }
 
-    /// Returns how long a waiter keeps its place in the queue after an attempt, or `None` if the lock is not fair.
+    /// Returns how long a waiter keeps its place in the queue after an attempt, or `None` if the
+    /// lock is not fair.
     pub fn waiter_lease(&self) -> Option<Duration> {
         let ms = u64::from(self.settings.waiter_lease_ms?.get());
         Some(Duration::from_millis(ms))
@@ -233,7 +253,8 @@ impl Lease {
         self.waiting().is_some_and(Waiting::is_single_attempt)
     }
 
-    /// Returns whether the request is still waiting for the lock. Always `false` for a request that makes only one attempt.
+    /// Returns whether the request is still waiting for the lock. Always `false` for a request that
+    /// makes only one attempt.
     pub fn is_waiting(&self) -> bool {
         use State::{Acquiring, Backoff, Queued, Ready};
         matches!(self.state, Queued | Ready | Acquiring | Backoff) && !self.is_single_attempt()
@@ -266,7 +287,8 @@ impl Lease {
         &self.settings.timing
     }
 
-    /// Returns the attempts that may have left a token on the server. [`OpKind::Release`] deletes these tokens.
+    /// Returns the attempts that may have left a token on the server. [`OpKind::Release`] deletes
+    /// these tokens.
     pub fn attempts_to_clean_up(&self) -> &AttemptsToCleanUp {
         &self.attempts_to_clean_up
     }
@@ -276,8 +298,8 @@ impl Lease {
         self.attempt
     }
 
-    /// Returns the most recent failure. The failure is cleared when a reply grants the lock, renews it, or shows that another request holds
-    /// it.
+    /// Returns the most recent failure. The failure is cleared when a reply grants the lock, renews
+    /// it, or shows that another request holds it.
     pub fn last_failure(&self) -> Option<Failure> {
         self.last_failure
     }
@@ -306,8 +328,8 @@ impl Lease {
         Duration::from_micros(limit_us)
     }
 
-    /// Returns the timeout for a connection attempt that begins at `now`. The timeout is half of the time until the lock would be reported
-    /// as lost, but at least [`Timing::reply_timeout`].
+    /// Returns the timeout for a connection attempt that begins at `now`. The timeout is half of
+    /// the time until the lock would be reported as lost, but at least [`Timing::reply_timeout`].
     pub fn max_connect_time(&self, now: Tick) -> Duration {
         let half_of_time_left = self.give_up_at().unwrap_or(Tick::MAX).saturating_since(now) / 2;
         half_of_time_left.max(self.timing().reply_timeout())
@@ -343,7 +365,8 @@ impl Lease {
                 let ends_by = self.hold().and_then(|hold| hold.ends_by);
                 at(ends_by, DeadlineReason::ReleaseReplyOverdue).or_earlier(clean_up())
             }
-            // The lock is lost. Wait until the caller drops the guard. This wait has a deadline only if the client is closing.
+            // The lock is lost. Wait until the caller drops the guard. This wait has a deadline
+            // only if the client is closing.
             State::Lost => next_action(AllTokensExpired),
             State::CleaningUp => clean_up(),
             State::Done => Deadline::Never,
@@ -360,8 +383,8 @@ impl Lease {
         let CurrentOp::Due(kind) = self.current_op else {
             return None;
         };
-        // Advance the attempt counter only when the driver takes the operation. If the operation is cancelled earlier, its attempt number
-        // stays free for the next attempt.
+        // Advance the attempt counter only when the driver takes the operation. If the operation is
+        // cancelled earlier, its attempt number stays free for the next attempt.
         self.attempt = self.attempt.max(kind.new_attempt().unwrap_or(0));
         if !matches!(kind, OpKind::Read { .. } | OpKind::Release) {
             self.all_tokens_expire_at = None;
@@ -385,7 +408,8 @@ impl Lease {
         self.next_event.take().or_else(|| self.final_event.take())
     }
 
-    /// If the next event is [`LeaseEvent::Renewed`], takes that event and returns the time until which the lock is now valid.
+    /// If the next event is [`LeaseEvent::Renewed`], takes that event and returns the time until
+    /// which the lock is now valid.
     #[cfg(feature = "alloc")]
     pub(crate) fn take_renewed_event(&mut self) -> Option<Tick> {
         let Some(LeaseEvent::Renewed { valid_until }) = self.next_event else {
@@ -397,14 +421,16 @@ impl Lease {
 
     /// Returns an operation that was cancelled after the driver received it from `poll_op`.
     ///
-    /// If no byte of the operation has been sent, do not send it, and call [`handle_unsent_op`](Lease::handle_unsent_op).
+    /// If no byte of the operation has been sent, do not send it, and call
+    /// [`handle_unsent_op`](Lease::handle_unsent_op).
     pub fn poll_cancelled_op(&mut self) -> Option<LeaseOp> {
         self.cancelled_op.take()
     }
 
     // ---- requests ----
 
-    /// Lets the request start trying to acquire the lock. Call this when the request becomes the first in this client's queue for the lock.
+    /// Lets the request start trying to acquire the lock. Call this when the request becomes the
+    /// first in this client's queue for the lock.
     pub fn start_attempts(&mut self, now: Tick) {
         self.forget_holder();
         self.mark_maybe_in_queue();
@@ -420,8 +446,8 @@ impl Lease {
         }
     }
 
-    /// Pauses the attempts until the next call of [`start_attempts`](Lease::start_attempts). Call this when another request in the same
-    /// process has acquired the lock.
+    /// Pauses the attempts until the next call of [`start_attempts`](Lease::start_attempts). Call
+    /// this when another request in the same process has acquired the lock.
     pub fn pause_attempts(&mut self, now: Tick) {
         self.apply(Input::OtherLocalRequestAcquired, now);
         if self.state == State::Queued {
@@ -440,8 +466,8 @@ impl Lease {
         }
     }
 
-    /// Renews the lease now if the next renewal is due soon: within 1/64 of the renewal interval. Returns whether this call has started a
-    /// renewal.
+    /// Renews the lease now if the next renewal is due soon: within 1/64 of the renewal interval.
+    /// Returns whether this call has started a renewal.
     pub fn renew_early(&mut self, now: Tick) -> bool {
         let max_time_left = self.timing().renew_every().unwrap_or_default() / 64;
         let is_due_soon = matches!(self.deadline(), Deadline::At(at, DeadlineReason::RenewalDue) if at <= now + max_time_left);
@@ -496,14 +522,15 @@ impl Lease {
         self.final_event = None;
     }
 
-    /// Call this when the client closes. If the request is still waiting, it fails. If the request holds the lock, the lock is reported as
-    /// lost.
+    /// Call this when the client closes. If the request is still waiting, it fails. If the request
+    /// holds the lock, the lock is reported as lost.
     pub fn close(&mut self, now: Tick) {
         self.check_expiry(now);
         self.apply(Input::Close, now);
         if self.state == State::Lost && self.next_action_at.is_none() {
-            // The client deletes the key of a lost lock only when the caller drops the guard. If the caller leaks the guard, the client
-            // must still be able to close. So wait for the guard to be dropped only until the key expires.
+            // The client deletes the key of a lost lock only when the caller drops the guard. If
+            // the caller leaks the guard, the client must still be able to close. So wait for the
+            // guard to be dropped only until the key expires.
             self.all_tokens_expire_at = Some(now + self.timing().lease());
             self.next_action_at = self.all_tokens_expire_at;
         }
@@ -511,11 +538,13 @@ impl Lease {
 
     // ---- inputs ----
 
-    /// Handles the outcome of operation `seq`. The outcome is ignored unless `seq` is the newest operation.
+    /// Handles the outcome of operation `seq`. The outcome is ignored unless `seq` is the newest
+    /// operation.
     // Most callers know the kind of outcome, so that only a few branches remain.
     #[cfg_attr(not(target_os = "none"), inline(always))]
     pub fn handle_outcome(&mut self, now: Tick, seq: Seq, outcome: Outcome) {
-        // Check the expiry first. A reply that arrived while the process was paused must not revive an expired lock.
+        // Check the expiry first. A reply that arrived while the process was paused must not revive
+        // an expired lock.
         self.check_expiry(now);
         let kind = match self.current_op {
             CurrentOp::Dispatched(kind) if self.seq == seq && outcome.is_possible_for(kind) => kind,
@@ -526,7 +555,8 @@ impl Lease {
         self.apply(input, now);
     }
 
-    /// Handles an operation that was [cancelled](Lease::poll_cancelled_op) before its first byte was sent.
+    /// Handles an operation that was [cancelled](Lease::poll_cancelled_op) before its first byte
+    /// was sent.
     pub fn handle_unsent_op(&mut self, now: Tick, kind: OpKind) {
         if let Some(attempt) = kind.new_attempt() {
             self.attempts_to_clean_up.remove(attempt);
@@ -554,8 +584,8 @@ impl Lease {
         self.all_tokens_expire_at.get_or_insert(expiry);
     }
 
-    /// Handles a failure to connect. The request fails if it is limited to a single attempt to acquire the lock, or if the failure is
-    /// permanent.
+    /// Handles a failure to connect. The request fails if it is limited to a single attempt to
+    /// acquire the lock, or if the failure is permanent.
     pub fn handle_connection_failed(&mut self, now: Tick, failure: Failure) {
         let is_final = self.is_single_attempt() || !failure.is_temporary();
         if self.note_connection_failure(failure) && is_final {
@@ -565,8 +595,9 @@ impl Lease {
 
     /// Remembers a failure to connect if it concerns this request. Returns whether it does.
     pub(crate) fn note_connection_failure(&mut self, failure: Failure) -> bool {
-        // Only a request that is waiting for a connection can fail here. Held locks are not affected, and neither are requests that are
-        // deleting their tokens. If an operation was already sent, the driver reports that operation's failure with `handle_outcome`.
+        // Only a request that is waiting for a connection can fail here. Held locks are not
+        // affected, and neither are requests that are deleting their tokens. If an operation was
+        // already sent, the driver reports that operation's failure with `handle_outcome`.
         let needs_connection = match self.state {
             State::Queued | State::Ready | State::Backoff => true,
             State::ReplacingOldToken | State::RenewingBeforeGrant => self.has_op(),

@@ -1,15 +1,17 @@
 //! The sans-IO core of Tenure: the logic of its distributed locks, without any I/O.
 //!
-//! Each lock has a name, and only one process can hold it at a time (unless it is a shared lock). The lock is stored on a server, such as
-//! Redis, or in a database. The server grants the lock for a limited time, called the lease. While the holder works, it renews the lease.
+//! Each lock has a name, and only one process can hold it at a time (unless it is a shared lock).
+//! The lock is stored on a server, such as Redis, or in a database. The server grants the lock for
+//! a limited time, called the lease. While the holder works, it renews the lease.
 //!
-//! This crate decides what to do next: which command to send, when to renew, when to try again, and when a lock is lost. It does not open
-//! sockets, read clocks, ask the system for random numbers or start threads. It leaves all of that to the calling code, the *driver*.
+//! This crate decides what to do next: which command to send, when to renew, when to try again, and
+//! when a lock is lost. It does not open sockets, read clocks, ask the system for random numbers or
+//! start threads. It leaves all of that to the calling code, the *driver*.
 //!
 //! # Do you need this crate?
 //!
-//! Most programs do not need it. The crate `tenure` has locks with futures and guards, and includes a driver. Use `tenure-core` directly
-//! only in these cases:
+//! Most programs do not need it. The crate `tenure` has locks with futures and guards, and includes
+//! a driver. Use `tenure-core` directly only in these cases:
 //!
 //! | if you have | start with |
 //! |---|---|
@@ -74,9 +76,9 @@
 //!   the server may execute commands of the old connection after those of the new one.
 //! - **Stop after 16 reads, and call `handle_timeout`.** Otherwise, a server that never stops
 //!   sending keeps the program from handling timeouts.
-//! - **Call `handle_transmitted` as soon as the transport has accepted the bytes,** before any other
-//!   method. If you wait until an asynchronous write completes, each reply is unexpected, and ends
-//!   the connection.
+//! - **Call `handle_transmitted` as soon as the transport has accepted the bytes,** before any
+//!   other method. If you wait until an asynchronous write completes, each reply is unexpected, and
+//!   ends the connection.
 //! - **Use new random bytes as the secret of every request.** Two requests with the same secret
 //!   treat each other's key as their own.
 //!
@@ -112,9 +114,10 @@
 //!
 //! # Features
 //!
-//! - `alloc` (on by default): everything that allocates memory. Without `alloc`, only `config`, `error`, `fence`, `lease`, `replicas`,
-//!   `resp`, `rng` and `time` remain.
-//! - `redis-protocol`: accepts replies from client libraries that decode them with the `redis-protocol` crate.
+//! - `alloc` (on by default): everything that allocates memory. Without `alloc`, only `config`,
+//!   `error`, `fence`, `lease`, `replicas`, `resp`, `rng` and `time` remain.
+//! - `redis-protocol`: accepts replies from client libraries that decode them with the
+//!   `redis-protocol` crate.
 #![no_std]
 // Without `alloc`, about half of the linked items do not exist, so their links are broken.
 #![cfg_attr(not(feature = "alloc"), allow(rustdoc::broken_intra_doc_links))]

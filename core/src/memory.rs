@@ -1,4 +1,5 @@
-//! An in-memory store, for locks within a single process. It is also the shortest complete implementation of a store.
+//! An in-memory store, for locks within a single process. It is also the shortest complete
+//! implementation of a store.
 //!
 //! The documentation of [`store`](crate::store) has an example.
 
@@ -9,8 +10,8 @@ use crate::record::Record;
 use crate::store::{Bytes, Command, Reply};
 use crate::time::{Tick, micros};
 
-/// The minimum number of records at which the store deletes unneeded ones. The store deletes them again whenever the number of records has
-/// doubled and this minimum is reached.
+/// The minimum number of records at which the store deletes unneeded ones. The store deletes them
+/// again whenever the number of records has doubled and this minimum is reached.
 const MIN_RECORDS_FOR_SWEEP: usize = 1024;
 
 /// The locks of one process. The store reads no clock: the caller passes the current time.
@@ -25,8 +26,9 @@ pub struct MemoryStore {
 }
 
 impl MemoryStore {
-    /// Sets the current Unix time in microseconds. The store derives fencing tokens from this time. Only the first call has an effect, so
-    /// that fencing tokens keep increasing even if the system clock is set back.
+    /// Sets the current Unix time in microseconds. The store derives fencing tokens from this time.
+    /// Only the first call has an effect, so that fencing tokens keep increasing even if the system
+    /// clock is set back.
     pub fn set_unix_time(&mut self, now: Tick, unix_us: u64) {
         self.epoch_us
             .get_or_insert(unix_us.saturating_sub(now.as_micros()));
@@ -47,8 +49,9 @@ impl MemoryStore {
         reply
     }
 
-    /// Executes the next step of a query, and passes the result to `queries`. If the step releases a lock, returns the key of the lock.
-    /// Pass that key to [`handle_key_changed`](crate::leases::LeaseTable::handle_key_changed).
+    /// Executes the next step of a query, and passes the result to `queries`. If the step releases
+    /// a lock, returns the key of the lock. Pass that key to
+    /// [`handle_key_changed`](crate::leases::LeaseTable::handle_key_changed).
     pub fn execute_query_step(
         &mut self,
         now: Tick,
@@ -210,7 +213,8 @@ mod tests {
             self.leases.acquire(now, &request).unwrap()
         }
 
-        /// Executes the next operation. Returns the operation and the reply. The caller has to pass the reply to the lease table.
+        /// Executes the next operation. Returns the operation and the reply. The caller has to pass
+        /// the reply to the lease table.
         fn execute_next(&mut self, now: Tick) -> (Op, Reply) {
             let op = self.leases.poll_op(now).expect("there is one");
             let command = self.leases.command(&op).expect("it is wanted");
@@ -246,8 +250,8 @@ mod tests {
         assert!(process.store.records.len() <= MIN_RECORDS_FOR_SWEEP);
     }
 
-    /// A `try_acquire` arrives after the holder's lease has ended, but before the waiter's next attempt. The waiter must still get the lock
-    /// first.
+    /// A `try_acquire` arrives after the holder's lease has ended, but before the waiter's next
+    /// attempt. The waiter must still get the lock first.
     #[test]
     fn rule_s19_try_acquire_does_not_overtake_waiters() {
         let (mut process, mut now) = (Process::new(), Tick::ZERO);
@@ -273,7 +277,8 @@ mod tests {
         let (op, reply) = process.execute_next(now);
         process.leases.handle_reply(now, &op, now, reply);
         assert_eq!(process.holder_count(now), 1);
-        // The waiter prepares its next attempt to acquire the lock. Cancel the waiter before that attempt is sent.
+        // The waiter prepares its next attempt to acquire the lock. Cancel the waiter before that
+        // attempt is sent.
         process.leases.poll_op(now).expect("it is its turn");
         process.leases.cancel(now, waiter);
         while let Some(op) = process.leases.poll_cancelled_op() {

@@ -1,13 +1,13 @@
 //! The format of keys and tokens on the server.
 //!
-//! `docs/wire.md` has the full specification. The key of a lock is the prefix followed by the lock name. In the name, `%`, `{` and `}` are
-//! percent-escaped, so the key contains no braces.
+//! `docs/wire.md` has the full specification. The key of a lock is the prefix followed by the lock
+//! name. In the name, `%`, `{` and `}` are percent-escaped, so the key contains no braces.
 //!
-//! Helper keys store additional data, such as the lock's queue. The name of a helper key contains the lock's key in braces, so that Redis
-//! Cluster puts both keys into the same hash slot.
+//! Helper keys store additional data, such as the lock's queue. The name of a helper key contains
+//! the lock's key in braces, so that Redis Cluster puts both keys into the same hash slot.
 //!
-//! A token has the form `tn1:KIND:TIME:LABEL.SECRET.ATTEMPT`, where `SECRET` is the random part. If the key of a lock contains a value of
-//! any other form, another program wrote that value.
+//! A token has the form `tn1:KIND:TIME:LABEL.SECRET.ATTEMPT`, where `SECRET` is the random part. If
+//! the key of a lock contains a value of any other form, another program wrote that value.
 //!
 //! ```
 //! use tenure_core::names::{Names, Token};
@@ -54,12 +54,12 @@ pub struct Names {
 impl Names {
     /// Creates a converter for keys with this prefix and tokens with this label.
     ///
-    /// The label tells a human reader which client holds a lock. Everyone who can read the key can see the label. Bytes that are not
-    /// printable ASCII are percent-escaped.
+    /// The label tells a human reader which client holds a lock. Everyone who can read the key can
+    /// see the label. Bytes that are not printable ASCII are percent-escaped.
     ///
     /// # Errors
-    /// [`ConfigError::Prefix`] if the prefix contains a brace or has more than 256 bytes. [`ConfigError::Label`] if the label has more than
-    /// 128 bytes after escaping.
+    /// [`ConfigError::Prefix`] if the prefix contains a brace or has more than 256 bytes.
+    /// [`ConfigError::Label`] if the label has more than 128 bytes after escaping.
     pub fn new(prefix: &str, label: &str) -> Result<Names, ConfigError> {
         if prefix.len() > MAX_PREFIX_LENGTH || prefix.contains(['{', '}']) {
             return Err(ConfigError::Prefix { len: prefix.len() });
@@ -75,7 +75,8 @@ impl Names {
         })
     }
 
-    /// Turns off the escaping of lock names. A key is then the prefix followed by the unchanged name, as in other lock libraries.
+    /// Turns off the escaping of lock names. A key is then the prefix followed by the unchanged
+    /// name, as in other lock libraries.
     #[must_use]
     pub fn plain_keys(mut self) -> Names {
         self.uses_plain_keys = true;
@@ -116,7 +117,8 @@ impl Names {
         Ok(())
     }
 
-    /// Converts a key back to the name of its lock. Returns `None` if `key` is not the key of a lock, for example if it is a helper key.
+    /// Converts a key back to the name of its lock. Returns `None` if `key` is not the key of a
+    /// lock, for example if it is a helper key.
     ///
     /// ```
     /// use tenure_core::names::Names;
@@ -139,8 +141,9 @@ impl Names {
         (1..=MAX_NAME_LENGTH).contains(&name.len()).then_some(name)
     }
 
-    /// Returns the key prefix of all locks whose names begin with `start`. An empty `start` matches every name. Unrelated keys can have the
-    /// same prefix, so check each matching key with [`name_of`](Names::name_of).
+    /// Returns the key prefix of all locks whose names begin with `start`. An empty `start` matches
+    /// every name. Unrelated keys can have the same prefix, so check each matching key with
+    /// [`name_of`](Names::name_of).
     ///
     /// # Errors
     /// [`ConfigError::Name`] if `start` has more than 1,024 bytes.
@@ -163,10 +166,11 @@ impl Names {
         pattern
     }
 
-    /// Returns whether a key is a helper key, which stores additional data for a lock. `after_prefix` is the key without the prefix.
+    /// Returns whether a key is a helper key, which stores additional data for a lock.
+    /// `after_prefix` is the key without the prefix.
     ///
-    /// This check is needed only with [`plain_keys`](Names::plain_keys). Without that option, braces in lock names are escaped, so the key
-    /// of a lock never looks like a helper key.
+    /// This check is needed only with [`plain_keys`](Names::plain_keys). Without that option,
+    /// braces in lock names are escaped, so the key of a lock never looks like a helper key.
     fn is_helper_key(&self, after_prefix: &[u8]) -> bool {
         let after_brace = after_prefix.strip_prefix(b"{").unwrap_or_default();
         HELPER_KEY_SUFFIXES.iter().any(|suffix| {
@@ -176,8 +180,9 @@ impl Names {
         })
     }
 
-    /// Returns the key `PREFIX{KEY}:SUFFIX`, which stores additional data for the lock with this `key`. Both keys have the same hash slot.
-    /// Unless [`plain_keys`](Names::plain_keys) is set, the returned key never collides with the key of a lock.
+    /// Returns the key `PREFIX{KEY}:SUFFIX`, which stores additional data for the lock with this
+    /// `key`. Both keys have the same hash slot. Unless [`plain_keys`](Names::plain_keys) is set,
+    /// the returned key never collides with the key of a lock.
     pub fn helper_key(&self, key: &[u8], suffix: &str) -> Vec<u8> {
         self.helper_key_parts(key, suffix).concat()
     }
@@ -192,9 +197,11 @@ impl Names {
 pub const FORCE_RELEASE_SUFFIX: &str = "forced";
 /// The suffix of the helper key that stores the last fence.
 pub const FENCE_SUFFIX: &str = "fence";
-/// The suffix of the helper key that stores the waiters, sorted by the time at which they joined the queue.
+/// The suffix of the helper key that stores the waiters, sorted by the time at which they joined
+/// the queue.
 pub const QUEUE_SUFFIX: &str = "queue";
-/// The suffix of the helper key that stores the waiters, sorted by the expiry times of their queue entries.
+/// The suffix of the helper key that stores the waiters, sorted by the expiry times of their queue
+/// entries.
 pub const WAITER_LEASES_SUFFIX: &str = "alive";
 /// The suffix of the helper key that stores the result of work that runs once.
 pub const RESULT_SUFFIX: &str = "result";
@@ -223,21 +230,25 @@ pub fn glob_pattern(start: &[u8]) -> Vec<u8> {
     pattern
 }
 
-/// A wildcard that stands for all holders of a shared lock. When a lock is released by force, the store records which token was removed. If
-/// all holders of a shared lock were removed, the store records this value instead.
+/// A wildcard that stands for all holders of a shared lock. When a lock is released by force, the
+/// store records which token was removed. If all holders of a shared lock were removed, the store
+/// records this value instead.
 pub const ALL_HOLDERS: &[u8] = b"*";
 
-/// Returns the label of the client that removed `token` by force. `marker` is the store's record of a forced release, in the form
-/// `LABEL.TOKEN`. Returns `None` if the marker contains a different token.
+/// Returns the label of the client that removed `token` by force. `marker` is the store's record of
+/// a forced release, in the form `LABEL.TOKEN`. Returns `None` if the marker contains a different
+/// token.
 pub fn force_released_by<'a>(marker: &'a [u8], token: &[u8]) -> Option<&'a str> {
     let label = marker.strip_suffix(token)?.strip_suffix(b".")?;
     let label = core::str::from_utf8(label).ok()?;
     is_valid_label(label).then_some(label)
 }
 
-/// Returns the first `max_len` bytes as printable ASCII. Spaces, `%` and all bytes that are not printable ASCII are percent-escaped.
+/// Returns the first `max_len` bytes as printable ASCII. Spaces, `%` and all bytes that are not
+/// printable ASCII are percent-escaped.
 ///
-/// Everything that comes from a server or from the caller is escaped in this way before it is printed.
+/// Everything that comes from a server or from the caller is escaped in this way before it is
+/// printed.
 ///
 /// ```
 /// use tenure_core::names::escape;
@@ -248,9 +259,11 @@ pub fn escape(bytes: &[u8], max_len: usize) -> String {
     escape_with(bytes, max_len, |b| b.is_ascii_graphic() && b != b'%')
 }
 
-/// Returns the first 200 bytes of an error reply as printable text. Works like [`escape`], but does not escape spaces or `%`.
+/// Returns the first 200 bytes of an error reply as printable text. Works like [`escape`], but does
+/// not escape spaces or `%`.
 ///
-/// An "unknown command" error repeats the command's arguments. This function removes them, because they can include a token or a password.
+/// An "unknown command" error repeats the command's arguments. This function removes them, because
+/// they can include a token or a password.
 ///
 /// ```
 /// use tenure_core::names::escape_text;
@@ -258,7 +271,8 @@ pub fn escape(bytes: &[u8], max_len: usize) -> String {
 /// assert_eq!(escape_text(reply), "ERR unknown command 'AUTH',...");
 /// ```
 pub fn escape_text(text: &[u8]) -> String {
-    // The error may quote a token or the arguments of the command. Both can be confidential, so cut the text off before either appears.
+    // The error may quote a token or the arguments of the command. Both can be confidential, so cut
+    // the text off before either appears.
     let is_secret = |rest: &[u8]| rest.starts_with(b" with args") || rest.starts_with(TOKEN_PREFIX);
     let max_len = text.len().min(MAX_ERROR_MESSAGE_LEN);
     let secret_start = (0..max_len).find(|&start| is_secret(&text[start..]));
@@ -300,7 +314,8 @@ fn escape_with(bytes: &[u8], max_len: usize, is_shown: impl Fn(u8) -> bool) -> S
     out
 }
 
-/// Truncates a label to the length that [`Names::new`] accepts. This is useful for labels that contain a long host name.
+/// Truncates a label to the length that [`Names::new`] accepts. This is useful for labels that
+/// contain a long host name.
 pub fn shorten_label(label: &str) -> String {
     let mut label = String::from(label);
     while escape(label.as_bytes(), usize::MAX).len() > MAX_LABEL_LENGTH {

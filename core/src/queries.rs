@@ -1,12 +1,15 @@
-//! Queries that do not belong to a lease: inspect a lock, list the locks that are held, or release a lock by force.
+//! Queries that do not belong to a lease: inspect a lock, list the locks that are held, or release
+//! a lock by force.
 //!
-//! [`Queries`] tracks the pending queries and works with any store. The caller gets each [`QueryStep`] from `Queries`, executes the step on
-//! the store, and passes the [`QueryReply`] to [`Queries::handle_reply`]. Each query ends with one [`QueryResult`], unless the caller
-//! [cancels](Queries::cancel_query) the query. For Redis and Valkey, [`commands`](crate::commands) translates the steps into commands, and
-//! [`redis`](crate::redis) sends them.
+//! [`Queries`] tracks the pending queries and works with any store. The caller gets each
+//! [`QueryStep`] from `Queries`, executes the step on the store, and passes the [`QueryReply`] to
+//! [`Queries::handle_reply`]. Each query ends with one [`QueryResult`], unless the caller
+//! [cancels](Queries::cancel_query) the query. For Redis and Valkey, [`commands`](crate::commands)
+//! translates the steps into commands, and [`redis`](crate::redis) sends them.
 //!
-//! If the connection is lost, read-only queries are retried. A query that releases a lock is retried only if it has not been sent yet. If
-//! it was already sent, it fails with [`Failure::OutcomeUnknown`], because the store may have executed it.
+//! If the connection is lost, read-only queries are retried. A query that releases a lock is
+//! retried only if it has not been sent yet. If it was already sent, it fails with
+//! [`Failure::OutcomeUnknown`], because the store may have executed it.
 //!
 //! ```
 //! use core::time::Duration;
@@ -79,7 +82,8 @@ pub enum Query {
     ReleaseByToken {
         /// The name of the lock, 1 to 1,024 bytes.
         name: Bytes,
-        /// The holder's token. It must match the key's value byte for byte. Anyone who knows this token can release the lock.
+        /// The holder's token. It must match the key's value byte for byte. Anyone who knows this
+        /// token can release the lock.
         token: Bytes,
     },
     /// Returns what the store reports about itself.
@@ -99,7 +103,8 @@ pub struct QueryResult {
     pub result: Result<Answer, ErrorReport>,
 }
 
-/// The next step of a query, for the store to execute. The store answers with the [`QueryReply`] of the same name.
+/// The next step of a query, for the store to execute. The store answers with the [`QueryReply`] of
+/// the same name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum QueryStep {
     /// Read the tokens, the last fence and the TTL of each of these keys.
@@ -127,9 +132,11 @@ pub enum QueryStep {
 pub struct ForceReleaseArgs {
     /// The key of the lock.
     pub key: Bytes,
-    /// The label of the client that removes the token. The store records this label, so that the holder can find out who released the lock.
+    /// The label of the client that removes the token. The store records this label, so that the
+    /// holder can find out who released the lock.
     pub released_by: Box<str>,
-    /// If set, the store removes only this token. If the key contains a different token, the store replies as if the lock were free.
+    /// If set, the store removes only this token. If the key contains a different token, the store
+    /// replies as if the lock were free.
     pub expected_token: Option<Bytes>,
 }
 
@@ -152,8 +159,9 @@ pub enum QueryReply {
 }
 
 impl QueryReply {
-    /// Returns the reply to a [`QueryStep::Read`]. Set `has_session_locks` if a key without a TTL exists only until its holder's session
-    /// ends. Otherwise, such a key causes a [`Warning::NeverExpires`].
+    /// Returns the reply to a [`QueryStep::Read`]. Set `has_session_locks` if a key without a TTL
+    /// exists only until its holder's session ends. Otherwise, such a key causes a
+    /// [`Warning::NeverExpires`].
     pub fn of_keys(keys: impl IntoIterator<Item = KeyInfo>, has_session_locks: bool) -> QueryReply {
         let holder_of = |key: KeyInfo| {
             (!key.tokens.is_empty()).then(|| LockInfo::of_key(key, has_session_locks))
@@ -172,21 +180,23 @@ impl QueryReply {
         self
     }
 
-    /// Returns the reply to a [`QueryStep::ForceRelease`]. `token` is `None` if there was nothing to remove.
+    /// Returns the reply to a [`QueryStep::ForceRelease`]. `token` is `None` if there was nothing
+    /// to remove.
     pub fn of_removed_token(token: Option<&[u8]>) -> QueryReply {
         QueryReply::ForceRelease(token.map(|token| LockInfo::of(Some(token))))
     }
 }
 
-/// The parts of a step's reply that have arrived. Redis needs several commands for one step, and their replies arrive one at a time.
+/// The parts of a step's reply that have arrived. Redis needs several commands for one step, and
+/// their replies arrive one at a time.
 #[derive(Clone, Default)]
 pub(crate) struct PartialQueryReply {
     /// The holders of the keys that were read completely.
     pub(crate) locks: Vec<Option<LockInfo>>,
     /// The information received so far about the current key.
     pub(crate) key: KeyInfo,
-    /// If the current key is a shared lock: the token of each holder, and its expiry time in milliseconds. The list may include holders
-    /// whose leases have expired.
+    /// If the current key is a shared lock: the token of each holder, and its expiry time in
+    /// milliseconds. The list may include holders whose leases have expired.
     pub(crate) shared_holders: Vec<(Bytes, u64)>,
     /// The clock of the server, as Unix time in milliseconds. 0 if it is unknown.
     pub(crate) now_ms: u64,
@@ -202,7 +212,8 @@ enum AnyStep {
 }
 
 impl AnyStep {
-    /// Returns whether the step removes something unconditionally. Sending it twice could remove what another client has written since.
+    /// Returns whether the step removes something unconditionally. Sending it twice could remove
+    /// what another client has written since.
     fn is_forced(&self) -> bool {
         match self {
             AnyStep::Lock(step) => matches!(step, QueryStep::ForceRelease(_)),
@@ -219,7 +230,8 @@ struct ActiveQuery {
     list: Option<ListProgress>,
     /// The time at which the query times out.
     deadline: Tick,
-    /// Whether the current step is in flight: [`Queries::next_ready_query`] has returned it, but its reply has not arrived.
+    /// Whether the current step is in flight: [`Queries::next_ready_query`] has returned it, but
+    /// its reply has not arrived.
     is_sent: bool,
     /// Whether the caller has cancelled the query. If so, the result is discarded.
     is_cancelled: bool,
@@ -242,8 +254,8 @@ pub struct Queries {
 impl Queries {
     /// Creates an empty table of queries. A query fails if it has no result after `timeout`.
     ///
-    /// For a list query, the timeout starts again after each page of results. But once a lost connection has forced the query to start
-    /// over, its deadline stays fixed.
+    /// For a list query, the timeout starts again after each page of results. But once a lost
+    /// connection has forced the query to start over, its deadline stays fixed.
     pub fn new(names: Names, timeout: Duration) -> Queries {
         Queries {
             names,
@@ -269,8 +281,9 @@ impl Queries {
         !self.results.is_empty()
     }
 
-    /// Returns whether any query is queued for [`next_ready_query`](Queries::next_ready_query). `next_ready_query` can still return `None`,
-    /// because it skips queries that have ended in the meantime.
+    /// Returns whether any query is queued for [`next_ready_query`](Queries::next_ready_query).
+    /// `next_ready_query` can still return `None`, because it skips queries that have ended in the
+    /// meantime.
     pub(crate) fn has_ready_queries(&self) -> bool {
         !self.ready_queries.is_empty()
     }
@@ -302,7 +315,8 @@ impl Queries {
         self.pending.contains_key(&id)
     }
 
-    /// Returns the current step of a query, and the parts of its reply that have arrived. `None` if the query has ended.
+    /// Returns the current step of a query, and the parts of its reply that have arrived. `None` if
+    /// the query has ended.
     pub(crate) fn step_with_partial_reply(
         &mut self,
         id: QueryId,
@@ -378,10 +392,12 @@ impl Queries {
         id
     }
 
-    /// Cancels a query. Set `unsent` to `true` if no byte of the query's current step has been sent.
+    /// Cancels a query. Set `unsent` to `true` if no byte of the query's current step has been
+    /// sent.
     ///
-    /// A query that force-releases a lock is an exception: once sent, it stays pending until its reply arrives. The client needs the reply,
-    /// because it must notify any requests in this process that hold the lock or wait for it.
+    /// A query that force-releases a lock is an exception: once sent, it stays pending until its
+    /// reply arrives. The client needs the reply, because it must notify any requests in this
+    /// process that hold the lock or wait for it.
     pub fn cancel_query(&mut self, id: QueryId, unsent: bool) {
         let is_unanswered_force_release = self.is_unanswered_force_release(id, unsent);
         match self.pending.get_mut(&id) {
@@ -393,7 +409,8 @@ impl Queries {
 
     // ---- outputs ----
 
-    /// Returns the next query that has a [`step`](Queries::step) to execute. Call this only when the store can accept a step.
+    /// Returns the next query that has a [`step`](Queries::step) to execute. Call this only when
+    /// the store can accept a step.
     pub fn next_ready_query(&mut self) -> Option<QueryId> {
         loop {
             let id = self.ready_queries.pop_front()?;
@@ -411,8 +428,8 @@ impl Queries {
 
     // ---- inputs ----
 
-    /// Handles the reply to the current step of a query. A [`QueryReply::Read`] must have one entry for each key of the step. If it has
-    /// fewer, the reply is ignored, and the query times out.
+    /// Handles the reply to the current step of a query. A [`QueryReply::Read`] must have one entry
+    /// for each key of the step. If it has fewer, the reply is ignored, and the query times out.
     pub fn handle_reply(&mut self, now: Tick, id: QueryId, reply: QueryReply) {
         let Some(pending) = self.pending.get_mut(&id) else {
             return;
@@ -442,8 +459,8 @@ impl Queries {
             return self.finish(id, Ok(answer));
         };
         pending.step = AnyStep::Lock(next_step);
-        // Extend the deadline after each step, unless a lost connection has forced the query to start over. A query that keeps starting
-        // over must eventually time out.
+        // Extend the deadline after each step, unless a lost connection has forced the query to
+        // start over. A query that keeps starting over must eventually time out.
         if list.restart_count == 0 {
             self.deadlines.remove(&(pending.deadline, id));
             pending.deadline = pending.deadline.max(now + self.timeout);
@@ -457,8 +474,8 @@ impl Queries {
         self.finish(id, Err(error_report(failure, text)));
     }
 
-    /// Handles the loss of the connection while a step was waiting for its reply. Set `maybe_executed` to `true` if any part of the step
-    /// was sent.
+    /// Handles the loss of the connection while a step was waiting for its reply. Set
+    /// `maybe_executed` to `true` if any part of the step was sent.
     pub fn handle_no_reply(&mut self, id: QueryId, maybe_executed: bool, fault: ConnectionFault) {
         let Some(pending) = self.pending.get_mut(&id) else {
             return;
@@ -480,7 +497,8 @@ impl Queries {
         self.connection_error = None;
     }
 
-    /// Handles a connection that failed or was lost. If the failure is permanent, all pending queries fail.
+    /// Handles a connection that failed or was lost. If the failure is permanent, all pending
+    /// queries fail.
     pub fn handle_connection_failed(&mut self, failure: Failure, text: &[u8]) {
         if !failure.is_temporary() {
             while let Some((id, _)) = self.pending.first_key_value() {
@@ -495,8 +513,9 @@ impl Queries {
         self.connection_error = Some(error_report(failure, text));
     }
 
-    /// Ends the queries that have timed out. The `withdraw` callback tries to remove a query's current step from the transmit buffer. It
-    /// must return `false` if any byte of the step has been sent.
+    /// Ends the queries that have timed out. The `withdraw` callback tries to remove a query's
+    /// current step from the transmit buffer. It must return `false` if any byte of the step has
+    /// been sent.
     pub fn handle_timeout(&mut self, now: Tick, mut withdraw: impl FnMut(QueryId) -> bool) {
         while let Some(&(_, id)) = self.deadlines.first().filter(|(at, _)| *at <= now) {
             let may_have_released = self.is_unanswered_force_release(id, withdraw(id));
@@ -509,8 +528,9 @@ impl Queries {
         }
     }
 
-    /// Ends all queries. Call this when the client closes. The `withdraw` callback tries to remove a query's pending commands from the
-    /// transmit buffer. It must return `false` if any byte of these commands has been sent.
+    /// Ends all queries. Call this when the client closes. The `withdraw` callback tries to remove
+    /// a query's pending commands from the transmit buffer. It must return `false` if any byte of
+    /// these commands has been sent.
     pub fn close(&mut self, mut withdraw: impl FnMut(QueryId) -> bool) {
         while let Some((&id, _)) = self.pending.first_key_value() {
             let failure = if self.is_unanswered_force_release(id, withdraw(id)) {
@@ -524,7 +544,8 @@ impl Queries {
 
     // ---- helpers ----
 
-    /// Whether the query has sent a [`QueryStep::ForceRelease`] and is waiting for the reply. If so, the lock may already be released.
+    /// Whether the query has sent a [`QueryStep::ForceRelease`] and is waiting for the reply. If
+    /// so, the lock may already be released.
     pub(crate) fn is_unanswered_force_release(&self, id: QueryId, unsent: bool) -> bool {
         self.pending
             .get(&id)
@@ -536,8 +557,8 @@ impl Queries {
         self.names.write_key(name, &mut key).map(|()| key.into())
     }
 
-    /// Queues the current step of a query to be sent or resent. Discards a partial reply, because the client may reconnect to a different
-    /// server.
+    /// Queues the current step of a query to be sent or resent. Discards a partial reply, because
+    /// the client may reconnect to a different server.
     pub(crate) fn schedule(&mut self, id: QueryId) {
         if let Some(pending) = self.pending.get_mut(&id) {
             pending.is_sent = false;

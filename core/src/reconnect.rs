@@ -4,10 +4,11 @@ use core::time::Duration;
 
 use crate::leases::LeaseTable;
 
-/// Returns the longest pause after so many failures in a row. Each client waits for a random part of it, so that a fleet does not log in to a
-/// restarted server in step.
+/// Returns the longest pause after so many failures in a row. Each client waits for a random part
+/// of it, so that a fleet does not log in to a restarted server in step.
 ///
-/// It doubles from `first` to `max`. While the client holds locks, it is at most a quarter of their shortest reply timeout.
+/// It doubles from `first` to `max`. While the client holds locks, it is at most a quarter of their
+/// shortest reply timeout.
 pub fn longest_reconnect_delay(
     first: Duration,
     failures: u32,

@@ -1,7 +1,9 @@
-//! The data that a store keeps for one lock, and how each command changes this data. This is the reference implementation for all stores.
+//! The data that a store keeps for one lock, and how each command changes this data. This is the
+//! reference implementation for all stores.
 //!
-//! The simplest store loads a [`Record`], executes a command on it and saves it again, all in one transaction. Other stores implement the
-//! same logic in scripts or database statements. Randomized tests check that these stores behave like this module.
+//! The simplest store loads a [`Record`], executes a command on it and saves it again, all in one
+//! transaction. Other stores implement the same logic in scripts or database statements. Randomized
+//! tests check that these stores behave like this module.
 
 use alloc::vec;
 use alloc::vec::Vec;
@@ -16,7 +18,8 @@ use crate::store::{
 };
 use crate::time::micros;
 
-/// The store remembers who released a lock by force. It keeps this information for the rest of the lease, but for at least one minute.
+/// The store remembers who released a lock by force. It keeps this information for the rest of the
+/// lease, but for at least one minute.
 const MIN_MARKER_TTL_US: u64 = 60_000_000;
 /// The store remembers a forced release for at most 30 days.
 const MAX_MARKER_TTL_US: u64 = 2_592_000_000_000;
@@ -24,11 +27,12 @@ const MAX_MARKER_TTL_US: u64 = 2_592_000_000_000;
 /// One command grants a shared lock to at most this many waiters.
 const MAX_GRANTS_PER_COMMAND: usize = 100;
 
-/// The data that a store keeps for one lock. All times are Unix time in microseconds, on the store's clock.
+/// The data that a store keeps for one lock. All times are Unix time in microseconds, on the
+/// store's clock.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Record {
-    /// The holder, or all holders of a shared lock. An expired holder stays in this list until a command removes the entry. Until then,
-    /// the holder can still renew its lease.
+    /// The holder, or all holders of a shared lock. An expired holder stays in this list until a
+    /// command removes the entry. Until then, the holder can still renew its lease.
     pub holders: Vec<HolderEntry>,
     /// The fence that the holders of a shared lock have in common.
     pub shared_fence: Option<u64>,
@@ -36,7 +40,8 @@ pub struct Record {
     pub queue: Vec<QueueEntry>,
     /// The last fence that was created.
     pub fence: Option<u64>,
-    /// A marker that records who released the lock by force. The second value is the time at which the marker expires.
+    /// A marker that records who released the lock by force. The second value is the time at which
+    /// the marker expires.
     pub force_release_marker: Option<(Bytes, u64)>,
 }
 
@@ -45,23 +50,27 @@ pub struct Record {
 pub struct HolderEntry {
     /// The token of the holder.
     pub token: Bytes,
-    /// The time at which the lease ends. `u64::MAX` if another program wrote the token without an expiry time.
+    /// The time at which the lease ends. `u64::MAX` if another program wrote the token without an
+    /// expiry time.
     pub until: u64,
-    /// How many clients may hold the lock at the same time. Each holder sets this limit in its own request.
+    /// How many clients may hold the lock at the same time. Each holder sets this limit in its own
+    /// request.
     pub sharing: Sharing,
 }
 
 /// A waiter in the queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueueEntry {
-    /// The token that identifies the waiter. When the waiter's turn comes, the store adds this token to the lock's holders. The lock then
-    /// stays taken until the waiter claims it.
+    /// The token that identifies the waiter. When the waiter's turn comes, the store adds this
+    /// token to the lock's holders. The lock then stays taken until the waiter claims it.
     pub token: Bytes,
-    /// The time at which the waiter joined the queue. The waiter with the earliest time gets the lock first.
+    /// The time at which the waiter joined the queue. The waiter with the earliest time gets the
+    /// lock first.
     pub joined_at: u64,
     /// The time at which the waiter loses its place in the queue, unless it makes another attempt.
     pub until: u64,
-    /// How long the waiter has to claim the lock once it is this waiter's turn. During this time, the store keeps the lock taken.
+    /// How long the waiter has to claim the lock once it is this waiter's turn. During this time,
+    /// the store keeps the lock taken.
     pub lease: Duration,
     /// How many clients can hold the lock at the same time, as specified in this waiter's request.
     pub sharing: Sharing,
@@ -72,7 +81,8 @@ pub struct QueueEntry {
 pub struct KeyInfo {
     /// The tokens of the current holders. Empty if the lock is free.
     pub tokens: Vec<Bytes>,
-    /// The time until all tokens have expired. `None` if they do not expire, or if they are valid until the holder's session ends.
+    /// The time until all tokens have expired. `None` if they do not expire, or if they are valid
+    /// until the holder's session ends.
     pub remaining: Option<Duration>,
     /// The last fencing token that was issued for the key.
     pub fence: Option<u64>,
@@ -135,10 +145,11 @@ impl Record {
         }
     }
 
-    /// Releases the lock by force, and records who released it. `released_by` is the label of the calling client.
+    /// Releases the lock by force, and records who released it. `released_by` is the label of the
+    /// calling client.
     ///
-    /// If `expected_token` is set, removes only the holder with that token. Otherwise removes all holders. Returns the token of the first
-    /// removed holder, or `None` if nothing was removed.
+    /// If `expected_token` is set, removes only the holder with that token. Otherwise removes all
+    /// holders. Returns the token of the first removed holder, or `None` if nothing was removed.
     pub fn force_release(
         &mut self,
         now: u64,
@@ -162,13 +173,15 @@ impl Record {
         Some(token)
     }
 
-    /// Returns whether the lock is held. A lock also counts as held while the store keeps it for the waiter whose turn has come.
+    /// Returns whether the lock is held. A lock also counts as held while the store keeps it for
+    /// the waiter whose turn has come.
     pub fn is_held(&self, now: u64) -> bool {
         self.current_holders(now).next().is_some()
     }
 
-    /// Returns whether this token may change the lock's [stored result](crate::queries::ResultChange). Like a renewal, this is allowed
-    /// after the lease has ended, until another client takes the lock.
+    /// Returns whether this token may change the lock's
+    /// [stored result](crate::queries::ResultChange). Like a renewal, this is allowed after the
+    /// lease has ended, until another client takes the lock.
     pub fn is_exclusive_holder(&self, token: &[u8]) -> bool {
         !self.is_shared() && self.holder_index(token).is_some()
     }
@@ -185,8 +198,8 @@ impl Record {
         let expiry = latest_end.filter(|end| *end < u64::MAX);
         KeyInfo {
             tokens: holders.map(|holder| holder.token.clone()).collect(),
-            // A store may have rounded the expiry time up to a whole millisecond. Round down, so that `remaining` never exceeds the lease
-            // length.
+            // A store may have rounded the expiry time up to a whole millisecond. Round down, so
+            // that `remaining` never exceeds the lease length.
             remaining: expiry.map(|end| Duration::from_millis((end - now) / 1_000)),
             fence: self.fence,
         }
@@ -206,8 +219,9 @@ impl Record {
 
     /// Whether the record can be deleted.
     ///
-    /// A new fencing token is never less than the current time in microseconds. The store keeps a record until its clock has passed the
-    /// record's fencing token. So fencing tokens keep increasing even after the record is deleted.
+    /// A new fencing token is never less than the current time in microseconds. The store keeps a
+    /// record until its clock has passed the record's fencing token. So fencing tokens keep
+    /// increasing even after the record is deleted.
     pub fn can_be_deleted(&self, now: u64) -> bool {
         !self.is_held(now)
             && self.queue.iter().all(|entry| entry.until <= now)
@@ -224,9 +238,10 @@ impl Record {
         Reply::Granted { fence }
     }
 
-    /// Tries to acquire a fair lock. The request succeeds if its turn has come and the store is keeping the lock for it. It also succeeds
-    /// if the lock has room for another holder and no waiter is ahead in the queue. Otherwise, a request that wants to wait joins the
-    /// queue, unless the queue is full.
+    /// Tries to acquire a fair lock. The request succeeds if its turn has come and the store is
+    /// keeping the lock for it. It also succeeds if the lock has room for another holder and no
+    /// waiter is ahead in the queue. Otherwise, a request that wants to wait joins the queue,
+    /// unless the queue is full.
     fn acquire_fair(
         &mut self,
         now: u64,
@@ -251,7 +266,8 @@ impl Record {
         let waiter_token = waiter_token.as_bytes();
         let new_entry = |waiter| self.queue_entry(now, waiter_token, &waiter);
         let entry = queue.waiter.map(new_entry);
-        // When a waiter's turn comes, the store adds a temporary entry to `holders` to keep a place free for that waiter.
+        // When a waiter's turn comes, the store adds a temporary entry to `holders` to keep a place
+        // free for that waiter.
         let is_reserved = entry.is_some() && self.holder_index(waiter_token).is_some();
         let comes_first = match (self.first_waiter(), &entry) {
             (None, _) => true,
@@ -297,7 +313,8 @@ impl Record {
 
     /// Adds a holder to a shared lock.
     fn grant_shared(&mut self, now: u64, command: &Command<'_>, attempt: u32) -> Reply {
-        // All holders share one fence. With different fences, the protected resource would accept only the holder with the highest one.
+        // All holders share one fence. With different fences, the protected resource would accept
+        // only the holder with the highest one.
         let fence = match command.fence {
             Some(floor) if self.shared_fence > Some(floor) => self.shared_fence,
             floor => match self.next_fence(now, floor) {
@@ -310,8 +327,9 @@ impl Record {
         Reply::Granted { fence }
     }
 
-    /// Removes the tokens of a request, and returns whether the request held the lock. One of `holder_attempts` wrote the holder's current
-    /// token. The `unanswered_attempts` may have left a token too.
+    /// Removes the tokens of a request, and returns whether the request held the lock. One of
+    /// `holder_attempts` wrote the holder's current token. The `unanswered_attempts` may have left
+    /// a token too.
     fn release(
         &mut self,
         now: u64,
@@ -320,7 +338,8 @@ impl Record {
         after_release: AfterRelease<'_>,
     ) -> bool {
         let was_shared = self.is_shared() && self.is_held(now);
-        // Only a fair request can hold a shared lock, and a fair request never releases with `Delete`.
+        // Only a fair request can hold a shared lock, and a fair request never releases with
+        // `Delete`.
         if was_shared && matches!(after_release, AfterRelease::Delete) {
             return false;
         }
@@ -336,7 +355,8 @@ impl Record {
                 until: now + micros(left),
                 sharing: Sharing::Exclusive,
             }),
-            // The placeholder already exists if the client is retrying a release whose reply was lost.
+            // The placeholder already exists if the client is retrying a release whose reply was
+            // lost.
             AfterRelease::KeepLocked(_) => {
                 let placeholder = tokens.placeholder();
                 let mut holders = self.current_holders(now);
@@ -347,8 +367,9 @@ impl Record {
                 let waiter_token = tokens.waiter_token();
                 let waiter_token = waiter_token.as_bytes();
                 self.leave_queue(waiter_token);
-                // When a waiter's turn comes, the store saves it a place by adding the waiter's token to `holders`. If `holders` contains
-                // the `waiter_token` of this request, remove that token too.
+                // When a waiter's turn comes, the store saves it a place by adding the waiter's
+                // token to `holders`. If `holders` contains the `waiter_token` of this request,
+                // remove that token too.
                 let was_reserved = self
                     .remove_holders(|holder| holder.until > now && *holder.token == *waiter_token);
 
@@ -375,18 +396,20 @@ impl Record {
         was_held
     }
 
-    /// Removes the first waiter from the queue and gives it the lock. Does nothing if nobody is waiting.
+    /// Removes the first waiter from the queue and gives it the lock. Does nothing if nobody is
+    /// waiting.
     fn hand_over_to_first_waiter(&mut self, now: u64) {
         if let Some(mut holder) = self.first_waiter_as_holder(now) {
             self.leave_queue(&holder.token);
-            // No other client may get the lock before this waiter acquires it with its next attempt. So make the entry exclusive, even if
-            // the waiter wants a shared lock.
+            // No other client may get the lock before this waiter acquires it with its next
+            // attempt. So make the entry exclusive, even if the waiter wants a shared lock.
             holder.sharing = Sharing::Exclusive;
             self.holders = vec![holder];
         }
     }
 
-    /// Turns the waiters at the front of the queue into holders of a shared lock, as long as the lock has room for more holders.
+    /// Turns the waiters at the front of the queue into holders of a shared lock, as long as the
+    /// lock has room for more holders.
     fn grant_shared_lock_to_waiters(&mut self, now: u64) {
         for _ in 0..MAX_GRANTS_PER_COMMAND {
             match self.first_waiter_as_holder(now) {
@@ -416,21 +439,23 @@ impl Record {
         })
     }
 
-    /// Removes the holders for which `matches` returns `true`. Returns whether there was such a holder.
+    /// Removes the holders for which `matches` returns `true`. Returns whether there was such a
+    /// holder.
     fn remove_holders(&mut self, matches: impl Fn(&HolderEntry) -> bool) -> bool {
         let previous_count = self.holders.len();
         self.holders.retain(|holder| !matches(holder));
         self.holders.len() < previous_count
     }
 
-    /// Adds a holder to a shared lock. Replaces any entry with the same token, so that a retried command does not add the holder twice.
+    /// Adds a holder to a shared lock. Replaces any entry with the same token, so that a retried
+    /// command does not add the holder twice.
     fn add_holder(&mut self, holder: HolderEntry) {
         self.holders.retain(|other| other.token != holder.token);
         self.holders.push(holder);
     }
 
-    /// Whether one more client can hold the lock. The current holders and the new client each specify a maximum number of holders. The
-    /// lowest maximum applies.
+    /// Whether one more client can hold the lock. The current holders and the new client each
+    /// specify a maximum number of holders. The lowest maximum applies.
     fn has_room(&self, sharing: Sharing) -> bool {
         let limits = self.holders.iter().map(|other| other.sharing.max_holders());
         self.holders.len() < limits.fold(sharing.max_holders(), u32::min) as usize
@@ -448,8 +473,8 @@ impl Record {
     /// Returns the state of the lock, as reported to a request that is not one of the holders.
     fn state_for_non_holder(&self, now: u64, command: &Command<'_>) -> KeyState {
         let mut state = self.state(now, None);
-        // Hide the other holders of a shared lock. If the client saw them, it would wrongly conclude that one of them had overwritten the
-        // client's token.
+        // Hide the other holders of a shared lock. If the client saw them, it would wrongly
+        // conclude that one of them had overwritten the client's token.
         if self.is_shared() && command.sharing.is_shared() {
             state.holder = KeyHolder::Nobody;
             state.remaining = None;
@@ -457,8 +482,9 @@ impl Record {
         state
     }
 
-    /// Returns the state of the lock. If the calling request has an entry in `holders`, pass the index of that entry as `own_index`. The
-    /// result then shows that entry as the holder, even if the entry has expired.
+    /// Returns the state of the lock. If the calling request has an entry in `holders`, pass the
+    /// index of that entry as `own_index`. The result then shows that entry as the holder, even if
+    /// the entry has expired.
     fn state(&self, now: u64, own_index: Option<usize>) -> KeyState {
         let entry = match own_index {
             Some(own_index) => self.holders.get(own_index),
@@ -471,8 +497,8 @@ impl Record {
             }
             Some(entry) => KeyHolder::Token(entry.token.clone()),
         };
-        // Report the remaining time only for an exclusive lock. A shared lock has several holders, and the lease of `entry` may not be the
-        // first to end.
+        // Report the remaining time only for an exclusive lock. A shared lock has several holders,
+        // and the lease of `entry` may not be the first to end.
         let exclusive_holder = entry.filter(|entry| !entry.sharing.is_shared());
         let expiring_holder = exclusive_holder.filter(|entry| entry.until < u64::MAX);
         let remaining = expiring_holder.map(|entry| entry.until.saturating_sub(now));
@@ -496,7 +522,8 @@ impl Record {
         Ok(self.fence)
     }
 
-    /// Returns a new queue entry for a waiter. If the waiter is already queued, its `joined_at` never increases, so it keeps its place.
+    /// Returns a new queue entry for a waiter. If the waiter is already queued, its `joined_at`
+    /// never increases, so it keeps its place.
     fn queue_entry(&self, now: u64, token: &[u8], waiter: &Waiter) -> QueueEntry {
         let existing_entry = self.queue.iter().find(|entry| *entry.token == *token);
         let joined_at = now.saturating_sub(micros(waiter.waited));

@@ -1,21 +1,26 @@
-//! A client for Redis and Valkey that keeps many leases on one connection. It combines [`leases`](crate::leases),
-//! [`commands`](crate::commands) and [`connection`](crate::connection), and decides when to reconnect. It does no I/O itself.
+//! A client for Redis and Valkey that keeps many leases on one connection. It combines
+//! [`leases`](crate::leases), [`commands`](crate::commands) and [`connection`](crate::connection),
+//! and decides when to reconnect. It does no I/O itself.
 //!
 //! For one server, [`Driver`](crate::driver::Driver) already takes the steps below.
 //!
 //! A driver owns the transport and the clock, and repeats these steps:
 //!
-//! 1. Read from the transport into [`receive_buffer`](RedisClient::receive_buffer) and call [`received`](RedisClient::received). Repeat
-//!    this until the transport has no more bytes, but at most 16 times.
-//! 2. Call [`handle_timeout`](RedisClient::handle_timeout). Always do step 1 first. Otherwise a command could time out while its reply is
-//!    waiting to be read.
-//! 3. Call [`poll_output`](RedisClient::poll_output) and do what the returned [`Output`] says. Repeat this until the output is
-//!    [`Output::Idle`]. If the transport accepts no more bytes, go to the next step.
-//! 4. Sleep until [`deadline`](RedisClient::deadline), until the transport is readable, or until another thread makes a request. If some
-//!    bytes could not be sent, also wake up when the transport is writable.
+//! 1. Read from the transport into [`receive_buffer`](RedisClient::receive_buffer) and call
+//!    [`received`](RedisClient::received). Repeat this until the transport has no more bytes, but
+//!    at most 16 times.
+//! 2. Call [`handle_timeout`](RedisClient::handle_timeout). Always do step 1 first. Otherwise a
+//!    command could time out while its reply is waiting to be read.
+//! 3. Call [`poll_output`](RedisClient::poll_output) and do what the returned [`Output`] says.
+//!    Repeat this until the output is [`Output::Idle`]. If the transport accepts no more bytes, go
+//!    to the next step.
+//! 4. Sleep until [`deadline`](RedisClient::deadline), until the transport is readable, or until
+//!    another thread makes a request. If some bytes could not be sent, also wake up when the
+//!    transport is writable.
 //!
-//! Pass the current time as `now` in every call. If several threads share the client, any of them can make a request. After making a
-//! request, a thread must call `poll_output` itself and handle the output, as in step 3 above.
+//! Pass the current time as `now` in every call. If several threads share the client, any of them
+//! can make a request. After making a request, a thread must call `poll_output` itself and handle
+//! the output, as in step 3 above.
 //!
 //! For a cluster or for Sentinel, the client needs several connections: see [`Routing`].
 //!
@@ -101,10 +106,12 @@ pub use routing::{NodeInput, Routing};
 use tables::Tables;
 pub use topology::{NodeAddress, NodeId};
 
-/// A client for Redis and Valkey. It does no I/O itself. The [module](self) describes how to drive it.
+/// A client for Redis and Valkey. It does no I/O itself. The [module](self) describes how to drive
+/// it.
 ///
-/// A clone of the client holds the same locks with the same tokens, just like a process in a cloned virtual machine. If the original and
-/// the clone use the same server, [token rotation](crate::leases::Options::rotate_token) detects that the lock has two holders.
+/// A clone of the client holds the same locks with the same tokens, just like a process in a cloned
+/// virtual machine. If the original and the clone use the same server,
+/// [token rotation](crate::leases::Options::rotate_token) detects that the lock has two holders.
 #[derive(Clone, Debug)]
 pub struct RedisClient {
     tables: Tables,
@@ -114,8 +121,8 @@ pub struct RedisClient {
 }
 
 impl RedisClient {
-    /// Creates a client that is not connected yet. `seed` determines random delays and how keys are hashed. If untrusted users can
-    /// choose names of locks, `seed` must be random.
+    /// Creates a client that is not connected yet. `seed` determines random delays and how keys are
+    /// hashed. If untrusted users can choose names of locks, `seed` must be random.
     pub fn new(config: RedisConfig, seed: u64) -> RedisClient {
         let node_seed = seed ^ 0x6a09_e667_f3bc_c908;
         RedisClient {
@@ -125,8 +132,9 @@ impl RedisClient {
         }
     }
 
-    /// Sends no attempts to a server until it has run for longer than `longest_lease`. By then, the leases that it has forgotten in a
-    /// restart have ended. In that time, attempts fail with [`Failure::RecentRestart`](crate::error::Failure::RecentRestart).
+    /// Sends no attempts to a server until it has run for longer than `longest_lease`. By then, the
+    /// leases that it has forgotten in a restart have ended. In that time, attempts fail with
+    /// [`Failure::RecentRestart`](crate::error::Failure::RecentRestart).
     #[must_use]
     pub fn with_wait_after_restart(mut self, longest_lease: Duration) -> RedisClient {
         self.tables.wait_after_restart = Some(longest_lease);
@@ -150,7 +158,8 @@ impl RedisClient {
         self.node.is_up() || self.active_router().is_some_and(Router::is_any_server_up)
     }
 
-    /// Returns the number of commands on the connection that have no reply yet. With a router, ask each [node](RedisClient::node).
+    /// Returns the number of commands on the connection that have no reply yet. With a router, ask
+    /// each [node](RedisClient::node).
     pub fn unanswered_count(&self) -> usize {
         self.node.connection.unanswered_count()
     }
@@ -184,19 +193,23 @@ impl RedisClient {
 
     // ---- requests ----
 
-    /// Returns the table of leases, to [acquire](LeaseTable::acquire), [renew](LeaseTable::renew_now) or [release](LeaseTable::release) a
-    /// lock. The results arrive as [`Output::Lease`]. Do not call the table's `poll_*` and `handle_*` methods, because this client calls
-    /// them itself. Use [`RedisClient::close`] and [`RedisClient::deadline`] instead of the table's methods with these names.
+    /// Returns the table of leases, to [acquire](LeaseTable::acquire),
+    /// [renew](LeaseTable::renew_now) or [release](LeaseTable::release) a lock. The results arrive
+    /// as [`Output::Lease`]. Do not call the table's `poll_*` and `handle_*` methods, because this
+    /// client calls them itself. Use [`RedisClient::close`] and [`RedisClient::deadline`] instead
+    /// of the table's methods with these names.
     ///
-    /// With [token rotation](crate::leases::Options::rotate_token), also [provide random bytes](LeaseTable::provide_random_bytes) before
-    /// each call of [`poll_output`](RedisClient::poll_output) while the connection [is up](RedisClient::is_up).
+    /// With [token rotation](crate::leases::Options::rotate_token), also
+    /// [provide random bytes](LeaseTable::provide_random_bytes) before each call of
+    /// [`poll_output`](RedisClient::poll_output) while the connection [is up](RedisClient::is_up).
     pub fn leases_mut(&mut self) -> &mut LeaseTable {
         &mut self.tables.leases
     }
 
-    /// Closes the client. All requests and queries fail, and all held locks are reported as lost. Call
-    /// [`drop_guard`](LeaseTable::drop_guard) for each lost lock, or it stays taken until its lease ends. Keep driving the client until
-    /// [`is_finished`](RedisClient::is_finished) returns `true`.
+    /// Closes the client. All requests and queries fail, and all held locks are reported as lost.
+    /// Call [`drop_guard`](LeaseTable::drop_guard) for each lost lock, or it stays taken until its
+    /// lease ends. Keep driving the client until [`is_finished`](RedisClient::is_finished) returns
+    /// `true`.
     pub fn close(&mut self, now: Tick) {
         self.tables.leases.close(now);
         (self.tables.query_hooks.close)(self);
@@ -209,30 +222,33 @@ impl RedisClient {
         self.node.handle_connected();
     }
 
-    /// Tells the client that the transport could not connect. `reason_text` is a human-readable message and can be empty.
+    /// Tells the client that the transport could not connect. `reason_text` is a human-readable
+    /// message and can be empty.
     pub fn handle_connect_failed(&mut self, now: Tick, reason_text: &str) {
         if self.node.is_opening() {
             self.handle_fault(now, ConnectionFault::ConnectFailed, reason_text.as_bytes());
         }
     }
 
-    /// Tells the client that the transport could not connect because of a permanent TLS error. Waiting requests fail at once. The client
-    /// keeps trying to connect, in case somebody replaces the certificate.
+    /// Tells the client that the transport could not connect because of a permanent TLS error.
+    /// Waiting requests fail at once. The client keeps trying to connect, in case somebody replaces
+    /// the certificate.
     pub fn handle_permanent_tls_error(&mut self, now: Tick, reason_text: &str) {
         if self.node.is_opening() {
             self.handle_fault(now, ConnectionFault::TlsRefused, reason_text.as_bytes());
         }
     }
 
-    /// Tells the client that the server has closed the connection, or that reading or writing has failed.
+    /// Tells the client that the server has closed the connection, or that reading or writing has
+    /// failed.
     pub fn handle_disconnected(&mut self, now: Tick) {
         if let Some(advice) = self.node.advice_after_disconnect() {
             self.handle_fault(now, ConnectionFault::Closed, advice);
         }
     }
 
-    /// Like [`handle_disconnected`](RedisClient::handle_disconnected), and reports the `error`. Without one, `advice` explains an end
-    /// during the handshake.
+    /// Like [`handle_disconnected`](RedisClient::handle_disconnected), and reports the `error`.
+    /// Without one, `advice` explains an end during the handshake.
     pub(crate) fn handle_host_ended(&mut self, now: Tick, error: Option<&str>, advice: &str) {
         debug_assert!(self.node.is_up() || self.node.is_opening());
         let mut text = error.unwrap_or(advice).as_bytes();
@@ -253,8 +269,8 @@ impl RedisClient {
         self.node.connection.receive_buffer()
     }
 
-    /// Processes the first `n` bytes of [`receive_buffer`](RedisClient::receive_buffer). Get `now` from the clock after you have read these
-    /// bytes.
+    /// Processes the first `n` bytes of [`receive_buffer`](RedisClient::receive_buffer). Get `now`
+    /// from the clock after you have read these bytes.
     pub fn received(&mut self, now: Tick, n: usize) {
         self.node
             .received(now, n, &mut self.tables, &mut OnlyServer);
@@ -263,15 +279,16 @@ impl RedisClient {
         }
     }
 
-    /// Tells the client that the transport has accepted the first `n` bytes of the last [`Output::Transmit`]. After each write to the
-    /// transport, call this before any other method. Until then, the client assumes that the bytes are unsent, and could discard a command
-    /// that is already on its way.
+    /// Tells the client that the transport has accepted the first `n` bytes of the last
+    /// [`Output::Transmit`]. After each write to the transport, call this before any other method.
+    /// Until then, the client assumes that the bytes are unsent, and could discard a command that
+    /// is already on its way.
     pub fn handle_transmitted(&mut self, _now: Tick, n: usize) {
         self.node.connection.handle_transmitted(n);
     }
 
-    /// Handles every timeout that is due at `now`. Process all bytes that have arrived before you call this.
-    /// This call also [notices](LeaseTable::handle_timeout) a clock that has gone back.
+    /// Handles every timeout that is due at `now`. Process all bytes that have arrived before you
+    /// call this. This call also [notices](LeaseTable::handle_timeout) a clock that has gone back.
     pub fn handle_timeout(&mut self, now: Tick) {
         if let Some(fault) = self.node.timeout_fault(now) {
             self.handle_fault(now, fault, &[]);
@@ -392,7 +409,8 @@ impl RedisClient {
             || !self.node.server_checks.pending_sections.is_empty()
     }
 
-    /// Encodes the next operation of a lease, the next step of a query, or the next check of the server.
+    /// Encodes the next operation of a lease, the next step of a query, or the next check of the
+    /// server.
     #[inline(never)] // Most calls of `poll_output` have nothing to encode.
     fn encode_next_request(&mut self, now: Tick) {
         let node = &mut self.node;

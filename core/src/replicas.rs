@@ -1,12 +1,13 @@
 //! Support for waiting until replicas have confirmed a write.
 //!
-//! If a lease requires replicas, the client sends `WAIT n ms` on the same connection after every write. The server then waits until `n`
-//! replicas have received the write, but at most `ms` milliseconds. If the write must also be on disk, the client sends `WAITAOF 1 n ms`
-//! instead.
+//! If a lease requires replicas, the client sends `WAIT n ms` on the same connection after every
+//! write. The server then waits until `n` replicas have received the write, but at most `ms`
+//! milliseconds. If the write must also be on disk, the client sends `WAITAOF 1 n ms` instead.
 //!
-//! The client treats the write as failed if fewer than `n` replicas confirm it, or if the server returns an error or does not reply.
-//! However, the server does not roll the write back. If the write was an attempt to acquire a lock, the client therefore has to delete the
-//! token that it wrote. If the write was a renewal, the client retries it.
+//! The client treats the write as failed if fewer than `n` replicas confirm it, or if the server
+//! returns an error or does not reply. However, the server does not roll the write back. If the
+//! write was an attempt to acquire a lock, the client therefore has to delete the token that it
+//! wrote. If the write was a renewal, the client retries it.
 //!
 //! ```
 //! use core::time::Duration;
@@ -29,13 +30,15 @@ pub(crate) const MAX_REPLICAS: u8 = 15;
 pub struct Replicas {
     /// The number of replicas, from 1 to 15.
     pub count: u8,
-    /// How long the server waits for the replicas, in milliseconds: at least 1, and less than a quarter of the lease.
+    /// How long the server waits for the replicas, in milliseconds: at least 1, and less than a
+    /// quarter of the lease.
     pub within_ms: u32,
     /// Whether the write must be on the disks of the replicas and of the server itself.
     pub on_disk: bool,
 }
 
-/// How many replicas have confirmed a write, and how many were required. To save memory, both numbers share one byte.
+/// How many replicas have confirmed a write, and how many were required. To save memory, both
+/// numbers share one byte.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Confirmed(u8);
 
@@ -94,8 +97,8 @@ impl Replicas {
 }
 
 impl ReplicasFault {
-    /// Parses an error reply to `WAIT` or `WAITAOF`. Returns `None` if the error may be temporary, for example if the server has just
-    /// become a replica.
+    /// Parses an error reply to `WAIT` or `WAITAOF`. Returns `None` if the error may be temporary,
+    /// for example if the server has just become a replica.
     #[cfg(feature = "alloc")]
     pub(crate) fn of(text: &[u8]) -> Option<ReplicasFault> {
         if text.starts_with(b"NOPERM") {

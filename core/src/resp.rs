@@ -1,8 +1,9 @@
-//! The RESP protocol of Redis and Valkey: encodes commands and decodes replies. Decoding allocates no memory, and is safe even if the peer
-//! sends invalid bytes.
+//! The RESP protocol of Redis and Valkey: encodes commands and decodes replies. Decoding allocates
+//! no memory, and is safe even if the peer sends invalid bytes.
 //!
-//! Redis and Valkey use version 2 of RESP until they receive `HELLO 3`. From then on they use version 3, starting with the reply to
-//! `HELLO`. This module reads both versions, so the caller does not have to switch.
+//! Redis and Valkey use version 2 of RESP until they receive `HELLO 3`. From then on they use
+//! version 3, starting with the reply to `HELLO`. This module reads both versions, so the caller
+//! does not have to switch.
 //!
 //! There are three steps:
 //!
@@ -39,14 +40,17 @@
 //!
 //! # Guarantees
 //!
-//! - **Linear work.** When more bytes arrive, the scanner continues where it stopped. The scanning time is therefore linear in the length
-//!   of the input, even if the input arrives in small pieces. The scanner skips the payload of a bulk string without reading it.
-//! - **Constant memory.** A [`Scanner`] has a fixed size. When a frame announces a length, the scanner checks it against the [`Limits`],
-//!   but allocates nothing.
-//! - **Strict parsing.** As soon as the scanner finds a byte that RESP does not allow, it returns an error. Each kind of error has its own
-//!   [`ProtocolError`]. After an error, the start of the next frame is unknown, so the scanner returns the same error until it is reset.
+//! - **Linear work.** When more bytes arrive, the scanner continues where it stopped. The scanning
+//!   time is therefore linear in the length of the input, even if the input arrives in small
+//!   pieces. The scanner skips the payload of a bulk string without reading it.
+//! - **Constant memory.** A [`Scanner`] has a fixed size. When a frame announces a length, the
+//!   scanner checks it against the [`Limits`], but allocates nothing.
+//! - **Strict parsing.** As soon as the scanner finds a byte that RESP does not allow, it returns
+//!   an error. Each kind of error has its own [`ProtocolError`]. After an error, the start of the
+//!   next frame is unknown, so the scanner returns the same error until it is reset.
 //! - **No panics**, for any bytes and any order of calls.
-//! - **No secrets in `Debug` output.** Bulk strings and text arguments may contain the token of a lock, so only their length is shown.
+//! - **No secrets in `Debug` output.** Bulk strings and text arguments may contain the token of a
+//!   lock, so only their length is shown.
 //!
 //! [`Value`] and [`ProtocolError`] describe what the parser accepts.
 

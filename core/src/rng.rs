@@ -13,10 +13,11 @@ use core::time::Duration;
 
 use crate::time::micros;
 
-/// A SplitMix64 generator with eight bytes of state. The same seed always produces the same sequence.
+/// A SplitMix64 generator with eight bytes of state. The same seed always produces the same
+/// sequence.
 ///
-/// This generator is random enough for the delays between retries. It is not used for tokens. The random bytes of a token come from the
-/// caller.
+/// This generator is random enough for the delays between retries. It is not used for tokens. The
+/// random bytes of a token come from the caller.
 #[derive(Clone, Debug)]
 pub struct Rng(u64);
 
@@ -42,8 +43,8 @@ impl Rng {
 
     /// Returns a random number from zero to `max`, both included.
     pub(crate) fn number_up_to(&mut self, max: u64) -> u64 {
-        // Scale the number to the range with a multiplication and a shift, which is faster than `%`. The small bias does not matter for a
-        // delay.
+        // Scale the number to the range with a multiplication and a shift, which is faster than
+        // `%`. The small bias does not matter for a delay.
         ((u128::from(self.next_u64()) * (u128::from(max) + 1)) >> 64) as u64
     }
 }

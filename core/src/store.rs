@@ -1,8 +1,10 @@
-//! The interface between the lease table and the stores. A store executes a [`Command`] and returns a [`Reply`].
+//! The interface between the lease table and the stores. A store executes a [`Command`] and returns
+//! a [`Reply`].
 //!
-//! The lease table ([`LeaseTable`](crate::leases::LeaseTable)) decides what to do next and what a reply means. A store has a simpler job:
-//! it executes each command atomically, and uses its own clock to expire keys. [`Record`](crate::record::Record) is the reference
-//! implementation of a store.
+//! The lease table ([`LeaseTable`](crate::leases::LeaseTable)) decides what to do next and what a
+//! reply means. A store has a simpler job: it executes each command atomically, and uses its own
+//! clock to expire keys. [`Record`](crate::record::Record) is the reference implementation of a
+//! store.
 //!
 //! | action | the store writes | condition | reply |
 //! |---|---|---|---|
@@ -55,13 +57,14 @@ pub struct Command<'a> {
     pub tokens: TokenFactory<'a>,
     /// The TTL for the token that the store writes.
     pub ttl: Duration,
-    /// If set, the store creates a [fencing token](crate::fence) greater than this number, in the same atomic step as the grant. All
-    /// holders of a shared lock have the same fencing token.
+    /// If set, the store creates a [fencing token](crate::fence) greater than this number, in the
+    /// same atomic step as the grant. All holders of a shared lock have the same fencing token.
     pub fence: Option<u64>,
     /// How many clients can hold the lock at the same time.
     pub sharing: Sharing,
-    /// The earlier attempts of this request that got no reply. The store removes the tokens of these attempts before it grants a shared
-    /// lock. Otherwise, one request could count as several holders. The list is empty for an exclusive lock.
+    /// The earlier attempts of this request that got no reply. The store removes the tokens of
+    /// these attempts before it grants a shared lock. Otherwise, one request could count as several
+    /// holders. The list is empty for an exclusive lock.
     pub unanswered_attempts: &'a [u32],
     /// What to do with the key.
     pub action: Action<'a>,
@@ -77,27 +80,31 @@ pub enum Action<'a> {
         /// The queue options of a fair (first come, first served) lock. `None` for other locks.
         queue: Option<QueueOptions>,
     },
-    /// Compares and swaps the token: if the key contains the old token, writes the new token and restarts the TTL. In a renewal without
-    /// token rotation, the old and the new token are the same.
+    /// Compares and swaps the token: if the key contains the old token, writes the new token and
+    /// restarts the TTL. In a renewal without token rotation, the old and the new token are the
+    /// same.
     Swap {
         /// The attempt number of the old token.
         old_attempt: u32,
         /// The attempt number of the new token.
         new_attempt: u32,
     },
-    /// Reads the key to check whether the lock is still held. The lock is held if the key contains the token written by `attempt`.
+    /// Reads the key to check whether the lock is still held. The lock is held if the key contains
+    /// the token written by `attempt`.
     Read {
         /// The attempt.
         attempt: u32,
     },
     /// Releases the lock if the key contains the token of an attempt that is listed in `attempts`.
     Release {
-        /// The numbers of the attempts whose tokens the store must remove. Each attempt to acquire or renew a lock can write a different
-        /// token. The attempts that may have written the holder's current token come first. The remaining attempts got no reply, so they
-        /// may have left a token in the key too.
+        /// The numbers of the attempts whose tokens the store must remove. Each attempt to acquire
+        /// or renew a lock can write a different token. The attempts that may have written the
+        /// holder's current token come first. The remaining attempts got no reply, so they may have
+        /// left a token in the key too.
         attempts: &'a [u32],
-        /// How many attempts may have written the holder's current token. These attempts come first in `attempts`. The store sets
-        /// `was_held` in [`Reply::Released`] only if one of them wrote the token that is in the key.
+        /// How many attempts may have written the holder's current token. These attempts come first
+        /// in `attempts`. The store sets `was_held` in [`Reply::Released`] only if one of them
+        /// wrote the token that is in the key.
         holder_token_count: usize,
         /// What the store does with the key after the release.
         after_release: AfterRelease<'a>,
@@ -109,16 +116,20 @@ pub enum Action<'a> {
 pub enum AfterRelease<'a> {
     /// Deletes the key.
     Delete,
-    /// Keeps the lock taken for this duration. The store replaces the holder's token with a dummy token ([`TokenFactory::placeholder`]).
-    /// But if the key contains the token of an attempt that got no reply, the store just deletes the key.
+    /// Keeps the lock taken for this duration. The store replaces the holder's token with a dummy
+    /// token ([`TokenFactory::placeholder`]). But if the key contains the token of an attempt that
+    /// got no reply, the store just deletes the key.
     KeepLocked(Duration),
-    /// Hands the key over to the first waiter in the queue, or deletes the key if nobody is waiting. Before that, the store removes the
-    /// releasing request from the queue if it is still there.
+    /// Hands the key over to the first waiter in the queue, or deletes the key if nobody is
+    /// waiting. Before that, the store removes the releasing request from the queue if it is still
+    /// there.
     HandOver {
-        /// How long the releasing request keeps its place in the queue after an attempt: its [`Waiter::lease`].
+        /// How long the releasing request keeps its place in the queue after an attempt: its
+        /// [`Waiter::lease`].
         waiter_lease: Duration,
-        /// The process that releases the lock may have other requests waiting for it. This field contains the first of them. The store adds
-        /// that request to the lock's queue. If the request is already in the queue, it keeps its place.
+        /// The process that releases the lock may have other requests waiting for it. This field
+        /// contains the first of them. The store adds that request to the lock's queue. If the
+        /// request is already in the queue, it keeps its place.
         next_request: Option<(TokenFactory<'a>, Waiter)>,
     },
 }
@@ -126,17 +137,19 @@ pub enum AfterRelease<'a> {
 /// How a request for a fair lock uses the queue.
 #[derive(Clone, Copy, Debug)]
 pub struct QueueOptions {
-    /// If the lock is taken, the store adds this waiter to the queue. `None` for a request that does not wait.
+    /// If the lock is taken, the store adds this waiter to the queue. `None` for a request that
+    /// does not wait.
     pub waiter: Option<Waiter>,
-    /// If at least this many clients already wait, the request does not join the queue, and the reply is [`Reply::QueueFull`].
+    /// If at least this many clients already wait, the request does not join the queue, and the
+    /// reply is [`Reply::QueueFull`].
     pub max_waiters: Option<u32>,
 }
 
 /// A waiter in the queue of a fair lock. [`TokenFactory::waiter_token`] identifies it.
 #[derive(Clone, Copy, Debug)]
 pub struct Waiter {
-    /// How long the waiter keeps its place in the queue after its last attempt. When its turn comes, the waiter has the same amount of
-    /// time to claim the lock.
+    /// How long the waiter keeps its place in the queue after its last attempt. When its turn
+    /// comes, the waiter has the same amount of time to claim the lock.
     pub lease: Duration,
     /// How long the request has waited so far.
     pub waited: Duration,
@@ -173,23 +186,26 @@ pub enum Reply {
         /// The fence, if one was requested.
         fence: Option<u64>,
     },
-    /// The store has written no token: the condition for the write was not met, or the command only reads the key.
+    /// The store has written no token: the condition for the write was not met, or the command only
+    /// reads the key.
     Refused(KeyState),
     /// The key is taken, and the request could not join the queue, because the queue is full.
     QueueFull(KeyState),
     /// The release is complete: the key now contains none of the tokens listed in the command.
     Released {
-        /// Whether the request still held the lock when the store executed the release. This is `false` if the key only contained the token
-        /// of an attempt whose reply never arrived.
+        /// Whether the request still held the lock when the store executed the release. This is
+        /// `false` if the key only contained the token of an attempt whose reply never arrived.
         was_held: bool,
-        /// A marker that says which client released the lock by force. [`KeyState::force_release_marker`] describes the format.
+        /// A marker that says which client released the lock by force.
+        /// [`KeyState::force_release_marker`] describes the format.
         force_release_marker: Option<Bytes>,
     },
     /// The store returned an error.
     Failed {
         /// The error.
         failure: Failure,
-        /// Details for the error message. With `None`, the request keeps the details of its previous failure.
+        /// Details for the error message. With `None`, the request keeps the details of its
+        /// previous failure.
         text: Option<Bytes>,
         /// `false` if the store has certainly not executed the command.
         maybe_executed: bool,
@@ -198,7 +214,8 @@ pub enum Reply {
     Unanswered {
         /// The reason.
         failure: Failure,
-        /// Details for the error message. With `None`, the request keeps the details of its previous failure.
+        /// Details for the error message. With `None`, the request keeps the details of its
+        /// previous failure.
         text: Option<Bytes>,
         /// `false` if the store has certainly not executed the command.
         maybe_executed: bool,
@@ -214,8 +231,9 @@ pub struct KeyState {
     pub remaining: Option<Duration>,
     /// Whether the store sends a notification for the next change of the key.
     pub will_notify: bool,
-    /// The marker that a forced release has left in the store, if any. The format is `LABEL.TOKEN`, where `LABEL` identifies the client
-    /// that forced the release, and `TOKEN` is the removed token.
+    /// The marker that a forced release has left in the store, if any. The format is `LABEL.TOKEN`,
+    /// where `LABEL` identifies the client that forced the release, and `TOKEN` is the removed
+    /// token.
     pub force_release_marker: Option<Bytes>,
 }
 
@@ -226,19 +244,22 @@ pub enum KeyHolder {
     Nobody,
     /// The key has this token.
     Token(Bytes),
-    /// The key has a token that the client already knows. If this request wrote the token, the field is the number of the attempt that
-    /// wrote it. If the field is `None`, the token belongs to another holder, which the lease table has already recorded. Only the
-    /// Redis client uses this variant, because it reads a reply in several parts.
+    /// The key has a token that the client already knows. If this request wrote the token, the
+    /// field is the number of the attempt that wrote it. If the field is `None`, the token belongs
+    /// to another holder, which the lease table has already recorded. Only the Redis client uses
+    /// this variant, because it reads a reply in several parts.
     KnownToken(Option<u32>),
     /// Several requests share the lock.
     SharedHolders,
-    /// The key is taken by an unknown holder. For example, the user has no permission to read the key, or the key is not a string.
+    /// The key is taken by an unknown holder. For example, the user has no permission to read the
+    /// key, or the key is not a string.
     Unknown,
 }
 
 impl<'a> TokenFactory<'a> {
-    /// Creates a factory for the tokens of one request. `secret` is the random part of these tokens. Use this function only to test a
-    /// store. Outside tests, the lease table creates the factory.
+    /// Creates a factory for the tokens of one request. `secret` is the random part of these
+    /// tokens. Use this function only to test a store. Outside tests, the lease table creates the
+    /// factory.
     pub const fn new(
         names: &'a Names,
         secret: &'a [u8; 16],
@@ -273,8 +294,8 @@ impl<'a> TokenFactory<'a> {
         token.write(kind, self.names.label(), time_ms, secret, attempt);
     }
 
-    /// Returns the token that identifies this request in the queue. When the request's turn comes, the store reserves the lock by writing
-    /// this token to the key.
+    /// Returns the token that identifies this request in the queue. When the request's turn comes,
+    /// the store reserves the lock by writing this token to the key.
     pub fn waiter_token(&self) -> Token {
         self.token_without_attempt(TokenKind::Reserved, self.requested_at_ms)
     }
@@ -284,7 +305,8 @@ impl<'a> TokenFactory<'a> {
         self.token_without_attempt(TokenKind::MinHoldPlaceholder, self.newest_time_ms())
     }
 
-    /// Returns the number of the attempt that wrote `token`, or `None` if the token belongs to another request.
+    /// Returns the number of the attempt that wrote `token`, or `None` if the token belongs to
+    /// another request.
     pub fn own_attempt_number(&self, token: &[u8]) -> Option<u32> {
         self.recognize(token).map(|(parts, _)| parts.attempt)
     }
@@ -353,7 +375,8 @@ impl Reply {
     }
 }
 
-/// Returns the reply of a store that could not create a fence. In this case, the store has written nothing.
+/// Returns the reply of a store that could not create a fence. In this case, the store has written
+/// nothing.
 impl From<FenceFault> for Reply {
     fn from(fault: FenceFault) -> Self {
         Reply::Failed {
@@ -383,7 +406,8 @@ pub struct OwnedCommand {
     fence: Option<u64>,
     sharing: Sharing,
     unanswered_attempts: Box<[u32]>,
-    /// The command's action, with its borrowed data removed. Copies of that data are in the fields `attempts` and `next_request`.
+    /// The command's action, with its borrowed data removed. Copies of that data are in the fields
+    /// `attempts` and `next_request`.
     action: Action<'static>,
     attempts: Box<[u32]>,
     next_request: Option<(OwnedTokenFactory, Waiter)>,
@@ -459,7 +483,8 @@ impl Command<'_> {
 }
 
 impl OwnedCommand {
-    /// Returns a borrowed [`Command`]. `names` must come from the lease table that created the original command.
+    /// Returns a borrowed [`Command`]. `names` must come from the lease table that created the
+    /// original command.
     pub fn borrow<'a>(&'a self, names: &'a Names) -> Command<'a> {
         let mut action: Action<'a> = self.action;
         if let Action::Release {

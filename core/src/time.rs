@@ -1,8 +1,9 @@
 //! Points in time ([`Tick`]) and the driver's next wake-up time ([`Deadline`]).
 //!
-//! This crate never reads a clock. The driver passes the current `Tick` as `now` to every call that depends on time. The clock of the
-//! driver must never go back, and must keep running while the computer is suspended. The driver also chooses the epoch: the point in time
-//! from which ticks are counted.
+//! This crate never reads a clock. The driver passes the current `Tick` as `now` to every call that
+//! depends on time. The clock of the driver must never go back, and must keep running while the
+//! computer is suspended. The driver also chooses the epoch: the point in time from which ticks are
+//! counted.
 //!
 //! ```
 //! use core::time::Duration;
@@ -28,11 +29,12 @@ pub use crate::compat::time::*;
 
 /// A point in time: microseconds since an epoch that the driver chose.
 ///
-/// Do not compare the ticks of two drivers, because their epochs may differ. There is no conversion from `std::time::Instant`, because on
-/// some systems `Instant` stops while the computer is suspended.
+/// Do not compare the ticks of two drivers, because their epochs may differ. There is no conversion
+/// from `std::time::Instant`, because on some systems `Instant` stops while the computer is
+/// suspended.
 ///
-/// Additions and subtractions do not panic. If the result is out of range, it is [`Tick::MAX`] or [`Tick::ZERO`]. `Option<Tick>` takes
-/// eight bytes.
+/// Additions and subtractions do not panic. If the result is out of range, it is [`Tick::MAX`] or
+/// [`Tick::ZERO`]. `Option<Tick>` takes eight bytes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Tick(NonZeroU64);
 
@@ -44,7 +46,8 @@ impl Tick {
 
     /// Returns the tick that is `micros` microseconds after the epoch.
     pub const fn from_micros(micros: u64) -> Tick {
-        // Store `micros + 1`, which is never zero. The compiler can then use zero for `None`, so `Option<Tick>` takes only eight bytes.
+        // Store `micros + 1`, which is never zero. The compiler can then use zero for `None`, so
+        // `Option<Tick>` takes only eight bytes.
         Tick(NonZeroU64::MIN.saturating_add(micros))
     }
 
@@ -103,9 +106,9 @@ pub(crate) const fn micros(span: Duration) -> u64 {
 
 /// The time at which the driver has to call `handle_timeout`, and the reason.
 ///
-/// `LeaseTable::deadline` returns `Now` while operations or events are waiting for the driver. Once the driver has taken them all, the
-/// deadline is either `Never` or in the future. If the driver misses a deadline, renewals and retries are delayed, but a lost lock is never
-/// reported as held.
+/// `LeaseTable::deadline` returns `Now` while operations or events are waiting for the driver. Once
+/// the driver has taken them all, the deadline is either `Never` or in the future. If the driver
+/// misses a deadline, renewals and retries are delayed, but a lost lock is never reported as held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Deadline {
     /// Operations or events are waiting. The driver must take them before it goes to sleep.
@@ -136,7 +139,8 @@ impl Deadline {
         self.at(now).is_some_and(|at| at <= now)
     }
 
-    /// Returns the tick at which the driver must wake up. Returns `now` for [`Deadline::Now`], and `None` for [`Deadline::Never`].
+    /// Returns the tick at which the driver must wake up. Returns `now` for [`Deadline::Now`], and
+    /// `None` for [`Deadline::Never`].
     pub fn at(self, now: Tick) -> Option<Tick> {
         match self {
             Deadline::Now => Some(now),
@@ -154,7 +158,8 @@ pub enum DeadlineReason {
     RenewalDue,
     /// The client gives up a held lock, because no renewal was confirmed in time.
     GiveUp,
-    /// The key may have changed. If the request holds the lock, it reads the key. If the request is waiting, it makes another attempt.
+    /// The key may have changed. If the request holds the lock, it reads the key. If the request is
+    /// waiting, it makes another attempt.
     KeyReadDue,
     /// A waiting request makes its next attempt.
     Retry,
@@ -164,7 +169,8 @@ pub enum DeadlineReason {
     ReleaseReplyOverdue,
     /// The client tries again to remove leftover tokens from the server.
     CleanUpRetry,
-    /// The request's leftover tokens have all expired on the server, so the client no longer needs to delete them.
+    /// The request's leftover tokens have all expired on the server, so the client no longer needs
+    /// to delete them.
     AllTokensExpired,
     /// A reply is overdue, so the client closes the connection.
     ReplyOverdue,

@@ -21,7 +21,8 @@ struct World {
     grants: u64,
     renewals: u64,
     releases: u64,
-    /// The last token that the client has written, as an encoded bulk string, and the length of this string.
+    /// The last token that the client has written, as an encoded bulk string, and the length of
+    /// this string.
     last_token: ([u8; 256], usize),
 }
 

@@ -4,8 +4,9 @@
 //!
 //! Run it with `cargo run --example 11_shop --features sqlite`, and open the page that it prints.
 //!
-//! The lock and the `Idempotency-Key` layer are in `server.rs`. This file is the control server behind the page. It runs the servers
-//! of the shop as processes of their own, so that killing one is a real crash.
+//! The lock and the `Idempotency-Key` layer are in `server.rs`. This file is the control server
+//! behind the page. It runs the servers of the shop as processes of their own, so that killing one
+//! is a real crash.
 
 mod server;
 
@@ -50,7 +51,8 @@ struct Control {
     freeze: Mutex<Option<Connection>>,
     /// Everything that has happened. A page that is opened later gets all of it.
     events: watch::Sender<Vec<String>>,
-    /// Contains the locks and the orders. Deleted after the servers have been killed, because fields are dropped in this order.
+    /// Contains the locks and the orders. Deleted after the servers have been killed, because
+    /// fields are dropped in this order.
     folder: TempDir,
 }
 

@@ -53,7 +53,8 @@ pub(crate) async fn run(id: u32, folder: &FilePath) -> Result<(), Box<dyn Error>
     let payments = post(pay).route_layer(lock).route_layer(once);
     let app = Router::new()
         .route("/orders/{id}/pay", payments.options(async || ()))
-        // The page comes from another port, so the browser first asks with OPTIONS what it may send.
+        // The page comes from another port, so the browser first asks with OPTIONS what it may
+        // send.
         .layer(map_response(async |response: Response| {
             let headers = [
                 (ACCESS_CONTROL_ALLOW_ORIGIN, "*"),
@@ -178,7 +179,8 @@ impl Observer for Report {
     }
 }
 
-/// Ends this process and deletes its files when the control server has ended, even if that was killed.
+/// Ends this process and deletes its files when the control server has ended, even if that was
+/// killed.
 fn end_with_parent(folder: &FilePath) {
     let folder = folder.to_owned();
     thread::spawn(move || {

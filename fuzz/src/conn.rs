@@ -19,7 +19,8 @@ struct PendingRequest {
     sent: usize,
 }
 
-/// Interprets the input as operations on a connection: received bytes, partial writes, new and withdrawn requests, and disconnects.
+/// Interprets the input as operations on a connection: received bytes, partial writes, new and
+/// withdrawn requests, and disconnects.
 pub fn conn_ops(data: &[u8]) {
     let mut bytes = Bytes::new(data);
     let first = bytes.byte();

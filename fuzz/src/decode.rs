@@ -23,7 +23,8 @@ pub fn decode(data: &[u8]) {
     }
 }
 
-/// Checks that splitting the input changes neither the frames nor the error. The first two bytes select the chunk size and the limits.
+/// Checks that splitting the input changes neither the frames nor the error. The first two bytes
+/// select the chunk size and the limits.
 pub fn chunks(data: &[u8]) {
     let [piece, small, bytes @ ..] = data else {
         return;

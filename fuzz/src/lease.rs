@@ -14,8 +14,8 @@ use crate::Bytes;
 
 const MS: Duration = Duration::from_millis(1);
 
-/// What a caller knows of a lease. The lock is held exactly if it was granted, has not ended, and is still valid. The validity begins at
-/// the latest confirmed `sent_at`.
+/// What a caller knows of a lease. The lock is held exactly if it was granted, has not ended, and
+/// is still valid. The validity begins at the latest confirmed `sent_at`.
 #[derive(Default)]
 struct Model {
     validity: Duration,

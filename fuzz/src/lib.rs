@@ -1,4 +1,5 @@
-//! The fuzz targets, as plain functions that take bytes. Each one panics if an invariant is violated.
+//! The fuzz targets, as plain functions that take bytes. Each one panics if an invariant is
+//! violated.
 //!
 //! | target | input | invariants |
 //! |---|---|---|

@@ -2,7 +2,8 @@
 
 use tenure_client::Config;
 
-/// Parses a connection string. Nothing panics, and what surrounds the string does not change its locks.
+/// Parses a connection string. Nothing panics, and what surrounds the string does not change its
+/// locks.
 pub fn url(data: &[u8]) {
     let text = String::from_utf8_lossy(data);
     let _ = Config::for_store("other", &text);

@@ -13,7 +13,8 @@ use crate::Bytes;
 const MAX_STEPS: usize = 60;
 const MS: Duration = Duration::from_millis(1);
 
-/// Runs the history and checks all guarantees. The faults violate no assumption, except that commands may arrive late (A7).
+/// Runs the history and checks all guarantees. The faults violate no assumption, except that
+/// commands may arrive late (A7).
 pub fn world(data: &[u8]) {
     let mut bytes = Bytes::new(data);
     let mut sim = Sim::new(u64::from(bytes.byte()));

@@ -1,4 +1,5 @@
-//! Runs every file of the corpus through its target. This needs neither nightly Rust nor instrumentation.
+//! Runs every file of the corpus through its target. This needs neither nightly Rust nor
+//! instrumentation.
 
 use std::fs;
 use std::path::Path;

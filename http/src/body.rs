@@ -11,15 +11,17 @@ use pin_project_lite::pin_project;
 use crate::guard::ResponseGuard;
 use crate::relay::{BoxError, Receiver};
 
-/// The body of a request behind an [`IdempotencyLayer`](crate::IdempotencyLayer), which may have read it into memory.
+/// The body of a request behind an [`IdempotencyLayer`](crate::IdempotencyLayer), which may have
+/// read it into memory.
 pub type RequestBody<B> = ResponseBody<B>;
 
 pin_project! {
     /// The body of a response from a service with a [`LockLayer`](crate::LockLayer) or an
     /// [`IdempotencyLayer`](crate::IdempotencyLayer).
     ///
-    /// It forwards the body of the inner service, and releases the lock when that body has ended or is dropped. If the lock is lost
-    /// before, it ends with an error, so that the client sees an incomplete response.
+    /// It forwards the body of the inner service, and releases the lock when that body has ended or
+    /// is dropped. If the lock is lost before, it ends with an error, so that the client sees an
+    /// incomplete response.
     #[derive(Debug)]
     pub struct ResponseBody<B> {
         // `None` for a body in memory, and after the end.
@@ -68,7 +70,8 @@ impl<B> ResponseBody<B> {
         body
     }
 
-    /// Reads a body of at most `limit` bytes into memory. Returns its data, and a body that repeats it.
+    /// Reads a body of at most `limit` bytes into memory. Returns its data, and a body that repeats
+    /// it.
     pub(crate) async fn read(body: B, limit: usize) -> Result<(Bytes, ResponseBody<B>), BoxError>
     where
         B: Body<Data = Bytes, Error: Into<BoxError>>,

@@ -11,10 +11,11 @@ use http::Response;
 use crate::body::ResponseBody;
 use crate::settings::SpawnFn;
 
-/// The future of [`LockService`](crate::LockService) and [`IdempotencyService`](crate::IdempotencyService).
+/// The future of [`LockService`](crate::LockService) and
+/// [`IdempotencyService`](crate::IdempotencyService).
 ///
-/// Dropping it cancels the handler and then releases the lock, unless the layer is an `IdempotencyLayer` or has
-/// [`finish_on_disconnect`](crate::LockLayer::finish_on_disconnect).
+/// Dropping it cancels the handler and then releases the lock, unless the layer is an
+/// `IdempotencyLayer` or has [`finish_on_disconnect`](crate::LockLayer::finish_on_disconnect).
 pub struct ResponseFuture<R: 'static, E: 'static> {
     /// `None` while it is polled, and so after it has completed or panicked.
     request: Option<RequestFuture<R, E>>,

@@ -20,7 +20,8 @@ pub(crate) struct ResponseGuard {
     pub(crate) until: HoldUntil,
 }
 
-/// The locks that outer layers hold for a request. It is an extension of the request, and does not keep them taken.
+/// The locks that outer layers hold for a request. It is an extension of the request, and does not
+/// keep them taken.
 #[derive(Clone, Default)]
 pub(crate) struct OuterLocks(Vec<(Weak<Lock>, HoldUntil)>);
 

@@ -4,11 +4,13 @@ use std::ops::Deref;
 
 use tenure_client::Held;
 
-/// The lock under which a request runs. Dereferences to [`Held`], which has its fence and reports when it is lost.
+/// The lock under which a request runs. Dereferences to [`Held`], which has its fence and reports
+/// when it is lost.
 ///
-/// [`LockLayer`](crate::LockLayer) adds it to the extensions of the request. With the feature `axum` it is also an extractor, which
-/// answers 500 if the route has no such layer. A route with two of them gets the lock of the inner one.
-/// A route with only an [`IdempotencyLayer`](crate::IdempotencyLayer) gets the lock of its key.
+/// [`LockLayer`](crate::LockLayer) adds it to the extensions of the request. With the feature
+/// `axum` it is also an extractor, which answers 500 if the route has no such layer. A route with
+/// two of them gets the lock of the inner one. A route with only an
+/// [`IdempotencyLayer`](crate::IdempotencyLayer) gets the lock of its key.
 ///
 /// ```
 /// use tenure_http::HeldLock;

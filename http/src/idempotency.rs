@@ -66,19 +66,22 @@ pub use service::IdempotencyService;
 ///
 /// # Requests
 ///
-/// The header follows the [IETF draft](https://datatracker.ietf.org/doc/draft-ietf-httpapi-idempotency-key-header/). A key has 1 to 255
-/// printable ASCII characters. `"a1"` and `a1` are the same key, and only the quoted form can contain spaces. The key is required, unless
-/// you make it [`optional`](IdempotencyLayer::optional). Requests with a safe method (`GET`, `HEAD`, `OPTIONS`, `TRACE`) always go straight
-/// to the handler, and their key is ignored.
+/// The header follows the
+/// [IETF draft](https://datatracker.ietf.org/doc/draft-ietf-httpapi-idempotency-key-header/). A key
+/// has 1 to 255 printable ASCII characters. `"a1"` and `a1` are the same key, and only the quoted
+/// form can contain spaces. The key is required, unless you make it
+/// [`optional`](IdempotencyLayer::optional). Requests with a safe method (`GET`, `HEAD`, `OPTIONS`,
+/// `TRACE`) always go straight to the handler, and their key is ignored.
 ///
-/// A retry must have the same method, path, query and body, byte for byte. Its other headers may differ.
-/// For uploads, set a [`fingerprint`](IdempotencyLayer::fingerprint).
+/// A retry must have the same method, path, query and body, byte for byte. Its other headers may
+/// differ. For uploads, set a [`fingerprint`](IdempotencyLayer::fingerprint).
 ///
 /// # Responses
 ///
-/// The response is stored before it is sent. A retry gets the same status, body and [chosen headers](IdempotencyLayer::replay_header), and
-/// `Idempotent-Replayed: true`. By default, only a status below 400 is [remembered](IdempotencyLayer::remember).
-/// A handler can decide otherwise with [`OnRetry`].
+/// The response is stored before it is sent. A retry gets the same status, body and
+/// [chosen headers](IdempotencyLayer::replay_header), and `Idempotent-Replayed: true`. By default,
+/// only a status below 400 is [remembered](IdempotencyLayer::remember). A handler can decide
+/// otherwise with [`OnRetry`].
 ///
 /// | what happened | status | `code` |
 /// |---|---|---|
@@ -93,31 +96,38 @@ pub use service::IdempotencyService;
 /// | the handler has panicked under [`for_payments`](IdempotencyLayer::for_payments) | 500 | `Idempotency.HandlerFailed` |
 /// | the store cannot be reached, or the key is new and the client [drains](Locks::drain) | 503 | `DistributedLock.Unavailable` |
 ///
-/// These are problem documents like [those of `LockLayer`](crate#responses), whose three answers with status 500 can occur here too.
-/// 409 and 503 have `Retry-After`. Without the store, the handler does not run.
+/// These are problem documents like [those of `LockLayer`](crate#responses), whose three answers
+/// with status 500 can occur here too. 409 and 503 have `Retry-After`. Without the store, the
+/// handler does not run.
 ///
 /// A response is not kept if it has more than 64 KiB with its headers, if it is a stream, or with
-/// [`store_only_done`](IdempotencyLayer::store_only_done). A stream is a body without a known maximum size.
+/// [`store_only_done`](IdempotencyLayer::store_only_done). A stream is a body without a known
+/// maximum size.
 ///
 /// The body is part of the work: it keeps the lock, counts for the time limit, and is read to its
 /// end even if the client leaves. Only then is the request done.
 ///
 /// # Where to add the layer
 ///
-/// Add it inside authentication, CORS and compression. A compressed body is a stream, so it could not be replayed.
+/// Add it inside authentication, CORS and compression. A compressed body is a stream, so it could
+/// not be replayed.
 ///
-/// It works with a [`LockLayer`] in either order. Prefer this layer outside: then a replay needs no other lock. A refusal to
-/// start the handler is never remembered. If the client leaves, the handler keeps all its locks until it ends.
+/// It works with a [`LockLayer`] in either order. Prefer this layer outside: then a replay needs no
+/// other lock. A refusal to start the handler is never remembered. If the client leaves, the
+/// handler keeps all its locks until it ends.
 ///
-/// The inner service gets a [`RequestBody`](crate::RequestBody). In axum, give middleware from `from_fn` its own call of `route_layer`,
-/// which converts the body. Routers from `nest` need the feature `axum`, because the layer cannot see their whole path without it.
+/// The inner service gets a [`RequestBody`](crate::RequestBody). In axum, give middleware from
+/// `from_fn` its own call of `route_layer`, which converts the body. Routers from `nest` need the
+/// feature `axum`, because the layer cannot see their whole path without it.
 ///
 /// # What the store shows
 ///
-/// The lock and the response have the name `idempotency:HASH`, so `list` and logs show neither callers nor keys. To find the hash for
-/// [`Locks::last_run`] or [`Locks::forget`], run `printf '%s\n%s' KEY SCOPE | sha256sum`. The metric name is `idempotency`.
+/// The lock and the response have the name `idempotency:HASH`, so `list` and logs show neither
+/// callers nor keys. To find the hash for [`Locks::last_run`] or [`Locks::forget`], run
+/// `printf '%s\n%s' KEY SCOPE | sha256sum`. The metric name is `idempotency`.
 ///
-/// Responses are not encrypted. Their format has a version. A response in an unknown format is answered with 410, and never runs again.
+/// Responses are not encrypted. Their format has a version. A response in an unknown format is
+/// answered with 410, and never runs again.
 #[derive(Clone)]
 #[must_use = "a layer does nothing until it is added to a service"]
 pub struct IdempotencyLayer {
@@ -138,15 +148,18 @@ pub struct IdempotencyLayer {
 }
 
 impl IdempotencyLayer {
-    /// Creates a layer that keeps each response for `keep`. Choose it longer than any client may retry. The store must have leases.
+    /// Creates a layer that keeps each response for `keep`. Choose it longer than any client may
+    /// retry. The store must have leases.
     ///
-    /// `scope` returns who the caller is, such as the ID of the authenticated user. Each scope has its own keys, so nobody gets the
-    /// response of another caller. `None` and an empty text are answered with 400. The scope must be the same in
-    /// every retry, and unique in the store: the user's ID with its tenant, never a token or a session.
+    /// `scope` returns who the caller is, such as the ID of the authenticated user. Each scope has
+    /// its own keys, so nobody gets the response of another caller. `None` and an empty text are
+    /// answered with 400. The scope must be the same in every retry, and unique in the store: the
+    /// user's ID with its tenant, never a token or a session.
     ///
-    /// `spawn` must run a task in the background. If the client leaves, or an outer timeout drops the request, this task finishes the
-    /// handler and stores the response. The graceful shutdown of a web server does not wait for it, but [`Locks::drain`] does.
-    /// Streamed and large bodies are always read in such a task.
+    /// `spawn` must run a task in the background. If the client leaves, or an outer timeout drops
+    /// the request, this task finishes the handler and stores the response. The graceful shutdown
+    /// of a web server does not wait for it, but [`Locks::drain`] does. Streamed and large bodies
+    /// are always read in such a task.
     ///
     /// # Panics
     /// If `keep` is zero.
@@ -181,16 +194,16 @@ impl IdempotencyLayer {
     /// the store forgets the key.
     ///
     /// Every status is replayed, unless you call [`remember`](IdempotencyLayer::remember) after
-    /// this. A panic, a [time limit](IdempotencyLayer::time_limit) and an error of the inner service
-    /// are replayed as 500. After a crash or a lost lock, retries get 410, as with
+    /// this. A panic, a [time limit](IdempotencyLayer::time_limit) and an error of the inner
+    /// service are replayed as 500. After a crash or a lost lock, retries get 410, as with
     /// [`at_most_once`](IdempotencyLayer::at_most_once).
     pub fn for_payments(mut self) -> IdempotencyLayer {
         self.replays_failures = true;
         self.remember(|_| true).at_most_once()
     }
 
-    /// Answers retries with 410 if the handler has crashed, panicked or was cancelled. It still runs
-    /// again after a status that is not [remembered](IdempotencyLayer::remember).
+    /// Answers retries with 410 if the handler has crashed, panicked or was cancelled. It still
+    /// runs again after a status that is not [remembered](IdempotencyLayer::remember).
     pub fn at_most_once(mut self) -> IdempotencyLayer {
         self.is_at_most_once = true;
         self
@@ -218,8 +231,9 @@ impl IdempotencyLayer {
 
     /// Lets different bodies count as the same request. Pass [`multipart_fingerprint`] for uploads.
     ///
-    /// `normalize` gets the request and its body. It returns the bytes to compare, such as JSON with
-    /// sorted keys, or `None` for the body itself. The method, path and query must still be equal.
+    /// `normalize` gets the request and its body. It returns the bytes to compare, such as JSON
+    /// with sorted keys, or `None` for the body itself. The method, path and query must still be
+    /// equal.
     ///
     /// Responses that were stored without such a function are still replayed. But if you change or
     /// remove it, retries of earlier requests can get 422.
@@ -231,7 +245,8 @@ impl IdempotencyLayer {
         self
     }
 
-    /// Lets requests without a key go straight to the handler, each time they are sent. A malformed key is still answered with 400.
+    /// Lets requests without a key go straight to the handler, each time they are sent. A malformed
+    /// key is still answered with 400.
     pub fn optional(mut self) -> IdempotencyLayer {
         self.is_optional = true;
         self
@@ -239,14 +254,16 @@ impl IdempotencyLayer {
 
     /// Sets the size limit for the body of a request with a key, in bytes. Default: 1 MiB.
     ///
-    /// The layer reads the body into memory, to compare it with that of the first request. If `Content-Length` is over the limit, the
-    /// layer answers 413 without reading. Otherwise, it does so as soon as the limit is exceeded.
+    /// The layer reads the body into memory, to compare it with that of the first request. If
+    /// `Content-Length` is over the limit, the layer answers 413 without reading. Otherwise, it
+    /// does so as soon as the limit is exceeded.
     pub fn max_request_size(mut self, bytes: usize) -> IdempotencyLayer {
         self.max_request_size = bytes;
         self
     }
 
-    /// Sets which statuses are remembered. After any other status, a retry runs the handler again. Default: those below 400.
+    /// Sets which statuses are remembered. After any other status, a retry runs the handler again.
+    /// Default: those below 400.
     ///
     /// Remember a refusal that is final, such as 402 for a declined card. This does not cover
     /// panics and time limits, but [`for_payments`](IdempotencyLayer::for_payments) does.
@@ -258,19 +275,22 @@ impl IdempotencyLayer {
         self
     }
 
-    /// Stores only that a request is done, and answers its retries with 410. Use this if responses contain secrets.
+    /// Stores only that a request is done, and answers its retries with 410. Use this if responses
+    /// contain secrets.
     pub fn store_only_done(mut self) -> IdempotencyLayer {
         self.stores_responses = false;
         self
     }
 
-    /// Stores and replays this header too. Default: only `Content-*`, `Location`, `ETag`, `Last-Modified`, `Link` and `Cache-Control`.
+    /// Stores and replays this header too. Default: only `Content-*`, `Location`, `ETag`,
+    /// `Last-Modified`, `Link` and `Cache-Control`.
     pub fn replay_header(mut self, name: HeaderName) -> IdempotencyLayer {
         self.more_headers.push(name);
         self
     }
 
-    /// Cancels a handler after this time, and answers 500. Default: a handler is cancelled early enough to end within 10 minutes.
+    /// Cancels a handler after this time, and answers 500. Default: a handler is cancelled early
+    /// enough to end within 10 minutes.
     pub fn time_limit(mut self, limit: Duration) -> IdempotencyLayer {
         self.lock = self.lock.time_limit(limit);
         self

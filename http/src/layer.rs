@@ -49,11 +49,13 @@ impl LockLayer {
     ///
     /// The warning for `{id}` is printed once, on standard error.
     ///
-    /// `{{` and `}}` stand for braces. A request without a value, with an empty one, or with more than one, is answered with 400.
+    /// `{{` and `}}` stand for braces. A request without a value, with an empty one, or with more
+    /// than one, is answered with 400.
     ///
-    /// Values are decoded first, so that `%34%32` and `42` lock the same name. Then `:`, `%`, `{`, `}` and control characters in
-    /// them are percent-encoded. Put a `:` between two placeholders: then different values never give the same name.
-    /// Numbers and UUIDs can be written in several ways: [`parse`](LockLayer::parse) them.
+    /// Values are decoded first, so that `%34%32` and `42` lock the same name. Then `:`, `%`, `{`,
+    /// `}` and control characters in them are percent-encoded. Put a `:` between two placeholders:
+    /// then different values never give the same name. Numbers and UUIDs can be written in several
+    /// ways: [`parse`](LockLayer::parse) them.
     ///
     /// The template is also the lock's [metric name](LockOptions::metric_name).
     ///
@@ -69,8 +71,9 @@ impl LockLayer {
 
     /// Creates a layer that locks the name that a function computes. `None` is answered with 400.
     ///
-    /// The name is used as it is, 1 to 1,024 bytes. Metrics and responses show `metric_name` instead: give all locks of one kind
-    /// the same. The function cannot read axum's path parameters; a template can.
+    /// The name is used as it is, 1 to 1,024 bytes. Metrics and responses show `metric_name`
+    /// instead: give all locks of one kind the same. The function cannot read axum's path
+    /// parameters; a template can.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() {
@@ -146,10 +149,12 @@ impl LockLayer {
         })
     }
 
-    /// Parses the values of the placeholder `{name}`, and uses what `T` displays in the lock's name.
+    /// Parses the values of the placeholder `{name}`, and uses what `T` displays in the lock's
+    /// name.
     ///
-    /// Use it if the handler parses the value, too. Otherwise `/orders/42` and `/orders/042` are the same order for the handler, but have
-    /// two locks. A value that cannot be parsed is answered with 400.
+    /// Use it if the handler parses the value, too. Otherwise `/orders/42` and `/orders/042` are
+    /// the same order for the handler, but have two locks. A value that cannot be parsed is
+    /// answered with 400.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() {
@@ -182,89 +187,100 @@ impl LockLayer {
         })
     }
 
-    /// Inserts values into the name without escaping, to share locks with programs that do not escape.
+    /// Inserts values into the name without escaping, to share locks with programs that do not
+    /// escape.
     ///
     /// Then a client can choose values that give the name of another lock.
     pub fn raw_values(self) -> LockLayer {
         self.set(|settings| settings.name.escape_values = false)
     }
 
-    /// Sets how long a request waits while another one holds the lock. Default: 0, which means that it is refused at once.
+    /// Sets how long a request waits while another one holds the lock. Default: 0, which means that
+    /// it is refused at once.
     ///
-    /// If the store cannot be reached, the request waits for it equally long. Without a wait, a store that accepts connections but does not
-    /// reply delays the request by up to the timeouts of the client, 10 s by default.
+    /// If the store cannot be reached, the request waits for it equally long. Without a wait, a
+    /// store that accepts connections but does not reply delays the request by up to the timeouts
+    /// of the client, 10 s by default.
     ///
-    /// If the client leaves while its request waits, the request is withdrawn. On HTTP/1.1 the server does not always notice: if
-    /// the body of the request is large or incomplete, or another request follows on the connection, the handler can start for a
-    /// client that has left.
+    /// If the client leaves while its request waits, the request is withdrawn. On HTTP/1.1 the
+    /// server does not always notice: if the body of the request is large or incomplete, or another
+    /// request follows on the connection, the handler can start for a client that has left.
     ///
-    /// A short wait is useful in any case. Responses do not wait until the store has confirmed the release, so a client that sends
-    /// its next request at once can find the lock still taken, at least on SQLite.
+    /// A short wait is useful in any case. Responses do not wait until the store has confirmed the
+    /// release, so a client that sends its next request at once can find the lock still taken, at
+    /// least on SQLite.
     pub fn wait(self, wait: Duration) -> LockLayer {
         self.set(|settings| settings.wait = wait)
     }
 
-    /// Sets how many requests of this layer may wait at the same time. Default: 100. When as many are waiting, another request is
-    /// refused at once if its lock is taken.
+    /// Sets how many requests of this layer may wait at the same time. Default: 100. When as many
+    /// are waiting, another request is refused at once if its lock is taken.
     pub fn max_waiting(self, count: usize) -> LockLayer {
         self.set(|settings| settings.max_waiting = count)
     }
 
-    /// Sets the lease: how long the lock stays taken if this process dies. Default: that of the [`Locks`], 30 s. At most
-    /// [`max_hold`](LockLayer::max_hold).
+    /// Sets the lease: how long the lock stays taken if this process dies. Default: that of the
+    /// [`Locks`], 30 s. At most [`max_hold`](LockLayer::max_hold).
     pub fn lease(self, lease: Duration) -> LockLayer {
         self.set(|settings| settings.lease = Some(lease))
     }
 
-    /// Gives the handler and its response body this much time, counted from the grant of the lock. Default: none.
+    /// Gives the handler and its response body this much time, counted from the grant of the lock.
+    /// Default: none.
     ///
-    /// A handler that runs longer is cancelled, and the client gets status 500 with the code `DistributedLock.TimeLimit`, or an
-    /// incomplete response.
+    /// A handler that runs longer is cancelled, and the client gets status 500 with the code
+    /// `DistributedLock.TimeLimit`, or an incomplete response.
     pub fn time_limit(self, limit: Duration) -> LockLayer {
         self.set(|settings| settings.time_limit = Some(limit))
     }
 
-    /// Sets the longest time for which a request may hold the lock, including its response body. Default: 10 minutes, or none if there is
-    /// a [`time_limit`](LockLayer::time_limit).
+    /// Sets the longest time for which a request may hold the lock, including its response body.
+    /// Default: 10 minutes, or none if there is a [`time_limit`](LockLayer::time_limit).
     ///
-    /// This must be at least the [`lease`](LockLayer::lease) if one is set. Otherwise, every request is answered with 500.
+    /// This must be at least the [`lease`](LockLayer::lease) if one is set. Otherwise, every
+    /// request is answered with 500.
     ///
-    /// The handler is cancelled [early enough](LockOptions::max_hold) to stop within this time, and the client gets status 500, or an
-    /// incomplete response. This also ends requests whose client does not read the response or has left without the server noticing.
+    /// The handler is cancelled [early enough](LockOptions::max_hold) to stop within this time, and
+    /// the client gets status 500, or an incomplete response. This also ends requests whose client
+    /// does not read the response or has left without the server noticing.
     pub fn max_hold(self, max_hold: Duration) -> LockLayer {
         self.set(|settings| settings.max_hold = Some(max_hold))
     }
 
-    /// Acquires locks with a [fence](LockOptions::fenced), which the handler finds in [`HeldLock`](crate::HeldLock).
+    /// Acquires locks with a [fence](LockOptions::fenced), which the handler finds in
+    /// [`HeldLock`](crate::HeldLock).
     pub fn fenced(self) -> LockLayer {
         self.set(|settings| settings.fenced = true)
     }
 
     /// Sets all other options of the locks, in place of the defaults of the [`Locks`].
     ///
-    /// The layer's own settings take precedence: `wait` and the metric name always, `max_hold` unless its default is none, and `lease`,
-    /// `time_limit` and `fenced` if they are set.
+    /// The layer's own settings take precedence: `wait` and the metric name always, `max_hold`
+    /// unless its default is none, and `lease`, `time_limit` and `fenced` if they are set.
     pub fn options(self, options: LockOptions) -> LockLayer {
         self.set(|settings| settings.options = Some(options))
     }
 
     /// Sets the status for requests that do not get the lock because it is taken. Default: 409.
     ///
-    /// Status 423 distinguishes these responses from other conflicts. Status 429 makes many clients retry automatically.
+    /// Status 423 distinguishes these responses from other conflicts. Status 429 makes many clients
+    /// retry automatically.
     pub fn taken_status(self, status: StatusCode) -> LockLayer {
         self.set(|settings| settings.taken_status = status)
     }
 
     /// Sets the largest value of `Retry-After`. Default: 5 s.
     ///
-    /// The header has the remaining lease of the holder if that is shorter, in whole seconds, and at least 1.
+    /// The header has the remaining lease of the holder if that is shorter, in whole seconds, and
+    /// at least 1.
     pub fn retry_after(self, max: Duration) -> LockLayer {
         self.set(|settings| settings.max_retry_after = max)
     }
 
     /// Sets when the lock is released. Default: [`HoldUntil::Body`].
     ///
-    /// Responses without a body release it at once. So do upgrades: the work of a WebSocket is **not** covered by the lock.
+    /// Responses without a body release it at once. So do upgrades: the work of a WebSocket is
+    /// **not** covered by the lock.
     pub fn hold_until(self, hold_until: HoldUntil) -> LockLayer {
         self.set(|settings| settings.hold_until = hold_until)
     }
@@ -297,9 +313,10 @@ impl LockLayer {
 
     /// Lets a running handler finish after its client has left. Default: the handler is cancelled.
     ///
-    /// `spawn` must run the task in the background. The task holds the lock until the handler returns, and ends early if the
-    /// lock is lost. The response is dropped. This also applies if an outer layer, such as a timeout, drops the request. A request
-    /// that still waits for its lock is withdrawn all the same.
+    /// `spawn` must run the task in the background. The task holds the lock until the handler
+    /// returns, and ends early if the lock is lost. The response is dropped. This also applies if
+    /// an outer layer, such as a timeout, drops the request. A request that still waits for its
+    /// lock is withdrawn all the same.
     ///
     /// Set it on the outermost `LockLayer`: inside another one, it has no effect.
     ///

@@ -1,10 +1,11 @@
-//! Tower layers that run each request of a route under a distributed lock, or only once, in every replica of a service.
+//! Tower layers that run each request of a route under a distributed lock, or only once, in every
+//! replica of a service.
 //!
 //! [`IdempotencyLayer`] answers a repeated request with the stored response of the first.
 //! The rest of this page describes [`LockLayer`].
 //!
-//! The lock has a name from the request, such as `order:42`. While one request holds it, others with the same name are refused
-//! or wait.
+//! The lock has a name from the request, such as `order:42`. While one request holds it, others
+//! with the same name are refused or wait.
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")] async fn main() {
@@ -31,11 +32,13 @@
 //! # }
 //! ```
 //!
-//! **A lock is not an idempotency key.** It keeps two requests from running at the same time, but not one after the other. If a client
-//! repeats a payment, the handler must notice that the order is already paid, or the route needs an [`IdempotencyLayer`].
+//! **A lock is not an idempotency key.** It keeps two requests from running at the same time, but
+//! not one after the other. If a client repeats a payment, the handler must notice that the order
+//! is already paid, or the route needs an [`IdempotencyLayer`].
 //!
-//! Names of locks are compared byte by byte. If the handler parses the number of the order, [let the layer parse it](LockLayer::parse) as
-//! well. Otherwise, `42` and `042` are the same order, but have two locks.
+//! Names of locks are compared byte by byte. If the handler parses the number of the order,
+//! [let the layer parse it](LockLayer::parse) as well. Otherwise, `42` and `042` are the same
+//! order, but have two locks.
 //!
 //! The handler finds its lock in the extensions of the request, as [`HeldLock`].
 //!
@@ -51,30 +54,34 @@
 //! | the request has no value for the lock's name, or an invalid one | 400 | `DistributedLock.InvalidName` |
 //! | the layer or the store is misconfigured | 500 | `DistributedLock.Misconfigured` |
 //!
-//! The body is a problem document ([RFC 9457](https://www.rfc-editor.org/rfc/rfc9457)) with the `code`, the template of the name as
-//! `lock`, and `lease_remaining_ms` if that is known. 409 and 503 have `Retry-After`.
+//! The body is a problem document ([RFC 9457](https://www.rfc-editor.org/rfc/rfc9457)) with the
+//! `code`, the template of the name as `lock`, and `lease_remaining_ms` if that is known. 409 and
+//! 503 have `Retry-After`.
 //!
 //! # Where to add the layer
 //!
-//! With axum, use `post(pay).route_layer(lock)`, the method of `MethodRouter`, or `any(pay).layer(lock)`. `Router::route_layer` also
-//! locks for requests with a method that the route does not have, and for nested routes. `Router::layer` even locks for paths that
-//! do not exist.
+//! With axum, use `post(pay).route_layer(lock)`, the method of `MethodRouter`, or
+//! `any(pay).layer(lock)`. `Router::route_layer` also locks for requests with a method that the
+//! route does not have, and for nested routes. `Router::layer` even locks for paths that do not
+//! exist.
 //!
-//! Add it inside tracing, CORS, authentication and timeouts: nothing should be locked for a request that they refuse. A timeout
-//! then includes the wait for the lock.
+//! Add it inside tracing, CORS, authentication and timeouts: nothing should be locked for a request
+//! that they refuse. A timeout then includes the wait for the lock.
 //!
 //! # When the client leaves
 //!
-//! The server drops the request. If the request still waits, it is withdrawn. If its handler is running, the handler is cancelled and the
-//! lock is released.
+//! The server drops the request. If the request still waits, it is withdrawn. If its handler is
+//! running, the handler is cancelled and the lock is released.
 //!
 //! [`finish_on_disconnect`](LockLayer::finish_on_disconnect) lets the handler finish instead.
 //!
-//! On HTTP/1.1, the server does not notice that the client has left while the body of the request is incomplete, or large and unread. Then
-//! the handler runs to its end, or until [`max_hold`](LockLayer::max_hold).
+//! On HTTP/1.1, the server does not notice that the client has left while the body of the request
+//! is incomplete, or large and unread. Then the handler runs to its end, or until
+//! [`max_hold`](LockLayer::max_hold).
 //!
-//! The lock does not cover the work of a WebSocket, because an upgrade releases it. It also does not cover tasks and threads that a handler
-//! has started: they continue when the handler is cancelled. [`keep_for`](tenure_client::Held::keep_for) keeps the lock for a thread.
+//! The lock does not cover the work of a WebSocket, because an upgrade releases it. It also does
+//! not cover tasks and threads that a handler has started: they continue when the handler is
+//! cancelled. [`keep_for`](tenure_client::Held::keep_for) keeps the lock for a thread.
 
 #![forbid(unsafe_code)]
 

@@ -12,8 +12,8 @@ use crate::settings::LayerSettings;
 use crate::template::{NO_ROUTER, NameError};
 
 impl Rejection {
-    /// Creates the rejection for a lock that was not acquired because of this error. `waited` is whether the request has waited for the
-    /// lock.
+    /// Creates the rejection for a lock that was not acquired because of this error. `waited` is
+    /// whether the request has waited for the lock.
     pub(crate) fn not_acquired(settings: &LayerSettings, error: Error, waited: bool) -> Rejection {
         let reason = match &error {
             Error::TimedOut { .. } if waited => RejectionReason::Timeout,
@@ -49,7 +49,8 @@ impl Rejection {
         }
     }
 
-    /// Creates the rejection for a request that already runs under this lock, because of an outer layer.
+    /// Creates the rejection for a request that already runs under this lock, because of an outer
+    /// layer.
     pub(crate) fn nested(settings: &LayerSettings) -> Rejection {
         Rejection {
             detail: "This route has the same lock twice.".into(),
@@ -99,7 +100,8 @@ impl Rejection {
     }
 }
 
-/// Marks a response that comes from a layer of this crate, and not from the handler. It is an extension of the response.
+/// Marks a response that comes from a layer of this crate, and not from the handler. It is an
+/// extension of the response.
 #[derive(Clone, Copy)]
 pub(crate) struct Refused(pub(crate) RejectionReason);
 

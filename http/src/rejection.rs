@@ -10,8 +10,9 @@ use tenure_client::Error;
 
 /// Why a request was refused.
 ///
-/// [`LockLayer::on_reject`](crate::LockLayer::on_reject) and [`IdempotencyLayer::on_reject`](crate::IdempotencyLayer::on_reject) get it to
-/// build another response.
+/// [`LockLayer::on_reject`](crate::LockLayer::on_reject) and
+/// [`IdempotencyLayer::on_reject`](crate::IdempotencyLayer::on_reject) get it to build another
+/// response.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Rejection {
@@ -19,15 +20,19 @@ pub struct Rejection {
     pub reason: RejectionReason,
     /// The status of the response.
     pub status: StatusCode,
-    /// The template of the lock's name, such as `order:{id}`. For an `IdempotencyLayer`, it is `idempotency`.
+    /// The template of the lock's name, such as `order:{id}`. For an `IdempotencyLayer`, it is
+    /// `idempotency`.
     pub lock: &'static str,
-    /// What happened, in a sentence for the people who read the response. Contains nothing confidential.
+    /// What happened, in a sentence for the people who read the response. Contains nothing
+    /// confidential.
     pub detail: String,
     /// When the client may try again, in whole seconds. `None` if trying again does not help.
     pub retry_after: Option<Duration>,
-    /// How long the current holder keeps the lock if it stops renewing now. `None` if that is not known.
+    /// How long the current holder keeps the lock if it stops renewing now. `None` if that is not
+    /// known.
     pub lease_remaining: Option<Duration>,
-    /// The error of the lock client. It can name hosts and lock holders: log it, but do not send it to the client.
+    /// The error of the lock client. It can name hosts and lock holders: log it, but do not send it
+    /// to the client.
     pub error: Option<Error>,
 }
 
@@ -39,36 +44,44 @@ pub struct Rejection {
 pub enum RejectionReason {
     /// Another request holds the lock. The handler did not run. Status 409 by default.
     AlreadyHeld,
-    /// The request waited, but another one still holds the lock. The handler did not run. Status 409 by default.
+    /// The request waited, but another one still holds the lock. The handler did not run. Status
+    /// 409 by default.
     Timeout,
-    /// The store of the locks cannot be reached, or this server is shutting down. The handler did not run. Status 503.
+    /// The store of the locks cannot be reached, or this server is shutting down. The handler did
+    /// not run. Status 503.
     Unavailable,
-    /// The lock was lost while the handler ran. Its work may be incomplete, or may have overlapped with that of another
-    /// request. Status 500.
+    /// The lock was lost while the handler ran. Its work may be incomplete, or may have overlapped
+    /// with that of another request. Status 500.
     Lost,
-    /// The request has no valid value for a placeholder in the lock's name, or the name is too long. The handler did not run.
-    /// Status 400.
+    /// The request has no valid value for a placeholder in the lock's name, or the name is too
+    /// long. The handler did not run. Status 400.
     InvalidName,
     /// The settings of the lock or the store cannot work. The handler did not run. Status 500.
     Misconfigured,
-    /// The handler was cancelled at its [time limit](crate::LockLayer::time_limit). Its work may be incomplete. Status 500.
+    /// The handler was cancelled at its [time limit](crate::LockLayer::time_limit). Its work may be
+    /// incomplete. Status 500.
     TimeLimit,
     /// The header `Idempotency-Key` is missing or malformed. The handler did not run. Status 400.
     InvalidKey,
-    /// The request has an `Idempotency-Key`, but its caller is not known. The handler did not run. Status 400.
+    /// The request has an `Idempotency-Key`, but its caller is not known. The handler did not run.
+    /// Status 400.
     MissingScope,
-    /// The body of the request is over the [limit](crate::IdempotencyLayer::max_request_size). The handler did not run. Status 413.
+    /// The body of the request is over the [limit](crate::IdempotencyLayer::max_request_size). The
+    /// handler did not run. Status 413.
     RequestTooLarge,
     /// The body of the request could not be read. The handler did not run. Status 400.
     RequestIncomplete,
-    /// Another request with this `Idempotency-Key` is running. The handler did not run again. Status 409.
+    /// Another request with this `Idempotency-Key` is running. The handler did not run again.
+    /// Status 409.
     InProgress,
-    /// The `Idempotency-Key` was used with another method, path or body. The handler did not run again. Status 422.
+    /// The `Idempotency-Key` was used with another method, path or body. The handler did not run
+    /// again. Status 422.
     KeyReused,
-    /// The request with this `Idempotency-Key` is done, but its response is not available. The handler did not run again. Status 410.
+    /// The request with this `Idempotency-Key` is done, but its response is not available. The
+    /// handler did not run again. Status 410.
     ResponseNotKept,
-    /// The request with this `Idempotency-Key` began and did not end: its streamed body broke off, or
-    /// it may run [at most once](crate::IdempotencyLayer::at_most_once). The handler did not run
+    /// The request with this `Idempotency-Key` began and did not end: its streamed body broke off,
+    /// or it may run [at most once](crate::IdempotencyLayer::at_most_once). The handler did not run
     /// again. Status 410.
     Interrupted,
     /// Under [`for_payments`](crate::IdempotencyLayer::for_payments), the handler has panicked, or
@@ -77,7 +90,8 @@ pub enum RejectionReason {
 }
 
 impl Rejection {
-    /// Returns the response that is sent by default: a problem document as in RFC 9457, with `Retry-After` if the client may try again.
+    /// Returns the response that is sent by default: a problem document as in RFC 9457, with
+    /// `Retry-After` if the client may try again.
     pub fn to_response(&self) -> Response<Bytes> {
         let mut response = Response::new(Bytes::from(self.to_json()));
         *response.status_mut() = self.status;

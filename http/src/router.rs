@@ -1,4 +1,5 @@
-//! What the router of axum has recorded in a request. Each version of axum has types of its own for that.
+//! What the router of axum has recorded in a request. Each version of axum has types of its own for
+//! that.
 
 use http::Uri;
 use http::request::Parts;

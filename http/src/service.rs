@@ -46,7 +46,8 @@ where
     type Error = S::Error;
     type Future = ResponseFuture<R, S::Error>;
 
-    /// Always ready. The inner service is polled only once the lock is held, so that waiting requests do not use its capacity.
+    /// Always ready. The inner service is polled only once the lock is held, so that waiting
+    /// requests do not use its capacity.
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         Poll::Ready(Ok(()))
     }
@@ -55,7 +56,8 @@ where
         let inner = self.inner.clone();
         let settings = Arc::clone(&self.settings);
         let started = Arc::new(AtomicBool::new(false));
-        // If an outer layer already holds a lock for this request, that layer decides what happens when the client leaves.
+        // If an outer layer already holds a lock for this request, that layer decides what happens
+        // when the client leaves.
         let is_outermost = request.extensions().get::<OuterLocks>().is_none();
         let spawn = if is_outermost {
             settings.spawn.clone()
@@ -131,7 +133,8 @@ where
     }
 }
 
-/// Returns whether the server sends a body with this response. If not, it may keep the body without ever polling it.
+/// Returns whether the server sends a body with this response. If not, it may keep the body without
+/// ever polling it.
 pub(crate) fn has_body<R: Body>(method: &Method, response: &Response<R>) -> bool {
     let status = response.status();
     let is_tunnel = *method == Method::CONNECT && status.is_success();

@@ -17,15 +17,17 @@ use crate::template::Template;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum HoldUntil {
-    /// When the handler has returned its response, before the body is sent. Use this for large downloads, so that a slow client does not
-    /// keep the lock.
+    /// When the handler has returned its response, before the body is sent. Use this for large
+    /// downloads, so that a slow client does not keep the lock.
     Head,
-    /// When the response body has ended or is dropped. Use this for handlers that still work while they stream the body.
+    /// When the response body has ended or is dropped. Use this for handlers that still work while
+    /// they stream the body.
     #[default]
     Body,
 }
 
-/// A running handler whose client has left. See [`LockLayer::finish_on_disconnect`](crate::LockLayer::finish_on_disconnect) and
+/// A running handler whose client has left. See
+/// [`LockLayer::finish_on_disconnect`](crate::LockLayer::finish_on_disconnect) and
 /// [`IdempotencyLayer::new`](crate::IdempotencyLayer::new).
 pub type DisconnectedTask = Pin<Box<dyn Future<Output = ()> + Send>>;
 

@@ -33,7 +33,8 @@ pub(crate) struct Placeholder {
     /// What stands between the braces.
     name: String,
     pub(crate) source: PlaceholderSource,
-    /// Brings a value into the form that is used in names. Returns `None` if the value is malformed.
+    /// Brings a value into the form that is used in names. Returns `None` if the value is
+    /// malformed.
     pub(crate) normalize: Option<fn(&str) -> Option<String>>,
 }
 
@@ -222,8 +223,8 @@ fn path_value(parts: &mut Parts, name: &str) -> Result<String, ValueError> {
     }
 }
 
-/// Behind an unknown router, the caller chooses the lock with `?id=`, and the handler reads the path.
-/// The layer has no log, so the warning goes to standard error, once for each process.
+/// Behind an unknown router, the caller chooses the lock with `?id=`, and the handler reads the
+/// path. The layer has no log, so the warning goes to standard error, once for each process.
 fn warn_of_no_router(name: &str) {
     static WARNING: Once = Once::new();
     WARNING.call_once(|| {
@@ -241,7 +242,8 @@ fn query_value(parts: &Parts, name: &str) -> Result<String, ValueError> {
     single(values.map(|(_, value)| decode(value)))
 }
 
-/// Decodes a key or value of a query. Returns `None` if an escape is malformed or the result is not UTF-8.
+/// Decodes a key or value of a query. Returns `None` if an escape is malformed or the result is not
+/// UTF-8.
 fn decode(text: &str) -> Option<String> {
     let mut decoded = Vec::with_capacity(text.len());
     let mut bytes = text.bytes();

@@ -46,7 +46,8 @@ struct Expansion<'a> {
     locks: &'a Expr,
     signature: &'a Signature,
     body: &'a Block,
-    /// The span of the return type, so that errors about it point there. The code of the user cannot see names with this span.
+    /// The span of the return type, so that errors about it point there. The code of the user
+    /// cannot see names with this span.
     span: Span,
 }
 
@@ -166,7 +167,8 @@ impl<'a> Expansion<'a> {
         let options = self.args.options.iter();
         let setters = &self.args.setters;
         let span = Span::mixed_site().located_at(locks.span());
-        // The literal has its own span. With a span in the user's code, clippy would expect a `format!` around it.
+        // The literal has its own span. With a span in the user's code, clippy would expect a
+        // `format!` around it.
         let metric_name = LitStr::new(&literal.value(), span);
         quote_spanned! {span=>
             {
@@ -210,7 +212,8 @@ impl<'a> Expansion<'a> {
         quote_spanned!(span=> #tenure::__private::#item)
     }
 
-    /// Returns the user's statements after one that tells the compiler the type of their result, which the `?` operator needs.
+    /// Returns the user's statements after one that tells the compiler the type of their result,
+    /// which the `?` operator needs.
     fn statements(&self) -> TokenStream {
         let statements = &self.body.stmts;
         let mut output: Type = match &self.signature.output {
@@ -226,8 +229,9 @@ impl<'a> Expansion<'a> {
         }
     }
 
-    /// Moves whole parameters into the body, so that they are dropped before the lock is released. Without this, the body would
-    /// capture only the fields that it uses. Unused parameters are left out, so that the compiler still reports them.
+    /// Moves whole parameters into the body, so that they are dropped before the lock is released.
+    /// Without this, the body would capture only the fields that it uses. Unused parameters are
+    /// left out, so that the compiler still reports them.
     fn move_parameters(&self) -> TokenStream {
         let mut used = self.body.to_token_stream();
         used.extend(self.args.template.values.iter().cloned());

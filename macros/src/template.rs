@@ -55,8 +55,8 @@ impl FormatTemplate {
         })
     }
 
-    /// Checks that the placeholders name parameters of the function, or constants. The compiler would also report them, but it
-    /// would suggest replacing the whole template.
+    /// Checks that the placeholders name parameters of the function, or constants. The compiler
+    /// would also report them, but it would suggest replacing the whole template.
     pub(crate) fn check(&self, parameters: &[Ident]) -> Result<()> {
         for value in &self.values {
             let root = value.clone().into_iter().next();

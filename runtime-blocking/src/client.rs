@@ -59,7 +59,8 @@ impl SharedClient {
         })
     }
 
-    /// Checks whether this thread may wait. Every method that waits calls this first, before it locks a mutex.
+    /// Checks whether this thread may wait. Every method that waits calls this first, before it
+    /// locks a mutex.
     pub(crate) fn check_may_wait(&self) -> Result<(), Error> {
         if self.is_forked() {
             let process = self.owner.id();
@@ -88,7 +89,8 @@ impl SharedClient {
         }
     }
 
-    /// Makes a worker thread execute all later commands for a file or a database, so that they do not block an executor.
+    /// Makes a worker thread execute all later commands for a file or a database, so that they do
+    /// not block an executor.
     pub(crate) fn allow_async_callers(&self) {
         if let Some(driver_thread) = self.driver_thread().upgrade() {
             driver_thread
@@ -97,9 +99,11 @@ impl SharedClient {
         }
     }
 
-    /// Makes a request and waits for the reply. If no other request is in flight, this thread reads the reply itself.
+    /// Makes a request and waits for the reply. If no other request is in flight, this thread reads
+    /// the reply itself.
     ///
-    /// In a forked process the first poll refuses the request. No mutex is locked that the driver's thread may have locked before the fork.
+    /// In a forked process the first poll refuses the request. No mutex is locked that the driver's
+    /// thread may have locked before the fork.
     pub(crate) fn wait_for<F: Future>(&self, future: F) -> F::Output {
         self.wait(future, false)
     }
@@ -143,7 +147,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns whether a waiting thread reads instead of the driver. Then no other thread can get the read permit.
+    /// Returns whether a waiting thread reads instead of the driver. Then no other thread can get
+    /// the read permit.
     fn reads_by_itself(client: &SharedClient) -> bool {
         let reader = client.reader.as_ref().unwrap();
         client.wait_for(async { reader.blocking_reader.acquire_read_permit().is_none() })
@@ -171,7 +176,8 @@ mod tests {
         let (locks, client) = SharedClient::start(&config, connect_with).unwrap();
         parker::wait(locks.ready()).unwrap();
         while !reads_by_itself(&client) {}
-        // If the driver has the client's mutex locked during the fork, no thread of the copy can get the read permit. So try several times.
+        // If the driver has the client's mutex locked during the fork, no thread of the copy can
+        // get the read permit. So try several times.
         assert!((0..20).any(|_| !reads_in_a_copy(&client)));
         drop(locks);
         serving.join().unwrap();

@@ -34,7 +34,8 @@ impl Connection {
         connection
     }
 
-    /// Sets the waker that each event of this connection calls. The thread that polls also handles the events, so none is missed.
+    /// Sets the waker that each event of this connection calls. The thread that polls also handles
+    /// the events, so none is missed.
     pub(crate) fn set_waker(&self, waker: &Waker) {
         let mut current = lock(&self.waker);
         if !current.as_ref().is_some_and(|old| old.will_wake(waker)) {
@@ -56,7 +57,8 @@ impl Connection {
     /// Removes a socket that the client no longer uses, so that no thread waits on it.
     pub(crate) fn forget(&self, socket: &Arc<SharedSocket>) {
         let mut open = lock(&self.socket);
-        // Remove it from the poller explicitly, because a forked process may keep the connection open.
+        // Remove it from the poller explicitly, because a forked process may keep the connection
+        // open.
         socket.watch(false, &self.registration);
         open.take_if(|open| Arc::ptr_eq(open, socket));
         drop(open);

@@ -18,8 +18,8 @@ use tenure_client::system::Clock;
 
 const WAKE: Token = Token(0);
 
-/// While callers read the replies themselves, the driver wakes this often to check whether they still do. In this case it may notice the
-/// end of an idle connection this much later.
+/// While callers read the replies themselves, the driver wakes this often to check whether they
+/// still do. In this case it may notice the end of an idle connection this much later.
 pub(crate) const CALLER_CHECK_EVERY: Duration = Duration::from_millis(10);
 
 /// The thread polls the driver's future.
@@ -44,12 +44,14 @@ pub(crate) struct DriverThread {
     pub(crate) clock: Clock,
     connections: Mutex<BTreeMap<Token, Weak<dyn EventReceiver>>>,
     next_token: AtomicUsize,
-    /// Whether the driver polls some connection only after its waker was called, as it does with the nodes of a cluster.
+    /// Whether the driver polls some connection only after its waker was called, as it does with
+    /// the nodes of a cluster.
     depends_on_events: AtomicBool,
     /// Dropped when the thread ends, even if a handle lives on, because it owns file descriptors.
     poller: Mutex<Option<PollerHandle>>,
     state: AtomicU8,
-    /// Whether async code uses the client too. Then a calling thread may belong to an executor, and must not block.
+    /// Whether async code uses the client too. Then a calling thread may belong to an executor, and
+    /// must not block.
     pub(crate) has_async_callers: AtomicBool,
     /// The [alarms](Alarm) that have not fired yet.
     alarms: Mutex<BTreeSet<(Tick, Token)>>,
@@ -81,7 +83,8 @@ pub(crate) struct Registration {
 }
 
 impl Registration {
-    /// Changes the sockets that the driver's thread waits on. `change` gets the token of this connection.
+    /// Changes the sockets that the driver's thread waits on. `change` gets the token of this
+    /// connection.
     pub(crate) fn change_poller(
         &self,
         change: impl FnOnce(&Registry, Token) -> io::Result<()>,
@@ -227,7 +230,8 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Starts the driver's thread. It ends with the driver. Callers may read from the `first` connection themselves.
+/// Starts the driver's thread. It ends with the driver. Callers may read from the `first`
+/// connection themselves.
 pub(crate) fn spawn(
     driver: Driver,
     driver_thread: Arc<DriverThread>,
@@ -260,7 +264,8 @@ fn run(
             .into_iter()
             .for_each(|callback| callback());
         if driver_thread.is_forked() {
-            // A callback has forked the process. This is the only thread of the copy, and the driver belongs to the parent process.
+            // A callback has forked the process. This is the only thread of the copy, and the
+            // driver belongs to the parent process.
             std::mem::forget(driver);
             return;
         }
@@ -284,7 +289,8 @@ fn run(
             if !driver_thread.depends_on_events.load(Ordering::Relaxed) {
                 continue;
             }
-            // Collect the events without sleeping. Otherwise callers that keep waking the thread would keep it from reading.
+            // Collect the events without sleeping. Otherwise callers that keep waking the thread
+            // would keep it from reading.
             timeout = Some(Duration::ZERO);
         }
 
@@ -307,7 +313,8 @@ fn run(
     last.into_iter().flatten().for_each(|callback| callback());
 }
 
-/// Ends the sleep of the driver's thread once, at a given time. That counts as an event of the connection with the same token, if any.
+/// Ends the sleep of the driver's thread once, at a given time. That counts as an event of the
+/// connection with the same token, if any.
 #[derive(Debug)]
 pub(crate) struct Alarm {
     driver_thread: Arc<DriverThread>,

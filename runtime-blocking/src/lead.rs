@@ -14,20 +14,26 @@ use crate::parker;
 const CHECK_STOP_EVERY: Duration = Duration::from_millis(100);
 
 impl BlockingRequest {
-    /// Runs `work` on this thread whenever this process is the leader. One process does the work, and the others wait to take over.
+    /// Runs `work` on this thread whenever this process is the leader. One process does the work,
+    /// and the others wait to take over.
     ///
-    /// The leader is the process that holds the lock. This method waits for the lock without a limit, runs `work`, and releases the lock
-    /// when `work` returns, so that the next process becomes the leader at once.
+    /// The leader is the process that holds the lock. This method waits for the lock without a
+    /// limit, runs `work`, and releases the lock when `work` returns, so that the next process
+    /// becomes the leader at once.
     ///
-    /// A thread cannot be cancelled. Therefore `work` must [check](tenure_client::Held::check) the lock before each step that must not
-    /// overlap with the work of another leader, and return when the lock is lost. Then this process waits again to become the leader.
+    /// A thread cannot be cancelled. Therefore `work` must [check](tenure_client::Held::check) the
+    /// lock before each step that must not overlap with the work of another leader, and return when
+    /// the lock is lost. Then this process waits again to become the leader.
     ///
-    /// While the thread waits, it calls `stop` ten times a second. If `stop` returns `true`, the method returns. To shut down a leader, let
-    /// `work` read the same flag, finish, and return. The process remains the leader until then. When the client
-    /// [drains](crate::BlockingLocks::drain), `work` sees its lock as lost, and this method returns `None`.
+    /// While the thread waits, it calls `stop` ten times a second. If `stop` returns `true`, the
+    /// method returns. To shut down a leader, let `work` read the same flag, finish, and return.
+    /// The process remains the leader until then. When the client
+    /// [drains](crate::BlockingLocks::drain), `work` sees its lock as lost, and this method returns
+    /// `None`.
     ///
-    /// The [`fence`](tenure_client::Held::fence) of the lock is the number of the leader's term. It is higher than that of all earlier
-    /// terms. Any process can find out who the leader is with [`BlockingLocks::inspect`](crate::BlockingLocks::inspect).
+    /// The [`fence`](tenure_client::Held::fence) of the lock is the number of the leader's term. It
+    /// is higher than that of all earlier terms. Any process can find out who the leader is with
+    /// [`BlockingLocks::inspect`](crate::BlockingLocks::inspect).
     ///
     /// ```
     /// use std::sync::atomic::{AtomicBool, Ordering};
@@ -46,12 +52,13 @@ impl BlockingRequest {
     /// # Ok(()) }
     /// ```
     ///
-    /// Returns the result of `work`, or `None` if `stop` returned `true` first. If the lock was lost before `work` returned, its result is
-    /// dropped, and this process waits again to become the leader.
+    /// Returns the result of `work`, or `None` if `stop` returned `true` first. If the lock was
+    /// lost before `work` returned, its result is dropped, and this process waits again to become
+    /// the leader.
     ///
     /// # Errors
-    /// Errors that waiting cannot fix: [`Error::Denied`], [`Error::Misconfigured`], [`Error::Protocol`], [`Error::Closed`],
-    /// [`Error::Forked`].
+    /// Errors that waiting cannot fix: [`Error::Denied`], [`Error::Misconfigured`],
+    /// [`Error::Protocol`], [`Error::Closed`], [`Error::Forked`].
     pub fn lead<T>(
         self,
         stop: impl Fn() -> bool,

@@ -1,4 +1,5 @@
-//! Tenure without `async`, for programs that use threads. It has the same methods as the asynchronous client.
+//! Tenure without `async`, for programs that use threads. It has the same methods as the
+//! asynchronous client.
 //!
 //! ```
 //! use std::time::Duration;
@@ -25,22 +26,25 @@
 //!
 //! # Threads
 //!
-//! Each client has one background thread, `tenure-driver`. It connects, renews locks, keeps the time and reconnects. It ends when the last
-//! handle is dropped, or after [`BlockingLocks::close`]. A second thread, `tenure-resolve`, exists while a host name is resolved, because
-//! the system may take long for that.
+//! Each client has one background thread, `tenure-driver`. It connects, renews locks, keeps the
+//! time and reconnects. It ends when the last handle is dropped, or after [`BlockingLocks::close`].
+//! A second thread, `tenure-resolve`, exists while a host name is resolved, because the system may
+//! take long for that.
 //!
-//! Any number of threads can share a client and its connection. On Unix, a thread whose request is the only one in flight reads the reply
-//! itself. Otherwise the driver's thread reads it.
+//! Any number of threads can share a client and its connection. On Unix, a thread whose request is
+//! the only one in flight reads the reply itself. Otherwise the driver's thread reads it.
 //!
 //! # Forks
 //!
-//! A client works only in the process that created it. In a forked process every request fails with [`Error::Forked`], locks count as not
-//! held, and nothing is sent, not even by a drop. Connect again there. A future of `into_async` that was polled before the fork returns
-//! this error when it is polled again, but nothing wakes its task there.
+//! A client works only in the process that created it. In a forked process every request fails with
+//! [`Error::Forked`], locks count as not held, and nothing is sent, not even by a drop. Connect
+//! again there. A future of `into_async` that was polled before the fork returns this error when it
+//! is polled again, but nothing wakes its task there.
 //!
 //! # Time
 //!
-//! Times come from the clock of the standard library, plus the time for which the machine was suspended. All runtimes of Tenure do this.
+//! Times come from the clock of the standard library, plus the time for which the machine was
+//! suspended. All runtimes of Tenure do this.
 
 // Rustdoc lists methods in the order of their modules, so the main ones come first.
 mod locks;
@@ -84,12 +88,14 @@ pub use compat::*;
 
 /// Connects to the server that `url` names.
 ///
-/// The scheme is `redis://`, `valkey://` or `redis+unix://`, or, with the feature `tls`, `rediss://` or `valkeys://`. The URL may contain a
-/// user, a password, a database and parameters: see [`Config::from_url`].
+/// The scheme is `redis://`, `valkey://` or `redis+unix://`, or, with the feature `tls`,
+/// `rediss://` or `valkeys://`. The URL may contain a user, a password, a database and parameters:
+/// see [`Config::from_url`].
 ///
 /// # Errors
-/// The reason why the first attempt to connect failed: [`Error::Unavailable`], [`Error::Denied`], [`Error::Protocol`] or
-/// [`Error::Misconfigured`]. `Misconfigured` is also the error for a malformed URL, and for a system that cannot start a thread.
+/// The reason why the first attempt to connect failed: [`Error::Unavailable`], [`Error::Denied`],
+/// [`Error::Protocol`] or [`Error::Misconfigured`]. `Misconfigured` is also the error for a
+/// malformed URL, and for a system that cannot start a thread.
 ///
 /// ```no_run
 /// # fn main() -> Result<(), tenure_blocking::Error> {
@@ -123,9 +129,11 @@ pub fn connect_config(config: &Config) -> Result<BlockingLocks, Error> {
     Ok(locks)
 }
 
-/// Creates a client without waiting for the server. Use it in programs that must start even if the server is down.
+/// Creates a client without waiting for the server. Use it in programs that must start even if the
+/// server is down.
 ///
-/// Requests wait for the server as long as their options allow. [`BlockingLocks::ready`] reports whether it has been reached.
+/// Requests wait for the server as long as their options allow. [`BlockingLocks::ready`] reports
+/// whether it has been reached.
 ///
 /// # Errors
 /// [`Error::Misconfigured`] if a setting is invalid, or if the system cannot start a thread.
@@ -145,7 +153,8 @@ pub fn connect_lazily(config: &Config) -> Result<BlockingLocks, Error> {
     open_with(config, tenure_client::runtime::connect_with)
 }
 
-/// Creates a client for a store of another crate, such as `tenure-sqlite`. Does not wait for the store.
+/// Creates a client for a store of another crate, such as `tenure-sqlite`. Does not wait for the
+/// store.
 ///
 /// `open` is the function with which that crate opens its store, such as `tenure_sqlite::open`.
 ///
@@ -170,8 +179,8 @@ pub fn open_with(
     BlockingLocks::start(config, open)
 }
 
-/// Creates locks in the memory of this process, for tests and for programs that have no server yet. Each call creates a separate store,
-/// which the clones share.
+/// Creates locks in the memory of this process, for tests and for programs that have no server yet.
+/// Each call creates a separate store, which the clones share.
 ///
 /// # Panics
 /// If the system cannot start a thread or has no entropy.
@@ -196,7 +205,8 @@ pub fn memory() -> BlockingLocks {
 /// Creates locks in memory, like [`memory`], with these settings.
 ///
 /// # Errors
-/// [`Error::Misconfigured`] if the prefix, the label or a default is invalid, or if the system cannot start a thread.
+/// [`Error::Misconfigured`] if the prefix, the label or a default is invalid, or if the system
+/// cannot start a thread.
 ///
 /// ```
 /// # fn main() -> Result<(), tenure_blocking::Error> {

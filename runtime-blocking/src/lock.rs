@@ -14,16 +14,20 @@ use crate::parker;
 
 /// A lock that is held until it is released, dropped or lost.
 ///
-/// Dropping the guard releases the lock, also during a panic. The command is sent at once if the socket accepts it, and by the driver
-/// otherwise. The drop does not wait for the reply, unless the guard is the last handle of its client. Then it may block, as described at
+/// Dropping the guard releases the lock, also during a panic. The command is sent at once if the
+/// socket accepts it, and by the driver otherwise. The drop does not wait for the reply, unless the
+/// guard is the last handle of its client. Then it may block, as described at
 /// [`BlockingLocks`](crate::BlockingLocks).
 ///
-/// If the store is a file or a database, the thread that drops the guard executes the release. This takes at most the reply timeout.
+/// If the store is a file or a database, the thread that drops the guard executes the release. This
+/// takes at most the reply timeout.
 ///
-/// Rust does not drop statics. If the `BlockingLocks` are in a static, [close](crate::BlockingLocks::close) them before the process ends,
-/// so that all releases reach the server.
+/// Rust does not drop statics. If the `BlockingLocks` are in a static,
+/// [close](crate::BlockingLocks::close) them before the process ends, so that all releases reach
+/// the server.
 ///
-/// The guard dereferences to [`BlockingHeld`], a read-only view that can be cloned and sent to other threads.
+/// The guard dereferences to [`BlockingHeld`], a read-only view that can be cloned and sent to
+/// other threads.
 ///
 /// ```
 /// use std::time::Duration;
@@ -47,7 +51,8 @@ use crate::parker;
 pub struct BlockingLock {
     guard: tenure_client::Lock,
     held: BlockingHeld,
-    /// Dropped after the guard, so that the callbacks still run if the drop of the guard detects a loss.
+    /// Dropped after the guard, so that the callbacks still run if the drop of the guard detects a
+    /// loss.
     watches: Callbacks,
 }
 
@@ -60,8 +65,8 @@ impl BlockingLock {
         }
     }
 
-    /// Wraps a lock of an asynchronous client. The runtime of that client still drives it, so do not block a thread that this runtime
-    /// needs.
+    /// Wraps a lock of an asynchronous client. The runtime of that client still drives it, so do
+    /// not block a thread that this runtime needs.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), tenure_blocking::Error> {
@@ -75,7 +80,8 @@ impl BlockingLock {
         BlockingLock::new(lock, SharedClient::driven_elsewhere())
     }
 
-    /// Returns the same lock with an asynchronous API. Discards the callbacks of [`on_lost`](BlockingLock::on_lost).
+    /// Returns the same lock with an asynchronous API. Discards the callbacks of
+    /// [`on_lost`](BlockingLock::on_lost).
     ///
     /// ```
     /// # fn main() -> Result<(), tenure_blocking::Error> {
@@ -99,18 +105,20 @@ impl BlockingLock {
     /// # Errors
     /// - [`Error::Lost`]: the lock was lost before, with the cause.
     /// - [`Error::Forked`]: this is a forked process, where nothing is released.
-    /// - [`Error::Misconfigured`]: this is a callback on the driver's thread, which cannot wait. The lock is released, but the reply is not
-    ///   known.
+    /// - [`Error::Misconfigured`]: this is a callback on the driver's thread, which cannot wait.
+    ///   The lock is released, but the reply is not known.
     pub fn release(self) -> Result<Released, Error> {
         let BlockingLock { guard, held, .. } = self;
         held.client.check_may_wait()?;
         held.client.wait_for(guard.release())
     }
 
-    /// Releases the lock and ignores its [minimum hold time](crate::LockOptions::min_hold). Call this only if no work was done under the
-    /// lock, so that another client can do the work at once.
+    /// Releases the lock and ignores its [minimum hold time](crate::LockOptions::min_hold). Call
+    /// this only if no work was done under the lock, so that another client can do the work at
+    /// once.
     ///
-    /// This method does not report whether the release succeeded. Close the client before the process exits, to complete the release.
+    /// This method does not report whether the release succeeded. Close the client before the
+    /// process exits, to complete the release.
     pub fn release_unused(self) {
         self.guard.release_unused();
     }
@@ -121,19 +129,22 @@ impl BlockingLock {
         held.client.wait_for(guard.finish(result))
     }
 
-    /// Stops renewing the lock without releasing it. Nobody else can acquire it until its lease ends.
+    /// Stops renewing the lock without releasing it. Nobody else can acquire it until its lease
+    /// ends.
     pub fn abandon(self) {
         self.guard.abandon();
     }
 
-    /// Calls `callback` once if the lock is lost before it is released, dropped or abandoned. If the lock is already lost, calls it at
-    /// once.
+    /// Calls `callback` once if the lock is lost before it is released, dropped or abandoned. If
+    /// the lock is already lost, calls it at once.
     ///
-    /// The callback runs on the driver's thread. Keep it short, because no lock is renewed in the meantime. It may use the client, but a
-    /// method that would wait returns an error instead. If it panics, nothing else is affected.
+    /// The callback runs on the driver's thread. Keep it short, because no lock is renewed in the
+    /// meantime. It may use the client, but a method that would wait returns an error instead. If
+    /// it panics, nothing else is affected.
     ///
-    /// If the lock comes from [`from_async`](BlockingLock::from_async), the callback runs on whichever thread detects the loss. In a forked
-    /// process the lock counts as lost, and the callback runs at once.
+    /// If the lock comes from [`from_async`](BlockingLock::from_async), the callback runs on
+    /// whichever thread detects the loss. In a forked process the lock counts as lost, and the
+    /// callback runs at once.
     ///
     /// ```
     /// use std::sync::Arc;
@@ -166,8 +177,9 @@ impl Deref for BlockingLock {
     }
 }
 
-/// A read-only view of a lock. It is cheap to clone, and remains valid after the lock has ended. It dereferences to
-/// [`tenure_client::Held`], whose methods `is_held`, `check`, `remaining` and `stop_window` never wait.
+/// A read-only view of a lock. It is cheap to clone, and remains valid after the lock has ended. It
+/// dereferences to [`tenure_client::Held`], whose methods `is_held`, `check`, `remaining` and
+/// `stop_window` never wait.
 ///
 /// ```
 /// # fn main() -> Result<(), tenure_blocking::Error> {
@@ -189,19 +201,22 @@ impl BlockingHeld {
         BlockingHeld { inner, client }
     }
 
-    /// Waits until the lock is lost, but at most for `limit`. Returns `None` if it was not lost in this time. A released lock does not
-    /// count as lost.
+    /// Waits until the lock is lost, but at most for `limit`. Returns `None` if it was not lost in
+    /// this time. A released lock does not count as lost.
     ///
-    /// A loss is reported when no renewal has been confirmed in time. At that moment the server still keeps the lock for a while, so that
-    /// the work can stop. There is no such time if somebody deletes or replaces the key: see [`tenure_client::Held::lost`].
+    /// A loss is reported when no renewal has been confirmed in time. At that moment the server
+    /// still keeps the lock for a while, so that the work can stop. There is no such time if
+    /// somebody deletes or replaces the key: see [`tenure_client::Held::lost`].
     ///
-    /// In a callback on the driver's thread, this method does not wait. In a forked process the lock counts as lost.
+    /// In a callback on the driver's thread, this method does not wait. In a forked process the
+    /// lock counts as lost.
     pub fn lost_timeout(&self, limit: Duration) -> Option<Lost> {
         wait_for_loss(self.inner.lost(), limit)
     }
 
-    /// Waits until the lock is lost. If the lock is released or abandoned instead, this method never returns. Use it in a thread that does
-    /// nothing else, such as one that ends the process after a loss.
+    /// Waits until the lock is lost. If the lock is released or abandoned instead, this method
+    /// never returns. Use it in a thread that does nothing else, such as one that ends the process
+    /// after a loss.
     ///
     /// # Errors
     /// [`Error::Misconfigured`] in a callback on the driver's thread.
@@ -227,14 +242,16 @@ impl BlockingHeld {
 
     /// Returns the same view with an asynchronous API.
     ///
-    /// With a file or a database, `renew_now` of this view can still block the calling thread. To prevent that, call
-    /// [`BlockingLocks::into_async`](crate::BlockingLocks::into_async) on the client first.
+    /// With a file or a database, `renew_now` of this view can still block the calling thread. To
+    /// prevent that, call [`BlockingLocks::into_async`](crate::BlockingLocks::into_async) on the
+    /// client first.
     pub fn into_async(self) -> tenure_client::Held {
         self.inner
     }
 }
 
-/// Waits for `lost`, but at most for `limit`. The driver's thread does not wait, because that would stop all renewals.
+/// Waits for `lost`, but at most for `limit`. The driver's thread does not wait, because that would
+/// stop all renewals.
 pub(crate) fn wait_for_loss<F: Future>(lost: F, limit: Duration) -> Option<F::Output> {
     let limit = if on_driver_thread() {
         Duration::ZERO

@@ -12,8 +12,8 @@ use crate::lock::{BlockingHeld, BlockingLock, wait_for_loss};
 use crate::locks::BlockingLocks;
 
 impl BlockingLocks {
-    /// Acquires the locks with all these names, or none of them. Waits as long as the default options allow. See
-    /// [`lock_all`](BlockingLocks::lock_all).
+    /// Acquires the locks with all these names, or none of them. Waits as long as the default
+    /// options allow. See [`lock_all`](BlockingLocks::lock_all).
     ///
     /// ```
     /// # fn main() -> Result<(), tenure_blocking::Error> {
@@ -33,10 +33,12 @@ impl BlockingLocks {
         self.lock_all(names).acquire()
     }
 
-    /// Creates a request for the locks with all these names. Duplicate names count once. Set its options, then call
-    /// [`acquire`](BlockingRequestAll::acquire) or [`try_acquire`](BlockingRequestAll::try_acquire).
+    /// Creates a request for the locks with all these names. Duplicate names count once. Set its
+    /// options, then call [`acquire`](BlockingRequestAll::acquire) or
+    /// [`try_acquire`](BlockingRequestAll::try_acquire).
     ///
-    /// Requests whose names overlap cannot deadlock, because all of them acquire the locks in the same order.
+    /// Requests whose names overlap cannot deadlock, because all of them acquire the locks in the
+    /// same order.
     pub fn lock_all(&self, names: impl IntoIterator<Item: AsRef<[u8]>>) -> BlockingRequestAll {
         let (inner, client) = self.parts();
         BlockingRequestAll {
@@ -61,11 +63,12 @@ impl BlockingRequestAll {
         self
     }
 
-    /// Waits for all locks, as long as the options allow. The limit applies to all of them together. See
-    /// [`tenure_client::RequestAll::acquire`].
+    /// Waits for all locks, as long as the options allow. The limit applies to all of them
+    /// together. See [`tenure_client::RequestAll::acquire`].
     ///
     /// # Errors
-    /// Same as [`BlockingRequest::acquire`](crate::BlockingRequest::acquire). After an error, none of the locks is held.
+    /// Same as [`BlockingRequest::acquire`](crate::BlockingRequest::acquire). After an error, none
+    /// of the locks is held.
     pub fn acquire(self) -> Result<BlockingLockSet, Error> {
         let BlockingRequestAll { inner, client } = self;
         client.check_may_wait()?;
@@ -85,8 +88,8 @@ impl BlockingRequestAll {
         Ok(attempt.map(|inner| BlockingLockSet { inner, client }))
     }
 
-    /// Acquires all locks, runs `work`, and releases them. `work` gets a view of each lock, sorted by name. Everything else is as in
-    /// [`BlockingRequest::run`](crate::BlockingRequest::run).
+    /// Acquires all locks, runs `work`, and releases them. `work` gets a view of each lock, sorted
+    /// by name. Everything else is as in [`BlockingRequest::run`](crate::BlockingRequest::run).
     ///
     /// # Errors
     /// Same as [`BlockingRequest::run`](crate::BlockingRequest::run).
@@ -105,7 +108,8 @@ impl BlockingRequestAll {
         RunError::flatten(self.run(work))
     }
 
-    /// Like [`run_fallible`](BlockingRequestAll::run_fallible), but returns `None` at once if any lock is taken.
+    /// Like [`run_fallible`](BlockingRequestAll::run_fallible), but returns `None` at once if any
+    /// lock is taken.
     ///
     /// # Errors
     /// Same as [`BlockingRequest::run_fallible`](crate::BlockingRequest::run_fallible).
@@ -134,10 +138,12 @@ impl BlockingRequestAll {
     }
 }
 
-/// Several locks that are held until they are released, dropped or lost. Dropping the set releases all of them.
+/// Several locks that are held until they are released, dropped or lost. Dropping the set releases
+/// all of them.
 ///
-/// If one lock is lost, the others stay held until they are released, because the work may need them to clean up. The set dereferences to
-/// [`tenure_client::LockSet`], whose methods `is_held`, `check` and `get` never wait.
+/// If one lock is lost, the others stay held until they are released, because the work may need
+/// them to clean up. The set dereferences to [`tenure_client::LockSet`], whose methods `is_held`,
+/// `check` and `get` never wait.
 #[derive(Debug)]
 #[must_use = "the locks are released at once; to hold them, write `let locks = ..` or `let _locks = ..`, not `let _ = ..`"]
 pub struct BlockingLockSet {
@@ -146,8 +152,9 @@ pub struct BlockingLockSet {
 }
 
 impl BlockingLockSet {
-    /// Waits until one of the locks is lost, but at most for `limit`. Returns that lock and the cause, or `None` if no lock was lost in
-    /// this time. In a callback on the driver's thread, this method does not wait.
+    /// Waits until one of the locks is lost, but at most for `limit`. Returns that lock and the
+    /// cause, or `None` if no lock was lost in this time. In a callback on the driver's thread,
+    /// this method does not wait.
     pub fn lost_timeout(&self, limit: Duration) -> Option<(Held, Lost)> {
         wait_for_loss(self.inner.lost(), limit)
     }
@@ -155,8 +162,8 @@ impl BlockingLockSet {
     /// Releases all locks, and waits for the replies.
     ///
     /// # Errors
-    /// Same as [`BlockingLock::release`](crate::BlockingLock::release), for the first lock that was lost. The other locks are released
-    /// anyway.
+    /// Same as [`BlockingLock::release`](crate::BlockingLock::release), for the first lock that was
+    /// lost. The other locks are released anyway.
     pub fn release(self) -> Result<(), Error> {
         self.client.check_may_wait()?;
         self.client.wait_for(self.inner.release())

@@ -17,9 +17,11 @@ use crate::runtime::BlockingRuntime;
 
 /// Creates locks. It is cheap to clone, and any number of threads can share it.
 ///
-/// Each clone, each [`BlockingLock`] and each [`BlockingHeld`] is a handle of the client. Dropping the last handle blocks until the server
-/// has confirmed the releases in progress, because the process may end right afterwards. It gives up after 1 s without a reply, and after 5
-/// s in any case. If another thread keeps a handle until the process exits, call [`close`](BlockingLocks::close) to wait for the releases.
+/// Each clone, each [`BlockingLock`] and each [`BlockingHeld`] is a handle of the client. Dropping
+/// the last handle blocks until the server has confirmed the releases in progress, because the
+/// process may end right afterwards. It gives up after 1 s without a reply, and after 5 s in any
+/// case. If another thread keeps a handle until the process exits, call
+/// [`close`](BlockingLocks::close) to wait for the releases.
 ///
 /// ```
 /// # fn main() -> Result<(), tenure_blocking::Error> {
@@ -46,8 +48,8 @@ impl BlockingLocks {
         Ok(BlockingLocks { inner, client })
     }
 
-    /// Wraps asynchronous locks for code that blocks. The runtime that created them still drives them, so do not block a thread that this
-    /// runtime needs.
+    /// Wraps asynchronous locks for code that blocks. The runtime that created them still drives
+    /// them, so do not block a thread that this runtime needs.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), tenure_blocking::Error> {
@@ -65,7 +67,8 @@ impl BlockingLocks {
         }
     }
 
-    /// Returns the same locks with an asynchronous API, for any executor. The thread of this client drives them.
+    /// Returns the same locks with an asynchronous API, for any executor. The thread of this client
+    /// drives them.
     ///
     /// ```
     /// # fn main() -> Result<(), tenure_blocking::Error> {
@@ -83,7 +86,8 @@ impl BlockingLocks {
         (&self.inner, &self.client)
     }
 
-    /// Makes one attempt, without waiting for the lock. If another client holds it, returns [`Attempt::Held`], which is not an error.
+    /// Makes one attempt, without waiting for the lock. If another client holds it, returns
+    /// [`Attempt::Held`], which is not an error.
     ///
     /// ```
     /// # fn main() -> Result<(), tenure_blocking::Error> {
@@ -101,7 +105,8 @@ impl BlockingLocks {
 
     /// Waits for the lock. There is no limit, unless the default options of the client set one.
     ///
-    /// Locks are not reentrant. If a thread holds a lock and acquires it again, it waits for itself.
+    /// Locks are not reentrant. If a thread holds a lock and acquires it again, it waits for
+    /// itself.
     ///
     /// # Errors
     /// Same as [`BlockingRequest::acquire`].
@@ -109,8 +114,8 @@ impl BlockingLocks {
         self.lock(name).acquire()
     }
 
-    /// Creates a request for the lock with this name, which has 1 to 1,024 bytes. Set its options, then call a method such as
-    /// [`acquire`](BlockingRequest::acquire).
+    /// Creates a request for the lock with this name, which has 1 to 1,024 bytes. Set its options,
+    /// then call a method such as [`acquire`](BlockingRequest::acquire).
     pub fn lock(&self, name: impl AsRef<[u8]>) -> BlockingRequest {
         BlockingRequest {
             inner: self.inner.lock(name),
@@ -118,7 +123,8 @@ impl BlockingLocks {
         }
     }
 
-    /// Returns who holds the lock, since when, and for how much longer. Does not change the lock. `None` if nobody holds it.
+    /// Returns who holds the lock, since when, and for how much longer. Does not change the lock.
+    /// `None` if nobody holds it.
     ///
     /// ```
     /// # fn main() -> Result<(), tenure_blocking::Error> {
@@ -137,8 +143,8 @@ impl BlockingLocks {
         self.client.wait_for(self.inner.inspect(name))
     }
 
-    /// Returns the names of held locks that begin with `start`, and their holders. An empty `start` matches all names. The list has at most
-    /// 10,000 names.
+    /// Returns the names of held locks that begin with `start`, and their holders. An empty `start`
+    /// matches all names. The list has at most 10,000 names.
     ///
     /// ```
     /// # fn main() -> Result<(), tenure_blocking::Error> {
@@ -178,7 +184,8 @@ impl BlockingLocks {
 
     /// Releases the lock, no matter who holds it. `None` if it was free.
     ///
-    /// The holder is notified, but its work continues until then: see [`tenure_client::Locks::force_release`].
+    /// The holder is notified, but its work continues until then: see
+    /// [`tenure_client::Locks::force_release`].
     ///
     /// ```
     /// # fn main() -> Result<(), tenure_blocking::Error> {
@@ -190,14 +197,15 @@ impl BlockingLocks {
     /// ```
     ///
     /// # Errors
-    /// Same as [`tenure_client::Locks::force_release`], including [`Error::OutcomeUnknown`], and [`Error::Forked`].
+    /// Same as [`tenure_client::Locks::force_release`], including [`Error::OutcomeUnknown`], and
+    /// [`Error::Forked`].
     pub fn force_release(&self, name: impl AsRef<[u8]>) -> Result<Option<Removed>, Error> {
         self.client.check_may_wait()?;
         self.client.wait_for(self.inner.force_release(name))
     }
 
-    /// Releases the lock if it is still held with this token. `None` if it is free or has another holder. See
-    /// [`tenure_client::Locks::release_by_token`].
+    /// Releases the lock if it is still held with this token. `None` if it is free or has another
+    /// holder. See [`tenure_client::Locks::release_by_token`].
     ///
     /// ```
     /// # fn main() -> Result<(), tenure_blocking::Error> {
@@ -220,7 +228,8 @@ impl BlockingLocks {
             .wait_for(self.inner.release_by_token(name, token))
     }
 
-    /// Returns what the server reports about itself: version, memory, persistence, replication, clock.
+    /// Returns what the server reports about itself: version, memory, persistence, replication,
+    /// clock.
     ///
     /// ```
     /// # fn main() -> Result<(), tenure_blocking::Error> {
@@ -246,7 +255,8 @@ impl BlockingLocks {
     /// Waits until the client has connected, or the first attempt to connect has failed.
     ///
     /// # Errors
-    /// The reason why the first attempt failed. The driver keeps trying. Once it has connected, this method succeeds.
+    /// The reason why the first attempt failed. The driver keeps trying. Once it has connected,
+    /// this method succeeds.
     pub fn ready(&self) -> Result<(), Error> {
         self.client.check_may_wait()?;
         parker::wait(self.inner.ready())
@@ -261,8 +271,8 @@ impl BlockingLocks {
         parker::wait(self.inner.health())
     }
 
-    /// Refuses new and waiting requests, gives the holders up to `limit` to finish, and closes the client. See
-    /// [`tenure_client::Locks::drain`].
+    /// Refuses new and waiting requests, gives the holders up to `limit` to finish, and closes the
+    /// client. See [`tenure_client::Locks::drain`].
     ///
     /// # Errors
     /// Fails in a callback on the driver's thread and in a forked process, where it cannot wait.
@@ -271,12 +281,13 @@ impl BlockingLocks {
         Ok(parker::wait(self.inner.drain(limit)))
     }
 
-    /// Closes this client and all its clones. New and waiting requests fail with [`Error::Closed`]. Locks that are still held are reported
-    /// as lost, so that their work stops.
+    /// Closes this client and all its clones. New and waiting requests fail with [`Error::Closed`].
+    /// Locks that are still held are reported as lost, so that their work stops.
     ///
-    /// Returns once the server has confirmed every release, or the lease has expired. This takes up to one lease, 30 s by default, if the
-    /// server does not answer or a guard is not dropped: see [`close_within`](BlockingLocks::close_within). In a callback on the driver's
-    /// thread and in a forked process, it does not wait.
+    /// Returns once the server has confirmed every release, or the lease has expired. This takes up
+    /// to one lease, 30 s by default, if the server does not answer or a guard is not dropped: see
+    /// [`close_within`](BlockingLocks::close_within). In a callback on the driver's thread and in a
+    /// forked process, it does not wait.
     ///
     /// ```
     /// # fn main() -> Result<(), tenure_blocking::Error> {
@@ -295,9 +306,10 @@ impl BlockingLocks {
 
     /// Closes this client like [`close`](BlockingLocks::close), but waits at most for `limit`.
     ///
-    /// Returns whether everything was released in time. If not, the server keeps the remaining locks until their leases expire. While the
-    /// process lives, the client still tries to release them in the background. In a callback on the driver's thread and in a forked
-    /// process, it does not wait, and returns `false`.
+    /// Returns whether everything was released in time. If not, the server keeps the remaining
+    /// locks until their leases expire. While the process lives, the client still tries to release
+    /// them in the background. In a callback on the driver's thread and in a forked process, it
+    /// does not wait, and returns `false`.
     ///
     /// ```
     /// # fn main() -> Result<(), tenure_blocking::Error> {
@@ -307,15 +319,17 @@ impl BlockingLocks {
     /// # Ok(()) }
     /// ```
     ///
-    /// With a file or a database, this thread may execute a command itself. A store that hangs can then delay it by one reply timeout.
+    /// With a file or a database, this thread may execute a command itself. A store that hangs can
+    /// then delay it by one reply timeout.
     pub fn close_within(&self, limit: Duration) -> bool {
         let closing = self.inner.close_within(limit);
         self.client.check_may_wait().is_ok() && parker::wait(closing)
     }
 }
 
-/// A request for one lock. Set its options, then call [`acquire`](BlockingRequest::acquire), [`try_acquire`](BlockingRequest::try_acquire),
-/// [`run`](BlockingRequest::run) or [`lead`](BlockingRequest::lead).
+/// A request for one lock. Set its options, then call [`acquire`](BlockingRequest::acquire),
+/// [`try_acquire`](BlockingRequest::try_acquire), [`run`](BlockingRequest::run) or
+/// [`lead`](BlockingRequest::lead).
 ///
 /// ```
 /// use std::time::Duration;
@@ -351,8 +365,8 @@ impl BlockingRequest {
     /// # Errors
     /// - [`Error::TimedOut`]: another client still held the lock at the end of the wait.
     /// - [`Error::Unavailable`]: the server could not be used until the end of the wait.
-    /// - [`Error::Denied`], [`Error::Misconfigured`], [`Error::Protocol`], [`Error::Closed`], [`Error::Forked`]: returned at once, because
-    ///   waiting would not help.
+    /// - [`Error::Denied`], [`Error::Misconfigured`], [`Error::Protocol`],
+    ///   [`Error::Closed`], [`Error::Forked`]: returned at once, because waiting would not help.
     pub fn acquire(self) -> Result<BlockingLock, Error> {
         let BlockingRequest { inner, client } = self;
         client.check_may_wait()?;
@@ -360,11 +374,12 @@ impl BlockingRequest {
         Ok(BlockingLock::new(lock, client))
     }
 
-    /// Makes exactly one attempt, even if the options allow a wait. If the server does not answer, it fails after the connect timeout plus
-    /// the reply timeout, 10 s by default.
+    /// Makes exactly one attempt, even if the options allow a wait. If the server does not answer,
+    /// it fails after the connect timeout plus the reply timeout, 10 s by default.
     ///
     /// # Errors
-    /// Same as [`acquire`](BlockingRequest::acquire), except `TimedOut`. If the lock is taken, the result is [`Attempt::Held`].
+    /// Same as [`acquire`](BlockingRequest::acquire), except `TimedOut`. If the lock is taken, the
+    /// result is [`Attempt::Held`].
     pub fn try_acquire(self) -> Result<Attempt<BlockingLock>, Error> {
         let BlockingRequest { inner, client } = self;
         client.check_may_wait()?;
@@ -374,8 +389,9 @@ impl BlockingRequest {
 
     /// Acquires the lock, runs `work` on this thread, and releases the lock.
     ///
-    /// A thread cannot be cancelled. Therefore `work` gets a view of the lock, and must check it before each step that must not overlap
-    /// with the work of another holder. If `work` panics, the lock is released and the panic continues. If `work` returns a `Result`, write
+    /// A thread cannot be cancelled. Therefore `work` gets a view of the lock, and must check it
+    /// before each step that must not overlap with the work of another holder. If `work` panics,
+    /// the lock is released and the panic continues. If `work` returns a `Result`, write
     /// `run(..)??`, or use [`run_fallible`](BlockingRequest::run_fallible).
     ///
     /// ```
@@ -394,12 +410,12 @@ impl BlockingRequest {
     /// # Ok(()) }
     /// ```
     ///
-    /// `Ok` means that the lock was held until the work had finished. Before it returns, `run` waits up to 1 s for the server to confirm
-    /// the release.
+    /// `Ok` means that the lock was held until the work had finished. Before it returns, `run`
+    /// waits up to 1 s for the server to confirm the release.
     ///
     /// # Errors
-    /// [`RunError`] says whether the work never started, or finished after the lock was lost. In the second case it contains the result.
-    /// `?` converts it to an [`Error`].
+    /// [`RunError`] says whether the work never started, or finished after the lock was lost. In
+    /// the second case it contains the result. `?` converts it to an [`Error`].
     pub fn run<T>(self, work: impl FnOnce(BlockingHeld) -> T) -> Result<T, RunError<T>> {
         // If the work panics, the guard is dropped, which releases the lock.
         let lock = self.acquire().map_err(RunError::NotStarted)?;
@@ -418,7 +434,8 @@ impl BlockingRequest {
         RunError::flatten(self.run(work))
     }
 
-    /// Makes one attempt to acquire the lock, and runs `work` under it. If the lock is taken, returns `None` at once.
+    /// Makes one attempt to acquire the lock, and runs `work` under it. If the lock is taken,
+    /// returns `None` at once.
     ///
     /// # Errors
     /// Same as [`run_fallible`](BlockingRequest::run_fallible).

@@ -20,7 +20,8 @@ pub(crate) struct Callbacks(Mutex<Vec<Arc<LossCallback>>>);
 
 /// One callback, and the future that reports the loss. It is the waker of that future.
 pub(crate) struct LossCallback {
-    /// The thread that runs the callback. If it has ended, the callback runs on the thread that detects the loss.
+    /// The thread that runs the callback. If it has ended, the callback runs on the thread that
+    /// detects the loss.
     driver_thread: Weak<DriverThread>,
     owner: OwnerProcess,
     state: Mutex<CallbackState>,
@@ -47,8 +48,8 @@ impl Callbacks {
             state: Mutex::new(CallbackState::Woken(lost, callback)),
         });
         if loss_callback.is_lost() {
-            // The lock is already lost, so there is nothing to cancel later. In a forked process, this point is reached without locking a
-            // mutex of the client.
+            // The lock is already lost, so there is nothing to cancel later. In a forked process,
+            // this point is reached without locking a mutex of the client.
             return loss_callback.dispatch();
         }
         let mut list = self.0.lock().unwrap_or_else(PoisonError::into_inner);

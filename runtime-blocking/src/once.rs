@@ -11,7 +11,8 @@ use crate::lock::BlockingHeld;
 use crate::locks::{BlockingLocks, BlockingRequest};
 
 impl BlockingLocks {
-    /// Runs `work` unless it has already succeeded under this name, and returns its result. See [`BlockingRequest::once`].
+    /// Runs `work` unless it has already succeeded under this name, and returns its result. See
+    /// [`BlockingRequest::once`].
     ///
     /// # Errors
     /// Same as [`BlockingRequest::once`].
@@ -54,7 +55,8 @@ impl BlockingLocks {
         client.wait_for_steps(locks.jobs())
     }
 
-    /// Removes the record of `once` under this name, so that the work runs again. Returns whether there was one.
+    /// Removes the record of `once` under this name, so that the work runs again. Returns whether
+    /// there was one.
     ///
     /// # Errors
     /// Same as [`tenure_client::Locks::forget`], and [`Error::Forked`].
@@ -66,10 +68,11 @@ impl BlockingLocks {
 }
 
 impl BlockingRequest {
-    /// Runs `work` on this thread, unless it has already succeeded. Stores its result for `keep`, and returns it to every caller.
-    /// [`tenure_client::once`] says what is promised after a crash.
+    /// Runs `work` on this thread, unless it has already succeeded. Stores its result for `keep`,
+    /// and returns it to every caller. [`tenure_client::once`] says what is promised after a crash.
     ///
-    /// A thread cannot be cancelled, so `work` has to check its lock, as in [`run`](BlockingRequest::run).
+    /// A thread cannot be cancelled, so `work` has to check its lock, as in
+    /// [`run`](BlockingRequest::run).
     ///
     /// **Work that stops early must return `Err`,** as `held.check()?` does. After a time limit or
     /// a drain, an `Ok` is stored as a success. After a loss it is not: the caller gets the value

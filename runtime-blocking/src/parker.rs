@@ -29,8 +29,8 @@ thread_local! {
 pub(crate) struct Parker {
     state: AtomicU8,
     thread: Thread,
-    /// The flag that wakes the thread while it is in `poll(2)`. It belongs to the socket, so it may be gone before the thread ends. The
-    /// mutex is only locked for a moment.
+    /// The flag that wakes the thread while it is in `poll(2)`. It belongs to the socket, so it may
+    /// be gone before the thread ends. The mutex is only locked for a moment.
     #[cfg(unix)]
     wake_flag: std::sync::Mutex<std::sync::Weak<WakeFlag>>,
 }
@@ -53,7 +53,8 @@ impl Parker {
         }
     }
 
-    /// Parks the thread until it is woken, or until the time `until`. If it was woken before, returns at once.
+    /// Parks the thread until it is woken, or until the time `until`. If it was woken before,
+    /// returns at once.
     pub(crate) fn park(&self, until: Option<Instant>) {
         if self.begin(PARKED) {
             // Other code may also unpark this thread, so only the state counts.
@@ -72,7 +73,8 @@ impl Parker {
         self.end();
     }
 
-    /// Waits until the socket is readable or this thread is woken. Returns whether the socket is readable.
+    /// Waits until the socket is readable or this thread is woken. Returns whether the socket is
+    /// readable.
     ///
     /// # Errors
     /// The system cannot wait on the socket.
@@ -168,7 +170,8 @@ pub(crate) fn wait<F: Future>(future: F) -> F::Output {
     }
 }
 
-/// Blocks this thread until the future is ready, or until the time `until`. Polls the future at least once.
+/// Blocks this thread until the future is ready, or until the time `until`. Polls the future at
+/// least once.
 pub(crate) fn wait_until<F: Future>(mut future: Pin<&mut F>, until: Instant) -> Option<F::Output> {
     let parker = Parker::current();
     let waker = Waker::from(Arc::clone(&parker));

@@ -27,8 +27,9 @@ impl Reader {
         }
     }
 
-    /// Makes a request and waits for the reply. The thread waits on the socket while its request is the only one in flight, and is parked
-    /// otherwise. If the future `has_steps`, it makes several requests, one after another.
+    /// Makes a request and waits for the reply. The thread waits on the socket while its request is
+    /// the only one in flight, and is parked otherwise. If the future `has_steps`, it makes several
+    /// requests, one after another.
     pub(crate) fn wait_for<F: Future>(&self, future: F, has_steps: bool) -> F::Output {
         let mut future = pin!(future);
         let parker = Parker::current();
@@ -44,7 +45,8 @@ impl Reader {
             if let Poll::Ready(output) = future.as_mut().poll(&mut cx) {
                 return output;
             }
-            // A request that waits behind a lock of this process has sent nothing, so there is no reply to read.
+            // A request that waits behind a lock of this process has sent nothing, so there is no
+            // reply to read.
             if !std::mem::replace(&mut has_begun, true)
                 && !socket_wait.as_mut().is_some_and(SocketWait::has_reply)
             {
@@ -54,7 +56,8 @@ impl Reader {
                 parker.park(None);
                 continue;
             };
-            // After each wait, the future is polled once more, even if the driver reads from now on.
+            // After each wait, the future is polled once more, even if the driver reads from now
+            // on.
             if !reading.wait(&parker) {
                 socket_wait = None;
             }
@@ -92,7 +95,8 @@ impl SocketWait<'_> {
         self.permit.is_some()
     }
 
-    /// Waits for the socket or a wake, then processes what has arrived. Returns whether to continue.
+    /// Waits for the socket or a wake, then processes what has arrived. Returns whether to
+    /// continue.
     fn wait(&mut self, parker: &Parker) -> bool {
         let Reader {
             blocking_reader,
@@ -107,7 +111,8 @@ impl SocketWait<'_> {
             return false;
         };
         match parker.wait_on(&**socket, wake_flag) {
-            // Stop waiting at once, because the socket is closed only when the last thread that waits on it drops it.
+            // Stop waiting at once, because the socket is closed only when the last thread that
+            // waits on it drops it.
             _ if socket.is_unused() => false,
             Ok(true) => {
                 self.permit

@@ -15,8 +15,8 @@ use crate::dial::dial;
 use crate::driver_thread::{Alarm, on_driver_thread};
 use crate::stream::BlockingStream;
 
-/// The [`Runtime`] of this crate: non-blocking sockets, and a timer that is the timeout of the thread's poller.
-/// [`open_with`](crate::open_with) passes it to `open`.
+/// The [`Runtime`] of this crate: non-blocking sockets, and a timer that is the timeout of the
+/// thread's poller. [`open_with`](crate::open_with) passes it to `open`.
 #[derive(Clone, Debug)]
 pub struct BlockingRuntime(pub(crate) Arc<Connection>);
 

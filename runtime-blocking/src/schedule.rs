@@ -12,8 +12,9 @@ use crate::parker;
 
 impl BlockingRequest {
     /// Runs `work` on this thread on a schedule, until another thread
-    /// [drains](crate::BlockingLocks::drain) the client. Call this in every replica: each period has
-    /// one success. [`tenure_client::Request::schedule`] has the rules. Needs the feature `calendar`.
+    /// [drains](crate::BlockingLocks::drain) the client. Call this in every replica: each period
+    /// has one success. [`tenure_client::Request::schedule`] has the rules. Needs the feature
+    /// `calendar`.
     ///
     /// A thread cannot be cancelled, so `work` has to check its lock, as in
     /// [`run`](BlockingRequest::run). Otherwise it can overlap with a retry after a loss.

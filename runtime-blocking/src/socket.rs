@@ -15,8 +15,9 @@ use crate::driver_thread::Registration;
 #[cfg(unix)]
 use crate::wake_flag::WakeFlags;
 
-/// A non-blocking socket. It is closed when the last thread that waits on it drops it. If it were closed earlier, the system could reuse
-/// its file descriptor while a thread still polls it. It owns the wake flags of these threads.
+/// A non-blocking socket. It is closed when the last thread that waits on it drops it. If it were
+/// closed earlier, the system could reuse its file descriptor while a thread still polls it. It
+/// owns the wake flags of these threads.
 #[derive(Debug)]
 pub(crate) struct SharedSocket {
     kind: SocketKind,
@@ -92,8 +93,8 @@ impl SharedSocket {
         }
     }
 
-    /// Adds the socket to the driver's poller, or removes it. After it is added again, the poller reports events that were missed in
-    /// between.
+    /// Adds the socket to the driver's poller, or removes it. After it is added again, the poller
+    /// reports events that were missed in between.
     ///
     /// Callers can wait on the socket only on Unix. On other systems it always stays in the poller.
     pub(crate) fn watch(&self, watched: bool, registration: &Registration) {
@@ -106,7 +107,8 @@ impl SharedSocket {
                 return;
             }
             let fd = self.as_fd().as_raw_fd();
-            // This fails only if memory runs out. Then the driver notices events when its timer fires.
+            // This fails only if memory runs out. Then the driver notices events when its timer
+            // fires.
             let _ = registration.change_poller(|registry, token| {
                 if watched {
                     registry.register(&mut SourceFd(&fd), token, INTEREST)
@@ -119,7 +121,8 @@ impl SharedSocket {
         let _ = (watched, registration, &self.is_watched);
     }
 
-    /// Marks the socket as unused, and wakes all threads that wait on it. It is closed when they have dropped it.
+    /// Marks the socket as unused, and wakes all threads that wait on it. It is closed when they
+    /// have dropped it.
     pub(crate) fn mark_unused(&self) {
         self.is_unused.store(true, Ordering::Release);
         #[cfg(unix)]

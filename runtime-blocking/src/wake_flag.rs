@@ -5,8 +5,9 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// The wake flags of the threads that wait on a socket. Each thread has its own flag, because the first thread that sees a flag clears it.
-/// A thread that has lost its read permit may still be in `poll(2)` when the next one begins to wait.
+/// The wake flags of the threads that wait on a socket. Each thread has its own flag, because the
+/// first thread that sees a flag clears it. A thread that has lost its read permit may still be in
+/// `poll(2)` when the next one begins to wait.
 #[derive(Debug, Default)]
 pub(crate) struct WakeFlags(Mutex<WakeFlagPool>);
 

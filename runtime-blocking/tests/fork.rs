@@ -1,5 +1,5 @@
-//! Tests that a forked process cannot use the client of its parent. This file has one test, because a forked process has only the thread
-//! that called `fork`.
+//! Tests that a forked process cannot use the client of its parent. This file has one test, because
+//! a forked process has only the thread that called `fork`.
 
 #![cfg(unix)]
 
@@ -33,7 +33,8 @@ fn rule_s18_forked_process_writes_nothing_to_the_connection() {
             assert_eq!(waitpid(child).unwrap(), 0, "the forked process failed");
         }
     }
-    // The server reads commands in order. If the forked process had written anything, the server would have read it before this release.
+    // The server reads commands in order. If the forked process had written anything, the server
+    // would have read it before this release.
     assert_in_time!(lock.release().unwrap().confirmed);
     let sent = peer.sent();
     let new_commands: Vec<_> = sent[before.len()..].split('*').skip(1).collect();

@@ -1,4 +1,5 @@
-//! Tests a fork on the driver's thread. This file has one test, because a forked process has only the thread that called `fork`.
+//! Tests a fork on the driver's thread. This file has one test, because a forked process has only
+//! the thread that called `fork`.
 
 #![cfg(unix)]
 
@@ -15,7 +16,8 @@ use peer::{Peer, TIMEOUT};
 fn rule_s18_process_forked_in_a_callback_does_not_run_the_driver() {
     let peer = Peer::start(|_, _, _| true);
     let locks = tenure_blocking::connect_config(&peer.config()).unwrap();
-    // The server does not reply correctly to renewals, so the client loses the lock at the first one.
+    // The server does not reply correctly to renewals, so the client loses the lock at the first
+    // one.
     let request = locks.lock("a").lease(Duration::from_millis(500));
     let lock = request.acquire().unwrap();
     let request = locks.lock("b").lease(Duration::from_secs(5));

@@ -1,5 +1,5 @@
-//! Tests a callback for a lost lock in a forked process. This file has one test, because a forked process has only the thread that called
-//! `fork`.
+//! Tests a callback for a lost lock in a forked process. This file has one test, because a forked
+//! process has only the thread that called `fork`.
 
 #![cfg(unix)]
 

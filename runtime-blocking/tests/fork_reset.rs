@@ -1,4 +1,5 @@
-//! Tests a connection that a forked process also has open. This file has one test, because it forks.
+//! Tests a connection that a forked process also has open. This file has one test, because it
+//! forks.
 
 #![cfg(any(target_os = "linux", target_os = "android"))]
 

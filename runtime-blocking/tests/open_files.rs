@@ -1,4 +1,5 @@
-//! Tests that a closed client has no open files. This file has one test, because it counts the open files of the whole process.
+//! Tests that a closed client has no open files. This file has one test, because it counts the open
+//! files of the whole process.
 
 #![cfg(target_os = "linux")]
 

@@ -1,6 +1,7 @@
 //! Distributed locks for smol, and for every other executor.
 //!
-//! Most programs use the crate `tenure` with its feature `smol`, which includes this crate and also opens locks in files and databases.
+//! Most programs use the crate `tenure` with its feature `smol`, which includes this crate and also
+//! opens locks in files and databases.
 //!
 //! ```no_run
 //! # async fn f() -> Result<(), tenure_client::Error> {
@@ -15,8 +16,9 @@
 //!
 //! # Executors
 //!
-//! This crate uses the sockets and timers of the crate `async-io`, which work with every executor, because `async-io` has a thread of its
-//! own to wake tasks. So nothing here panics because a runtime is missing, and the driver can run anywhere:
+//! This crate uses the sockets and timers of the crate `async-io`, which work with every executor,
+//! because `async-io` has a thread of its own to wake tasks. So nothing here panics because a
+//! runtime is missing, and the driver can run anywhere:
 //!
 //! | where the driver runs | how |
 //! |---|---|
@@ -27,8 +29,8 @@
 //!
 //! # Time
 //!
-//! Locks use the clock of the standard library. On Linux, that clock does not count the time during which the machine was suspended, so
-//! [`SmolRuntime`] adds it.
+//! Locks use the clock of the standard library. On Linux, that clock does not count the time during
+//! which the machine was suspended, so [`SmolRuntime`] adds it.
 
 #![forbid(unsafe_code)]
 
@@ -57,14 +59,17 @@ pub use compat::*;
 
 /// Connects to the server that `url` names, and spawns the driver on smol's global executor.
 ///
-/// The driver is the task that renews locks, reads replies and reconnects. You can call this function on any executor, or in `block_on`.
+/// The driver is the task that renews locks, reads replies and reconnects. You can call this
+/// function on any executor, or in `block_on`.
 ///
-/// The URL begins with `redis://`, `valkey://` or `redis+unix://`, or with `rediss://` or `valkeys://` if the feature `tls` is enabled.
-/// [`Config::from_url`] describes user, password, database and parameters.
+/// The URL begins with `redis://`, `valkey://` or `redis+unix://`, or with `rediss://` or
+/// `valkeys://` if the feature `tls` is enabled. [`Config::from_url`] describes user, password,
+/// database and parameters.
 ///
 /// # Errors
-/// Returns why the first attempt to connect failed: [`Error::Unavailable`], [`Error::Denied`], [`Error::Protocol`] or
-/// [`Error::Misconfigured`]. A malformed URL is also [`Error::Misconfigured`].
+/// Returns why the first attempt to connect failed: [`Error::Unavailable`], [`Error::Denied`],
+/// [`Error::Protocol`] or [`Error::Misconfigured`]. A malformed URL is also
+/// [`Error::Misconfigured`].
 ///
 /// # Cancellation
 /// Dropping the future closes the client.
@@ -94,9 +99,11 @@ pub async fn connect_config(config: &Config) -> Result<Locks, Error> {
     connect_on(config, spawn).await
 }
 
-/// Like [`connect_config`], but does not wait for the server. For programs that must start even if the server cannot be reached.
+/// Like [`connect_config`], but does not wait for the server. For programs that must start even if
+/// the server cannot be reached.
 ///
-/// Requests wait for the server as long as their options allow. [`Locks::ready`] waits for the first attempt to connect.
+/// Requests wait for the server as long as their options allow. [`Locks::ready`] waits for the
+/// first attempt to connect.
 ///
 /// # Errors
 /// Returns [`Error::Misconfigured`] if the settings cannot work.
@@ -105,10 +112,11 @@ pub fn connect_lazily(config: &Config) -> Result<Locks, Error> {
     open_with(config, connect_with, spawn)
 }
 
-/// Like [`connect_config`], on another executor. `spawn` receives the driver and must spawn it there.
+/// Like [`connect_config`], on another executor. `spawn` receives the driver and must spawn it
+/// there.
 ///
-/// The driver must keep running after `spawn` has returned. If the handle of a task is dropped, smol cancels the task, while async-std lets
-/// it run. So detach the task, or keep its handle.
+/// The driver must keep running after `spawn` has returned. If the handle of a task is dropped,
+/// smol cancels the task, while async-std lets it run. So detach the task, or keep its handle.
 ///
 /// # Errors
 /// See [`connect`].
@@ -130,8 +138,8 @@ pub async fn connect_on(config: &Config, spawn: impl FnOnce(Driver)) -> Result<L
     Ok(locks)
 }
 
-/// Like [`connect_on`], with a store of another crate, and without waiting for the store. `open` is the function that opens the store, such
-/// as `tenure_sqlite::open`.
+/// Like [`connect_on`], with a store of another crate, and without waiting for the store. `open` is
+/// the function that opens the store, such as `tenure_sqlite::open`.
 ///
 /// # Errors
 /// Returns the errors of `open`.
@@ -156,7 +164,8 @@ pub fn open_with(
     Ok(locks)
 }
 
-/// Creates locks in the memory of this process, for tests. The driver runs on smol's global executor.
+/// Creates locks in the memory of this process, for tests. The driver runs on smol's global
+/// executor.
 ///
 /// Each call creates a separate store. Clones of a `Locks` share its store.
 ///
@@ -176,7 +185,8 @@ pub fn open_with(
 pub fn memory() -> Locks {
     match memory_config(&Config::in_memory()) {
         Ok(locks) => locks,
-        // The default settings are valid, so the only possible error is that the system has no random bytes.
+        // The default settings are valid, so the only possible error is that the system has no
+        // random bytes.
         Err(error) => panic!("{error}"),
     }
 }
@@ -207,11 +217,12 @@ pub fn spawn(driver: Driver) {
     smol::spawn(driver).detach();
 }
 
-/// The [`Runtime`] for `async-io`. Use it with [`connect_with`] or [`memory_with`] to run the driver on any executor.
+/// The [`Runtime`] for `async-io`. Use it with [`connect_with`] or [`memory_with`] to run the
+/// driver on any executor.
 ///
-/// Its clock is that of the standard library, and also counts the time during which the machine was suspended. That time is how far the
-/// boot-time clock or the raw monotonic clock of the system, whichever is further, has run ahead of the monotonic clock. The clock never
-/// goes back.
+/// Its clock is that of the standard library, and also counts the time during which the machine was
+/// suspended. That time is how far the boot-time clock or the raw monotonic clock of the system,
+/// whichever is further, has run ahead of the monotonic clock. The clock never goes back.
 ///
 /// ```
 /// use tenure::Config;
@@ -240,7 +251,8 @@ impl SmolRuntime {
         SmolRuntime::default()
     }
 
-    /// Creates a runtime that gets the suspended time from `suspended` instead of the system, for tests.
+    /// Creates a runtime that gets the suspended time from `suspended` instead of the system, for
+    /// tests.
     ///
     /// `suspended` returns how long the machine was suspended since some fixed moment.
     ///
@@ -267,18 +279,21 @@ impl SmolRuntime {
 }
 
 impl SmolRuntime {
-    /// Uses connections that `dial` opens, such as a tunnel, a proxy, or a socket with special options. The clock and the timers stay the
-    /// same.
+    /// Uses connections that `dial` opens, such as a tunnel, a proxy, or a socket with special
+    /// options. The clock and the timers stay the same.
     ///
-    /// The client calls `dial` with the address of the server whenever it connects or reconnects. If `dial` takes longer than the [connect
-    /// timeout](Config::connect_timeout), its future is dropped. An error of `dial` becomes [`Error::Unavailable`] with its text. If the
-    /// settings enable TLS, the client encrypts the connection.
+    /// The client calls `dial` with the address of the server whenever it connects or reconnects.
+    /// If `dial` takes longer than the [connect timeout](Config::connect_timeout), its future is
+    /// dropped. An error of `dial` becomes [`Error::Unavailable`] with its text. If the settings
+    /// enable TLS, the client encrypts the connection.
     ///
-    /// After the client has given up a connection, no more bytes should arrive at the server. The client resets an `Async<TcpStream>` of
-    /// `async-io`, and drops any other connection. If bytes arrive nevertheless, a released lock can become taken again for one lease. Two
-    /// clients never hold it at the same time.
+    /// After the client has given up a connection, no more bytes should arrive at the server. The
+    /// client resets an `Async<TcpStream>` of `async-io`, and drops any other connection. If bytes
+    /// arrive nevertheless, a released lock can become taken again for one lease. Two clients never
+    /// hold it at the same time.
     ///
-    /// Await [`Locks::close`] before the process exits. On such a connection, dropping the last handle does not wait for the releases.
+    /// Await [`Locks::close`] before the process exits. On such a connection, dropping the last
+    /// handle does not wait for the releases.
     ///
     /// ```no_run
     /// use std::net::TcpStream;

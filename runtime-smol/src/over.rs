@@ -67,8 +67,9 @@ const MAX_BUFFERED: usize = 64 * 1024;
 
 /// A connection that the caller has opened.
 ///
-/// Callers of the client write without a task that could be woken, and such a connection cannot report whether it accepts bytes. So this
-/// buffers the bytes that the connection does not accept, and the driver writes them later.
+/// Callers of the client write without a task that could be woken, and such a connection cannot
+/// report whether it accepts bytes. So this buffers the bytes that the connection does not accept,
+/// and the driver writes them later.
 #[derive(Debug)]
 pub struct SmolOverStream<T> {
     io: T,
@@ -113,7 +114,8 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> SmolOverStream<T> {
         Poll::Ready(Ok(()))
     }
 
-    /// Like [`poll_flush_buffer`](SmolOverStream::poll_flush_buffer), but keeps an error for the next read.
+    /// Like [`poll_flush_buffer`](SmolOverStream::poll_flush_buffer), but keeps an error for the
+    /// next read.
     fn poll_flush_keeping_error(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.poll_flush_buffer(cx).map(|flushed| {
             if let Err(error) = flushed {

@@ -1,5 +1,5 @@
-//! Tests that a closed client leaves no task, timer, socket or thread. This file has one test, because it counts the resources of the whole
-//! process.
+//! Tests that a closed client leaves no task, timer, socket or thread. This file has one test,
+//! because it counts the resources of the whole process.
 
 #![cfg(target_os = "linux")]
 
@@ -66,7 +66,8 @@ fn closed_client_leaves_no_files_or_threads_behind() {
             assert!(use_client(executor), "the driver has ended with its client");
         }
         let after = (count("fd"), count("task"));
-        // The executor may have started another thread in the meantime. If each client left one, there would be twenty.
+        // The executor may have started another thread in the meantime. If each client left one,
+        // there would be twenty.
         assert!(
             after.0 <= before.0 && after.1 < before.1 + 10,
             "{before:?} {after:?}"

@@ -1,6 +1,7 @@
 //! Distributed locks for tokio.
 //!
-//! Most programs use the crate `tenure`, which includes this one and also opens locks in files and databases.
+//! Most programs use the crate `tenure`, which includes this one and also opens locks in files and
+//! databases.
 //!
 //! ```no_run
 //! # async fn f() -> Result<(), tenure_client::Error> {
@@ -15,10 +16,12 @@
 //!
 //! # Time
 //!
-//! Locks use tokio's clock. So a test with paused time can wait for the end of a lease without delay. On Linux, tokio's clock does not
-//! count the time during which the machine was suspended, so [`TokioRuntime`] adds it.
+//! Locks use tokio's clock. So a test with paused time can wait for the end of a lease without
+//! delay. On Linux, tokio's clock does not count the time during which the machine was suspended,
+//! so [`TokioRuntime`] adds it.
 //!
-//! On a thread outside the runtime, tokio's clock cannot be paused. In a test with paused time, `is_held` uses the real time there.
+//! On a thread outside the runtime, tokio's clock cannot be paused. In a test with paused time,
+//! `is_held` uses the real time there.
 
 mod compat;
 mod memory_runtime;
@@ -53,12 +56,14 @@ pub use compat::*;
 /// runtime, the first grant starts one thread for the process, which moves the driver away from a
 /// blocked worker.
 ///
-/// The URL begins with `redis://`, `valkey://` or `redis+unix://`, or with `rediss://` or `valkeys://` if the feature `tls` is enabled.
-/// [`Config::from_url`] describes user, password, database and parameters.
+/// The URL begins with `redis://`, `valkey://` or `redis+unix://`, or with `rediss://` or
+/// `valkeys://` if the feature `tls` is enabled. [`Config::from_url`] describes user, password,
+/// database and parameters.
 ///
 /// # Errors
-/// Returns why the first attempt to connect failed: [`Error::Unavailable`], [`Error::Denied`], [`Error::Protocol`] or
-/// [`Error::Misconfigured`]. A malformed URL is also [`Error::Misconfigured`].
+/// Returns why the first attempt to connect failed: [`Error::Unavailable`], [`Error::Denied`],
+/// [`Error::Protocol`] or [`Error::Misconfigured`]. A malformed URL is also
+/// [`Error::Misconfigured`].
 ///
 /// # Cancellation
 /// Dropping the future closes the client.
@@ -82,9 +87,11 @@ pub async fn connect_config(config: &Config) -> Result<Locks, Error> {
     Ok(locks)
 }
 
-/// Like [`connect_config`], but does not wait for the server. For programs that must start even if the server cannot be reached.
+/// Like [`connect_config`], but does not wait for the server. For programs that must start even if
+/// the server cannot be reached.
 ///
-/// Requests wait for the server as long as their options allow. [`Locks::ready`] waits for the first attempt to connect.
+/// Requests wait for the server as long as their options allow. [`Locks::ready`] waits for the
+/// first attempt to connect.
 ///
 /// # Errors
 /// Returns [`Error::Misconfigured`] if the settings cannot work.
@@ -99,7 +106,8 @@ pub fn connect_lazily(config: &Config) -> Result<Locks, Error> {
     }
 }
 
-/// Like [`connect_lazily`], with a store of another crate. `open` is the function that opens the store, such as `tenure_sqlite::open`.
+/// Like [`connect_lazily`], with a store of another crate. `open` is the function that opens the
+/// store, such as `tenure_sqlite::open`.
 ///
 /// # Errors
 /// Returns the errors of `open`.
@@ -130,8 +138,9 @@ pub fn open_with(
 ///
 /// Each call creates a separate store. Clones of a `Locks` share its store.
 ///
-/// With paused time, `tokio::time::sleep` executes every renewal that is due in the meantime. `tokio::time::advance` skips them, as if the
-/// process had been suspended, so locks are lost. To simulate a deleted key or a network failure, use the crate `tenure-sim`.
+/// With paused time, `tokio::time::sleep` executes every renewal that is due in the meantime.
+/// `tokio::time::advance` skips them, as if the process had been suspended, so locks are lost. To
+/// simulate a deleted key or a network failure, use the crate `tenure-sim`.
 ///
 /// The periods of `once` follow the wall clock of the system, plus the time that tokio has skipped.
 ///
@@ -150,7 +159,8 @@ pub fn open_with(
 pub fn memory() -> Locks {
     match memory_config(&Config::in_memory()) {
         Ok(locks) => locks,
-        // The default settings are valid, so the only possible error is that the system has no random bytes.
+        // The default settings are valid, so the only possible error is that the system has no
+        // random bytes.
         Err(error) => panic!("{error}"),
     }
 }
@@ -179,11 +189,13 @@ fn spawn(driver: Driver) {
     }
 }
 
-/// The [`Runtime`] for tokio. Use it with [`connect_with`] to run the driver on an executor or `LocalSet` of your own.
-/// One blocked worker can delay a driver that you spawn yourself, which [`open_with`] prevents.
+/// The [`Runtime`] for tokio. Use it with [`connect_with`] to run the driver on an executor or
+/// `LocalSet` of your own. One blocked worker can delay a driver that you spawn yourself, which
+/// [`open_with`] prevents.
 ///
-/// Its clock is that of tokio, and also counts the time during which the machine was suspended. That time is how far the boot-time clock or
-/// the raw monotonic clock of the system, whichever is further, has run ahead of the monotonic clock. The clock never goes back.
+/// Its clock is that of tokio, and also counts the time during which the machine was suspended.
+/// That time is how far the boot-time clock or the raw monotonic clock of the system, whichever is
+/// further, has run ahead of the monotonic clock. The clock never goes back.
 #[derive(Clone, Debug)]
 pub struct TokioRuntime {
     clock: Arc<Clock<Epoch>>,
@@ -195,7 +207,8 @@ impl TokioRuntime {
         TokioRuntime::with_suspended(system::start_measuring_suspensions())
     }
 
-    /// Creates a runtime that gets the suspended time from `suspended` instead of the system, for tests.
+    /// Creates a runtime that gets the suspended time from `suspended` instead of the system, for
+    /// tests.
     ///
     /// `suspended` returns how long the machine was suspended since some fixed moment.
     ///
@@ -227,7 +240,8 @@ impl TokioRuntime {
     /// Uses connections that `dial` opens, with the same clock and timers.
     ///
     /// [`connect_over`] does this and also spawns the driver. To simulate a network, also use
-    /// [`with_suspended`](TokioRuntime::with_suspended), so that a suspension of the real machine does not affect the simulated time.
+    /// [`with_suspended`](TokioRuntime::with_suspended), so that a suspension of the real machine
+    /// does not affect the simulated time.
     ///
     /// ```
     /// use std::time::Duration;
@@ -310,7 +324,8 @@ pub struct TokioTimer {
 
 impl Timer for TokioTimer {
     fn set(mut self: Pin<&mut Self>, deadline: Tick) {
-        // If the deadline is too far away for tokio, wait for a month. The driver then sets the timer again.
+        // If the deadline is too far away for tokio, wait for a month. The driver then sets the
+        // timer again.
         let month = Duration::from_secs(30 * 24 * 3600);
         let Epoch(epoch) = self.clock.running_clock();
         let instant = epoch.checked_add(self.clock.running_time_at(deadline));

@@ -15,25 +15,30 @@ use tokio::net::TcpStream;
 
 use crate::{TokioRuntime, TokioTimer, spawn};
 
-/// Connects over a connection that `dial` opens, such as a tunnel, a proxy, or a socket with special options.
+/// Connects over a connection that `dial` opens, such as a tunnel, a proxy, or a socket with
+/// special options.
 ///
 /// For turmoil, use the crate `tenure-sim`. With this function, a seed does not repeat its run, and
 /// a host that crashes releases its locks.
 ///
-/// The client calls `dial` with the address of the server whenever it connects or reconnects. If `dial` takes longer than the [connect
-/// timeout](Config::connect_timeout), its future is dropped. If the settings enable TLS, the client encrypts the connection.
+/// The client calls `dial` with the address of the server whenever it connects or reconnects. If
+/// `dial` takes longer than the [connect timeout](Config::connect_timeout), its future is dropped.
+/// If the settings enable TLS, the client encrypts the connection.
 ///
 /// # Requirements
 ///
-/// - After the client has given up a connection, no more bytes should arrive at the server. The client resets a [`TcpStream`] of tokio, and
-///   drops any other connection. If bytes arrive nevertheless, a released lock can become taken again for one lease. Two clients never hold
-///   it at the same time.
+/// - After the client has given up a connection, no more bytes should arrive at the server. The
+///   client resets a [`TcpStream`] of tokio, and drops any other connection. If bytes arrive
+///   nevertheless, a released lock can become taken again for one lease. Two clients never hold it
+///   at the same time.
 /// - `dial` must not use the client, which is locked while the future is polled.
 /// - Writing to the connection must not remove the waker that reading has registered.
-/// - Await [`Locks::close`] before the runtime ends. Without the runtime, the client cannot release locks over this connection.
+/// - Await [`Locks::close`] before the runtime ends. Without the runtime, the client cannot release
+///   locks over this connection.
 ///
 /// # Errors
-/// Returns the errors of [`connect`](crate::connect). An error of `dial` becomes [`Error::Unavailable`] with its text.
+/// Returns the errors of [`connect`](crate::connect). An error of `dial` becomes
+/// [`Error::Unavailable`] with its text.
 ///
 /// # Cancellation
 /// Dropping the future closes the client.
@@ -120,8 +125,9 @@ const MAX_BUFFERED: usize = 64 * 1024;
 
 /// A connection that the caller has opened.
 ///
-/// Callers of the client write without a task that could be woken, and such a connection cannot report whether it accepts bytes. So this
-/// buffers the bytes that the connection does not accept, and the driver writes them later.
+/// Callers of the client write without a task that could be woken, and such a connection cannot
+/// report whether it accepts bytes. So this buffers the bytes that the connection does not accept,
+/// and the driver writes them later.
 #[derive(Debug)]
 pub struct TokioOverStream<T> {
     io: T,
@@ -189,7 +195,8 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> TokioOverStream<T> {
         Poll::Ready(Ok(()))
     }
 
-    /// Like [`poll_flush_buffer`](TokioOverStream::poll_flush_buffer), but keeps an error for the next read.
+    /// Like [`poll_flush_buffer`](TokioOverStream::poll_flush_buffer), but keeps an error for the
+    /// next read.
     fn poll_flush_keeping_error(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.poll_flush_buffer(cx).map(|flushed| {
             if let Err(error) = flushed {

@@ -83,7 +83,8 @@ impl Stream for TokioStream {
             TokioSocket::Unix(stream) => stream.try_write(bytes),
         };
         match written {
-            // After the runtime has ended, tokio does not notice that the socket is writable again, so write to the socket directly.
+            // After the runtime has ended, tokio does not notice that the socket is writable again,
+            // so write to the socket directly.
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 system::send(self.socket(), bytes)
             }

@@ -22,7 +22,8 @@ async fn writing_to_a_closed_connection_raises_no_signal() {
     let (peer, _) = listener.accept().unwrap();
     let raised = Arc::new(AtomicBool::new(false));
     signal_hook::flag::register(SIGPIPE, Arc::clone(&raised)).unwrap();
-    // If the socket is full, tokio returns `WouldBlock` until its runtime reports a change. The next write therefore bypasses tokio.
+    // If the socket is full, tokio returns `WouldBlock` until its runtime reports a change. The
+    // next write therefore bypasses tokio.
     while stream.try_write(&[0; 65_536]).is_ok() {}
     drop(peer);
     let error = stream.try_write(b"more").unwrap_err();

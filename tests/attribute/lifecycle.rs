@@ -1,4 +1,5 @@
-//! Tests of what `#[locked]` does around the body: refusals, losses, cancellation, and the order in which values are dropped.
+//! Tests of what `#[locked]` does around the body: refusals, losses, cancellation, and the order in
+//! which values are dropped.
 
 use std::future::pending;
 use std::sync::{Arc, Mutex};

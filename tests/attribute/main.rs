@@ -1,4 +1,5 @@
-//! Tests of `#[locked]`. They belong to this crate, because cargo would build every dependency again for the tests of a macro crate.
+//! Tests of `#[locked]`. They belong to this crate, because cargo would build every dependency
+//! again for the tests of a macro crate.
 
 mod async_functions;
 mod blocking;

@@ -1,4 +1,5 @@
-//! Uses the page of the example `11_shop` as a visitor would, in Chromium. `cargo xtask verify browser` installs that and runs this.
+//! Uses the page of the example `11_shop` as a visitor would, in Chromium.
+//! `cargo xtask verify browser` installs that and runs this.
 
 use std::env;
 use std::io::{self, BufRead, BufReader, Write};
@@ -28,7 +29,8 @@ fn no_order_is_charged_twice() {
     page.wait_for("has('#order-2 .requests', ': paid')");
     assert!(page.is("has('#order-2 .requests', ': 409, try again in')"));
 
-    // The server dies in the middle of a payment. When its lease has ended, the other server goes on.
+    // The server dies in the middle of a payment. When its lease has ended, the other server goes
+    // on.
     page.click("#order-3 .pay");
     page.wait_for("orders[3]?.state == 'paying' && orders[3].server == 2");
     page.click("#server-2 button");
@@ -96,7 +98,8 @@ struct Browser {
 impl Browser {
     fn open(url: &str) -> Browser {
         let profile = tempfile::tempdir().unwrap();
-        // The browser reads commands from descriptor 3 and writes replies to descriptor 4. Root cannot start it with its sandbox.
+        // The browser reads commands from descriptor 3 and writes replies to descriptor 4. Root
+        // cannot start it with its sandbox.
         let line = "[ \"$(id -u)\" = 0 ] && set -- --no-sandbox; exec chromium \"$@\" --headless=new --disable-gpu --disable-quic --no-first-run \
             --disable-background-networking --disable-component-update --disable-sync --window-size=1200,860 \
             --user-data-dir=\"$0\" --remote-debugging-pipe about:blank 3<&0 4>&1 >/dev/null 2>&1";
@@ -162,7 +165,8 @@ impl Browser {
 }
 
 impl Drop for Browser {
-    /// Lets the browser close itself. If it is killed, its processes may write to the profile after that is deleted.
+    /// Lets the browser close itself. If it is killed, its processes may write to the profile after
+    /// that is deleted.
     fn drop(&mut self) {
         let close = json!({ "id": 2, "method": "Browser.close" });
         let _ = write!(self.commands, "{close}\0");

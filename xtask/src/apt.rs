@@ -1,8 +1,9 @@
 //! Downloads servers from a Debian mirror without installing them.
 //!
-//! A private apt configuration has an empty list of installed packages. So apt also downloads all libraries that the server needs, down to
-//! the C library. They are unpacked into a separate folder, and the server is started with the dynamic loader from there. This way, a
-//! server from any suite runs on any Debian machine.
+//! A private apt configuration has an empty list of installed packages. So apt also downloads all
+//! libraries that the server needs, down to the C library. They are unpacked into a separate
+//! folder, and the server is started with the dynamic loader from there. This way, a server from
+//! any suite runs on any Debian machine.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -56,14 +57,16 @@ impl Apt {
             .find(|offer| kind.accepts(upstream(&offer.version))))
     }
 
-    /// Downloads and unpacks the package with its libraries. Returns the command that starts the server.
+    /// Downloads and unpacks the package with its libraries. Returns the command that starts the
+    /// server.
     pub(crate) fn unpack(
         &self,
         kind: ServerVersion,
         offer: &Offer,
         target: &Path,
     ) -> io::Result<Vec<String>> {
-        // The libraries come from the same suite. Only experimental does not have them all, so another suite provides them.
+        // The libraries come from the same suite. Only experimental does not have them all, so
+        // another suite provides them.
         let library_suites: &[&str] = match offer.suite.as_str() {
             "experimental" => &["testing", "sid"],
             suite => &[suite],
@@ -79,7 +82,8 @@ impl Apt {
         argv(kind, target)
     }
 
-    /// Downloads and unpacks a package with its libraries from this suite. A version can follow its name, as in `package=1.2`.
+    /// Downloads and unpacks a package with its libraries from this suite. A version can follow its
+    /// name, as in `package=1.2`.
     pub(crate) fn unpack_package(
         &self,
         wanted: &str,
@@ -94,7 +98,8 @@ impl Apt {
         run(self.command("apt-get").args(arguments))?;
         let package = wanted.split('=').next().unwrap_or_default();
         for deb in packages(&archives)? {
-            // Other dependencies, such as passwd and systemd, are needed only to install the package, not to run it.
+            // Other dependencies, such as passwd and systemd, are needed only to install the
+            // package, not to run it.
             let name = deb.file_name().unwrap_or_default().to_string_lossy();
             if ["lib", "zlib", package]
                 .iter()
@@ -133,8 +138,8 @@ pub(crate) struct Offer {
     pub(crate) suite: String,
 }
 
-/// Returns the suites that can have this kind, with the most likely ones first. Old versions stay in their release. New ones move from one
-/// suite to the next.
+/// Returns the suites that can have this kind, with the most likely ones first. Old versions stay
+/// in their release. New ones move from one suite to the next.
 pub(crate) const fn suites(kind: ServerVersion) -> [&'static [&'static str]; 2] {
     match kind {
         ServerVersion::Redis70 => [&["bookworm"], &[]],
@@ -149,7 +154,8 @@ pub(crate) const fn suites(kind: ServerVersion) -> [&'static [&'static str]; 2] 
 /// Returns the command that starts the server in this folder.
 pub(crate) fn argv(kind: ServerVersion, root: &Path) -> io::Result<Vec<String>> {
     let (loader, libraries) = loader(root)?;
-    // In the packages of Redis and Valkey, the server is a link to this program, which checks the name by which it was started.
+    // In the packages of Redis and Valkey, the server is a link to this program, which checks the
+    // name by which it was started.
     let program = root.join(match kind.program() {
         "redis-server" => "usr/bin/redis-check-rdb",
         "valkey-server" => "usr/bin/valkey-check-rdb",
@@ -237,7 +243,8 @@ const fn package(kind: ServerVersion) -> &'static str {
     }
 }
 
-/// Parses a line of `apt-cache madison`, such as `redis-tools | 5:8.6.3-1 | http://mirror/debian experimental/main amd64 Packages`.
+/// Parses a line of `apt-cache madison`, such as
+/// `redis-tools | 5:8.6.3-1 | http://mirror/debian experimental/main amd64 Packages`.
 fn parse_offer(line: &str) -> Option<Offer> {
     let mut columns = line.split('|').map(str::trim);
     let (_, version, source) = (columns.next()?, columns.next()?, columns.next()?);
@@ -248,7 +255,8 @@ fn parse_offer(line: &str) -> Option<Offer> {
     })
 }
 
-/// Returns the upstream version in the version of a package, such as `5:8.6.3-1` or `8.1.1+dfsg1-3+deb13u3`.
+/// Returns the upstream version in the version of a package, such as `5:8.6.3-1` or
+/// `8.1.1+dfsg1-3+deb13u3`.
 fn upstream(version: &str) -> &str {
     let version = version.split_once(':').map_or(version, |(_, rest)| rest);
     let end = version
@@ -272,7 +280,8 @@ fn text(path: &Path) -> String {
     path.to_string_lossy().into_owned()
 }
 
-/// Runs a command and returns its output. If it fails, the error has the last lines of its error output.
+/// Runs a command and returns its output. If it fails, the error has the last lines of its error
+/// output.
 fn run(command: &mut Command) -> io::Result<String> {
     let program = command.get_program().to_string_lossy().into_owned();
     let output = command

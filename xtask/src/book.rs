@@ -59,7 +59,8 @@ pub(crate) fn build(root: &Path) -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// The book has no HTML for other files of the repository, so its links lead to the files themselves.
+/// The book has no HTML for other files of the repository, so its links lead to the files
+/// themselves.
 fn redirect_links_out_of_the_book(page: &Path) -> io::Result<()> {
     let html = fs::read_to_string(page)?;
     let mut redirected = html.clone();

@@ -1,6 +1,8 @@
-//! The sets of packages and features that are built together. Commands that use the same set share one build.
+//! The sets of packages and features that are built together. Commands that use the same set share
+//! one build.
 
-/// What `cargo xtask test` builds. The packages and features are named one by one, so that a new store does not make it slower.
+/// What `cargo xtask test` builds. The packages and features are named one by one, so that a new
+/// store does not make it slower.
 pub(crate) const QUICK: &str = "-p tenure -p tenure-core -p tenure-client -p tenure-tokio -p tenure-smol -p tenure-blocking -p tenure-embassy \
     -p tenure-sqlite -p tenure-swap -p tenure-cli -p tenure-http -p tenure-sim -p tenure-conformance -p tenure-support -p tenure-system -p tenure-event-loops -p xtask \
     -p tenure-macro-tests --features tenure/smol,tenure/blocking,tenure/sqlite,tenure/macros,tenure/serde,tenure/calendar,tenure/tls,tenure/tracing,tenure/opentelemetry,tenure/metrics,\

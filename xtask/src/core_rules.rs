@@ -1,4 +1,5 @@
-//! Checks that the core depends only on `bytes`, and that it uses no clock, no runtime and no source of randomness.
+//! Checks that the core depends only on `bytes`, and that it uses no clock, no runtime and no
+//! source of randomness.
 
 use std::fs;
 use std::path::{Path, PathBuf};

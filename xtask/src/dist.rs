@@ -23,7 +23,8 @@ const LGPL: &str = "/usr/share/common-licenses/LGPL-2.1";
 
 type Outcome<T> = Result<T, Box<dyn std::error::Error>>;
 
-/// Writes the archive and its checksum into `target/dist`. The archive unpacks into a prefix, such as `/usr/local`.
+/// Writes the archive and its checksum into `target/dist`. The archive unpacks into a prefix, such
+/// as `/usr/local`.
 pub(crate) fn build(root: &Path) -> Outcome<()> {
     let built = build_command(root)?;
     let folder = root.join("target/dist");
@@ -72,7 +73,8 @@ fn build_command(root: &Path) -> Outcome<PathBuf> {
         "--target",
         &target,
     ]);
-    // A static program cannot look up `getrandom` at run time, and would need `/dev/urandom` instead.
+    // A static program cannot look up `getrandom` at run time, and would need `/dev/urandom`
+    // instead.
     let random = r#"--cfg=getrandom_backend="linux_getrandom""#;
     let flags = format!("-Ctarget-feature=+crt-static -Cstrip=symbols {random}");
     cargo.env("RUSTFLAGS", flags);
@@ -88,7 +90,8 @@ fn verbs(help: &str) -> impl Iterator<Item = &str> {
     names.filter(|name| !["", "help"].contains(name))
 }
 
-/// Messages cite pages, such as `docs/permissions.md`, and those link to others. So the archive has them all.
+/// Messages cite pages, such as `docs/permissions.md`, and those link to others. So the archive has
+/// them all.
 fn copy_pages(from: &Path, to: &Path) -> Outcome<()> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from)? {

@@ -46,7 +46,8 @@ pub(crate) fn servers(kinds: &[ServerVersion]) -> Result<(), String> {
     ))
 }
 
-/// Finds or downloads MariaDB, MySQL, Galera, etcd and Kubernetes, and finds or installs PostgreSQL, PgBouncer and the stand-ins.
+/// Finds or downloads MariaDB, MySQL, Galera, etcd and Kubernetes, and finds or installs
+/// PostgreSQL, PgBouncer and the stand-ins.
 pub(crate) fn databases() -> Result<(), String> {
     let results = [
         postgres(),
@@ -172,8 +173,8 @@ fn fetch_kubernetes() -> io::Result<()> {
     fs::remove_dir_all(temporary)
 }
 
-/// Creates the folder of the servers and locks it. If two runs start at the same time, the second one waits and then uses the servers of
-/// the first.
+/// Creates the folder of the servers and locks it. If two runs start at the same time, the second
+/// one waits and then uses the servers of the first.
 fn lock(folder: &Path) -> io::Result<File> {
     fs::create_dir_all(folder)?;
     let lock = File::create(folder.join("lock"))?;
@@ -199,7 +200,8 @@ fn postgres() -> Result<(), String> {
     Ok(())
 }
 
-/// Returns the server for `cargo xtask test`: the newest Redis. If it cannot be downloaded, another installed server takes its place.
+/// Returns the server for `cargo xtask test`: the newest Redis. If it cannot be downloaded, another
+/// installed server takes its place.
 pub(crate) fn default_server() -> ServerVersion {
     use ServerVersion::{Redis70, Redis86, Valkey81, Valkey91};
 
@@ -210,8 +212,8 @@ pub(crate) fn default_server() -> ServerVersion {
     installed.unwrap_or(Redis86)
 }
 
-/// Searches for each server on PATH, then in the manifest, then on the Debian mirror. Returns the new manifest, and why servers are
-/// missing.
+/// Searches for each server on PATH, then in the manifest, then on the Debian mirror. Returns the
+/// new manifest, and why servers are missing.
 fn ensure(
     folder: &Path,
     wanted: &[ServerVersion],
@@ -286,7 +288,8 @@ fn fetch(
     };
     let mut suites: BTreeSet<&str> = BTreeSet::new();
     let mut remaining: Vec<ServerVersion> = missing.to_vec();
-    // The first round reads only the suites that should have the servers. The second round adds other suites for those that are left.
+    // The first round reads only the suites that should have the servers. The second round adds
+    // other suites for those that are left.
     for round in 0..2 {
         if remaining.is_empty() {
             break;

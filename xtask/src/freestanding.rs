@@ -1,10 +1,11 @@
-//! Builds and runs the core in a program without a standard library. As a control, the same program must not build with the standard
-//! library.
+//! Builds and runs the core in a program without a standard library. As a control, the same program
+//! must not build with the standard library.
 
 use std::path::Path;
 use std::process::Command;
 
-/// Builds and runs `freestanding/` without an allocator and with one, then with the standard library, which must fail.
+/// Builds and runs `freestanding/` without an allocator and with one, then with the standard
+/// library, which must fail.
 pub(crate) fn check(root: &Path) -> Result<(), String> {
     if !cfg!(all(target_os = "linux", target_arch = "x86_64")) {
         println!(
@@ -70,7 +71,8 @@ fn build(root: &Path, features: &str) -> Result<(), String> {
     Err(String::from_utf8_lossy(&output.stderr).into_owned())
 }
 
-/// Returns the size of the code and the constants in a program: the sum of all segments that are loaded and not writable.
+/// Returns the size of the code and the constants in a program: the sum of all segments that are
+/// loaded and not writable.
 fn text_size(program: &Path) -> Result<u64, String> {
     let bytes = std::fs::read(program).map_err(|error| error.to_string())?;
     let number = |at: usize, len: usize| -> Option<u64> {
@@ -82,7 +84,8 @@ fn text_size(program: &Path) -> Result<u64, String> {
                 .fold(0, |sum, byte| sum << 8 | u64::from(*byte)),
         )
     };
-    // In a 64-bit ELF file, byte 32 has the offset of the program headers. Bytes 54 and 56 have their size and their number.
+    // In a 64-bit ELF file, byte 32 has the offset of the program headers. Bytes 54 and 56 have
+    // their size and their number.
     let sum = || -> Option<u64> {
         let (table, size, count) = (number(32, 8)?, number(54, 2)?, number(56, 2)?);
         (0..count).try_fold(0, |sum, index| {

@@ -182,7 +182,8 @@ fn outcomes(root: &Path, check: bool) -> Result<(), String> {
 }
 
 fn workspace() -> PathBuf {
-    // Cargo sets this variable when it runs the program. If the program is started directly, the path from its build is used.
+    // Cargo sets this variable when it runs the program. If the program is started directly, the
+    // path from its build is used.
     let manifest = env::var_os("CARGO_MANIFEST_DIR")
         .map_or_else(|| PathBuf::from(env!("CARGO_MANIFEST_DIR")), PathBuf::from);
     manifest

@@ -1,5 +1,5 @@
-//! `cargo xtask mutants`: checks that the tests notice broken safety rules. Every mutant breaks one rule on purpose, and the test that it
-//! names must then fail.
+//! `cargo xtask mutants`: checks that the tests notice broken safety rules. Every mutant breaks one
+//! rule on purpose, and the test that it names must then fail.
 //!
 //! `tests/mutants` has one file for each rule, with entries like this one:
 //!
@@ -13,9 +13,10 @@
 //! new = 'let fence_above = Arg::Int(0);'
 //! ```
 //!
-//! The test is given by its package, its target (`lib`, or the name under `tests/`) and its path in the target. The old text must occur
-//! exactly once in the `src` folder of the crate, and white space is ignored. Each `[[mutant.also]]` adds another `crate`, `old` and
-//! `new`. Mutants change a copy in the target folder, never the sources themselves.
+//! The test is given by its package, its target (`lib`, or the name under `tests/`) and its path in
+//! the target. The old text must occur exactly once in the `src` folder of the crate, and white
+//! space is ignored. Each `[[mutant.also]]` adds another `crate`, `old` and `new`. Mutants change a
+//! copy in the target folder, never the sources themselves.
 
 mod edit;
 mod runner;
@@ -77,7 +78,8 @@ pub(crate) fn run(root: &Path, arguments: &[&str]) -> Result<(), String> {
         }
         names => choose(&mutants, names)?,
     };
-    // Mutants of one crate follow each other. Going on to another crate rebuilds two: the restored one and the mutated one.
+    // Mutants of one crate follow each other. Going on to another crate rebuilds two: the restored
+    // one and the mutated one.
     chosen.sort_by_key(|mutant| (&mutant.edit.package, &mutant.test));
     runner::run(&workspace, &chosen)
 }

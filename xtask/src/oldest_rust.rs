@@ -1,4 +1,5 @@
-//! `cargo xtask oldest-rust`: checks the library with the oldest version of Rust that it supports, which is that of Debian 13.
+//! `cargo xtask oldest-rust`: checks the library with the oldest version of Rust that it supports,
+//! which is that of Debian 13.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -35,7 +36,8 @@ pub(crate) fn check(root: &Path, packages: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns the compiler, after downloading it if it is missing. It runs with the C library of its release.
+/// Returns the compiler, after downloading it if it is missing. It runs with the C library of its
+/// release.
 fn compiler() -> std::io::Result<PathBuf> {
     let folder = installed::folder()?.join(format!("rust-{VERSION}"));
     let script = folder.join("rustc");

@@ -1,5 +1,5 @@
-//! The table of outcomes, `tests/outcomes.toml`. It lists every event that can affect a lock, with what the caller gets and what is left on
-//! the server.
+//! The table of outcomes, `tests/outcomes.toml`. It lists every event that can affect a lock, with
+//! what the caller gets and what is left on the server.
 //!
 //! A page of the documentation is generated from this table.
 
@@ -246,7 +246,8 @@ pub(crate) fn functions(text: &str) -> impl Iterator<Item = String> + '_ {
     })
 }
 
-/// Returns the names of the tests that a source text registers as `("some-name", function)`, on one or several lines.
+/// Returns the names of the tests that a source text registers as `("some-name", function)`, on one
+/// or several lines.
 fn registered(text: &str) -> impl Iterator<Item = String> {
     text.split('(').filter_map(|rest| {
         let (name, after) = rest.trim_start().strip_prefix('"')?.split_once("\",")?;

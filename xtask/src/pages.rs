@@ -47,7 +47,8 @@ pub(crate) fn check(root: &Path) -> Result<(), String> {
     }
 }
 
-/// Returns the text of the page with a new table: how many tests and mutants each rule has, and which files contain the tests.
+/// Returns the text of the page with a new table: how many tests and mutants each rule has, and
+/// which files contain the tests.
 fn page_with_table(workspace: &Workspace) -> Result<String, String> {
     let root = &workspace.root;
     let text = read(root, PAGE)?;
@@ -112,10 +113,12 @@ fn short_list(files: &BTreeSet<String>) -> String {
     lists.collect::<Vec<_>>().join(", ")
 }
 
-/// Returns a complaint for each file, function and outcome that the documentation names, but that does not exist.
+/// Returns a complaint for each file, function and outcome that the documentation names, but that
+/// does not exist.
 fn unknown_names(workspace: &Workspace) -> Result<Vec<String>, String> {
     let root = &workspace.root;
-    // Every word in the sources counts, not only functions, because a macro creates some tests from their names.
+    // Every word in the sources counts, not only functions, because a macro creates some tests from
+    // their names.
     let words: BTreeSet<&str> = workspace
         .sources
         .iter()
@@ -136,7 +139,8 @@ fn unknown_names(workspace: &Workspace) -> Result<Vec<String>, String> {
                 let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == mark;
                 name.contains(mark) && name.chars().all(is_allowed)
             };
-            // These stand for several files or functions, as in `tests/{first,second}.rs` and `rule_s7_`.
+            // These stand for several files or functions, as in `tests/{first,second}.rs` and
+            // `rule_s7_`.
             let is_pattern = name.contains(['*', '{', ' '])
                 || name.contains("NAME")
                 || name.ends_with(['_', ':']);

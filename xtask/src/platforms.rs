@@ -1,4 +1,5 @@
-//! `cargo xtask platforms`: checks that the library compiles without warnings for macOS and Windows, and the command for macOS. Nothing is linked or run.
+//! `cargo xtask platforms`: checks that the library compiles without warnings for macOS and
+//! Windows, and the command for macOS. Nothing is linked or run.
 
 use std::path::Path;
 use std::process::Command;
@@ -7,7 +8,8 @@ use crate::toolchain;
 
 const TARGETS: [&str; 2] = ["aarch64-apple-darwin", "x86_64-pc-windows-msvc"];
 
-/// Every feature that needs no C compiler for the target. That leaves out `sqlite`, `tls`, `sqlserver` and `oracle`.
+/// Every feature that needs no C compiler for the target. That leaves out `sqlite`, `tls`,
+/// `sqlserver` and `oracle`.
 const PACKAGES: &str = "-p tenure -p tenure-http --features \
     tenure/smol,tenure/blocking,tenure/postgres,tenure/mysql,tenure/macros,tenure/tracing,tenure/opentelemetry,tenure/metrics";
 

@@ -1,4 +1,5 @@
-//! `cargo xtask python`: checks the style, the format and the types of the stand-ins for SQL Server and Oracle.
+//! `cargo xtask python`: checks the style, the format and the types of the stand-ins for SQL Server
+//! and Oracle.
 
 use std::env;
 use std::path::Path;

@@ -149,7 +149,8 @@ impl Steps {
         };
 
         let mut command = Command::new(program);
-        // Cargo sets these variables for `cargo xtask`. Build scripts that read them would run again, and many crates would be built twice.
+        // Cargo sets these variables for `cargo xtask`. Build scripts that read them would run
+        // again, and many crates would be built twice.
         for (variable, _) in env::vars_os() {
             let name = variable.to_string_lossy();
             if name.starts_with("CARGO_MANIFEST_") || name.starts_with("CARGO_PKG_") {
@@ -158,7 +159,8 @@ impl Steps {
         }
         command
             .args(arguments)
-            // Each crate is built once, so the incremental cache would only cost time and gigabytes.
+            // Each crate is built once, so the incremental cache would only cost time and
+            // gigabytes.
             .env("CARGO_INCREMENTAL", "0")
             .envs(step.variables.iter().cloned())
             .current_dir(&self.root)

@@ -9,7 +9,8 @@ use crate::builds::{OPTIMIZED, QUICK, quick_packages};
 use crate::fetch::default_server;
 use crate::steps::{Step, Steps};
 
-/// smol and async-std have one executor for the whole process, and scenarios block its threads while they wait for a store.
+/// smol and async-std have one executor for the whole process, and scenarios block its threads
+/// while they wait for a store.
 const THREADS: [(&str, &str); 2] = [("SMOL_THREADS", "16"), ("ASYNC_STD_THREAD_COUNT", "16")];
 
 /// Runs the tests that need no database server, on one Redis or Valkey.

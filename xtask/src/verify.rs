@@ -444,7 +444,8 @@ fn browser(steps: &mut Steps, _: Option<&[ServerVersion]>) {
     }
 }
 
-/// Runs firmware on an emulated Cortex-M4, the example for `embedded-tls`, and the client in WebAssembly.
+/// Runs firmware on an emulated Cortex-M4, the example for `embedded-tls`, and the client in
+/// WebAssembly.
 fn small(steps: &mut Steps, _: Option<&[ServerVersion]>) {
     if install(steps, "qemu-system-arm", "qemu-system-arm")
         && install(steps, "node", "nodejs")
@@ -486,7 +487,8 @@ fn build(steps: &mut Steps) -> bool {
         )
 }
 
-/// Finds, installs or downloads the databases and PgBouncer. Returns whether all of them are available.
+/// Finds, installs or downloads the databases and PgBouncer. Returns whether all of them are
+/// available.
 fn databases(steps: &mut Steps) -> bool {
     steps.run("databases", &[], "cargo xtask servers sql")
 }

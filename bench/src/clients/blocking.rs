@@ -16,7 +16,8 @@ pub(crate) fn tenure(address: &str) -> BenchResult<Repeat> {
     }))
 }
 
-/// Prepares pairs of acquire and release, written by hand on a blocking connection of the `redis` crate.
+/// Prepares pairs of acquire and release, written by hand on a blocking connection of the `redis`
+/// crate.
 pub(crate) fn by_hand(address: &str) -> BenchResult<Repeat> {
     let client = redis::Client::open(format!("redis://{address}"))?;
     let mut connection = client.get_connection()?;

@@ -1,5 +1,5 @@
-//! A client as people write it by hand on the `redis` crate. It uses SET NX PX with a random token, compare-and-delete, and a script that
-//! renews.
+//! A client as people write it by hand on the `redis` crate. It uses SET NX PX with a random token,
+//! compare-and-delete, and a script that renews.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};

@@ -61,7 +61,8 @@ pub(crate) trait WorkloadClient {
     /// Acquires and releases locks, `times` in all. Each of the tasks has a lock of its own.
     fn pairs(&mut self, tasks: usize, times: usize) -> BenchResult<()>;
 
-    /// Reserves memory for the guards of this many locks. A program owns its guards, so they do not count as memory of the client.
+    /// Reserves memory for the guards of this many locks. A program owns its guards, so they do not
+    /// count as memory of the client.
     fn make_room(&mut self, _guards: usize) {}
 
     /// Acquires locks whose leases are long enough to need no renewal during a measurement.
@@ -70,12 +71,14 @@ pub(crate) trait WorkloadClient {
     /// Renews all held locks at the same time, `times` times each.
     fn renew_all(&mut self, times: usize) -> BenchResult<()>;
 
-    /// Acquires locks that are renewed every [`RENEW_EVERY`]. Their first renewals are spread evenly over `spread`.
+    /// Acquires locks that are renewed every [`RENEW_EVERY`]. Their first renewals are spread
+    /// evenly over `spread`.
     fn hold_renewed(&mut self, _count: usize, _spread: Duration) -> BenchResult<()> {
         Err("this client does not renew by itself".into())
     }
 
-    /// Lets this time pass, renews held locks as they become due, and returns the number of renewals.
+    /// Lets this time pass, renews held locks as they become due, and returns the number of
+    /// renewals.
     fn keep_for(&mut self, time: Duration) -> BenchResult<usize> {
         thread::sleep(time);
         Ok(0)
@@ -110,7 +113,8 @@ fn held_name(at: usize) -> String {
     format!("job:{at:06}")
 }
 
-/// Returns the name of the lock that a task uses. In alphabetical order, it is in the middle of a million held locks.
+/// Returns the name of the lock that a task uses. In alphabetical order, it is in the middle of a
+/// million held locks.
 fn task_name(task: usize) -> String {
     format!("job:5:{task}")
 }
@@ -119,7 +123,8 @@ pub(crate) fn runtime() -> BenchResult<Runtime> {
     Ok(Builder::new_current_thread().enable_all().build()?)
 }
 
-/// Runs `count` futures at the same time and returns their results. A single future runs in place, several run as tasks.
+/// Runs `count` futures at the same time and returns their results. A single future runs in place,
+/// several run as tasks.
 pub(crate) fn run_all<T, F>(
     runtime: &Runtime,
     count: usize,
@@ -145,7 +150,8 @@ where
     })
 }
 
-/// Splits the indexes of `count` more locks into ranges. All locks in a range are acquired at the same time.
+/// Splits the indexes of `count` more locks into ranges. All locks in a range are acquired at the
+/// same time.
 fn batches(held: usize, count: usize) -> impl Iterator<Item = std::ops::Range<usize>> {
     let end = held + count;
     (held..end)

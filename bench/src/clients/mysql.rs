@@ -1,5 +1,5 @@
-//! A client as people write it by hand on `mysql_async`. It uses `get_lock`, whose locks last as long as the session, and rows that are
-//! renewed one by one.
+//! A client as people write it by hand on `mysql_async`. It uses `get_lock`, whose locks last as
+//! long as the session, and rows that are renewed one by one.
 
 use mysql_async::prelude::Queryable as _;
 use mysql_async::{Conn, Opts};

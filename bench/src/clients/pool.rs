@@ -1,4 +1,5 @@
-//! A client as people write it by hand on a pool of connections. It inserts a row to acquire a lock, and deletes the row to release it.
+//! A client as people write it by hand on a pool of connections. It inserts a row to acquire a
+//! lock, and deletes the row to release it.
 
 use std::sync::Arc;
 
@@ -29,7 +30,8 @@ pub(crate) trait Pooled: Sized + Send + 'static {
     ) -> impl Future<Output = BenchResult<u64>> + Send;
 }
 
-/// Opens `size` connections. The result acquires and releases locks in `tasks` tasks, which borrow a connection for each statement.
+/// Opens `size` connections. The result acquires and releases locks in `tasks` tasks, which borrow
+/// a connection for each statement.
 pub(crate) fn connect<C: Pooled>(url: &str, size: usize, tasks: usize) -> BenchResult<Repeat> {
     const CLOSED: &str = "the pool is closed";
     let runtime = runtime()?;

@@ -1,5 +1,5 @@
-//! A client as people write it by hand on `tokio-postgres`. It uses advisory locks, which last as long as the session, and rows that are
-//! renewed one by one.
+//! A client as people write it by hand on `tokio-postgres`. It uses advisory locks, which last as
+//! long as the session, and rows that are renewed one by one.
 
 use tokio::runtime::Runtime;
 use tokio_postgres::{NoTls, Statement};

@@ -1,4 +1,5 @@
-//! The theoretical limit: a blocking socket, and a single write for all commands that can be sent together.
+//! The theoretical limit: a blocking socket, and a single write for all commands that can be sent
+//! together.
 
 use std::fmt::Write as _;
 use std::io::{self, Read as _, Write as _};
@@ -19,7 +20,8 @@ const WRITES_PER_INTERVAL: usize = 100;
 
 pub(crate) struct Raw {
     connection: PlainConnection,
-    /// A subscription to the releases of the lock that is handed over, once the client has had to wait.
+    /// A subscription to the releases of the lock that is handed over, once the client has had to
+    /// wait.
     releases: Option<PlainConnection>,
     address: String,
     /// The prepared renewals of all held locks.
@@ -41,8 +43,8 @@ impl PlainConnection {
         })
     }
 
-    /// Sends commands and reads their replies, which have this many lines. Returns whether all commands succeeded:
-    /// errors and null replies contain a minus sign.
+    /// Sends commands and reads their replies, which have this many lines. Returns whether all
+    /// commands succeeded: errors and null replies contain a minus sign.
     fn exchange(&mut self, commands: &str, lines: usize) -> io::Result<bool> {
         self.stream.write_all(commands.as_bytes())?;
         let (mut left, mut succeeded) = (lines, true);

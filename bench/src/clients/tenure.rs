@@ -124,7 +124,8 @@ impl WorkloadClient for Tenure {
         Ok(())
     }
 
-    /// The client renews its locks by itself. A lock was renewed if more of its lease is left than before.
+    /// The client renews its locks by itself. A lock was renewed if more of its lease is left than
+    /// before.
     fn keep_for(&mut self, time: Duration) -> BenchResult<usize> {
         let until = Instant::now() + time;
         let mut left: Vec<Duration> = self.held.iter().map(|lock| lock.remaining()).collect();

@@ -202,7 +202,8 @@ impl Setup {
         tenure.release_all()
     }
 
-    /// Measures how the cost grows with the number of names that a client has used. Each name is acquired and released once.
+    /// Measures how the cost grows with the number of names that a client has used. Each name is
+    /// acquired and released once.
     fn names(&self) -> BenchResult<()> {
         let measure = |count| {
             let mut tenure = Tenure::open(&self.url)?;
@@ -255,7 +256,8 @@ fn time_and_memory(work: impl FnOnce() -> BenchResult<()>) -> BenchResult<[f64; 
     Ok([time, bytes])
 }
 
-/// Returns how many seconds one operation of each contender takes. Each performs `times` operations in a round.
+/// Returns how many seconds one operation of each contender takes. Each performs `times` operations
+/// in a round.
 fn median_times<const N: usize>(
     rounds: usize,
     times: usize,

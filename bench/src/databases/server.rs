@@ -105,7 +105,8 @@ impl Server {
 
 /// Connects a client to the server, and delays the replies.
 ///
-/// The threads of the tests' proxy share one mutex, which would slow down a client with many connections.
+/// The threads of the tests' proxy share one mutex, which would slow down a client with many
+/// connections.
 fn relay(mut client: UnixStream, socket: &Path, delay: Duration) -> io::Result<()> {
     let mut server = UnixStream::connect(socket)?;
     let (mut requests, mut to_server) = (client.try_clone()?, server.try_clone()?);

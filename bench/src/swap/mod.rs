@@ -117,7 +117,8 @@ impl Contender {
         runtime.block_on(Client::connect(self.url.clone()))
     }
 
-    /// Returns the CPU time of the servers in each second, while the clients only keep what they have.
+    /// Returns the CPU time of the servers in each second, while the clients only keep what they
+    /// have.
     fn idle_load(&self, runtime: &Runtime) -> BenchResult<f64> {
         let idle = cost_with(&self.servers, || {
             runtime.block_on(async { tokio::time::sleep(IDLE_TIME).await });

@@ -1,4 +1,5 @@
-//! Measures the time from the release of a lock until another client, which waits for it, has acquired it.
+//! Measures the time from the release of a lock until another client, which waits for it, has
+//! acquired it.
 
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread;
@@ -13,7 +14,8 @@ use crate::clients::{ClientKind, WorkloadClient};
 use crate::measure::{Cost, OneCore, cost, median, medians};
 use crate::table::{FigureRow, Unit};
 
-/// The minimum time for which the lock is held. Meanwhile, the other client is refused and starts to wait.
+/// The minimum time for which the lock is held. Meanwhile, the other client is refused and starts
+/// to wait.
 const HOLD: Duration = Duration::from_millis(2);
 
 pub(super) fn measure() -> BenchResult<Vec<FigureRow>> {

@@ -1,4 +1,5 @@
-//! Measures the cost of a million held locks: the memory for each of them, and how much slower acquire and release become.
+//! Measures the cost of a million held locks: the memory for each of them, and how much slower
+//! acquire and release become.
 
 use std::time::Duration;
 
@@ -27,7 +28,8 @@ pub(super) fn measure() -> BenchResult<Vec<FigureRow>> {
         // A raw socket keeps nothing.
         None,
     ];
-    // Clients without locks take turns with the others, so that a change of the machine's speed affects all of them alike.
+    // Clients without locks take turns with the others, so that a change of the machine's speed
+    // affects all of them alike.
     clients.extend(connect_all(&server)?);
     let costs = medians(ROUNDS, &mut clients, |client| {
         cost(&server, || client.pairs(1, PAIRS).map(|()| PAIRS))
@@ -54,7 +56,8 @@ pub(super) fn measure() -> BenchResult<Vec<FigureRow>> {
     Ok(rows)
 }
 
-/// Returns how many bytes of heap memory a client needs for each lock, once it has held the lock for a moment.
+/// Returns how many bytes of heap memory a client needs for each lock, once it has held the lock
+/// for a moment.
 pub(crate) fn bytes_per_lock(client: &mut dyn WorkloadClient, count: usize) -> BenchResult<f64> {
     // This makes the buffers of the connection grow before the measurement.
     client.pairs(1_000, 1_000)?;

@@ -25,8 +25,8 @@ const WORKLOADS: [(&str, Workload); 5] = [
     ("held", held::measure),
 ];
 
-/// How often each client is measured. The speed of a shared machine changes within seconds, so many short rounds compare the clients better
-/// than a few long ones.
+/// How often each client is measured. The speed of a shared machine changes within seconds, so many
+/// short rounds compare the clients better than a few long ones.
 pub(crate) const ROUNDS: usize = 101;
 
 const NOTES: &str = "\
@@ -34,7 +34,8 @@ All values are medians, and CPU times are those of one operation. By hand: SET N
 `redis` crate; while a lock is taken it retries every 100 ms. Raw socket: prepared commands, in as few writes as possible.
 Pairs one after another, also beside held locks, and hand-overs: clients and server share one core.";
 
-/// Runs the workloads with these names, or all, and draws a chart of them if `--chart` is among the names.
+/// Runs the workloads with these names, or all, and draws a chart of them if `--chart` is among the
+/// names.
 pub(crate) fn run(arguments: &[&str]) -> BenchResult<()> {
     let (options, names): (Vec<&str>, Vec<&str>) = arguments
         .iter()

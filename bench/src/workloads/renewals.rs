@@ -37,7 +37,8 @@ fn at_once() -> BenchResult<Vec<FigureRow>> {
     Ok(rate_rows("10,000 renewals at once", &costs))
 }
 
-/// Tenure renews its locks in the background. So each client has its own server, and no other client runs at the same time.
+/// Tenure renews its locks in the background. So each client has its own server, and no other
+/// client runs at the same time.
 fn when_due(count: usize, spread: Duration) -> BenchResult<Vec<Cost>> {
     let mut kinds = ClientKind::ALL;
     medians(3, &mut kinds, |kind| {

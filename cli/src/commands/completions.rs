@@ -24,12 +24,14 @@ pub(crate) fn completions(args: &CompletionsArgs, mut tenure: Command) -> Result
     Ok(exit::SUCCESS)
 }
 
-/// Extends the script from `clap_complete`, so that the shell also completes `COMMAND` and `ARGS` in `tenure run NAME -- COMMAND ARGS`.
+/// Extends the script from `clap_complete`, so that the shell also completes `COMMAND` and `ARGS`
+/// in `tenure run NAME -- COMMAND ARGS`.
 fn add_completions_for_wrapped_command(shell: Shell, script: String) -> String {
     match shell {
         Shell::Bash => script + include_str!("completions/command.bash"),
         Shell::Fish => script + include_str!("completions/command.fish"),
-        // Changing `*::` to `*:::` tells zsh to treat the words after the lock name as a new command line.
+        // Changing `*::` to `*:::` tells zsh to treat the words after the lock name as a new
+        // command line.
         Shell::Zsh => script.replace("'*::command -- ", "'*:::command -- "),
         _ => script,
     }

@@ -60,7 +60,8 @@ pub(crate) struct DoctorArgs {
 
 /// The result of one check.
 struct Check {
-    /// The name of the check. It stays the same in all versions, because it is part of the JSON output.
+    /// The name of the check. It stays the same in all versions, because it is part of the JSON
+    /// output.
     name: &'static str,
     status: CheckStatus,
     detail: String,
@@ -238,8 +239,8 @@ fn check_from_connection_error(config: &Config, error: &Error) -> Check {
     Check::fail("reach", text, advice)
 }
 
-/// Splits the text of an error into the problem and the advice on how to fix it. Returns `None` unless the error comes from a file store or
-/// a database.
+/// Splits the text of an error into the problem and the advice on how to fix it. Returns `None`
+/// unless the error comes from a file store or a database.
 fn message_and_advice(error: &Error) -> Option<(&str, &str)> {
     let (Error::Unavailable(reason)
     | Error::Denied(reason)

@@ -152,7 +152,8 @@ fn read_histories(locks: &BlockingLocks, names: &[&[u8]]) -> Vec<Result<History,
     })
 }
 
-/// Returns a table of locks and their holders, or an empty string if no lock is held. If `max_width` is set, longer lines are cut.
+/// Returns a table of locks and their holders, or an empty string if no lock is held. If
+/// `max_width` is set, longer lines are cut.
 pub(crate) fn table(listed: &Listed, colored: bool, max_width: Option<usize>) -> String {
     let mut table = TextTable::default();
     if !listed.names.is_empty() {

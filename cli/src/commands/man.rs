@@ -168,7 +168,8 @@ pub(crate) fn man(args: &ManArgs, mut tenure: Command) -> Result<u8, ExitError> 
         // The page lists the other pages, and none is installed for `help`.
         None => tenure.mut_subcommand("help", |help| help.hide(true)),
         Some(verb) => {
-            // The call of `build` above has set the title of each subcommand's manual page, such as `tenure-run`.
+            // The call of `build` above has set the title of each subcommand's manual page, such as
+            // `tenure-run`.
             let subcommand = tenure.find_subcommand(verb).cloned();
             subcommand.ok_or_else(|| {
                 ExitError::usage(format!("there is no command `{}`", verb.escape_debug()))

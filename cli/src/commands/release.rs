@@ -63,7 +63,8 @@ enum ReleaseResult {
     Released(Removed),
     /// Nobody held the lock.
     AlreadyFree,
-    /// Nothing has changed, because the token did not match or the user did not confirm the release.
+    /// Nothing has changed, because the token did not match or the user did not confirm the
+    /// release.
     NotReleased(Availability),
 }
 
@@ -71,7 +72,8 @@ enum ReleaseResult {
 const MAX_INPUT_LENGTH: u64 = 1024;
 
 pub(crate) fn release(args: &ReleaseArgs) -> Result<u8, ExitError> {
-    // Read the token before connecting, so that an invalid token is reported even if the store cannot be reached.
+    // Read the token before connecting, so that an invalid token is reported even if the store
+    // cannot be reached.
     let token = if args.force {
         None
     } else {
@@ -177,7 +179,8 @@ fn ask_for_confirmation(is_free: bool) -> bool {
     result.is_ok() && line.trim() == "yes"
 }
 
-/// Reads the token from an environment variable or from standard input. Error messages do not contain the token.
+/// Reads the token from an environment variable or from standard input. Error messages do not
+/// contain the token.
 fn read_token(args: &ReleaseArgs) -> Result<OwnerToken, ExitError> {
     let text = match &args.token_env {
         Some(variable) => env::var(variable).map_err(|_| {

@@ -1,6 +1,7 @@
 //! `tenure run`, `tenure lead` and `tenure schedule`: run a command under a lock.
 //!
-//! The main thread handles all [`RunEvent`]s, which arrive on one channel: signals, replies of the store, and the loss of a lock.
+//! The main thread handles all [`RunEvent`]s, which arrive on one channel: signals, replies of the
+//! store, and the loss of a lock.
 
 pub(crate) mod args;
 mod command;
@@ -60,7 +61,8 @@ enum RunEvent {
     Signal(i32),
     /// The result of the request for the lock.
     RequestFinished(Result<Attempt<BlockingLock>, Error>),
-    /// The result of the attempts for several locks: the locks before the first one that was not acquired, and the holder of that lock.
+    /// The result of the attempts for several locks: the locks before the first one that was not
+    /// acquired, and the holder of that lock.
     AttemptsFinished(UnusedLocks, Result<Option<Holder>, Error>),
     /// This process is waiting for a lock, and the store has reported who holds it.
     HolderFound(Inspection),
@@ -94,7 +96,8 @@ struct CleanupResult {
 }
 
 impl CleanupResult {
-    /// Returns the signal that interrupted `run_cleanup`, if any. Returns `None` if the closure passed to `run_cleanup` finished anyway.
+    /// Returns the signal that interrupted `run_cleanup`, if any. Returns `None` if the closure
+    /// passed to `run_cleanup` finished anyway.
     fn interrupted_by(&self) -> Option<i32> {
         if self.is_finished { None } else { self.signal }
     }
@@ -114,12 +117,13 @@ struct RunContext<'a> {
 struct RunResult {
     process_exit: ProcessExit,
     reason: &'static str,
-    /// Whether `tenure lead` must wait for the lock again. True if the lock was lost while the command ran and no signal has asked `tenure`
-    /// to exit.
+    /// Whether `tenure lead` must wait for the lock again. True if the lock was lost while the
+    /// command ran and no signal has asked `tenure` to exit.
     should_lead_again: bool,
 }
 
-/// How long to wait until messages and events are written. Without a timeout, a program that reads them slowly could block `tenure`.
+/// How long to wait until messages and events are written. Without a timeout, a program that reads
+/// them slowly could block `tenure`.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) fn run(args: &RunArgs, schedule: Option<&ScheduleArgs>) -> ProcessExit {
@@ -237,8 +241,9 @@ fn run_with_lock(
     }
 }
 
-/// Replaces the event channel before `tenure` waits for the lock again. Threads from the previous run keep the old channel, so their
-/// late events cannot affect the next run. Unhandled signals are moved to the new channel.
+/// Replaces the event channel before `tenure` waits for the lock again. Threads from the previous
+/// run keep the old channel, so their late events cannot affect the next run. Unhandled signals are
+/// moved to the new channel.
 fn replace_event_channel(
     signal_sender: &Mutex<Sender<RunEvent>>,
     old_inbox: &Receiver<RunEvent>,

@@ -1,4 +1,5 @@
-//! `tenure schema`: prints the SQL that creates the tables in a database, or the Role for Kubernetes.
+//! `tenure schema`: prints the SQL that creates the tables in a database, or the Role for
+//! Kubernetes.
 
 use tenure::DatabaseUrl;
 

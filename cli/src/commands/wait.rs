@@ -1,4 +1,5 @@
-//! `tenure wait`: ends when a lock is free. It only inspects the lock, so it takes no place in a queue.
+//! `tenure wait`: ends when a lock is free. It only inspects the lock, so it takes no place in a
+//! queue.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt as _;

@@ -196,7 +196,8 @@ impl ChangeTracker {
             };
             changes.push(Change::for_lock(event, name, inspection));
         }
-        // `previous` now contains only the locks that are missing from the current list. These locks have become free.
+        // `previous` now contains only the locks that are missing from the current list. These
+        // locks have become free.
         changes.extend(
             previous
                 .iter()
@@ -215,7 +216,8 @@ impl ChangeTracker {
     }
 }
 
-/// Returns whether the holders are the same as before. Ignores the remaining lease time, because it always changes.
+/// Returns whether the holders are the same as before. Ignores the remaining lease time, because it
+/// always changes.
 fn has_same_holders(before: &Inspection, now: &Inspection) -> bool {
     let holders_and_state = |inspection: &Inspection| {
         (
@@ -285,7 +287,8 @@ impl Change {
             None => serde_json::Map::new(),
         };
         if let (Some((_, inspection)), "freed") = (&self.lock, self.event) {
-            // The JSON of a free lock has no `holder` field. Add the previous holder, so that the user can see who held the lock.
+            // The JSON of a free lock has no `holder` field. Add the previous holder, so that the
+            // user can see who held the lock.
             json.insert(
                 "holder".into(),
                 inspection.label.as_deref().map(unescaped_label).into(),

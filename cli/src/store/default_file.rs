@@ -12,7 +12,8 @@ use crate::exit::{CANNOT_CREATE_STORE, ExitError};
 
 const STORE_OPTION_HINT: &str = "or use --store URL, for example sqlite:PATH or redis://localhost/";
 
-/// Returns the URL of the file. With `creates`, also creates the file and its folders if they do not exist.
+/// Returns the URL of the file. With `creates`, also creates the file and its folders if they do
+/// not exist.
 pub(super) fn url(creates: bool) -> Result<String, ExitError> {
     let failure = |text| ExitError::new(CANNOT_CREATE_STORE, "no-file", text);
     let path = path().ok_or_else(|| {
@@ -59,8 +60,8 @@ pub(super) fn path() -> Option<PathBuf> {
 
 /// Returns whether this process runs as root and the folder belongs to another user.
 ///
-/// Under `sudo`, `HOME` can still point to the original user's home directory. If root were to create the store there, that user would be
-/// unable to open it.
+/// Under `sudo`, `HOME` can still point to the original user's home directory. If root were to
+/// create the store there, that user would be unable to open it.
 fn runs_as_root_in_folder_of_another_user(folder: &Path) -> bool {
     let mut existing_folders = folder
         .ancestors()

@@ -1,4 +1,5 @@
-//! Finds the setting that selects the store: an option, an environment variable, or a system-wide settings file.
+//! Finds the setting that selects the store: an option, an environment variable, or a system-wide
+//! settings file.
 
 use std::env;
 use std::ffi::OsString;
@@ -17,8 +18,9 @@ use crate::text::escape_unprintable;
 pub(crate) struct StoreArgs {
     /// URL of the store [default: see below]
     ///
-    /// Without this option, tenure reads the URL from TENURE_STORE, from the file that TENURE_STORE_FILE names, or from /etc/tenure/store.
-    /// If none of them exists, it uses a file in your home directory, which works between processes of this machine only. Other users can
+    /// Without this option, tenure reads the URL from TENURE_STORE, from the file that
+    /// TENURE_STORE_FILE names, or from /etc/tenure/store. If none of them exists, it uses a file
+    /// in your home directory, which works between processes of this machine only. Other users can
     /// see the command line with `ps`, so do not pass a URL with a password here.
     #[arg(long, value_name = "URL")]
     pub(crate) store: Option<String>,
@@ -81,8 +83,8 @@ pub(super) fn find_store_url(args: &StoreArgs) -> Result<Option<(String, StoreSo
     }
     let folder = match non_empty_variable("TENURE_CONFIG_DIR")? {
         None => PathBuf::from(MACHINE_SETTINGS_FOLDER),
-        // The folder in `TENURE_CONFIG_DIR` does not exist, so its path is probably misspelt. Report an error instead of ignoring the
-        // settings.
+        // The folder in `TENURE_CONFIG_DIR` does not exist, so its path is probably misspelt.
+        // Report an error instead of ignoring the settings.
         Some(folder) if !Path::new(&folder).is_dir() => {
             let folder = escape_unprintable(folder.as_bytes());
             let text = format!(
@@ -102,8 +104,9 @@ pub(super) fn find_store_url(args: &StoreArgs) -> Result<Option<(String, StoreSo
 /// Returns the value of an environment variable, or `None` if the variable is not set.
 ///
 /// # Errors
-/// Fails if the variable is empty, for example because a script could not look up the URL. Falling back to the default store would be
-/// unsafe: it is a local file, so other machines would not see the locks.
+/// Fails if the variable is empty, for example because a script could not look up the URL. Falling
+/// back to the default store would be unsafe: it is a local file, so other machines would not see
+/// the locks.
 fn non_empty_variable(name: &str) -> Result<Option<OsString>, ExitError> {
     match env::var_os(name) {
         Some(value) if value.is_empty() => Err(ExitError::usage(format!(

@@ -102,7 +102,8 @@ impl Host {
         self.namespace.enter(program)
     }
 
-    /// Runs `work` in the network of this host. The sockets and processes that it creates stay there.
+    /// Runs `work` in the network of this host. The sockets and processes that it creates stay
+    /// there.
     pub(crate) fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         let network = File::open(format!("/proc/{}/ns/net", self.namespace.0.pid())).unwrap();
         let work = || {

@@ -53,7 +53,8 @@ impl Store {
         }
     }
 
-    /// Starts the server, and returns its URL under this host name. Further parameters follow an `&`.
+    /// Starts the server, and returns its URL under this host name. Further parameters follow an
+    /// `&`.
     pub(crate) fn url(self, name: &str) -> String {
         match self {
             Store::Redis | Store::RedisOnSmol | Store::RedisOnThreads => {

@@ -6,7 +6,8 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::harness::{MarkerFiles, Redis, Run, Store, TIMEOUT, eventually, on_redis_and_sqlite};
 
-/// Returns whether this process is allowed to create a PID namespace. On CI, fails if this is not allowed.
+/// Returns whether this process is allowed to create a PID namespace. On CI, fails if this is not
+/// allowed.
 fn can_create_namespace() -> bool {
     let result = Command::new("unshare")
         .args(["-pf", "--mount-proc", "true"])

@@ -41,7 +41,8 @@ on_redis_and_sqlite! {
         run.signal(Signal::KILL);
         run.wait();
         assert!(eventually(CLEANUP_TIMEOUT, || run.processes().is_empty()), "{:?}", run.processes());
-        // The lock stays taken until its lease expires. When the next run starts, all processes of this run must have ended.
+        // The lock stays taken until its lease expires. When the next run starts, all processes of
+        // this run must have ended.
         let remaining = store.remaining_lease("a").expect("the lock must stay taken");
         assert!(remaining <= Duration::from_secs(4));
         let script = assert_unlocked_script(&markers.path("lock"));
@@ -70,7 +71,8 @@ on_redis_and_sqlite! {
         let events = markers.path_string("events");
         let arguments = ["a", "--foreground", "--events", &events, "sleep", "100"];
         let mut run = Tenure::run(store, &arguments).start();
-        // `tenure` writes the event `started` after it has sent the process ID of the command to the guard process.
+        // `tenure` writes the event `started` after it has sent the process ID of the command to
+        // the guard process.
         markers.wait_for("events");
         assert!(eventually(TIMEOUT, || markers.read("events").contains("started")));
         run.signal(Signal::KILL);
@@ -118,8 +120,8 @@ on_redis_and_sqlite! {
             .unwrap()
             .map(|entry| fs::read_link(entry.unwrap().path()).unwrap().display().to_string())
             .collect();
-        // The guard process keeps a pidfd of the command, so that it can kill the command even outside the process group. Unlike an open
-        // pipe, a pidfd delays no other process.
+        // The guard process keeps a pidfd of the command, so that it can kill the command even
+        // outside the process group. Unlike an open pipe, a pidfd delays no other process.
         open_files.retain(|file| file != "anon_inode:[pidfd]");
         open_files.sort();
         assert_eq!(open_files.len(), 3, "{open_files:?}");
@@ -132,7 +134,8 @@ on_redis_and_sqlite! {
     }
 
     fn output_pipe_closes_without_waiting_for_the_guard_process(store) {
-        // `output` waits until every process has closed the pipe. If the guard process kept the pipe open, this call would not return.
+        // `output` waits until every process has closed the pipe. If the guard process kept the
+        // pipe open, this call would not return.
         let output = Tenure::run(store, &["a", "echo", "done"]).output();
         assert_eq!(output.stdout, b"done\n");
     }

@@ -28,7 +28,8 @@ pub(crate) trait Store {
     fn delete(&self, name: &str);
     /// Gives the lock to another client without notifying the previous holder.
     fn replace_holder(&self, name: &str);
-    /// Stops all replies of the store until `thaw` is called. While the store is frozen, leases still expire.
+    /// Stops all replies of the store until `thaw` is called. While the store is frozen, leases
+    /// still expire.
     fn freeze(&self);
     fn thaw(&self);
 }
@@ -89,7 +90,8 @@ pub(crate) struct SqliteFile {
     blocking_connection: Mutex<Option<Connection>>,
 }
 
-/// The SQL expression for the current Unix time in milliseconds. The tables of the file use the same unit.
+/// The SQL expression for the current Unix time in milliseconds. The tables of the file use the
+/// same unit.
 const NOW: &str = "cast(unixepoch('subsec') * 1000 as integer)";
 
 impl SqliteFile {
@@ -186,7 +188,8 @@ pub(crate) struct Tenure {
     command: Command,
 }
 
-/// A running `tenure` command. The command leads a session, so that the tests can find all of its processes.
+/// A running `tenure` command. The command leads a session, so that the tests can find all of its
+/// processes.
 pub(crate) struct Run {
     child: Child,
     session: u32,
@@ -209,8 +212,8 @@ impl Tenure {
 
     /// Builds the command `tenure` with these arguments and without a store.
     pub(crate) fn without_store(arguments: &[&str]) -> Tenure {
-        // `setsid` forks only if it already leads a process group. A new child process leads no group, so `setsid` does not fork, and
-        // `tenure` has the process ID of this child.
+        // `setsid` forks only if it already leads a process group. A new child process leads no
+        // group, so `setsid` does not fork, and `tenure` has the process ID of this child.
         let mut command = Command::new("setsid");
         command.arg(env!("CARGO_BIN_EXE_tenure")).args(arguments);
         for variable in ["TENURE_STORE", "TENURE_STORE_FILE", "TENURE_HELD"] {
@@ -288,7 +291,8 @@ impl Run {
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
-        // Sending a signal works even if the process has ended, because its ID stays reserved until the test has reaped the process.
+        // Sending a signal works even if the process has ended, because its ID stays reserved until
+        // the test has reaped the process.
         kill_process(self.pid(), signal).unwrap();
     }
 
@@ -360,7 +364,8 @@ pub(crate) fn processes(session_id: u32) -> Vec<String> {
         .collect()
 }
 
-/// Returns the process ID, the process group and the `stat` line of each running process of a session.
+/// Returns the process ID, the process group and the `stat` line of each running process of a
+/// session.
 pub(crate) fn session_processes(id: u32) -> Vec<(i32, i32, String)> {
     let mut processes = Vec::new();
     for entry in fs::read_dir("/proc").unwrap().flatten() {
@@ -379,7 +384,8 @@ pub(crate) fn session_processes(id: u32) -> Vec<(i32, i32, String)> {
     processes
 }
 
-/// A temporary folder for marker files. A command creates a marker file to show the test what the command has done.
+/// A temporary folder for marker files. A command creates a marker file to show the test what the
+/// command has done.
 pub(crate) struct MarkerFiles(Folder);
 
 impl MarkerFiles {
@@ -413,8 +419,8 @@ impl MarkerFiles {
     }
 }
 
-/// Returns a script that starts another process. The other process locks `file`, creates the file `marker`, and then keeps running with the
-/// lock.
+/// Returns a script that starts another process. The other process locks `file`, creates the file
+/// `marker`, and then keeps running with the lock.
 pub(crate) fn file_lock_script(file: &Path, marker: &str) -> String {
     let file = file.display();
     format!("flock -n {file} sh -c 'touch {marker}; sleep 100; :' & wait")

@@ -126,7 +126,8 @@ on_redis_and_sqlite! {
         }
     }
 
-    /// Each run acquires its locks in the order of their names. Otherwise each run could hold a lock for which the other run waits.
+    /// Each run acquires its locks in the order of their names. Otherwise each run could hold a
+    /// lock for which the other run waits.
     fn runs_that_take_the_same_locks_in_different_order_do_not_deadlock(store) {
         let a_then_b = ["a", "--also", "b", "-w", "forever", "true"];
         let b_then_a = ["b", "--also", "a", "-w", "forever", "true"];

@@ -23,7 +23,8 @@ fn script_that_ignores_term(markers: &MarkerFiles) -> String {
     format!("trap '' TERM; {script}")
 }
 
-/// Builds the next run for the same lock. The command of the next run fails if a process of the previous run still exists.
+/// Builds the next run for the same lock. The command of the next run fails if a process of the
+/// previous run still exists.
 fn next_run(store: &dyn Store, markers: &MarkerFiles) -> Tenure {
     let script = assert_unlocked_script(&markers.path("lock"));
     Tenure::run(store, &["a", "-w", "20s", "sh", "-c", &script])
@@ -74,7 +75,8 @@ on_redis_and_sqlite! {
             let arguments = ["a", "-w", "forever", "sh", "-c", &script];
             let waiter = Tenure::run(store, &arguments).start();
             store.freeze();
-            // The store is frozen for longer than the lease. When the store continues, it first grants the lock to the waiter.
+            // The store is frozen for longer than the lease. When the store continues, it first
+            // grants the lock to the waiter.
             std::thread::sleep(Duration::from_millis(1050));
             store.thaw();
             assert_eq!(waiter.wait_for_all().code(), Some(0));
@@ -133,7 +135,8 @@ on_redis_and_sqlite! {
         run.signal(Signal::STOP);
         store.delete("a");
         markers.write("go", "");
-        // The command ends while `tenure` is stopped, so only `tenure` and the guard process are left.
+        // The command ends while `tenure` is stopped, so only `tenure` and the guard process are
+        // left.
         assert!(eventually(TIMEOUT, || run.processes().len() == 2), "{:?}", run.processes());
         run.signal(Signal::CONT);
         assert_eq!(run.wait_for_all().code(), Some(76));

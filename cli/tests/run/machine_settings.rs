@@ -64,8 +64,8 @@ fn configuration_file_sets_the_store_for_the_whole_machine() {
         "{}",
         stderr(&output)
     );
-    // After an error in the settings, `tenure` must not use the default store, because other hosts would not see the locks in this local
-    // file.
+    // After an error in the settings, `tenure` must not use the default store, because other hosts
+    // would not see the locks in this local file.
     assert!(!markers.has("state"));
     std::fs::remove_file(markers.path("store")).unwrap();
     assert_eq!(run(&["true"]).status.code(), Some(0));
@@ -75,7 +75,8 @@ fn configuration_file_sets_the_store_for_the_whole_machine() {
     assert_eq!(missing_folder.code(), Some(64));
 }
 
-/// Runs a script as root in its own mount namespace. If the kernel does not allow this, fails on CI, and returns `None` elsewhere.
+/// Runs a script as root in its own mount namespace. If the kernel does not allow this, fails on
+/// CI, and returns `None` elsewhere.
 fn with_own_mounts(script: &str, arguments: &[&str]) -> Option<Output> {
     let mut command = Command::new("unshare");
     command.args(["--mount", "sh", "-e", "-c", script, "sh", TENURE]);

@@ -11,8 +11,8 @@ on_redis_and_sqlite! {
     fn two_hundred_runs_never_overlap(store) {
         let markers = MarkerFiles::new();
         let (lock_file, fences) = (markers.path_string("lock-file"), markers.path_string("fences"));
-        // Each command locks this file while it runs. If another command has already locked the file, their runs overlap, which is an
-        // error, so the script exits with status 99.
+        // Each command locks this file while it runs. If another command has already locked the
+        // file, their runs overlap, which is an error, so the script exits with status 99.
         let script = format!(r#"flock -n {lock_file} sh -c 'echo "$TENURE_FENCE" >> {fences}' || exit 99"#);
         let url = &store.url();
         thread::scope(|scope| {

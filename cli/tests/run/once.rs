@@ -1,4 +1,5 @@
-//! Tests of `--once`, `--once-per` and `--at-most-once`, and of what the other commands do with a remembered run.
+//! Tests of `--once`, `--once-per` and `--at-most-once`, and of what the other commands do with a
+//! remembered run.
 
 use std::process::Output;
 use std::thread;

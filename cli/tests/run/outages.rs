@@ -104,7 +104,8 @@ fn each_of_many_locks_gets_a_full_attempt_on_a_distant_server() {
     assert_eq!((run("1s"), key_count()), (Some(75), 1));
 }
 
-/// Starts a run that holds the locks `a`, `b` and `c` through the proxy, and waits until its command runs.
+/// Starts a run that holds the locks `a`, `b` and `c` through the proxy, and waits until its
+/// command runs.
 fn hold_three_locks(proxy: &Proxy, markers: &MarkerFiles) -> Run {
     let script = format!("touch {}; exec sleep 100", markers.path_string("runs"));
     let arguments = [

@@ -1,8 +1,8 @@
 //! Runs the commands in `docs/recipes.md` and `docs/scheduled-jobs.md`, with stubs for the programs
 //! that they start.
 //!
-//! `cargo xtask recipes` checks the files with the tools that read them. The documentation tests run the Rust code, and
-//! `verbs/databases.rs` runs what needs a database.
+//! `cargo xtask recipes` checks the files with the tools that read them. The documentation tests
+//! run the Rust code, and `verbs/databases.rs` runs what needs a database.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt as _, symlink};
@@ -82,7 +82,8 @@ impl Host {
     fn add_program(&self, name: &str, script: &str) {
         let path = self.files.path(name);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
-        // A file that this process has written may still be open in a child of another test, and could not be executed then.
+        // A file that this process has written may still be open in a child of another test, and
+        // could not be executed then.
         let mut shell = Command::new("sh");
         shell
             .args(["-c", "printf %s \"$1\" > \"$0\""])
@@ -116,7 +117,8 @@ impl Host {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// Runs a recipe, and returns how often its job ran. Fails unless each program that it names ran equally often.
+    /// Runs a recipe, and returns how often its job ran. Fails unless each program that it names
+    /// ran equally often.
     fn count_runs(&self, recipe: &str, times: usize) -> usize {
         let recipe = with_relative_paths(recipe);
         let words = recipe.split([' ', '\n', '\'']);

@@ -3,8 +3,8 @@
 use crate::harness::{MarkerFiles, Redis, Tenure};
 use crate::statuses::start_holder;
 
-/// The password of the server. No other test uses this password, because other tests pass their passwords on the command line, where this
-/// test would find them.
+/// The password of the server. No other test uses this password, because other tests pass their
+/// passwords on the command line, where this test would find them.
 const PASSWORD: &str = "pa55-of-this-test";
 
 #[test]
@@ -49,7 +49,8 @@ fn passwords_urls_and_tokens_are_never_shown() {
         "{environment}"
     );
 
-    // The command lines of other programs can contain other tokens, so search only for the token of this lock.
+    // The command lines of other programs can contain other tokens, so search only for the token of
+    // this lock.
     assert!(
         !command_lines.contains(PASSWORD) && !command_lines.contains(secret),
         "{command_lines}"

@@ -1,4 +1,5 @@
-//! Tests of signals that arrive while `tenure` waits, while it acquires the lock, and while the command runs.
+//! Tests of signals that arrive while `tenure` waits, while it acquires the lock, and while the
+//! command runs.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -13,7 +14,8 @@ use crate::statuses::start_holder;
 
 const ENDING_SIGNALS: [Signal; 4] = [Signal::TERM, Signal::INT, Signal::HUP, Signal::QUIT];
 
-/// Starts a run whose command has a grandchild process. The command and the grandchild keep running.
+/// Starts a run whose command has a grandchild process. The command and the grandchild keep
+/// running.
 fn start_busy_run(store: &dyn Store, markers: &MarkerFiles, options: &[&str]) -> Run {
     let script = file_lock_script(&markers.path("lock"), &markers.path_string("runs"));
     let arguments = [&["a"], options, &["--", "sh", "-c", &script]].concat();
@@ -22,7 +24,8 @@ fn start_busy_run(store: &dyn Store, markers: &MarkerFiles, options: &[&str]) ->
     run
 }
 
-/// Starts a run whose command executes `script` and then loops forever. Waits until the loop has started.
+/// Starts a run whose command executes `script` and then loops forever. Waits until the loop has
+/// started.
 fn start_script_run(
     store: &dyn Store,
     markers: &MarkerFiles,
@@ -60,13 +63,15 @@ on_redis_and_sqlite! {
                 let marker = markers.path_string("ran");
                 let arguments = [&["a", "-w", "forever"], fair, &["touch", &marker]].concat();
                 let run = Tenure::run(store, &arguments).start();
-                // The signal arrives at a random time: before `tenure` has sent its request, or while it waits.
+                // The signal arrives at a random time: before `tenure` has sent its request, or
+                // while it waits.
                 thread::sleep(Duration::from_micros(random(60_000)));
                 run.signal(signal);
                 assert_eq!(ending_signal(run.wait_for_all()), Some(signal.as_raw()));
             }
         }
-        // None of the interrupted runs is still in the queue, so the next run acquires the lock at once.
+        // None of the interrupted runs is still in the queue, so the next run acquires the lock at
+        // once.
         holder.signal(Signal::TERM);
         holder.wait_for_all();
         assert_eq!(Tenure::run(store, &["a", "--fair", "true"]).code(), Some(0));
@@ -79,7 +84,8 @@ on_redis_and_sqlite! {
             let signal = ENDING_SIGNALS[round % 4];
             let script = file_lock_script(&markers.path("lock"), &markers.path_string("runs"));
             let run = Tenure::run(store, &["a", "sh", "-c", &script]).start();
-            // The command starts after about 10 ms, so about a quarter of the signals arrive while it runs.
+            // The command starts after about 10 ms, so about a quarter of the signals arrive while
+            // it runs.
             thread::sleep(Duration::from_micros(random(14_000)));
             run.signal(signal);
             assert_eq!(ending_signal(run.wait_for_all()), Some(signal.as_raw()), "round {round}");
@@ -108,7 +114,8 @@ on_redis_and_sqlite! {
     fn signal_to_tenure_ends_every_process_of_the_command(store) {
         for signal in ENDING_SIGNALS {
             let markers = MarkerFiles::new();
-            // Many shells make their background processes ignore INT and QUIT, so `tenure` must end them with TERM or KILL.
+            // Many shells make their background processes ignore INT and QUIT, so `tenure` must end
+            // them with TERM or KILL.
             let run = start_busy_run(store, &markers, &["--grace", "300ms"]);
             run.signal(signal);
             if matches!(signal, Signal::HUP | Signal::QUIT) {
@@ -163,7 +170,8 @@ on_redis_and_sqlite! {
         markers.wait_for("runs");
         store.freeze();
         markers.write("go", "");
-        // When only one process is left, the command and the guard process have ended, and `tenure` waits for the reply to the release.
+        // When only one process is left, the command and the guard process have ended, and `tenure`
+        // waits for the reply to the release.
         assert!(eventually(TIMEOUT, || run.processes().len() == 1), "{:?}", run.processes());
         run.signal(Signal::TERM);
         assert_eq!(ending_signal(run.wait_for_all()), Some(15));
@@ -210,7 +218,8 @@ on_redis_and_sqlite! {
             run.wait();
             let have_ended = eventually(CLEANUP_TIMEOUT, || processes(session).is_empty());
             assert!(have_ended, "{script}: {:?}", processes(session));
-            // If `tenure` was killed, the lock stays taken until its lease expires, so delete the lock.
+            // If `tenure` was killed, the lock stays taken until its lease expires, so delete the
+            // lock.
             if signal == Signal::KILL {
                 store.delete("a");
             }

@@ -87,8 +87,8 @@ on_redis_and_sqlite! {
         let output = Tenure::run(store, &inner_run).output();
         assert_eq!(output.status.code(), Some(75));
         assert!(stderr(&output).contains("already runs under `a`"));
-        // An inner run can use another lock name. After the outer run has ended, its `TENURE_HELD` no longer prevents a run with the same
-        // name.
+        // An inner run can use another lock name. After the outer run has ended, its `TENURE_HELD`
+        // no longer prevents a run with the same name.
         let inner_run = ["a", "--pass-store", "--", tenure, "run", "b", "true"];
         assert_eq!(Tenure::run(store, &inner_run).code(), Some(0));
         let markers = MarkerFiles::new();
@@ -105,7 +105,8 @@ on_redis_and_sqlite! {
             let output = Tenure::run(store, &["a", "sh", "-c", &kill_script]).output();
             assert_eq!(ending_signal(output.status), Some(number), "{name}");
         }
-        // If KILL has ended the command, `tenure` does not die of KILL itself, but exits with a status.
+        // If KILL has ended the command, `tenure` does not die of KILL itself, but exits with a
+        // status.
         assert_eq!(Tenure::run(store, &["a", "sh", "-c", "kill -KILL $$"]).code(), Some(137));
         assert_eq!(store.remaining_lease("a"), None);
     }
@@ -176,11 +177,12 @@ on_redis_and_sqlite! {
 
     fn run_is_refused_if_the_queue_is_full(store) {
         let _holder = start_holder(store, "a");
-        // This run has no `--max-waiters`. With this option, `tenure` would refuse the run if one of the runs below entered the queue
-        // first.
+        // This run has no `--max-waiters`. With this option, `tenure` would refuse the run if one
+        // of the runs below entered the queue first.
         let arguments = ["a", "-w", "forever", "--fair", "true"];
         let waiter = Tenure::run(store, &arguments).start();
-        // A run with `--max-waiters 1` is refused as soon as `waiter` is in the queue. Until then, each of these runs waits for 2 s.
+        // A run with `--max-waiters 1` is refused as soon as `waiter` is in the queue. Until then,
+        // each of these runs waits for 2 s.
         let arguments_with_limit = ["a", "-w", "2s", "--max-waiters", "1", "true"];
         let is_refused = eventually(TIMEOUT, || {
             let output = Tenure::run(store, &arguments_with_limit).output();
@@ -407,8 +409,9 @@ fn unreachable_store_and_denied_access_have_different_exit_statuses() {
     );
     let output = Tenure::with_url(&url, &["a", "true"]).output();
     assert_eq!(output.status.code(), Some(69), "{}", stderr(&output));
-    // `-E` sets the exit status for a lock that is taken. Here, the store does not reply, so `-E` has no effect. The run ends when its wait
-    // of 200 ms is over, although the client could try to connect for a minute.
+    // `-E` sets the exit status for a lock that is taken. Here, the store does not reply, so `-E`
+    // has no effect. The run ends when its wait of 200 ms is over, although the client could try to
+    // connect for a minute.
     let url = format!(
         "redis://{}/?connect_timeout=1m",
         silent_server.local_addr().unwrap()

@@ -34,8 +34,8 @@ impl TerminalProgram {
             let mut options = File::options();
             options.read(true).write(true).open(&path).unwrap().into()
         };
-        // `setsid` forks only if it already leads a process group. A new child process leads no group, so `setsid` does not fork, and this
-        // child leads the new session.
+        // `setsid` forks only if it already leads a process group. A new child process leads no
+        // group, so `setsid` does not fork, and this child leads the new session.
         let child = Command::new("setsid")
             .args(["--ctty"])
             .args(arguments)
@@ -207,7 +207,8 @@ on_redis_and_sqlite! {
             terminal.press("\u{1a}");
             let has_stopped = || terminal.shown().matches("Stopped").count() >= round;
             assert!(eventually(TIMEOUT, has_stopped), "{}", terminal.shown());
-            // While the command is stopped, the shell has the terminal. `fg` returns the terminal to the command.
+            // While the command is stopped, the shell has the terminal. `fg` returns the terminal
+            // to the command.
             terminal.press(&format!("echo shell-{round}-$((40 + 2))\n"));
             terminal.wait_for(&format!("shell-{round}-42"));
             assert!(store.remaining_lease("a").is_some());
@@ -250,7 +251,8 @@ on_redis_and_sqlite! {
         terminal.wait_for("Stopped");
         assert!(eventually(TIMEOUT, || store.remaining_lease("a").is_none()));
         terminal.press("fg\n");
-        // Wait for the end of the command, because the next input is meant for the shell, and a running command would read it.
+        // Wait for the end of the command, because the next input is meant for the shell, and a
+        // running command would read it.
         terminal.wait_for("was lost");
         terminal.press("echo status $?; exit 0\n");
         terminal.wait_for("status 76");
@@ -287,7 +289,8 @@ on_redis_and_sqlite! {
             terminal.press(&format!("echo {number}-status-$?\n"));
             terminal.wait_for(&format!("{number}-status-{status}"));
         }
-        // If `tenure` is killed, the shell takes the terminal back itself, and no process of the command is left.
+        // If `tenure` is killed, the shell takes the terminal back itself, and no process of the
+        // command is left.
         terminal.press(&format!("{TENURE} run a -- sh -c 'echo rea''dy; kill -KILL $PPID; sleep 100'\n"));
         terminal.wait_for("ready");
         terminal.wait_for("Killed");
@@ -321,7 +324,8 @@ on_redis_and_sqlite! {
     }
 
     fn ctrl_z_is_ignored_if_no_shell_could_resume_the_command(store) {
-        // `tenure` itself leads the session, as in a new terminal window. So there is no shell that could resume it.
+        // `tenure` itself leads the session, as in a new terminal window. So there is no shell that
+        // could resume it.
         let mut terminal = TerminalProgram::tenure(store, &["a", "--", "sh", "-c", "echo ready; read x; echo got $x"]);
         terminal.wait_for("ready");
         terminal.press("\u{1a}");

@@ -1,4 +1,5 @@
-//! Runs the command with each connection string of `strings.tsv`, on real servers: `cargo xtask verify stores`.
+//! Runs the command with each connection string of `strings.tsv`, on real servers:
+//! `cargo xtask verify stores`.
 
 mod servers;
 

@@ -1,4 +1,5 @@
-//! Tests of `run`, `schema` and `doctor` with databases. One test uses a PostgreSQL user with few privileges.
+//! Tests of `run`, `schema` and `doctor` with databases. One test uses a PostgreSQL user with few
+//! privileges.
 
 use std::process::Command;
 use std::time::Duration;
@@ -81,7 +82,8 @@ fn doctor_prints_which_database_privileges_to_grant() {
     // That refusal spoils no other check.
     assert!(out.contains("ok    wake-ups"), "{out}");
     assert!(out.contains("delete on tenure_results"), "{out}");
-    // The `grant` statement in the comment of the schema gives the user all permissions that `doctor` checks.
+    // The `grant` statement in the comment of the schema gives the user all permissions that
+    // `doctor` checks.
     let grant = sql.lines().find_map(|line| line.strip_prefix("--   "));
     administrator.run(grant.unwrap());
     let (status, out) = doctor();
@@ -120,7 +122,8 @@ fn lead_and_wait_for_several_session_locks(url: &str) {
     assert_eq!(output_of(&mut fenced).0, 64, "{url}");
 }
 
-/// Runs `tenure run` with the options `inner`, while a run with the options `outer` holds the same lock. Returns the exit status.
+/// Runs `tenure run` with the options `inner`, while a run with the options `outer` holds the same
+/// lock. Returns the exit status.
 fn run_while_held(url: &str, outer: &[&str], inner: &[&str]) -> i32 {
     let mut command = tenure_on(url, &["run", "a", "--conflict-exit-code", "99"]);
     // Without `TENURE_HELD`, the inner run behaves like an unrelated process.

@@ -1,4 +1,5 @@
-//! Tests of `doctor` with healthy and unhealthy stores. The expected output is in `tests/snapshots/doctor`.
+//! Tests of `doctor` with healthy and unhealthy stores. The expected output is in
+//! `tests/snapshots/doctor`.
 
 use std::fs::{self, Permissions};
 use std::io::{Read as _, Write as _};
@@ -14,7 +15,8 @@ use crate::harness::{MINUTE, json_output, on_each_server, output_of, server, ten
 use crate::snapshots;
 use crate::topologies::expect;
 
-/// Runs `doctor`, and returns its exit status and its output. Replaces ports, versions and measured values, which change with each run.
+/// Runs `doctor`, and returns its exit status and its output. Replaces ports, versions and measured
+/// values, which change with each run.
 fn doctor_report(url: &str, server: Option<&Server>) -> (i32, String) {
     let (status, out, err) = output_of(&mut tenure_on(url, &["doctor"]));
     assert_eq!(err, "");
@@ -34,8 +36,8 @@ fn doctor_report(url: &str, server: Option<&Server>) -> (i32, String) {
     (status, mask_measurements(&out.replace(port, "PORT")))
 }
 
-/// Replaces measured values with `N`: milliseconds, megabytes, and the delay of a replica in seconds. Also removes the warning about slow
-/// round trips, because it depends on the machine.
+/// Replaces measured values with `N`: milliseconds, megabytes, and the delay of a replica in
+/// seconds. Also removes the warning about slow round trips, because it depends on the machine.
 fn mask_measurements(text: &str) -> String {
     let mut masked: Vec<String> = Vec::new();
     for line in text.split_inclusive('\n') {
@@ -62,7 +64,8 @@ fn mask_measurements(text: &str) -> String {
     masked.concat()
 }
 
-/// Runs `doctor --json`. Returns the exit status, and the name and the status of each check that is not `ok`.
+/// Runs `doctor --json`. Returns the exit status, and the name and the status of each check that is
+/// not `ok`.
 fn doctor_problems(url: &str) -> (i32, Vec<(String, String)>) {
     let (status, value) = json_output(&mut tenure_on(url, &["doctor"]));
     let checks = value.as_array().unwrap();
@@ -109,7 +112,8 @@ fn doctor_leaves_only_one_counter_on_the_server() {
             doctor_problems(&server.url());
         }
         let mut keys = client.keys().unwrap();
-        // Ignore two keys that expire within a minute: the placeholder for the minimum hold time, and the record of the forced release.
+        // Ignore two keys that expire within a minute: the placeholder for the minimum hold time,
+        // and the record of the forced release.
         keys.retain(|key| {
             let remaining = client.pttl(key).unwrap();
             remaining.is_none_or(|remaining| remaining > MINUTE) && client.exists(key).unwrap()
@@ -255,7 +259,8 @@ fn doctor_fails_if_it_cannot_examine_the_server() {
     assert!(!err.contains("s3cret"), "{err}");
 }
 
-/// Starts a server that answers every request as a web server does. Returns a Redis URL with its address.
+/// Starts a server that answers every request as a web server does. Returns a Redis URL with its
+/// address.
 fn http_server() -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("redis://:s3cret@{}/", listener.local_addr().unwrap());
@@ -302,8 +307,8 @@ fn doctor_examines_a_sqlite_file() {
         .replace("/PORT", "/locks.db")
         .replace(folder.path().to_str().unwrap(), "/FOLDER");
     snapshots::assert_equals_file("snapshots/doctor/file.txt", &text);
-    // Record in the file that the clock was set back by an hour while a lock was held. The lease of this lock then lasts longer than its
-    // holder expects.
+    // Record in the file that the clock was set back by an hour while a lock was held. The lease of
+    // this lock then lasts longer than its holder expects.
     let file = rusqlite::Connection::open(&path).unwrap();
     let set_clock_back =
         "update tenure_clock set step_us = -3600000000, until_ms = 9000000000000000";

@@ -47,7 +47,8 @@ pub(crate) fn output_of(command: &mut Command) -> (i32, String, String) {
     decode_output(command.output().unwrap())
 }
 
-/// Runs a command with `input` on its standard input. Returns its exit status, standard output and standard error.
+/// Runs a command with `input` on its standard input. Returns its exit status, standard output and
+/// standard error.
 pub(crate) fn output_with_input(command: &mut Command, input: &str) -> (i32, String, String) {
     let command = command.stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut child = command.stderr(Stdio::piped()).spawn().unwrap();
@@ -102,7 +103,8 @@ pub(crate) fn acquire(locks: &BlockingLocks, name: impl AsRef<OsStr>) -> Blockin
     request.try_acquire().unwrap().acquired().unwrap()
 }
 
-/// Opens a pseudoterminal. Returns the side for the keyboard and the screen, and the side for the program.
+/// Opens a pseudoterminal. Returns the side for the keyboard and the screen, and the side for the
+/// program.
 pub(crate) fn open_terminal() -> (File, File) {
     let controller = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap();
     grantpt(&controller).unwrap();

@@ -61,7 +61,8 @@ fn manual_page_lists_every_documented_exit_status() {
 #[test]
 fn bash_completes_the_command_after_the_double_dash() {
     let script = output(&["completions", "bash"]);
-    // Calls the completion function as Bash does: with all words, and with the index of the word at the cursor.
+    // Calls the completion function as Bash does: with all words, and with the index of the word at
+    // the cursor.
     let complete = |words: &str| {
         let call = format!(
             "{script}\nCOMP_WORDS=({words}); COMP_CWORD=$((${{#COMP_WORDS[@]}} - 1))
@@ -83,7 +84,8 @@ fn bash_completes_the_command_after_the_double_dash() {
             .any(|word| word == "--wait")
     );
     assert_eq!(complete("tenure stat"), "status\n");
-    // Not every machine has fish and zsh, so the test only checks that their scripts contain the right line.
+    // Not every machine has fish and zsh, so the test only checks that their scripts contain the
+    // right line.
     assert!(output(&["completions", "fish"]).contains("(complete -C (__fish_tenure_command))"));
     assert!(output(&["completions", "zsh"]).contains(":::command -- "));
 }

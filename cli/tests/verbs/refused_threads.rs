@@ -6,7 +6,8 @@ use tenure_support::servers::postgres;
 
 use crate::harness::{output_of, server};
 
-/// Runs `tenure` with room for only `count` threads. Root ignores `ulimit -u`, so this limits the address space for their stacks.
+/// Runs `tenure` with room for only `count` threads. Root ignores `ulimit -u`, so this limits the
+/// address space for their stacks.
 fn run_with_threads(count: u32, url: &str, line: &str) -> (i32, String, String) {
     let kilobytes = (2 * count + 1) * 512 * 1024;
     let mut shell = Command::new("sh");

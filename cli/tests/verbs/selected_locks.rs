@@ -1,4 +1,5 @@
-//! Tests that a URL selects the locks that its user means, and that the command shows which ones these are.
+//! Tests that a URL selects the locks that its user means, and that the command shows which ones
+//! these are.
 
 use tenure_support::servers::postgres;
 use tenure_support::{Server, ServerVersion};

@@ -1,4 +1,5 @@
-//! Compares output with the expected text in files. To update the files, set `TENURE_REWRITE=1` and run the tests on one thread.
+//! Compares output with the expected text in files. To update the files, set `TENURE_REWRITE=1` and
+//! run the tests on one thread.
 
 use std::fs;
 use std::path::{Path, PathBuf};

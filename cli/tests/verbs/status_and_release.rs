@@ -75,7 +75,8 @@ fn status_tells_a_command_which_lock_is_its_own() {
         status_of_a.contains(" (this is you)\n") && !status_of_b.contains("you"),
         "{out}"
     );
-    // The run has ended, and another client acquires the lock. So `status` must not show this lock as the lock of the run.
+    // The run has ended, and another client acquires the lock. So `status` must not show this lock
+    // as the lock of the run.
     let (_, list) = status_of_b.trim_end().split_once("HELD=").unwrap();
     let _lock_a = acquire(&locks, "a");
     let (_, out, _) =
@@ -297,7 +298,8 @@ fn force_release_on_a_terminal_requires_the_answer_yes() {
         assert!(lock.is_held());
         let (mut keyboard_and_screen, program_side) = open_terminal();
         let child = {
-            // The variable `release` keeps the program side of the terminal open until the end of this block.
+            // The variable `release` keeps the program side of the terminal open until the end of
+            // this block.
             let mut release = tenure_on(&server.url(), &["release", "a", "--force"]);
             let release = release
                 .stdin(program_side.try_clone().unwrap())

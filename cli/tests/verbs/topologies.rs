@@ -13,7 +13,8 @@ use crate::watch_command::WatchCommand;
 
 const KIND: ServerVersion = ServerVersion::Redis86;
 
-/// Runs `tenure` and checks its exit status. Each expected text must be in its output, where several spaces count as one.
+/// Runs `tenure` and checks its exit status. Each expected text must be in its output, where
+/// several spaces count as one.
 #[track_caller]
 pub(crate) fn expect(url: &str, arguments: &[&str], status: i32, texts: &[&str]) {
     let (found, out, err) = output_of(&mut tenure_on(url, arguments));

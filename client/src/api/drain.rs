@@ -16,9 +16,10 @@ const MIN_RELEASE_TIME: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Drained {
-    /// Whether every holder finished within the limit. If `false`, some work was cancelled: at that limit, at its own time limit,
-    /// because its lock was lost, or because it was work of [`once`](crate::Request::once) whose caller was dropped, as in a leader.
-    /// A result of `once` that still waited for the store at the limit counts as such work.
+    /// Whether every holder finished within the limit. If `false`, some work was cancelled: at that
+    /// limit, at its own time limit, because its lock was lost, or because it was work of
+    /// [`once`](crate::Request::once) whose caller was dropped, as in a leader. A result of `once`
+    /// that still waited for the store at the limit counts as such work.
     pub finished: bool,
     /// Whether all locks were released. If `false`, some may stay taken until their leases expire.
     pub released: bool,
@@ -30,17 +31,19 @@ pub struct Drained {
 impl Locks {
     /// Shuts down this client and all its clones, and gives the holders up to `limit` to finish.
     ///
-    /// - New and waiting requests fail with [`Error::Closed`](crate::Error::Closed), and so does [`health`](Locks::health).
+    /// - New and waiting requests fail with [`Error::Closed`](crate::Error::Closed), and so does
+    ///   [`health`](Locks::health).
     /// - The work of `run`, `once`, the attributes and the HTTP layers can still request locks.
     ///   Other code needs [`while_draining`](crate::LockOptions::while_draining) for that.
     /// - A result of `once` that is not stored yet counts as a holder.
     /// - [Leaders](crate::Request::lead) step down.
     /// - All other locks are renewed as usual.
     ///
-    /// When the last guard has ended, or at the limit, the client [closes](Locks::close). It waits for the releases until the limit, but
-    /// for at least 1 s, or until their leases have expired.
+    /// When the last guard has ended, or at the limit, the client [closes](Locks::close). It waits
+    /// for the releases until the limit, but for at least 1 s, or until their leases have expired.
     ///
-    /// The drain begins as soon as you call this method. If you drop the future, the client keeps refusing requests, but does not close.
+    /// The drain begins as soon as you call this method. If you drop the future, the client keeps
+    /// refusing requests, but does not close.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() {
@@ -69,7 +72,8 @@ impl Locks {
                 |handle: &Arc<Handle>| handle.ops().map_or(Some(true), |ops| ops.drain_result());
             let backlog = &locks.handle.client.backlog;
             let finished = poll_fn(|cx| {
-                // The end of a guard wakes the timeout of its connection, so poll all of them first.
+                // The end of a guard wakes the timeout of its connection, so poll all of them
+                // first.
                 let polled = timeouts.iter_mut().map(|timeout| timeout.poll(cx));
                 let is_late = polled.filter(Poll::is_ready).count() > 0;
                 let mut connections = locks.handle.connections();

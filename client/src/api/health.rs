@@ -17,9 +17,10 @@ const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
 impl Locks {
     /// Checks whether the store answers, for a readiness probe.
     ///
-    /// If the client already knows that it cannot connect, this fails at once. Otherwise it takes one round trip, and at most 0.5 s. It
-    /// [inspects](Locks::inspect) the lock `tenure-health`. On a cluster, it asks one node. It only reads, so a store that is full
-    /// or refuses writes counts as healthy.
+    /// If the client already knows that it cannot connect, this fails at once. Otherwise it takes
+    /// one round trip, and at most 0.5 s. It [inspects](Locks::inspect) the lock `tenure-health`.
+    /// On a cluster, it asks one node. It only reads, so a store that is full or refuses writes
+    /// counts as healthy.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() {
@@ -30,8 +31,8 @@ impl Locks {
     /// ```
     ///
     /// # Errors
-    /// Returns why the client cannot connect, [`Error::Unavailable`] if the store does not reply, and [`Error::Closed`] if the client
-    /// [drains](Locks::drain) or is closed.
+    /// Returns why the client cannot connect, [`Error::Unavailable`] if the store does not reply,
+    /// and [`Error::Closed`] if the client [drains](Locks::drain) or is closed.
     pub async fn health(&self) -> Result<(), Error> {
         let mut probe = self.inspect("tenure-health");
         let mut timeout = Timeout::new(&self.handle, REPLY_TIMEOUT);

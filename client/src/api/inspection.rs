@@ -7,7 +7,8 @@ use tenure_core::queries::{self, Warning};
 
 /// Who holds a lock. Returned by [`Locks::inspect`](crate::Locks::inspect).
 ///
-/// This is a snapshot: the lock may already have another holder. The `Display` output is meant for people, so do not parse it.
+/// This is a snapshot: the lock may already have another holder. The `Display` output is meant for
+/// people, so do not parse it.
 ///
 /// ```
 /// # use tenure_client as tenure;
@@ -24,36 +25,41 @@ use tenure_core::queries::{self, Warning};
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Inspection {
-    /// The holder's [label](crate::Config::label), with special characters escaped. By default, the label consists of the host name and the
-    /// process ID. `None` if another program wrote the key, because Tenure never shows the content of such a key.
+    /// The holder's [label](crate::Config::label), with special characters escaped. By default, the
+    /// label consists of the host name and the process ID. `None` if another program wrote the key,
+    /// because Tenure never shows the content of such a key.
     pub label: Option<Box<str>>,
-    /// When the holder got the lock, according to the holder's own clock. Use this time only for display, because that clock can
-    /// differ from yours.
+    /// When the holder got the lock, according to the holder's own clock. Use this time only for
+    /// display, because that clock can differ from yours.
     pub since: Option<SystemTime>,
     /// The remaining lease time. The next renewal extends it. `None` if the key does not expire.
     ///
     /// Zero if the lease is overdue: it has run out, but Kubernetes cannot prove that yet. This
     /// client can take the lock one lease after it first saw it, even with a single attempt.
     pub remaining: Option<Duration>,
-    /// The fencing token of the holder. `None` if the holder requested no fencing token. Also `None` if the lock has been held for more
-    /// than a day and the store has deleted its fence counter. On Redis and Valkey, renewals prevent that.
+    /// The fencing token of the holder. `None` if the holder requested no fencing token. Also
+    /// `None` if the lock has been held for more than a day and the store has deleted its fence
+    /// counter. On Redis and Valkey, renewals prevent that.
     pub fence: Option<u64>,
-    /// Whether the lock was already released, but stays taken until its [minimum hold time](crate::LockOptions::min_hold) ends.
+    /// Whether the lock was already released, but stays taken until its
+    /// [minimum hold time](crate::LockOptions::min_hold) ends.
     pub released_early: bool,
-    /// If the lock is [shared](crate::LockOptions::shared): the labels of all holders except the one in `label`. On Redis and Valkey, the
-    /// client reads at most 100 holders.
+    /// If the lock is [shared](crate::LockOptions::shared): the labels of all holders except the
+    /// one in `label`. On Redis and Valkey, the client reads at most 100 holders.
     pub others: Vec<Box<str>>,
-    /// The time at which each holder in [`others`](Inspection::others) got the lock, by that holder's own clock. Both vectors have
-    /// the same order.
+    /// The time at which each holder in [`others`](Inspection::others) got the lock, by that
+    /// holder's own clock. Both vectors have the same order.
     pub others_since: Vec<Option<SystemTime>>,
-    /// The labels of the clients in the lock's queue, the next one first. Only requests for a [fair](crate::LockOptions::fair) or shared
-    /// lease join the queue: the store does not know other waiters. On Redis and Valkey, the client reads at most 100 of them. Always
-    /// empty in a [`Listed`].
+    /// The labels of the clients in the lock's queue, the next one first. Only requests for a
+    /// [fair](crate::LockOptions::fair) or shared lease join the queue: the store does not know
+    /// other waiters. On Redis and Valkey, the client reads at most 100 of them. Always empty in a
+    /// [`Listed`].
     pub waiters: Vec<Box<str>>,
-    /// The time at which each client in [`waiters`](Inspection::waiters) requested the lock, by that client's own clock.
+    /// The time at which each client in [`waiters`](Inspection::waiters) requested the lock, by
+    /// that client's own clock.
     pub waiters_since: Vec<Option<SystemTime>>,
-    /// How many clients may hold the lock: the lowest [limit](crate::LockOptions::limit) among its holders. `None` if the lock is
-    /// exclusive or has no limit, and always in a [`Listed`].
+    /// How many clients may hold the lock: the lowest [limit](crate::LockOptions::limit) among its
+    /// holders. `None` if the lock is exclusive or has no limit, and always in a [`Listed`].
     pub limit: Option<u32>,
     /// Problems with the key, for example that another program wrote it.
     pub warnings: Vec<Warning>,
@@ -74,14 +80,15 @@ pub struct Inspection {
 #[derive(Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Listed {
-    /// The name and the holder of each lock, sorted by the bytes of the name. A name can contain any bytes, so escape it before you print
-    /// it.
+    /// The name and the holder of each lock, sorted by the bytes of the name. A name can contain
+    /// any bytes, so escape it before you print it.
     pub names: Vec<(Box<[u8]>, Inspection)>,
     /// Whether the list was cut off at the maximum number of names.
     pub more: bool,
 }
 
-/// The former holder of a lock that was released by force. Returned by [`Locks::force_release`](crate::Locks::force_release) and
+/// The former holder of a lock that was released by force. Returned by
+/// [`Locks::force_release`](crate::Locks::force_release) and
 /// [`Locks::release_by_token`](crate::Locks::release_by_token).
 ///
 /// The `Display` output is meant for people, so do not parse it.
@@ -104,11 +111,13 @@ pub struct Removed {
     pub label: Option<Box<str>>,
     /// The time at which the holder got the lock. See [`Inspection::since`].
     pub since: Option<SystemTime>,
-    /// Contains a warning if the key was written by a program that does not use Tenure. That program is not told that it has lost the lock.
+    /// Contains a warning if the key was written by a program that does not use Tenure. That
+    /// program is not told that it has lost the lock.
     pub warning: Option<Warning>,
 }
 
-/// What the server reports about itself. Returned by [`Locks::store_info`](crate::Locks::store_info).
+/// What the server reports about itself. Returned by
+/// [`Locks::store_info`](crate::Locks::store_info).
 ///
 /// Use this information to check whether a server is suitable for locks.
 ///
@@ -127,16 +136,18 @@ pub struct Removed {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StoreInfo {
-    /// The facts that the server reports about itself. Each entry is a name and a value. Special characters are escaped in both strings.
-    /// The available facts depend on the server and its version:
+    /// The facts that the server reports about itself. Each entry is a name and a value. Special
+    /// characters are escaped in both strings. The available facts depend on the server and its
+    /// version:
     ///
-    /// - Redis and Valkey: the lines of `INFO` for the sections `server`, `memory`, `persistence` and `replication`
+    /// - Redis and Valkey: the lines of `INFO` for the sections `server`, `memory`, `persistence`
+    ///   and `replication`
     /// - an SQLite file: `sqlite_version`, `journal_mode`, `free_bytes` and others
     pub facts: Vec<(Box<str>, Box<str>)>,
     /// The time on the server's clock.
     pub clock: Option<SystemTime>,
-    /// The facts that the server refused to report. Each entry is a name, such as `memory` or `TIME`, and the server's error message.
-    /// Special characters are escaped in both strings.
+    /// The facts that the server refused to report. Each entry is a name, such as `memory` or
+    /// `TIME`, and the server's error message. Special characters are escaped in both strings.
     pub refused: Vec<(Box<str>, Box<str>)>,
 }
 
@@ -207,7 +218,8 @@ fn time_from_ms(ms: Option<u64>) -> Option<SystemTime> {
 
 impl fmt::Debug for Listed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Escape each name, so that it is readable and contains no control characters that a terminal would interpret.
+        // Escape each name, so that it is readable and contains no control characters that a
+        // terminal would interpret.
         let names = self.names.iter();
         let names = names.map(|(name, inspection)| (QuotedName(name), inspection));
         f.debug_struct("Listed")
@@ -277,8 +289,8 @@ fn rfc3339(time: SystemTime) -> String {
     let secs = time.duration_since(UNIX_EPOCH).unwrap_or_default();
     let days = secs.as_secs() / 86_400;
     let secs = secs.as_secs() % 86_400;
-    // Let each year begin on 1 March, so that a leap day is the last day of its year. The calendar repeats every 400 years, and `era`
-    // counts these periods.
+    // Let each year begin on 1 March, so that a leap day is the last day of its year. The calendar
+    // repeats every 400 years, and `era` counts these periods.
     let days = days + 719_468;
     let era = days / 146_097;
     let day = days % 146_097;
@@ -312,7 +324,8 @@ mod tests {
             let time = UNIX_EPOCH + Duration::from_secs(secs);
             assert_eq!(rfc3339(time).to_string(), text);
         }
-        // The timestamp comes from a key that any program can write, so even a huge value must not cause a panic.
+        // The timestamp comes from a key that any program can write, so even a huge value must not
+        // cause a panic.
         let far_future = time_from_ms(Some(u64::MAX)).map(|time| rfc3339(time).to_string());
         assert!(far_future.is_none_or(|text| text.ends_with('Z')));
     }

@@ -5,17 +5,20 @@ use crate::api::work_scope::as_work_of;
 use crate::types::error::Error;
 
 impl Held {
-    /// Wraps blocking work, so that the lock stays held until the work has returned. Pass the result to `spawn_blocking`, a thread or a
-    /// pool.
+    /// Wraps blocking work, so that the lock stays held until the work has returned. Pass the
+    /// result to `spawn_blocking`, a thread or a pool.
     ///
-    /// A thread cannot be cancelled. Without this method, it would continue without the lock if the future that waits for it is dropped.
-    /// With it, the lock is renewed and its release is postponed until the returned closure has run or is dropped.
+    /// A thread cannot be cancelled. Without this method, it would continue without the lock if the
+    /// future that waits for it is dropped. With it, the lock is renewed and its release is
+    /// postponed until the returned closure has run or is dropped.
     ///
-    /// The lock can still be lost, or reach its [time limit](crate::LockOptions::time_limit), and a leader can step down. The lock then
-    /// protects the work only for the rest of its lease, so long work should [`check`](Held::check) it between its steps.
+    /// The lock can still be lost, or reach its [time limit](crate::LockOptions::time_limit), and a
+    /// leader can step down. The lock then protects the work only for the rest of its lease, so
+    /// long work should [`check`](Held::check) it between its steps.
     ///
-    /// **This is not for async work.** If `work` returns a future or a stream, the lock is kept only
-    /// for that call, and not while the result is polled. Move the guard into the task instead.
+    /// **This is not for async work.** If `work` returns a future or a stream, the lock is kept
+    /// only for that call, and not while the result is polled. Move the guard into the task
+    /// instead.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -28,8 +31,9 @@ impl Held {
     /// ```
     ///
     /// # Errors
-    /// If the lock is not held when the closure is called, the work does not start, and the closure returns the error of
-    /// [`check`](Held::check). If the lock is lost while the work runs, it returns [`Error::FinishedAfterLoss`].
+    /// If the lock is not held when the closure is called, the work does not start, and the closure
+    /// returns the error of [`check`](Held::check). If the lock is lost while the work runs, it
+    /// returns [`Error::FinishedAfterLoss`].
     pub fn keep_for<T, F>(&self, work: F) -> impl FnOnce() -> Result<T, Error> + use<T, F>
     where
         F: FnOnce(&Held) -> T,

@@ -13,28 +13,34 @@ use crate::types::error::Error;
 use crate::types::metric_name::intern;
 use crate::types::options::OnDrain;
 
-/// Each name of a leader in the metrics is a time series, and a program may have a leader for every customer.
+/// Each name of a leader in the metrics is a time series, and a program may have a leader for every
+/// customer.
 const MAX_METRIC_NAMES: usize = 100;
 
 impl Request {
     /// Runs `work` while this process is the leader. The other processes wait to take over.
     ///
-    /// The leader is the process that holds the lock. Each process waits for the lock without a time limit and then runs `work`. When the
-    /// work returns, the lock is released and the next process becomes the leader at once. If the lock is lost, the work is cancelled as in
-    /// [`run`](Request::run), and this process waits for the lock again. So a [time limit](Request::time_limit) ends
-    /// each term, but not `lead`.
+    /// The leader is the process that holds the lock. Each process waits for the lock without a
+    /// time limit and then runs `work`. When the work returns, the lock is released and the next
+    /// process becomes the leader at once. If the lock is lost, the work is cancelled as in
+    /// [`run`](Request::run), and this process waits for the lock again. So a
+    /// [time limit](Request::time_limit) ends each term, but not `lead`.
     ///
-    /// When the future `stop` completes, this process stops waiting for the lock. `stop` does not cancel running work: this process remains
-    /// the leader until the work returns. When the client [drains](crate::Locks::drain), the work is cancelled and `lead` returns `None`.
-    /// If that is your only way to stop, pass [`std::future::pending::<()>()`](std::future::pending) as `stop`.
+    /// When the future `stop` completes, this process stops waiting for the lock. `stop` does not
+    /// cancel running work: this process remains the leader until the work returns. When the client
+    /// [drains](crate::Locks::drain), the work is cancelled and `lead` returns `None`. If that is
+    /// your only way to stop, pass [`std::future::pending::<()>()`](std::future::pending) as
+    /// `stop`.
     ///
-    /// `work` gets a read-only view of the lock. Each period of leadership is called a term. The lock's [`fence`](Held::fence) increases
-    /// with every term, so you can use it as the term number. To find the current leader, call [`Locks::inspect`](crate::Locks::inspect).
+    /// `work` gets a read-only view of the lock. Each period of leadership is called a term. The
+    /// lock's [`fence`](Held::fence) increases with every term, so you can use it as the term
+    /// number. To find the current leader, call [`Locks::inspect`](crate::Locks::inspect).
     ///
-    /// The lock's name is also its [metric name](Request::metric_name), unless you set one. After 100 different names in a process,
-    /// further ones are counted as `leader`.
+    /// The lock's name is also its [metric name](Request::metric_name), unless you set one. After
+    /// 100 different names in a process, further ones are counted as `leader`.
     ///
-    /// If the future of `work` borrows from the closure, use [`lead_mut`](Request::lead_mut) or [`lead_once`](Request::lead_once).
+    /// If the future of `work` borrows from the closure, use [`lead_mut`](Request::lead_mut) or
+    /// [`lead_once`](Request::lead_once).
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -58,16 +64,18 @@ impl Request {
     /// # Ok(()) }
     /// ```
     ///
-    /// Returns the result of `work`, or `None` if `stop` completes while `lead` is waiting for the lock. If the lock is lost before `work`
-    /// finishes, `lead` discards any result and waits for the lock again.
+    /// Returns the result of `work`, or `None` if `stop` completes while `lead` is waiting for the
+    /// lock. If the lock is lost before `work` finishes, `lead` discards any result and waits for
+    /// the lock again.
     ///
     /// # Errors
-    /// Returns errors that waiting cannot fix: [`Error::Denied`], [`Error::Misconfigured`], [`Error::Protocol`], [`Error::Closed`] and
-    /// [`Error::Forked`]. With [`max_waiters`](Request::max_waiters), can also return [`Error::QueueFull`].
+    /// Returns errors that waiting cannot fix: [`Error::Denied`], [`Error::Misconfigured`],
+    /// [`Error::Protocol`], [`Error::Closed`] and [`Error::Forked`]. With
+    /// [`max_waiters`](Request::max_waiters), can also return [`Error::QueueFull`].
     ///
     /// # Cancellation
-    /// Dropping the future drops the work and releases the lock. Tasks that the work has spawned keep running. To cancel them as well, keep
-    /// them in a `JoinSet` inside the work.
+    /// Dropping the future drops the work and releases the lock. Tasks that the work has spawned
+    /// keep running. To cancel them as well, keep them in a `JoinSet` inside the work.
     pub async fn lead<F, Fut>(
         self,
         stop: impl Future,
@@ -80,7 +88,8 @@ impl Request {
         let mut stop = pin!(stop);
         while let Some(lock) = self.next_term(stop.as_mut()).await? {
             let held = lock.held();
-            // The `async` block delays the call of `work` until `run_until_lost` has checked that the lock is still held.
+            // The `async` block delays the call of `work` until `run_until_lost` has checked that
+            // the lock is still held.
             let work_result = lock.run_until_lost(pin!(async { work(held).await })).await;
             if let Ok(result) = lock.release_after_work(work_result).await {
                 return Ok(Some(result));
@@ -91,8 +100,9 @@ impl Request {
 
     /// Like [`lead`](Request::lead), for an `async` closure that uses or changes what it owns.
     ///
-    /// If the closure captures a reference, the compiler cannot prove that the future is `Send`. In a spawned task, write `async move` and
-    /// give the closure its own values, or use [`lead_once`](Request::lead_once).
+    /// If the closure captures a reference, the compiler cannot prove that the future is `Send`. In
+    /// a spawned task, write `async move` and give the closure its own values, or use
+    /// [`lead_once`](Request::lead_once).
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), tenure_client::Error> {
@@ -122,7 +132,8 @@ impl Request {
         Ok(None)
     }
 
-    /// Like [`lead`](Request::lead), but for one term. `work` can be any closure, and the caller decides what follows a loss.
+    /// Like [`lead`](Request::lead), but for one term. `work` can be any closure, and the caller
+    /// decides what follows a loss.
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -147,7 +158,8 @@ impl Request {
     /// ```
     ///
     /// # Errors
-    /// [`RunError::NotStarted`] has the errors of [`lead`](Request::lead). The other variants mean that the lock was lost.
+    /// [`RunError::NotStarted`] has the errors of [`lead`](Request::lead). The other variants mean
+    /// that the lock was lost.
     pub async fn lead_once<F, Fut>(
         self,
         stop: impl Future,
@@ -167,7 +179,8 @@ impl Request {
         }
     }
 
-    /// Waits until this process is the leader. Returns `None` if `stop` completes or the client drains.
+    /// Waits until this process is the leader. Returns `None` if `stop` completes or the client
+    /// drains.
     ///
     /// # Errors
     /// See [`lead`](Request::lead).
@@ -184,7 +197,8 @@ impl Request {
                 Poll::Pending => Pin::new(&mut acquiring).poll(cx).map_ok(Some),
             });
             match acquired.await {
-                // Even with `Wait::Forever`, a request fails if too many of its attempts get no reply.
+                // Even with `Wait::Forever`, a request fails if too many of its attempts get no
+                // reply.
                 Err(Error::Unavailable(_)) => {}
                 Err(Error::Closed) if self.is_draining() => return Ok(None),
                 result => return result,

@@ -16,21 +16,25 @@ use crate::types::debug::opaque_debug;
 use crate::types::error::{Error, Lost};
 use crate::types::token::OwnerToken;
 
-/// The guard of an acquired lock. You hold the lock until you release it, lose it, or drop the guard.
+/// The guard of an acquired lock. You hold the lock until you release it, lose it, or drop the
+/// guard.
 ///
-/// By default, the lock is renewed automatically, so the work can take as long as it needs. `Lock` dereferences to [`Held`], a read-only
-/// view that you can clone and pass to subtasks.
+/// By default, the lock is renewed automatically, so the work can take as long as it needs. `Lock`
+/// dereferences to [`Held`], a read-only view that you can clone and pass to subtasks.
 ///
 /// # Dropping
 ///
-/// Dropping the guard releases the lock, even during a panic or outside a runtime. The drop sends the release to the server but does not
-/// wait for the reply. If the socket does not accept the data at once, the driver sends it later.
+/// Dropping the guard releases the lock, even during a panic or outside a runtime. The drop sends
+/// the release to the server but does not wait for the reply. If the socket does not accept the
+/// data at once, the driver sends it later.
 ///
-/// Dropping the guard can block in two cases: if the guard is the [last handle](crate::Locks#dropping-the-last-handle) to its client, or if
-/// the client is a blocking client that stores its locks in a file or a database.
+/// Dropping the guard can block in two cases: if the guard is the
+/// [last handle](crate::Locks#dropping-the-last-handle) to its client, or if the client is a
+/// blocking client that stores its locks in a file or a database.
 ///
-/// Rust does not drop static variables when the process ends. If a static variable contains your [`Locks`](crate::Locks), call
-/// [`close`](crate::Locks::close) before the process ends. Otherwise, the last releases may never reach the server.
+/// Rust does not drop static variables when the process ends. If a static variable contains your
+/// [`Locks`](crate::Locks), call [`close`](crate::Locks::close) before the process ends. Otherwise,
+/// the last releases may never reach the server.
 ///
 /// ```
 /// # use tenure_client as tenure;
@@ -47,11 +51,13 @@ use crate::types::token::OwnerToken;
 #[must_use = "the lock is released at once; to hold it, write `let lock = ..` or `let _lock = ..`, not `let _ = ..`"]
 pub struct Lock {
     held: Held,
-    /// Whether the caller has released or abandoned the lock. If `true`, dropping the guard does nothing.
+    /// Whether the caller has released or abandoned the lock. If `true`, dropping the guard does
+    /// nothing.
     has_ended: bool,
 }
 
-/// A read-only view of a lock. The view is cheap to clone, and can still be used after the lock is released or lost.
+/// A read-only view of a lock. The view is cheap to clone, and can still be used after the lock is
+/// released or lost.
 #[derive(Clone)]
 pub struct Held {
     pub(crate) lock_state: Arc<LockState>,
@@ -62,8 +68,8 @@ pub struct Held {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Released {
-    /// Whether the server confirmed the release. If `false`, the client retries the release in the background until the server replies or
-    /// the lease has expired.
+    /// Whether the server confirmed the release. If `false`, the client retries the release in the
+    /// background until the server replies or the lease has expired.
     pub confirmed: bool,
 }
 
@@ -80,29 +86,30 @@ impl Lock {
         self.held.clone()
     }
 
-    /// Releases the lock, and waits for the reply of the server. By default, the wait ends after 5 s or after the duration of the lease,
-    /// whichever is shorter.
+    /// Releases the lock, and waits for the reply of the server. By default, the wait ends after 5
+    /// s or after the duration of the lease, whichever is shorter.
     ///
-    /// The release begins at the first poll. From then on, [`Held::is_held`] returns `false`. Dropping the future also releases the lock,
-    /// even if the future was never polled.
+    /// The release begins at the first poll. From then on, [`Held::is_held`] returns `false`.
+    /// Dropping the future also releases the lock, even if the future was never polled.
     ///
     /// # Errors
-    /// Returns [`Error::Lost`] with the cause if the lock was already lost. In a forked process, returns [`Error::Forked`] and releases
-    /// nothing.
+    /// Returns [`Error::Lost`] with the cause if the lock was already lost. In a forked process,
+    /// returns [`Error::Forked`] and releases nothing.
     pub fn release(self) -> Release {
         Release(self)
     }
 
-    /// Releases the lock and ignores its [minimum hold time](crate::LockOptions::min_hold), so that another client can acquire it at once.
-    /// Call this only if you did no work under the lock.
+    /// Releases the lock and ignores its [minimum hold time](crate::LockOptions::min_hold), so that
+    /// another client can acquire it at once. Call this only if you did no work under the lock.
     ///
-    /// This method does not report whether the release succeeded. If the process is about to exit, [close](crate::Locks::close) the client
-    /// to wait for the release.
+    /// This method does not report whether the release succeeded. If the process is about to exit,
+    /// [close](crate::Locks::close) the client to wait for the release.
     pub fn release_unused(mut self) {
         self.end(EndAction::Cancel);
     }
 
-    /// Stops renewing the lock, but does not release it. No other client can acquire the lock until its lease expires.
+    /// Stops renewing the lock, but does not release it. No other client can acquire the lock until
+    /// its lease expires.
     pub fn abandon(mut self) {
         self.end(EndAction::Abandon);
     }
@@ -142,11 +149,11 @@ impl Held {
         self.lock_state.name()
     }
 
-    /// Returns whether the lock is held now. Each call reads the clock, so the result is correct even if the process was paused before the
-    /// call.
+    /// Returns whether the lock is held now. Each call reads the clock, so the result is correct
+    /// even if the process was paused before the call.
     ///
-    /// Call this method before each step that must not overlap with the work of another holder. After a loss or a release, the result is
-    /// always `false`.
+    /// Call this method before each step that must not overlap with the work of another holder.
+    /// After a loss or a release, the result is always `false`.
     pub fn is_held(&self) -> bool {
         let until = self.lock_state.valid_until();
         until.is_some_and(|until| self.handle.now() < until)
@@ -155,8 +162,9 @@ impl Held {
     /// Checks that the lock is held now.
     ///
     /// # Errors
-    /// Returns [`Error::Lost`] with the cause if the lock was lost, and [`Error::NotHeld`] if it was released or abandoned. Returns
-    /// [`Error::Forked`] in a forked process, which holds no locks.
+    /// Returns [`Error::Lost`] with the cause if the lock was lost, and [`Error::NotHeld`] if it
+    /// was released or abandoned. Returns [`Error::Forked`] in a forked process, which holds no
+    /// locks.
     pub fn check(&self) -> Result<(), Error> {
         self.lock_state.check(self.handle.ops()?.now())
     }
@@ -170,9 +178,11 @@ impl Held {
         }
     }
 
-    /// Returns how much longer the lock stays valid if it is not renewed again. Returns zero if the lock is not held.
+    /// Returns how much longer the lock stays valid if it is not renewed again. Returns zero if the
+    /// lock is not held.
     ///
-    /// If renewals keep failing, the client reports the lock as lost before the lease expires. This gives the work time to stop.
+    /// If renewals keep failing, the client reports the lock as lost before the lease expires. This
+    /// gives the work time to stop.
     pub fn remaining(&self) -> Duration {
         let now = self.handle.now();
         let until = self.lock_state.valid_until();
@@ -181,11 +191,13 @@ impl Held {
 
     /// Returns the fencing token, if the [request asked for it](crate::LockOptions::fenced).
     ///
-    /// The fencing token, or fence, is a number below 2^53. It is higher than the fence of every earlier holder of this lock. The fence
-    /// does not change while the lock is held. This method still returns the fence after the lock is released or lost.
+    /// The fencing token, or fence, is a number below 2^53. It is higher than the fence of every
+    /// earlier holder of this lock. The fence does not change while the lock is held. This method
+    /// still returns the fence after the lock is released or lost.
     ///
-    /// Include the fence whenever you write data that the lock protects. Your storage must refuse a write if it has already seen a higher
-    /// fence. The data is then safe even if a process checks the lock, loses it during a pause, and writes afterwards.
+    /// Include the fence whenever you write data that the lock protects. Your storage must refuse a
+    /// write if it has already seen a higher fence. The data is then safe even if a process checks
+    /// the lock, loses it during a pause, and writes afterwards.
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -201,17 +213,20 @@ impl Held {
         self.lock_state.fence()
     }
 
-    /// Returns the [fencing token](Held::fence) as the type that SQL drivers bind to a `bigint`. Every fence fits.
+    /// Returns the [fencing token](Held::fence) as the type that SQL drivers bind to a `bigint`.
+    /// Every fence fits.
     pub fn fence_i64(&self) -> Option<i64> {
         self.fence().map(|fence| fence as i64)
     }
 
     /// Returns the token that identifies this holder on the server.
     ///
-    /// With the token, another process can release the lock: see [`Locks::release_by_token`](crate::Locks::release_by_token).
+    /// With the token, another process can release the lock: see
+    /// [`Locks::release_by_token`](crate::Locks::release_by_token).
     ///
     /// Returns `None` if the lock is no longer held. Also returns `None` if the request used
-    /// [`rotate_token`](crate::LockOptions::rotate_token), because the token then changes with every renewal.
+    /// [`rotate_token`](crate::LockOptions::rotate_token), because the token then changes with
+    /// every renewal.
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -226,31 +241,35 @@ impl Held {
         self.handle.ops().ok()?.token(&self.lock_state)
     }
 
-    /// Returns how much time is left to stop the work after a loss. During this time, no other client can acquire the lock, unless its key
-    /// was deleted or replaced on the server.
+    /// Returns how much time is left to stop the work after a loss. During this time, no other
+    /// client can acquire the lock, unless its key was deleted or replaced on the server.
     pub fn stop_window(&self, lost: &Lost) -> Duration {
         lost.stop_by.saturating_since(self.handle.now())
     }
 
     /// Waits until the lock is lost, and returns the cause.
     ///
-    /// **Work under [`run`](crate::Request::run) or [`lead`](crate::Request::lead) never sees this future complete**, because the work is
-    /// dropped first. Put what must happen after a loss into a destructor, or use [`acquire`](crate::Request::acquire).
+    /// **Work under [`run`](crate::Request::run) or [`lead`](crate::Request::lead) never sees this
+    /// future complete**, because the work is dropped first. Put what must happen after a loss into
+    /// a destructor, or use [`acquire`](crate::Request::acquire).
     ///
-    /// If the lock is released or abandoned, the future never completes. To avoid waiting forever, await this future and your work together
-    /// in a `select!`. If a separate task awaits the future, abort that task when the work is done. Dropping the future does not affect the
-    /// lock.
+    /// If the lock is released or abandoned, the future never completes. To avoid waiting forever,
+    /// await this future and your work together in a `select!`. If a separate task awaits the
+    /// future, abort that task when the work is done. Dropping the future does not affect the lock.
     ///
-    /// If no renewal is confirmed in time, the client reports the loss before the lease expires. Other clients cannot acquire the lock
-    /// until the lease has expired, so the work has [time to stop](Held::stop_window).
+    /// If no renewal is confirmed in time, the client reports the loss before the lease expires.
+    /// Other clients cannot acquire the lock until the lease has expired, so the work has
+    /// [time to stop](Held::stop_window).
     ///
-    /// If the key is deleted or replaced on the server, there is no grace period for stopping the work: another client could already hold
-    /// the lock. How soon this client detects such a loss depends on the server:
+    /// If the key is deleted or replaced on the server, there is no grace period for stopping the
+    /// work: another client could already hold the lock. How soon this client detects such a loss
+    /// depends on the server:
     ///
-    /// - If the server sends notifications: the client detects the loss within two round trips. Right after a grant or renewal, it can take
-    ///   up to 100 ms longer.
+    /// - If the server sends notifications: the client detects the loss within two round trips.
+    ///   Right after a grant or renewal, it can take up to 100 ms longer.
     /// - If the server sends no notifications: the client detects the loss at the next renewal.
-    /// - If one of this client's own commands causes the server to evict the key: the client detects the loss at the next renewal.
+    /// - If one of this client's own commands causes the server to evict the key: the client
+    ///   detects the loss at the next renewal.
     pub fn lost(&self) -> WaitLost {
         WaitLost(self.watcher(Arc::clone(&self.lock_state)))
     }
@@ -258,8 +277,9 @@ impl Held {
     /// Renews the lock now, and waits for the reply of the server.
     ///
     /// # Errors
-    /// Returns [`Error::Lost`] if the lock is lost, [`Error::NotHeld`] if it was released, and [`Error::Forked`] in a forked process. Any
-    /// other error, such as [`Error::Unavailable`], means that this renewal failed, but that the lock is still held.
+    /// Returns [`Error::Lost`] if the lock is lost, [`Error::NotHeld`] if it was released, and
+    /// [`Error::Forked`] in a forked process. Any other error, such as [`Error::Unavailable`],
+    /// means that this renewal failed, but that the lock is still held.
     ///
     /// # Cancellation
     /// Dropping the future does not cancel the renewal.
@@ -269,7 +289,8 @@ impl Held {
         let previous_renewal = lock_state.last_renewal();
         let mut watcher = self.watcher(lock_state);
         let renewal = std::future::poll_fn(move |cx| {
-            // Make the closure own the whole watcher. Otherwise it would copy only `id`, and the waker would never be unregistered.
+            // Make the closure own the whole watcher. Otherwise it would copy only `id`, and the
+            // waker would never be unregistered.
             let watcher = &mut watcher;
             let ops = self.handle.ops()?;
             let is_waiting = lock_state.last_renewal() == previous_renewal;
@@ -300,8 +321,8 @@ impl Held {
 struct LockWatcher<L: Deref<Target = LockState>> {
     lock_state: L,
     id: WatcherId,
-    /// The process that created the client. A forked process must not use `lock_state`: if its mutex was locked during the fork, it stays
-    /// locked forever.
+    /// The process that created the client. A forked process must not use `lock_state`: if its
+    /// mutex was locked during the fork, it stays locked forever.
     owner_process: OwnerProcess,
 }
 

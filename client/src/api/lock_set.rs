@@ -20,7 +20,8 @@ use crate::types::options::LockOptions;
 impl Locks {
     /// Waits until all these locks are acquired.
     ///
-    /// This method uses the default options. To set other options, use [`lock_all`](Locks::lock_all).
+    /// This method uses the default options. To set other options, use
+    /// [`lock_all`](Locks::lock_all).
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -43,9 +44,11 @@ impl Locks {
 
     /// Returns a request for all these locks. Duplicate names are ignored.
     ///
-    /// Set options on the request, then call [`run`](RequestAll::run), [`acquire`](RequestAll::acquire) or [`try_acquire`](RequestAll::try_acquire).
+    /// Set options on the request, then call [`run`](RequestAll::run),
+    /// [`acquire`](RequestAll::acquire) or [`try_acquire`](RequestAll::try_acquire).
     ///
-    /// Two requests for several locks cannot deadlock, because every such request acquires its locks in the order of their names.
+    /// Two requests for several locks cannot deadlock, because every such request acquires its
+    /// locks in the order of their names.
     pub fn lock_all(&self, names: impl IntoIterator<Item: AsRef<[u8]>>) -> RequestAll {
         let names = names.into_iter().map(|name| name.as_ref().into());
         RequestAll {
@@ -58,8 +61,8 @@ impl Locks {
 
 /// A request for several locks. Created by [`Locks::lock_all`].
 ///
-/// Set options first, then call [`run`](RequestAll::run), [`acquire`](RequestAll::acquire) or [`try_acquire`](RequestAll::try_acquire). Nothing is sent before the
-/// returned future is polled.
+/// Set options first, then call [`run`](RequestAll::run), [`acquire`](RequestAll::acquire) or
+/// [`try_acquire`](RequestAll::try_acquire). Nothing is sent before the returned future is polled.
 #[derive(Clone, Debug)]
 #[must_use = "a request does nothing without a verb: run, acquire or try_acquire"]
 pub struct RequestAll {
@@ -85,15 +88,16 @@ impl RequestAll {
         self
     }
 
-    /// Waits until all these locks are acquired. The limit set by [`wait`](RequestAll::wait) applies to the whole request, not to each
-    /// lock.
+    /// Waits until all these locks are acquired. The limit set by [`wait`](RequestAll::wait)
+    /// applies to the whole request, not to each lock.
     ///
-    /// The client waits for one lock at a time, in the order of the names. Whenever it gets a lock, it tries later ones at once,
-    /// and keeps those that come before the first taken lock. So a set of free locks costs two round trips. The limit does not cut these
-    /// attempts short.
+    /// The client waits for one lock at a time, in the order of the names. Whenever it gets a lock,
+    /// it tries later ones at once, and keeps those that come before the first taken lock. So a set
+    /// of free locks costs two round trips. The limit does not cut these attempts short.
     ///
-    /// The client always uses the option [`fair`](LockOptions::fair), so that requests for single locks cannot starve this request. If the
-    /// client loses one lock while it still waits for another, it releases all the locks and starts again.
+    /// The client always uses the option [`fair`](LockOptions::fair), so that requests for single
+    /// locks cannot starve this request. If the client loses one lock while it still waits for
+    /// another, it releases all the locks and starts again.
     ///
     /// # Errors
     /// See [`Request::acquire`]. After an error, none of the locks is held.
@@ -120,7 +124,8 @@ impl RequestAll {
             loop {
                 let held_before = locks.0.len();
                 let result = self.try_next(window, &mut locks).await;
-                // If many locks are taken, trying all later ones after each wait would cost a quadratic number of commands.
+                // If many locks are taken, trying all later ones after each wait would cost a
+                // quadratic number of commands.
                 window = 2 * (locks.0.len() - held_before + 1);
                 holder = match result {
                     Ok(None) if locks.0.len() < self.names.len() => continue,
@@ -172,8 +177,9 @@ impl RequestAll {
         Ok(Attempt::Acquired(set))
     }
 
-    /// Makes one attempt for each lock, all at the same time. Returns the locks that come before the first one that was not acquired, and
-    /// the holder of that lock or the error. The command `tenure` uses this method, because it reports on each lock for which it waits.
+    /// Makes one attempt for each lock, all at the same time. Returns the locks that come before
+    /// the first one that was not acquired, and the holder of that lock or the error. The command
+    /// `tenure` uses this method, because it reports on each lock for which it waits.
     #[doc(hidden)]
     pub async fn try_acquire_in_order(self) -> (Vec<Lock>, Result<Option<Holder>, Error>) {
         let mut locks = AcquiredSoFar(Vec::new());
@@ -181,10 +187,12 @@ impl RequestAll {
         (take(&mut locks.0), holder)
     }
 
-    /// Makes one attempt for each of the next `count` names after those in `locks`, all at the same time. Adds the locks that come before the first
-    /// one that was not acquired, and returns the holder of that lock.
+    /// Makes one attempt for each of the next `count` names after those in `locks`, all at the same
+    /// time. Adds the locks that come before the first one that was not acquired, and returns the
+    /// holder of that lock.
     ///
-    /// The later locks are released, because holding one of them during a wait for an earlier lock could cause a deadlock.
+    /// The later locks are released, because holding one of them during a wait for an earlier lock
+    /// could cause a deadlock.
     async fn try_next(
         &self,
         count: usize,
@@ -220,7 +228,8 @@ impl RequestAll {
     }
 }
 
-/// Runs all futures at the same time. Passes the output of each one to `on_output`, with the future's index.
+/// Runs all futures at the same time. Passes the output of each one to `on_output`, with the
+/// future's index.
 async fn join_all<F: Future + Unpin>(futures: Vec<F>, mut on_output: impl FnMut(usize, F::Output)) {
     let mut futures = Vec::from_iter(futures.into_iter().enumerate());
     poll_fn(|cx| {
@@ -252,7 +261,8 @@ fn end_all(locks: Vec<Lock>, end: fn(Lock)) {
     }
 }
 
-/// The locks that a [`RequestAll`] has acquired so far. Dropping this value releases them at once, ignoring the minimum hold time.
+/// The locks that a [`RequestAll`] has acquired so far. Dropping this value releases them at once,
+/// ignoring the minimum hold time.
 struct AcquiredSoFar(Vec<Lock>);
 
 impl AcquiredSoFar {
@@ -277,7 +287,8 @@ impl Drop for AcquiredSoFar {
 
 /// A guard for several locks. Dropping the guard releases all locks.
 ///
-/// If one lock is lost, the other locks stay held until you release them, because your code may need them to clean up.
+/// If one lock is lost, the other locks stay held until you release them, because your code may
+/// need them to clean up.
 #[derive(Debug)]
 #[must_use = "the locks are released at once; to hold them, write `let locks = ..` or `let _locks = ..`, not `let _ = ..`"]
 pub struct LockSet(Vec<Lock>);
@@ -293,7 +304,8 @@ impl LockSet {
         self.0.iter().find(|lock| lock.name() == name.as_ref())
     }
 
-    /// Returns whether all locks are held now. Call this method before each step that must not overlap with the work of another holder.
+    /// Returns whether all locks are held now. Call this method before each step that must not
+    /// overlap with the work of another holder.
     pub fn is_held(&self) -> bool {
         self.0.iter().all(|lock| lock.is_held())
     }
@@ -320,11 +332,12 @@ impl LockSet {
         })
     }
 
-    /// Releases all locks, and waits for the replies of the server. Dropping the future does not cancel the releases.
+    /// Releases all locks, and waits for the replies of the server. Dropping the future does not
+    /// cancel the releases.
     ///
     /// # Errors
-    /// Fails like [`Lock::release`] if a lock was lost. If several releases fail, returns the first error. The client still releases the
-    /// other locks.
+    /// Fails like [`Lock::release`] if a lock was lost. If several releases fail, returns the first
+    /// error. The client still releases the other locks.
     pub async fn release(mut self) -> Result<(), Error> {
         let releases = Vec::from_iter(self.0.drain(..).map(Lock::release));
         let mut first_error = None;

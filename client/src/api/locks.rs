@@ -28,19 +28,20 @@ use crate::types::token::OwnerToken;
 
 /// Acquires locks by name. `Locks` is the entry point of a client.
 ///
-/// A `Locks` is cheap to clone, and all clones belong to the same client. The type is the same for every store and runtime, so a test can
-/// pass in-memory locks to the code under test.
+/// A `Locks` is cheap to clone, and all clones belong to the same client. The type is the same for
+/// every store and runtime, so a test can pass in-memory locks to the code under test.
 ///
 /// # Dropping the last handle
 ///
-/// Every `Locks`, [`Lock`] and [`Held`](crate::Held) is a handle to the client. With `tenure-smol` and `tenure-blocking`, dropping the last
-/// handle blocks until the pending releases are certain to reach the server. Otherwise, the process could exit before the background thread
-/// has sent them.
+/// Every `Locks`, [`Lock`] and [`Held`](crate::Held) is a handle to the client. With `tenure-smol`
+/// and `tenure-blocking`, dropping the last handle blocks until the pending releases are certain to
+/// reach the server. Otherwise, the process could exit before the background thread has sent them.
 ///
-/// When you drop the last handle, the drop blocks for at most 5 s per connection. It gives up earlier if the server sends nothing for 1 s.
-/// A longer [reply timeout](crate::Config::reply_timeout) raises both limits.
-/// With a file or a database, the drop can take longer, because it also waits for a running command to finish or time out. To avoid
-/// blocking a thread of your executor, [`close`](Locks::close) the client first.
+/// When you drop the last handle, the drop blocks for at most 5 s per connection. It gives up
+/// earlier if the server sends nothing for 1 s. A longer
+/// [reply timeout](crate::Config::reply_timeout) raises both limits. With a file or a database, the
+/// drop can take longer, because it also waits for a running command to finish or time out. To
+/// avoid blocking a thread of your executor, [`close`](Locks::close) the client first.
 ///
 /// ```
 /// # use tenure_client as tenure;
@@ -76,8 +77,8 @@ pub enum Attempt<L = Lock> {
 }
 
 impl Locks {
-    /// Sets the default options for the requests of this `Locks`. Clones that you create afterwards inherit the options. Existing clones
-    /// keep their own options.
+    /// Sets the default options for the requests of this `Locks`. Clones that you create afterwards
+    /// inherit the options. Existing clones keep their own options.
     #[must_use]
     pub fn with_defaults(mut self, defaults: LockOptions) -> Locks {
         self.defaults = defaults;
@@ -104,8 +105,8 @@ impl Locks {
 
     /// Waits for the lock.
     ///
-    /// By default, the wait has no limit. To set a limit, use [`Request::wait`]. A lock is not reentrant: a task deadlocks if it waits for
-    /// a lock that it already holds.
+    /// By default, the wait has no limit. To set a limit, use [`Request::wait`]. A lock is not
+    /// reentrant: a task deadlocks if it waits for a lock that it already holds.
     ///
     /// Keep the lock in a named variable. `let _ = ..` drops the lock, which releases it at once.
     ///
@@ -126,8 +127,8 @@ impl Locks {
 
     /// Returns a request for the lock `name`. The name must have 1 to 1,024 bytes.
     ///
-    /// Set options on the request, then call [`acquire`](Request::acquire), [`try_acquire`](Request::try_acquire), [`run`](Request::run) or
-    /// [`lead`](Request::lead).
+    /// Set options on the request, then call [`acquire`](Request::acquire),
+    /// [`try_acquire`](Request::try_acquire), [`run`](Request::run) or [`lead`](Request::lead).
     pub fn lock(&self, name: impl AsRef<[u8]>) -> Request {
         Request {
             handle: Arc::clone(&self.handle),
@@ -137,10 +138,12 @@ impl Locks {
         }
     }
 
-    /// Returns who holds the lock, since when, and how much of the lease is left. Returns `None` if the lock is free.
+    /// Returns who holds the lock, since when, and how much of the lease is left. Returns `None` if
+    /// the lock is free.
     ///
-    /// When the result arrives, the lock could already have another holder. To check whether you hold a lock yourself, use
-    /// [`Held::is_held`](crate::Held::is_held). The query is sent at the first poll. Dropping the future cancels the query.
+    /// When the result arrives, the lock could already have another holder. To check whether you
+    /// hold a lock yourself, use [`Held::is_held`](crate::Held::is_held). The query is sent at the
+    /// first poll. Dropping the future cancels the query.
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -155,20 +158,23 @@ impl Locks {
     /// ```
     ///
     /// # Errors
-    /// Returns [`Error::Unavailable`] if the server does not reply within the connect timeout plus the reply timeout (10 s in total by
-    /// default). [`Error::Denied`], [`Error::Misconfigured`], [`Error::Protocol`] and [`Error::Closed`] are returned at once.
-    /// `docs/permissions.md` lists the permissions that the user needs on the server.
+    /// Returns [`Error::Unavailable`] if the server does not reply within the connect timeout plus
+    /// the reply timeout (10 s in total by default). [`Error::Denied`], [`Error::Misconfigured`],
+    /// [`Error::Protocol`] and [`Error::Closed`] are returned at once. `docs/permissions.md` lists
+    /// the permissions that the user needs on the server.
     pub fn inspect(&self, name: impl AsRef<[u8]>) -> Inspect {
         let name = name.into();
         Inspect(QueryFuture::new(&self.handle, Query::Inspect { name }))
     }
 
-    /// Returns the locks whose names begin with `start`, and their holders. An empty `start` returns all locks.
+    /// Returns the locks whose names begin with `start`, and their holders. An empty `start`
+    /// returns all locks.
     ///
     /// The result has at most 10,000 names. [`List::limit`] changes this limit.
     ///
-    /// The client reads the names in pages, so that the server can serve other clients between two pages. If a lock is acquired or released
-    /// during the query, the result may or may not contain that lock. Dropping the future cancels the query.
+    /// The client reads the names in pages, so that the server can serve other clients between two
+    /// pages. If a lock is acquired or released during the query, the result may or may not contain
+    /// that lock. Dropping the future cancels the query.
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -182,22 +188,25 @@ impl Locks {
     /// ```
     ///
     /// # Errors
-    /// Returns the same errors as [`inspect`](Locks::inspect). The client reads the names in pages, and the timeout applies to each page,
-    /// not to the whole query.
+    /// Returns the same errors as [`inspect`](Locks::inspect). The client reads the names in pages,
+    /// and the timeout applies to each page, not to the whole query.
     pub fn list(&self, start: impl AsRef<[u8]>) -> List {
         let start = start.into();
         let limit = DEFAULT_LIST_LIMIT;
         List(QueryFuture::new(&self.handle, Query::List { start, limit }))
     }
 
-    /// Releases a lock that another process holds. Returns who held the lock, or `None` if the lock was free.
+    /// Releases a lock that another process holds. Returns who held the lock, or `None` if the lock
+    /// was free.
     ///
-    /// Use this if you know that the holder is gone or must stop. The holder keeps working until it learns of the loss, although another
-    /// client could already hold the lock. It learns of the loss soon if the server sends notifications, and otherwise at its next renewal.
-    /// The holder then gets a [`Lost`](crate::Lost) that contains [`Cause::Forced`](crate::Cause::Forced) and the label of this client.
+    /// Use this if you know that the holder is gone or must stop. The holder keeps working until it
+    /// learns of the loss, although another client could already hold the lock. It learns of the
+    /// loss soon if the server sends notifications, and otherwise at its next renewal. The holder
+    /// then gets a [`Lost`](crate::Lost) that contains [`Cause::Forced`](crate::Cause::Forced) and
+    /// the label of this client.
     ///
-    /// This method removes the lock's key even if a program other than Tenure wrote it. Dropping the future cancels the release, unless the
-    /// client has already started to send the command.
+    /// This method removes the lock's key even if a program other than Tenure wrote it. Dropping
+    /// the future cancels the release, unless the client has already started to send the command.
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -212,22 +221,24 @@ impl Locks {
     /// ```
     ///
     /// # Errors
-    /// Returns [`Error::OutcomeUnknown`] if the command was sent but no reply arrived. The lock may or may not have been released, and the
-    /// client does not try again. All other errors are the same as for [`inspect`](Locks::inspect), and mean that the lock was not
-    /// released.
+    /// Returns [`Error::OutcomeUnknown`] if the command was sent but no reply arrived. The lock may
+    /// or may not have been released, and the client does not try again. All other errors are the
+    /// same as for [`inspect`](Locks::inspect), and mean that the lock was not released.
     pub fn force_release(&self, name: impl AsRef<[u8]>) -> ForceRelease {
         let name = name.into();
         ForceRelease(QueryFuture::new(&self.handle, Query::ForceRelease { name }))
     }
 
-    /// Releases the lock if it is still held with this token, and returns who held it. Returns `None` if the lock is free or has another
-    /// holder.
+    /// Releases the lock if it is still held with this token, and returns who held it. Returns
+    /// `None` if the lock is free or has another holder.
     ///
-    /// Use this method when one program acquires a lock and another program finishes the work. The first program gets the token from
-    /// [`Held::token`](crate::Held::token) and passes it to the second. If you have the [`Lock`] itself, call [`Lock::release`] instead.
+    /// Use this method when one program acquires a lock and another program finishes the work. The
+    /// first program gets the token from [`Held::token`](crate::Held::token) and passes it to the
+    /// second. If you have the [`Lock`] itself, call [`Lock::release`] instead.
     ///
-    /// The holder learns of the loss in the same way as after [`force_release`](Locks::force_release). A [minimum hold
-    /// time](crate::LockOptions::min_hold) does not delay the release.
+    /// The holder learns of the loss in the same way as after
+    /// [`force_release`](Locks::force_release). A [minimum hold time](crate::LockOptions::min_hold)
+    /// does not delay the release.
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -249,9 +260,11 @@ impl Locks {
         ForceRelease(QueryFuture::new(&self.handle, query))
     }
 
-    /// Returns what the server reports about itself: version, memory, persistence, replication and clock.
+    /// Returns what the server reports about itself: version, memory, persistence, replication and
+    /// clock.
     ///
-    /// [`StoreInfo::refused`](crate::StoreInfo::refused) lists what the server refused to report. Dropping the future cancels the query.
+    /// [`StoreInfo::refused`](crate::StoreInfo::refused) lists what the server refused to report.
+    /// Dropping the future cancels the query.
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -263,8 +276,8 @@ impl Locks {
     /// ```
     ///
     /// # Errors
-    /// Returns the same errors as [`inspect`](Locks::inspect). If the server refuses to report some of the information, the query still
-    /// succeeds.
+    /// Returns the same errors as [`inspect`](Locks::inspect). If the server refuses to report some
+    /// of the information, the query still succeeds.
     pub fn store_info(&self) -> GetStoreInfo {
         GetStoreInfo(QueryFuture::new(&self.handle, Query::StoreInfo))
     }
@@ -289,22 +302,26 @@ impl Locks {
     /// Waits until the client is connected, or the first attempt to connect has failed.
     ///
     /// # Errors
-    /// Returns the most recent connection error if the client has never connected. The client keeps trying to connect in the background.
-    /// Once it has connected, this method no longer returns connection errors: use [`health`](Locks::health) for those.
+    /// Returns the most recent connection error if the client has never connected. The client keeps
+    /// trying to connect in the background. Once it has connected, this method no longer returns
+    /// connection errors: use [`health`](Locks::health) for those.
     pub fn ready(&self) -> Ready {
         Ready(WakerRegistration::new(&self.handle))
     }
 
     /// Closes this client and all its clones, and waits until all locks are released.
     ///
-    /// New and waiting requests fail with [`Error::Closed`]. Locks that are still held are reported as lost, so that their holders stop
-    /// working. To let them finish first, use [`drain`](Locks::drain).
+    /// New and waiting requests fail with [`Error::Closed`]. Locks that are still held are reported
+    /// as lost, so that their holders stop working. To let them finish first, use
+    /// [`drain`](Locks::drain).
     ///
-    /// The future completes when the server has confirmed every release, or the leases have expired. Closing can take a full lease duration
-    /// (30 s by default) if the server does not reply or your code keeps a [`Lock`] alive. To set a limit, use
+    /// The future completes when the server has confirmed every release, or the leases have
+    /// expired. Closing can take a full lease duration (30 s by default) if the server does not
+    /// reply or your code keeps a [`Lock`] alive. To set a limit, use
     /// [`close_within`](Locks::close_within).
     ///
-    /// The client starts to close as soon as you call this method, and continues even if you drop the future.
+    /// The client starts to close as soon as you call this method, and continues even if you drop
+    /// the future.
     pub fn close(&self) -> Close {
         self.handle.close();
         Close(WakerRegistration::new(&self.handle))
@@ -312,10 +329,12 @@ impl Locks {
 
     /// Closes this client like [`close`](Locks::close), but waits no longer than `limit`.
     ///
-    /// Returns whether all locks were released in time. If the result is `false`, the client keeps trying to release the remaining locks
-    /// while the runtime runs. A lock that the client cannot release stays taken until its lease expires.
+    /// Returns whether all locks were released in time. If the result is `false`, the client keeps
+    /// trying to release the remaining locks while the runtime runs. A lock that the client cannot
+    /// release stays taken until its lease expires.
     ///
-    /// The client starts to close as soon as you call this method, and continues even if you drop the future.
+    /// The client starts to close as soon as you call this method, and continues even if you drop
+    /// the future.
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -336,8 +355,9 @@ impl Locks {
         let Close(mut closing) = self.close();
         std::future::poll_fn(move |cx| {
             loop {
-                // Poll `timeout` before `closing`, because `timeout` also fires when the driver ends. In the opposite order, the driver
-                // could end between the two polls, and a successful close would be reported as a timeout.
+                // Poll `timeout` before `closing`, because `timeout` also fires when the driver
+                // ends. In the opposite order, the driver could end between the two polls, and a
+                // successful close would be reported as a timeout.
                 let timed_out = timeout.poll(cx);
                 if let Poll::Ready(all_released) = closing.poll_closed(cx) {
                     return Poll::Ready(all_released);
@@ -345,8 +365,9 @@ impl Locks {
                 if Arc::ptr_eq(&timeout.registration.handle, &closing.handle) {
                     return timed_out.map(|()| false);
                 }
-                // The main connection has closed, so its driver no longer runs the timer. The second connection (for locks that wait for
-                // replicas) is still closing, so register the timeout with its driver.
+                // The main connection has closed, so its driver no longer runs the timer. The
+                // second connection (for locks that wait for replicas) is still closing, so
+                // register the timeout with its driver.
                 timeout.registration = WakerRegistration::new(&closing.handle);
             }
         })
@@ -362,7 +383,8 @@ impl<L> Attempt<L> {
         }
     }
 
-    /// If the attempt succeeded, applies `change` to the lock. Otherwise, returns the [`Attempt::Held`] value unchanged.
+    /// If the attempt succeeded, applies `change` to the lock. Otherwise, returns the
+    /// [`Attempt::Held`] value unchanged.
     pub fn map<T>(self, change: impl FnOnce(L) -> T) -> Attempt<T> {
         match self {
             Attempt::Acquired(lock) => Attempt::Acquired(change(lock)),
@@ -381,8 +403,9 @@ impl<L> Attempt<L> {
 
 /// A request for one lock. Created by [`Locks::lock`].
 ///
-/// Set options first, then call [`acquire`](Request::acquire), [`try_acquire`](Request::try_acquire), [`run`](Request::run) or
-/// [`lead`](Request::lead). Nothing is sent before the returned future is polled.
+/// Set options first, then call [`acquire`](Request::acquire),
+/// [`try_acquire`](Request::try_acquire), [`run`](Request::run) or [`lead`](Request::lead). Nothing
+/// is sent before the returned future is polled.
 #[derive(Clone)]
 #[must_use = "a request does nothing without a verb: acquire, try_acquire or run"]
 pub struct Request {
@@ -407,13 +430,14 @@ impl Request {
 
     /// Waits for the lock, for as long as [`wait`](Request::wait) allows.
     ///
-    /// Nothing is sent before the first poll. Dropping the future cancels the request. If the server has already granted the lock, the
-    /// client releases it.
+    /// Nothing is sent before the first poll. Dropping the future cancels the request. If the
+    /// server has already granted the lock, the client releases it.
     ///
     /// # Errors
-    /// When the time limit is reached, returns [`Error::TimedOut`] if the lock is still taken, or [`Error::Unavailable`] if the server is
-    /// unavailable. Permanent errors are returned at once: [`Error::Denied`], [`Error::Misconfigured`], [`Error::Protocol`],
-    /// [`Error::Closed`] and [`Error::Forked`].
+    /// When the time limit is reached, returns [`Error::TimedOut`] if the lock is still taken, or
+    /// [`Error::Unavailable`] if the server is unavailable. Permanent errors are returned at once:
+    /// [`Error::Denied`], [`Error::Misconfigured`], [`Error::Protocol`], [`Error::Closed`] and
+    /// [`Error::Forked`].
     ///
     /// A request that has found the lock taken retries after the first three, for five minutes
     /// after the last such answer. It [reports](crate::Event::WaitInterrupted) the error, leaves
@@ -431,11 +455,13 @@ impl Request {
 
     /// Makes exactly one attempt to acquire the lock, and ignores [`wait`](Request::wait).
     ///
-    /// If the server does not reply, the attempt fails after the connect timeout plus the reply timeout (10 s in total by default).
-    /// Dropping the future cancels the attempt. If the server has already granted the lock, the client releases it.
+    /// If the server does not reply, the attempt fails after the connect timeout plus the reply
+    /// timeout (10 s in total by default). Dropping the future cancels the attempt. If the server
+    /// has already granted the lock, the client releases it.
     ///
     /// # Errors
-    /// See [`acquire`](Request::acquire). If the lock is taken, the result is [`Attempt::Held`], not [`Error::TimedOut`].
+    /// See [`acquire`](Request::acquire). If the lock is taken, the result is [`Attempt::Held`],
+    /// not [`Error::TimedOut`].
     pub fn try_acquire(self) -> TryAcquire {
         TryAcquire::new(self.wait(Wait::Now))
     }
@@ -463,7 +489,8 @@ impl IntoFuture for Request {
 #[must_use = "futures do nothing unless polled"]
 pub struct Acquire(TryAcquire);
 
-/// The future returned by [`Request::try_acquire`]. If the future is dropped, the attempt is cancelled.
+/// The future returned by [`Request::try_acquire`]. If the future is dropped, the attempt is
+/// cancelled.
 #[must_use = "futures do nothing unless polled"]
 pub struct TryAcquire {
     /// The request to send. `None` after the first poll.
@@ -523,7 +550,8 @@ impl Future for TryAcquire {
         if is_reading {
             return Poll::Pending;
         }
-        // `pending` is `None` only if the caller polls the future again after it completed, which is not allowed.
+        // `pending` is `None` only if the caller polls the future again after it completed, which
+        // is not allowed.
         let (lock_state, _) = self.pending.as_ref().ok_or(Error::NotHeld)?;
         let holder = ready!(lock_state.poll_acquired(cx));
         let (lock_state, handle) = self.pending.take().ok_or(Error::NotHeld)?;
@@ -568,8 +596,8 @@ impl WakerRegistration {
         }
     }
 
-    /// Waits until both the main store and the store for replicated locks (if there is one) are closed. Returns whether all locks were
-    /// released.
+    /// Waits until both the main store and the store for replicated locks (if there is one) are
+    /// closed. Returns whether all locks were released.
     fn poll_closed(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
         let Ok(ops) = self.handle.ops() else {
             return Poll::Ready(false);

@@ -67,7 +67,8 @@ impl Drop for QueryFuture {
     }
 }
 
-/// Defines a future type for each query. An entry has the form `FutureName: AnswerVariant(content) => OutputType, output_expression;`.
+/// Defines a future type for each query. An entry has the form
+/// `FutureName: AnswerVariant(content) => OutputType, output_expression;`.
 macro_rules! futures {
     ($($(#[$doc:meta])* $name:ident: $variant:ident($content:ident) => $output:ty, $value:expr;)*) => { $(
         $(#[$doc])*
@@ -93,27 +94,29 @@ macro_rules! futures {
 }
 
 futures! {
-    /// The future returned by [`Locks::inspect`](crate::Locks::inspect). This future is `Send` and `'static`. If it is dropped, the query
-    /// is cancelled.
+    /// The future returned by [`Locks::inspect`](crate::Locks::inspect). This future is `Send` and
+    /// `'static`. If it is dropped, the query is cancelled.
     Inspect: Inspected(found) => Option<Inspection>, found.map(Inspection::from);
 
-    /// The future returned by [`Locks::list`](crate::Locks::list). This future is `Send` and `'static`. If it is dropped, the query is
-    /// cancelled.
+    /// The future returned by [`Locks::list`](crate::Locks::list). This future is `Send` and
+    /// `'static`. If it is dropped, the query is cancelled.
     List: Listed(listed) => Listed, listed.into();
 
     /// The future returned by [`Locks::force_release`](crate::Locks::force_release) and
-    /// [`Locks::release_by_token`](crate::Locks::release_by_token). This future is `Send` and `'static`. Dropping it cancels the release,
-    /// unless the client has already started to send the command.
+    /// [`Locks::release_by_token`](crate::Locks::release_by_token). This future is `Send` and
+    /// `'static`. Dropping it cancels the release, unless the client has already started to send
+    /// the command.
     ForceRelease: Removed(removed) => Option<Removed>, removed.map(Removed::from);
 
-    /// The future returned by [`Locks::store_info`](crate::Locks::store_info). This future is `Send` and `'static`. If it is dropped, the
-    /// query is cancelled.
+    /// The future returned by [`Locks::store_info`](crate::Locks::store_info). This future is
+    /// `Send` and `'static`. If it is dropped, the query is cancelled.
     GetStoreInfo: StoreInfo(facts) => StoreInfo, facts.into();
 }
 
 impl List {
-    /// Sets the maximum number of names to return. Default: 10,000. If the limit cuts the list short, [`Listed::more`] is `true`. The
-    /// client keeps all names in memory until the query ends.
+    /// Sets the maximum number of names to return. Default: 10,000. If the limit cuts the list
+    /// short, [`Listed::more`] is `true`. The client keeps all names in memory until the query
+    /// ends.
     ///
     /// ```
     /// # use tenure_client as tenure;

@@ -1,4 +1,5 @@
-//! The methods that set the options of a request. They are apart, so that rustdoc lists the verbs first.
+//! The methods that set the options of a request. They are apart, so that rustdoc lists the verbs
+//! first.
 
 use std::time::Duration;
 

@@ -11,16 +11,18 @@ use crate::api::locks::{Request, Timeout};
 use crate::api::work_poller::WorkPoller;
 use crate::types::error::{Error, Lost};
 
-/// How long `run` waits for the server to confirm the release. After this time, `run` returns the work's result anyway.
+/// How long `run` waits for the server to confirm the release. After this time, `run` returns the
+/// work's result anyway.
 ///
-/// While a lock is held, the driver's timer fires at least once per second (`CLOCK_CHECK_INTERVAL`). So `run` rarely has to reset the timer
-/// for this one-second timeout. A shorter timeout would need frequent resets.
+/// While a lock is held, the driver's timer fires at least once per second
+/// (`CLOCK_CHECK_INTERVAL`). So `run` rarely has to reset the timer for this one-second timeout. A
+/// shorter timeout would need frequent resets.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The error of [`Request::run`]. Each variant says what happened to the work.
 ///
-/// The `?` operator converts a `RunError` to an [`Error`], and drops the work's result if there is one. For an error type of your own, use
-/// [`Request::run_fallible`].
+/// The `?` operator converts a `RunError` to an [`Error`], and drops the work's result if there is
+/// one. For an error type of your own, use [`Request::run_fallible`].
 ///
 /// ```
 /// # use tenure_client as tenure;
@@ -42,11 +44,11 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 pub enum RunError<T> {
     /// The lock was not acquired, so the work did not start.
     NotStarted(Error),
-    /// The lock was lost while the work ran, so the work was cancelled. `tenure-blocking` never returns this error, because work on a
-    /// thread cannot be cancelled.
+    /// The lock was lost while the work ran, so the work was cancelled. `tenure-blocking` never
+    /// returns this error, because work on a thread cannot be cancelled.
     Interrupted(Lost),
-    /// The work finished, but the lock was lost before it was released. Another process may have acquired the lock while the work was
-    /// running.
+    /// The work finished, but the lock was lost before it was released. Another process may have
+    /// acquired the lock while the work was running.
     FinishedAfterLoss {
         /// What the work returned.
         result: T,
@@ -58,18 +60,21 @@ pub enum RunError<T> {
 impl Request {
     /// Acquires the lock, runs `work`, and releases the lock. Cancels the work if the lock is lost.
     ///
-    /// `work` gets a read-only view of the lock, and returns a future. Before each poll of that future, `run` checks that the lock is still
-    /// held and has not expired. The future is dropped before the lock is released, even if the work panics. Tasks that the work has
-    /// spawned are not cancelled. For work on another thread, use [`Held::keep_for`].
+    /// `work` gets a read-only view of the lock, and returns a future. Before each poll of that
+    /// future, `run` checks that the lock is still held and has not expired. The future is dropped
+    /// before the lock is released, even if the work panics. Tasks that the work has spawned are
+    /// not cancelled. For work on another thread, use [`Held::keep_for`].
     ///
-    /// If the work returns a `Result`, `run` returns a nested `Result`, and [`run_fallible`](Request::run_fallible) a plain one.
+    /// If the work returns a `Result`, `run` returns a nested `Result`, and
+    /// [`run_fallible`](Request::run_fallible) a plain one.
     ///
-    /// Some values must be dropped while the lock is still held, such as a transaction that rolls back on drop. Make sure that your
-    /// `async move` block owns such a value. For example, if the block uses only `job.id`, Rust moves only that field into the block.
-    /// `job.transaction` stays outside, and is dropped after the lock is released, which is too late.
+    /// Some values must be dropped while the lock is still held, such as a transaction that rolls
+    /// back on drop. Make sure that your `async move` block owns such a value. For example, if the
+    /// block uses only `job.id`, Rust moves only that field into the block. `job.transaction` stays
+    /// outside, and is dropped after the lock is released, which is too late.
     ///
-    /// `Ok` means that the lock was held until the work finished. Before `run` returns, it releases the lock and waits up to 1 s for the
-    /// server to confirm the release.
+    /// `Ok` means that the lock was held until the work finished. Before `run` returns, it releases
+    /// the lock and waits up to 1 s for the server to confirm the release.
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -81,8 +86,9 @@ impl Request {
     /// ```
     ///
     /// # Errors
-    /// [`RunError`] says whether the work did not start, was interrupted, or finished after the lock was lost. If the work finished, the
-    /// [`RunError`] also contains its result. `?` converts a [`RunError`] to an [`Error`].
+    /// [`RunError`] says whether the work did not start, was interrupted, or finished after the
+    /// lock was lost. If the work finished, the [`RunError`] also contains its result. `?` converts
+    /// a [`RunError`] to an [`Error`].
     ///
     /// # Cancellation
     /// Dropping the future drops the work and releases the lock.
@@ -95,8 +101,8 @@ impl Request {
         lock.run(work).await
     }
 
-    /// Like [`run`](Request::run), for work that returns a `Result`. Errors of the lock are converted to the error type of the work, so
-    /// one `?` is enough.
+    /// Like [`run`](Request::run), for work that returns a `Result`. Errors of the lock are
+    /// converted to the error type of the work, so one `?` is enough.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -110,7 +116,8 @@ impl Request {
     /// ```
     ///
     /// # Errors
-    /// Returns the error of the work, even if the lock was lost too. Otherwise, returns the errors of [`run`](Request::run).
+    /// Returns the error of the work, even if the lock was lost too. Otherwise, returns the errors
+    /// of [`run`](Request::run).
     pub async fn run_fallible<T, E: From<Error>, Fut>(
         self,
         work: impl FnOnce(Held) -> Fut,
@@ -121,8 +128,8 @@ impl Request {
         RunError::flatten(self.run(work).await)
     }
 
-    /// Makes one attempt to acquire the lock, and runs `work` as in [`run_fallible`](Request::run_fallible). If the lock is taken, returns
-    /// `None` at once.
+    /// Makes one attempt to acquire the lock, and runs `work` as in
+    /// [`run_fallible`](Request::run_fallible). If the lock is taken, returns `None` at once.
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -153,7 +160,8 @@ impl Request {
 }
 
 impl<T, E: From<Error>> RunError<Result<T, E>> {
-    /// Merges the errors of the lock and of the work. An error of the work takes precedence over a later loss, because it says more.
+    /// Merges the errors of the lock and of the work. An error of the work takes precedence over a
+    /// later loss, because it says more.
     #[doc(hidden)]
     pub fn flatten(outcome: Result<Result<T, E>, Self>) -> Result<T, E> {
         match outcome {
@@ -175,16 +183,18 @@ impl Lock {
         Fut: Future,
     {
         let held = self.held();
-        // Call `work` inside an async block, so that it is never called if the lock has already expired. The work's future is dropped at
-        // the end of this statement, before the lock is released.
+        // Call `work` inside an async block, so that it is never called if the lock has already
+        // expired. The work's future is dropped at the end of this statement, before the lock is
+        // released.
         let work_result = self.run_until_lost(pin!(async { work(held).await })).await;
         self.release_after_work(work_result).await
     }
 
-    /// Runs `work` until it finishes or the lock is lost. Before each poll of `work`, checks that the lock has not expired.
+    /// Runs `work` until it finishes or the lock is lost. Before each poll of `work`, checks that
+    /// the lock has not expired.
     ///
-    /// The attribute `#[tenure::locked]` and [`Request::run`] call this method. After it returns, drop the future `work`, and then call
-    /// [`release_after_work`](Lock::release_after_work).
+    /// The attribute `#[tenure::locked]` and [`Request::run`] call this method. After it returns,
+    /// drop the future `work`, and then call [`release_after_work`](Lock::release_after_work).
     ///
     /// # Errors
     /// Returns why the lock was lost.
@@ -230,7 +240,8 @@ impl Lock {
         }
     }
 
-    /// Releases the lock after the work has finished. Returns `Ok(result)` unless the lock was lost.
+    /// Releases the lock after the work has finished. Returns `Ok(result)` unless the lock was
+    /// lost.
     ///
     /// Runtime crates and [`Request::run`] call this method.
     ///
@@ -245,7 +256,8 @@ impl Lock {
         }
     }
 
-    /// Releases the lock, and waits up to 1 s for the reply. If the lock was lost before the release, returns the cause.
+    /// Releases the lock, and waits up to 1 s for the reply. If the lock was lost before the
+    /// release, returns the cause.
     pub(crate) async fn release_within_timeout(self) -> Option<Lost> {
         let mut timeout = Timeout::new(&self.handle, RELEASE_TIMEOUT);
         let mut releasing = self.release();
@@ -280,7 +292,8 @@ impl<T> fmt::Display for RunError<T> {
     }
 }
 
-// Not derived, so that `unwrap` works on the result of `run` even if `T` does not implement `Debug`.
+// Not derived, so that `unwrap` works on the result of `run` even if `T` does not implement
+// `Debug`.
 impl<T> fmt::Debug for RunError<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

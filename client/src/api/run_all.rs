@@ -12,7 +12,8 @@ use crate::types::error::{Error, Lost};
 impl RequestAll {
     /// Acquires all locks, runs `work`, and releases them. Cancels the work if any of them is lost.
     ///
-    /// `work` gets a read-only view of each lock, sorted by name. Everything else is as in [`Request::run`](crate::Request::run).
+    /// `work` gets a read-only view of each lock, sorted by name. Everything else is as in
+    /// [`Request::run`](crate::Request::run).
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -48,8 +49,8 @@ impl RequestAll {
         RunError::flatten(self.run(work).await)
     }
 
-    /// Makes one attempt for each lock, and runs `work` as in [`run_fallible`](RequestAll::run_fallible). If any lock is taken, returns
-    /// `None` at once.
+    /// Makes one attempt for each lock, and runs `work` as in
+    /// [`run_fallible`](RequestAll::run_fallible). If any lock is taken, returns `None` at once.
     ///
     /// # Errors
     /// See [`Request::run_fallible`](crate::Request::run_fallible).

@@ -16,8 +16,8 @@ use crate::types::options::MinReplicas;
 
 /// Creates the handle and the driver of a client.
 ///
-/// `second_connection` is the state for the locks that replicas must confirm. These locks need their own connection, because waiting for
-/// replicas blocks all other commands on a connection.
+/// `second_connection` is the state for the locks that replicas must confirm. These locks need
+/// their own connection, because waiting for replicas blocks all other commands on a connection.
 pub(crate) fn open<M: Backend, R: Runtime>(
     config: &Config,
     capabilities: Capabilities,

@@ -1,4 +1,5 @@
-//! The client of an [`Engine`](crate::engine::Engine): its queue of calls, its worker, and when it connects.
+//! The client of an [`Engine`](crate::engine::Engine): its queue of calls, its worker, and when it
+//! connects.
 
 mod awaited_keys;
 pub(crate) mod client;

@@ -21,10 +21,11 @@ use crate::state::driver::Driver;
 use crate::types::capabilities::Capabilities;
 use crate::types::error::Error;
 
-/// Creates a client that stores its locks in memory and uses the clock of `runtime`. The caller must run the returned driver, which handles
-/// renewals and timeouts.
+/// Creates a client that stores its locks in memory and uses the clock of `runtime`. The caller
+/// must run the returned driver, which handles renewals and timeouts.
 ///
-/// The store behaves like a server that replies immediately. Names, leases, renewals, waiting and `max_hold` work as on a server.
+/// The store behaves like a server that replies immediately. Names, leases, renewals, waiting and
+/// `max_hold` work as on a server.
 ///
 /// # Errors
 /// Returns [`Error::Misconfigured`] if the prefix, the label or a default option is invalid.
@@ -40,7 +41,8 @@ pub fn memory_with<R: Runtime>(runtime: R, config: &Config) -> Result<(Locks, Dr
     open(config, Capabilities::LEASES, shared, None)
 }
 
-/// The state machine of an in-memory client. It executes commands on a [`MemoryStore`] instead of sending them to a server.
+/// The state machine of an in-memory client. It executes commands on a [`MemoryStore`] instead of
+/// sending them to a server.
 #[derive(Debug)]
 pub(crate) struct Memory {
     leases: LeaseTable,
@@ -111,8 +113,8 @@ impl Backend for Memory {
                     self.leases.handle_reply(now, &op, now, reply);
                 }
             }
-            // Discard the list of cancelled operations. This store executes each command immediately, so there is no queued command to
-            // remove.
+            // Discard the list of cancelled operations. This store executes each command
+            // immediately, so there is no queued command to remove.
             while self.leases.poll_cancelled_op().is_some() {}
             if let Some(id) = self.queries.next_ready_query() {
                 if let Some(key) = self.store.execute_query_step(now, &mut self.queries, id) {

@@ -1,5 +1,6 @@
-//! The store for Redis and Valkey. Callers and the driver share one connection. Locks that replicas must confirm use a second connection,
-//! which is opened when it is first needed. With a cluster or sentinels, a set of [`nodes`] takes the place of each of the two.
+//! The store for Redis and Valkey. Callers and the driver share one connection. Locks that replicas
+//! must confirm use a second connection, which is opened when it is first needed. With a cluster or
+//! sentinels, a set of [`nodes`] takes the place of each of the two.
 
 mod logins;
 mod nodes;
@@ -136,11 +137,12 @@ pub(crate) struct Redis<R, S> {
     logins: ConnectionLogins,
     /// Empty unless the router has taken over. The transport is closed then.
     nodes: Nodes<R, S>,
-    /// Shared by the two state machines of a client. The second one can start when the hosts of the URL are gone.
+    /// Shared by the two state machines of a client. The second one can start when the hosts of the
+    /// URL are gone.
     cluster_nodes: Arc<Mutex<Vec<NodeAddress>>>,
     transport: Transport<S>,
-    /// Whether some data is still unsent, because the connection did not accept it or keeps it in a buffer. With a router: whether a node
-    /// needs the driver.
+    /// Whether some data is still unsent, because the connection did not accept it or keeps it in a
+    /// buffer. With a router: whether a node needs the driver.
     has_unsent_data: bool,
 }
 
@@ -169,7 +171,8 @@ enum ConnectFailure {
 }
 
 impl<S: Stream> Transport<S> {
-    /// Makes progress with connecting, if a connection was requested. Is ready only when such an attempt ends.
+    /// Makes progress with connecting, if a connection was requested. Is ready only when such an
+    /// attempt ends.
     #[inline(always)]
     fn poll_connect(
         &mut self,
@@ -226,7 +229,8 @@ impl<S: Stream> Transport<S> {
         }
     }
 
-    /// Ends the connection, or the attempt to connect, and discards the bytes that the server has not received.
+    /// Ends the connection, or the attempt to connect, and discards the bytes that the server has
+    /// not received.
     fn abort(&mut self) {
         if let Transport::Open(stream) = std::mem::replace(self, Transport::Closed) {
             stream.abort();
@@ -286,8 +290,9 @@ impl<R: Runtime, S: Stream> Redis<R, S> {
 
     /// Processes the result of a read. Returns the current time.
     ///
-    /// This method reads the clock after the data has arrived. If it used an older timestamp, a late reply could appear to be on time.
-    /// The client would then extend a lease that has already expired.
+    /// This method reads the clock after the data has arrived. If it used an older timestamp, a
+    /// late reply could appear to be on time. The client would then extend a lease that has already
+    /// expired.
     #[inline(always)]
     fn handle_read_result(&mut self, read: io::Result<usize>) -> Tick {
         let now = self.dialler.runtime.now();
@@ -300,8 +305,9 @@ impl<R: Runtime, S: Stream> Redis<R, S> {
 
     /// Handles a read that has failed or has reached the end of the stream.
     ///
-    /// A TLS error counts as a failure to connect, so the caller sees its message. In TLS 1.3, the client finishes its handshake before
-    /// the server checks the client's certificate. If the server rejects the certificate, the client only finds out when it reads.
+    /// A TLS error counts as a failure to connect, so the caller sees its message. In TLS 1.3, the
+    /// client finishes its handshake before the server checks the client's certificate. If the
+    /// server rejects the certificate, the client only finds out when it reads.
     #[cold]
     fn handle_end_of_stream(&mut self, now: Tick, error: Option<io::Error>) {
         if let Some(error) = error.filter(|error| TlsError::inside(error).is_some()) {
@@ -388,7 +394,8 @@ impl<R: Runtime, S: Stream> Backend for Redis<R, S> {
         self.redis.deadline().at(now).unwrap_or(Tick::MAX)
     }
 
-    /// Executes the instructions of the protocol state machine: sends data, connects and disconnects. Returns the next event or result.
+    /// Executes the instructions of the protocol state machine: sends data, connects and
+    /// disconnects. Returns the next event or result.
     fn poll_backend_event(&mut self, now: Tick) -> Option<BackendEvent> {
         self.has_unsent_data = false;
         loop {
@@ -404,7 +411,8 @@ impl<R: Runtime, S: Stream> Backend for Redis<R, S> {
                         _ => Err(NotConnected.into()),
                     };
                     match written {
-                        // `Ok(0)` means that the connection is closed. A full buffer causes `WouldBlock` instead.
+                        // `Ok(0)` means that the connection is closed. A full buffer causes
+                        // `WouldBlock` instead.
                         Ok(0) => self.redis.handle_disconnected(now),
                         Ok(n) => self.redis.handle_transmitted(now, n),
                         Err(error) if error.kind() == WouldBlock => {
@@ -419,7 +427,8 @@ impl<R: Runtime, S: Stream> Backend for Redis<R, S> {
                     let Transport::Open(stream) = &self.transport else {
                         return self.redis.is_routing().then(|| self.poll_nodes(now))?;
                     };
-                    // Unsent data may remain in the stream's own buffer. Record this for the driver, because only the driver can flush it.
+                    // Unsent data may remain in the stream's own buffer. Record this for the
+                    // driver, because only the driver can flush it.
                     self.has_unsent_data = !stream.is_flushed();
                     return None;
                 }
@@ -492,7 +501,8 @@ impl<R: Runtime, S: Stream> Backend for Redis<R, S> {
     fn in_flight_count(&self) -> Option<usize> {
         match self.transport {
             Transport::Open(_) => Some(self.redis.unanswered_count()),
-            // Only the driver reads from nodes. With several commands in flight, no caller tries to.
+            // Only the driver reads from nodes. With several commands in flight, no caller tries
+            // to.
             _ => self.nodes.awaits_reply().then_some(2),
         }
     }
@@ -528,7 +538,8 @@ impl<R: Runtime, S: Stream> Backend for Redis<R, S> {
             return Some(self.redis.routed_count()).filter(|count| must_wait && *count > 0);
         };
         let unanswered = self.redis.unanswered_count();
-        // If only one command is in flight, there is no need to wait for its reply. The server executes it even if the connection closes.
+        // If only one command is in flight, there is no need to wait for its reply. The server
+        // executes it even if the connection closes.
         let must_wait = self.has_unsent_data || unanswered > 1;
         (must_wait && stream.can_read_without_runtime()).then_some(unanswered)
     }

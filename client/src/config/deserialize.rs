@@ -12,7 +12,8 @@ use super::Config;
 use crate::types::metric_name::intern;
 use crate::types::options::LockOptions;
 
-/// Defines the fields of a document. Each one calls the method of `$target` that has its name: with its value, or if it is `true`.
+/// Defines the fields of a document. Each one calls the method of `$target` that has its name: with
+/// its value, or if it is `true`.
 macro_rules! fields {
     ($name:ident for $target:ty { $($extra:ident: $extra_type:ty,)* } values { $($value:ident: $type:ty,)* } flags { $($flag:ident,)* }) => {
         #[derive(Deserialize)]
@@ -55,10 +56,12 @@ fields! {
     flags { plain_keys, polling_only, no_table_creation, no_server_checks, strict_server, }
 }
 
-/// Needs the feature `serde`. The fields are named after the methods, and all are optional: `{"lease": "10s", "fair": true}`.
+/// Needs the feature `serde`. The fields are named after the methods, and all are optional:
+/// `{"lease": "10s", "fair": true}`.
 ///
-/// Durations are text with a unit, and `wait` can be `forever`. The two arguments of [`replicas`](LockOptions::replicas) are `replicas` and
-/// `replicas_within`. Unknown fields, and times that do not fit together, are errors.
+/// Durations are text with a unit, and `wait` can be `forever`. The two arguments of
+/// [`replicas`](LockOptions::replicas) are `replicas` and `replicas_within`. Unknown fields, and
+/// times that do not fit together, are errors.
 impl<'de> Deserialize<'de> for LockOptions {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<LockOptions, D::Error> {
         let fields = OptionFields::deserialize(deserializer)?;
@@ -77,10 +80,12 @@ impl<'de> Deserialize<'de> for LockOptions {
     }
 }
 
-/// Needs the feature `serde`. Reads a URL, or a map with a `url` and optional fields that are named after the methods:
+/// Needs the feature `serde`. Reads a URL, or a map with a `url` and optional fields that are named
+/// after the methods:
 /// `{"url": "redis://db1/", "connect_timeout": "2s", "defaults_for_locks": {"lease": "10s"}}`.
 ///
-/// A field takes precedence over the URL's parameter. Certificates are set in the URL. Unknown fields are errors.
+/// A field takes precedence over the URL's parameter. Certificates are set in the URL. Unknown
+/// fields are errors.
 impl<'de> Deserialize<'de> for Config {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Config, D::Error> {
         deserializer.deserialize_any(ConfigVisitor)

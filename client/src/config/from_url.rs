@@ -34,9 +34,11 @@ impl Config {
     /// | `kubernetes://[namespace]`, `k8s://..` | the Leases of a namespace, by default that of the pod or the context. Needs the crate `tenure-kubernetes` |
     /// | `memory:` | the memory of this process, for tests |
     ///
-    /// Connection strings work as providers and frameworks issue them: with `jdbc:` or `postgresql+psycopg://`, in quotes, in the form
-    /// `host=.. dbname=..` of libpq, and in the forms of .NET after a scheme such as `postgres:`. White space around them does not
-    /// count. For PostgreSQL, this function also reads variables such as `PGPASSWORD`. In the repository, `docs/urls.md` has the rules.
+    /// Connection strings work as providers and frameworks issue them: with `jdbc:` or
+    /// `postgresql+psycopg://`, in quotes, in the form `host=.. dbname=..` of libpq, and in the
+    /// forms of .NET after a scheme such as `postgres:`. White space around them does not count.
+    /// For PostgreSQL, this function also reads variables such as `PGPASSWORD`. In the repository,
+    /// `docs/urls.md` has the rules.
     ///
     /// Add parameters after a `?`, separated by `&`, each of them at most once:
     ///
@@ -69,20 +71,24 @@ impl Config {
     /// | `max_clock_difference` | `60s`, `off` | by how much the clocks of the API servers may differ | Kubernetes |
     /// | `table` | `__distributed_locks` | [`share_table`](Config::share_table) | files |
     ///
-    /// Percent-encode special characters in the user, the password, the path and the values of parameters.
+    /// Percent-encode special characters in the user, the password, the path and the values of
+    /// parameters.
     ///
     /// # Errors
-    /// Returns [`Error::Misconfigured`] if the URL is invalid or longer than 16 KiB, if a parameter is repeated or not allowed, or if the
-    /// scheme needs a Cargo feature that is not enabled. The message says what is allowed, and never contains the password.
+    /// Returns [`Error::Misconfigured`] if the URL is invalid or longer than 16 KiB, if a parameter
+    /// is repeated or not allowed, or if the scheme needs a Cargo feature that is not enabled. The
+    /// message says what is allowed, and never contains the password.
     pub fn from_url(url: &str) -> Result<Config, Error> {
         let url = Url::parse(url, &|name| std::env::var(name).ok())?;
         Config::of(url).map_err(Error::invalid_input)
     }
 
-    /// Returns the settings of a client for a store that another crate provides, to pass to [`open_with`](crate::engine::open_with).
+    /// Returns the settings of a client for a store that another crate provides, to pass to
+    /// [`open_with`](crate::engine::open_with).
     ///
-    /// Observers see the store under the name `kind`. Tenure reads `prefix`, `plain_keys`, `label` and the timeouts from the parameters of
-    /// the URL. [`database`](Config::database) returns the rest of the URL.
+    /// Observers see the store under the name `kind`. Tenure reads `prefix`, `plain_keys`, `label`
+    /// and the timeouts from the parameters of the URL. [`database`](Config::database) returns the
+    /// rest of the URL.
     ///
     /// ```
     /// use tenure::Config;
@@ -95,7 +101,8 @@ impl Config {
     /// ```
     ///
     /// # Errors
-    /// Returns [`Error::Misconfigured`] if one of Tenure's parameters is invalid, or if `kind` is the name of a store of Tenure.
+    /// Returns [`Error::Misconfigured`] if one of Tenure's parameters is invalid, or if `kind` is
+    /// the name of a store of Tenure.
     pub fn for_store(kind: &'static str, url: &str) -> Result<Config, Error> {
         if schemes::is_known(kind) {
             return Err(Error::invalid_input(format!(
@@ -139,8 +146,9 @@ impl Config {
 
         // Some stores have other defaults for their keys. The URL overrides these afterwards.
         if matches!(config.database(), Some(url) if url.has_session_locks()) {
-            // Other programs pass the name of a session lock to the database unchanged, without a prefix or escaping. Do the same by
-            // default, so that a name refers to the same lock in Tenure and in those programs.
+            // Other programs pass the name of a session lock to the database unchanged, without a
+            // prefix or escaping. Do the same by default, so that a name refers to the same lock in
+            // Tenure and in those programs.
             config.prefix.clear();
             config.plain_keys = true;
             config.keep_place_for = settings.duration("keep_place_for")?;
@@ -148,7 +156,8 @@ impl Config {
             config.check_every = settings.duration("check_every")?;
         }
         if config.store_kind() == kinds::KUBERNETES {
-            // The name of a Lease cannot contain a colon, and other programs find a Lease by its name.
+            // The name of a Lease cannot contain a colon, and other programs find a Lease by its
+            // name.
             config.prefix.clear();
         }
         config.prefix = settings.get("prefix").map_or(config.prefix, Into::into);

@@ -8,20 +8,23 @@ use crate::types::error::Error;
 use crate::url::StoreLocation;
 
 impl Config {
-    /// Sets the prefix of every key: at most 256 bytes, without braces. Default: `lock:`, and none on Kubernetes.
+    /// Sets the prefix of every key: at most 256 bytes, without braces. Default: `lock:`, and none
+    /// on Kubernetes.
     pub fn prefix(mut self, prefix: impl Into<String>) -> Config {
         self.prefix = prefix.into();
         self
     }
 
-    /// Stores the locks in a table of the .NET library DistributedLock, so that this client and a .NET program can use the same locks.
+    /// Stores the locks in a table of the .NET library DistributedLock, so that this client and a
+    /// .NET program can use the same locks.
     ///
-    /// `table` is the name of the .NET program's table, such as `__distributed_locks`. This setting applies only to locks in a file. Like
-    /// DistributedLock, Tenure writes lock names unchanged and without a prefix. Tenure adds tables of its own for queues, fences and
-    /// forced releases, and changes nothing else in the file.
+    /// `table` is the name of the .NET program's table, such as `__distributed_locks`. This setting
+    /// applies only to locks in a file. Like DistributedLock, Tenure writes lock names unchanged
+    /// and without a prefix. Tenure adds tables of its own for queues, fences and forced releases,
+    /// and changes nothing else in the file.
     ///
-    /// DistributedLock stores times in whole seconds. So if a holder dies, the lock can stay taken for up to one second after the lease
-    /// has ended.
+    /// DistributedLock stores times in whole seconds. So if a holder dies, the lock can stay taken
+    /// for up to one second after the lease has ended.
     ///
     /// ```
     /// use tenure::Config;
@@ -39,14 +42,16 @@ impl Config {
         self
     }
 
-    /// Uses lock names in keys without escaping them, so that other lock libraries can use the same keys.
+    /// Uses lock names in keys without escaping them, so that other lock libraries can use the same
+    /// keys.
     pub fn plain_keys(mut self) -> Config {
         self.plain_keys = true;
         self
     }
 
-    /// Sets the label of this client. The label says who holds a lock. Other clients show the label in the results of queries and in error
-    /// messages. The escaped label must have at most 128 bytes. Default: host name and process ID.
+    /// Sets the label of this client. The label says who holds a lock. Other clients show the label
+    /// in the results of queries and in error messages. The escaped label must have at most 128
+    /// bytes. Default: host name and process ID.
     pub fn label(mut self, label: impl Into<String>) -> Config {
         self.label = Some(label.into());
         self

@@ -9,8 +9,8 @@ use crate::url::topology::Topology;
 use crate::url::{DatabaseUrl, StoreLocation};
 
 impl Config {
-    /// Returns the address of the Redis or Valkey server, or `None` for any other store. With a cluster or sentinels, this is the first
-    /// host of the URL.
+    /// Returns the address of the Redis or Valkey server, or `None` for any other store. With a
+    /// cluster or sentinels, this is the first host of the URL.
     pub fn endpoint(&self) -> Option<&Endpoint> {
         match &self.location {
             StoreLocation::Server(endpoint, _) => Some(endpoint),
@@ -18,7 +18,8 @@ impl Config {
         }
     }
 
-    /// Returns the path of the file that stores the locks, or `None` if the locks are not in a file.
+    /// Returns the path of the file that stores the locks, or `None` if the locks are not in a
+    /// file.
     pub fn file(&self) -> Option<&Path> {
         match &self.location {
             StoreLocation::File { path, .. } => Some(path),
@@ -26,7 +27,8 @@ impl Config {
         }
     }
 
-    /// Returns the URL of the database that stores the locks, or `None` if the locks are not in a database.
+    /// Returns the URL of the database that stores the locks, or `None` if the locks are not in a
+    /// database.
     pub fn database(&self) -> Option<&DatabaseUrl> {
         match &self.location {
             StoreLocation::Database(url) => Some(url),
@@ -42,14 +44,15 @@ impl Config {
         }
     }
 
-    /// Returns the kind of store, as observers see it: `redis` (also for Valkey), `postgres`, `mysql` (also for MariaDB), `sqlserver`,
-    /// `oracle`, `etcd`, `kubernetes`, `sqlite`, `memory`, or the name that was given to [`for_store`](Config::for_store).
+    /// Returns the kind of store, as observers see it: `redis` (also for Valkey), `postgres`,
+    /// `mysql` (also for MariaDB), `sqlserver`, `oracle`, `etcd`, `kubernetes`, `sqlite`, `memory`,
+    /// or the name that was given to [`for_store`](Config::for_store).
     pub fn store_kind(&self) -> &'static str {
         self.location.kind()
     }
 
-    /// Returns how the connection is protected, as a value of the URL parameter `tls`: `verify-full`, `verify-chain`, `encrypt-only`,
-    /// `prefer` or `off`.
+    /// Returns how the connection is protected, as a value of the URL parameter `tls`:
+    /// `verify-full`, `verify-chain`, `encrypt-only`, `prefer` or `off`.
     pub fn tls_mode(&self) -> &'static str {
         let mode = self
             .database()
@@ -59,8 +62,9 @@ impl Config {
         mode.name()
     }
 
-    /// Describes which locks these settings select: the server, the database, the schema, the prefix and the mode. Two clients exclude each
-    /// other only if they agree on all of these. The text is meant for people, and contains no user and no password.
+    /// Describes which locks these settings select: the server, the database, the schema, the
+    /// prefix and the mode. Two clients exclude each other only if they agree on all of these. The
+    /// text is meant for people, and contains no user and no password.
     pub fn describe(&self) -> String {
         let mut text = match &self.location {
             StoreLocation::Memory => "memory".to_owned(),
@@ -86,7 +90,8 @@ impl Config {
         }
     }
 
-    /// Describes the server, the cluster or the sentinels. `None` for other stores than Redis and Valkey. For the command `tenure`.
+    /// Describes the server, the cluster or the sentinels. `None` for other stores than Redis and
+    /// Valkey. For the command `tenure`.
     #[doc(hidden)]
     pub fn describe_servers(&self) -> Option<String> {
         let StoreLocation::Server(endpoint, topology) = &self.location else {

@@ -15,17 +15,21 @@ use crate::url::StoreLocation;
 use crate::url::topology::Topology;
 
 impl Config {
-    /// Sets the name that the Redis command `CLIENT LIST` shows for the connections of this client. Default: `tenure`.
+    /// Sets the name that the Redis command `CLIENT LIST` shows for the connections of this client.
+    /// Default: `tenure`.
     pub fn client_name(mut self, name: impl Into<String>) -> Config {
         self.redis.connection.client_name = Some(name.into().into());
         self
     }
 
-    /// Acquires no lock on a Redis or Valkey server until it has run for longer than `longest_lease`. Default: no such wait.
+    /// Acquires no lock on a Redis or Valkey server until it has run for longer than
+    /// `longest_lease`. Default: no such wait.
     ///
-    /// A server that restarts can forget locks whose holders still rely on them. With this setting, their leases end before anybody else
-    /// gets these locks. All clients must set it, to the longest lease that any of them uses. Renewals go on. In the meantime, `acquire`
-    /// waits, and `try_acquire` fails with [`Error::Unavailable`]. It does not help after a failover, a flush or an eviction.
+    /// A server that restarts can forget locks whose holders still rely on them. With this setting,
+    /// their leases end before anybody else gets these locks. All clients must set it, to the
+    /// longest lease that any of them uses. Renewals go on. In the meantime, `acquire` waits, and
+    /// `try_acquire` fails with [`Error::Unavailable`]. It does not help after a failover, a flush
+    /// or an eviction.
     pub fn wait_after_restart(mut self, longest_lease: Duration) -> Config {
         self.wait_after_restart = Some(longest_lease);
         self
@@ -33,10 +37,11 @@ impl Config {
 
     /// Enables TLS with these settings, even if the URL has the scheme `redis://` or `valkey://`.
     ///
-    /// The schemes `rediss://` and `valkeys://` enable TLS without this method, and take the settings from the parameters of the URL.
+    /// The schemes `rediss://` and `valkeys://` enable TLS without this method, and take the
+    /// settings from the parameters of the URL.
     ///
-    /// This method is only for Redis and Valkey. For a database, put the TLS settings in the URL. If you call this method for a database,
-    /// creating the client fails.
+    /// This method is only for Redis and Valkey. For a database, put the TLS settings in the URL.
+    /// If you call this method for a database, creating the client fails.
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -51,23 +56,27 @@ impl Config {
         self
     }
 
-    /// Disables the check for server settings that can cause the loss of locks. The client then sends no `INFO` command and reports no
-    /// [`Event::Risk`](crate::Event::Risk).
+    /// Disables the check for server settings that can cause the loss of locks. The client then
+    /// sends no `INFO` command and reports no [`Event::Risk`](crate::Event::Risk).
     ///
-    /// Use this if the client has no permission for `INFO`, to avoid permission errors in the server's log. If you also set
-    /// [`strict_server`](Config::strict_server), the client still sends `INFO` to check the eviction policy.
+    /// Use this if the client has no permission for `INFO`, to avoid permission errors in the
+    /// server's log. If you also set [`strict_server`](Config::strict_server), the client still
+    /// sends `INFO` to check the eviction policy.
     pub fn no_server_checks(mut self) -> Config {
         self.redis.check_server_settings = false;
         self
     }
 
-    /// Makes the client refuse servers that may evict locks, or whose eviction policy cannot be read.
+    /// Makes the client refuse servers that may evict locks, or whose eviction policy cannot be
+    /// read.
     ///
-    /// If the client refuses the server, every request fails with [`Error::Misconfigured`]. The error message says what to change. Without
-    /// `strict_server`, the client accepts such a server, and reports a dangerous eviction policy as [`Event::Risk`](crate::Event::Risk).
+    /// If the client refuses the server, every request fails with [`Error::Misconfigured`]. The
+    /// error message says what to change. Without `strict_server`, the client accepts such a
+    /// server, and reports a dangerous eviction policy as [`Event::Risk`](crate::Event::Risk).
     ///
-    /// The client reads the eviction policy with `INFO memory` each time it connects, before it requests a lock. If eviction is enabled
-    /// later, the client refuses the server at the next reconnect. The client can then no longer renew its locks, and loses them.
+    /// The client reads the eviction policy with `INFO memory` each time it connects, before it
+    /// requests a lock. If eviction is enabled later, the client refuses the server at the next
+    /// reconnect. The client can then no longer renew its locks, and loses them.
     ///
     /// ```
     /// # use tenure_client as tenure;

@@ -41,7 +41,8 @@ impl Timeouts {
 impl Config {
     /// Sets the timeout for connecting, including the handshake. Default: 5 s.
     ///
-    /// While the client holds locks, it may use a shorter timeout, so that it can try to connect again before the locks expire.
+    /// While the client holds locks, it may use a shorter timeout, so that it can try to connect
+    /// again before the locks expire.
     pub fn connect_timeout(mut self, timeout: Duration) -> Config {
         self.timeouts.connect = timeout;
         self
@@ -49,7 +50,8 @@ impl Config {
 
     /// Sets the timeout for each reply. Default: 5 s.
     ///
-    /// [`LockOptions::reply_timeout`](crate::LockOptions::reply_timeout) can set a shorter timeout for renewals.
+    /// [`LockOptions::reply_timeout`](crate::LockOptions::reply_timeout) can set a shorter timeout
+    /// for renewals.
     pub fn reply_timeout(mut self, timeout: Duration) -> Config {
         self.timeouts.reply = timeout;
         self
@@ -57,16 +59,18 @@ impl Config {
 
     /// Sets the maximum delay between two attempts to connect. Default: 1 s.
     ///
-    /// While the client holds locks, it may try to reconnect sooner, so that it can renew the locks before they expire.
+    /// While the client holds locks, it may try to reconnect sooner, so that it can renew the locks
+    /// before they expire.
     pub fn max_reconnect_delay(mut self, delay: Duration) -> Config {
         self.timeouts.max_reconnect_delay = delay;
         self
     }
 
-    /// Sets how long a request waits for a notification before it tries again to acquire the lock. These retries are needed because
-    /// notifications can get lost. Default: 10 s.
+    /// Sets how long a request waits for a notification before it tries again to acquire the lock.
+    /// These retries are needed because notifications can get lost. Default: 10 s.
     ///
-    /// [`Duration::MAX`] disables polling. A waiting request still tries again when the holder's lease ends.
+    /// [`Duration::MAX`] disables polling. A waiting request still tries again when the holder's
+    /// lease ends.
     pub fn max_poll_interval(mut self, interval: Duration) -> Config {
         self.timeouts.max_poll_interval = interval;
         self

@@ -98,7 +98,8 @@ impl Refusals {
                 return Err(refused.refusal.clone());
             }
             refused.tried_at = now;
-            // A server can delay its refusal beyond the timeout, and the next connection must wait for it.
+            // A server can delay its refusal beyond the timeout, and the next connection must wait
+            // for it.
             if let Some((first, next)) = &mut refused.slow {
                 *next = now + MAX_TURN.min(now.saturating_since(*first) / 4);
             }

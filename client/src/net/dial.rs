@@ -1,8 +1,8 @@
 //! How every runtime and every store opens a TCP connection.
 //!
-//! A name is [looked up](look_up) for each connection, and its addresses [race]. There is no fallback
-//! to an address that has worked before: the name may have moved to a new primary, and a client at the
-//! old address would be a second holder.
+//! A name is [looked up](look_up) for each connection, and its addresses [race]. There is no
+//! fallback to an address that has worked before: the name may have moved to a new primary, and a
+//! client at the old address would be a second holder.
 
 mod look_up;
 #[cfg(feature = "_tokio")]
@@ -107,8 +107,8 @@ mod tests {
 
     use super::{Duration, SocketAddr, io, race};
 
-    /// Each address connects or fails after so many milliseconds. Returns the position of the winner,
-    /// the time, and the positions of the addresses that are left.
+    /// Each address connects or fails after so many milliseconds. Returns the position of the
+    /// winner, the time, and the positions of the addresses that are left.
     async fn run(ends: &[Result<u64, u64>]) -> (Option<u16>, u128, Vec<u16>) {
         let began_at = Instant::now();
         let ports = 0..ends.len() as u16;

@@ -25,13 +25,15 @@ use crate::url::tls_mode::TlsMode;
 use stream::TlsStream;
 use verifier::Verifier;
 
-/// The settings for TLS: which certificates to trust, and which client certificate to present. Pass these settings to
-/// [`Config::tls`](crate::Config::tls), or use the parameters of a `rediss://` or `valkeys://` URL.
+/// The settings for TLS: which certificates to trust, and which client certificate to present. Pass
+/// these settings to [`Config::tls`](crate::Config::tls), or use the parameters of a `rediss://` or
+/// `valkeys://` URL.
 ///
-/// By default, the client verifies the server's certificate: its chain, its validity period and its name. It supports TLS 1.2 and 1.3.
+/// By default, the client verifies the server's certificate: its chain, its validity period and its
+/// name. It supports TLS 1.2 and 1.3.
 ///
-/// The client reads the certificate and key files when it is created, to report errors immediately. It reads them again for every new
-/// connection, so you can renew a certificate without a restart.
+/// The client reads the certificate and key files when it is created, to report errors immediately.
+/// It reads them again for every new connection, so you can renew a certificate without a restart.
 ///
 /// ```
 /// # use tenure_client as tenure;
@@ -54,10 +56,12 @@ pub struct Tls {
 }
 
 impl Tls {
-    /// Creates the default settings. The client trusts the system's certificate authorities and presents no certificate of its own. The
-    /// server's certificate must be valid for the host name in the URL.
+    /// Creates the default settings. The client trusts the system's certificate authorities and
+    /// presents no certificate of its own. The server's certificate must be valid for the host name
+    /// in the URL.
     ///
-    /// If the system's root certificates are in an unusual place, set the environment variable `SSL_CERT_FILE` or `SSL_CERT_DIR`.
+    /// If the system's root certificates are in an unusual place, set the environment variable
+    /// `SSL_CERT_FILE` or `SSL_CERT_DIR`.
     pub fn new() -> Tls {
         Tls::default()
     }
@@ -72,57 +76,66 @@ impl Tls {
         }
     }
 
-    /// Trusts only the certificate authorities in this PEM file, usually those of your organization. To trust a self-signed server
-    /// certificate, pass the file that contains this certificate.
+    /// Trusts only the certificate authorities in this PEM file, usually those of your
+    /// organization. To trust a self-signed server certificate, pass the file that contains this
+    /// certificate.
     pub fn ca(mut self, file: impl Into<PathBuf>) -> Tls {
         self.ca = Some(file.into());
         self
     }
 
-    /// Sets the certificate that the client presents if the server asks for one. Both files are in PEM format. `chain` contains the client
-    /// certificate, followed by the certificates of its authorities. `key` contains the private key, which must not be encrypted.
+    /// Sets the certificate that the client presents if the server asks for one. Both files are in
+    /// PEM format. `chain` contains the client certificate, followed by the certificates of its
+    /// authorities. `key` contains the private key, which must not be encrypted.
     pub fn certificate(mut self, chain: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Tls {
         self.certificate = Some((chain.into(), key.into()));
         self
     }
 
-    /// Sets the name or address for which the server's certificate must be valid. Default: the host of the URL.
+    /// Sets the name or address for which the server's certificate must be valid. Default: the host
+    /// of the URL.
     ///
-    /// With a cluster or sentinels, this name applies to all of them and to all servers. By default, a server that is announced by name needs
-    /// a certificate for that name. One that is announced by its IP address needs a certificate for that address or for a host of the URL.
+    /// With a cluster or sentinels, this name applies to all of them and to all servers. By
+    /// default, a server that is announced by name needs a certificate for that name. One that is
+    /// announced by its IP address needs a certificate for that address or for a host of the URL.
     pub fn server_name(mut self, name: impl Into<String>) -> Tls {
         self.server_name = Some(name.into());
         self
     }
 
-    /// Checks that a trusted authority has signed the server's certificate, but not the name in it. Every server with a certificate from
-    /// that authority can then pose as yours, so use this together with [`ca`](Tls::ca).
+    /// Checks that a trusted authority has signed the server's certificate, but not the name in it.
+    /// Every server with a certificate from that authority can then pose as yours, so use this
+    /// together with [`ca`](Tls::ca).
     pub fn verify_chain_only(mut self) -> Tls {
         self.mode = TlsMode::VerifyChain;
         self
     }
 
-    /// Encrypts the connection, but accepts every certificate. This protects against listeners, but not against a false server.
+    /// Encrypts the connection, but accepts every certificate. This protects against listeners, but
+    /// not against a false server.
     pub fn encrypt_only(mut self) -> Tls {
         self.mode = TlsMode::EncryptOnly;
         self
     }
 
-    /// Reads the files that the URL of a database names, and returns the settings for rustls. For the stores of this project.
+    /// Reads the files that the URL of a database names, and returns the settings for rustls. For
+    /// the stores of this project.
     #[doc(hidden)]
     pub fn config_for_database(url: &DatabaseUrl) -> Result<ClientConfig, String> {
         let tls = Tls::of(&url.settings);
         tls.config(&tls.system_roots()?, Vec::new())
     }
 
-    /// Explains an error of rustls on a connection to the database at `host`. For the stores of this project.
+    /// Explains an error of rustls on a connection to the database at `host`. For the stores of
+    /// this project.
     #[doc(hidden)]
     pub fn explain_for_database(error: &rustls::Error, host: &str) -> StoreError {
         explain::store_error(error, ServerName::try_from(host).ok().as_ref())
     }
 
-    /// Gives the process a crypto provider, unless it has one. Database drivers use that provider, and rustls panics if there is
-    /// none and the program contains two. For the stores of this project.
+    /// Gives the process a crypto provider, unless it has one. Database drivers use that provider,
+    /// and rustls panics if there is none and the program contains two. For the stores of this
+    /// project.
     #[doc(hidden)]
     pub fn install_provider_for_driver() {
         if let Some(provider) = built_in_provider() {
@@ -134,7 +147,8 @@ impl Tls {
     fn system_roots(&self) -> Result<Arc<RootCertStore>, &'static str> {
         let mut roots = RootCertStore::empty();
         if self.ca.is_none() && self.mode >= TlsMode::VerifyChain {
-            // Skip certificates that cannot be parsed, because the other certificates are still usable.
+            // Skip certificates that cannot be parsed, because the other certificates are still
+            // usable.
             roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
             if roots.is_empty() {
                 return Err(
@@ -208,7 +222,8 @@ pub(crate) struct Connector {
     tls: Tls,
     /// The hosts of the URL, or only [`Tls::server_name`]. Never empty.
     names: Vec<ServerName<'static>>,
-    /// The system's root certificates, cached because reading them is slow. Empty if [`Tls::ca`] is set.
+    /// The system's root certificates, cached because reading them is slow. Empty if [`Tls::ca`] is
+    /// set.
     system_root_certificates: Arc<RootCertStore>,
 }
 
@@ -237,11 +252,13 @@ impl Connector {
         Ok(connector)
     }
 
-    /// Waits for `dial` to connect to the server, and performs the TLS handshake. The connect timeout includes the handshake. Session
-    /// resumption is disabled, so every connection verifies the server's certificate.
+    /// Waits for `dial` to connect to the server, and performs the TLS handshake. The connect
+    /// timeout includes the handshake. Session resumption is disabled, so every connection verifies
+    /// the server's certificate.
     ///
     /// # Errors
-    /// Returns an error if the connection or the handshake fails, or if a certificate file or key file can no longer be loaded.
+    /// Returns an error if the connection or the handshake fails, or if a certificate file or key
+    /// file can no longer be loaded.
     pub(crate) async fn connect<S: Stream>(
         self: Arc<Self>,
         endpoint: Endpoint,
@@ -256,7 +273,8 @@ impl Connector {
 
     /// Returns the name to send to a server, and the other names that its certificate may have.
     ///
-    /// Clusters and sentinels announce IP addresses by default, while certificates usually have the name that users put in the URL.
+    /// Clusters and sentinels announce IP addresses by default, while certificates usually have the
+    /// name that users put in the URL.
     fn names_of(
         &self,
         endpoint: &Endpoint,

@@ -10,7 +10,8 @@ use tenure_core::time::Tick;
 pub struct ClockStep {
     /// The clock jumped by at least this much.
     pub by: Duration,
-    /// The direction of the jump. After a jump forwards (`true`), leases expire early. After a jump backwards, they expire late.
+    /// The direction of the jump. After a jump forwards (`true`), leases expire early. After a jump
+    /// backwards, they expire late.
     pub forwards: bool,
 }
 
@@ -31,20 +32,22 @@ impl fmt::Display for ClockStep {
     }
 }
 
-/// The client ignores clock jumps up to this size. They are harmless, because every lease has a safety margin of at least this size.
+/// The client ignores clock jumps up to this size. They are harmless, because every lease has a
+/// safety margin of at least this size.
 const MIN_MARGIN: Duration = Duration::from_millis(1);
 
-/// How far the store's clock is ahead of the client's clock, in microseconds. The client updates this value whenever it compares the
-/// clocks, so it does not mistake slow drift for a jump.
+/// How far the store's clock is ahead of the client's clock, in microseconds. The client updates
+/// this value whenever it compares the clocks, so it does not mistake slow drift for a jump.
 #[derive(Debug, Default)]
 pub(crate) struct ClockComparison(Option<i128>);
 
 impl ClockComparison {
-    /// Returns a [`ClockStep`] if the offset between the store's clock and the client's clock has changed by more than `margin`. The caller
-    /// takes three readings in a row: the client's clock (`before`), the store's clock, and the client's clock again (`after`).
+    /// Returns a [`ClockStep`] if the offset between the store's clock and the client's clock has
+    /// changed by more than `margin`. The caller takes three readings in a row: the client's clock
+    /// (`before`), the store's clock, and the client's clock again (`after`).
     ///
-    /// The closure `margin` is slow, because it visits every lock. So this method calls it only if the offset between the two clocks has
-    /// changed by more than [`MIN_MARGIN`].
+    /// The closure `margin` is slow, because it visits every lock. So this method calls it only if
+    /// the offset between the two clocks has changed by more than [`MIN_MARGIN`].
     pub(crate) fn detect_step(
         &mut self,
         (before, store_us, after): (Tick, u64, Tick),
@@ -54,7 +57,8 @@ impl ClockComparison {
         let min_ahead = store_ahead_of(after);
         let max_ahead = store_ahead_of(before);
         let previous_ahead = *self.0.get_or_insert(max_ahead);
-        // The readings allow any offset in this range. Assume the offset that is closest to the previous one.
+        // The readings allow any offset in this range. Assume the offset that is closest to the
+        // previous one.
         let ahead = *self.0.insert(previous_ahead.clamp(min_ahead, max_ahead));
         let by_us = u64::try_from(ahead.abs_diff(previous_ahead)).unwrap_or(u64::MAX);
         let by = Duration::from_micros(by_us);
@@ -95,7 +99,8 @@ mod tests {
     fn rule_s12_drift_and_slow_readings_are_not_reported_as_clock_steps() {
         let mut clock_comparison = ClockComparison::default();
         for second in 0..10_000 {
-            // The store's clock gains half a millisecond per second, so it gains five seconds during this loop.
+            // The store's clock gains half a millisecond per second, so it gains five seconds
+            // during this loop.
             let at = second * 1_000_000;
             let store_us = HOUR_US + at + second * 500;
             assert_eq!(

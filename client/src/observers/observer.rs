@@ -20,16 +20,19 @@ use crate::types::outcome::{Origin, PeriodMismatch};
 
 /// Receives the events of a client, for example to write logs or metrics.
 ///
-/// When an event arrives, the change that it reports has already happened. The events of one lock arrive in order.
+/// When an event arrives, the change that it reports has already happened. The events of one lock
+/// arrive in order.
 ///
-/// [`event`](Observer::event) can run on any thread that uses the client, so it must not rely on thread-local data. For example, the
-/// current tracing span may belong to another request. Only [`request_started`](Observer::request_started) always runs on the thread that
-/// makes the request.
+/// [`event`](Observer::event) can run on any thread that uses the client, so it must not rely on
+/// thread-local data. For example, the current tracing span may belong to another request. Only
+/// [`request_started`](Observer::request_started) always runs on the thread that makes the request.
 ///
-/// An observer must not block. It can call the methods of [`Locks`](crate::Locks), but should not store a `Locks`, because the resulting
-/// reference cycle would keep the client alive. If an observer panics, the client catches the panic.
+/// An observer must not block. It can call the methods of [`Locks`](crate::Locks), but should not
+/// store a `Locks`, because the resulting reference cycle would keep the client alive. If an
+/// observer panics, the client catches the panic.
 ///
-/// A client that uses [replicas](crate::LockOptions::replicas) has two connections, and reports the events of both connections.
+/// A client that uses [replicas](crate::LockOptions::replicas) has two connections, and reports the
+/// events of both connections.
 ///
 /// ```
 /// # use tenure_client as tenure;
@@ -49,19 +52,23 @@ pub trait Observer: Send + Sync {
     /// Called for every event.
     fn event(&self, event: &Event<'_>);
 
-    /// Called when a request starts, before anything is sent. Runs on the task or thread that makes the request.
+    /// Called when a request starts, before anything is sent. Runs on the task or thread that makes
+    /// the request.
     ///
-    /// The client attaches the returned value to this lock. In later events of the lock, get the value with [`ObservedLock::context`].
+    /// The client attaches the returned value to this lock. In later events of the lock, get the
+    /// value with [`ObservedLock::context`].
     ///
-    /// For each request, the observer later receives exactly one of the events [`Acquired`](Event::Acquired),
-    /// [`HeldByOther`](Event::HeldByOther), [`Failed`](Event::Failed) or [`Cancelled`](Event::Cancelled). Default: returns `None`.
+    /// For each request, the observer later receives exactly one of the events
+    /// [`Acquired`](Event::Acquired), [`HeldByOther`](Event::HeldByOther),
+    /// [`Failed`](Event::Failed) or [`Cancelled`](Event::Cancelled). Default: returns `None`.
     fn request_started(&self, lock: &ObservedLock<'_>) -> Option<LockContext> {
         let _ = lock;
         None
     }
 
-    /// Called when a connection to this [kind of store](ObservedLock::store) becomes usable (`change` is 1) or stops being usable (-1).
-    /// If the first attempt to connect fails, `change` is 0. A cluster counts as one connection. Default: does nothing.
+    /// Called when a connection to this [kind of store](ObservedLock::store) becomes usable
+    /// (`change` is 1) or stops being usable (-1). If the first attempt to connect fails, `change`
+    /// is 0. A cluster counts as one connection. Default: does nothing.
     fn connections_changed(&self, store: &'static str, change: i8) {
         let _ = (store, change);
     }
@@ -130,8 +137,8 @@ pub(crate) fn call_each(observers: &[Arc<dyn Observer>], mut call: impl FnMut(&d
 }
 
 impl<'a> ObservedLock<'a> {
-    /// The name of the lock. Do not use the name as a metric label: with names such as `order:42`, there would be a new time series for
-    /// every order.
+    /// The name of the lock. Do not use the name as a metric label: with names such as `order:42`,
+    /// there would be a new time series for every order.
     pub fn name(&self) -> &'a [u8] {
         self.name
     }
@@ -148,7 +155,8 @@ impl<'a> ObservedLock<'a> {
         self.details.store
     }
 
-    /// Returns the value that [`request_started`](Observer::request_started) attached to this lock, if there is one of type `T`.
+    /// Returns the value that [`request_started`](Observer::request_started) attached to this lock,
+    /// if there is one of type `T`.
     pub fn context<T: Any>(&self) -> Option<&'a T> {
         let mut contexts = self.details.contexts.iter();
         contexts.find_map(|context| context.downcast_ref())
@@ -182,24 +190,28 @@ pub enum Event<'a> {
     ConnectFailed {
         /// Why the attempt failed.
         fault: ConnectionFault,
-        /// The error message from the server or the operating system. Special characters are escaped.
+        /// The error message from the server or the operating system. Special characters are
+        /// escaped.
         text: Option<&'a str>,
         /// Whether this failure was already reported since the client was last connected.
         is_repeat: bool,
     },
     /// The connection was lost. The client reconnects.
     Disconnected(ConnectionFault),
-    /// Notifications about released locks are unavailable, so waiters poll a few times per second. The event contains the reason.
-    /// The client reports the event again only if that reason changes.
+    /// Notifications about released locks are unavailable, so waiters poll a few times per second.
+    /// The event contains the reason. The client reports the event again only if that reason
+    /// changes.
     NoNotifications(&'a NoNotifications),
-    /// The client has found a server setting that puts locks at risk. For example, the server may evict locks when its memory is full, or
-    /// lose them when it restarts. The client does not repeat the event while the setting stays the same.
+    /// The client has found a server setting that puts locks at risk. For example, the server may
+    /// evict locks when its memory is full, or lose them when it restarts. The client does not
+    /// repeat the event while the setting stays the same.
     ///
     /// The client can detect a risk only if it has permission to read the server's settings. With
-    /// [`Config::strict_server`](crate::Config::strict_server), the client refuses to use a server that can evict locks.
+    /// [`Config::strict_server`](crate::Config::strict_server), the client refuses to use a server
+    /// that can evict locks.
     Risk(&'a Risk),
-    /// The store's clock has jumped by more than the [safety margin](crate::LockOptions::margin) of one of the client's locks. In response,
-    /// the client renews all its locks immediately.
+    /// The store's clock has jumped by more than the [safety margin](crate::LockOptions::margin) of
+    /// one of the client's locks. In response, the client renews all its locks immediately.
     ///
     /// This event occurs only for leases in a file or a database.
     ClockStepped(&'a ClockStep),
@@ -239,7 +251,8 @@ pub enum Event<'a> {
         lock: ObservedLock<'a>,
         /// The error.
         error: &'a Error,
-        /// Whether this error was already reported since the store last said that the lock is taken.
+        /// Whether this error was already reported since the store last said that the lock is
+        /// taken.
         is_repeat: bool,
     },
     /// The caller dropped the future of a request.
@@ -255,13 +268,15 @@ pub enum Event<'a> {
     Renewed {
         /// The lock.
         lock: ObservedLock<'a>,
-        /// How long after its scheduled time the renewal was confirmed. Usually about one round trip.
+        /// How long after its scheduled time the renewal was confirmed. Usually about one round
+        /// trip.
         delay: Duration,
-        /// The planned time between renewals. If `delay` is longer than this interval, at least one renewal was missed. The interval is
-        /// zero if the lock is not renewed automatically.
+        /// The planned time between renewals. If `delay` is longer than this interval, at least one
+        /// renewal was missed. The interval is zero if the lock is not renewed automatically.
         interval: Duration,
     },
-    /// A renewal failed, but the lock is still held. The client retries until a renewal succeeds or the lock is lost.
+    /// A renewal failed, but the lock is still held. The client retries until a renewal succeeds or
+    /// the lock is lost.
     #[non_exhaustive]
     RenewalFailed {
         /// The lock.
@@ -284,7 +299,8 @@ pub enum Event<'a> {
     Released {
         /// The lock.
         lock: ObservedLock<'a>,
-        /// Whether the store confirmed the release. If `false`, the client keeps trying to release the lock in the background.
+        /// Whether the store confirmed the release. If `false`, the client keeps trying to release
+        /// the lock in the background.
         confirmed: bool,
         /// How long the lock was held.
         held: Duration,
@@ -311,9 +327,11 @@ pub enum Event<'a> {
     Once {
         /// The lock. It has no [context](ObservedLock::context).
         lock: ObservedLock<'a>,
-        /// Where the result came from. `None` if the work has failed or lost its lock, or if the record has no result.
+        /// Where the result came from. `None` if the work has failed or lost its lock, or if the
+        /// record has no result.
         origin: Option<Origin>,
-        /// Why the record is not stored yet, if the origin is [`Origin::RanNotStored`]. [`Error::NoResult`] if the record has no result.
+        /// Why the record is not stored yet, if the origin is [`Origin::RanNotStored`].
+        /// [`Error::NoResult`] if the record has no result.
         error: Option<&'a Error>,
         /// When a periodic job last succeeded on any host, if this call knows it.
         last_success: Option<SystemTime>,
@@ -340,7 +358,8 @@ pub enum Event<'a> {
     ResultDropped {
         /// The lock. It has no [context](ObservedLock::context).
         lock: ObservedLock<'a>,
-        /// Why the last write has failed. [`Error::NotHeld`] if somebody has changed the record meanwhile.
+        /// Why the last write has failed. [`Error::NotHeld`] if somebody has changed the record
+        /// meanwhile.
         error: &'a Error,
     },
 }

@@ -16,9 +16,10 @@ pub(crate) fn process_id() -> u32 {
 ///
 /// Runtime crates use this type.
 ///
-/// A forked child has a copy of all objects, and shares the sockets and the poller (for example `epoll`) with its parent. The child must
-/// not use or close these sockets. [`is_current`](OwnerProcess::is_current) detects a fork without a system call: it reads a counter that a
-/// `pthread_atfork` handler increments.
+/// A forked child has a copy of all objects, and shares the sockets and the poller (for example
+/// `epoll`) with its parent. The child must not use or close these sockets.
+/// [`is_current`](OwnerProcess::is_current) detects a fork without a system call: it reads a
+/// counter that a `pthread_atfork` handler increments.
 ///
 /// ```
 /// use tenure::runtime::OwnerProcess;
@@ -41,10 +42,12 @@ impl OwnerProcess {
         }
     }
 
-    /// Returns `true` in the process that created this value with [`current`](OwnerProcess::current). Returns `false` in a forked child
-    /// that has inherited the value.
+    /// Returns `true` in the process that created this value with
+    /// [`current`](OwnerProcess::current). Returns `false` in a forked child that has inherited the
+    /// value.
     pub fn is_current(&self) -> bool {
-        // `detected_fork` resets the detector, and so reports a fork only once. Use a clone, so that later calls detect the fork too.
+        // `detected_fork` resets the detector, and so reports a fork only once. Use a clone, so
+        // that later calls detect the fork too.
         !self.fork_detector.clone().detected_fork()
     }
 

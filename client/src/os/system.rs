@@ -1,4 +1,5 @@
-//! Operating system services that every runtime needs: a clock that includes time spent suspended, random bytes, and socket helpers.
+//! Operating system services that every runtime needs: a clock that includes time spent suspended,
+//! random bytes, and socket helpers.
 //!
 //! This module is for code that implements the `Runtime` trait.
 
@@ -13,16 +14,17 @@ use tenure_core::time::Tick;
 #[doc(hidden)]
 pub use crate::compat::system::*;
 
-/// For a runtime that tries the addresses of a host in turn: how long to try each, except the last. The runtimes of Tenure let the
-/// addresses race instead.
+/// For a runtime that tries the addresses of a host in turn: how long to try each, except the last.
+/// The runtimes of Tenure let the addresses race instead.
 pub const CONNECT_TIMEOUT_PER_ADDRESS: Duration = Duration::from_secs(1);
 
-/// The shortest suspension of the machine that [`Clock`] detects, in microseconds. `Clock` measures a suspension as a difference between
-/// system clocks. Smaller differences are noise, because the clocks cannot be read at exactly the same time.
+/// The shortest suspension of the machine that [`Clock`] detects, in microseconds. `Clock` measures
+/// a suspension as a difference between system clocks. Smaller differences are noise, because the
+/// clocks cannot be read at exactly the same time.
 const MIN_SUSPENSION_US: u64 = 1_000;
 
-/// A clock that keeps counting while the machine is suspended, and never goes back. It reads the runtime's clock and adds the duration of
-/// all suspensions.
+/// A clock that keeps counting while the machine is suspended, and never goes back. It reads the
+/// runtime's clock and adds the duration of all suspensions.
 ///
 /// ```
 /// use std::time::Duration;
@@ -39,14 +41,15 @@ pub struct Clock<R = Instant> {
     suspended: Box<dyn Fn() -> Duration + Send + Sync>,
     /// How many microseconds the computer had already spent suspended when this clock was created.
     initial_suspended_time_us: u64,
-    /// The total suspension time that this clock has detected so far, in microseconds. Never decreases.
+    /// The total suspension time that this clock has detected so far, in microseconds. Never
+    /// decreases.
     detected_suspension_us: AtomicU64,
     /// The highest time that this clock has returned, in microseconds.
     latest_reading_us: AtomicU64,
 }
 
-/// A clock that is allowed to stop while the machine is suspended. Examples are [`Instant`] and the clock of an async runtime, which tests
-/// can pause.
+/// A clock that is allowed to stop while the machine is suspended. Examples are [`Instant`] and the
+/// clock of an async runtime, which tests can pause.
 pub trait RunningClock: fmt::Debug + Send + Sync + 'static {
     /// Returns the time since a fixed starting point.
     fn elapsed(&self) -> Duration;
@@ -64,13 +67,14 @@ impl Clock {
         Clock::with_clocks(Instant::now(), start_measuring_suspensions())
     }
 
-    /// Creates a clock for tests that simulate a suspended machine. `suspended` returns the total time spent suspended since a fixed
-    /// starting point.
+    /// Creates a clock for tests that simulate a suspended machine. `suspended` returns the total
+    /// time spent suspended since a fixed starting point.
     pub fn with_suspended(suspended: impl Fn() -> Duration + Send + Sync + 'static) -> Clock {
         Clock::with_clocks(Instant::now(), suspended)
     }
 
-    /// Converts `tick` to an [`Instant`], assuming that the machine is not suspended between now and `tick`.
+    /// Converts `tick` to an [`Instant`], assuming that the machine is not suspended between now
+    /// and `tick`.
     pub fn instant(&self, tick: Tick) -> Instant {
         // If the time is too far away for an `Instant`, use a month from now.
         let month = Duration::from_secs(30 * 24 * 3600);
@@ -86,7 +90,8 @@ impl Default for Clock {
 }
 
 impl<R: RunningClock> Clock<R> {
-    /// Creates a clock that is based on a runtime's clock. `suspended` returns how long the computer has been suspended in total.
+    /// Creates a clock that is based on a runtime's clock. `suspended` returns how long the
+    /// computer has been suspended in total.
     pub fn with_clocks(
         running_clock: R,
         suspended: impl Fn() -> Duration + Send + Sync + 'static,
@@ -100,14 +105,17 @@ impl<R: RunningClock> Clock<R> {
         }
     }
 
-    /// Returns [`now`](Clock::now) as the time since this clock was created, as a `Host` of the step driver needs it.
+    /// Returns [`now`](Clock::now) as the time since this clock was created, as a `Host` of the
+    /// step driver needs it.
     pub fn uptime(&self) -> Duration {
         self.now().saturating_since(Tick::ZERO)
     }
 
-    /// Returns the current time. The result includes any time during which the computer was suspended.
+    /// Returns the current time. The result includes any time during which the computer was
+    /// suspended.
     pub fn now(&self) -> Tick {
-        // Call `elapsed` before `suspended`. If the computer sleeps between the two calls, this order ensures that the sleep is counted.
+        // Call `elapsed` before `suspended`. If the computer sleeps between the two calls, this
+        // order ensures that the sleep is counted.
         let elapsed = micros(self.running_clock.elapsed());
         let suspended = micros((self.suspended)()).saturating_sub(self.initial_suspended_time_us);
         let detected = self.detected_suspension_us.load(Ordering::Relaxed);
@@ -121,14 +129,16 @@ impl<R: RunningClock> Clock<R> {
         self.to_monotonic_tick(elapsed + suspension)
     }
 
-    /// Returns the current time, without checking whether the computer was suspended since the last call to [`now`](Clock::now). This
-    /// method is faster than `now`. Use it to implement [`Runtime::now_for_sending`](crate::runtime::Runtime::now_for_sending).
+    /// Returns the current time, without checking whether the computer was suspended since the last
+    /// call to [`now`](Clock::now). This method is faster than `now`. Use it to implement
+    /// [`Runtime::now_for_sending`](crate::runtime::Runtime::now_for_sending).
     pub fn now_for_sending(&self) -> Tick {
         let elapsed = micros(self.running_clock.elapsed());
         self.to_monotonic_tick(elapsed + self.detected_suspension_us.load(Ordering::Relaxed))
     }
 
-    /// Converts `now` to a [`Tick`]. The result never decreases, even if several threads read the clock at the same time.
+    /// Converts `now` to a [`Tick`]. The result never decreases, even if several threads read the
+    /// clock at the same time.
     fn to_monotonic_tick(&self, now: u64) -> Tick {
         let latest_reading_us = self.latest_reading_us.load(Ordering::Relaxed);
         if now > latest_reading_us {
@@ -137,8 +147,9 @@ impl<R: RunningClock> Clock<R> {
         Tick::from_micros(now.max(latest_reading_us))
     }
 
-    /// Converts `tick` to a time on the runtime's clock. If you set a timer to the returned time, the timer can fire before `tick`. It
-    /// fires after `tick` only if the computer is suspended in the meantime.
+    /// Converts `tick` to a time on the runtime's clock. If you set a timer to the returned time,
+    /// the timer can fire before `tick`. It fires after `tick` only if the computer is suspended in
+    /// the meantime.
     pub fn running_time_at(&self, tick: Tick) -> Duration {
         let suspension = self.detected_suspension_us.load(Ordering::Relaxed);
         Duration::from_micros(tick.as_micros().saturating_sub(suspension))
@@ -158,7 +169,8 @@ impl<R: RunningClock> fmt::Debug for Clock<R> {
     }
 }
 
-/// Fills `bytes` with unpredictable random bytes. This function is meant for [`Runtime::entropy`](crate::runtime::Runtime::entropy).
+/// Fills `bytes` with unpredictable random bytes. This function is meant for
+/// [`Runtime::entropy`](crate::runtime::Runtime::entropy).
 ///
 /// # Errors
 /// Returns an error if the system has no entropy.
@@ -166,28 +178,31 @@ pub fn entropy(bytes: &mut [u8]) -> io::Result<()> {
     getrandom::fill(bytes).map_err(io::Error::from)
 }
 
-/// Closes a TCP connection with a reset, which discards any undelivered data. Use this function to implement
-/// [`Stream::abort`](crate::runtime::Stream::abort).
+/// Closes a TCP connection with a reset, which discards any undelivered data. Use this function to
+/// implement [`Stream::abort`](crate::runtime::Stream::abort).
 pub fn reset_connection<'s>(socket: impl Into<SockRef<'s>>) {
     let socket = socket.into();
-    // Ignore an error from `set_linger`. If the call fails, a buffered command can still reach the server after the socket is closed. At
-    // worst, that command acquires a lock, which stays taken until its key expires.
+    // Ignore an error from `set_linger`. If the call fails, a buffered command can still reach the
+    // server after the socket is closed. At worst, that command acquires a lock, which stays taken
+    // until its key expires.
     let _ = socket.set_linger(Some(Duration::ZERO));
-    // Reset the connection now. Closing the socket is not enough while another thread is waiting on it, or while a forked child has it
-    // open.
+    // Reset the connection now. Closing the socket is not enough while another thread is waiting on
+    // it, or while a forked child has it open.
     #[cfg(any(target_os = "linux", target_os = "android"))]
     let _ = rustix::net::connect_unspec(&*socket);
 }
 
-/// Writes as many bytes as a non-blocking socket accepts. If the peer has closed the connection, returns an error instead of raising
-/// SIGPIPE, which could terminate the program.
+/// Writes as many bytes as a non-blocking socket accepts. If the peer has closed the connection,
+/// returns an error instead of raising SIGPIPE, which could terminate the program.
 ///
 /// # Errors
-/// Returns `WouldBlock` if the socket is not ready for writing. Any other error from the operating system is returned unchanged.
+/// Returns `WouldBlock` if the socket is not ready for writing. Any other error from the operating
+/// system is returned unchanged.
 pub fn send<'s>(socket: impl Into<SockRef<'s>>, bytes: &[u8]) -> io::Result<usize> {
     #[cfg(any(target_os = "linux", target_os = "android"))]
     const NO_SIGPIPE_FLAG: i32 = rustix::net::SendFlags::NOSIGNAL.bits() as i32;
-    // No flag is needed here: on Apple systems, SIGPIPE is disabled when the socket is created, and Windows does not have this signal.
+    // No flag is needed here: on Apple systems, SIGPIPE is disabled when the socket is created, and
+    // Windows does not have this signal.
     #[cfg(not(any(target_os = "linux", target_os = "android")))]
     const NO_SIGPIPE_FLAG: i32 = 0;
 
@@ -200,17 +215,18 @@ fn micros(span: Duration) -> u64 {
         .saturating_add(u64::from(span.subsec_micros()))
 }
 
-/// Returns a function that measures how far the monotonic clock has fallen behind since `start_measuring_suspensions` was called. The clock
-/// falls behind while the computer is suspended, or while the operating system slows the clock down.
+/// Returns a function that measures how far the monotonic clock has fallen behind since
+/// `start_measuring_suspensions` was called. The clock falls behind while the computer is
+/// suspended, or while the operating system slows the clock down.
 #[cfg(any(target_os = "linux", target_os = "android"))]
 pub fn start_measuring_suspensions() -> impl Fn() -> Duration + Send + Sync + 'static {
     let start = read_clocks();
     move || time_suspended_between(start, read_clocks())
 }
 
-/// Returns a function that always returns zero, because this system has no second clock to compare with. On Windows, the monotonic clock of
-/// the standard library already counts suspensions. On Apple systems, the monotonic clock stops during a suspension, so the suspension is
-/// not detected.
+/// Returns a function that always returns zero, because this system has no second clock to compare
+/// with. On Windows, the monotonic clock of the standard library already counts suspensions. On
+/// Apple systems, the monotonic clock stops during a suspension, so the suspension is not detected.
 #[cfg(not(any(target_os = "linux", target_os = "android")))]
 pub fn start_measuring_suspensions() -> impl Fn() -> Duration + Send + Sync + 'static {
     || Duration::ZERO
@@ -229,17 +245,19 @@ type ClockReadings = [u64; 3];
 fn read_clocks() -> ClockReadings {
     use rustix::time::{ClockId, Timespec, clock_gettime};
 
-    // Read `Monotonic` last. If it were read first, it would seem to lag behind the other clocks, which looks like a suspension. If the
-    // machine is really suspended between two of these readings, the next call detects the suspension.
+    // Read `Monotonic` last. If it were read first, it would seem to lag behind the other clocks,
+    // which looks like a suspension. If the machine is really suspended between two of these
+    // readings, the next call detects the suspension.
     [ClockId::Boottime, ClockId::MonotonicRaw, ClockId::Monotonic].map(|clock| {
         let Timespec { tv_sec, tv_nsec } = clock_gettime(clock);
-        // These clocks are never negative. A `u64` can hold 584 years in nanoseconds, so this does not overflow.
+        // These clocks are never negative. A `u64` can hold 584 years in nanoseconds, so this does
+        // not overflow.
         tv_sec as u64 * 1_000_000_000 + tv_nsec as u64
     })
 }
 
-/// Compares how far each clock has advanced from `start` to `now`. Returns by how much `Monotonic` lags behind the clock that has advanced
-/// the most.
+/// Compares how far each clock has advanced from `start` to `now`. Returns by how much `Monotonic`
+/// lags behind the clock that has advanced the most.
 #[cfg(any(target_os = "linux", target_os = "android", test))]
 fn time_suspended_between(start: ClockReadings, now: ClockReadings) -> Duration {
     let [boot, raw, counted] = std::array::from_fn(|i| now[i].saturating_sub(start[i]));
@@ -256,15 +274,16 @@ mod tests {
 
     #[test]
     fn initial_clock_offsets_do_not_count_as_suspended_time() {
-        // At `start`, `MonotonicRaw` is 50 s ahead of the other clocks. The machine then runs for 10 s and is suspended for 40 s. Only
-        // `Boottime` counts the suspension.
+        // At `start`, `MonotonicRaw` is 50 s ahead of the other clocks. The machine then runs for
+        // 10 s and is suspended for 40 s. Only `Boottime` counts the suspension.
         let start = clocks(1_000, 1_000, 1_050);
         assert_eq!(
             time_suspended_between(start, clocks(1_010, 1_050, 1_060)),
             Duration::from_secs(40)
         );
-        // The machine was suspended for hours before `start`, which must not affect the result. After `start`, `Monotonic` runs slow and
-        // falls 10 s behind `MonotonicRaw`. These 10 s count as suspended time.
+        // The machine was suspended for hours before `start`, which must not affect the result.
+        // After `start`, `Monotonic` runs slow and falls 10 s behind `MonotonicRaw`. These 10 s
+        // count as suspended time.
         let start = clocks(1_000, 9_000, 1_000);
         assert_eq!(
             time_suspended_between(start, clocks(1_090, 9_090, 1_100)),

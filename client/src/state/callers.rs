@@ -1,4 +1,5 @@
-//! What callers do with the shared state: request and end locks, make queries, and read their own replies.
+//! What callers do with the shared state: request and end locks, make queries, and read their own
+//! replies.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, TryLockError};
@@ -87,9 +88,11 @@ impl<M: Backend, R: Runtime> ClientOps for Shared<M, R> {
     }
 
     fn end(&self, lock_state: &Arc<LockState>, end_action: EndAction) {
-        // Do not leave the command to the driver, because the process could exit before the driver runs.
+        // Do not leave the command to the driver, because the process could exit before the driver
+        // runs.
         self.change_and_send(|state, now| state.end(lock_state, end_action, now));
-        // For the same reason, try to complete the release of a dropped guard on this thread, even if that means waiting for the store.
+        // For the same reason, try to complete the release of a dropped guard on this thread, even
+        // if that means waiting for the store.
         if end_action == EndAction::Drop {
             self.complete_releases();
         }
@@ -274,18 +277,21 @@ impl<M: Backend, R: Runtime> ClientOps for Shared<M, R> {
     fn close(&self) {
         self.change_and_send(|state, now| {
             state.close(now);
-            // The client will not connect any more, so wake the futures that wait for the connection.
+            // The client will not connect any more, so wake the futures that wait for the
+            // connection.
             state.wake_watchers();
         });
     }
 
     fn handle_last_drop(&self) {
-        // All guards and futures have been dropped, so no request or held lock still needs the client.
+        // All guards and futures have been dropped, so no request or held lock still needs the
+        // client.
         let (was_open, driver_ended) =
             self.change_and_send(|state, now| (state.close(now), state.driver_ended));
         if driver_ended || self.runtime.driver_is_detached() {
             self.wait_for_releases();
-            // Do not wait again after an explicit close, because that could exceed the time limit given to `close_within`.
+            // Do not wait again after an explicit close, because that could exceed the time limit
+            // given to `close_within`.
             if was_open {
                 self.wait_for_release_calls();
             }
@@ -313,8 +319,9 @@ impl<M: Backend, R: Runtime> SharedReader for Shared<M, R> {
     }
 
     fn acquire_read_permit(&self) -> Option<SocketReadPermit> {
-        // Use `try_lock`, because `lock` could block forever in a forked child. If another thread holds the mutex, the client is busy, so
-        // return `None`. Only an idle client lets a caller read from the socket.
+        // Use `try_lock`, because `lock` could block forever in a forked child. If another thread
+        // holds the mutex, the client is busy, so return `None`. Only an idle client lets a caller
+        // read from the socket.
         let mut state = match self.state.try_lock() {
             Ok(state) => state,
             Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),

@@ -27,20 +27,23 @@ use crate::state::client_state::interrupted_waits::InterruptedWait;
 use crate::types::error::Error;
 use crate::types::options::{LockOptions, OnDrain};
 
-/// Normally, the driver reads all replies from the socket, but a task can also read its own reply. If the task has not done so within this
-/// time, the driver resumes reading.
+/// Normally, the driver reads all replies from the socket, but a task can also read its own reply.
+/// If the task has not done so within this time, the driver resumes reading.
 ///
-/// Keep this below 100 ms. The driver must run 100 ms after a lock is granted, to subscribe to changes of the lock's key.
+/// Keep this below 100 ms. The driver must run 100 ms after a lock is granted, to subscribe to
+/// changes of the lock's key.
 const MAX_READ_TIME_PER_CALLER: Duration = Duration::from_millis(50);
 
-/// The maximum number of requests that the driver sends in one write. Small batches let the server work on one batch while the client
-/// prepares the next.
+/// The maximum number of requests that the driver sends in one write. Small batches let the server
+/// work on one batch while the client prepares the next.
 const MAX_REQUESTS_PER_WRITE: usize = 32;
 
-/// Each request needs a secret: the random part of its tokens. One system call generates at most this many secrets.
+/// Each request needs a secret: the random part of its tokens. One system call generates at most
+/// this many secrets.
 const MAX_TOKEN_SECRETS_PER_BATCH: usize = 16;
 
-/// How many different errors of an outage are remembered, to recognize repeats. Each node of a cluster has its own.
+/// How many different errors of an outage are remembered, to recognize repeats. Each node of a
+/// cluster has its own.
 const MAX_CONNECT_ERRORS: usize = 64;
 
 pub(super) struct ClientState<M, R> {
@@ -48,16 +51,18 @@ pub(super) struct ClientState<M, R> {
     pub(super) runtime: Arc<R>,
     /// The state of each lock. A lock has the same index here as in the `LeaseTable`.
     locks: Vec<Option<Arc<LockState>>>,
-    /// The waiters that pause after an error, in the order in which they are due. They are not in `locks`.
+    /// The waiters that pause after an error, in the order in which they are due. They are not in
+    /// `locks`.
     pub(super) interrupted_waits: VecDeque<InterruptedWait>,
     /// The queries whose callers have not taken the result yet.
     pub(super) queries: BTreeMap<QueryId, PendingQuery>,
     /// The wakers to call after the client's mutex is unlocked.
     pub(super) wakers: Wakers,
-    /// Locks that have ended. To avoid a deadlock, drop them only after the client's mutex is unlocked.
+    /// Locks that have ended. To avoid a deadlock, drop them only after the client's mutex is
+    /// unlocked.
     ///
-    /// Dropping a `LockState` drops its wakers, and dropping a waker can drop a whole task. If that task owns a `Lock`, `Lock::drop` runs
-    /// and tries to lock the client's mutex.
+    /// Dropping a `LockState` drops its wakers, and dropping a waker can drop a whole task. If that
+    /// task owns a `Lock`, `Lock::drop` runs and tries to lock the client's mutex.
     pub(super) ended_locks: SmallVec<[Arc<LockState>; 2]>,
     /// The waker of the driver's task.
     pub(super) driver_waker: Option<Waker>,
@@ -67,34 +72,39 @@ pub(super) struct ClientState<M, R> {
     pub(super) new_tasks: Vec<Task>,
     /// How many requests wait for the driver to send them.
     pub(super) batched_request_count: usize,
-    /// Random bytes for tokens, generated in advance for the current batch of requests. `flush` discards the unused bytes. Otherwise two
-    /// clones of a virtual machine could use the same bytes and create the same tokens.
+    /// Random bytes for tokens, generated in advance for the current batch of requests. `flush`
+    /// discards the unused bytes. Otherwise two clones of a virtual machine could use the same
+    /// bytes and create the same tokens.
     spare_secrets: Vec<[u8; 16]>,
-    /// Whether new data from the server wakes the driver. When another task polls the socket, its waker replaces the driver's waker. This
-    /// field is then `false` until the driver runs again.
+    /// Whether new data from the server wakes the driver. When another task polls the socket, its
+    /// waker replaces the driver's waker. This field is then `false` until the driver runs again.
     is_driver_reading: bool,
     /// The waker of the task that is reading its own reply from the connection, if there is one.
     reader_task_waker: Option<Waker>,
-    /// The time at which a caller last sent a request whose reply it awaits. If `None`, no task may read its own reply. Whenever the driver
-    /// runs, it resets this field to `None`.
+    /// The time at which a caller last sent a request whose reply it awaits. If `None`, no task may
+    /// read its own reply. Whenever the driver runs, it resets this field to `None`.
     last_request_at: Option<Tick>,
     pub(super) reader_selector: SocketReaderSelector,
     /// The time to which the driver's timer is set.
     pub(super) timer_deadline: Tick,
     /// The earliest wake-up time that any caller has requested for the driver.
     ///
-    /// The driver sets its timer to this time even if the caller has already released its lock. The next callers usually have later
-    /// deadlines, so the timer already fires early enough for them. They do not have to wake the driver.
+    /// The driver sets its timer to this time even if the caller has already released its lock. The
+    /// next callers usually have later deadlines, so the timer already fires early enough for them.
+    /// They do not have to wake the driver.
     pub(super) requested_wake_time: Tick,
-    /// `Ok` once the client has connected. Until then, the error of the last attempt to connect. `None` until the first attempt has ended.
+    /// `Ok` once the client has connected. Until then, the error of the last attempt to connect.
+    /// `None` until the first attempt has ended.
     pub(super) connect_result: Option<Result<(), Error>>,
     /// Why the attempts to connect have failed since the last success, without repeats.
     pub(super) connect_errors: Vec<Error>,
-    /// Whether the observers were last told that the client is connected. `None` before the first report.
+    /// Whether the observers were last told that the client is connected. `None` before the first
+    /// report.
     was_connected: Option<bool>,
     /// Whether [`Locks::drain`](crate::Locks::drain) was called.
     pub(super) is_draining: bool,
-    /// Whether a guard has ended during the drain whose lock was lost. A leader that steps down does not count.
+    /// Whether a guard has ended during the drain whose lock was lost. A leader that steps down
+    /// does not count.
     has_lost_lock_in_drain: bool,
     /// The futures that are waiting in `poll_ready`, `poll_deadline` or `poll_closed`.
     pub(super) watchers: Sleepers,
@@ -106,7 +116,8 @@ pub(super) struct ClientState<M, R> {
     pub(super) observer_events: VecDeque<ObserverEvent>,
     /// Whether a thread is calling the observers.
     pub(super) is_notifying_observers: bool,
-    /// Caches the most recently validated lease settings, because most requests have the same settings as the previous request.
+    /// Caches the most recently validated lease settings, because most requests have the same
+    /// settings as the previous request.
     cached_timing: Option<(LeaseConfig, Timing)>,
 }
 
@@ -201,7 +212,8 @@ impl<M: Backend, R: Runtime> ClientState<M, R> {
     pub(super) fn register(&mut self, id: LeaseId, lock_state: &Arc<LockState>) {
         let index = id.index();
         if self.locks.len() <= index {
-            // Grow in small steps. With thousands of locks, doubling the capacity would waste memory.
+            // Grow in small steps. With thousands of locks, doubling the capacity would waste
+            // memory.
             let new_len = index + index / 8 + 8;
             self.locks.reserve_exact(new_len - self.locks.len());
             self.locks.resize(new_len, None);
@@ -210,8 +222,8 @@ impl<M: Backend, R: Runtime> ClientState<M, R> {
         self.locks[index] = Some(Arc::clone(lock_state));
     }
 
-    /// Returns the random bytes for a request's token. To save system calls, this method generates the bytes for several requests of a
-    /// batch at once.
+    /// Returns the random bytes for a request's token. To save system calls, this method generates
+    /// the bytes for several requests of a batch at once.
     pub(super) fn new_secret(&mut self) -> Result<[u8; 16], Error> {
         if let Some(secret) = self.spare_secrets.pop() {
             return Ok(secret);
@@ -317,7 +329,8 @@ impl<M: Backend, R: Runtime> ClientState<M, R> {
         self.backend.leases().is_finished()
     }
 
-    /// Reports all pending releases as unconfirmed, because the driver has ended and can no longer read the server's replies.
+    /// Reports all pending releases as unconfirmed, because the driver has ended and can no longer
+    /// read the server's replies.
     pub(super) fn handle_driver_end(&mut self, now: Tick) {
         self.driver_ended = true;
         self.report_connection_count();
@@ -335,12 +348,14 @@ impl<M: Backend, R: Runtime> ClientState<M, R> {
 
     // ---- sending and receiving ----
 
-    /// Sends a caller's commands. If other commands are in flight, this method only queues the new ones, and the driver sends them later in
-    /// one batch. Use this method only if the caller awaits the reply.
+    /// Sends a caller's commands. If other commands are in flight, this method only queues the new
+    /// ones, and the driver sends them later in one batch. Use this method only if the caller
+    /// awaits the reply.
     #[inline(always)]
     pub(super) fn send_or_batch(&mut self, now: Tick) {
-        // Flush at once if the lease table has an undelivered event, for example because a request failed immediately. `flush` must deliver
-        // the event before a new request reuses the failed request's slot in the table.
+        // Flush at once if the lease table has an undelivered event, for example because a request
+        // failed immediately. `flush` must deliver the event before a new request reuses the failed
+        // request's slot in the table.
         let should_batch = self.backend.in_flight_count() > Some(0)
             && self.batched_request_count + 1 < MAX_REQUESTS_PER_WRITE
             && !self.driver_ended
@@ -353,7 +368,8 @@ impl<M: Backend, R: Runtime> ClientState<M, R> {
         self.wake_driver_if(self.batched_request_count == 1);
     }
 
-    /// Sends all queued commands for a caller. If the caller awaits a reply, `requested_at` is the time of its request.
+    /// Sends all queued commands for a caller. If the caller awaits a reply, `requested_at` is the
+    /// time of its request.
     #[inline(always)]
     pub(super) fn send(&mut self, now: Tick, requested_at: Option<Tick>) {
         self.batched_request_count = 0;
@@ -362,7 +378,8 @@ impl<M: Backend, R: Runtime> ClientState<M, R> {
         self.wake_driver_if_needed(now);
     }
 
-    /// Processes received data without registering a waker. Returns the current time, and whether there could be more data to read.
+    /// Processes received data without registering a waker. Returns the current time, and whether
+    /// there could be more data to read.
     pub(super) fn receive(&mut self) -> (Tick, bool) {
         let received = self.backend.receive(None);
         let now = received.received_at.unwrap_or_else(|| self.runtime.now());
@@ -419,17 +436,20 @@ impl<M: Backend, R: Runtime> ClientState<M, R> {
         self.wakers.extend(self.reader_task_waker.take());
     }
 
-    /// Returns whether the thread that has `permit` should keep waiting on the socket in place of the driver.
+    /// Returns whether the thread that has `permit` should keep waiting on the socket in place of
+    /// the driver.
     pub(super) fn may_keep_reading(&mut self, permit: SocketReadPermit) -> bool {
         let in_flight_count = self.backend.in_flight_count();
         self.reader_selector
             .may_keep_reading(permit, in_flight_count)
     }
 
-    /// Sends as many commands as the socket accepts, and delivers all results and events to the waiting futures.
+    /// Sends as many commands as the socket accepts, and delivers all results and events to the
+    /// waiting futures.
     ///
-    /// If a renewal needs a new token, this method generates the token's random bytes just before sending. Bytes generated earlier could be
-    /// copied with a snapshot of the virtual machine, and both copies would then create the same token.
+    /// If a renewal needs a new token, this method generates the token's random bytes just before
+    /// sending. Bytes generated earlier could be copied with a snapshot of the virtual machine, and
+    /// both copies would then create the same token.
     pub(super) fn flush(&mut self, now: Tick) {
         self.spare_secrets.clear();
         if self.backend.leases().needs_random_bytes() && self.backend.is_connected() {
@@ -438,7 +458,8 @@ impl<M: Backend, R: Runtime> ClientState<M, R> {
             let random_bytes = result.is_ok().then_some(random_bytes);
             self.backend.leases_mut().provide_random_bytes(random_bytes);
         }
-        // Most events come from the lease table. It is faster to take them from there than through the backend.
+        // Most events come from the lease table. It is faster to take them from there than through
+        // the backend.
         while let Some(event) = self.backend.leases_mut().poll_event() {
             self.handle_lease_event(event, now);
         }
@@ -621,7 +642,8 @@ impl<M: Backend, R: Runtime> ClientState<M, R> {
         }
     }
 
-    /// Returns whether the driver must resume reading, because no caller is reading from the connection.
+    /// Returns whether the driver must resume reading, because no caller is reading from the
+    /// connection.
     pub(super) fn driver_must_read(&self) -> bool {
         let has_waiters_in_backoff = self.backend.leases().has_waiters_in_backoff();
         let in_flight_count = || self.backend.in_flight_count();

@@ -20,32 +20,35 @@ use super::{ClientState, Shared};
 use crate::os::runtime::{Runtime, Timer};
 use crate::types::debug::opaque_debug;
 
-/// While any lock is held, the driver wakes at least this often to check the clock. Timers stop while the machine is suspended, so a timer
-/// alone could report an expiry much too late.
+/// While any lock is held, the driver wakes at least this often to check the clock. Timers stop
+/// while the machine is suspended, so a timer alone could report an expiry much too late.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The maximum number of rounds (read, handle timeouts, write) before the driver yields to other tasks.
+/// The maximum number of rounds (read, handle timeouts, write) before the driver yields to other
+/// tasks.
 const MAX_ROUNDS_BEFORE_YIELD: usize = 32;
 
-/// The background task of a client. The driver reads replies, renews locks, handles timeouts and reconnects. Spawn this future on a
-/// runtime.
+/// The background task of a client. The driver reads replies, renews locks, handles timeouts and
+/// reconnects. Spawn this future on a runtime.
 ///
-/// The driver ends after every handle and guard has been dropped, or after [`Locks::close`](crate::Locks::close). In both cases, it first
-/// waits until every lock has been released or has expired.
+/// The driver ends after every handle and guard has been dropped, or after
+/// [`Locks::close`](crate::Locks::close). In both cases, it first waits until every lock has been
+/// released or has expired.
 ///
-/// If the driver is dropped earlier, for example because its runtime shuts down, the client is closed. Requests then fail, and held locks
-/// are reported as lost.
+/// If the driver is dropped earlier, for example because its runtime shuts down, the client is
+/// closed. Requests then fail, and held locks are reported as lost.
 ///
-/// Dropping the driver blocks the thread until the server has confirmed the pending releases, and so can dropping a guard or the last
-/// handle afterwards. All of them together wait at most for the [reply timeout](crate::Config::reply_timeout) or 5 s, whichever is
-/// longer. The remaining locks are free when their leases end.
-/// These limits apply to each connection, and a client that uses [replicas](crate::LockOptions::replicas) has two
-/// connections.
+/// Dropping the driver blocks the thread until the server has confirmed the pending releases, and
+/// so can dropping a guard or the last handle afterwards. All of them together wait at most for the
+/// [reply timeout](crate::Config::reply_timeout) or 5 s, whichever is longer. The remaining locks
+/// are free when their leases end. These limits apply to each connection, and a client that uses
+/// [replicas](crate::LockOptions::replicas) has two connections.
 #[must_use = "nothing is read and nothing is renewed unless the driver is run: spawn it"]
 pub struct Driver {
     /// The driver of the main connection.
     main_driver: Task,
     is_main_driver_done: bool,
-    /// The driver of the second connection. The client uses that connection only for locks that replicas must confirm.
+    /// The driver of the second connection. The client uses that connection only for locks that
+    /// replicas must confirm.
     replicated_lock_driver: Option<Task>,
     /// The waker with which `replicated_lock_driver` was last polled.
     replicated_lock_driver_waker: Option<Waker>,
@@ -120,8 +123,8 @@ struct ConnectionDriver<M: Backend, R: Runtime> {
     shared: Arc<Shared<M, R>>,
     /// `None` until the first poll, because the timer must be created inside the runtime.
     timer: Option<Pin<Box<R::Timer>>>,
-    /// Whether the driver has already yielded for the current batch of requests. It yields once before it sends a batch, so that other
-    /// tasks can add their requests.
+    /// Whether the driver has already yielded for the current batch of requests. It yields once
+    /// before it sends a batch, so that other tasks can add their requests.
     has_yielded: bool,
     /// The writes of `once` that have outlived their callers, and the provider of credentials.
     tasks: FuturesUnordered<Task>,
@@ -248,11 +251,12 @@ fn run_event_loop<M: Backend, R: Runtime>(
 impl<M: Backend, R: Runtime> Drop for ConnectionDriver<M, R> {
     fn drop(&mut self) {
         if !self.shared.owner_process.is_current() {
-            // Leak the state, so that a forked child never drops the socket. `Handle::drop` explains why.
+            // Leak the state, so that a forked child never drops the socket. `Handle::drop`
+            // explains why.
             return std::mem::forget(Arc::clone(&self.shared));
         }
-        // Close the client, so that it sends its last commands and reports its last events. Then wait for the replies. Releases that get no
-        // reply are reported as unconfirmed.
+        // Close the client, so that it sends its last commands and reports its last events. Then
+        // wait for the replies. Releases that get no reply are reported as unconfirmed.
         self.shared.change_and_send(|state, now| state.close(now));
         self.shared.wait_for_releases();
         let _dropped_after_unlock = self.shared.change_and_send(|state, now| {

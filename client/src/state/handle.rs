@@ -1,7 +1,8 @@
 //! The internal interface between [`Locks`](crate::Locks) and the shared state.
 //!
-//! The interface is not async. [`Locks`](crate::Locks) and its guards call [`ClientOps`], and the client writes the result into a
-//! [`LockState`]. The future that the caller polls waits for this result.
+//! The interface is not async. [`Locks`](crate::Locks) and its guards call [`ClientOps`], and the
+//! client writes the result into a [`LockState`]. The future that the caller polls waits for this
+//! result.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -23,12 +24,14 @@ use crate::types::error::Error;
 use crate::types::options::{LockOptions, MinReplicas};
 use crate::types::token::OwnerToken;
 
-/// The handle to a client, which [`Locks`](crate::Locks) and its guards share. Dropping the handle closes the client and ends the driver.
+/// The handle to a client, which [`Locks`](crate::Locks) and its guards share. Dropping the handle
+/// closes the client and ends the driver.
 pub(crate) struct Handle {
     ops: Arc<dyn ClientOps>,
     pub(crate) owner_process: OwnerProcess,
     pub(crate) client: Arc<WholeClient>,
-    /// The handle to the connection for locks that replicas must confirm, and whether any request has used that connection.
+    /// The handle to the connection for locks that replicas must confirm, and whether any request
+    /// has used that connection.
     second_connection: Option<(Arc<Handle>, Arc<AtomicBool>)>,
 }
 
@@ -45,12 +48,15 @@ pub(crate) type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 /// What callers can ask of a client, whatever its backend and runtime are.
 ///
 /// Every method can be called from any thread, even outside a runtime. A method can block only if
-/// [`Runtime::may_block`](crate::runtime::Runtime::may_block) returns `true` or the driver has ended.
+/// [`Runtime::may_block`](crate::runtime::Runtime::may_block) returns `true` or the driver has
+/// ended.
 ///
-/// `acquire`, `renew` and `release` write their results into `lock_state`. They return whether the calling future is now waiting on the
-/// socket, as [`try_read_own_reply`](ClientOps::try_read_own_reply) does.
+/// `acquire`, `renew` and `release` write their results into `lock_state`. They return whether the
+/// calling future is now waiting on the socket, as
+/// [`try_read_own_reply`](ClientOps::try_read_own_reply) does.
 pub(crate) trait ClientOps: Send + Sync + 'static {
-    /// Requests the lock that is named in `lock_state`. Fails if the client is closed or an option is invalid.
+    /// Requests the lock that is named in `lock_state`. Fails if the client is closed or an option
+    /// is invalid.
     fn acquire(
         &self,
         options: &LockOptions,
@@ -64,10 +70,12 @@ pub(crate) trait ClientOps: Send + Sync + 'static {
     /// Releases the lock for a caller that awaits the reply.
     fn release(&self, lock_state: &Arc<LockState>, cx: &mut Context<'_>) -> bool;
 
-    /// Lets a future that is waiting for a reply read it directly from the connection, without the driver.
+    /// Lets a future that is waiting for a reply read it directly from the connection, without the
+    /// driver.
     ///
-    /// Returns whether the calling future is now waiting on the socket. If `true`, the future is woken when data arrives, and must call
-    /// this method again. If `false`, the future gets its result from the [`LockState`].
+    /// Returns whether the calling future is now waiting on the socket. If `true`, the future is
+    /// woken when data arrives, and must call this method again. If `false`, the future gets its
+    /// result from the [`LockState`].
     fn try_read_own_reply(&self, cx: &mut Context<'_>) -> bool;
 
     /// Ends a request or a lock for a caller that does not await the reply.
@@ -79,14 +87,16 @@ pub(crate) trait ClientOps: Send + Sync + 'static {
     /// Removes that limit, unless work on another thread keeps the lock.
     fn clear_time_limit(&self, lock_state: &LockState);
 
-    /// Executes the queued releases on this thread, even if that means waiting for the store. Does nothing if the thread must not block.
+    /// Executes the queued releases on this thread, even if that means waiting for the store. Does
+    /// nothing if the thread must not block.
     fn complete_releases(&self);
 
-    /// Sends all queued commands now, without waiting for the driver. An unfinished `release` future calls this when it is dropped, because
-    /// the process could exit right after the drop.
+    /// Sends all queued commands now, without waiting for the driver. An unfinished `release`
+    /// future calls this when it is dropped, because the process could exit right after the drop.
     fn flush(&self);
 
-    /// Returns the token of a lock. Returns `None` if the lock is not held, or if its token changes with every renewal.
+    /// Returns the token of a lock. Returns `None` if the lock is not held, or if its token changes
+    /// with every renewal.
     fn token(&self, lock_state: &LockState) -> Option<OwnerToken>;
 
     /// Starts a query, such as `inspect` or `list`.
@@ -114,7 +124,8 @@ pub(crate) trait ClientOps: Send + Sync + 'static {
 
     fn simulated_start_delay(&self) -> Option<Duration>;
 
-    /// Fails if the client drains or is closed, or if it has no connection and the last attempt to connect has failed.
+    /// Fails if the client drains or is closed, or if it has no connection and the last attempt to
+    /// connect has failed.
     fn check_connection(&self) -> Result<(), Error>;
 
     /// Returns whether a write counts only if a replica confirms it.
@@ -125,28 +136,32 @@ pub(crate) trait ClientOps: Send + Sync + 'static {
 
     fn is_draining(&self) -> bool;
 
-    /// Returns `None` while a caller still has a request or a guard, and then whether no holder has lost its lock during the drain. The
-    /// end of each request and guard wakes the futures that wait in [`poll_deadline`](ClientOps::poll_deadline).
+    /// Returns `None` while a caller still has a request or a guard, and then whether no holder has
+    /// lost its lock during the drain. The end of each request and guard wakes the futures that
+    /// wait in [`poll_deadline`](ClientOps::poll_deadline).
     fn drain_result(&self) -> Option<bool>;
 
     /// Waits until the store is connected, or the first attempt to connect has failed.
     fn poll_ready(&self, id: &mut WatcherId, cx: &mut Context<'_>) -> Poll<Result<(), Error>>;
 
-    /// Waits until all locks are released or have expired, and then returns `true`. Returns `false` if the driver exits before that
-    /// happens. Call this after [`close`](ClientOps::close).
+    /// Waits until all locks are released or have expired, and then returns `true`. Returns `false`
+    /// if the driver exits before that happens. Call this after [`close`](ClientOps::close).
     fn poll_closed(&self, id: &mut WatcherId, cx: &mut Context<'_>) -> Poll<bool>;
 
-    /// Waits until `deadline`. Returns early if the driver stops, because the driver runs the timer.
+    /// Waits until `deadline`. Returns early if the driver stops, because the driver runs the
+    /// timer.
     fn poll_deadline(&self, deadline: Tick, id: &mut WatcherId, cx: &mut Context<'_>) -> Poll<()>;
 
     /// Removes the waker of a future that was dropped.
     fn unwatch(&self, id: WatcherId);
 
-    /// Closes the client: new and waiting requests fail, and locks that are held are reported as lost.
+    /// Closes the client: new and waiting requests fail, and locks that are held are reported as
+    /// lost.
     fn close(&self);
 
-    /// Closes the client because its last handle was dropped. If the driver has ended or is detached, the pending releases might never be
-    /// sent. In that case, this method blocks until the releases are certain to reach the store.
+    /// Closes the client because its last handle was dropped. If the driver has ended or is
+    /// detached, the pending releases might never be sent. In that case, this method blocks until
+    /// the releases are certain to reach the store.
     fn handle_last_drop(&self);
 }
 
@@ -184,13 +199,15 @@ impl Handle {
         }
     }
 
-    /// Returns the current time. In a forked process, returns [`Tick::MAX`], so that every lock appears expired.
+    /// Returns the current time. In a forked process, returns [`Tick::MAX`], so that every lock
+    /// appears expired.
     pub(crate) fn now(&self) -> Tick {
         self.ops().map_or(Tick::MAX, ClientOps::now)
     }
 
-    /// Returns the separate handle for locks that replicas must confirm, if there is one. All operations on such a lock must use it.
-    /// Also marks the second connection as used, so that the driver no longer pauses reading.
+    /// Returns the separate handle for locks that replicas must confirm, if there is one. All
+    /// operations on such a lock must use it. Also marks the second connection as used, so that the
+    /// driver no longer pauses reading.
     pub(crate) fn for_replicated_locks(&self) -> Option<Arc<Handle>> {
         let (handle, is_used) = self.second_connection.as_ref()?;
         is_used.store(true, Ordering::Release);
@@ -225,8 +242,9 @@ impl Drop for Handle {
     fn drop(&mut self) {
         match self.ops() {
             Ok(ops) => ops.handle_last_drop(),
-            // Leak the store, so that a forked child never drops the socket. Parent and child share one poller, such as `epoll`. Dropping
-            // the socket in the child would remove it from that poller, and the parent would receive no more data.
+            // Leak the store, so that a forked child never drops the socket. Parent and child share
+            // one poller, such as `epoll`. Dropping the socket in the child would remove it from
+            // that poller, and the parent would receive no more data.
             Err(_) => std::mem::forget(Arc::clone(&self.ops)),
         }
     }

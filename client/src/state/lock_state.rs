@@ -1,4 +1,5 @@
-//! The state of one request and its lock. The store updates this state, and the caller's futures wait for its changes.
+//! The state of one request and its lock. The store updates this state, and the caller's futures
+//! wait for its changes.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,15 +21,17 @@ const NO_FENCE: u64 = 0;
 /// The value of `valid_until` while the lock is not held.
 const NOT_HELD: u64 = 0;
 
-/// The state of one request and, once it is granted, of its lock. Both the store and the caller have access to this state.
+/// The state of one request and, once it is granted, of its lock. Both the store and the caller
+/// have access to this state.
 pub(crate) struct LockState {
     name: Box<[u8]>,
     id: AtomicU64,
-    /// The time until which the lock is valid, in microseconds. Stored as time + 1, because zero means `NOT_HELD`.
+    /// The time until which the lock is valid, in microseconds. Stored as time + 1, because zero
+    /// means `NOT_HELD`.
     valid_until: AtomicU64,
     fence: AtomicU64,
-    /// Identifies the last finished renewal. The value increases with each renewal, and is odd if that renewal has failed. Change this
-    /// value only while `inner` is locked.
+    /// Identifies the last finished renewal. The value increases with each renewal, and is odd if
+    /// that renewal has failed. Change this value only while `inner` is locked.
     last_renewal: AtomicU32,
     inner: Mutex<MutableLockState>,
 }
@@ -38,7 +41,8 @@ struct MutableLockState {
     phase: LockPhase,
     /// Wakes the caller that is waiting for the result of `acquire` or `release`.
     caller_waker: Option<Waker>,
-    /// The time at which the request started. Once the lock is acquired, this changes to the time of the acquisition.
+    /// The time at which the request started. Once the lock is acquired, this changes to the time
+    /// of the acquisition.
     began_at: Tick,
     /// Fields that most locks do not need. They are allocated on first use, to save memory.
     extras: Option<Box<LockExtras>>,
@@ -88,7 +92,8 @@ impl MutableLockState {
     }
 }
 
-/// The phase of a request or lock. Large variants are boxed to reduce the memory that each lock needs.
+/// The phase of a request or lock. Large variants are boxed to reduce the memory that each lock
+/// needs.
 enum LockPhase {
     Pending,
     Refused(Box<Holder>),
@@ -119,12 +124,13 @@ pub(crate) enum EndAction {
     Abandon,
     /// The guard was dropped: release the lock. Nobody waits for the result.
     Drop,
-    /// The request's future was dropped: cancel the request. If the lock was already granted, release it. The minimum hold time does not
-    /// apply, because the caller never used the lock.
+    /// The request's future was dropped: cancel the request. If the lock was already granted,
+    /// release it. The minimum hold time does not apply, because the caller never used the lock.
     Cancel,
 }
 
-/// The result of [`LockState::begin_release`]: the phase that the request or lock was in before the call.
+/// The result of [`LockState::begin_release`]: the phase that the request or lock was in before the
+/// call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PhaseBeforeRelease {
     /// The request was still waiting for the lock.
@@ -133,7 +139,8 @@ pub(crate) enum PhaseBeforeRelease {
     Lock,
     /// The lock was already lost.
     Lost,
-    /// There was nothing to release, for example because the request had failed or the lock was already released.
+    /// There was nothing to release, for example because the request had failed or the lock was
+    /// already released.
     Nothing,
 }
 
@@ -160,7 +167,8 @@ impl LockState {
         self.inner().extras().details = Some(Arc::new(details));
     }
 
-    /// Returns the information that observers receive about this lock. Returns `None` if there are no observers.
+    /// Returns the information that observers receive about this lock. Returns `None` if there are
+    /// no observers.
     pub(crate) fn details(&self) -> Option<Arc<LockDetails>> {
         self.inner().extras.as_ref()?.details.clone()
     }
@@ -170,7 +178,8 @@ impl LockState {
         &self.name
     }
 
-    /// Returns the ID of the lease in the store's lease table, or `None` if the store has not accepted the request yet.
+    /// Returns the ID of the lease in the store's lease table, or `None` if the store has not
+    /// accepted the request yet.
     pub(crate) fn id(&self) -> Option<LeaseId> {
         match self.id.load(Ordering::Acquire) {
             NO_ID => None,
@@ -290,7 +299,8 @@ impl LockState {
         inner.take_wakers(WaitReason::Renewal, wakers);
     }
 
-    /// Postpones the end of the guard until a matching call of [`stop_keeping`](LockState::stop_keeping).
+    /// Postpones the end of the guard until a matching call of
+    /// [`stop_keeping`](LockState::stop_keeping).
     pub(crate) fn keep(&self) {
         self.inner().extras().keeper_count += 1;
     }
@@ -336,8 +346,9 @@ impl LockState {
         }
     }
 
-    /// Marks the lock as no longer held. Call this when the user releases or drops the lock. Returns the previous phase, and the time at
-    /// which the lock was acquired or the request started. Returns `None` if the end is postponed, because the lock is kept.
+    /// Marks the lock as no longer held. Call this when the user releases or drops the lock.
+    /// Returns the previous phase, and the time at which the lock was acquired or the request
+    /// started. Returns `None` if the end is postponed, because the lock is kept.
     pub(crate) fn begin_release(
         &self,
         end_action: EndAction,
@@ -357,7 +368,8 @@ impl LockState {
             LockPhase::Pending => PhaseBeforeRelease::Request,
             LockPhase::Held => {
                 inner.phase = LockPhase::Releasing;
-                // Wake any pending `renew_now` calls. They would otherwise wait forever, because a released lock is not renewed.
+                // Wake any pending `renew_now` calls. They would otherwise wait forever, because a
+                // released lock is not renewed.
                 inner.take_wakers(WaitReason::Renewal, wakers);
                 PhaseBeforeRelease::Lock
             }
@@ -388,7 +400,8 @@ impl LockState {
         Some(self.fence.load(Ordering::Acquire)).filter(|fence| *fence != NO_FENCE)
     }
 
-    /// Waits for the result of the request. Returns `None` if the lock was acquired, or the current holder if the request was refused.
+    /// Waits for the result of the request. Returns `None` if the lock was acquired, or the current
+    /// holder if the request was refused.
     pub(crate) fn poll_acquired(
         &self,
         cx: &mut Context<'_>,
@@ -402,12 +415,14 @@ impl LockState {
             }
             LockPhase::Refused(holder) => Ok(Some(Holder::clone(holder))),
             LockPhase::Failed(error) => Err(Error::clone(error)),
-            // The lock was acquired. Report success even if the lock has been lost since then, because the guard reports the loss.
+            // The lock was acquired. Report success even if the lock has been lost since then,
+            // because the guard reports the loss.
             _ => Ok(None),
         })
     }
 
-    /// Waits for the result of the release. Returns whether the server has confirmed the release. Fails if the lock was already lost.
+    /// Waits for the result of the release. Returns whether the server has confirmed the release.
+    /// Fails if the lock was already lost.
     pub(crate) fn poll_released(&self, cx: &mut Context<'_>) -> Poll<Result<bool, Lost>> {
         let _dropped_after_unlock;
         let mut inner = self.inner();
@@ -432,8 +447,8 @@ impl LockState {
                 let late_by = now.saturating_since(until);
                 (Cause::Expired { late_by }, until)
             }
-            // The key was deleted or replaced on the server. The exact cause arrives later, in the `Lost` event. Until then, report
-            // `Cause::Gone`.
+            // The key was deleted or replaced on the server. The exact cause arrives later, in the
+            // `Lost` event. Until then, report `Cause::Gone`.
             (LockPhase::Held, None) => (Cause::Gone, now),
             _ => return Err(Error::NotHeld),
         };
@@ -456,8 +471,8 @@ impl LockState {
         self.last_renewal.load(Ordering::Acquire)
     }
 
-    /// Waits for the next renewal to finish, and returns its result. Fails if the lock ends first. `previous` is the value of
-    /// `last_renewal` at the start of the wait.
+    /// Waits for the next renewal to finish, and returns its result. Fails if the lock ends first.
+    /// `previous` is the value of `last_renewal` at the start of the wait.
     #[inline]
     pub(crate) fn poll_renewed(
         &self,
@@ -502,7 +517,8 @@ impl LockState {
     }
 
     fn inner(&self) -> MutexGuard<'_, MutableLockState> {
-        // No code panics halfway through a change, so the state is valid even if the mutex is poisoned.
+        // No code panics halfway through a change, so the state is valid even if the mutex is
+        // poisoned.
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

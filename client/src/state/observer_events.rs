@@ -1,4 +1,5 @@
-//! Events for the observers. The client queues events while its mutex is locked, and delivers them after it has unlocked the mutex.
+//! Events for the observers. The client queues events while its mutex is locked, and delivers them
+//! after it has unlocked the mutex.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -22,7 +23,8 @@ pub(crate) enum ObserverEvent {
     },
     ConnectionCount(i8),
     ClockStepped(ClockStep),
-    /// An event about a lock. The duration is the waiting time of a request, or the hold time of a lock.
+    /// An event about a lock. The duration is the waiting time of a request, or the hold time of a
+    /// lock.
     Lock(Arc<LockState>, LockChange, Duration),
 }
 
@@ -54,7 +56,8 @@ pub(crate) enum LockChange {
     Once(Option<Origin>, Box<(Option<Error>, Option<SystemTime>)>),
 }
 
-/// Calls [`Observer::request_started`] on each observer, and attaches the results to `lock_state`. Catches any panic.
+/// Calls [`Observer::request_started`] on each observer, and attaches the results to `lock_state`.
+/// Catches any panic.
 pub(crate) fn report_request_start(
     observers: &[Arc<dyn Observer>],
     mut details: LockDetails,
@@ -115,8 +118,8 @@ impl ObserverEvent {
 }
 
 impl LockChange {
-    /// Converts an event of the lease table. Returns `None` for a renewal, which [`LockChange::renewal`] describes, and for
-    /// `NoLongerHeld`, which is followed by `Lost`.
+    /// Converts an event of the lease table. Returns `None` for a renewal, which
+    /// [`LockChange::renewal`] describes, and for `NoLongerHeld`, which is followed by `Lost`.
     pub(crate) fn of(kind: EventKind) -> Option<LockChange> {
         Some(match kind {
             EventKind::Acquired { .. } => LockChange::Acquired,
@@ -131,7 +134,8 @@ impl LockChange {
         })
     }
 
-    /// Describes a renewal that was confirmed at `now`. Before this renewal, the lock was valid until `was_valid_until`.
+    /// Describes a renewal that was confirmed at `now`. Before this renewal, the lock was valid
+    /// until `was_valid_until`.
     pub(crate) fn renewal(timing: &Timing, was_valid_until: Tick, now: Tick) -> LockChange {
         // The previous validity period began with the grant or with the previous renewal.
         let elapsed = now.saturating_since(was_valid_until - timing.validity());

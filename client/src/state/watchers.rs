@@ -6,10 +6,12 @@ use std::task::{Context, Waker};
 use smallvec::SmallVec;
 use tenure_core::time::Tick;
 
-/// Wakers that have to be called after a mutex is unlocked. The list allocates memory only if it is long.
+/// Wakers that have to be called after a mutex is unlocked. The list allocates memory only if it is
+/// long.
 pub(crate) type Wakers = SmallVec<[Waker; 2]>;
 
-/// Identifies a waiting future from one poll to the next. `None` until the future has registered a waker.
+/// Identifies a waiting future from one poll to the next. `None` until the future has registered a
+/// waker.
 pub(crate) type WatcherId = Option<u32>;
 
 /// The event that a future waits for.
@@ -23,9 +25,10 @@ pub(crate) enum WaitReason {
 
 /// The wakers of the futures that wait for one lock.
 ///
-/// The methods of this type never wake or drop a waker. They return the waker, so that the caller can first unlock the mutex that protects
-/// this list. Dropping a waker can drop a whole task, including a [`Lock`](crate::Lock) that the task owns. The destructor of that `Lock`
-/// needs the same mutex, and would deadlock.
+/// The methods of this type never wake or drop a waker. They return the waker, so that the caller
+/// can first unlock the mutex that protects this list. Dropping a waker can drop a whole task,
+/// including a [`Lock`](crate::Lock) that the task owns. The destructor of that `Lock` needs the
+/// same mutex, and would deadlock.
 #[derive(Debug, Default)]
 pub(crate) struct Watchers {
     entries: Vec<(u32, WaitReason, Waker)>,
@@ -33,7 +36,8 @@ pub(crate) struct Watchers {
 }
 
 impl Watchers {
-    /// Registers the waker of a future. `id` identifies the future from one poll to the next. Returns the waker that was replaced.
+    /// Registers the waker of a future. `id` identifies the future from one poll to the next.
+    /// Returns the waker that was replaced.
     #[must_use = "drop the waker after the mutex is unlocked"]
     pub(crate) fn watch(
         &mut self,
@@ -63,8 +67,8 @@ impl Watchers {
         Some(self.entries.swap_remove(index).2)
     }
 
-    /// Moves wakers into `wakers`. With [`WaitReason::End`], moves all of them. With any other `reason`, moves only the wakers of the
-    /// futures that wait for a renewal.
+    /// Moves wakers into `wakers`. With [`WaitReason::End`], moves all of them. With any other
+    /// `reason`, moves only the wakers of the futures that wait for a renewal.
     #[inline]
     pub(crate) fn take_wakers(&mut self, reason: WaitReason, wakers: &mut Wakers) {
         let must_wake = |awaited| reason == WaitReason::End || awaited == WaitReason::Renewal;
@@ -117,7 +121,8 @@ impl Sleepers {
         self.wakers.remove(&(deadline, id?))
     }
 
-    /// Takes the wakers whose deadline is `now` or earlier. Returns the next deadline, or `Tick::MAX` if there is none.
+    /// Takes the wakers whose deadline is `now` or earlier. Returns the next deadline, or
+    /// `Tick::MAX` if there is none.
     pub(crate) fn take_due_wakers(&mut self, now: Tick, wakers: &mut Wakers) -> Tick {
         while let Some(first) = self.wakers.first_entry() {
             let (deadline, id) = *first.key();

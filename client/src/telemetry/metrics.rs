@@ -7,10 +7,12 @@ use super::instruments::{
 };
 use crate::observers::observer::{Event, LockContext, ObservedLock, Observer};
 
-/// Writes [metrics](crate::telemetry#metrics) to the global recorder of the crate [`metrics`](::metrics).
+/// Writes [metrics](crate::telemetry#metrics) to the global recorder of the crate
+/// [`metrics`](::metrics).
 ///
-/// Install the recorder before the client connects. To use Tenure's Grafana dashboard, configure histogram buckets in the Prometheus
-/// exporter. Without buckets, the exporter writes histograms as summaries.
+/// Install the recorder before the client connects. To use Tenure's Grafana dashboard, configure
+/// histogram buckets in the Prometheus exporter. Without buckets, the exporter writes histograms as
+/// summaries.
 ///
 /// ```
 /// # use tenure_client as tenure;

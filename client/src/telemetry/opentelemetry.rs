@@ -10,8 +10,9 @@ use crate::observers::observer::{Event, LockContext, ObservedLock, Observer};
 
 /// Writes [metrics](crate::telemetry#metrics) to an OpenTelemetry meter.
 ///
-/// Your program must use the same version of OpenTelemetry as this crate. You pass the meter explicitly, so that a version mismatch is a
-/// compile error. If the observer used the global meter, a mismatch would go unnoticed and the metrics would be lost.
+/// Your program must use the same version of OpenTelemetry as this crate. You pass the meter
+/// explicitly, so that a version mismatch is a compile error. If the observer used the global
+/// meter, a mismatch would go unnoticed and the metrics would be lost.
 ///
 /// ```
 /// # use tenure_client as tenure;

@@ -10,11 +10,13 @@ use crate::types::error::Error;
 
 /// Writes spans and log events with the crate [`tracing`](::tracing).
 ///
-/// Each request has a span named `tenure.acquire`, with the fields `tenure.lock.name` and `tenure.lock.outcome`. Its parent is the span in
-/// which the request was made. `tenure.acquire` covers only the wait for the lock, and not the time for which the lock is held. A lock can
-/// be held for days, and a span is exported only when it ends.
+/// Each request has a span named `tenure.acquire`, with the fields `tenure.lock.name` and
+/// `tenure.lock.outcome`. Its parent is the span in which the request was made. `tenure.acquire`
+/// covers only the wait for the lock, and not the time for which the lock is held. A lock can be
+/// held for days, and a span is exported only when it ends.
 ///
-/// The result of a request is logged inside the request's span. Later log events have no parent span, and use these levels:
+/// The result of a request is logged inside the request's span. Later log events have no parent
+/// span, and use these levels:
 ///
 /// - `WARN`: a lost lock, a failed or late renewal, or a problem with the connection.
 /// - `INFO`: a new connection.
@@ -109,7 +111,8 @@ impl Observer for Tracing {
             Event::PeriodMismatch { lock, mismatch } => warn!(parent: None, %lock, "{mismatch}"),
             Event::Abandoned { lock, held } => debug!(parent: None, %lock, ?held, "abandoned"),
 
-            // Only connections to Redis and Valkey have a protocol version. For other stores, there is nothing to log.
+            // Only connections to Redis and Valkey have a protocol version. For other stores, there
+            // is nothing to log.
             Event::Connected(server) if server.protocol == 0 => {}
             Event::Connected(server) => {
                 info!(parent: None, ?server, "connected to the lock server")
@@ -146,7 +149,8 @@ impl Observer for Tracing {
     }
 }
 
-/// Returns whether the event is a failure that was already logged. Remembers the result of a renewal.
+/// Returns whether the event is a failure that was already logged. Remembers the result of a
+/// renewal.
 fn is_repeat(event: &Event<'_>) -> bool {
     let (lock, error) = match event {
         Event::ConnectFailed { is_repeat, .. } => return *is_repeat,

@@ -9,17 +9,21 @@ use super::error::Error;
 ///
 /// A request with an option that its store lacks fails with [`Error::Misconfigured`].
 ///
-/// To describe a store of your own, start with [`LEASES`](Capabilities::LEASES), clear the fields for what it lacks, and return the result
-/// from [`Engine::capabilities`](crate::engine::Engine::capabilities).
+/// To describe a store of your own, start with [`LEASES`](Capabilities::LEASES), clear the fields
+/// for what it lacks, and return the result from
+/// [`Engine::capabilities`](crate::engine::Engine::capabilities).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Capabilities {
-    /// Fencing tokens: [`fenced`](crate::LockOptions::fenced), and [`lead`](crate::Request::lead), which uses them.
+    /// Fencing tokens: [`fenced`](crate::LockOptions::fenced), and [`lead`](crate::Request::lead),
+    /// which uses them.
     pub fences: bool,
-    /// A queue of waiters: [`fair`](crate::LockOptions::fair), [`max_waiters`](crate::LockOptions::max_waiters), and waiting for
+    /// A queue of waiters: [`fair`](crate::LockOptions::fair),
+    /// [`max_waiters`](crate::LockOptions::max_waiters), and waiting for
     /// [several locks](crate::RequestAll::acquire).
     pub queues: bool,
-    /// Locks with several holders: [`shared`](crate::LockOptions::shared) and [`limit`](crate::LockOptions::limit).
+    /// Locks with several holders: [`shared`](crate::LockOptions::shared) and
+    /// [`limit`](crate::LockOptions::limit).
     pub shared_locks: bool,
     /// A [minimum hold time](crate::LockOptions::min_hold).
     pub min_hold: bool,
@@ -27,12 +31,14 @@ pub struct Capabilities {
     pub once: bool,
     /// [`Locks::list`](crate::Locks::list).
     pub list: bool,
-    /// [`Locks::force_release`](crate::Locks::force_release) and [`Locks::release_by_token`](crate::Locks::release_by_token).
+    /// [`Locks::force_release`](crate::Locks::force_release) and
+    /// [`Locks::release_by_token`](crate::Locks::release_by_token).
     pub force_release: bool,
-    /// Confirmation by [replicas](crate::LockOptions::replicas), also [on disk](crate::LockOptions::on_disk).
+    /// Confirmation by [replicas](crate::LockOptions::replicas), also
+    /// [on disk](crate::LockOptions::on_disk).
     pub replicas: bool,
-    /// Whether a lock stays held while the client reconnects. If `false`, the lock is free as soon as its connection ends, so its holder
-    /// has no time to stop.
+    /// Whether a lock stays held while the client reconnects. If `false`, the lock is free as soon
+    /// as its connection ends, so its holder has no time to stop.
     pub survives_reconnect: bool,
 }
 

@@ -2,10 +2,11 @@
 
 use std::fmt::{self, Display, Write};
 
-/// Escapes a value that is inserted into a lock name, so that it cannot be mistaken for another part of the name. `:`, `%`, `{`, `}` and
-/// ASCII control characters are percent-encoded.
+/// Escapes a value that is inserted into a lock name, so that it cannot be mistaken for another
+/// part of the name. `:`, `%`, `{`, `}` and ASCII control characters are percent-encoded.
 ///
-/// Both `tenure-http` and the attribute `#[tenure::locked]` use this type, so they build the same lock name from the same values.
+/// Both `tenure-http` and the attribute `#[tenure::locked]` use this type, so they build the same
+/// lock name from the same values.
 pub struct Escaped<'a>(pub &'a dyn Display);
 
 impl Display for Escaped<'_> {

@@ -8,8 +8,9 @@ use tenure_core::replicas::Replicas;
 
 /// The options of a request. You can store a `LockOptions` and use it for many requests.
 ///
-/// [`Request`](crate::Request) has the same methods. Each method changes one option. [`Request::options`](crate::Request::options) replaces
-/// all options, including the defaults of the client.
+/// [`Request`](crate::Request) has the same methods. Each method changes one option.
+/// [`Request::options`](crate::Request::options) replaces all options, including the defaults of
+/// the client.
 ///
 /// [`Config::defaults_for_locks`](crate::Config::defaults_for_locks) sets those defaults.
 ///
@@ -60,7 +61,8 @@ pub(crate) enum OnDrain {
     StepDown,
 }
 
-/// Defines the option setters of a request type. `$field` names the field that contains the [`LockOptions`].
+/// Defines the option setters of a request type. `$field` names the field that contains the
+/// [`LockOptions`].
 ///
 /// Runtime crates use this macro too, so that their requests have the same options.
 #[doc(hidden)]
@@ -104,7 +106,8 @@ macro_rules! request_options {
 const DEFAULT_LEASE: Duration = Duration::from_secs(30);
 
 impl LockOptions {
-    /// Returns the default options: wait for the lock without a time limit, and use a lease of 30 s that is renewed automatically.
+    /// Returns the default options: wait for the lock without a time limit, and use a lease of 30 s
+    /// that is renewed automatically.
     pub const fn new() -> LockOptions {
         LockOptions {
             lease: LeaseConfig::new(DEFAULT_LEASE),
@@ -119,9 +122,11 @@ impl LockOptions {
         }
     }
 
-    /// Sets the lease: how long the lock stays taken if this process dies. Allowed: 20 ms to 30 days. Default: 30 s.
+    /// Sets the lease: how long the lock stays taken if this process dies. Allowed: 20 ms to 30
+    /// days. Default: 30 s.
     ///
-    /// The client renews the lease while the lock is held, so your work can take longer than the lease.
+    /// The client renews the lease while the lock is held, so your work can take longer than the
+    /// lease.
     pub const fn lease(mut self, lease: Duration) -> LockOptions {
         self.uses_default_lease = false;
         self.lease = self.lease.lease(lease);
@@ -134,8 +139,8 @@ impl LockOptions {
         self
     }
 
-    /// Sets the safety margin. The client subtracts it from the lease, so the lock expires on the client before it expires on the server.
-    /// Default: a tenth of the lease, at least 2 ms.
+    /// Sets the safety margin. The client subtracts it from the lease, so the lock expires on the
+    /// client before it expires on the server. Default: a tenth of the lease, at least 2 ms.
     ///
     /// The margin is needed because the clocks of client and server can run at different speeds.
     pub const fn margin(mut self, margin: Duration) -> LockOptions {
@@ -149,10 +154,11 @@ impl LockOptions {
         self
     }
 
-    /// Sets how long the client waits for a confirmed renewal before it reports the lock as lost. Default: two thirds of the lease.
+    /// Sets how long the client waits for a confirmed renewal before it reports the lock as lost.
+    /// Default: two thirds of the lease.
     ///
-    /// When the lock is reported as lost, your work still has time to stop. The deadline is the end of the lease minus the
-    /// [safety margin](LockOptions::margin), which allows for clock drift.
+    /// When the lock is reported as lost, your work still has time to stop. The deadline is the end
+    /// of the lease minus the [safety margin](LockOptions::margin), which allows for clock drift.
     pub const fn give_up_after(mut self, after: Duration) -> LockOptions {
         self.lease = self.lease.give_up_after(after);
         self
@@ -160,21 +166,25 @@ impl LockOptions {
 
     /// Sets how long the client waits for the reply to a renewal before it reconnects.
     ///
-    /// The time available for a renewal is [`give_up_after`](LockOptions::give_up_after) minus [`renew_every`](LockOptions::renew_every).
-    /// `limit` can be at most a third of that time. The default is a fifth of that time, but no more than 5 s.
-    /// On other stores than Redis and Valkey, it is up to half of the time that the lock has left.
+    /// The time available for a renewal is [`give_up_after`](LockOptions::give_up_after) minus
+    /// [`renew_every`](LockOptions::renew_every). `limit` can be at most a third of that time. The
+    /// default is a fifth of that time, but no more than 5 s. On other stores than Redis and
+    /// Valkey, it is up to half of the time that the lock has left.
     ///
-    /// The client never waits longer than [`Config::reply_timeout`](crate::Config::reply_timeout) (5 s by default), even if `limit` is
-    /// higher.
+    /// The client never waits longer than [`Config::reply_timeout`](crate::Config::reply_timeout)
+    /// (5 s by default), even if `limit` is higher.
     pub const fn reply_timeout(mut self, limit: Duration) -> LockOptions {
         self.lease = self.lease.reply_timeout(limit);
         self
     }
 
-    /// Gives the work this much time, counted from the moment at which it gets the lock. Default: no limit.
+    /// Gives the work this much time, counted from the moment at which it gets the lock. Default:
+    /// no limit.
     ///
-    /// At the limit, the lock is reported as lost with [`Cause::TimeLimit`](crate::Cause::TimeLimit), so [`run`](crate::Request::run)
-    /// cancels the work. The lock is no longer renewed, but still protects the work during its [stop window](crate::Held::stop_window).
+    /// At the limit, the lock is reported as lost with
+    /// [`Cause::TimeLimit`](crate::Cause::TimeLimit), so [`run`](crate::Request::run) cancels the
+    /// work. The lock is no longer renewed, but still protects the work during its
+    /// [stop window](crate::Held::stop_window).
     ///
     /// With [`once`](crate::Request::once), the work gets a little less time, because the client
     /// first reads the record. With [`at_most_once`](LockOptions::at_most_once), it also writes
@@ -195,13 +205,15 @@ impl LockOptions {
         self
     }
 
-    /// Sets the maximum hold time: the lock is valid for at most `max_hold` after the grant. The client stops renewing early enough to
-    /// ensure this. Default: no maximum.
+    /// Sets the maximum hold time: the lock is valid for at most `max_hold` after the grant. The
+    /// client stops renewing early enough to ensure this. Default: no maximum.
     ///
-    /// The work has to stop within this time, so the loss is reported earlier: `max_hold` of 10 s leaves it 6.7 s. To give the work all
-    /// of its time, use [`time_limit`](LockOptions::time_limit) instead.
+    /// The work has to stop within this time, so the loss is reported earlier: `max_hold` of 10 s
+    /// leaves it 6.7 s. To give the work all of its time, use
+    /// [`time_limit`](LockOptions::time_limit) instead.
     ///
-    /// `max_hold` must be at least as long as the lease. If you do not set a lease, the lease is 30 s or `max_hold`, whichever is shorter.
+    /// `max_hold` must be at least as long as the lease. If you do not set a lease, the lease is 30
+    /// s or `max_hold`, whichever is shorter.
     ///
     /// When `max_hold` ends the lock, the client gives up a result of
     /// [`once`](crate::Request::once) that it has not stored yet.
@@ -215,22 +227,25 @@ impl LockOptions {
         self
     }
 
-    /// Sets the minimum hold time, at most 30 days. The lock stays taken for `min_hold` after it was acquired, even if you release or drop
-    /// it earlier.
+    /// Sets the minimum hold time, at most 30 days. The lock stays taken for `min_hold` after it
+    /// was acquired, even if you release or drop it earlier.
     ///
-    /// Use this if many machines try to start the same periodic task. The task then runs only once per period, even if it ends quickly.
-    /// After an early release, other requests find the lock taken, and [`Holder::released_early`](crate::Holder::released_early) is `true`.
-    /// Waiters get the lock when the minimum hold time has passed.
+    /// Use this if many machines try to start the same periodic task. The task then runs only once
+    /// per period, even if it ends quickly. After an early release, other requests find the lock
+    /// taken, and [`Holder::released_early`](crate::Holder::released_early) is `true`. Waiters get
+    /// the lock when the minimum hold time has passed.
     ///
     /// This limits how often work runs, whether it succeeds or not. If the work did not start,
     /// [`Lock::release_unused`](crate::Lock::release_unused) frees the name at once. For a job that
     /// has to succeed once in each day or hour, use [`once`](crate::Request::once) with a period.
     ///
-    /// If a lock is lost because its renewals failed, its key may still exist in the store. If the key still exists when you drop the
-    /// [`Lock`](crate::Lock), the minimum hold time applies as usual.
+    /// If a lock is lost because its renewals failed, its key may still exist in the store. If the
+    /// key still exists when you drop the [`Lock`](crate::Lock), the minimum hold time applies as
+    /// usual.
     ///
-    /// The minimum hold time does not apply if the process dies or calls [`Lock::abandon`](crate::Lock::abandon). In these two cases, the
-    /// lock becomes free when its lease expires.
+    /// The minimum hold time does not apply if the process dies or calls
+    /// [`Lock::abandon`](crate::Lock::abandon). In these two cases, the lock becomes free when its
+    /// lease expires.
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -250,10 +265,11 @@ impl LockOptions {
         self
     }
 
-    /// Requests a fencing token: a number that is higher than any number given to an earlier holder of this lock.
+    /// Requests a fencing token: a number that is higher than any number given to an earlier holder
+    /// of this lock.
     ///
-    /// [`Held::fence`](crate::Held::fence) returns the number. With this number, a storage system can refuse writes from a process that has
-    /// lost its lock. `docs/guide.md` shows how.
+    /// [`Held::fence`](crate::Held::fence) returns the number. With this number, a storage system
+    /// can refuse writes from a process that has lost its lock. `docs/guide.md` shows how.
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -273,12 +289,15 @@ impl LockOptions {
         self
     }
 
-    /// Requests a fencing token above `floor`. Pass the highest fencing token that your storage system has seen.
+    /// Requests a fencing token above `floor`. Pass the highest fencing token that your storage
+    /// system has seen.
     ///
-    /// With this option, each new fencing token is higher than all earlier ones, even if the lock server loses its data.
+    /// With this option, each new fencing token is higher than all earlier ones, even if the lock
+    /// server loses its data.
     ///
-    /// Fencing tokens are based on the server's clock (Unix time in microseconds). If `floor` is more than a day ahead of that clock, the
-    /// request fails with [`Error::Misconfigured`](crate::Error::Misconfigured).
+    /// Fencing tokens are based on the server's clock (Unix time in microseconds). If `floor` is
+    /// more than a day ahead of that clock, the request fails with
+    /// [`Error::Misconfigured`](crate::Error::Misconfigured).
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -296,10 +315,11 @@ impl LockOptions {
 
     /// Makes the server grant the lock in the order of the requests, across all processes.
     ///
-    /// A released lock goes directly to the request that has waited longest, so no later request can take it.
-    /// [`try_acquire`](crate::Request::try_acquire) gets the lock only if no other request is waiting. Use this option for all exclusive requests
-    /// for the same lock. A non-fair request can bypass the queue when the lock expires, or when a non-fair holder releases the lock.
-    /// `docs/safety.md` lists the other exceptions to the order.
+    /// A released lock goes directly to the request that has waited longest, so no later request
+    /// can take it. [`try_acquire`](crate::Request::try_acquire) gets the lock only if no other
+    /// request is waiting. Use this option for all exclusive requests for the same lock. A non-fair
+    /// request can bypass the queue when the lock expires, or when a non-fair holder releases the
+    /// lock. `docs/safety.md` lists the other exceptions to the order.
     ///
     /// Without this option, a process whose tasks pass a plain lock on among themselves pauses
     /// after 20 to 112 round trips. It leaves the lock free for four round trips, each counted as
@@ -321,11 +341,11 @@ impl LockOptions {
         self
     }
 
-    /// Sets how long a waiting process keeps its place in the queue after its last heartbeat. Default: 5 s. This option also enables
-    /// [`fair`](LockOptions::fair).
+    /// Sets how long a waiting process keeps its place in the queue after its last heartbeat.
+    /// Default: 5 s. This option also enables [`fair`](LockOptions::fair).
     ///
-    /// A waiting process sends a heartbeat three times per `lease`. If the process dies, it delays the other waiters by at most
-    /// `2 * lease`.
+    /// A waiting process sends a heartbeat three times per `lease`. If the process dies, it delays
+    /// the other waiters by at most `2 * lease`.
     ///
     /// ```
     /// use std::time::Duration;
@@ -341,16 +361,20 @@ impl LockOptions {
         self
     }
 
-    /// Sets the maximum number of waiters, and enables [`fair`](LockOptions::fair). If `count` requests are already waiting, a new request
-    /// fails at once with [`Error::QueueFull`](crate::Error::QueueFull).
+    /// Sets the maximum number of waiters, and enables [`fair`](LockOptions::fair). If `count`
+    /// requests are already waiting, a new request fails at once with
+    /// [`Error::QueueFull`](crate::Error::QueueFull).
     ///
-    /// For example, with `max_waiters(1)`, one request holds the lock, a second request waits, and all further requests are refused.
+    /// For example, with `max_waiters(1)`, one request holds the lock, a second request waits, and
+    /// all further requests are refused.
     ///
-    /// Both the client and the server check the limit. The client counts its own waiting requests. The server counts the clients that wait
-    /// for the lock. If a client holds the lock exclusively, the server does not count that client, even if it also has waiting requests.
+    /// Both the client and the server check the limit. The client counts its own waiting requests.
+    /// The server counts the clients that wait for the lock. If a client holds the lock
+    /// exclusively, the server does not count that client, even if it also has waiting requests.
     ///
-    /// Every waiting request with the option `fair` counts towards the limit, but only requests that set `max_waiters` can be refused. If a
-    /// process dies while it waits, it counts until its [`waiter_lease`](LockOptions::waiter_lease) ends.
+    /// Every waiting request with the option `fair` counts towards the limit, but only requests
+    /// that set `max_waiters` can be refused. If a process dies while it waits, it counts until its
+    /// [`waiter_lease`](LockOptions::waiter_lease) ends.
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -372,14 +396,17 @@ impl LockOptions {
 
     /// Requests a shared lock, which any number of requests can hold at the same time.
     ///
-    /// For a read-write lock, set this option for readers but not for writers. A request without this option gets the lock only when nobody
-    /// else holds it.
+    /// For a read-write lock, set this option for readers but not for writers. A request without
+    /// this option gets the lock only when nobody else holds it.
     ///
-    /// If readers hold the lock, a waiting writer has priority over new readers. If a writer holds the lock, a second writer has priority
-    /// over new readers only if it uses [`fair`](LockOptions::fair).
+    /// If readers hold the lock, a waiting writer has priority over new readers. If a writer holds
+    /// the lock, a second writer has priority over new readers only if it uses
+    /// [`fair`](LockOptions::fair).
     ///
-    /// All requests that hold a shared lock at the same time have the same [fencing token](LockOptions::fenced). You cannot combine a
-    /// shared lock with a [minimum hold time](LockOptions::min_hold). All other options work in the same way as for an exclusive lock.
+    /// All requests that hold a shared lock at the same time have the same
+    /// [fencing token](LockOptions::fenced). You cannot combine a shared lock with a
+    /// [minimum hold time](LockOptions::min_hold). All other options work in the same way as for an
+    /// exclusive lock.
     ///
     /// Shared requests always join the lock's queue. `docs/guide.md` lists further limits.
     ///
@@ -402,10 +429,12 @@ impl LockOptions {
 
     /// Requests one of `count` permits: at most `count` requests hold the lock at the same time.
     ///
-    /// Use this to limit the number of workers, or the number of simultaneous requests to a service.
+    /// Use this to limit the number of workers, or the number of simultaneous requests to a
+    /// service.
     ///
-    /// Requests for the same lock can have different limits, for example during a deployment. The lowest limit among the current holders
-    /// then applies. `limit(1)` is an exclusive lock. The other options work in the same way as for a [`shared`](LockOptions::shared) lock.
+    /// Requests for the same lock can have different limits, for example during a deployment. The
+    /// lowest limit among the current holders then applies. `limit(1)` is an exclusive lock. The
+    /// other options work in the same way as for a [`shared`](LockOptions::shared) lock.
     ///
     /// After a holder releases the lock, the limit that it set can still apply for up to one lease.
     /// If a holder dies, it counts towards the limit until its lease ends.
@@ -430,22 +459,26 @@ impl LockOptions {
         self
     }
 
-    /// Requires that `count` replicas confirm the grant and each renewal. Allowed: 1 to 15 replicas.
+    /// Requires that `count` replicas confirm the grant and each renewal. Allowed: 1 to 15
+    /// replicas.
     ///
-    /// `within` is how long the server waits for the replicas. It must be less than a quarter of the lease. If the replicas do not confirm
-    /// the grant, the request fails with [`Error::Unavailable`](crate::Error::Unavailable). If the replicas do not confirm renewals, the
-    /// lock is lost after [`give_up_after`](LockOptions::give_up_after).
+    /// `within` is how long the server waits for the replicas. It must be less than a quarter of
+    /// the lease. If the replicas do not confirm the grant, the request fails with
+    /// [`Error::Unavailable`](crate::Error::Unavailable). If the replicas do not confirm renewals,
+    /// the lock is lost after [`give_up_after`](LockOptions::give_up_after).
     ///
-    /// Set `count` to the number of replicas that can become the primary. After a failover to one of them, the new primary knows that the
-    /// lock is held, and does not grant it to another client. `docs/replicas.md` describes the limits of this guarantee.
+    /// Set `count` to the number of replicas that can become the primary. After a failover to one
+    /// of them, the new primary knows that the lock is held, and does not grant it to another
+    /// client. `docs/replicas.md` describes the limits of this guarantee.
     ///
-    /// `replicas=N` in the URL applies to all locks of a client. If a request asks for replicas too, the higher count wins.
+    /// `replicas=N` in the URL applies to all locks of a client. If a request asks for replicas
+    /// too, the higher count wins.
     ///
     /// The replicas also confirm the record of [`once`](crate::Request::once), in two more round
     /// trips.
     ///
-    /// Waiting for replicas blocks all other commands on a connection, so locks with this option use a second connection. The first request
-    /// with this option opens that connection.
+    /// Waiting for replicas blocks all other commands on a connection, so locks with this option
+    /// use a second connection. The first request with this option opens that connection.
     ///
     /// ```no_run
     /// # use tenure_client as tenure;
@@ -464,11 +497,12 @@ impl LockOptions {
         self
     }
 
-    /// Requires the server and the replicas to save the lock to disk each time it is granted or renewed. Use this together with
-    /// [`replicas`](LockOptions::replicas).
+    /// Requires the server and the replicas to save the lock to disk each time it is granted or
+    /// renewed. Use this together with [`replicas`](LockOptions::replicas).
     ///
-    /// For this option, the client sends the command `WAITAOF`. Each server must run Valkey, or Redis 7.2 or newer, with its append-only
-    /// file enabled. A replica reports its disk writes only once per second, so pass a timeout of more than one second to `replicas`.
+    /// For this option, the client sends the command `WAITAOF`. Each server must run Valkey, or
+    /// Redis 7.2 or newer, with its append-only file enabled. A replica reports its disk writes
+    /// only once per second, so pass a timeout of more than one second to `replicas`.
     ///
     /// ```no_run
     /// # use tenure_client as tenure;
@@ -485,24 +519,29 @@ impl LockOptions {
         self
     }
 
-    /// Lets this request start and wait while the client [drains](crate::Locks::drain). Use this for a lock that the owner of a guard, or a
-    /// task that it has spawned, needs in order to finish. The work of `run` and `once` does not need it.
+    /// Lets this request start and wait while the client [drains](crate::Locks::drain). Use this
+    /// for a lock that the owner of a guard, or a task that it has spawned, needs in order to
+    /// finish. The work of `run` and `once` does not need it.
     pub const fn while_draining(mut self) -> LockOptions {
         self.on_drain = OnDrain::Continue;
         self
     }
 
-    /// Makes [`once`](crate::Request::once) record the start of its work, so that only the work's own error allows another run. After a
-    /// crash, a panic, a cancellation or a lost lock, callers get [`NoResult::Interrupted`](crate::once::NoResult::Interrupted) until the
-    /// record expires or is [forgotten](crate::Locks::forget). This costs one more round trip, and has no effect on other requests.
+    /// Makes [`once`](crate::Request::once) record the start of its work, so that only the work's
+    /// own error allows another run. After a crash, a panic, a cancellation or a lost lock, callers
+    /// get [`NoResult::Interrupted`](crate::once::NoResult::Interrupted) until the record expires
+    /// or is [forgotten](crate::Locks::forget). This costs one more round trip, and has no effect
+    /// on other requests.
     pub const fn at_most_once(mut self) -> LockOptions {
         self.is_at_most_once = true;
         self
     }
 
-    /// Sets the name that this lock has in metrics. Default: none. All locks without a metric name are counted together.
+    /// Sets the name that this lock has in metrics. Default: none. All locks without a metric name
+    /// are counted together.
     ///
-    /// Many metrics backends keep a time series for every name, so give locks of one kind the same name: `order:{id}`, not `order:42`.
+    /// Many metrics backends keep a time series for every name, so give locks of one kind the same
+    /// name: `order:{id}`, not `order:42`.
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -520,7 +559,8 @@ impl LockOptions {
     const fn replica_settings(&self) -> Replicas {
         match self.options.replicas {
             Some(replicas) => replicas,
-            // A count of zero is invalid, so a request fails if it uses `on_disk` without `replicas`.
+            // A count of zero is invalid, so a request fails if it uses `on_disk` without
+            // `replicas`.
             None => Replicas {
                 count: 0,
                 within_ms: 0,
@@ -531,12 +571,14 @@ impl LockOptions {
 
     /// Writes a new token with every renewal, to detect a second copy of this process.
     ///
-    /// For example, restoring a snapshot of a virtual machine that is still running creates a second copy of the process. When one copy
-    /// renews the lock, the token of the other copy becomes invalid. The other copy learns at its next renewal that the lock was
-    /// [replaced](crate::Cause::Replaced). **Until then, both copies hold the lock.** `docs/safety.md` lists the cases that this option
-    /// does not detect.
+    /// For example, restoring a snapshot of a virtual machine that is still running creates a
+    /// second copy of the process. When one copy renews the lock, the token of the other copy
+    /// becomes invalid. The other copy learns at its next renewal that the lock was
+    /// [replaced](crate::Cause::Replaced). **Until then, both copies hold the lock.**
+    /// `docs/safety.md` lists the cases that this option does not detect.
     ///
-    /// Each renewal reads 16 random bytes from the system. This option has no effect if [`no_renew`](LockOptions::no_renew) is set.
+    /// Each renewal reads 16 random bytes from the system. This option has no effect if
+    /// [`no_renew`](LockOptions::no_renew) is set.
     ///
     /// ```
     /// # use tenure_client as tenure;
@@ -552,9 +594,10 @@ impl LockOptions {
         self
     }
 
-    /// Disables automatic renewal, so the lock is held for one lease at most. The client reports the lock as lost shortly before the lease
-    /// ends, so that your work can stop in time. By default, the report comes two [safety margins](LockOptions::margin) before the end of
-    /// the lease.
+    /// Disables automatic renewal, so the lock is held for one lease at most. The client reports
+    /// the lock as lost shortly before the lease ends, so that your work can stop in time. By
+    /// default, the report comes two [safety margins](LockOptions::margin) before the end of the
+    /// lease.
     pub const fn no_renew(mut self) -> LockOptions {
         self.lease = self.lease.no_renew();
         self

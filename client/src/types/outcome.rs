@@ -33,11 +33,13 @@ pub enum Origin {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum NoResult {
-    /// The work succeeded, but its result was larger than [`MAX_RESULT_SIZE`](crate::once::MAX_RESULT_SIZE), or could not be converted to bytes.
+    /// The work succeeded, but its result was larger than
+    /// [`MAX_RESULT_SIZE`](crate::once::MAX_RESULT_SIZE), or could not be converted to bytes.
     NotKept,
     /// The stored bytes do not fit the type, for example after a deployment.
     Unreadable,
-    /// Work with [`at_most_once`](crate::LockOptions::at_most_once) began and did not end. Nobody knows whether it had its effect.
+    /// Work with [`at_most_once`](crate::LockOptions::at_most_once) began and did not end. Nobody
+    /// knows whether it had its effect.
     Interrupted,
 }
 
@@ -79,5 +81,6 @@ impl fmt::Display for NoResult {
     }
 }
 
-/// The size limit of a stored result, in bytes. Of a larger one, the store keeps only that the work is done.
+/// The size limit of a stored result, in bytes. Of a larger one, the store keeps only that the work
+/// is done.
 pub const MAX_RESULT_SIZE: usize = 64 * 1024;

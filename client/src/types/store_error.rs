@@ -7,7 +7,8 @@ use tenure_core::error::StoreFault;
 pub struct StoreError {
     /// The kind of error.
     pub fault: StoreFault,
-    /// The error message. It should begin with advice for the user, because the end of a long message is cut off.
+    /// The error message. It should begin with advice for the user, because the end of a long
+    /// message is cut off.
     pub text: String,
     /// `true` if the store may have executed the command in spite of the error.
     pub maybe_executed: bool,

@@ -4,10 +4,11 @@ use std::fmt;
 
 /// The token that identifies the holder of a lock.
 ///
-/// [`Held::token`](crate::Held::token) returns this token. Any process that knows this token can release the lock with
-/// [`Locks::release_by_token`](crate::Locks::release_by_token).
+/// [`Held::token`](crate::Held::token) returns this token. Any process that knows this token can
+/// release the lock with [`Locks::release_by_token`](crate::Locks::release_by_token).
 ///
-/// The token is a secret, so `Debug` does not show it. Pass the token only to programs that are allowed to release the lock.
+/// The token is a secret, so `Debug` does not show it. Pass the token only to programs that are
+/// allowed to release the lock.
 ///
 /// ```
 /// # use tenure_client as tenure;
@@ -30,7 +31,8 @@ pub struct OwnerToken(Box<str>);
 const MAX_TOKEN_LENGTH: usize = 256;
 
 impl OwnerToken {
-    /// Parses a string that [`as_str`](OwnerToken::as_str) returned. Returns `None` if the text does not look like a token.
+    /// Parses a string that [`as_str`](OwnerToken::as_str) returned. Returns `None` if the text
+    /// does not look like a token.
     pub fn new(text: impl Into<Box<str>>) -> Option<OwnerToken> {
         let text = text.into();
         let is_token = text.starts_with("tn1:") && text.len() <= MAX_TOKEN_LENGTH;

@@ -24,14 +24,15 @@ impl DatabaseUrl {
         &self.url
     }
 
-    /// Returns whether the URL contains `mode=session`. If so, the locks belong to a database session. If not, the locks are leases in a
-    /// table.
+    /// Returns whether the URL contains `mode=session`. If so, the locks belong to a database
+    /// session. If not, the locks are leases in a table.
     pub fn has_session_locks(&self) -> bool {
         self.settings.get("mode") == Some("session")
     }
 
-    /// Returns the kind of database: `postgres`, `mysql`, `sqlserver`, `oracle`, `etcd` or `kubernetes`, or the name that was given to
-    /// [`Config::for_store`](crate::Config::for_store). MariaDB counts as `mysql`, because it uses the same protocol.
+    /// Returns the kind of database: `postgres`, `mysql`, `sqlserver`, `oracle`, `etcd` or
+    /// `kubernetes`, or the name that was given to [`Config::for_store`](crate::Config::for_store).
+    /// MariaDB counts as `mysql`, because it uses the same protocol.
     pub fn kind(&self) -> &'static str {
         self.kind
     }
@@ -78,7 +79,8 @@ impl DatabaseUrl {
         self.settings.bytes("password")
     }
 
-    /// Returns the parameters that only the driver reads, as the query of a URL. For the stores of this project.
+    /// Returns the parameters that only the driver reads, as the query of a URL. For the stores of
+    /// this project.
     #[doc(hidden)]
     pub fn driver_parameters(&self) -> &str {
         self.settings.for_driver.trim_end_matches('&')
@@ -100,7 +102,8 @@ impl fmt::Debug for DatabaseUrl {
 /// The parts of a connection string for a database.
 pub(super) struct Parts<'a> {
     scheme: &'a str,
-    /// The user, the password, the hosts and the database, as they follow the `//` of a URL. Empty for a list of pairs.
+    /// The user, the password, the hosts and the database, as they follow the `//` of a URL. Empty
+    /// for a list of pairs.
     pub(super) address: &'a str,
     pub(super) pairs: Vec<Pair>,
 }
@@ -196,7 +199,8 @@ pub(super) fn parse_other(kind: &'static str, text: &str) -> Result<Url, String>
         tables,
         Strictness::Strict,
     )?;
-    // Only the address of a URL is safe to show. With an `@` after the `?`, even that may be the start of a password.
+    // Only the address of a URL is safe to show. With an `@` after the `?`, even that may be the
+    // start of a password.
     let place = parts.address.rsplit('@').next().unwrap_or_default();
     let is_ambiguous = !text.contains("://")
         || place.contains('=')
@@ -231,7 +235,8 @@ pub(super) fn split_address(address: &str) -> Result<(&str, &str, &str), String>
     Ok((login, hosts, database))
 }
 
-/// Takes the user, the password and the database from the address of a URL, unless parameters have set them.
+/// Takes the user, the password and the database from the address of a URL, unless parameters have
+/// set them.
 pub(super) fn fill_login_and_database(
     settings: &mut Settings,
     login: &str,
@@ -254,7 +259,8 @@ pub(super) fn fill_login_and_database(
 /// A host name, an address or the path of a socket, and a port.
 pub(super) type Host = (String, Option<u16>);
 
-/// Returns the hosts. As in libpq, the parameters `host` and `port` replace those in the address of the URL.
+/// Returns the hosts. As in libpq, the parameters `host` and `port` replace those in the address of
+/// the URL.
 pub(super) fn hosts(in_address: &str, settings: &Settings) -> Result<Vec<Host>, String> {
     refuse_invisible(in_address)?;
     let mut hosts = Vec::new();
@@ -318,7 +324,8 @@ fn host_of_parameter(host: &str) -> Result<Host, String> {
     Ok((name.to_owned(), port))
 }
 
-/// Stores the hosts and their ports as two lists of the same length. Returns the hosts and the database, for display.
+/// Stores the hosts and their ports as two lists of the same length. Returns the hosts and the
+/// database, for display.
 pub(super) fn store_hosts(settings: &mut Settings, hosts: &[Host], default_port: u16) -> String {
     let list =
         |item: &dyn Fn(&Host) -> String| hosts.iter().map(item).collect::<Vec<_>>().join(",");

@@ -9,7 +9,8 @@ const SYNTAX: &str =
 
 pub(super) fn parse(input: &Input<'_>) -> Result<Url, String> {
     let (path, query) = input.rest.split_once('?').unwrap_or((input.rest, ""));
-    // Names of files can contain unusual spaces, but a copied path does not end with one on purpose.
+    // Names of files can contain unusual spaces, but a copied path does not end with one on
+    // purpose.
     refuse_invisible(&String::from_iter(path.chars().next_back()))?;
     if path.contains('#') {
         return Err("the URL contains `#`; write `#` in a path as %23".into());

@@ -1,4 +1,5 @@
-//! Explains a text that has no known scheme. The messages quote as little as possible, because `scheme:path` could be `user:password`.
+//! Explains a text that has no known scheme. The messages quote as little as possible, because
+//! `scheme:path` could be `user:password`.
 
 use std::slice;
 
@@ -140,8 +141,9 @@ fn is_like_sqlite(scheme: &str) -> bool {
     scheme.to_ascii_lowercase().starts_with("sql") && is_short_plain_word(scheme)
 }
 
-/// Returns whether the text is probably a path and not a password. The text must be short and contain only letters, digits and `/._-`. It
-/// must also start like a path (such as `./`) or have a database extension (such as `.db`).
+/// Returns whether the text is probably a path and not a password. The text must be short and
+/// contain only letters, digits and `/._-`. It must also start like a path (such as `./`) or have a
+/// database extension (such as `.db`).
 fn looks_like_a_path(text: &str) -> bool {
     let is_plain = |b: u8| b.is_ascii_alphanumeric() || b"/._-".contains(&b);
     let lower = text.to_ascii_lowercase();

@@ -1,7 +1,8 @@
-//! The connection strings of Oracle: URLs, Easy Connect, connect descriptors, aliases, and the strings of JDBC and ADO.NET.
+//! The connection strings of Oracle: URLs, Easy Connect, connect descriptors, aliases, and the
+//! strings of JDBC and ADO.NET.
 //!
-//! Each form is translated to a list of parameters. The driver never sees the user's text, because it ignores what it does not know, and
-//! quotes passwords in its errors.
+//! Each form is translated to a list of parameters. The driver never sees the user's text, because
+//! it ignores what it does not know, and quotes passwords in its errors.
 
 mod descriptor;
 #[cfg(test)]
@@ -164,7 +165,8 @@ fn add_url(pairs: &mut Vec<Pair>, url: &str, environment: Environment<'_>) -> Re
     add_server(pairs, &server, Some(environment))
 }
 
-/// Adds `user/password@server`, as SQL*Plus and JDBC write it. The password can be in double quotes.
+/// Adds `user/password@server`, as SQL*Plus and JDBC write it. The password can be in double
+/// quotes.
 fn add_login_and_server(
     pairs: &mut Vec<Pair>,
     text: &str,
@@ -203,7 +205,8 @@ fn add_login_and_server(
     add_server(pairs, server, Some(environment))
 }
 
-/// Adds a descriptor, an Easy Connect string or an alias, and the parameters after it. Without an environment, there are no aliases.
+/// Adds a descriptor, an Easy Connect string or an alias, and the parameters after it. Without an
+/// environment, there are no aliases.
 fn add_server(
     pairs: &mut Vec<Pair>,
     text: &str,
@@ -319,7 +322,8 @@ fn refuse_contradictions(pairs: &[Pair]) -> Result<(), String> {
     Ok(())
 }
 
-/// Stores the mode in the setting `tls`. A server has separate ports with and without TLS, so there is no `prefer`.
+/// Stores the mode in the setting `tls`. A server has separate ports with and without TLS, so there
+/// is no `prefer`.
 fn resolve_tls(settings: &mut Settings) -> Result<(), String> {
     let mode = match (settings.get("protocol"), settings.get("wallet")) {
         (Some("tcp"), Some(_)) => {

@@ -60,7 +60,8 @@ impl Pair {
     }
 }
 
-/// Splits what follows the `?` of a URL. Refuses characters that are probably not meant as a part of a value.
+/// Splits what follows the `?` of a URL. Refuses characters that are probably not meant as a part
+/// of a value.
 pub(super) fn of_query(query: &str) -> Result<Vec<Pair>, String> {
     let pair = |text: &str| {
         let (name, value) = text
@@ -98,7 +99,8 @@ pub(super) fn of_query(query: &str) -> Result<Vec<Pair>, String> {
         .collect()
 }
 
-/// Returns whether a text has the form `host=a dbname=b`. A string of .NET has a `;` after its first value.
+/// Returns whether a text has the form `host=a dbname=b`. A string of .NET has a `;` after its
+/// first value.
 pub(super) fn is_libpq(text: &str) -> bool {
     text.split_once('=').is_some_and(|(name, rest)| {
         let first_value = rest.split_whitespace().next().unwrap_or_default();
@@ -139,7 +141,8 @@ pub(super) fn of_libpq(text: &str) -> Result<Vec<Pair>, String> {
     Ok(pairs)
 }
 
-/// Splits `Host=a;Password="b;c"`, the form of ADO.NET. In quotes, a doubled quote stands for itself.
+/// Splits `Host=a;Password="b;c"`, the form of ADO.NET. In quotes, a doubled quote stands for
+/// itself.
 pub(super) fn of_dotnet(text: &str) -> Result<Vec<Pair>, String> {
     const SYNTAX: &str = "the connection string is not a list of name=value; write a value with a `;` in quotes, or `//` after the scheme of a URL";
     let is_separator = |c: char| c == ';' || c.is_whitespace();
@@ -179,7 +182,8 @@ pub(super) fn of_dotnet(text: &str) -> Result<Vec<Pair>, String> {
     Ok(pairs)
 }
 
-/// Splits `user=a;password={b;c}`, the form of ODBC and of JDBC for SQL Server. In braces, `}}` stands for `}`.
+/// Splits `user=a;password={b;c}`, the form of ODBC and of JDBC for SQL Server. In braces, `}}`
+/// stands for `}`.
 pub(super) fn of_jdbc(text: &str) -> Result<Vec<Pair>, String> {
     const SYNTAX: &str = "the connection string is not a list of name=value; write a value with a `;` in braces, and a `}` in it as `}}`";
     let is_separator = |c: char| c == ';' || c.is_whitespace();
@@ -216,7 +220,8 @@ pub(super) fn of_dotnet_or_odbc(text: &str) -> Result<Vec<Pair>, String> {
     }
 }
 
-/// Splits `host:6380,password=a,ssl=True`, the form of StackExchange.Redis, into its addresses and its options.
+/// Splits `host:6380,password=a,ssl=True`, the form of StackExchange.Redis, into its addresses and
+/// its options.
 pub(super) fn of_stack_exchange(text: &str) -> Result<(Vec<&str>, Vec<Pair>), String> {
     let mut addresses = Vec::new();
     let mut pairs = Vec::new();

@@ -1,6 +1,8 @@
-//! The parameters of each store, and what they mean. Besides Tenure's own, these are the parameters of common drivers and frameworks.
+//! The parameters of each store, and what they mean. Besides Tenure's own, these are the parameters
+//! of common drivers and frameworks.
 //!
-//! A parameter is ignored only if it affects neither which locks are used nor how the connection is protected.
+//! A parameter is ignored only if it affects neither which locks are used nor how the connection is
+//! protected.
 
 use Meaning::{Allows, Choice, Driver, Ignored, List, Own, Refused, Sets, Timeout};
 
@@ -28,7 +30,8 @@ pub(super) enum Meaning {
 
 pub(super) type Words = &'static [(&'static str, &'static str)];
 
-/// Names, separated by spaces, and their meaning. Case, `_`, `-` and spaces do not count, unless another name matches exactly.
+/// Names, separated by spaces, and their meaning. Case, `_`, `-` and spaces do not count, unless
+/// another name matches exactly.
 pub(super) type Table = &'static [(&'static str, Meaning)];
 
 pub(super) const REDIS: &[Table] = &[COMMON, TIMEOUTS, REDIS_ONLY, LOGINS, TLS];
@@ -73,7 +76,8 @@ pub(super) const COMMON: Table = &[("prefix label reply_timeout plain_keys", Own
 pub(super) const TIMEOUTS: Table = &[("connect_timeout max_reconnect_delay polling_only", Own)];
 pub(super) const LOGINS: Table = &[("login_retry", Own)];
 
-/// The values of `sslmode`. `require` checks the certificate, because released URLs rely on that. MySQL's `required` is meant as MySQL defines it.
+/// The values of `sslmode`. `require` checks the certificate, because released URLs rely on that.
+/// MySQL's `required` is meant as MySQL defines it.
 pub(super) const SSL_MODES: Words = &[
     ("disable disabled none", "off"),
     ("prefer preferred allow", "prefer"),
@@ -221,7 +225,8 @@ const REDIS_ONLY: Table = &[
     ("socket_connect_timeout dial_timeout", Timeout(1_000)),
     ("addr node", List("hosts")),
     ("sentinel_user", Sets("sentinel_username")),
-    // The name of the primary. Each parameter has its own setting, because it also shows which client the URL was written for.
+    // The name of the primary. Each parameter has its own setting, because it also shows which
+    // client the URL was written for.
     ("master_name", Sets("master_name")),
     ("master_set", Sets("master_set")),
     ("service_name", Sets("service_name")),

@@ -9,8 +9,8 @@ use super::{Environment, Input, Url, kinds, parameters};
 
 const DEFAULT_PORT: u16 = 5432;
 
-/// The variables that can select other locks. They count only if the URL names no host, so that they never move the locks of a URL that
-/// works without them.
+/// The variables that can select other locks. They count only if the URL names no host, so that
+/// they never move the locks of a URL that works without them.
 const ADDRESS_VARIABLES: [(&str, &str); 5] = [
     ("PGHOST", "host"),
     ("PGHOSTADDR", "hostaddr"),
@@ -76,7 +76,8 @@ fn translate_options(pair: &mut Pair) {
     }
 }
 
-/// Splits `login@hosts/database`. As in libpq, a password can contain a `/`. Unlike there, it can also contain an `@`.
+/// Splits `login@hosts/database`. As in libpq, a password can contain a `/`. Unlike there, it can
+/// also contain an `@`.
 fn split_address(address: &str) -> Result<(&str, &str, &str), String> {
     let first_at = address.find('@').unwrap_or(0);
     let slash = address[first_at..]

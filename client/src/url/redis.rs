@@ -165,8 +165,8 @@ fn parse_url(scheme: &str, rest: &str) -> Result<(Address, Settings), String> {
     };
     let database_in_path = database(Some(path).filter(|path| !path.is_empty()))?;
 
-    // Parse the query only after the host has been validated. In `redis://:abc?def@host`, the text after the `?` is part of the
-    // password, so an error about the query could reveal it.
+    // Parse the query only after the host has been validated. In `redis://:abc?def@host`, the text
+    // after the `?` is part of the password, so an error about the query could reveal it.
     let mut settings = read(scheme, &pairs::of_query(query)?)?;
     topology::store_name(&mut settings, [name_in_path, name_in_fragment])?;
     // go-redis gives this login to the sentinels, and other clients give it to the servers.

@@ -8,11 +8,13 @@ use super::{
 
 /// A kind of store.
 pub(crate) struct Store {
-    /// The name that observers see. Where the store has a crate, it is also the name of its feature in the crate `tenure`.
+    /// The name that observers see. Where the store has a crate, it is also the name of its feature
+    /// in the crate `tenure`.
     kind: &'static str,
     /// Its own schemes.
     schemes: &'static [&'static str],
-    /// The schemes of frameworks, each with the own scheme that it stands for. `name+` stands for every `name+DRIVER`.
+    /// The schemes of frameworks, each with the own scheme that it stands for. `name+` stands for
+    /// every `name+DRIVER`.
     aliases: &'static [(&'static str, &'static str)],
     /// Its URLs in short, for error messages.
     syntax: &'static str,

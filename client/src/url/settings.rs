@@ -110,7 +110,8 @@ impl Settings {
         std::str::from_utf8(self.bytes(name)?).ok()
     }
 
-    /// Fails if a setting other than the password is not UTF-8, or has swallowed the password because of a wrong separator.
+    /// Fails if a setting other than the password is not UTF-8, or has swallowed the password
+    /// because of a wrong separator.
     pub(super) fn check_text(&self) -> Result<(), String> {
         for name in self
             .values
@@ -190,7 +191,8 @@ pub(super) fn meaning_of(pair: &Pair, tables: &[Table]) -> Option<(&'static str,
     }
 }
 
-/// Adds the unit to the timeout of a driver. Drivers accept any length, and 0 for no limit, so both become the longest timeout.
+/// Adds the unit to the timeout of a driver. Drivers accept any length, and 0 for no limit, so both
+/// become the longest timeout.
 pub(super) fn driver_timeout(value: &str, step_ms: u64) -> String {
     let max_ms = MAX_TIMEOUT.as_secs() * 1_000;
     match parse_number::<u64>(value) {
@@ -215,8 +217,9 @@ pub(super) fn choose(
     })
 }
 
-/// Returns the error for an unknown parameter. The rest of a password with an unescaped `?`, `&` or `;` looks like such a parameter. So
-/// the message shows the name only if it is a plain word with a value, does not follow a password, and no `@` comes after it.
+/// Returns the error for an unknown parameter. The rest of a password with an unescaped `?`, `&` or
+/// `;` looks like such a parameter. So the message shows the name only if it is a plain word with a
+/// value, does not follow a password, and no `@` comes after it.
 fn unknown(pairs: &[Pair], index: usize, tables: &[Table]) -> String {
     let pair = &pairs[index];
     let position = index + 1;

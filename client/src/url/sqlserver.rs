@@ -101,7 +101,8 @@ const SQLSERVER_ONLY: Table = &[
         "network_library network net protocol",
         Allows("tcp dbmssocn"),
     ),
-    // `schema` does not select application locks. Tenure stores no data, so it has no columns to encrypt.
+    // `schema` does not select application locks. Tenure stores no data, so it has no columns to
+    // encrypt.
     (
         "driver schema multiple_active_result_sets mars_connection connect_retry_count connect_retry_interval packet_size \
          load_balance_timeout pool_blocking_period current_language language replication transaction_binding type_system_version \
@@ -145,7 +146,8 @@ fn split<'a>(input: &Input<'a>) -> Result<(Parts<'a>, Form), String> {
     let Some(rest) = input.rest.strip_prefix("//") else {
         return list("", pairs::of_dotnet_or_odbc(input.rest)?);
     };
-    // In `user:a;b@host`, the `;` is a part of the password. In `host;user=a@b`, the `@` is a part of a setting.
+    // In `user:a;b@host`, the `;` is a part of the password. In `host;user=a@b`, the `@` is a part
+    // of a setting.
     let is_list = |(address, list): &(&str, &str)| {
         !address.contains('?') && list.split('=').next().is_none_or(|key| !key.contains('@'))
     };
@@ -259,7 +261,8 @@ fn agree<T: PartialEq>(
     }
 }
 
-/// Without any setting, a list checks the certificate, as Microsoft's drivers do. A URL has the default of the other stores.
+/// Without any setting, a list checks the certificate, as Microsoft's drivers do. A URL has the
+/// default of the other stores.
 fn resolve_tls(settings: &mut Settings, form: Form) -> Result<(), String> {
     let is_strict = settings.get("encrypt") == Some("strict");
     let (request, ignores_trust) = match settings.get("encrypt") {

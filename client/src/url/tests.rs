@@ -563,7 +563,8 @@ fn url_errors_explain_the_problem_without_showing_the_password() {
     }
 }
 
-/// Returns the forms of a connection string for `postgres`, `mysql` or `redis` with this password and prefix.
+/// Returns the forms of a connection string for `postgres`, `mysql` or `redis` with this password
+/// and prefix.
 fn forms(password: &str, prefix: &str) -> Vec<String> {
     let [url_password, url_prefix] = [password, prefix].map(|text| encode(text.as_bytes()));
     let dotnet = |text: &str| format!("\"{}\"", text.replace('"', "\"\""));

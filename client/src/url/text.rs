@@ -1,4 +1,5 @@
-//! The characters of a connection string: what surrounds it, what it must not contain, and percent-encoding.
+//! The characters of a connection string: what surrounds it, what it must not contain, and
+//! percent-encoding.
 
 use std::fmt::Write as _;
 use std::str::FromStr;
@@ -6,7 +7,8 @@ use std::str::FromStr;
 /// The maximum length of a connection string, in bytes.
 const MAX_LENGTH: usize = 16 * 1024;
 
-/// Removes what editors and shells leave around a string: a byte order mark, white space and a pair of quotes.
+/// Removes what editors and shells leave around a string: a byte order mark, white space and a pair
+/// of quotes.
 pub(super) fn unwrap(text: &str) -> Result<&str, String> {
     if text.len() > MAX_LENGTH {
         return Err(format!(
@@ -20,7 +22,8 @@ pub(super) fn unwrap(text: &str) -> Result<&str, String> {
     Ok(unquoted.unwrap_or(text).trim())
 }
 
-/// Refuses characters that nobody sees. Two URLs that look the same could otherwise name different locks.
+/// Refuses characters that nobody sees. Two URLs that look the same could otherwise name different
+/// locks.
 pub(super) fn refuse_invisible(text: &str) -> Result<(), String> {
     let is_invisible = |c: char| {
         c.is_control()
@@ -90,7 +93,8 @@ pub(super) fn decode(text: &str, what: &str) -> Result<String, String> {
         .map_err(|_| format!("the {what} of the URL is not UTF-8"))
 }
 
-/// Decodes percent-encoded text as database drivers do: a `%` without two hexadecimal digits stands for itself.
+/// Decodes percent-encoded text as database drivers do: a `%` without two hexadecimal digits stands
+/// for itself.
 pub(super) fn decode_leniently(text: &str) -> Vec<u8> {
     let mut parts = text.split('%');
     let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();

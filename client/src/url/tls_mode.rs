@@ -79,7 +79,8 @@ pub(super) fn is_mentioned(settings: &Settings) -> bool {
     names.any(|name| settings.get(name).is_some())
 }
 
-/// Returns whether the settings name a file for TLS or the name in the certificate, or ask for a check.
+/// Returns whether the settings name a file for TLS or the name in the certificate, or ask for a
+/// check.
 pub(super) fn has_details(settings: &Settings) -> bool {
     DETAILS.iter().any(|name| settings.get(name).is_some()) || asks_for_checks(settings)
 }
@@ -88,7 +89,8 @@ fn asks_for_checks(settings: &Settings) -> bool {
     [settings.get("verify_ca"), settings.get("verify_identity")].contains(&Some("true"))
 }
 
-/// Stores the mode in the setting `tls`. That parameter wins over the others. Among them, the strongest wins.
+/// Stores the mode in the setting `tls`. That parameter wins over the others. Among them, the
+/// strongest wins.
 pub(super) fn resolve(settings: &mut Settings, default: TlsMode) -> Result<TlsMode, String> {
     let explicit = settings.get("tls").and_then(TlsMode::named);
     let mode = explicit.unwrap_or_else(|| requested(settings, default));
@@ -125,7 +127,8 @@ pub(super) fn resolve(settings: &mut Settings, default: TlsMode) -> Result<TlsMo
 
 fn requested(settings: &Settings, default: TlsMode) -> TlsMode {
     let is = |name, value| settings.get(name) == Some(value);
-    // Anybody can get a certificate from an authority of the system, so the chain alone proves nothing there.
+    // Anybody can get a certificate from an authority of the system, so the chain alone proves
+    // nothing there.
     let has_own_authority = settings.get("ca").is_some_and(|ca| ca != "system");
     let mode = |word| match word {
         "verify-ca" if has_own_authority => TlsMode::VerifyChain,

@@ -75,7 +75,8 @@ impl Topology {
     }
 }
 
-/// Splits off the `#NAME` that ends a URL of Lettuce. Any other `#` is a comment or a part of a password.
+/// Splits off the `#NAME` that ends a URL of Lettuce. Any other `#` is a comment or a part of a
+/// password.
 pub(super) fn split_fragment(url: &str) -> (&str, Option<&str>) {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:%".contains(&byte);
     let ends_with_password = |rest: &str| {
@@ -90,7 +91,8 @@ pub(super) fn split_fragment(url: &str) -> (&str, Option<&str>) {
     }
 }
 
-/// Splits the path of a URL for sentinels into the name of the primary and the database. A number alone is a database.
+/// Splits the path of a URL for sentinels into the name of the primary and the database. A number
+/// alone is a database.
 pub(super) fn split_path(path: &str) -> Result<(Option<&str>, &str), String> {
     let is_number = |text| parse_number::<u64>(text).is_some();
     match path.trim_end_matches('/').split_once('/') {

@@ -1,4 +1,5 @@
-//! Tests of the `Engine` trait: which thread executes the commands of a store, in which order, and what each store error means.
+//! Tests of the `Engine` trait: which thread executes the commands of a store, in which order, and
+//! what each store error means.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, mpsc};
@@ -59,7 +60,8 @@ impl TestStore {
         self.0.1.notify_all();
     }
 
-    /// Makes the next command fail. If `maybe_executed` is true, the store executes the command, but still reports a failure.
+    /// Makes the next command fail. If `maybe_executed` is true, the store executes the command,
+    /// but still reports a failure.
     fn fail_next(&self, fault: StoreFault, maybe_executed: bool) {
         self.state().next_error = Some(StoreError {
             maybe_executed,
@@ -71,7 +73,8 @@ impl TestStore {
         std::mem::take(&mut self.state().log)
     }
 
-    /// Runs the other tasks until `condition` holds. Never lets the runtime idle, because a paused clock would then jump ahead.
+    /// Runs the other tasks until `condition` holds. Never lets the runtime idle, because a paused
+    /// clock would then jump ahead.
     async fn wait_until(&self, condition: impl Fn(&StoreState) -> bool) {
         let start = Instant::now();
         while !condition(&self.state()) {
@@ -148,7 +151,8 @@ impl StoreState {
 }
 
 impl TestStore {
-    /// Waits while the store is blocked. Then executes the command, or fails as the test has requested.
+    /// Waits while the store is blocked. Then executes the command, or fails as the test has
+    /// requested.
     fn execute_or_fail(&self, command: &Command<'_>) -> Result<Reply, StoreError> {
         let mut state = self.state();
         while state.is_blocked {
@@ -282,7 +286,8 @@ async fn slow_store_does_not_block_async_tasks() -> Result<(), Error> {
     let locks = store.connect().await?;
     let held = locks.acquire("held").await?;
     store.set_blocked(true);
-    // This runtime has only one thread. If one of these calls blocked the thread, no task could continue.
+    // This runtime has only one thread. If one of these calls blocked the thread, no task could
+    // continue.
     let waiting = tokio::spawn(locks.acquire("a"));
     drop(held);
     let refused = locks
@@ -418,7 +423,8 @@ async fn rule_s5_request_replaces_its_own_token_after_an_unconfirmed_commit() ->
     assert_eq!(log.first().map(String::as_str), Some("acquire lock:a"));
     assert!(log.contains(&"replace lock:a".to_owned()), "{log:?}");
     tenure_support::assert_in_time!(lock.release().await?.confirmed);
-    // The store grants the lock, but reports an error. So `try_acquire` fails, and the client then releases the lock.
+    // The store grants the lock, but reports an error. So `try_acquire` fails, and the client then
+    // releases the lock.
     store.fail_next(StoreFault::Io, true);
     let refused = locks.try_acquire("b").await;
     assert!(matches!(refused, Err(Error::Unavailable(_))), "{refused:?}");
@@ -442,7 +448,8 @@ async fn failed_store_is_reopened_without_losing_locks() -> Result<(), Error> {
         .wait_until(|state| state.log.contains(&"renew lock:a".to_owned()))
         .await;
     assert!(lock.is_held());
-    // If the reply to this renewal is still missing, `renew_now` waits for it, and sends no second renewal.
+    // If the reply to this renewal is still missing, `renew_now` waits for it, and sends no second
+    // renewal.
     lock.held().renew_now().await?;
     // After the fault `Busy`, the client does not open the store again.
     store.fail_next(StoreFault::Busy, false);

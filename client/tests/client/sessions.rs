@@ -1,4 +1,5 @@
-//! Tests of session locks on a simulated database server, whose sessions end and whose replies get lost. Each test controls the clock.
+//! Tests of session locks on a simulated database server, whose sessions end and whose replies get
+//! lost. Each test controls the clock.
 
 use std::collections::BTreeMap;
 use std::slice;
@@ -26,12 +27,13 @@ struct Server(Arc<Mutex<ServerState>>, Arc<Condvar>);
 
 struct ServerState {
     now: Tick,
-    /// The open sessions. The value is the time at which the server ends the session. Each statement that the session executes sets a new
-    /// time.
+    /// The open sessions. The value is the time at which the server ends the session. Each
+    /// statement that the session executes sets a new time.
     sessions: BTreeMap<u32, Tick>,
     /// How many sessions were opened.
     sessions_opened: u32,
-    /// For each locked name: the ID of the session that has locked the name, and how many times this session has locked it.
+    /// For each locked name: the ID of the session that has locked the name, and how many times
+    /// this session has locked it.
     locked: BTreeMap<Bytes, (u32, u32)>,
     /// How many statements were executed.
     statements_executed: u32,
@@ -254,7 +256,8 @@ impl Session for FakeSession {
     }
 }
 
-/// A process with a client. Each method does one step of the driver's work, so that a test controls the order of the steps.
+/// A process with a client. Each method does one step of the driver's work, so that a test controls
+/// the order of the steps.
 struct Process {
     server: Server,
     leases: LeaseTable,
@@ -388,8 +391,8 @@ fn requests_of_one_process_exclude_each_other() {
     process.execute_due_commands();
     // The waiter acquires the lock at once, without checking for changes.
     assert!(process.holds(waiter));
-    // The server ends a session that holds a lock and has been idle for the duration of one lease. A session without locks can stay idle
-    // forever.
+    // The server ends a session that holds a lock and has been idle for the duration of one lease.
+    // A session without locks can stay idle forever.
     let now = process.now();
     assert_eq!(server.state().sessions[&1], now + LEASE);
     process.leases.drop_guard(process.now(), waiter);
@@ -415,7 +418,8 @@ fn fresh_reply_replaces_the_check_unless_the_session_has_ended() {
     assert!(!process.holds(held));
 }
 
-/// Returns a process whose request stands in the server's queue, and a function that lets the server grant the lock to it.
+/// Returns a process whose request stands in the server's queue, and a function that lets the
+/// server grant the lock to it.
 fn process_in_queue(server: &Server) -> (Process, LeaseId, impl FnOnce()) {
     join_queue(Process::new(server), Process::new(server), Duration::ZERO)
 }
@@ -620,7 +624,8 @@ fn acquire_without_a_reply_leaves_nothing_locked() {
             let other_lock = has_other_lock.then(|| process.acquire("kept"));
             server.state().fault = Some(fault);
             let id = process.request("a", Wait::Now);
-            // If a session ends while it has no locks, the client opens a new session without reporting an error.
+            // If a session ends while it has no locks, the client opens a new session without
+            // reporting an error.
             let is_session_replaced = fault == StatementFault::SessionKilled && !has_other_lock;
             assert_eq!(process.holds(id), is_session_replaced);
             process.leases.drop_guard(process.now(), id);
@@ -722,8 +727,9 @@ fn attempts_that_repeat_a_name_need_no_further_statements() {
     assert_eq!(server.state().statements_executed, 2);
 }
 
-/// Several processes lock and release a few names, while statements fail, sessions end, and one process at a time is frozen. The test
-/// checks that each lock has at most one holder, and that the server has locked the name of every held lock.
+/// Several processes lock and release a few names, while statements fail, sessions end, and one
+/// process at a time is frozen. The test checks that each lock has at most one holder, and that the
+/// server has locked the name of every held lock.
 #[test]
 fn held_locks_exist_on_the_server_despite_random_failures() {
     const NAME_COUNT: u64 = 3;

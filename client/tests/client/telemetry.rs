@@ -1,4 +1,5 @@
-//! Tests that the built-in observers write the metrics and spans that the module `telemetry` documents.
+//! Tests that the built-in observers write the metrics and spans that the module `telemetry`
+//! documents.
 
 use std::collections::BTreeSet;
 use std::future::pending;
@@ -67,7 +68,8 @@ async fn record_every_metric(config: &Config) {
     locks.drain(wait).await;
 }
 
-/// Returns the names of all metrics in `text`, which has the Prometheus format. Each name is followed by the names of its labels.
+/// Returns the names of all metrics in `text`, which has the Prometheus format. Each name is
+/// followed by the names of its labels.
 fn metrics_with_labels(text: &str) -> BTreeSet<String> {
     let lines = text.lines().filter(|line| !line.starts_with('#'));
     lines
@@ -84,7 +86,8 @@ fn metrics_with_labels(text: &str) -> BTreeSet<String> {
         .collect()
 }
 
-/// The dashboard's queries work with both libraries, because both export the same names to Prometheus.
+/// The dashboard's queries work with both libraries, because both export the same names to
+/// Prometheus.
 #[tokio::test(start_paused = true)]
 async fn both_metrics_libraries_export_what_the_dashboard_reads() {
     let registry = Registry::new();
@@ -171,8 +174,8 @@ fn collect_queries(value: &serde_json::Value, queries: &mut Vec<String>) {
     }
 }
 
-/// A record for each span and each log event. Each record consists of the span's name or the event's level, and the name of the parent
-/// span.
+/// A record for each span and each log event. Each record consists of the span's name or the
+/// event's level, and the name of the parent span.
 #[derive(Clone, Default)]
 struct SpanRecords(Arc<Mutex<Vec<SpanRecord>>>);
 
@@ -233,7 +236,8 @@ fn a_request_is_traced_in_the_span_of_its_caller() {
     };
     assert_eq!(count("tenure.acquire", Some("caller")), 50);
     assert_eq!(count("tenure.acquire", None), 1);
-    // Each acquired lock is logged in the span of its request. Later events are logged outside of all spans.
+    // Each acquired lock is logged in the span of its request. Later events are logged outside of
+    // all spans.
     assert_eq!(count("DEBUG", Some("tenure.acquire")), 51);
     assert_eq!(count("DEBUG", None), 50);
     assert_eq!(count("DEBUG", Some("caller")), 0);

@@ -273,8 +273,9 @@ fn arg(token: &Token) -> Arg<'_> {
     Arg::Bytes(token.as_bytes())
 }
 
-/// Returns a request's queue entry: `<waiter_lease_ms> <token>`, followed by `<max_holders>` for a shared lock. When the server hands the
-/// lock over to this request, it writes `<token>` to the lock's key.
+/// Returns a request's queue entry: `<waiter_lease_ms> <token>`, followed by `<max_holders>` for a
+/// shared lock. When the server hands the lock over to this request, it writes `<token>` to the
+/// lock's key.
 fn queue_entry(tokens: TokenFactory<'_>, lease: Duration, sharing: Sharing) -> Vec<u8> {
     let ms = lease.as_millis().to_string();
     let mut entry = [ms.as_bytes(), b" ", tokens.waiter_token().as_bytes()].concat();

@@ -17,7 +17,8 @@ pub(super) fn build_wait_command(replicas: Replicas, mut on_command: impl FnMut(
 
 /// Returns a failure if too few replicas have confirmed the write, and `None` otherwise.
 ///
-/// Send `WAIT` on the same connection as the write. On another connection, `WAIT` can report success before the replicas have the write.
+/// Send `WAIT` on the same connection as the write. On another connection, `WAIT` can report
+/// success before the replicas have the write.
 pub(super) fn parse_confirmation(replicas: Replicas, reply: &Value<'_>) -> Option<Failure> {
     let number_at = |at: usize| reply.as_items()?.iter().nth(at)?.as_int();
     let (primary_count, replica_count) = if replicas.on_disk {

@@ -19,8 +19,9 @@ use replies::{ReplyDetails, ReplyReader};
 
 /// An operation, and the Redis commands that are chosen to perform it.
 ///
-/// Use this type if your program has its own connection, for example through a client library. Take each operation from the [`LeaseTable`],
-/// send its commands, and pass the replies to [`handle_reply`](Exchange::handle_reply) in the order of the commands:
+/// Use this type if your program has its own connection, for example through a client library. Take
+/// each operation from the [`LeaseTable`], send its commands, and pass the replies to
+/// [`handle_reply`](Exchange::handle_reply) in the order of the commands:
 ///
 /// ```
 /// use core::time::Duration;
@@ -61,18 +62,20 @@ pub struct Exchange {
     pub op: Op,
     /// Which commands perform the operation, for example `SET` or a script.
     pub form: CommandForm,
-    /// Whether to subscribe to changes of the key. In Redis, a client subscribes by reading the key. If the operation is a write, the
-    /// client therefore sends an extra `GET` after it.
+    /// Whether to subscribe to changes of the key. In Redis, a client subscribes by reading the
+    /// key. If the operation is a write, the client therefore sends an extra `GET` after it.
     pub subscribes: bool,
-    /// How many replicas have to confirm the write. If set, the client sends `WAIT` or `WAITAOF` after the write.
+    /// How many replicas have to confirm the write. If set, the client sends `WAIT` or `WAITAOF`
+    /// after the write.
     pub replicas: Option<Replicas>,
 }
 
 /// Collects the server's replies when one operation needs several Redis commands.
 #[derive(Clone, Debug, Default)]
 pub struct PartialReply {
-    /// The result of the operation, and the time at which the operation was sent. `None` if the result is not known yet. Replies to
-    /// additional commands, such as `WAIT`, can still arrive after the result.
+    /// The result of the operation, and the time at which the operation was sent. `None` if the
+    /// result is not known yet. Replies to additional commands, such as `WAIT`, can still arrive
+    /// after the result.
     parsed_reply: Option<(ParsedReply, Tick)>,
     details: ReplyDetails,
 }
@@ -92,8 +95,9 @@ impl Exchange {
             subscribes: false,
             replicas: None,
         };
-        // In Redis, a client subscribes to changes of a key by reading the key. A waiter does this when it tries to acquire the lock.
-        // Writing the key ends the subscription, so a holder subscribes with a separate read after each grant or renewal.
+        // In Redis, a client subscribes to changes of a key by reading the key. A waiter does this
+        // when it tries to acquire the lock. Writing the key ends the subscription, so a holder
+        // subscribes with a separate read after each grant or renewal.
         let is_waiting_request = op.waits && (exchange.may_join_fair_queue() || form.reads_ttl());
         let needs_subscription = is_waiting_request || form == CommandForm::ReadAndSubscribe;
         exchange.subscribes = needs_subscription && capabilities.is_tracking();
@@ -103,17 +107,19 @@ impl Exchange {
         exchange
     }
 
-    /// Returns how many replies belong to the extra commands of this exchange: `CLIENT CACHING YES`, the `GET` after a write, and `WAIT`.
+    /// Returns how many replies belong to the extra commands of this exchange:
+    /// `CLIENT CACHING YES`, the `GET` after a write, and `WAIT`.
     pub fn extra_reply_count(&self) -> u8 {
         u8::from(self.subscribes) * (1 + u8::from(self.writes()))
             + u8::from(self.replicas.is_some())
     }
 
-    /// Handles the reply to one command of a lock operation. `reply.tag` is the `Exchange` that the command belongs to. If the operation
-    /// needs more commands, this function returns a new `Exchange`, whose commands you must send next.
+    /// Handles the reply to one command of a lock operation. `reply.tag` is the `Exchange` that the
+    /// command belongs to. If the operation needs more commands, this function returns a new
+    /// `Exchange`, whose commands you must send next.
     ///
-    /// An `Exchange` can consist of several commands, and `partial_reply` collects their replies. Use one [`PartialReply`] for each
-    /// connection.
+    /// An `Exchange` can consist of several commands, and `partial_reply` collects their replies.
+    /// Use one [`PartialReply`] for each connection.
     #[must_use = "the operation is not complete before the returned exchange was sent"]
     #[cfg_attr(not(target_os = "none"), inline(always))]
     pub fn handle_reply(
@@ -127,7 +133,8 @@ impl Exchange {
         let value = reply.value;
         let sent_at = reply.sent_at;
 
-        // Fast path: most operations need only one command, which succeeds, so there are no replies to combine.
+        // Fast path: most operations need only one command, which succeeds, so there are no replies
+        // to combine.
         if !exchange.subscribes && exchange.replicas.is_none() {
             let mut reader = ReplyReader {
                 exchange,
@@ -163,11 +170,12 @@ impl Exchange {
         Some(Exchange::with_command_form(capabilities, op, form))
     }
 
-    /// Ends the operation because the connection was lost before all replies arrived. `maybe_executed` must be `true` if you have sent even
-    /// one byte of this operation's commands.
+    /// Ends the operation because the connection was lost before all replies arrived.
+    /// `maybe_executed` must be `true` if you have sent even one byte of this operation's commands.
     ///
-    /// Call this once for each `Exchange` (the commands of one operation) that is still waiting for a reply. Start with the oldest
-    /// `Exchange`, because `partial_reply` contains its replies. When you are done, call [`LeaseTable::handle_connection_down`].
+    /// Call this once for each `Exchange` (the commands of one operation) that is still waiting for
+    /// a reply. Start with the oldest `Exchange`, because `partial_reply` contains its replies.
+    /// When you are done, call [`LeaseTable::handle_connection_down`].
     pub fn handle_no_reply(
         &self,
         now: Tick,
@@ -183,14 +191,16 @@ impl Exchange {
             Some((ParsedReply::Reply(Reply::Granted { .. }), _))
         );
         if is_granted && self.replicas.is_some() {
-            // Ignore a `Granted` reply if the lock requires replicas. Such a lock is acquired only when `WAIT` confirms the write, and the
-            // reply to `WAIT` can no longer arrive.
+            // Ignore a `Granted` reply if the lock requires replicas. Such a lock is acquired only
+            // when `WAIT` confirms the write, and the reply to `WAIT` can no longer arrive.
             earlier_reply = None;
         }
         let (fallback_reply, maybe_executed, sent_at) = match earlier_reply {
-            // An earlier reply already gave the result of the operation, so the missing replies are not needed.
+            // An earlier reply already gave the result of the operation, so the missing replies are
+            // not needed.
             Some((ParsedReply::Reply(reply), sent_at)) => (Some(reply), false, sent_at),
-            // An earlier reply showed that the server did not execute the operation. The client has not retried it yet.
+            // An earlier reply showed that the server did not execute the operation. The client has
+            // not retried it yet.
             Some((ParsedReply::Resend(form), at)) => (form.fallback_reply(op.kind), false, at),
             None => {
                 leases.set_error_text(op.id, &[]);
@@ -205,7 +215,8 @@ impl Exchange {
         leases.handle_reply(now, &op, sent_at, fallback_reply.unwrap_or(unanswered));
     }
 
-    /// Returns whether the command writes a token or a TTL when it succeeds. Always `false` for a release.
+    /// Returns whether the command writes a token or a TTL when it succeeds. Always `false` for a
+    /// release.
     fn writes(&self) -> bool {
         let is_set = matches!(self.form, CommandForm::SetWithGet | CommandForm::Set);
         (is_set || matches!(self.form, CommandForm::Script(_))) && self.op.kind != OpKind::Release
@@ -217,12 +228,14 @@ impl Exchange {
         self.op.fair && is_acquire && matches!(self.form, CommandForm::Script(_))
     }
 
-    /// Whether a single script releases all tokens of the request. If `false`, the client sends one command for each token.
+    /// Whether a single script releases all tokens of the request. If `false`, the client sends one
+    /// command for each token.
     pub(super) fn uses_single_release_script(&self) -> bool {
         self.op.fair || self.op.keep_locked
     }
 
-    /// Returns the first two arguments of the command that runs the operation's script: `EVAL <source>` or `EVALSHA <hash>`.
+    /// Returns the first two arguments of the command that runs the operation's script:
+    /// `EVAL <source>` or `EVALSHA <hash>`.
     #[cfg_attr(not(target_os = "none"), inline(always))]
     pub(super) fn script(&self) -> [Arg<'static>; 2] {
         Script::of(&self.op).eval_command_prefix(match self.form {

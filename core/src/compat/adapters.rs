@@ -1,4 +1,5 @@
-//! The types that event loops of the first release need in their old shape. An alias cannot give a field or a variant its old name.
+//! The types that event loops of the first release need in their old shape. An alias cannot give a
+//! field or a variant its old name.
 
 use alloc::borrow::ToOwned;
 use alloc::vec::Vec;
@@ -153,7 +154,8 @@ impl fmt::Debug for Output<'_> {
 #[derive(Clone)]
 pub struct Mux {
     inner: RedisClient,
-    /// A copy of the bytes to transmit. If `poll_output` returned the client's own bytes, it could not also ask the client for its deadline.
+    /// A copy of the bytes to transmit. If `poll_output` returned the client's own bytes, it could
+    /// not also ask the client for its deadline.
     unsent: Vec<u8>,
 }
 

@@ -1,4 +1,5 @@
-/// Defines old names for items, deprecated and hidden from the documentation. Only the crates of Tenure use this macro.
+/// Defines old names for items, deprecated and hidden from the documentation. Only the crates of
+/// Tenure use this macro.
 ///
 /// | entry | defines |
 /// |---|---|

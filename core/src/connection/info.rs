@@ -38,7 +38,8 @@ pub(crate) enum ServerMode {
     Sentinel,
 }
 
-/// Reads the reply to `HELLO`. In RESP3, the reply is a map. In RESP2, it is an array in which keys and values alternate.
+/// Reads the reply to `HELLO`. In RESP3, the reply is a map. In RESP2, it is an array in which keys
+/// and values alternate.
 ///
 /// # Errors
 /// Fails if the server is a node of a cluster or a Sentinel, unless that is the `accepted` mode.

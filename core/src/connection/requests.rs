@@ -15,7 +15,8 @@ use crate::time::{Deadline, DeadlineReason, Tick, micros};
 #[derive(Clone, Debug)]
 pub(super) struct Requests<T> {
     queue: VecDeque<QueuedRequest<T>>,
-    /// The number of *started* requests in `queue`. A request has started when at least one of its bytes has been sent.
+    /// The number of *started* requests in `queue`. A request has started when at least one of its
+    /// bytes has been sent.
     started_request_count: usize,
     /// The end of the last started request, as a byte offset in the outgoing stream.
     end_of_started_requests: u64,
@@ -33,7 +34,8 @@ pub(super) struct Requests<T> {
 struct QueuedRequest<T> {
     /// `None` for an internal request, such as a command of the handshake.
     tag: Option<T>,
-    /// The end of the request, as a byte offset in the outgoing stream. Each request starts where the previous one ends.
+    /// The end of the request, as a byte offset in the outgoing stream. Each request starts where
+    /// the previous one ends.
     end_position: u64,
     /// The time at which the first byte was sent. Not valid while the request is unsent.
     sent_at: Tick,
@@ -54,7 +56,8 @@ impl<T: Copy> Connection<T> {
         self.requests.unsent.remaining()
     }
 
-    /// Returns the number of requests that have no complete reply yet. This includes unsent requests and requests of the handshake.
+    /// Returns the number of requests that have no complete reply yet. This includes unsent
+    /// requests and requests of the handshake.
     pub fn unanswered_count(&self) -> usize {
         self.requests.queue.len()
     }
@@ -66,8 +69,8 @@ impl<T: Copy> Connection<T> {
 
     /// Queues a request. Call this only if the connection [is ready](Connection::is_ready).
     ///
-    /// `encode` appends the request to the buffer, and returns how many replies the server will send. If `encode` appends nothing, it must
-    /// return 0.
+    /// `encode` appends the request to the buffer, and returns how many replies the server will
+    /// send. If `encode` appends nothing, it must return 0.
     ///
     /// A reply is overdue if it has not arrived within `timeout` after the request was sent.
     #[cfg_attr(not(target_os = "none"), inline(always))]
@@ -78,7 +81,8 @@ impl<T: Copy> Connection<T> {
         }
     }
 
-    /// Removes the unsent request whose tag matches `is_match`. Returns `false` if no request matches, or if sending has already begun.
+    /// Removes the unsent request whose tag matches `is_match`. Returns `false` if no request
+    /// matches, or if sending has already begun.
     pub fn remove_unsent(&mut self, is_match: impl Fn(&T) -> bool) -> bool {
         let requests = &mut self.requests;
         let mut start = requests.end_of_started_requests;
@@ -106,7 +110,8 @@ impl<T: Copy> Connection<T> {
         self.requests.unsent.chunk()
     }
 
-    /// Reports that the transport has accepted the first `n` bytes from the last call of [`transmit`](Connection::transmit).
+    /// Reports that the transport has accepted the first `n` bytes from the last call of
+    /// [`transmit`](Connection::transmit).
     pub fn handle_transmitted(&mut self, n: usize) {
         let requests = &mut self.requests;
         let count = n.min(requests.unsent.remaining());
@@ -133,14 +138,15 @@ impl<T: Copy> Connection<T> {
         }
     }
 
-    /// Whether a reply is overdue. If so, call [`end`](Connection::end). Before you call `is_reply_overdue`, process all bytes that have
-    /// arrived, because they may contain the reply.
+    /// Whether a reply is overdue. If so, call [`end`](Connection::end). Before you call
+    /// `is_reply_overdue`, process all bytes that have arrived, because they may contain the reply.
     pub fn is_reply_overdue(&mut self, now: Tick) -> bool {
         let requests = &mut self.requests;
         if requests.earliest_reply_deadline.is_none_or(|at| now < at) {
             return false;
         }
-        // Recompute the deadline, because it may belong to a request that has already been answered.
+        // Recompute the deadline, because it may belong to a request that has already been
+        // answered.
         let started = requests.queue.iter().take(requests.started_request_count);
         requests.earliest_reply_deadline = started.map(QueuedRequest::due_at).min();
         requests.earliest_reply_deadline.is_some_and(|at| now >= at)
@@ -178,10 +184,12 @@ impl<T: Copy> Requests<T> {
         self.push(None, DEFAULT_REPLY_TIMEOUT, 1);
     }
 
-    /// Returns whether a reply to the oldest request can arrive yet. This depends on how much of the request the client has sent.
+    /// Returns whether a reply to the oldest request can arrive yet. This depends on how much of
+    /// the request the client has sent.
     ///
-    /// If a request consists of several commands, the server can reply to the first command while the client is still sending. The last
-    /// reply, however, can arrive only after the whole request was sent.
+    /// If a request consists of several commands, the server can reply to the first command while
+    /// the client is still sending. The last reply, however, can arrive only after the whole
+    /// request was sent.
     pub(super) fn expects_reply(&self) -> bool {
         let can_be_answered = |first: &QueuedRequest<T>| {
             first.end_position <= self.first_unsent_offset || first.remaining_replies > 1
@@ -189,8 +197,8 @@ impl<T: Copy> Requests<T> {
         self.started_request_count > 0 && self.queue.front().is_some_and(can_be_answered)
     }
 
-    /// Assigns a reply to the oldest request, and returns the result for [`Connection::poll`]. Removes the request once it has all its
-    /// replies. Fails if no reply is expected.
+    /// Assigns a reply to the oldest request, and returns the result for [`Connection::poll`].
+    /// Removes the request once it has all its replies. Fails if no reply is expected.
     #[cfg_attr(not(target_os = "none"), inline(always))]
     pub(super) fn handle_reply<'a>(
         &mut self,
@@ -221,7 +229,8 @@ impl<T: Copy> Requests<T> {
         }))
     }
 
-    /// Removes all requests. Passes those with a tag to `on_unanswered`, in the order in which they were submitted.
+    /// Removes all requests. Passes those with a tag to `on_unanswered`, in the order in which they
+    /// were submitted.
     pub(super) fn end(&mut self, mut on_unanswered: impl FnMut(UnansweredRequest<T>)) {
         for (index, entry) in self.queue.drain(..).enumerate() {
             let Some(tag) = entry.tag else { continue };

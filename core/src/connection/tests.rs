@@ -1,4 +1,5 @@
-//! Tests of `Connection`. They cover every path through the handshake, and a disconnect after each byte of a request.
+//! Tests of `Connection`. They cover every path through the handshake, and a disconnect after each
+//! byte of a request.
 
 use core::time::Duration;
 use std::format;
@@ -46,7 +47,8 @@ fn send_all(connection: &mut Connection<u32>) -> String {
     words.collect::<Vec<_>>().join(" ")
 }
 
-/// Runs a handshake in which the server sends these replies. Returns the command that the client sent in each step, and the result.
+/// Runs a handshake in which the server sends these replies. Returns the command that the client
+/// sent in each step, and the result.
 fn handshake(
     config: ConnectionConfig,
     replies: &[&str],
@@ -364,7 +366,8 @@ fn send_time_of_a_request_is_the_time_of_its_first_byte() {
     let _ = connection.transmit(at(3_000));
     connection.handle_transmitted(command_len - 1);
     submit(&mut connection, 2, TIMEOUT);
-    // Send the last byte of the first request, then the first byte of the second request, then the remaining bytes.
+    // Send the last byte of the first request, then the first byte of the second request, then the
+    // remaining bytes.
     let _ = connection.transmit(at(4_000));
     connection.handle_transmitted(1);
     let _ = connection.transmit(at(5_000));
@@ -479,8 +482,9 @@ fn bytes_that_arrive_after_the_connection_ended_are_ignored() {
 }
 
 proptest! {
-    /// Submits, withdraws and answers requests in random order, and sends their bytes in pieces. The server must receive only whole
-    /// commands, in the order in which they were submitted. Each reply must be assigned to the right command.
+    /// Submits, withdraws and answers requests in random order, and sends their bytes in pieces.
+    /// The server must receive only whole commands, in the order in which they were submitted. Each
+    /// reply must be assigned to the right command.
     #[test]
     fn commands_are_sent_whole_and_in_order(steps in prop::collection::vec((0u8..4, 0usize..40), 0..80)) {
         let mut connection = ready_connection();
@@ -587,7 +591,8 @@ fn string_of_any_length_near_the_frame_limit_is_read_or_skipped() {
     }
 }
 
-/// The empty string replaces a skipped string. If it could be skipped too, the connection would replace it forever.
+/// The empty string replaces a skipped string. If it could be skipped too, the connection would
+/// replace it forever.
 #[test]
 fn empty_string_is_never_oversized() {
     assert_eq!(oversized_string_frame_len(b"$1\r\n", 5), Some(7));
@@ -609,7 +614,8 @@ fn first_reply_can_arrive_before_the_second_command_is_sent() {
         panic!("no reply");
     };
     assert_eq!((first.tag, first.remaining_replies), (7, 1));
-    // The connection must not accept a reply to the second command, because this command was not sent yet.
+    // The connection must not accept a reply to the second command, because this command was not
+    // sent yet.
     feed(&mut connection, b"+B\r\n");
     assert!(connection.poll().is_err());
 }

@@ -1,5 +1,5 @@
-//! Runs the state machine of a lease. This module turns the outcome of an operation into an input, looks up the input in the transition
-//! table, and performs the listed actions.
+//! Runs the state machine of a lease. This module turns the outcome of an operation into an input,
+//! looks up the input in the transition table, and performs the listed actions.
 
 use core::mem::{replace, take};
 
@@ -175,11 +175,12 @@ impl Lease {
         if holder.change_detection == ChangeDetection::NotificationAndEarlyPoll
             && holder.valid_until.is_some_and(|end| now < end)
         {
-            // The previous holder released the lock before its lease ended, and the client noticed this only by polling. So a notification
-            // was missed.
+            // The previous holder released the lock before its lease ended, and the client noticed
+            // this only by polling. So a notification was missed.
             //
-            // If the previous holder's lease has expired (`now >= end`), the server may never have sent a notification. For a shared lock,
-            // the server does not report that a holder's lease has expired.
+            // If the previous holder's lease has expired (`now >= end`), the server may never have
+            // sent a notification. For a shared lock, the server does not report that a holder's
+            // lease has expired.
             self.watch.notification = Some(Notification::Missed);
         }
         self.attempts_to_clean_up.may_be_in_queue = false;
@@ -237,8 +238,8 @@ impl Lease {
             OpKind::RotateToken { attempt, .. } if maybe_executed => {
                 self.attempts_to_clean_up.push_holder_token_attempt(attempt);
             }
-            // The primary has replaced the old token, although the replicas have not confirmed this write. So the client no longer has to
-            // delete the old token.
+            // The primary has replaced the old token, although the replicas have not confirmed this
+            // write. So the client no longer has to delete the old token.
             OpKind::ReplaceOldToken { old, .. } if failure.is_unconfirmed_write() => {
                 self.attempts_to_clean_up.remove(old)
             }
@@ -248,7 +249,8 @@ impl Lease {
             State::Acquiring | State::ReplacingOldToken if !maybe_executed => {
                 !self.is_single_attempt()
             }
-            // The current attempt may have left its token on the server, so remember to delete that token.
+            // The current attempt may have left its token on the server, so remember to delete that
+            // token.
             State::Acquiring | State::ReplacingOldToken | State::RenewingBeforeGrant => {
                 self.remember_attempt(self.attempt) && !self.is_single_attempt()
             }
@@ -256,7 +258,8 @@ impl Lease {
         }
     }
 
-    /// Remembers an attempt whose token may be on the server. Returns `false` if the request has too many such attempts and must fail.
+    /// Remembers an attempt whose token may be on the server. Returns `false` if the request has
+    /// too many such attempts and must fail.
     fn remember_attempt(&mut self, attempt: u32) -> bool {
         let can_continue =
             !self.attempts_to_clean_up.is_full() || self.attempts_to_clean_up.contains(attempt);
@@ -279,7 +282,8 @@ impl Lease {
         let from = replace(&mut self.state, rule.next);
         for action in rule.actions {
             match *action {
-                // Fast path: a renewal consists of these two actions. `perform_action` does the same, but is not inlined.
+                // Fast path: a renewal consists of these two actions. `perform_action` does the
+                // same, but is not inlined.
                 LeaseAction::RenewLease => self.renew(),
                 LeaseAction::ReportRenewal => self.report_success_and_schedule_renewal(*action),
                 action => self.perform_action(action, from, input, now),
@@ -290,8 +294,8 @@ impl Lease {
         }
     }
 
-    /// Cancels the current operation before a change to the state `next`. Does nothing if `input` is `OperationDispatched`. A clean-up also
-    /// continues if `next` is `State::CleaningUp`.
+    /// Cancels the current operation before a change to the state `next`. Does nothing if `input`
+    /// is `OperationDispatched`. A clean-up also continues if `next` is `State::CleaningUp`.
     #[cfg_attr(not(target_os = "none"), inline(always))]
     fn cancel_current_op(&mut self, input: Input, next: State) {
         let is_clean_up = matches!(self.current_op, CurrentOp::Due(kind) | CurrentOp::Dispatched(kind) if kind == OpKind::Release);
@@ -308,7 +312,8 @@ impl Lease {
         self.current_op = CurrentOp::Idle;
     }
 
-    /// Schedules a release if one of this request's tokens may still be on the server. Otherwise, moves to `State::Done`.
+    /// Schedules a release if one of this request's tokens may still be on the server. Otherwise,
+    /// moves to `State::Done`.
     pub(super) fn schedule_cleanup_or_finish(&mut self, now: Tick) {
         if self.attempts_to_clean_up.is_empty()
             || self.all_tokens_expire_at.is_some_and(|at| at <= now)

@@ -7,17 +7,20 @@ use super::{Cause, KeyLoss, Lease, LeaseEvent, LeasePhase, Loss, State};
 use crate::error::Failure;
 use crate::time::{Tick, micros};
 
-/// The state of a granted lock. The client keeps this state until the lock has been removed from the server.
+/// The state of a granted lock. The client keeps this state until the lock has been removed from
+/// the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct HoldState {
-    /// When the client sent the last command that acquired or renewed the lock. The lock's validity is counted from this time.
+    /// When the client sent the last command that acquired or renewed the lock. The lock's validity
+    /// is counted from this time.
     pub(super) validity_start: Tick,
     /// The time at which the grant was reported. `None` if the caller never got the lock.
     pub(super) granted_at: Option<Tick>,
     /// How the key was lost: deleted or overwritten. `None` until a reply shows a loss.
     pub(super) key_loss: Option<KeyLoss>,
-    /// The latest time at which the end of the lock is reported. This is the time limit of a held lock. After a release or the loss of
-    /// the key, it is the end of the wait for the server's reply.
+    /// The latest time at which the end of the lock is reported. This is the time limit of a held
+    /// lock. After a release or the loss of the key, it is the end of the wait for the server's
+    /// reply.
     pub(super) ends_by: Option<Tick>,
 }
 
@@ -45,8 +48,8 @@ impl Lease {
         }
     }
 
-    /// Returns the time until which the client may rely on the last grant or renewal. Unlike `valid_until`, this also returns a time for a
-    /// lock that was lost or released.
+    /// Returns the time until which the client may rely on the last grant or renewal. Unlike
+    /// `valid_until`, this also returns a time for a lock that was lost or released.
     pub(super) fn validity_end(&self) -> Option<Tick> {
         let hold = self.hold()?;
         Some(hold.validity_start + self.timing().validity())
@@ -82,8 +85,9 @@ impl Lease {
         }
     }
 
-    /// Reports the lock as lost with [`Cause::TimeLimit`] at `end`, unless it ends earlier. Until then the lease is renewed as usual, so
-    /// the work still has time to stop afterwards. Does nothing if the lock is not held.
+    /// Reports the lock as lost with [`Cause::TimeLimit`] at `end`, unless it ends earlier. Until
+    /// then the lease is renewed as usual, so the work still has time to stop afterwards. Does
+    /// nothing if the lock is not held.
     pub fn set_time_limit(&mut self, end: Tick) {
         if let (LeasePhase::Granted(hold), true) = (&mut self.phase, self.state.is_held()) {
             hold.ends_by = Some(end.min(hold.ends_by.unwrap_or(Tick::MAX)));
@@ -100,8 +104,8 @@ impl Lease {
         }
     }
 
-    /// Returns the deadline for sending renewals. A renewal sent after this deadline would keep the lock valid for longer than
-    /// [`max_hold`](crate::config::LeaseConfig::max_hold).
+    /// Returns the deadline for sending renewals. A renewal sent after this deadline would keep the
+    /// lock valid for longer than [`max_hold`](crate::config::LeaseConfig::max_hold).
     fn renewals_allowed_until(&self) -> Option<Tick> {
         let max_hold_end = self.hold()?.granted_at? + self.timing().max_hold()?;
         Some(max_hold_end - self.timing().validity())
@@ -113,7 +117,8 @@ impl Lease {
             .is_some_and(|latest| now > latest)
     }
 
-    /// Extends the lock's validity after a renewal that was sent at `sent_at`. Never moves the expiry to an earlier time.
+    /// Extends the lock's validity after a renewal that was sent at `sent_at`. Never moves the
+    /// expiry to an earlier time.
     #[cfg_attr(not(target_os = "none"), inline(always))]
     pub(super) fn extend_validity(&mut self, sent_at: Tick) {
         // Never extend the validity beyond `max_hold`, even if the server keeps the key for longer.
@@ -123,18 +128,20 @@ impl Lease {
         }
     }
 
-    /// Returns how much of the [minimum hold time](crate::config::LeaseConfig::min_hold) is left at `now`. Returns `None` if no time is
-    /// left, or if the lock was never granted.
+    /// Returns how much of the [minimum hold time](crate::config::LeaseConfig::min_hold) is left at
+    /// `now`. Returns `None` if no time is left, or if the lock was never granted.
     ///
-    /// If a release finds [the holder's token](super::AttemptsToCleanUp::holder_token_attempts) in the key, the store must keep the lock
-    /// taken for the returned duration. If the release finds a token from a failed attempt, the store deletes that token at once.
+    /// If a release finds [the holder's token](super::AttemptsToCleanUp::holder_token_attempts) in
+    /// the key, the store must keep the lock taken for the returned duration. If the release finds
+    /// a token from a failed attempt, the store deletes that token at once.
     pub fn remaining_min_hold_time(&self, now: Tick) -> Option<Duration> {
         let end = self.hold()?.granted_at? + self.timing().min_hold();
         (end > now && !self.holder_token_attempts().is_empty()).then(|| end.saturating_since(now))
     }
 
-    /// Cancels a request before the caller has received the lock. Unlike [`drop_guard`](Lease::drop_guard), this method ignores the minimum
-    /// hold time, because no work was done under the lock.
+    /// Cancels a request before the caller has received the lock. Unlike
+    /// [`drop_guard`](Lease::drop_guard), this method ignores the minimum hold time, because no
+    /// work was done under the lock.
     pub fn cancel(&mut self, now: Tick) {
         self.drop_guard(now);
         if let LeasePhase::Granted(hold) = &mut self.phase {
@@ -142,12 +149,13 @@ impl Lease {
         }
     }
 
-    /// Records that the key was deleted or overwritten, so the lock no longer counts as held. Call this as soon as you know of the loss,
-    /// even if more replies to the current operation are still to come.
+    /// Records that the key was deleted or overwritten, so the lock no longer counts as held. Call
+    /// this as soon as you know of the loss, even if more replies to the current operation are
+    /// still to come.
     ///
     /// The `Lost` event is emitted when the current operation completes, but no later than
-    /// [`Timing::reply_timeout`](crate::config::Timing::reply_timeout) after this call. If the lease has already run out, this call
-    /// does nothing, because the key may simply have expired.
+    /// [`Timing::reply_timeout`](crate::config::Timing::reply_timeout) after this call. If the
+    /// lease has already run out, this call does nothing, because the key may simply have expired.
     pub fn handle_key_loss(&mut self, key_loss: KeyLoss, now: Tick) {
         let is_valid = self.validity_end().is_some_and(|end| now < end);
         match &mut self.phase {
@@ -179,14 +187,16 @@ impl Lease {
         self.last_failure = None;
         self.watch.handle_key_write(hold.validity_start);
         let interval = self.timing().renew_every();
-        // Shorten the interval by a random amount. This spreads out the renewals of locks that were acquired at the same time.
+        // Shorten the interval by a random amount. This spreads out the renewals of locks that were
+        // acquired at the same time.
         self.next_action_at = interval.map(|interval| {
             let jitter_us = self.rng.number_up_to(micros(interval) / 10);
             hold.validity_start + Duration::from_micros(micros(interval) - jitter_us)
         });
     }
 
-    /// Returns how long to wait before trying again to renew the lock, read the key or delete leftover tokens. The delay is random.
+    /// Returns how long to wait before trying again to renew the lock, read the key or delete
+    /// leftover tokens. The delay is random.
     pub(super) fn retry_delay(&mut self) -> Duration {
         let max_delay = self.timing().reply_timeout() / 2;
         max_delay / 2 + self.rng.duration_up_to(max_delay / 2) + Duration::from_micros(1)
@@ -215,11 +225,13 @@ impl Lease {
         if hold.key_loss.is_none() {
             stop_by = hold.validity_start + self.timing().validity();
             self.remember_confirmed_token();
-            // If `last_failure` is `None`, it means that the client knows who holds the lock. That is no longer true, so set a failure.
+            // If `last_failure` is `None`, it means that the client knows who holds the lock. That
+            // is no longer true, so set a failure.
             self.last_failure.get_or_insert(Failure::NoReply);
         } else if !self.needs_check_after_reconnect() {
-            // The key no longer contains our token, so there is nothing to delete. Even if a delayed renewal still reaches the server,
-            // the server refuses it, so the token cannot come back.
+            // The key no longer contains our token, so there is nothing to delete. Even if a
+            // delayed renewal still reaches the server, the server refuses it, so the token cannot
+            // come back.
             self.attempts_to_clean_up.remove_holder_token_attempts();
         }
         self.end_with_event(LeaseEvent::Lost(Loss { cause, stop_by }));

@@ -1,5 +1,6 @@
-//! Token rotation: every renewal writes a new token. If a virtual machine is cloned while it holds a lock, both copies believe that they
-//! are the holder. With token rotation, only the first copy to renew keeps the lock.
+//! Token rotation: every renewal writes a new token. If a virtual machine is cloned while it holds
+//! a lock, both copies believe that they are the holder. With token rotation, only the first copy
+//! to renew keeps the lock.
 
 use core::mem::replace;
 
@@ -11,21 +12,24 @@ use crate::time::Tick;
 pub(super) enum TokenRotation {
     Off,
     On,
-    /// The server is out of memory and cannot store a new token. The next renewal keeps the current token. Later renewals write new tokens
-    /// again.
+    /// The server is out of memory and cannot store a new token. The next renewal keeps the current
+    /// token. Later renewals write new tokens again.
     Paused,
-    /// The key has a new token that the replicas have not confirmed. The holder keeps this token until the replicas confirm a renewal.
+    /// The key has a new token that the replicas have not confirmed. The holder keeps this token
+    /// until the replicas confirm a renewal.
     AwaitingReplicas,
 }
 
 impl Lease {
     /// If `rotate_token` is `true`, every renewal writes a new token.
     ///
-    /// If a virtual machine is cloned while it holds a lock, both copies believe that they are the holder. With token rotation, the first
-    /// copy to renew the lease writes a new token, so the other copy loses the lock.
+    /// If a virtual machine is cloned while it holds a lock, both copies believe that they are the
+    /// holder. With token rotation, the first copy to renew the lease writes a new token, so the
+    /// other copy loses the lock.
     ///
-    /// Use fresh random bytes for every [renewal that writes a new token](OpKind::RotateToken). Otherwise a cloned virtual machine would
-    /// write the same tokens as the original, and both would keep the lock.
+    /// Use fresh random bytes for every [renewal that writes a new token](OpKind::RotateToken).
+    /// Otherwise a cloned virtual machine would write the same tokens as the original, and both
+    /// would keep the lock.
     pub fn with_token_rotation(mut self, rotate_token: bool) -> Lease {
         if rotate_token {
             self.rotation = TokenRotation::On;
@@ -33,8 +37,9 @@ impl Lease {
         self
     }
 
-    /// Pass `true` if [replicas](crate::replicas) have to confirm every write. This matters when each renewal writes a new token,
-    /// because a failover can bring back the previous token. With `true`, the holder still recognizes that token as its own.
+    /// Pass `true` if [replicas](crate::replicas) have to confirm every write. This matters when
+    /// each renewal writes a new token, because a failover can bring back the previous token. With
+    /// `true`, the holder still recognizes that token as its own.
     pub fn with_replicas(mut self, has_replicas: bool) -> Lease {
         self.settings.has_replicas = has_replicas;
         self
@@ -73,8 +78,8 @@ impl Lease {
         matches!(self.current_op, CurrentOp::Due(OpKind::RotateToken { .. }))
     }
 
-    /// If a token rotation is due, replaces it with a renewal that keeps the current token. Call this if no random bytes are available for
-    /// a new token.
+    /// If a token rotation is due, replaces it with a renewal that keeps the current token. Call
+    /// this if no random bytes are available for a new token.
     pub fn renew_with_same_token(&mut self) {
         if self.is_token_rotation_due() {
             let attempt = self.confirmed_attempt;
@@ -82,13 +87,15 @@ impl Lease {
         }
     }
 
-    /// Returns whether this holder wrote the token that is in the key. `seen_attempt` is the attempt number in that token. Call this when
-    /// an unexpected token has caused the server to refuse an operation.
+    /// Returns whether this holder wrote the token that is in the key. `seen_attempt` is the
+    /// attempt number in that token. Call this when an unexpected token has caused the server to
+    /// refuse an operation.
     ///
     /// There are two ways in which the key can get a newer token than the holder expects:
     ///
     /// - An earlier renewal wrote a new token, but the reply to that renewal was lost.
-    /// - A proxy sent the current renewal twice. The first copy wrote the new token, so the server refused the second copy.
+    /// - A proxy sent the current renewal twice. The first copy wrote the new token, so the server
+    ///   refused the second copy.
     pub(crate) fn was_written_by_this_holder(&self, kind: OpKind, seen_attempt: u32) -> bool {
         let is_written_by_this_rotation =
             matches!(kind, OpKind::RotateToken { attempt, .. } if attempt == seen_attempt);
@@ -96,20 +103,22 @@ impl Lease {
         self.state.is_held() && (is_written_by_this_rotation || is_unanswered_rotation)
     }
 
-    /// Makes the token of `seen_attempt` the holder's current token. The holder wrote it earlier, but did not know that the write had
-    /// succeeded.
+    /// Makes the token of `seen_attempt` the holder's current token. The holder wrote it earlier,
+    /// but did not know that the write had succeeded.
     pub(super) fn set_current_token(&mut self, now: Tick, seen_attempt: u32) {
         let previous_attempt = replace(&mut self.confirmed_attempt, seen_attempt);
         self.attempts_to_clean_up.remove(seen_attempt);
         let is_rotating = matches!(self.rotation, TokenRotation::On | TokenRotation::Paused);
         if self.settings.has_replicas && is_rotating {
-            // The replicas may not have the new token yet, so a failover can bring back the previous one.
+            // The replicas may not have the new token yet, so a failover can bring back the
+            // previous one.
             self.attempts_to_clean_up
                 .push_holder_token_attempt(previous_attempt);
             self.rotation = TokenRotation::AwaitingReplicas;
         }
         if self.state == State::Checking {
-            // If the store does not return the token, `seen_attempt` is only a guess. Read the key again to check it.
+            // If the store does not return the token, `seen_attempt` is only a guess. Read the key
+            // again to check it.
             self.watch.schedule_read(now);
         }
     }
@@ -152,8 +161,8 @@ impl Lease {
         let attempts = &mut self.attempts_to_clean_up;
         match (kind, self.rotation) {
             (OpKind::ReplaceOldToken { old, .. }, _) => attempts.remove(old),
-            // Stop tracking earlier token rotations that got no reply. They can no longer succeed, because the key no longer contains the
-            // token that they expect.
+            // Stop tracking earlier token rotations that got no reply. They can no longer succeed,
+            // because the key no longer contains the token that they expect.
             (OpKind::RotateToken { .. }, _) => attempts.remove_holder_token_attempts(),
             (OpKind::Renew { .. }, TokenRotation::Paused) => self.rotation = TokenRotation::On,
             (OpKind::Renew { .. }, TokenRotation::AwaitingReplicas) => {
@@ -161,7 +170,8 @@ impl Lease {
                 attempts.remove_holder_token_attempts();
             }
             (OpKind::Renew { .. }, TokenRotation::On) if attempts.is_full() => {
-                // Make room, or no renewal would write a new token again. The oldest unanswered command is the least likely to arrive late.
+                // Make room, or no renewal would write a new token again. The oldest unanswered
+                // command is the least likely to arrive late.
                 let oldest = attempts.as_slice().iter().copied().min();
                 attempts.remove(oldest.unwrap_or_default());
             }

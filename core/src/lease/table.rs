@@ -19,39 +19,44 @@ pub enum State {
     Acquiring,
     /// The lock is taken, or the last attempt failed. The request waits before its next attempt.
     Backoff,
-    /// An earlier attempt by this request acquired the lock, but the reply was lost. To claim the lock, the client is replacing that
-    /// attempt's token with a new one.
+    /// An earlier attempt by this request acquired the lock, but the reply was lost. To claim the
+    /// lock, the client is replacing that attempt's token with a new one.
     ReplacingOldToken,
-    /// The lock was granted, but the reply came so late that too little of the lease is left. The lease is renewed once before the caller
-    /// gets the lock.
+    /// The lock was granted, but the reply came so late that too little of the lease is left. The
+    /// lease is renewed once before the caller gets the lock.
     RenewingBeforeGrant,
     /// The lock is held, and no operation is due or under way.
     Held,
     /// The lock is held, and a renewal is due or was sent.
     Renewing,
-    /// The lock is held, but its key may have changed. The client is about to read the key, or is waiting for the reply to that read.
+    /// The lock is held, but its key may have changed. The client is about to read the key, or is
+    /// waiting for the reply to that read.
     Checking,
     /// The holder has released the lock and waits for the reply.
     Releasing,
-    /// The lock is lost, and the holder has been notified. Nothing is sent until the guard is dropped.
+    /// The lock is lost, and the holder has been notified. Nothing is sent until the guard is
+    /// dropped.
     Lost,
-    /// The caller no longer waits for the lock or holds it. The client is deleting any token that this request may have left on the server.
+    /// The caller no longer waits for the lock or holds it. The client is deleting any token that
+    /// this request may have left on the server.
     CleaningUp,
     /// The final state. There is nothing left to send, so the `Lease` can be dropped.
     Done,
 }
 
 impl State {
-    /// Returns whether this is one of the states of a held lock. This method does not check whether the lock has expired.
+    /// Returns whether this is one of the states of a held lock. This method does not check whether
+    /// the lock has expired.
     pub const fn is_held(self) -> bool {
         matches!(self, State::Held | State::Renewing | State::Checking)
     }
 }
 
-/// An input to the state machine of a lock request. The current state and the input together determine the next state.
+/// An input to the state machine of a lock request. The current state and the input together
+/// determine the next state.
 ///
-/// A refusal or failure is *final* if the request is limited to one attempt, or if a retry would not help. `FinalRefusal` and
-/// `FinalFailure` end the request.
+/// A refusal or failure is *final* if the request is limited to one attempt, or if a retry would
+/// not help. `FinalRefusal` and `FinalFailure` end the request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum Input {
@@ -63,14 +68,17 @@ pub enum Input {
     OperationDispatched,
     /// The lock was granted, or its lease was renewed.
     Granted,
-    /// The lock was granted, but the reply was slow: less than half of the validity period is left. The client renews the lock once before
-    /// returning it to the caller. If less than a quarter is left after that renewal, the request fails.
+    /// The lock was granted, but the reply was slow: less than half of the validity period is left.
+    /// The client renews the lock once before returning it to the caller. If less than a quarter is
+    /// left after that renewal, the request fails.
     GrantedLate,
-    /// The store refused the operation, because the key is missing or contains another client's token.
+    /// The store refused the operation, because the key is missing or contains another client's
+    /// token.
     Refused,
     /// The store refused to grant the lock. The request is limited to one attempt, so it ends.
     FinalRefusal,
-    /// The key contains a token that this request has written. It does not matter whether the store confirmed that write.
+    /// The key contains a token that this request has written. It does not matter whether the store
+    /// confirmed that write.
     FoundOwnToken,
     /// A release command has removed the holder's token from the server.
     TokenRemoved,
@@ -78,17 +86,19 @@ pub enum Input {
     TokenNotFound,
     /// The server returned a temporary error.
     Failed,
-    /// The operation failed, and a retry is impossible or would not help. A request that is still waiting for the lock fails. A held lock
-    /// stays held. If the operation was meant to delete a token, the client still tries again later.
+    /// The operation failed, and a retry is impossible or would not help. A request that is still
+    /// waiting for the lock fails. A held lock stays held. If the operation was meant to delete a
+    /// token, the client still tries again later.
     FinalFailure,
     /// No byte of the operation was sent.
     Unsent,
     /// The operation may have been executed, but its reply was lost.
     ReplyLost,
-    /// The key may have changed. If the request holds the lock, it checks that its token is still in the key. If the request is waiting, it
-    /// tries to acquire the lock.
+    /// The key may have changed. If the request holds the lock, it checks that its token is still
+    /// in the key. If the request is waiting, it tries to acquire the lock.
     KeyChanged,
-    /// It is time for a retry. The request retries either acquiring the lock, or deleting the tokens that it may have left on the server.
+    /// It is time for a retry. The request retries either acquiring the lock, or deleting the
+    /// tokens that it may have left on the server.
     RetryDue,
     /// The next renewal is due.
     RenewalDue,
@@ -121,7 +131,8 @@ pub enum LeaseAction {
     MakeAttempt,
     /// Replaces the token of an earlier attempt of this request with a new token.
     ReplaceOldToken,
-    /// Renews the lease before the caller gets the lock, because the store's reply came so late that too little of the lease is left.
+    /// Renews the lease before the caller gets the lock, because the store's reply came so late
+    /// that too little of the lease is left.
     RenewBeforeGrant,
     /// Reports that the lock was acquired.
     ReportAcquisition,
@@ -282,7 +293,8 @@ const fn build_table() -> [[Option<&'static Rule>; INPUT_COUNT]; STATE_COUNT] {
     table
 }
 
-/// Counts how often each transition was made. Tests use this to check that they cover all transitions.
+/// Counts how often each transition was made. Tests use this to check that they cover all
+/// transitions.
 #[cfg(any(test, feature = "_cells"))]
 pub mod transitions {
     use core::sync::atomic::{AtomicU64, Ordering};

@@ -1,32 +1,38 @@
-//! The types that the `Lease` state machine uses to communicate with its driver: store operations, their outcomes, and events.
+//! The types that the `Lease` state machine uses to communicate with its driver: store operations,
+//! their outcomes, and events.
 
 use core::time::Duration;
 
 use crate::error::Failure;
 use crate::time::Tick;
 
-/// The sequence number of an operation. The `Lease` state machine accepts only the outcome of its newest operation, and ignores all others.
+/// The sequence number of an operation. The `Lease` state machine accepts only the outcome of its
+/// newest operation, and ignores all others.
 pub type Seq = u32;
 
 /// An operation that the driver has to execute on the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseOp {
-    /// The number of the operation. Pass it to [`handle_outcome`](super::Lease::handle_outcome) together with the outcome.
+    /// The number of the operation. Pass it to [`handle_outcome`](super::Lease::handle_outcome)
+    /// together with the outcome.
     pub seq: Seq,
     /// What the driver has to do.
     pub kind: OpKind,
 }
 
-/// The kind of an operation. A request can make several attempts to acquire its lock. Each attempt has a number and its own token.
+/// The kind of an operation. A request can make several attempts to acquire its lock. Each attempt
+/// has a number and its own token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpKind {
-    /// If the key does not exist, writes the token of `attempt`. The key expires when the lease ends.
+    /// If the key does not exist, writes the token of `attempt`. The key expires when the lease
+    /// ends.
     Acquire {
         /// The number of this attempt. It determines which token the store writes.
         attempt: u32,
     },
-    /// Replaces the token of an earlier attempt (`old`) with a new token, and restarts the lease. The client sends this operation if the
-    /// earlier attempt acquired the lock, but the reply was lost.
+    /// Replaces the token of an earlier attempt (`old`) with a new token, and restarts the lease.
+    /// The client sends this operation if the earlier attempt acquired the lock, but the reply was
+    /// lost.
     ReplaceOldToken {
         /// The attempt number of the new token.
         attempt: u32,
@@ -51,8 +57,9 @@ pub enum OpKind {
         /// The attempt that wrote the holder's token.
         attempt: u32,
     },
-    /// Deletes the key if it contains a token that this request has written. The store compares the key's value with each possible token,
-    /// in the order given by [`attempts_to_clean_up`](super::Lease::attempts_to_clean_up).
+    /// Deletes the key if it contains a token that this request has written. The store compares the
+    /// key's value with each possible token, in the order given by
+    /// [`attempts_to_clean_up`](super::Lease::attempts_to_clean_up).
     Release,
 }
 
@@ -81,14 +88,16 @@ pub enum Outcome {
         /// The time at which the first byte of the command was sent. Read the clock before sending.
         sent_at: Tick,
     },
-    /// The operation was refused, because the key is taken or contains a different token than the operation expected.
+    /// The operation was refused, because the key is taken or contains a different token than the
+    /// operation expected.
     Refused {
-        /// If the token belongs to this request, the number of the attempt that wrote it. Otherwise, `None`.
+        /// If the token belongs to this request, the number of the attempt that wrote it.
+        /// Otherwise, `None`.
         own_attempt: Option<u32>,
         /// The time until the lease of the holder expires, if this is known.
         remaining: Option<Duration>,
-        /// Whether the store will send a notification when the key changes. When the notification arrives, call
-        /// [`handle_key_changed`](super::Lease::handle_key_changed).
+        /// Whether the store will send a notification when the key changes. When the notification
+        /// arrives, call [`handle_key_changed`](super::Lease::handle_key_changed).
         will_notify: bool,
     },
     /// The key was read, and it still contains the holder's token.
@@ -97,20 +106,24 @@ pub enum Outcome {
     Gone,
     /// The store has executed [`OpKind::Release`].
     Released {
-        /// Whether this request still held the lock at the time of the release. `true` if the key contained one of the holder's tokens.
-        /// [`AttemptsToCleanUp::holder_token_attempts`](super::AttemptsToCleanUp::holder_token_attempts) identifies these tokens.
+        /// Whether this request still held the lock at the time of the release. `true` if the key
+        /// contained one of the holder's tokens.
+        /// [`AttemptsToCleanUp::holder_token_attempts`](super::AttemptsToCleanUp::holder_token_attempts)
+        /// identifies these tokens.
         was_held: bool,
     },
     /// The store returned an error.
     Failed {
         /// The error.
         failure: Failure,
-        /// Whether the operation may have been executed despite the error, for example by a script that failed halfway.
+        /// Whether the operation may have been executed despite the error, for example by a script
+        /// that failed halfway.
         maybe_executed: bool,
     },
     /// The store has not replied, and no reply will arrive.
     Unanswered {
-        /// Whether the store may have executed the operation. `true` if any part of the command was sent.
+        /// Whether the store may have executed the operation. `true` if any part of the command was
+        /// sent.
         maybe_executed: bool,
         /// The reason.
         failure: Failure,
@@ -118,7 +131,8 @@ pub enum Outcome {
 }
 
 impl Outcome {
-    /// Returns whether an operation of this kind can have this outcome. The lease ignores an impossible outcome.
+    /// Returns whether an operation of this kind can have this outcome. The lease ignores an
+    /// impossible outcome.
     pub(super) fn is_possible_for(&self, kind: OpKind) -> bool {
         match self {
             Outcome::Granted { .. } => !matches!(kind, OpKind::Release | OpKind::Read { .. }),
@@ -132,13 +146,15 @@ impl Outcome {
 
 /// An event that the `Lease` state machine reports to the caller that requested the lock.
 ///
-/// A request ends with exactly one of `Acquired`, `HeldByOther`, `TimedOut` and `Failed`. An acquired lock ends with exactly one of `Lost`,
-/// `Released` and `Abandoned`. Once the future or the guard has been dropped, no more events are reported.
+/// A request ends with exactly one of `Acquired`, `HeldByOther`, `TimedOut` and `Failed`. An
+/// acquired lock ends with exactly one of `Lost`, `Released` and `Abandoned`. Once the future or
+/// the guard has been dropped, no more events are reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseEvent {
     /// The lock was acquired.
     Acquired {
-        /// The end of the lock's validity. Without a renewal, the lock is reported as lost earlier, at the start of the stop window.
+        /// The end of the lock's validity. Without a renewal, the lock is reported as lost earlier,
+        /// at the start of the stop window.
         valid_until: Tick,
     },
     /// Another client holds the lock.
@@ -152,21 +168,26 @@ pub enum LeaseEvent {
     Failed(Failure),
     /// The lease was renewed.
     Renewed {
-        /// The end of the lock's validity. Without a renewal, the lock is reported as lost earlier, at the start of the stop window.
+        /// The end of the lock's validity. Without a renewal, the lock is reported as lost earlier,
+        /// at the start of the stop window.
         valid_until: Tick,
     },
-    /// A renewal failed, but the lock is still held. The client retries until a renewal succeeds or the lock is lost.
+    /// A renewal failed, but the lock is still held. The client retries until a renewal succeeds or
+    /// the lock is lost.
     RenewalFailed(Failure),
-    /// The lock is no longer held, because its key was deleted or has another token. The event `Lost` follows and reports the cause.
+    /// The lock is no longer held, because its key was deleted or has another token. The event
+    /// `Lost` follows and reports the cause.
     NoLongerHeld,
     /// The lock was lost.
     Lost(Loss),
     /// The holder has released the lock.
     Released {
-        /// Whether the server has confirmed the release. If not, the client keeps trying until the key has expired.
+        /// Whether the server has confirmed the release. If not, the client keeps trying until the
+        /// key has expired.
         confirmed: bool,
     },
-    /// The holder has stopped renewing the lease. The server keeps the lock until the lease expires.
+    /// The holder has stopped renewing the lease. The server keeps the lock until the lease
+    /// expires.
     Abandoned,
 }
 
@@ -175,8 +196,8 @@ pub enum LeaseEvent {
 pub struct Loss {
     /// Why the lock was lost.
     pub cause: Cause,
-    /// The time by which the work under the lock must have stopped. Until then, no other client can acquire the lock, unless somebody
-    /// deletes the lock's key.
+    /// The time by which the work under the lock must have stopped. Until then, no other client can
+    /// acquire the lock, unless somebody deletes the lock's key.
     pub stop_by: Tick,
 }
 
@@ -195,16 +216,18 @@ pub enum KeyLoss {
 pub enum Cause {
     /// No renewal was confirmed in time.
     Expired {
-        /// How late this process noticed the loss. A long delay usually means that the process was paused.
+        /// How late this process noticed the loss. A long delay usually means that the process was
+        /// paused.
         late_by: Duration,
     },
-    /// The lease can no longer be renewed, because it must end within [`max_hold`](crate::config::LeaseConfig::max_hold). This is reported
-    /// before `max_hold` has passed, so that the work has time to stop.
+    /// The lease can no longer be renewed, because it must end within
+    /// [`max_hold`](crate::config::LeaseConfig::max_hold). This is reported before `max_hold` has
+    /// passed, so that the work has time to stop.
     MaxHold,
     /// Another client has the lock.
     Replaced,
-    /// The key was deleted, evicted or flushed. The server does not report which of these has happened. For a session lock: its session has
-    /// ended.
+    /// The key was deleted, evicted or flushed. The server does not report which of these has
+    /// happened. For a session lock: its session has ended.
     Gone,
     /// Somebody has released the lock by force.
     Forced,

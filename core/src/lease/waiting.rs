@@ -7,7 +7,8 @@ use crate::config::Wait;
 use crate::error::{Failure, ServerError};
 use crate::time::{Tick, micros};
 
-/// The longest delay before the second attempt. This limit doubles with each attempt, up to `MAX_BACKOFF`. The actual delay is random.
+/// The longest delay before the second attempt. This limit doubles with each attempt, up to
+/// `MAX_BACKOFF`. The actual delay is random.
 const INITIAL_BACKOFF_LIMIT: Duration = Duration::from_millis(20);
 /// The longest delay between two attempts of a waiter that gets no notifications.
 pub(super) const MAX_BACKOFF: Duration = Duration::from_millis(400);
@@ -17,12 +18,15 @@ pub(super) const MIN_BACKOFF: Duration = Duration::from_millis(2);
 ///
 /// A request has only a few such attempts, and a proxy whose server is down fails each one at once.
 const UPSTREAM_BACKOFF: Duration = Duration::from_millis(250);
-/// The last attempt is scheduled at least this long before the wait ends, so that its reply can arrive in time.
+/// The last attempt is scheduled at least this long before the wait ends, so that its reply can
+/// arrive in time.
 const MIN_TIME_FOR_LAST_ATTEMPT: Duration = Duration::from_millis(5);
-/// When this process releases a lock, its next waiter expects a reply from the server within this time.
+/// When this process releases a lock, its next waiter expects a reply from the server within this
+/// time.
 ///
-/// A waiter can reach its deadline before the server replies. If the deadline is at most this long after the release, the waiter reports
-/// `TimedOut`, as if the lock were still taken. If the deadline is later, the waiter reports `Failure::NoReply`.
+/// A waiter can reach its deadline before the server replies. If the deadline is at most this long
+/// after the release, the waiter reports `TimedOut`, as if the lock were still taken. If the
+/// deadline is later, the waiter reports `Failure::NoReply`.
 const REPLY_TIMEOUT_AFTER_LOCAL_RELEASE: Duration = Duration::from_millis(100);
 
 /// The time limit of a request that has not acquired the lock.
@@ -30,8 +34,9 @@ const REPLY_TIMEOUT_AFTER_LOCAL_RELEASE: Duration = Duration::from_millis(100);
 enum TimeLimit {
     /// The request makes only one attempt. The value is the deadline for the reply.
     SingleAttempt(Tick),
-    /// The request waits until `end`. Its last attempt is due shortly before `end`, so that the reply can arrive in time. That attempt is
-    /// never due before `midpoint`, the middle of the wait.
+    /// The request waits until `end`. Its last attempt is due shortly before `end`, so that the
+    /// reply can arrive in time. That attempt is never due before `midpoint`, the middle of the
+    /// wait.
     Wait { midpoint: Tick, end: Tick },
     /// The request has no time limit.
     NoLimit,
@@ -42,12 +47,13 @@ enum TimeLimit {
 pub(super) struct Waiting {
     time_limit: TimeLimit,
     pub(super) holder: KnownHolder,
-    /// The last time at which this process held the lock. `None` if the process never held the lock, or has seen another holder since.
+    /// The last time at which this process held the lock. `None` if the process never held the
+    /// lock, or has seen another holder since.
     pub(super) last_held_at: Option<Tick>,
     /// The round-trip time of the last command, in microseconds, at most `u32::MAX`.
     round_trip_us: u32,
-    /// The number of failed attempts. `None` if the request is about to time out. In that case, the request schedules no more attempts, but
-    /// it still tries again if the key changes.
+    /// The number of failed attempts. `None` if the request is about to time out. In that case, the
+    /// request schedules no more attempts, but it still tries again if the key changes.
     failed_attempts: Option<u8>,
 }
 
@@ -62,13 +68,15 @@ pub(super) struct KnownHolder {
 /// How a request learns that the key has changed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum ChangeDetection {
-    /// The store sends no notification. The request notices a change of the key only when it next tries to acquire the lock.
+    /// The store sends no notification. The request notices a change of the key only when it next
+    /// tries to acquire the lock.
     #[default]
     Polling,
     /// The store sends a notification.
     Notification,
-    /// The request expects a notification, but will also try again long before the holder's lease ends. If that attempt finds the lock
-    /// free and no notification has arrived, the client knows that it has missed a notification.
+    /// The request expects a notification, but will also try again long before the holder's lease
+    /// ends. If that attempt finds the lock free and no notification has arrived, the client knows
+    /// that it has missed a notification.
     NotificationAndEarlyPoll,
 }
 
@@ -101,8 +109,8 @@ impl Waiting {
         }
     }
 
-    /// Returns the time for the last attempt: just early enough for the reply to arrive before the wait ends. Returns `Tick::MAX` if the
-    /// wait has no limit.
+    /// Returns the time for the last attempt: just early enough for the reply to arrive before the
+    /// wait ends. Returns `Tick::MAX` if the wait has no limit.
     fn last_attempt_at(&self) -> Tick {
         match self.time_limit {
             TimeLimit::SingleAttempt(_) | TimeLimit::NoLimit => Tick::MAX,
@@ -159,11 +167,13 @@ impl Lease {
         }
     }
 
-    /// Tells this request what another request in the same process has learned about the lock. This matters when the wait runs out. If
-    /// this request knows by then that the lock is taken, it reports a timeout. Otherwise, it reports an error.
+    /// Tells this request what another request in the same process has learned about the lock. This
+    /// matters when the wait runs out. If this request knows by then that the lock is taken, it
+    /// reports a timeout. Otherwise, it reports an error.
     ///
-    /// `failure` is the last failure of the other request, or `None` if that request knows who holds the lock. `released_at` is the time at
-    /// which the other request released the lock, or `None` if it was not the holder.
+    /// `failure` is the last failure of the other request, or `None` if that request knows who
+    /// holds the lock. `released_at` is the time at which the other request released the lock, or
+    /// `None` if it was not the holder.
     pub fn inherit_last_known_status(
         &mut self,
         failure: Option<Failure>,
@@ -175,14 +185,16 @@ impl Lease {
         }
     }
 
-    /// Records the round-trip time of the last command. The longer the round trip, the earlier the request makes its last attempt.
+    /// Records the round-trip time of the last command. The longer the round trip, the earlier the
+    /// request makes its last attempt.
     pub fn record_round_trip_time(&mut self, trip: Duration) {
         if let LeasePhase::Waiting(wait) = &mut self.phase {
             wait.round_trip_us = u32::try_from(micros(trip)).unwrap_or(u32::MAX);
         }
     }
 
-    /// Discards what the last reply said about the lock's holder. Call this when the key may have changed since that reply.
+    /// Discards what the last reply said about the lock's holder. Call this when the key may have
+    /// changed since that reply.
     pub(super) fn forget_holder(&mut self) {
         if let LeasePhase::Waiting(wait) = &mut self.phase {
             wait.holder = KnownHolder::default();
@@ -267,14 +279,16 @@ impl Lease {
         }
     }
 
-    /// Ends the wait. Reports a timeout if the lock is known to be taken. Otherwise, reports the last error.
+    /// Ends the wait. Reports a timeout if the lock is known to be taken. Otherwise, reports the
+    /// last error.
     pub(super) fn end_wait_at_deadline(&mut self, now: Tick) {
         let last_held_at = self.waiting().and_then(|wait| wait.last_held_at);
         let is_reply_overdue =
             last_held_at.is_some_and(|at| now > at + REPLY_TIMEOUT_AFTER_LOCAL_RELEASE);
         if is_reply_overdue && self.attempts_to_clean_up.contains(self.attempt) {
-            // This process was the last known holder of the lock, and the current attempt has received no reply. The client does not know
-            // whether the lock is taken, so report an error instead of a timeout.
+            // This process was the last known holder of the lock, and the current attempt has
+            // received no reply. The client does not know whether the lock is taken, so report an
+            // error instead of a timeout.
             self.last_failure.get_or_insert(Failure::NoReply);
         }
         match self.last_failure {

@@ -1,5 +1,5 @@
-//! Notifications: the store tells the client that a key has probably changed. A holder then reads the key to check that it still holds the
-//! lock, and a waiter tries to acquire the lock.
+//! Notifications: the store tells the client that a key has probably changed. A holder then reads
+//! the key to check that it still holds the lock, and a waiter tries to acquire the lock.
 
 use core::mem::replace;
 use core::time::Duration;
@@ -10,8 +10,9 @@ use super::{Lease, State};
 use crate::error::Failure;
 use crate::time::Tick;
 
-/// The delay between a grant or renewal and the first read of the key. Reading a key subscribes the client to notifications about it. Most
-/// locks are released within this delay, and so never need the read.
+/// The delay between a grant or renewal and the first read of the key. Reading a key subscribes the
+/// client to notifications about it. Most locks are released within this delay, and so never need
+/// the read.
 const FIRST_READ_DELAY: Duration = Duration::from_millis(100);
 
 /// The last notification about the key, and when to read the key next.
@@ -20,18 +21,22 @@ pub(super) struct KeyWatch {
     /// The last notification. It is cleared when the next operation completes.
     pub(super) notification: Option<Notification>,
     key_read_schedule: KeyReadSchedule,
-    /// The earliest time for the next read of the key. The first notification after a grant ignores this time, and causes a read at once.
+    /// The earliest time for the next read of the key. The first notification after a grant ignores
+    /// this time, and causes a read at once.
     earliest_next_read_at: Option<Tick>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Notification {
-    /// The notification arrived before the client had subscribed to the key. This can happen when the client acquires a lock whose old key
-    /// has expired. The store then deletes the old key and reports the deletion.
+    /// The notification arrived before the client had subscribed to the key. This can happen when
+    /// the client acquires a lock whose old key has expired. The store then deletes the old key and
+    /// reports the deletion.
     Unexpected,
-    /// The client was subscribed to the key when the notification arrived. A client subscribes to a key by reading it.
+    /// The client was subscribed to the key when the notification arrived. A client subscribes to a
+    /// key by reading it.
     Expected,
-    /// The previous holder released the lock, but no notification arrived. The client noticed the release only by polling.
+    /// The previous holder released the lock, but no notification arrived. The client noticed the
+    /// release only by polling.
     Missed,
 }
 
@@ -40,11 +45,11 @@ pub(super) enum Notification {
 enum KeyReadSchedule {
     #[default]
     NotDue,
-    /// The client will read the key at `earliest_next_read_at`. It schedules such a read after the lock is granted, after a read has
-    /// failed, and when notifications arrive too fast.
+    /// The client will read the key at `earliest_next_read_at`. It schedules such a read after the
+    /// lock is granted, after a read has failed, and when notifications arrive too fast.
     Due,
-    /// The client is acquiring or renewing the lock, and must read the key afterwards. The server reports changes only for keys that the
-    /// client has read.
+    /// The client is acquiring or renewing the lock, and must read the key afterwards. The server
+    /// reports changes only for keys that the client has read.
     DueAfterWrite,
 }
 
@@ -69,7 +74,8 @@ impl KeyWatch {
         }
     }
 
-    /// Remembers that an operation has written the key. The store sends no notification about the key until the key is read again.
+    /// Remembers that an operation has written the key. The store sends no notification about the
+    /// key until the key is read again.
     pub(super) fn handle_key_write(&mut self, sent_at: Tick) {
         match self.key_read_schedule {
             KeyReadSchedule::DueAfterWrite => self.schedule_read(sent_at + FIRST_READ_DELAY),
@@ -82,14 +88,14 @@ impl KeyWatch {
 }
 
 impl Lease {
-    /// Returns whether the lock may have been lost. This is the case after a notification or a reconnect, until the client has checked the
-    /// key.
+    /// Returns whether the lock may have been lost. This is the case after a notification or a
+    /// reconnect, until the client has checked the key.
     pub fn may_be_lost(&self) -> bool {
         self.has_pending_notification() || self.needs_check_after_reconnect()
     }
 
-    /// Returns whether the client has reconnected and has not read the key since then. After a failover, the new primary may not have the
-    /// holder's token.
+    /// Returns whether the client has reconnected and has not read the key since then. After a
+    /// failover, the new primary may not have the holder's token.
     pub(super) fn needs_check_after_reconnect(&self) -> bool {
         self.holder_token_attempts().first() == Some(&self.confirmed_attempt)
     }
@@ -99,28 +105,32 @@ impl Lease {
         self.watch.notification.is_some()
     }
 
-    /// Clears the last notification. Returns `true` if that notification arrived while the client was subscribed to the key. Returns
-    /// `false` otherwise, or if there was no notification.
+    /// Clears the last notification. Returns `true` if that notification arrived while the client
+    /// was subscribed to the key. Returns `false` otherwise, or if there was no notification.
     pub fn take_notification(&mut self) -> bool {
         self.watch.notification.take() == Some(Notification::Expected)
     }
 
-    /// Returns whether the store has failed to send a notification. Each missed notification is reported only once.
+    /// Returns whether the store has failed to send a notification. Each missed notification is
+    /// reported only once.
     pub fn take_missed_notification(&mut self) -> bool {
         let is_missed = |notification: &mut Notification| *notification == Notification::Missed;
         self.watch.notification.take_if(is_missed).is_some()
     }
 
-    /// Schedules a read of the key. The read is due 100 ms after the client sent the command that acquired or renewed the lock. Reading a
-    /// key subscribes the client to notifications about changes to that key.
+    /// Schedules a read of the key. The read is due 100 ms after the client sent the command that
+    /// acquired or renewed the lock. Reading a key subscribes the client to notifications about
+    /// changes to that key.
     ///
-    /// When the store has granted or renewed the lock, call this method before [`handle_outcome`](Lease::handle_outcome). You can skip
-    /// the call if you already read the key as part of that operation.
+    /// When the store has granted or renewed the lock, call this method before
+    /// [`handle_outcome`](Lease::handle_outcome). You can skip the call if you already read the key
+    /// as part of that operation.
     pub fn schedule_first_key_read(&mut self) {
         self.watch.key_read_schedule = KeyReadSchedule::DueAfterWrite;
     }
 
-    /// Starts the read that follows a renewal now, if it is due within a quarter of its delay. Returns whether this call has started it.
+    /// Starts the read that follows a renewal now, if it is due within a quarter of its delay.
+    /// Returns whether this call has started it.
     #[cfg(feature = "alloc")]
     pub(crate) fn read_early(&mut self, now: Tick) -> bool {
         let is_due_soon = |at| at <= now + FIRST_READ_DELAY / 4;
@@ -163,8 +173,9 @@ impl Lease {
         }
     }
 
-    /// Makes a waiting request try again. Call this method when a command from the same process may have freed the lock. The request gets
-    /// no notification in that case, because the store does not notify a process of its own writes.
+    /// Makes a waiting request try again. Call this method when a command from the same process may
+    /// have freed the lock. The request gets no notification in that case, because the store does
+    /// not notify a process of its own writes.
     pub fn handle_possible_release(&mut self, now: Tick) {
         self.forget_holder();
         self.apply(Input::KeyChanged, now);
@@ -172,12 +183,14 @@ impl Lease {
 
     /// Schedules a new attempt, which subscribes the waiter to the key again.
     ///
-    /// Call this on a waiter when a holder in the same process abandons a shared lock. The holder's last renewal may still be in flight.
-    /// When that renewal writes to the key, the server stops notifying this process about the key. The client also ignores the reply to
-    /// the renewal. Without this call, nothing would wake the waiter.
+    /// Call this on a waiter when a holder in the same process abandons a shared lock. The holder's
+    /// last renewal may still be in flight. When that renewal writes to the key, the server stops
+    /// notifying this process about the key. The client also ignores the reply to the renewal.
+    /// Without this call, nothing would wake the waiter.
     ///
-    /// The waiter needs a new attempt even if it already has one in flight. The store might execute the in-flight attempt first, and the
-    /// holder's renewal second. The renewal would then cancel the waiter's subscription to the key.
+    /// The waiter needs a new attempt even if it already has one in flight. The store might execute
+    /// the in-flight attempt first, and the holder's renewal second. The renewal would then cancel
+    /// the waiter's subscription to the key.
     pub fn handle_unsubscribed(&mut self, now: Tick) {
         match self.state {
             State::Acquiring | State::ReplacingOldToken => self.watch.schedule_read(now),
@@ -186,11 +199,11 @@ impl Lease {
         }
     }
 
-    /// Tells a waiter that the key may have expired without a notification. The waiter makes another attempt to acquire the lock, unless
-    /// it knows when the holder's lease ends.
+    /// Tells a waiter that the key may have expired without a notification. The waiter makes
+    /// another attempt to acquire the lock, unless it knows when the holder's lease ends.
     ///
-    /// Call this after sending a command that may read the key, such as `SCAN`. If the key has expired, such a command deletes it, and the
-    /// server does not notify the sender.
+    /// Call this after sending a command that may read the key, such as `SCAN`. If the key has
+    /// expired, such a command deletes it, and the server does not notify the sender.
     pub fn handle_possible_key_expiry(&mut self, now: Tick) {
         let holder = self.waiting().map(|wait| wait.holder);
         if holder.is_some_and(|holder| holder.valid_until.is_none()) {
@@ -207,8 +220,9 @@ impl Lease {
         }
     }
 
-    /// Handles a new connection. If the request is waiting, it tries to acquire the lock. If it holds the lock, it renews the lease. If
-    /// renewals are disabled or would exceed `max_hold`, the holder reads the key instead of renewing.
+    /// Handles a new connection. If the request is waiting, it tries to acquire the lock. If it
+    /// holds the lock, it renews the lease. If renewals are disabled or would exceed `max_hold`,
+    /// the holder reads the key instead of renewing.
     pub fn handle_connection_up(&mut self, now: Tick) {
         self.check_expiry(now);
         if matches!(self.last_failure, Some(Failure::Connection(_))) {

@@ -18,12 +18,14 @@ pub struct LockEvent {
     pub kind: EventKind,
 }
 
-/// What has happened to a request or a lock. [`LeaseEvent`](crate::lease::LeaseEvent) explains the order of the events.
+/// What has happened to a request or a lock. [`LeaseEvent`](crate::lease::LeaseEvent) explains the
+/// order of the events.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum EventKind {
     /// The lock was acquired.
     Acquired {
-        /// The end of the lock's validity. Without a renewal, the lock is reported as lost earlier, at the start of the stop window.
+        /// The end of the lock's validity. Without a renewal, the lock is reported as lost earlier,
+        /// at the start of the stop window.
         valid_until: Tick,
         /// The fencing token, if one was requested.
         fence: Option<u64>,
@@ -36,25 +38,31 @@ pub enum EventKind {
     Failed(ErrorReport),
     /// The lease was renewed.
     Renewed {
-        /// The end of the lock's validity. Without a renewal, the lock is reported as lost earlier, at the start of the stop window.
+        /// The end of the lock's validity. Without a renewal, the lock is reported as lost earlier,
+        /// at the start of the stop window.
         valid_until: Tick,
     },
-    /// A renewal failed, but the lock is still held. The client retries until a renewal succeeds or the lock is lost.
+    /// A renewal failed, but the lock is still held. The client retries until a renewal succeeds or
+    /// the lock is lost.
     RenewalFailed(ErrorReport),
-    /// This client no longer holds the lock, because the key was deleted or contains a different token. A later `Lost` event reports
-    /// the cause. If the cause is known at once, the table reports only `Lost`.
+    /// This client no longer holds the lock, because the key was deleted or contains a different
+    /// token. A later `Lost` event reports the cause. If the cause is known at once, the table
+    /// reports only `Lost`.
     NoLongerHeld,
-    /// The lock was lost. Stop the work, and then call [`drop_guard`](super::LeaseTable::drop_guard). Until then, the lease stays in the
-    /// table, and the client does not delete the key.
+    /// The lock was lost. Stop the work, and then call
+    /// [`drop_guard`](super::LeaseTable::drop_guard). Until then, the lease stays in the table, and
+    /// the client does not delete the key.
     Lost {
         /// Why the lock was lost, and by when the work has to stop.
         lost: Loss,
-        /// The label of the client that holds the lock now, or that released it by force. `None` if the label is unknown.
+        /// The label of the client that holds the lock now, or that released it by force. `None` if
+        /// the label is unknown.
         by: Option<Box<str>>,
     },
     /// The holder has released the lock.
     Released {
-        /// Whether the server has confirmed the release. If `false`, the client retries the release until it succeeds or the key expires.
+        /// Whether the server has confirmed the release. If `false`, the client retries the release
+        /// until it succeeds or the key expires.
         confirmed: bool,
     },
     /// The holder has stopped renewing the lease. The lock stays taken until the lease expires.
@@ -65,12 +73,15 @@ pub enum EventKind {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Holder {
-    /// The label of the holder, escaped. `None` if another program wrote the token, or if this user has no permission to read the token.
+    /// The label of the holder, escaped. `None` if another program wrote the token, or if this user
+    /// has no permission to read the token.
     pub label: Option<Box<str>>,
-    /// The time until the holder's lease expires if it is not renewed. `None` if this time is not known, for example after a timeout.
+    /// The time until the holder's lease expires if it is not renewed. `None` if this time is not
+    /// known, for example after a timeout.
     pub remaining: Option<Duration>,
-    /// Whether the lock was already released, but stays taken until its [minimum hold time](crate::config::LeaseConfig::min_hold) ends. In
-    /// this case, `label` is the label of the last holder.
+    /// Whether the lock was already released, but stays taken until its
+    /// [minimum hold time](crate::config::LeaseConfig::min_hold) ends. In this case, `label` is the
+    /// label of the last holder.
     pub released_early: bool,
 }
 

@@ -1,5 +1,5 @@
-//! Finds the earliest deadline of all leases. This is a binary heap that also stores the position of each lease, so that a deadline can be
-//! changed.
+//! Finds the earliest deadline of all leases. This is a binary heap that also stores the position
+//! of each lease, so that a deadline can be changed.
 
 use alloc::vec::Vec;
 
@@ -53,7 +53,8 @@ impl DeadlineHeap {
         }
     }
 
-    /// Replaces the entry at `position` with `entry`, and moves the new entry up or down to where it belongs.
+    /// Replaces the entry at `position` with `entry`, and moves the new entry up or down to where
+    /// it belongs.
     #[cfg_attr(not(target_os = "none"), inline(always))]
     fn place(&mut self, mut position: usize, entry: HeapEntry) {
         while let Some(other) = self.neighbour_out_of_order(position, entry) {

@@ -1,5 +1,5 @@
-//! A hash table that finds a lease by its key. It grows by one bucket at a time (linear hashing), so a request never has to wait for a full
-//! rehash.
+//! A hash table that finds a lease by its key. It grows by one bucket at a time (linear hashing),
+//! so a request never has to wait for a full rehash.
 
 use alloc::vec::Vec;
 
@@ -38,8 +38,9 @@ impl KeyIndex {
         }
     }
 
-    /// Looks up `key` and returns its position in the lease table. This index stores only the hashes of keys. When a hash matches, this
-    /// method calls `has_key` with the position to check that the key matches too.
+    /// Looks up `key` and returns its position in the lease table. This index stores only the
+    /// hashes of keys. When a hash matches, this method calls `has_key` with the position to check
+    /// that the key matches too.
     pub(super) fn find(&self, key: &[u8], has_key: impl Fn(u32) -> bool) -> Option<u32> {
         if self.len == 0 {
             return None;
@@ -85,7 +86,8 @@ impl KeyIndex {
         self.entries[lease as usize] = IndexEntry { hash, next };
     }
 
-    /// Returns the link that points to `lease`: either an element of `buckets`, or the `next` field of the previous lease.
+    /// Returns the link that points to `lease`: either an element of `buckets`, or the `next` field
+    /// of the previous lease.
     fn link_pointing_to(&mut self, lease: u32) -> &mut u32 {
         let bucket = self.bucket(self.entries[lease as usize].hash);
         let mut previous = self.buckets[bucket];

@@ -8,8 +8,9 @@ use crate::lease::{Lease, State};
 use crate::time::Tick;
 
 impl LeaseTable {
-    /// Takes the next lease from the queue of operations. Its operation stays due, so the lease behaves as if its server were not ready.
-    /// The lease does not enter the queue again before [`take_op`](LeaseTable::take_op) or [`is_still_due`](LeaseTable::is_still_due).
+    /// Takes the next lease from the queue of operations. Its operation stays due, so the lease
+    /// behaves as if its server were not ready. The lease does not enter the queue again before
+    /// [`take_op`](LeaseTable::take_op) or [`is_still_due`](LeaseTable::is_still_due).
     pub(crate) fn next_lease_with_op(&mut self) -> Option<LeaseId> {
         let id = self.op_queue.pop_front()?;
         if self.lease(id).is_some_and(Lease::rotates_tokens) {
@@ -18,14 +19,16 @@ impl LeaseTable {
         Some(id)
     }
 
-    /// Returns the operation of a lease that was taken from the queue of operations, if one is still due.
+    /// Returns the operation of a lease that was taken from the queue of operations, if one is
+    /// still due.
     pub(crate) fn take_op(&mut self, now: Tick, id: LeaseId) -> Option<Op> {
         let now = self.advance_clock(now);
         self.parked_with_token_rotation.remove(&id.to_bits());
         self.take_op_at(now, id)
     }
 
-    /// Returns whether a lease that was taken from the queue of operations still has one. If not, the caller must forget the lease.
+    /// Returns whether a lease that was taken from the queue of operations still has one. If not,
+    /// the caller must forget the lease.
     pub(crate) fn is_still_due(&mut self, id: LeaseId) -> bool {
         let is_due = self.slot_mut(id).is_some_and(|slot| {
             slot.in_op_queue = slot.lease.has_op();
@@ -37,7 +40,8 @@ impl LeaseTable {
         is_due
     }
 
-    /// Like [`max_connect_time`](LeaseTable::max_connect_time), for the leases whose keys are `affected`.
+    /// Like [`max_connect_time`](LeaseTable::max_connect_time), for the leases whose keys are
+    /// `affected`.
     pub(crate) fn max_connect_time_for(
         &self,
         now: Tick,
@@ -59,7 +63,8 @@ impl LeaseTable {
             .any(|slot| slot.state != State::Done && affected(&slot.key))
     }
 
-    /// Calls `input` on every lease whose key is `affected`. After each call, updates the table to match the lease's new state.
+    /// Calls `input` on every lease whose key is `affected`. After each call, updates the table to
+    /// match the lease's new state.
     pub(crate) fn update_leases_of(
         &mut self,
         now: Tick,
@@ -75,7 +80,8 @@ impl LeaseTable {
         }
     }
 
-    /// Like [`handle_connection_failed`](LeaseTable::handle_connection_failed), for the leases whose keys are `affected`.
+    /// Like [`handle_connection_failed`](LeaseTable::handle_connection_failed), for the leases
+    /// whose keys are `affected`.
     pub(crate) fn handle_connection_failed_for(
         &mut self,
         now: Tick,

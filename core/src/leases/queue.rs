@@ -1,10 +1,11 @@
-//! The local queues. Each lock has a queue with the requests of this process. The first request in the queue holds the lock or tries to
-//! acquire it.
+//! The local queues. Each lock has a queue with the requests of this process. The first request in
+//! the queue holds the lock or tries to acquire it.
 
 use super::Slot;
 use super::index::KeyIndex;
 
-/// The position of a request in the queue that this process keeps for the lock. The queue is a ring: the last request precedes the first.
+/// The position of a request in the queue that this process keeps for the lock. The queue is a
+/// ring: the last request precedes the first.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct QueuePosition {
     pub(super) is_first: bool,
@@ -30,7 +31,8 @@ impl KeyIndex {
         self.find(key, |first| slots[first as usize].key == key)
     }
 
-    /// Adds a lease to the end of its lock's queue, which begins with `first`. If `first` is `None`, creates that queue.
+    /// Adds a lease to the end of its lock's queue, which begins with `first`. If `first` is
+    /// `None`, creates that queue.
     pub(super) fn add_to_queue(&mut self, slots: &mut [Slot], first: Option<u32>, index: u32) {
         debug_assert!(
             slots[index as usize].place.is_none(),
@@ -51,12 +53,14 @@ impl KeyIndex {
         place(slots, next).previous = index;
     }
 
-    /// Puts a lease at the front of its lock's queue, whether or not the lease was already queued. Returns the lease that was at the front.
+    /// Puts a lease at the front of its lock's queue, whether or not the lease was already queued.
+    /// Returns the lease that was at the front.
     pub(super) fn move_to_front(&mut self, slots: &mut [Slot], index: u32) -> Option<u32> {
         self.remove_from_queue(slots, index);
         let first = self.first_in_queue(slots, &slots[index as usize].key);
         self.add_to_queue(slots, first, index);
-        // The queue is a ring, so the last request becomes the first one by moving the mark `is_first`.
+        // The queue is a ring, so the last request becomes the first one by moving the mark
+        // `is_first`.
         let former_first = first?;
         place(slots, former_first).is_first = false;
         place(slots, index).is_first = true;
@@ -64,7 +68,8 @@ impl KeyIndex {
         Some(former_first)
     }
 
-    /// Removes a lease from its queue, if it is in one. If the lease was at the front, returns its successor.
+    /// Removes a lease from its queue, if it is in one. If the lease was at the front, returns its
+    /// successor.
     pub(super) fn remove_from_queue(&mut self, slots: &mut [Slot], index: u32) -> Option<u32> {
         let removed = slots[index as usize].place.take()?;
         if removed.next == index {

@@ -5,7 +5,8 @@ use crate::lease::Lease;
 
 impl LeaseTable {
     /// Returns whether a queued renewal needs random bytes for a new token. If so, call
-    /// [`provide_random_bytes`](LeaseTable::provide_random_bytes) before [`poll_op`](LeaseTable::poll_op).
+    /// [`provide_random_bytes`](LeaseTable::provide_random_bytes) before
+    /// [`poll_op`](LeaseTable::poll_op).
     #[inline]
     pub fn needs_random_bytes(&self) -> bool {
         self.leases_with_token_rotation > 0 && self.is_any_rotation_due()
@@ -22,13 +23,15 @@ impl LeaseTable {
         ids.any(|id| self.lease(id).is_some_and(Lease::is_token_rotation_due))
     }
 
-    /// Provides random bytes for the token rotations that are due. Get the bytes from the operating system just before this call, so that a
-    /// clone of this process gets different ones. If no random bytes are available, pass `None`. The renewals then keep their current
-    /// tokens.
+    /// Provides random bytes for the token rotations that are due. Get the bytes from the operating
+    /// system just before this call, so that a clone of this process gets different ones. If no
+    /// random bytes are available, pass `None`. The renewals then keep their current tokens.
     ///
-    /// If you never call `provide_random_bytes`, each new token reuses the random bytes that you passed in `LeaseRequest::secret`. Two
-    /// clones of a process (for example, from a VM snapshot) then write the same tokens. Each clone can renew or release the other's lock.
-    /// If a reply is lost, one clone can even mistake the other's token for its own. Both clones then keep the lock.
+    /// If you never call `provide_random_bytes`, each new token reuses the random bytes that you
+    /// passed in `LeaseRequest::secret`. Two clones of a process (for example, from a VM snapshot)
+    /// then write the same tokens. Each clone can renew or release the other's lock. If a reply is
+    /// lost, one clone can even mistake the other's token for its own. Both clones then keep the
+    /// lock.
     ///
     /// ```
     /// # use core::time::Duration;
@@ -68,8 +71,9 @@ impl LeaseTable {
             }
             match (random, &mut slot.extras) {
                 (Some(random), Some(extras)) => {
-                    // Each lease needs different random bytes for its new token, but `random` is the same for all leases. So XOR `random`
-                    // with this lease's own random bytes, `slot.secret`.
+                    // Each lease needs different random bytes for its new token, but `random` is
+                    // the same for all leases. So XOR `random` with this lease's own random bytes,
+                    // `slot.secret`.
                     let secret = core::array::from_fn(|index| random[index] ^ slot.secret[index]);
                     extras.next_secret = Some(secret);
                 }

@@ -12,7 +12,8 @@ use crate::error::ConnectionFault;
 const MS: Duration = Duration::from_millis(1);
 const START: Tick = Tick::from_micros(1_000_000);
 
-/// The outcome of an attempt while another client holds the lock. The store will send a notification when the key changes.
+/// The outcome of an attempt while another client holds the lock. The store will send a
+/// notification when the key changes.
 const REFUSED: Outcome = Outcome::Refused {
     own_attempt: None,
     remaining: Some(Duration::from_millis(900)),
@@ -111,7 +112,8 @@ fn renewals_that_are_due_soon_are_sent_in_one_batch() {
     grant_all(&mut leases, START);
     let due_at = |id: &LeaseId| leases.lease(*id).unwrap().deadline().at(START).unwrap();
     let first = ids.iter().map(due_at).min().unwrap();
-    // When the first renewal is due, the table also sends all renewals that are due within the next 1/64 of the renewal interval (200 ms).
+    // When the first renewal is due, the table also sends all renewals that are due within the next
+    // 1/64 of the renewal interval (200 ms).
     let due_soon_until = first + MS * 200 / 64;
     let mut expected: Vec<LeaseId> = ids
         .iter()
@@ -127,8 +129,8 @@ fn renewals_that_are_due_soon_are_sent_in_one_batch() {
     assert_eq!(grant_all(&mut leases, first), expected);
 }
 
-/// The store does not notify a process of its own changes. So when a request deletes its key, the lease table must wake the waiter in the
-/// same process.
+/// The store does not notify a process of its own changes. So when a request deletes its key, the
+/// lease table must wake the waiter in the same process.
 #[test]
 fn rule_s9_cleanup_wakes_a_waiter_in_the_same_process() {
     let mut leases = leases();
@@ -148,9 +150,9 @@ fn rule_s9_cleanup_wakes_a_waiter_in_the_same_process() {
     assert_eq!(leases.poll_op(START).map(|op| op.id), Some(waiter));
 }
 
-/// The caller abandons a shared lock while a renewal is under way. When the renewal writes the key, the server stops notifying this process
-/// of changes. Another request in this process is waiting for the same lock. `LeaseTable` must wake that request, so that it subscribes to
-/// the key again.
+/// The caller abandons a shared lock while a renewal is under way. When the renewal writes the key,
+/// the server stops notifying this process of changes. Another request in this process is waiting
+/// for the same lock. `LeaseTable` must wake that request, so that it subscribes to the key again.
 #[test]
 fn rule_s9_abandoning_a_shared_lock_wakes_a_waiter_in_the_same_process() {
     let mut leases = leases();
@@ -297,7 +299,8 @@ fn rule_s12_cleanup_does_not_end_early_if_the_clock_jumps_back() {
     let id = acquire(&mut leases, START, b"a", Wait::Forever);
     grant_all(&mut leases, START);
     leases.handle_timeout(START + MS * 500);
-    // The clock jumps back from 500 ms to 100 ms. The table must ignore the jump when it computes the expiry time of the key.
+    // The clock jumps back from 500 ms to 100 ms. The table must ignore the jump when it computes
+    // the expiry time of the key.
     leases.handle_connection_down(START + MS * 100);
     leases.release(START + MS * 500, id);
     leases.handle_timeout(START + MS * 1_450);
@@ -376,7 +379,8 @@ fn rule_s15_process_detects_at_once_that_it_was_granted_the_same_lock_twice() {
     };
     leases.handle_outcome(START, op.id, op.seq, refused_renewal);
     assert!(leases.is_held_at(single_attempt, START) && !leases.is_held_at(first, START));
-    // The local queue still works: after the new holder has released the lock, the next request gets it.
+    // The local queue still works: after the new holder has released the lock, the next request
+    // gets it.
     leases.drop_guard(START, first);
     leases.release(START, single_attempt);
     assert_eq!(grant_all(&mut leases, START), [single_attempt, queued]);
@@ -563,8 +567,8 @@ fn rule_s10_companion_whose_wait_ends_during_its_attempt_times_out() {
     assert!(matches!(end.unwrap().kind, EventKind::TimedOut(_)));
 }
 
-/// Passes a lock on for 2 s, with a round trip of 1 ms, after a rival has had it. Each request waits
-/// for `wait`. Returns the number of grants before each pause, and the number of timeouts.
+/// Passes a lock on for 2 s, with a round trip of 1 ms, after a rival has had it. Each request
+/// waits for `wait`. Returns the number of grants before each pause, and the number of timeouts.
 fn pass_on(mut leases: LeaseTable, wait: Wait) -> (Vec<u32>, usize) {
     let (mut turns, mut timeouts, mut in_flight) = (std::vec![0], 0, Vec::<Op>::new());
     acquire(&mut leases, START, b"a", wait);

@@ -1,14 +1,15 @@
 //! Keeps a process from passing a lock on among its own requests for ever (S28).
 //!
-//! The attempt of the next local waiter travels with the release, so no other process finds the lock
-//! free. After a *turn* of such hand-overs, that attempt waits for a few round trips.
+//! The attempt of the next local waiter travels with the release, so no other process finds the
+//! lock free. After a *turn* of such hand-overs, that attempt waits for a few round trips.
 
 use core::time::Duration;
 
 use super::{LeaseTable, queue};
 use crate::time::{Tick, micros};
 
-/// A rival needs one and a half round trips to hear of the release and to get its attempt to the store.
+/// A rival needs one and a half round trips to hear of the release and to get its attempt to the
+/// store.
 const ROUND_TRIPS_PER_PAUSE: u64 = 4;
 /// Timers and notifications are not more precise than this.
 const MIN_PAUSE_US: u64 = 4_000;

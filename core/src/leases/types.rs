@@ -1,4 +1,5 @@
-//! What the table receives and returns: requests for locks, their options, and operations for a store.
+//! What the table receives and returns: requests for locks, their options, and operations for a
+//! store.
 
 use alloc::string::String;
 use core::fmt;
@@ -16,7 +17,8 @@ pub struct LeaseId {
 }
 
 impl LeaseId {
-    /// Returns the index of the lease in the table. Indexes are small, and are reused after a lease has ended.
+    /// Returns the index of the lease in the table. Indexes are small, and are reused after a lease
+    /// has ended.
     pub fn index(self) -> usize {
         self.index as usize
     }
@@ -46,8 +48,8 @@ pub struct LeaseRequest<'a> {
     pub wait: Wait,
     /// The options of the lock.
     pub options: Options,
-    /// 16 random bytes for the tokens. Draw new bytes from the operating system for every request. Anybody who knows these bytes can
-    /// release the lock.
+    /// 16 random bytes for the tokens. Draw new bytes from the operating system for every request.
+    /// Anybody who knows these bytes can release the lock.
     pub secret: [u8; 16],
     /// The time of the request, as Unix time in milliseconds. It is only for display.
     pub requested_at_ms: u64,
@@ -56,24 +58,27 @@ pub struct LeaseRequest<'a> {
 /// The options of a lock. Default: none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Options {
-    /// If set, the lock is granted with a [fencing token](crate::fence) that is greater than this number.
+    /// If set, the lock is granted with a [fencing token](crate::fence) that is greater than this
+    /// number.
     pub fence_above: Option<u64>,
-    /// If set, the lock is fair: it is granted in the order of the requests. After each attempt, a waiter keeps its place in the queue for
-    /// this duration.
+    /// If set, the lock is fair: it is granted in the order of the requests. After each attempt, a
+    /// waiter keeps its place in the queue for this duration.
     pub fair_waiter_lease: Option<Duration>,
-    /// The maximum number of waiters in the queue, including the new request. If the queue is full, the request fails with
-    /// [`Failure::QueueFull`](crate::error::Failure::QueueFull).
+    /// The maximum number of waiters in the queue, including the new request. If the queue is full,
+    /// the request fails with [`Failure::QueueFull`](crate::error::Failure::QueueFull).
     ///
-    /// The limit applies to the waiters within this process. A [fair](Options::fair_waiter_lease) or shared lock also has a queue in the
-    /// store, where each process counts as one waiter. The limit applies to that queue too.
+    /// The limit applies to the waiters within this process. A [fair](Options::fair_waiter_lease)
+    /// or shared lock also has a queue in the store, where each process counts as one waiter. The
+    /// limit applies to that queue too.
     pub max_waiters: Option<u32>,
     /// If set, [replicas](crate::replicas) have to confirm every write.
     pub replicas: Option<Replicas>,
-    /// How many clients can hold the lock at the same time. A shared lock is always [fair](Options::fair_waiter_lease): requests get it in
-    /// the order in which they were made.
+    /// How many clients can hold the lock at the same time. A shared lock is always
+    /// [fair](Options::fair_waiter_lease): requests get it in the order in which they were made.
     pub sharing: Sharing,
-    /// Whether every renewal [writes a new token](crate::lease::Lease::with_token_rotation). Each new token needs random bytes, which you
-    /// pass to [`LeaseTable::provide_random_bytes`](super::LeaseTable::provide_random_bytes).
+    /// Whether every renewal [writes a new token](crate::lease::Lease::with_token_rotation). Each
+    /// new token needs random bytes, which you pass to
+    /// [`LeaseTable::provide_random_bytes`](super::LeaseTable::provide_random_bytes).
     pub rotate_token: bool,
 }
 
@@ -94,7 +99,8 @@ impl Options {
 pub struct Op {
     /// The lease that the operation belongs to.
     pub id: LeaseId,
-    /// The number of the operation. Pass it to [`handle_outcome`](super::LeaseTable::handle_outcome) together with the outcome.
+    /// The number of the operation. Pass it to
+    /// [`handle_outcome`](super::LeaseTable::handle_outcome) together with the outcome.
     pub seq: Seq,
     /// What the store has to do.
     pub kind: OpKind,
@@ -106,11 +112,14 @@ pub struct Op {
     pub shared: bool,
     /// How many replicas have to confirm the operation. Applies only to writes.
     pub replicas: Option<Replicas>,
-    /// Whether this release has to [keep the lock taken](crate::store::AfterRelease::KeepLocked) until its minimum hold time ends.
+    /// Whether this release has to [keep the lock taken](crate::store::AfterRelease::KeepLocked)
+    /// until its minimum hold time ends.
     pub keep_locked: bool,
-    /// Whether the request waits at the store if the lock is taken. Of the waiters of one process, only the first does.
+    /// Whether the request waits at the store if the lock is taken. Of the waiters of one process,
+    /// only the first does.
     pub waits: bool,
-    /// Whether the lock may have been lost. This is the case after a notification or a reconnect, until the client has checked the key.
+    /// Whether the lock may have been lost. This is the case after a notification or a reconnect,
+    /// until the client has checked the key.
     pub may_be_lost: bool,
 }
 

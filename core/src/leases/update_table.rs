@@ -1,5 +1,5 @@
-//! Updates the lease table after the state of a lock request has changed. The table tracks each request's events, next operation, place in
-//! the queue and deadline.
+//! Updates the lease table after the state of a lock request has changed. The table tracks each
+//! request's events, next operation, place in the queue and deadline.
 
 use alloc::boxed::Box;
 use core::mem::replace;
@@ -14,8 +14,8 @@ impl LeaseTable {
         self.slots[index as usize].lease.is_held_at(self.now)
     }
 
-    /// Refuses a single-attempt request without asking the store, because this process already holds the lock. `holder` is the index of the
-    /// request that holds the lock.
+    /// Refuses a single-attempt request without asking the store, because this process already
+    /// holds the lock. `holder` is the index of the request that holds the lock.
     pub(super) fn refuse_locally(&mut self, now: Tick, id: LeaseId, holder: u32) {
         let kind = EventKind::HeldByOther(self.local_holder(now, holder));
         self.events.push_back(LockEvent { id, kind });
@@ -123,7 +123,8 @@ impl LeaseTable {
         self.update_table(now, index);
     }
 
-    /// Returns the index of another lease that has changed because of the update to the local queue.
+    /// Returns the index of another lease that has changed because of the update to the local
+    /// queue.
     #[inline(never)] // Inlining would slow down renewals.
     fn forward_events_and_update_queue(&mut self, now: Tick, id: LeaseId) -> Option<u32> {
         while let Some(event) = self.slots[id.index()].lease.poll_event() {
@@ -287,11 +288,12 @@ impl LeaseTable {
         }
     }
 
-    /// Removes a lease from the local queue. If the lease was at the front, starts the next request and returns that request's index.
+    /// Removes a lease from the local queue. If the lease was at the front, starts the next request
+    /// and returns that request's index.
     fn advance_local_queue(&mut self, now: Tick, index: u32) -> Option<u32> {
         let promoted = self.queues.remove_from_queue(&mut self.slots, index)?;
-        // The next request in the queue may time out before the store replies. Copy the last known holder of the lock to that request, so
-        // that its `TimedOut` event can still name a holder.
+        // The next request in the queue may time out before the store replies. Copy the last known
+        // holder of the lock to that request, so that its `TimedOut` event can still name a holder.
         self.copy_last_holder_and_error(now, index, promoted);
         let follows_holder = self.slots[index as usize].state.is_held();
         self.start_first(now, promoted, follows_holder);

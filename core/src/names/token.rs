@@ -15,14 +15,15 @@ pub enum TokenKind {
     Unfenced = b'p',
     /// The lock is held, and its holder has a fence.
     Fenced = b'f',
-    /// The lock is fair, and the store has set it aside for the next waiter in line. That waiter has not acquired the lock yet.
+    /// The lock is fair, and the store has set it aside for the next waiter in line. That waiter
+    /// has not acquired the lock yet.
     Reserved = b'w',
     /// The lock was released, but the key stays taken until the minimum hold time ends.
     MinHoldPlaceholder = b'c',
 }
 
-/// The maximum length of a token, `tn1:KIND:TIME:LABEL.SECRET.ATTEMPT`. `TIME` has up to 20 digits, `SECRET` has 32, and `ATTEMPT` has up
-/// to 10.
+/// The maximum length of a token, `tn1:KIND:TIME:LABEL.SECRET.ATTEMPT`. `TIME` has up to 20 digits,
+/// `SECRET` has 32, and `ATTEMPT` has up to 10.
 const MAX_TOKEN_LENGTH: usize = 4 + 2 + 20 + 1 + MAX_LABEL_LENGTH + 1 + 32 + 1 + 10;
 pub(super) const TOKEN_PREFIX: &[u8] = b"tn1:";
 const SECRET_DIGITS: usize = 32;
@@ -31,13 +32,16 @@ const SECRET_DIGITS: usize = 32;
 const TIMESTAMP_OFFSET: usize = TOKEN_PREFIX.len() + 2;
 /// The maximum number of digits in a token's timestamp.
 const MAX_TIME_DIGITS: usize = 20;
-/// The maximum number of bytes that are written after a token's label: a dot, the token's random part, a dot, and the attempt number.
+/// The maximum number of bytes that are written after a token's label: a dot, the token's random
+/// part, a dot, and the attempt number.
 const MAX_LEN_AFTER_LABEL: usize = 1 + SECRET_DIGITS + 1 + decimal::BUFFER_LEN;
-/// The buffer size of a [`Token`]. The buffer has spare bytes at the end, because `decimal::write` writes eight digits at a time.
+/// The buffer size of a [`Token`]. The buffer has spare bytes at the end, because `decimal::write`
+/// writes eight digits at a time.
 const BUFFER_LEN: usize =
     TIMESTAMP_OFFSET + MAX_TIME_DIGITS + 1 + MAX_LABEL_LENGTH + MAX_LEN_AFTER_LABEL;
 
-/// The value that a client stores in the key of a lock to acquire the lock. The `Debug` output shows only the label.
+/// The value that a client stores in the key of a lock to acquire the lock. The `Debug` output
+/// shows only the label.
 #[derive(Clone)]
 pub struct Token {
     bytes: [u8; BUFFER_LEN],
@@ -55,13 +59,14 @@ impl Eq for Token {}
 impl Token {
     /// Creates the token for one attempt of a request. `secret` identifies the request.
     ///
-    /// `label` comes from [`Names::label`](super::Names::label). `requested_at_ms` is the Unix time of the request. This time is for
-    /// display only.
+    /// `label` comes from [`Names::label`](super::Names::label). `requested_at_ms` is the Unix time
+    /// of the request. This time is for display only.
     pub fn new(label: &str, requested_at_ms: u64, secret: &[u8; 16], attempt: u32) -> Token {
         Token::with_kind(TokenKind::Unfenced, label, requested_at_ms, secret, attempt)
     }
 
-    /// Returns a token of this kind. Truncates `label` to the maximum length that [`Names`](super::Names) allows.
+    /// Returns a token of this kind. Truncates `label` to the maximum length that
+    /// [`Names`](super::Names) allows.
     ///
     /// ```
     /// use tenure_core::names::{TokenKind, Token};
@@ -120,7 +125,8 @@ impl Token {
         self.len = (TIMESTAMP_OFFSET + end + 1 + SECRET_DIGITS + 1 + attempt_len) as u8;
     }
 
-    /// Parses a token from a server. Returns `None` if another program wrote the value. Such a value can be secret, so do not show it.
+    /// Parses a token from a server. Returns `None` if another program wrote the value. Such a
+    /// value can be secret, so do not show it.
     ///
     /// ```
     /// use tenure_core::names::Token;
@@ -140,7 +146,8 @@ impl Token {
         let kind = kinds.find(|kind| [*kind as u8] == letter.as_bytes())?;
         let (time, rest) = rest.split_once(':')?;
         let (rest, attempt) = rest.rsplit_once('.')?;
-        // Ignore the suffix that a waiter for a shared lock adds to its token on Redis: a space, followed by the maximum number of holders.
+        // Ignore the suffix that a waiter for a shared lock adds to its token on Redis: a space,
+        // followed by the maximum number of holders.
         let attempt = match attempt.split_once(' ') {
             Some((attempt, _)) if kind == Reserved => attempt,
             _ => attempt,
@@ -159,7 +166,8 @@ impl Token {
         })
     }
 
-    /// Returns the bytes that are written to the server. Anyone who knows these bytes can release the lock, so do not show them.
+    /// Returns the bytes that are written to the server. Anyone who knows these bytes can release
+    /// the lock, so do not show them.
     pub fn as_bytes(&self) -> &[u8] {
         &self.bytes[..usize::from(self.len)]
     }
@@ -169,8 +177,9 @@ impl Token {
         Token::label_of(self.as_bytes()).unwrap_or_default()
     }
 
-    /// Returns the label in `token`, a value that was read from a server. Returns `None` if a program other than Tenure wrote the value.
-    /// Such a value may be confidential, so do not show it.
+    /// Returns the label in `token`, a value that was read from a server. Returns `None` if a
+    /// program other than Tenure wrote the value. Such a value may be confidential, so do not show
+    /// it.
     pub fn label_of(token: &[u8]) -> Option<&str> {
         Token::parse(token).map(|parsed| parsed.label)
     }
@@ -188,8 +197,8 @@ impl fmt::Debug for Token {
 pub struct ParsedToken<'a> {
     /// The kind of the token.
     pub kind: TokenKind,
-    /// The Unix time in milliseconds at which the lock was requested. This time is for display only. `None` if the time is unknown (stored
-    /// as 0 in the token).
+    /// The Unix time in milliseconds at which the lock was requested. This time is for display
+    /// only. `None` if the time is unknown (stored as 0 in the token).
     pub requested_at_ms: Option<u64>,
     /// The label of the client that wrote the token.
     pub label: &'a str,
@@ -197,14 +206,15 @@ pub struct ParsedToken<'a> {
     pub attempt: u32,
 }
 
-/// Converts the random bytes of a token to hexadecimal digits. These bytes must stay secret. The code has no branches and no table lookups,
-/// so that its running time does not reveal them.
+/// Converts the random bytes of a token to hexadecimal digits. These bytes must stay secret. The
+/// code has no branches and no table lookups, so that its running time does not reveal them.
 #[cfg_attr(not(target_os = "none"), inline(always))]
 fn hex(secret: &[u8; 16]) -> [u8; SECRET_DIGITS] {
     let mut digits = [0; SECRET_DIGITS];
     for (pair, byte) in digits.chunks_exact_mut(2).zip(secret) {
         let byte = u16::from(*byte);
-        // Computes the two hexadecimal digits of `byte` at once. Each digit uses one byte of the result.
+        // Computes the two hexadecimal digits of `byte` at once. Each digit uses one byte of the
+        // result.
         let half_bytes = (byte >> 4 | byte << 8) & 0x0f0f;
         let letter_flags = (half_bytes + 0x0606) >> 4 & 0x0101;
         let ascii = half_bytes + 0x3030 + letter_flags * u16::from(b'a' - b'9' - 1);

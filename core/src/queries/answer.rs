@@ -17,7 +17,8 @@ pub enum Answer {
     Inspected(Option<LockInfo>),
     /// The locks that are held.
     Listed(LockList),
-    /// Information about the removed lock, without its fence and its TTL. `None` if there was nothing to remove.
+    /// Information about the removed lock, without its fence and its TTL. `None` if there was
+    /// nothing to remove.
     Removed(Option<LockInfo>),
     /// What the store reports about itself.
     StoreInfo(StoreFacts),
@@ -33,19 +34,25 @@ pub enum Answer {
 pub struct LockInfo {
     /// The label of the holder, escaped. `None` if the key belongs to another program.
     pub label: Option<Box<str>>,
-    /// When the lock was requested, as Unix time in milliseconds on the holder's clock. This time is for display only.
+    /// When the lock was requested, as Unix time in milliseconds on the holder's clock. This time
+    /// is for display only.
     pub requested_at_ms: Option<u64>,
-    /// The time until the lease expires if the holder does not renew it. `None` if the key never expires, or if the time is not known.
+    /// The time until the lease expires if the holder does not renew it. `None` if the key never
+    /// expires, or if the time is not known.
     pub remaining: Option<Duration>,
-    /// The fence of the holder. `None` if the holder has no fence, or if the store no longer knows the fence.
+    /// The fence of the holder. `None` if the holder has no fence, or if the store no longer knows
+    /// the fence.
     pub fence: Option<u64>,
     /// Whether the lock was released, but stays taken until its minimum hold time ends.
     pub released_early: bool,
-    /// For a shared lock, all holders except the one in `label`. Each entry is the holder's `label` and its `requested_at_ms`.
+    /// For a shared lock, all holders except the one in `label`. Each entry is the holder's `label`
+    /// and its `requested_at_ms`.
     pub other_holders: Vec<(Box<str>, Option<u64>)>,
-    /// The waiters in the queue, the next one first. Each entry is the waiter's `label` and its `requested_at_ms`. Empty in a list.
+    /// The waiters in the queue, the next one first. Each entry is the waiter's `label` and its
+    /// `requested_at_ms`. Empty in a list.
     pub waiters: Vec<(Box<str>, Option<u64>)>,
-    /// The lowest limit among the holders. `None` if the lock is exclusive or has no limit, and in a list.
+    /// The lowest limit among the holders. `None` if the lock is exclusive or has no limit, and in
+    /// a list.
     pub limit: Option<u32>,
     /// Anything unusual about the key.
     pub warnings: Vec<Warning>,
@@ -55,9 +62,11 @@ pub struct LockInfo {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Warning {
-    /// The key never expires. If its holder is gone, the lock stays taken until it is released by force.
+    /// The key never expires. If its holder is gone, the lock stays taken until it is released by
+    /// force.
     NeverExpires,
-    /// Another program wrote the key's value. The client does not show the value, because it may be confidential.
+    /// Another program wrote the key's value. The client does not show the value, because it may be
+    /// confidential.
     ForeignValue,
     /// The value of the key is not a string, so nobody can acquire the lock.
     NotAString,
@@ -77,19 +86,23 @@ pub struct LockList {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StoreFacts {
-    /// The facts as pairs of a name and a value, in the order in which the store reported them. Names and values are escaped.
+    /// The facts as pairs of a name and a value, in the order in which the store reported them.
+    /// Names and values are escaped.
     pub facts: Vec<(Box<str>, Box<str>)>,
     /// The clock of the store, as Unix time in microseconds.
     pub clock_us: Option<u64>,
-    /// The facts that the store refused to report, as pairs of a name and an error message. Both are escaped.
+    /// The facts that the store refused to report, as pairs of a name and an error message. Both
+    /// are escaped.
     pub refused: Vec<(Box<str>, Box<str>)>,
 }
 
-/// The maximum number of `(name, value)` pairs in `StoreFacts::facts`. Any further pairs are discarded.
+/// The maximum number of `(name, value)` pairs in `StoreFacts::facts`. Any further pairs are
+/// discarded.
 const MAX_FACTS: usize = 1_000;
 
 impl StoreFacts {
-    /// Escapes the `(name, value)` pairs that the store has reported about itself, and appends them to `self.facts`.
+    /// Escapes the `(name, value)` pairs that the store has reported about itself, and appends them
+    /// to `self.facts`.
     pub fn add_facts<'a>(&mut self, facts: impl Iterator<Item = (&'a [u8], &'a [u8])>) {
         let remaining_capacity = MAX_FACTS.saturating_sub(self.facts.len());
         let escaped = |text| escape_text(text).into();
@@ -97,8 +110,8 @@ impl StoreFacts {
         self.facts.extend(facts.take(remaining_capacity));
     }
 
-    /// Records that the store refused a request for information. `section` is the name of an `INFO` section, or `TIME`. `text` is the
-    /// store's error reply.
+    /// Records that the store refused a request for information. `section` is the name of an `INFO`
+    /// section, or `TIME`. `text` is the store's error reply.
     pub(crate) fn record_info_error(&mut self, section: &str, text: &[u8]) {
         let text = escape_text(text).into();
         self.refused.push((section.into(), text));
@@ -106,8 +119,8 @@ impl StoreFacts {
 }
 
 impl LockInfo {
-    /// Returns the information that a token contains. It is enough to pass the first 256 bytes of the token. Pass `None` if the value of
-    /// the key is not a string.
+    /// Returns the information that a token contains. It is enough to pass the first 256 bytes of
+    /// the token. Pass `None` if the value of the key is not a string.
     pub fn of(token: Option<&[u8]>) -> LockInfo {
         let mut info = LockInfo::default();
         match token.map(Token::parse) {
@@ -130,8 +143,8 @@ impl LockInfo {
         self.limit = queue.limit;
     }
 
-    /// Returns the information about a key that exists. If the key has no token, its value is not a string. The holders are listed in the
-    /// order in which they requested the lock.
+    /// Returns the information about a key that exists. If the key has no token, its value is not a
+    /// string. The holders are listed in the order in which they requested the lock.
     pub(crate) fn of_key(mut key: KeyInfo, has_session_locks: bool) -> LockInfo {
         key.tokens
             .sort_by_key(|token| Token::parse(token)?.requested_at_ms);

@@ -9,15 +9,18 @@ use crate::names::Names;
 use crate::record::QueueInfo;
 use crate::store::Bytes;
 
-/// The maximum number of keys that a query reads in one batch. The server sends up to four replies per key, and the total number of replies
-/// must fit into a `u8`.
+/// The maximum number of keys that a query reads in one batch. The server sends up to four replies
+/// per key, and the total number of replies must fit into a `u8`.
 const MAX_BATCH_SIZE: usize = 60;
-/// The preferred number of keys per page of a scan. A page of this size fits into one reply, even with the longest lock names.
+/// The preferred number of keys per page of a scan. A page of this size fits into one reply, even
+/// with the longest lock names.
 const PREFERRED_PAGE_SIZE: u64 = 64;
-/// The maximum number of keys to scan for one page. A query starts with a lower number, and doubles it after a page with few locks.
+/// The maximum number of keys to scan for one page. A query starts with a lower number, and doubles
+/// it after a page with few locks.
 const MAX_SCAN_COUNT: u64 = 4096;
 
-/// The state of a query that lists locks. The query scans one page of keys, reads these keys in batches, and then scans the next page.
+/// The state of a query that lists locks. The query scans one page of keys, reads these keys in
+/// batches, and then scans the next page.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ListProgress {
     key_prefix: Bytes,
@@ -29,7 +32,8 @@ pub(super) struct ListProgress {
     cursor: u64,
     /// The keys that were found but not read yet.
     unread_keys: VecDeque<Bytes>,
-    /// The lock names found so far, each with its details. The details are `None` if the key was not read yet, or no longer exists.
+    /// The lock names found so far, each with its details. The details are `None` if the key was
+    /// not read yet, or no longer exists.
     found_locks: BTreeMap<Vec<u8>, Option<LockInfo>>,
     /// Whether there are more locks than `limit`.
     has_more: bool,
@@ -58,8 +62,8 @@ impl ListProgress {
         }
     }
 
-    /// Starts over after the connection was lost, and returns the first step. Discards partial results, because the client may reconnect to
-    /// a different server.
+    /// Starts over after the connection was lost, and returns the first step. Discards partial
+    /// results, because the client may reconnect to a different server.
     pub(super) fn restart(&mut self) -> QueryStep {
         *self = ListProgress {
             restart_count: self.restart_count + 1,
@@ -94,7 +98,8 @@ impl ListProgress {
 
     pub(super) fn add_page(&mut self, names: &Names, cursor: u64, keys: Vec<Bytes>) {
         self.cursor = cursor;
-        // Aim for `PREFERRED_PAGE_SIZE` matches per page: scan more keys after a small page, and fewer keys after a large page.
+        // Aim for `PREFERRED_PAGE_SIZE` matches per page: scan more keys after a small page, and
+        // fewer keys after a large page.
         let key_count = keys.len() as u64;
         if key_count <= PREFERRED_PAGE_SIZE / 4 {
             self.scan_count = (self.scan_count * 2).min(MAX_SCAN_COUNT);
@@ -102,7 +107,8 @@ impl ListProgress {
             self.scan_count = (self.scan_count / 2).max(PREFERRED_PAGE_SIZE);
         }
         for key in keys {
-            // Skip keys that are not locks. Also skip duplicates, because a scan can return a key twice.
+            // Skip keys that are not locks. Also skip duplicates, because a scan can return a key
+            // twice.
             let is_new = |name: &Vec<u8>| !self.found_locks.contains_key(name);
             let Some(name) = names.name_of(&key).filter(is_new) else {
                 continue;
@@ -123,7 +129,8 @@ impl ListProgress {
         keys: &[Bytes],
         mut locks: Vec<Option<LockInfo>>,
     ) {
-        // A store may read the queue whenever a step has only one key. All entries of a list have the same facts.
+        // A store may read the queue whenever a step has only one key. All entries of a list have
+        // the same facts.
         for lock in locks.iter_mut().flatten() {
             lock.set_queue(&QueueInfo::default());
         }

@@ -6,7 +6,8 @@ use crate::config::{DEFAULT_MAX_POLL_INTERVAL, DEFAULT_REPLY_TIMEOUT};
 use crate::connection::ConnectionConfig;
 use crate::names::Names;
 
-/// The maximum length of a message from the server. This is enough for one page of a key scan, even with the longest lock names.
+/// The maximum length of a message from the server. This is enough for one page of a key scan, even
+/// with the longest lock names.
 const MAX_MESSAGE_LEN: usize = 256 * 1024;
 /// The default of [`RedisConfig::max_reconnect_delay`].
 const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(1);
@@ -20,26 +21,31 @@ pub struct RedisConfig {
     pub names: Names,
     /// The settings of the handshake.
     pub connection: ConnectionConfig,
-    /// The timeout for connecting, including the handshake. Default: 5 s. While the client holds a lock, it may use a shorter timeout, to
-    /// leave time for a second attempt before the lock is lost.
+    /// The timeout for connecting, including the handshake. Default: 5 s. While the client holds a
+    /// lock, it may use a shorter timeout, to leave time for a second attempt before the lock is
+    /// lost.
     pub connect_timeout: Duration,
-    /// The reply timeout. Default: 5 s. Renewals can have a [shorter one](crate::config::LeaseConfig::reply_timeout).
+    /// The reply timeout. Default: 5 s. Renewals can have a
+    /// [shorter one](crate::config::LeaseConfig::reply_timeout).
     pub reply_timeout: Duration,
     /// The longest delay between two attempts to connect. Default: 1 s.
     pub max_reconnect_delay: Duration,
-    /// Whether to subscribe to notifications of released and lost locks. Default: `true`. Without notifications, waiters poll, and a holder
-    /// notices a loss only at its next renewal.
+    /// Whether to subscribe to notifications of released and lost locks. Default: `true`. Without
+    /// notifications, waiters poll, and a holder notices a loss only at its next renewal.
     pub notifications: bool,
-    /// The longest delay before a waiter tries again to acquire its lock. This setting applies when the server sends notifications.
-    /// Default: [`DEFAULT_MAX_POLL_INTERVAL`].
+    /// The longest delay before a waiter tries again to acquire its lock. This setting applies when
+    /// the server sends notifications. Default: [`DEFAULT_MAX_POLL_INTERVAL`].
     pub max_poll_interval: Duration,
     /// Whether to check the server for settings that endanger locks, and to report them as
     /// [`ConnectionEvent::Risk`](super::ConnectionEvent::Risk). Default: `false`.
     pub check_server_settings: bool,
-    /// Whether to refuse a server that can evict locks when its memory is full. A server with an unreadable eviction policy is refused too.
-    /// Requests then fail with [`ConnectionFault::UnsuitableServer`](crate::error::ConnectionFault::UnsuitableServer). Default: `false`.
+    /// Whether to refuse a server that can evict locks when its memory is full. A server with an
+    /// unreadable eviction policy is refused too. Requests then fail with
+    /// [`ConnectionFault::UnsuitableServer`](crate::error::ConnectionFault::UnsuitableServer).
+    /// Default: `false`.
     pub refuse_server_that_may_evict_keys: bool,
-    /// Whether to delay connecting until a lease or a query needs the server. Once open, the connection stays open. Default: `false`.
+    /// Whether to delay connecting until a lease or a query needs the server. Once open, the
+    /// connection stays open. Default: `false`.
     pub connects_on_demand: bool,
 }
 

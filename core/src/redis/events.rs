@@ -19,8 +19,8 @@ pub enum ConnectionEvent {
     Up(ServerInfo),
     /// The connection was lost.
     Down(ConnectionFault),
-    /// The server does not notify clients when a lock is released, so waiters poll. The event contains the reason. The client reports this
-    /// event again only if the reason changes.
+    /// The server does not notify clients when a lock is released, so waiters poll. The event
+    /// contains the reason. The client reports this event again only if the reason changes.
     NoNotifications(NoNotifications),
     /// A server setting puts locks at risk. This event is repeated only if the setting changes.
     Risk(Risk),
@@ -31,8 +31,8 @@ pub enum ConnectionEvent {
         /// The text of the error reply, escaped.
         text: Option<Box<str>>,
     },
-    /// The [host](crate::driver::Host) of the step driver has failed on a connection that was up. Contains the escaped text of its error.
-    /// [`Down`](ConnectionEvent::Down) follows.
+    /// The [host](crate::driver::Host) of the step driver has failed on a connection that was up.
+    /// Contains the escaped text of its error. [`Down`](ConnectionEvent::Down) follows.
     HostFailed(Box<str>),
 }
 
@@ -46,11 +46,12 @@ pub enum NoNotifications {
     Refused(Box<str>),
     /// The user has no permission for `CLIENT CACHING`, `GET` or `PTTL`.
     NoPermission,
-    /// The server accepted `CLIENT TRACKING`, but a lock was released without a notification. The likely cause is a proxy that drops
-    /// notifications.
+    /// The server accepted `CLIENT TRACKING`, but a lock was released without a notification. The
+    /// likely cause is a proxy that drops notifications.
     MissedNotification,
-    /// The server keeps sending notifications for keys that have not changed. This happens when its tracking table is full: to track a new
-    /// key, the server drops another key and reports it as changed. Raise `tracking-table-max-keys`.
+    /// The server keeps sending notifications for keys that have not changed. This happens when its
+    /// tracking table is full: to track a new key, the server drops another key and reports it as
+    /// changed. Raise `tracking-table-max-keys`.
     TrackingTableFull,
 }
 
@@ -78,7 +79,8 @@ impl fmt::Display for NoNotifications {
 #[derive(Clone, Debug, Default)]
 pub(super) struct ConnectionEvents {
     pub(super) queue: VecDeque<ConnectionEvent>,
-    /// The reason in the last `NoNotifications` event, kept to avoid duplicate events. Reset to `None` when a notification arrives.
+    /// The reason in the last `NoNotifications` event, kept to avoid duplicate events. Reset to
+    /// `None` when a notification arrives.
     pub(super) last_polling_reason: Option<NoNotifications>,
 }
 
@@ -95,8 +97,8 @@ impl ConnectionEvents {
     }
 }
 
-/// Handles an `invalidate` push message. The message lists the changed keys, or contains null if a database was flushed. Returns `false`
-/// for any other push message.
+/// Handles an `invalidate` push message. The message lists the changed keys, or contains null if a
+/// database was flushed. Returns `false` for any other push message.
 pub(super) fn handle_push(push: &Value<'_>, now: Tick, leases: &mut LeaseTable) -> bool {
     let mut items = push.as_items().into_iter().flat_map(|items| items.iter());
     if items.next().and_then(|kind| kind.as_bytes()) != Some(b"invalidate") {

@@ -24,10 +24,12 @@ use crate::rng::Rng;
 use crate::store::Reply;
 use crate::time::{Deadline, DeadlineReason, Tick, micros};
 
-/// When the transmit buffer reaches this size, further operations wait in their queue, where they are easier to cancel.
+/// When the transmit buffer reaches this size, further operations wait in their queue, where they
+/// are easier to cancel.
 pub(super) const MAX_UNSENT_BYTES: usize = 16 * 1024;
-/// The maximum delay before the first attempt to reconnect. The maximum doubles with each failure, up to
-/// [`RedisConfig::max_reconnect_delay`](super::RedisConfig::max_reconnect_delay), and at most seven times.
+/// The maximum delay before the first attempt to reconnect. The maximum doubles with each failure,
+/// up to [`RedisConfig::max_reconnect_delay`](super::RedisConfig::max_reconnect_delay), and at most
+/// seven times.
 const INITIAL_RECONNECT_BACKOFF: Duration = Duration::from_millis(10);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,7 +43,8 @@ pub(super) enum ConnectionState {
     Replaced,
 }
 
-/// Whether `CLIENT TRACKING` has to be sent again. A server refuses this command while it loads its data or runs a long script.
+/// Whether `CLIENT TRACKING` has to be sent again. A server refuses this command while it loads its
+/// data or runs a long script.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ClientTrackingRetry {
     No,
@@ -50,14 +53,16 @@ enum ClientTrackingRetry {
     Now,
 }
 
-/// Sees what a node receives before the node handles it. The defaults are for a client's only server.
+/// Sees what a node receives before the node handles it. The defaults are for a client's only
+/// server.
 pub(super) trait Interceptor {
     /// Called when the connection is ready for locks.
     fn handle_up(&mut self, now: Tick, tables: &mut Tables) {
         tables.leases.handle_connection_up(now);
     }
 
-    /// Handles a push message that is no notification about keys. Returns whether it is the reply to a command.
+    /// Handles a push message that is no notification about keys. Returns whether it is the reply
+    /// to a command.
     fn handle_push(&mut self, _push: &Value<'_>) -> bool {
         false
     }
@@ -68,7 +73,8 @@ pub(super) trait Interceptor {
         true
     }
 
-    /// Takes the next commands of an operation that needs several round trips. `previous` are the commands that were answered.
+    /// Takes the next commands of an operation that needs several round trips. `previous` are the
+    /// commands that were answered.
     #[cfg_attr(not(target_os = "none"), inline(always))]
     fn follow_up(
         &mut self,
@@ -95,19 +101,24 @@ pub(super) struct Node {
     pub(super) state: ConnectionState,
     pub(super) events: ConnectionEvents,
     pub(super) must_disconnect: bool,
-    /// Whether a release was on its way when the last connection ended, and nothing that would do harm if it arrived late.
+    /// Whether a release was on its way when the last connection ended, and nothing that would do
+    /// harm if it arrived late.
     pub(super) may_close_normally: bool,
-    /// Whether the server said in the last handshake that it is a replica. Always `false` in a cluster, where a replica redirects.
+    /// Whether the server said in the last handshake that it is a replica. Always `false` in a
+    /// cluster, where a replica redirects.
     pub(super) is_on_replica: bool,
-    /// Whether the server is a replica, or `grants_from` may be in the future. The path of most operations checks only this.
+    /// Whether the server is a replica, or `grants_from` may be in the future. The path of most
+    /// operations checks only this.
     pub(super) is_restricted: bool,
     /// The number of failed connections since the last successful write to a lock.
     pub(super) failed_connection_count: u32,
-    /// A fault and its error message. The client first processes the remaining replies, and then ends the connection with this fault.
+    /// A fault and its error message. The client first processes the remaining replies, and then
+    /// ends the connection with this fault.
     pub(super) pending_fault: Option<FaultWithText>,
     client_tracking_retry: ClientTrackingRetry,
     partial_reply: PartialReply,
-    /// The longest time that the server may wait for replicas during any one of the unanswered commands, in milliseconds.
+    /// The longest time that the server may wait for replicas during any one of the unanswered
+    /// commands, in milliseconds.
     pub(super) longest_replica_wait_ms: u32,
     /// The server has restarted, and gets no attempts before this time.
     pub(super) grants_from: Tick,
@@ -205,7 +216,8 @@ impl Node {
         }
     }
 
-    /// Processes `n` new bytes in the receive buffer. If there is a `pending_fault` afterwards, the connection must [end](Node::end) with it.
+    /// Processes `n` new bytes in the receive buffer. If there is a `pending_fault` afterwards, the
+    /// connection must [end](Node::end) with it.
     #[cfg_attr(not(target_os = "none"), inline(always))]
     pub(super) fn received(
         &mut self,
@@ -345,8 +357,8 @@ impl Node {
         }
     }
 
-    /// Treats the server as healthy again if it has answered a write without an error. A read is not enough: a replica answers reads, but
-    /// cannot grant locks.
+    /// Treats the server as healthy again if it has answered a write without an error. A read is
+    /// not enough: a replica answers reads, but cannot grant locks.
     fn mark_healthy_after_write(&mut self, exchange: &Exchange, remaining_replies: u8) {
         let awaits_write = self.client_tracking_retry == ClientTrackingRetry::AfterNextWrite;
         if (awaits_write || self.failed_connection_count > 0)
@@ -360,7 +372,8 @@ impl Node {
         }
     }
 
-    /// Switches to polling if the last reply has shown that notifications are unreliable or not permitted.
+    /// Switches to polling if the last reply has shown that notifications are unreliable or not
+    /// permitted.
     #[cfg_attr(not(target_os = "none"), inline(always))]
     fn check_notifications(&mut self, now: Tick, leases: &mut LeaseTable, was_tracking: bool) {
         let reason = if leases.take_missed_notification() {
@@ -440,7 +453,8 @@ impl Node {
         self.submit(leases, &exchange);
     }
 
-    /// Removes a cancelled operation from the transmit buffer, unless part of it has already been sent.
+    /// Removes a cancelled operation from the transmit buffer, unless part of it has already been
+    /// sent.
     #[cold]
     pub(super) fn withdraw(&mut self, now: Tick, leases: &mut LeaseTable, op: &Op) {
         let is_same = |tag: &RequestTag| match tag {
@@ -592,8 +606,8 @@ impl Node {
     }
 }
 
-/// Removes the current step of a query from the transmit buffer. Returns `false` if part of the step has already been sent, or if it is not
-/// in the buffer.
+/// Removes the current step of a query from the transmit buffer. Returns `false` if part of the
+/// step has already been sent, or if it is not in the buffer.
 pub(super) fn withdraw(connection: &mut Connection<RequestTag>, id: QueryId) -> bool {
     connection.remove_unsent(|tag| matches!(tag, RequestTag::Query(step) if step.id == id))
 }
@@ -609,7 +623,8 @@ pub(super) fn fail_unsent(now: Tick, leases: &mut LeaseTable, op: &Op, failure: 
     leases.handle_reply(now, op, now, reply);
 }
 
-/// Appends a command that is already encoded, which can be empty, and then the command with these arguments.
+/// Appends a command that is already encoded, which can be empty, and then the command with these
+/// arguments.
 #[cfg_attr(not(target_os = "none"), inline(always))]
 fn encode_after(prefix: &[u8], args: &[Arg<'_>], out: &mut Buffer) {
     if !prefix.is_empty() {

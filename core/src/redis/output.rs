@@ -16,15 +16,17 @@ pub enum Output<'a> {
     Query(QueryResult),
     /// Report this event to the observers of the connection.
     Connection(ConnectionEvent),
-    /// Abort the connection, or the attempt to connect. Do not close it gracefully: the transport must discard its buffered bytes, so that
-    /// they cannot reach the server later.
+    /// Abort the connection, or the attempt to connect. Do not close it gracefully: the transport
+    /// must discard its buffered bytes, so that they cannot reach the server later.
     Disconnect,
     /// Connect, then call [`handle_connected`](super::RedisClient::handle_connected) or
     /// [`handle_connect_failed`](super::RedisClient::handle_connect_failed).
     Connect,
-    /// Send as many of these bytes as the transport accepts, then call [`handle_transmitted`](super::RedisClient::handle_transmitted).
+    /// Send as many of these bytes as the transport accepts, then call
+    /// [`handle_transmitted`](super::RedisClient::handle_transmitted).
     Transmit(&'a [u8]),
-    /// There is nothing to do until new input arrives or [`deadline`](super::RedisClient::deadline) is reached.
+    /// There is nothing to do until new input arrives or [`deadline`](super::RedisClient::deadline)
+    /// is reached.
     Idle,
 }
 
@@ -47,15 +49,19 @@ impl fmt::Debug for Output<'_> {
 #[must_use]
 #[non_exhaustive]
 pub enum NodeOutput<'a> {
-    /// An output that concerns no node. [`Output::Idle`] means that the nodes have nothing to do either.
+    /// An output that concerns no node. [`Output::Idle`] means that the nodes have nothing to do
+    /// either.
     Client(Output<'a>),
-    /// Connect to this address. Then call [`handle_connected`](super::NodeInput::handle_connected) or
-    /// [`handle_connect_failed`](super::NodeInput::handle_connect_failed).
+    /// Connect to this address. Then call [`handle_connected`](super::NodeInput::handle_connected)
+    /// or [`handle_connect_failed`](super::NodeInput::handle_connect_failed).
     Connect(NodeId, &'a NodeAddress),
-    /// Abort the connection of this node or its attempt to connect, as for [`Output::Disconnect`]. The node may have neither.
+    /// Abort the connection of this node or its attempt to connect, as for [`Output::Disconnect`].
+    /// The node may have neither.
     Disconnect(NodeId),
-    /// Send as many of these bytes as the connection accepts, and call [`handle_transmitted`](super::NodeInput::handle_transmitted). If it accepts
-    /// none, go on with the next output, and call [`handle_writable`](super::NodeInput::handle_writable) when it does.
+    /// Send as many of these bytes as the connection accepts, and call
+    /// [`handle_transmitted`](super::NodeInput::handle_transmitted). If it accepts none, go on with
+    /// the next output, and call [`handle_writable`](super::NodeInput::handle_writable) when it
+    /// does.
     Transmit(NodeId, &'a [u8]),
 }
 

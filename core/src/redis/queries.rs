@@ -18,13 +18,16 @@ const HOOKS: QueryHooks = QueryHooks {
 };
 
 impl RedisClient {
-    /// Starts a query. Every query produces an [`Output::Query`](super::Output::Query), even if the client is closed.
+    /// Starts a query. Every query produces an [`Output::Query`](super::Output::Query), even if the
+    /// client is closed.
     ///
-    /// If there is no connection, the query waits for one. The timeout of a query is the sum of the connect timeout and the reply timeout.
-    /// For a list query, each page of results restarts the timeout, unless a lost connection has forced the query to start over.
+    /// If there is no connection, the query waits for one. The timeout of a query is the sum of the
+    /// connect timeout and the reply timeout. For a list query, each page of results restarts the
+    /// timeout, unless a lost connection has forced the query to start over.
     ///
-    /// If the connection is lost, the client retries read-only queries. A query that releases a lock is retried only if it has not been
-    /// sent yet. Otherwise it fails with [`Failure::OutcomeUnknown`](crate::error::Failure::OutcomeUnknown).
+    /// If the connection is lost, the client retries read-only queries. A query that releases a
+    /// lock is retried only if it has not been sent yet. Otherwise it fails with
+    /// [`Failure::OutcomeUnknown`](crate::error::Failure::OutcomeUnknown).
     ///
     /// ```
     /// use tenure_core::queries::Query;
@@ -47,7 +50,8 @@ impl RedisClient {
         Ok(id)
     }
 
-    /// Starts a query for a [stored result](Queries::start_result_query). It is treated like [any other](RedisClient::start_query).
+    /// Starts a query for a [stored result](Queries::start_result_query). It is treated like
+    /// [any other](RedisClient::start_query).
     ///
     /// # Errors
     /// [`ConfigError::Name`] if the name is not valid.
@@ -62,8 +66,9 @@ impl RedisClient {
         Ok(id)
     }
 
-    /// Cancels a query. The client reports no result for it. A cancelled `ForceRelease` or `ReleaseByToken` query may still release the
-    /// lock if the client has already started to send the command.
+    /// Cancels a query. The client reports no result for it. A cancelled `ForceRelease` or
+    /// `ReleaseByToken` query may still release the lock if the client has already started to send
+    /// the command.
     pub fn cancel_query(&mut self, id: QueryId) {
         let (queries, mut withdraw) = self.queries_and_withdrawal();
         queries.cancel_query(id, withdraw(id));

@@ -9,9 +9,10 @@ impl Node {
         self.longest_replica_wait_ms > 0 && self.connection.unanswered_count() > 0
     }
 
-    /// Returns the microseconds to add to the reply timeout of the next command. The server executes commands in order, so a command is
-    /// delayed whenever an earlier command waits for replicas. The result assumes the worst case: the next command and all unanswered
-    /// commands each wait as long as possible.
+    /// Returns the microseconds to add to the reply timeout of the next command. The server
+    /// executes commands in order, so a command is delayed whenever an earlier command waits for
+    /// replicas. The result assumes the worst case: the next command and all unanswered commands
+    /// each wait as long as possible.
     #[inline]
     pub(super) fn replica_delay_us(&mut self, replicas: Option<Replicas>) -> u64 {
         if replicas.is_none() && self.longest_replica_wait_ms == 0 {

@@ -2,7 +2,8 @@
 
 use crate::commands::{Exchange, InfoSection, QueryExchange};
 
-/// Says whether a request belongs to a lease, a query, a server check or the router. Each reply carries the tag of its request.
+/// Says whether a request belongs to a lease, a query, a server check or the router. Each reply
+/// carries the tag of its request.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum RequestTag {
     Lease(Exchange),

@@ -1,7 +1,8 @@
 //! The router: one table of leases, and a connection to each node that is needed.
 //!
-//! A lease whose operation is due waits at the node of its key. The operation is taken from the lease only when that node can send it. So
-//! a lease on a node that is down behaves as with a single server that is down, and a new owner only changes where it waits.
+//! A lease whose operation is due waits at the node of its key. The operation is taken from the
+//! lease only when that node can send it. So a lease on a node that is down behaves as with a
+//! single server that is down, and a new owner only changes where it waits.
 
 mod cluster;
 mod discovery;
@@ -503,8 +504,9 @@ impl Router {
         is_repeated
     }
 
-    /// Removes a cancelled operation from its transmit buffer, unless part of it has already been sent. That need not be the buffer of the
-    /// key's owner: an `ASK` names another node, and the slot may have moved.
+    /// Removes a cancelled operation from its transmit buffer, unless part of it has already been
+    /// sent. That need not be the buffer of the key's owner: an `ASK` names another node, and the
+    /// slot may have moved.
     fn withdraw(&mut self, now: Tick, leases: &mut LeaseTable, op: &Op) {
         for id in &self.sending {
             if let Some(member) = self.members.get_mut(*id) {

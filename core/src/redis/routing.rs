@@ -14,8 +14,9 @@ use crate::time::Tick;
 
 /// Says how a client finds the server of a key. Pass it to [`RedisClient::with_routing`].
 ///
-/// The client still has one table of leases. Its *router* asks the driver for a connection to each server that it needs, called a *node*.
-/// A node that fails delays no lock on another node. The driver's loop is that of [the module](super), with these changes:
+/// The client still has one table of leases. Its *router* asks the driver for a connection to each
+/// server that it needs, called a *node*. A node that fails delays no lock on another node. The
+/// driver's loop is that of [the module](super), with these changes:
 ///
 /// - Call [`poll_node_output`](RedisClient::poll_node_output) instead of `poll_output`.
 /// - Pass the results of each connection to its [`node`](RedisClient::node).
@@ -55,8 +56,8 @@ impl Routing {
         })
     }
 
-    /// Counts the writes on a primary even while most [sentinels](Routing::sentinel) are silent and no
-    /// replica confirms them. A partition can then give two holders until it heals. This is
+    /// Counts the writes on a primary even while most [sentinels](Routing::sentinel) are silent and
+    /// no replica confirms them. A partition can then give two holders until it heals. This is
     /// `replicas=0` in a URL, and has no effect without sentinels.
     #[must_use]
     pub fn trusting_the_primary(mut self) -> Routing {
@@ -92,7 +93,8 @@ impl RedisClient {
         self
     }
 
-    /// Returns whether the router has taken over. Before that, [`poll_output`](RedisClient::poll_output) returns every output.
+    /// Returns whether the router has taken over. Before that,
+    /// [`poll_output`](RedisClient::poll_output) returns every output.
     #[inline]
     pub fn is_routing(&self) -> bool {
         self.node.state == ConnectionState::Replaced
@@ -110,9 +112,11 @@ impl RedisClient {
         self.active_router().map_or(&[], Router::cluster_nodes)
     }
 
-    /// Tells a client without a map which nodes another client of the same cluster knows. Its own seeds may have failed by now.
+    /// Tells a client without a map which nodes another client of the same cluster knows. Its own
+    /// seeds may have failed by now.
     ///
-    /// The router takes over. So call this only while the client's single transport is closed, and do not open that afterwards.
+    /// The router takes over. So call this only while the client's single transport is closed, and
+    /// do not open that afterwards.
     #[doc(hidden)]
     pub fn suggest_cluster_nodes(&mut self, nodes: &[NodeAddress]) {
         let router = self.router.as_mut();
@@ -191,7 +195,8 @@ impl RedisClient {
     }
 }
 
-/// The inputs of one node. Each method means the same as the method of [`RedisClient`] with its name.
+/// The inputs of one node. Each method means the same as the method of [`RedisClient`] with its
+/// name.
 #[derive(Debug)]
 pub struct NodeInput<'a> {
     router: &'a mut Router,
@@ -225,7 +230,8 @@ impl<'a> NodeInput<'a> {
         self.fail_to_connect(now, ConnectionFault::TlsRefused, reason_text);
     }
 
-    /// Tells the node that the server has closed the connection, or that reading or writing has failed.
+    /// Tells the node that the server has closed the connection, or that reading or writing has
+    /// failed.
     pub fn handle_disconnected(self, now: Tick) {
         if let Some(advice) = self.router.node_mut(self.id).advice_after_disconnect() {
             self.router
@@ -243,7 +249,8 @@ impl<'a> NodeInput<'a> {
         self.router.received(now, self.tables, self.id, n);
     }
 
-    /// Tells the node that its transport has accepted the first `n` bytes of the last [`NodeOutput::Transmit`].
+    /// Tells the node that its transport has accepted the first `n` bytes of the last
+    /// [`NodeOutput::Transmit`].
     pub fn handle_transmitted(self, _now: Tick, n: usize) {
         self.router
             .node_mut(self.id)

@@ -1,8 +1,8 @@
 //! Checks the server for settings that endanger locks.
 //!
 //! The checks run after each handshake. If
-//! [`RedisConfig::refuse_server_that_may_evict_keys`](super::RedisConfig::refuse_server_that_may_evict_keys) is set, the client checks the
-//! server's eviction policy before it uses the server for locks.
+//! [`RedisConfig::refuse_server_that_may_evict_keys`](super::RedisConfig::refuse_server_that_may_evict_keys)
+//! is set, the client checks the server's eviction policy before it uses the server for locks.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -18,12 +18,15 @@ use crate::resp::Value;
 /// The reason to end a connection, and the error message.
 pub(super) type FaultWithText = (ConnectionFault, Vec<u8>);
 
-/// Tracks which server settings the client still has to check on this connection, and which risky settings it has already reported.
+/// Tracks which server settings the client still has to check on this connection, and which risky
+/// settings it has already reported.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ServerChecks {
-    /// The sections of `INFO` that the client still has to request. It sends these requests when it has no other commands to send.
+    /// The sections of `INFO` that the client still has to request. It sends these requests when it
+    /// has no other commands to send.
     pub(super) pending_sections: Vec<InfoSection>,
-    /// The server whose uptime or eviction policy is being checked. The client uses the server only after these checks.
+    /// The server whose uptime or eviction policy is being checked. The client uses the server only
+    /// after these checks.
     pub(super) server_being_checked: Option<ServerInfo>,
     reported_eviction_risk: Option<Risk>,
     reported_persistence_risk: Option<Risk>,
@@ -36,11 +39,13 @@ impl ServerChecks {
         self.server_being_checked = None;
     }
 
-    /// Handles the reply to an `INFO` command that checks the server's settings. A client may have to check the eviction policy before it
-    /// uses the server. If this reply passes that check, this method returns the [`ServerInfo`].
+    /// Handles the reply to an `INFO` command that checks the server's settings. A client may have
+    /// to check the eviction policy before it uses the server. If this reply passes that check,
+    /// this method returns the [`ServerInfo`].
     ///
     /// # Errors
-    /// Fails if the server does not pass the check of its eviction policy. The error contains the reason and a message.
+    /// Fails if the server does not pass the check of its eviction policy. The error contains the
+    /// reason and a message.
     pub(super) fn handle_reply(
         &mut self,
         section: InfoSection,
@@ -50,7 +55,8 @@ impl ServerChecks {
         let risk = section.risk(reply);
         let server_being_checked = self.server_being_checked.take();
         let refusal = server_being_checked.and_then(|_| reason_to_refuse(reply, &risk));
-        // Report a risky server setting only if it has changed since the last check. Report nothing if the reply does not show the setting.
+        // Report a risky server setting only if it has changed since the last check. Report nothing
+        // if the reply does not show the setting.
         if let Some(risk) = risk {
             let last_reported = match section {
                 InfoSection::Memory => &mut self.reported_eviction_risk,
@@ -84,7 +90,8 @@ pub(super) fn uptime(reply: &Value<'_>) -> Result<Duration, FaultWithText> {
     })
 }
 
-/// Checks the reply to `INFO memory`. If the client must refuse the server, returns the fault and an error message.
+/// Checks the reply to `INFO memory`. If the client must refuse the server, returns the fault and
+/// an error message.
 fn reason_to_refuse(reply: &Value<'_>, risk: &Option<Option<Risk>>) -> Option<FaultWithText> {
     let text = reply.error().unwrap_or_default();
     let (reason, text) = match (risk, ServerError::of(text)) {

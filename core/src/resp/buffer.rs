@@ -6,8 +6,8 @@ use bytes::{Buf, BytesMut};
 
 /// A queue of bytes in contiguous memory. Read it through [`Buf`].
 ///
-/// The free memory after the queued bytes is always initialized, so a transport can read directly into it. With a plain [`BytesMut`], the
-/// caller would have to zero the memory before each read.
+/// The free memory after the queued bytes is always initialized, so a transport can read directly
+/// into it. With a plain [`BytesMut`], the caller would have to zero the memory before each read.
 ///
 /// ```
 /// use bytes::Buf;
@@ -33,7 +33,8 @@ impl Buffer {
         Buffer::default()
     }
 
-    /// Returns the free space at the end of the buffer. If fewer than `min_len` bytes are free, the buffer makes room first.
+    /// Returns the free space at the end of the buffer. If fewer than `min_len` bytes are free, the
+    /// buffer makes room first.
     #[cfg_attr(not(target_os = "none"), inline(always))]
     pub fn reserve_space(&mut self, min_len: usize) -> &mut [u8] {
         if self.memory.len() - self.end < min_len {
@@ -42,8 +43,8 @@ impl Buffer {
         &mut self.memory[self.end..]
     }
 
-    /// Adds `count` newly written bytes to the queue. The caller must have written them to the start of the slice from
-    /// [`reserve_space`](Buffer::reserve_space).
+    /// Adds `count` newly written bytes to the queue. The caller must have written them to the
+    /// start of the slice from [`reserve_space`](Buffer::reserve_space).
     #[inline]
     pub fn mark_as_written(&mut self, count: usize) {
         self.end += count.min(self.memory.len() - self.end);
@@ -80,8 +81,9 @@ impl Buffer {
     #[cold]
     fn make_room(&mut self, min_len: usize) {
         let count = self.remaining();
-        // Make room by moving the queued bytes to the start of the memory. If moving would free too little space, first grow the memory to
-        // at least twice its size. Doubling keeps the amortized cost of appending a byte constant.
+        // Make room by moving the queued bytes to the start of the memory. If moving would free too
+        // little space, first grow the memory to at least twice its size. Doubling keeps the
+        // amortized cost of appending a byte constant.
         if count > self.start || self.memory.len() - count < min_len {
             let needed = self.end.saturating_add(min_len);
             self.memory.resize(needed.max(2 * self.memory.len()), 0);
@@ -135,7 +137,8 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// The buffer returns the same bytes as a plain vector. The buffer's memory use is proportional to its peak length.
+        /// The buffer returns the same bytes as a plain vector. The buffer's memory use is
+        /// proportional to its peak length.
         #[test]
         fn buffer_returns_bytes_unchanged_and_in_order(
             steps in prop::collection::vec((0_u8..4, 0_usize..60), 0..200),

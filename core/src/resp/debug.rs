@@ -1,5 +1,5 @@
-//! The `Debug` output of replies. The output is short, and special characters are escaped. The content of bulk strings is not shown,
-//! because it can be secret.
+//! The `Debug` output of replies. The output is short, and special characters are escaped. The
+//! content of bulk strings is not shown, because it can be secret.
 
 use core::fmt::{self, Formatter};
 
@@ -11,8 +11,8 @@ const MAX_VALUES: usize = 32;
 const MAX_BYTES: usize = 64;
 
 impl fmt::Debug for Value<'_> {
-    /// Shows statuses and numbers. For a string, shows only the length. For an error, shows only the first word, because the rest may quote
-    /// secret arguments of the command.
+    /// Shows statuses and numbers. For a string, shows only the length. For an error, shows only
+    /// the first word, because the rest may quote secret arguments of the command.
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         show_value(*self, f, &mut 0)
     }
@@ -47,7 +47,8 @@ fn show_value(value: Value<'_>, f: &mut Formatter<'_>, shown: &mut usize) -> fmt
     }
 }
 
-/// Shows the elements of a map as `Map{key: value}`, and those of any other aggregate as `Kind[a, b]`.
+/// Shows the elements of a map as `Map{key: value}`, and those of any other aggregate as
+/// `Kind[a, b]`.
 fn show_items(kind: &str, items: Items, f: &mut Formatter, shown: &mut usize) -> fmt::Result {
     let is_map = kind == "Map";
     write!(f, "{kind}{}", if is_map { '{' } else { '[' })?;

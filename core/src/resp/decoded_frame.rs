@@ -8,8 +8,9 @@ use redis_protocol::resp3::types::{BytesFrame as Resp3Frame, VerbatimStringForma
 
 use super::{MAX_DEPTH, Value, read};
 
-/// A frame that the crate `redis-protocol` has decoded. This trait is implemented for both `BytesFrame` types (RESP2 and RESP3), which that
-/// crate's `tokio` codecs return. The crate `fred` calls the RESP3 type `Resp3Frame`.
+/// A frame that the crate `redis-protocol` has decoded. This trait is implemented for both
+/// `BytesFrame` types (RESP2 and RESP3), which that crate's `tokio` codecs return. The crate `fred`
+/// calls the RESP3 type `Resp3Frame`.
 pub trait Frame: Sized {
     /// Returns the content of the frame. [`read_frame`] calls this.
     #[doc(hidden)]
@@ -39,8 +40,9 @@ pub enum FrameContent<'a, F> {
 /// assert!(items.iter().eq([Value::Int(1), Value::Null]));
 /// ```
 ///
-/// Strings are borrowed from the frame. Arrays, maps, sets and pushes are encoded as RESP into `scratch`, because a [`Value`] stores its
-/// elements as RESP bytes. Attributes are omitted. As with [`read`], elements are null if they are nested deeper than [`MAX_DEPTH`].
+/// Strings are borrowed from the frame. Arrays, maps, sets and pushes are encoded as RESP into
+/// `scratch`, because a [`Value`] stores its elements as RESP bytes. Attributes are omitted. As
+/// with [`read`], elements are null if they are nested deeper than [`MAX_DEPTH`].
 pub fn read_frame<'a, F: Frame>(frame: &'a F, scratch: &'a mut Vec<u8>) -> Value<'a> {
     match frame.content() {
         FrameContent::Value(value) => value,
@@ -87,7 +89,8 @@ fn write_value(value: Value<'_>, out: &mut Vec<u8>) {
 
 fn write_line(type_byte: u8, text: impl AsRef<[u8]>, out: &mut Vec<u8>) {
     out.push(type_byte);
-    // Replace each CR or LF with a space. `redis-protocol` allows these bytes inside a line, but `read` would stop at the first CR.
+    // Replace each CR or LF with a space. `redis-protocol` allows these bytes inside a line, but
+    // `read` would stop at the first CR.
     let replace_line_end = |&byte: &u8| if b"\r\n".contains(&byte) { b' ' } else { byte };
     out.extend(text.as_ref().iter().map(replace_line_end).chain(*b"\r\n"));
 }
@@ -133,8 +136,9 @@ impl Frame for Resp3Frame {
                 },
                 text: data,
             },
-            // These frames are never valid replies. Convert them to the status `?`, which the client treats as an unknown outcome.
-            // `Value::Null` would be dangerous here: as a reply to `SET NX GET`, null means that the lock was granted.
+            // These frames are never valid replies. Convert them to the status `?`, which the
+            // client treats as an unknown outcome. `Value::Null` would be dangerous here: as a
+            // reply to `SET NX GET`, null means that the lock was granted.
             Self::Hello { .. } | Self::ChunkedString(_) => Value::Simple(b"?"),
             Self::Array { data, .. } => return aggregate(b'*', data),
             Self::Push { data, .. } => return aggregate(b'>', data),

@@ -29,7 +29,8 @@ use crate::decimal;
 pub enum Arg<'a> {
     /// A string.
     Bytes(&'a [u8]),
-    /// A string in several parts, for example a prefix and a name. The caller does not have to join the parts.
+    /// A string in several parts, for example a prefix and a name. The caller does not have to join
+    /// the parts.
     Parts(&'a [&'a [u8]]),
     /// A number, which is sent in decimal.
     Int(u64),
@@ -37,15 +38,18 @@ pub enum Arg<'a> {
     ShortText(ShortText),
 }
 
-/// A string of at most nine bytes that is already encoded as RESP. Constant strings can be encoded at compile time.
+/// A string of at most nine bytes that is already encoded as RESP. Constant strings can be encoded
+/// at compile time.
 #[derive(Clone, Copy)]
 pub struct ShortText {
-    /// The encoded text, such as `$3\r\nSET\r\n`, padded with zeros. The last byte contains the encoded length. The bytes are stored as two
-    /// integers, which helps the optimizer to compute them at compile time.
+    /// The encoded text, such as `$3\r\nSET\r\n`, padded with zeros. The last byte contains the
+    /// encoded length. The bytes are stored as two integers, which helps the optimizer to compute
+    /// them at compile time.
     encoded: [u64; 2],
 }
 
-/// The size of a [`ShortText`] in bytes, including its padding. The encoder copies these bytes as one block.
+/// The size of a [`ShortText`] in bytes, including its padding. The encoder copies these bytes as
+/// one block.
 const BLOCK_LEN: usize = 16;
 
 impl ShortText {
@@ -164,7 +168,8 @@ pub fn encoded_len(args: &[Arg<'_>]) -> usize {
     arg_lens.fold(header_len(args.len()), usize::saturating_add)
 }
 
-/// Writes a command to the start of `out` and returns the number of bytes written. This function does not allocate.
+/// Writes a command to the start of `out` and returns the number of bytes written. This function
+/// does not allocate.
 ///
 /// ```
 /// use tenure_core::resp::encode;
@@ -215,7 +220,8 @@ fn grow_and_write(args: &[Arg<'_>], out: &mut super::Buffer) {
 
 /// Writes a command to the start of `out` and returns its length, or `None` if it does not fit.
 ///
-/// A few bytes past the end of the command may be overwritten too, because short arguments are copied in fixed-size blocks.
+/// A few bytes past the end of the command may be overwritten too, because short arguments are
+/// copied in fixed-size blocks.
 fn write_command(args: &[Arg<'_>], out: &mut [u8]) -> Option<usize> {
     let available = out.len();
     let mut out = put_header(out, b'*', args.len())?;
@@ -236,7 +242,8 @@ fn write_command(args: &[Arg<'_>], out: &mut [u8]) -> Option<usize> {
     Some(available - out.len())
 }
 
-// Each of the following functions writes to the start of `out`. It returns the rest of `out`, or `None` if the bytes do not fit.
+// Each of the following functions writes to the start of `out`. It returns the rest of `out`, or
+// `None` if the bytes do not fit.
 
 #[cfg_attr(not(target_os = "none"), inline(always))]
 fn put_bytes<'a>(out: &'a mut [u8], bytes: &[u8]) -> Option<&'a mut [u8]> {
@@ -267,8 +274,8 @@ fn put_string<'a>(out: &'a mut [u8], bytes: &[u8]) -> Option<&'a mut [u8]> {
     if !(10..100).contains(&len) {
         return put_line(put_header(out, b'$', len)?, bytes);
     }
-    // The fast path for strings of 10 to 99 bytes, which covers nearly all keys and tokens. Their header is always five bytes long, so one
-    // bounds check is enough.
+    // The fast path for strings of 10 to 99 bytes, which covers nearly all keys and tokens. Their
+    // header is always five bytes long, so one bounds check is enough.
     let (target, rest) = out.split_at_mut_checked(5 + len + 2)?;
     let [tens, ones] = DIGIT_PAIRS[len];
     target[..5].copy_from_slice(&[b'$', tens, ones, b'\r', b'\n']);
@@ -329,8 +336,8 @@ fn put_long_header(out: &mut [u8], type_byte: u8, count: usize) -> Option<&mut [
     put_line(put_bytes(out, &[type_byte])?, digits.get(..len)?)
 }
 
-/// Returns the number of decimal digits. It uses integer arithmetic, because a floating-point logarithm is wrong for some numbers just
-/// below a power of ten.
+/// Returns the number of decimal digits. It uses integer arithmetic, because a floating-point
+/// logarithm is wrong for some numbers just below a power of ten.
 fn digit_count(number: u64) -> usize {
     number.max(1).ilog10() as usize + 1
 }

@@ -59,7 +59,8 @@ pub enum ProtocolError {
         /// The maximum number of elements.
         limit: u32,
     },
-    /// A length or count is not a decimal number, or has leading zeros. `-1` is allowed only in `$-1` and `*-1`, which mean null.
+    /// A length or count is not a decimal number, or has leading zeros. `-1` is allowed only in
+    /// `$-1` and `*-1`, which mean null.
     BadLength,
     /// The content of a `:` line is not a decimal number, or does not fit into 64 bits.
     BadInteger,
@@ -67,8 +68,8 @@ pub enum ProtocolError {
     BadTerminator,
     /// A value starts with a byte that is not a RESP type.
     UnknownType(u8),
-    /// The frame contains a streamed RESP3 value: a string or aggregate of unknown length. These are not supported, because no server sends
-    /// them.
+    /// The frame contains a streamed RESP3 value: a string or aggregate of unknown length. These
+    /// are not supported, because no server sends them.
     Streamed,
     /// The first byte looks like the start of a TLS record. The peer probably expects TLS.
     TlsPeer,

@@ -6,7 +6,8 @@ use super::double::parse as parse_f64;
 use crate::decimal::parse as parse_f64;
 use crate::decimal::{self, without_sign};
 
-/// Parses a length or count, such as the number after `$` or `*`. Returns `None` if it is not a decimal number, or has leading zeros.
+/// Parses a length or count, such as the number after `$` or `*`. Returns `None` if it is not a
+/// decimal number, or has leading zeros.
 ///
 /// If the number does not fit into 64 bits, this returns `u64::MAX`, which is above every limit.
 pub(super) fn parse_length(digits: &[u8]) -> Option<u64> {
@@ -29,12 +30,14 @@ pub(super) fn parse_integer(line: &[u8]) -> Option<i64> {
     decimal::parse(line)
 }
 
-/// Parses the content of a `,` line: `[+-]digits[.digits][(e|E)[+-]digits]`, `inf`, `-inf`, `nan` or `-nan`.
+/// Parses the content of a `,` line: `[+-]digits[.digits][(e|E)[+-]digits]`, `inf`, `-inf`, `nan`
+/// or `-nan`.
 ///
 /// Older servers can send `-nan`, depending on their C library.
 pub(super) fn parse_double(line: &[u8]) -> Option<f64> {
     let is_inf_or_nan = matches!(line, b"inf" | b"-inf" | b"nan" | b"-nan");
-    // Check the syntax here, because Rust's parser also accepts forms that RESP forbids, such as `5.`, `.5` and `infinity`.
+    // Check the syntax here, because Rust's parser also accepts forms that RESP forbids, such as
+    // `5.`, `.5` and `infinity`.
     let is_digit = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_digit);
     let has_point_before_exponent = line.windows(2).any(|pair| matches!(pair, b".e" | b".E"));
     let is_number =

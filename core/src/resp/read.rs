@@ -4,12 +4,14 @@ use super::ProtocolError;
 use super::line::{parse_double, parse_integer, parse_length};
 use crate::decimal::is_big_number;
 
-/// The maximum nesting depth of a frame. A higher [`Limits::depth`](super::Limits::depth) is reduced to this value.
+/// The maximum nesting depth of a frame. A higher [`Limits::depth`](super::Limits::depth) is
+/// reduced to this value.
 pub const MAX_DEPTH: u8 = 32;
 
 /// A value of a reply. It borrows from the received bytes.
 ///
-/// This type represents both RESP2 and RESP3 replies. For example, `$-1`, `*-1` and `_` all become [`Value::Null`].
+/// This type represents both RESP2 and RESP3 replies. For example, `$-1`, `*-1` and `_` all become
+/// [`Value::Null`].
 ///
 /// ```
 /// use tenure_core::resp::{read, Value};
@@ -20,7 +22,8 @@ pub const MAX_DEPTH: u8 = 32;
 /// assert_eq!(read(b"-ERR no\r\n").error(), Some(b"ERR no".as_slice()));
 /// ```
 ///
-/// The `Debug` output is always short. It shows only the length of a bulk string, because the content can be secret.
+/// The `Debug` output is always short. It shows only the length of a bulk string, because the
+/// content can be secret.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Value<'a> {
     /// `+`: a status such as `OK`.
@@ -52,14 +55,16 @@ pub enum Value<'a> {
     Array(Items<'a>),
     /// `~`: a set.
     Set(Items<'a>),
-    /// `>`: a push message. Unless it is nested in another value, it is a notification from the server, not a reply to a command.
+    /// `>`: a push message. Unless it is nested in another value, it is a notification from the
+    /// server, not a reply to a command.
     Push(Items<'a>),
     /// `%`: a map, in which keys and values alternate. [`Items::pairs`] returns the pairs.
     Map(Items<'a>),
 }
 
 impl<'a> Value<'a> {
-    /// Returns the bytes of any kind of string, or the digits of a big number. Returns `None` for all other values, including errors.
+    /// Returns the bytes of any kind of string, or the digits of a big number. Returns `None` for
+    /// all other values, including errors.
     pub fn as_bytes(&self) -> Option<&'a [u8]> {
         match *self {
             Self::Simple(bytes) | Self::Bulk(bytes) | Self::BigNumber(bytes) => Some(bytes),
@@ -98,7 +103,8 @@ impl<'a> Value<'a> {
     }
 }
 
-/// Reads a frame that a [`Scanner`](super::Scanner) has found. Skips all RESP3 attributes, including those of nested values.
+/// Reads a frame that a [`Scanner`](super::Scanner) has found. Skips all RESP3 attributes,
+/// including those of nested values.
 ///
 /// ```
 /// use tenure_core::resp::{read, Value};
@@ -107,8 +113,9 @@ impl<'a> Value<'a> {
 /// assert!(items.iter().eq([Value::Int(1), Value::Null, Value::Int(3)]));
 /// ```
 ///
-/// This function never panics, even for bytes that no scanner has checked. A value becomes [`Value::Null`] if it is invalid, incomplete, or
-/// nested deeper than [`MAX_DEPTH`]. The length of an aggregate is capped at the number of elements that could fit in the frame.
+/// This function never panics, even for bytes that no scanner has checked. A value becomes
+/// [`Value::Null`] if it is invalid, incomplete, or nested deeper than [`MAX_DEPTH`]. The length of
+/// an aggregate is capped at the number of elements that could fit in the frame.
 pub fn read(frame: &[u8]) -> Value<'_> {
     let mut values = Items {
         bytes: frame,
@@ -118,7 +125,8 @@ pub fn read(frame: &[u8]) -> Value<'_> {
     values.read_next(&mut 0).unwrap_or(Value::Null)
 }
 
-/// The elements of an array, a set, a push message or a map. The elements of a map are its keys and values.
+/// The elements of an array, a set, a push message or a map. The elements of a map are its keys and
+/// values.
 ///
 /// ```
 /// use tenure_core::resp::{read, Value};
@@ -130,7 +138,8 @@ pub fn read(frame: &[u8]) -> Value<'_> {
 /// ```
 #[derive(Clone, Copy)]
 pub struct Items<'a> {
-    /// The rest of the frame, starting at the first element. Only the first `count` values in these bytes belong to this aggregate.
+    /// The rest of the frame, starting at the first element. Only the first `count` values in these
+    /// bytes belong to this aggregate.
     bytes: &'a [u8],
     count: usize,
     /// The nesting depth of the elements.
@@ -148,7 +157,8 @@ impl<'a> Items<'a> {
         self.count == 0
     }
 
-    /// Returns the element at `index`. This takes linear time, because all earlier elements have to be parsed.
+    /// Returns the element at `index`. This takes linear time, because all earlier elements have to
+    /// be parsed.
     pub fn get(&self, index: usize) -> Option<Value<'a>> {
         self.iter().nth(index)
     }
@@ -166,7 +176,8 @@ impl<'a> Items<'a> {
         })
     }
 
-    /// Returns an iterator over the pairs of a map, in the order in which they were sent. A key can appear twice.
+    /// Returns an iterator over the pairs of a map, in the order in which they were sent. A key can
+    /// appear twice.
     ///
     /// ```
     /// use tenure_core::resp::{read, Value};
@@ -179,10 +190,12 @@ impl<'a> Items<'a> {
         core::iter::from_fn(move || Some((items.next()?, items.next()?)))
     }
 
-    /// Skips `values_to_skip` values and any RESP3 attributes, then reads one value. Returns `None` if the bytes are not valid.
+    /// Skips `values_to_skip` values and any RESP3 attributes, then reads one value. Returns `None`
+    /// if the bytes are not valid.
     ///
-    /// For an aggregate, such as an array, this method reads only the header. It adds the elements to `values_to_skip`, so the next call
-    /// skips them first. Because it counts instead of recursing, it can skip values of any nesting depth.
+    /// For an aggregate, such as an array, this method reads only the header. It adds the elements
+    /// to `values_to_skip`, so the next call skips them first. Because it counts instead of
+    /// recursing, it can skip values of any nesting depth.
     #[cfg_attr(not(target_os = "none"), inline(always))]
     fn read_next(&mut self, values_to_skip: &mut u64) -> Option<Value<'a>> {
         loop {
@@ -208,7 +221,8 @@ impl<'a> Items<'a> {
         }
     }
 
-    /// Reads the payload that follows the length of a string. If the payload is incomplete, no bytes are left to read afterwards.
+    /// Reads the payload that follows the length of a string. If the payload is incomplete, no
+    /// bytes are left to read afterwards.
     #[cfg_attr(not(target_os = "none"), inline(always))]
     fn read_payload(&mut self, type_byte: u8, len: usize) -> Option<Value<'a>> {
         let (payload, rest) = core::mem::take(&mut self.bytes).split_at_checked(len)?;
@@ -228,7 +242,8 @@ impl<'a> Items<'a> {
     fn nested_aggregate(&self, type_byte: u8, count: u64) -> Option<Value<'a>> {
         let items = Items {
             bytes: self.bytes,
-            // In a frame that no scanner has checked, `count` can be arbitrarily large. Each element has at least three bytes.
+            // In a frame that no scanner has checked, `count` can be arbitrarily large. Each
+            // element has at least three bytes.
             count: count.min(self.bytes.len() as u64 / 3) as usize,
             depth: self.depth + 1,
         };
@@ -247,15 +262,16 @@ impl PartialEq for Items<'_> {
     }
 }
 
-/// What the first line of a value contains: the whole value, the length of a payload, or the number of elements of an aggregate.
+/// What the first line of a value contains: the whole value, the length of a payload, or the number
+/// of elements of an aggregate.
 pub(super) enum LineContent<'a> {
     Value(Value<'a>),
     Payload(usize),
     Aggregate(u64),
 }
 
-/// Parses the first line of a value. `line` is the text between the type byte and CR LF. The scanner and the reader both use this function,
-/// so they agree on the grammar.
+/// Parses the first line of a value. `line` is the text between the type byte and CR LF. The
+/// scanner and the reader both use this function, so they agree on the grammar.
 // Inlining merges the `match` below with the caller's `match`, which avoids a temporary value.
 #[cfg_attr(not(target_os = "none"), inline(always))]
 pub(super) fn parse_line(type_byte: u8, line: &[u8]) -> Result<LineContent<'_>, ProtocolError> {

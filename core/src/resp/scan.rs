@@ -1,4 +1,5 @@
-//! Finds the end of the next frame. The scanner enforces limits and stores no bytes. It resumes an incomplete frame when more bytes arrive.
+//! Finds the end of the next frame. The scanner enforces limits and stores no bytes. It resumes an
+//! incomplete frame when more bytes arrive.
 
 #[cfg(test)]
 mod tests;
@@ -10,8 +11,9 @@ use super::{MAX_DEPTH, ProtocolError, Value};
 
 /// The limits for a single frame. A frame that is exactly at a limit is still valid.
 ///
-/// Replies to lock commands stay far below the default limits. The largest expected reply is the reply to `HELLO` from a server with many
-/// modules. It has a few kilobytes and is nested four levels deep.
+/// Replies to lock commands stay far below the default limits. The largest expected reply is the
+/// reply to `HELLO` from a server with many modules. It has a few kilobytes and is nested four
+/// levels deep.
 ///
 /// ```
 /// use tenure_core::resp::Limits;
@@ -23,10 +25,11 @@ use super::{MAX_DEPTH, ProtocolError, Value};
 pub struct Limits {
     /// The maximum length of a frame in bytes, including its attributes. Default: 64 KiB.
     pub frame: usize,
-    /// The maximum nesting depth of aggregates: `+OK` has depth 0, `*0` has 1, and an array in an array has 2. Default: 8. Maximum:
-    /// [`MAX_DEPTH`].
+    /// The maximum nesting depth of aggregates: `+OK` has depth 0, `*0` has 1, and an array in an
+    /// array has 2. Default: 8. Maximum: [`MAX_DEPTH`].
     pub depth: u8,
-    /// The maximum number of elements in a frame, summed over all aggregates. A key-value pair counts as two elements. Default: 1024.
+    /// The maximum number of elements in a frame, summed over all aggregates. A key-value pair
+    /// counts as two elements. Default: 1024.
     pub elements: u32,
     /// The maximum length of a line in bytes, without the type byte and CR LF. Default: 4 KiB.
     pub line: usize,
@@ -50,9 +53,10 @@ impl Default for Limits {
 
 /// Finds the end of each frame in a stream of bytes.
 ///
-/// The input must begin at the start of a frame. When more bytes have arrived, pass the old and the new bytes together. The scanner
-/// continues where it stopped, so passing the old bytes again causes no additional work. The result `Some(len)` means that the next frame
-/// starts at `len`, so pass `bytes[len..]` in the next call.
+/// The input must begin at the start of a frame. When more bytes have arrived, pass the old and the
+/// new bytes together. The scanner continues where it stopped, so passing the old bytes again
+/// causes no additional work. The result `Some(len)` means that the next frame starts at `len`, so
+/// pass `bytes[len..]` in the next call.
 ///
 /// ```
 /// use tenure_core::resp::{Limits, Scanner};
@@ -70,7 +74,8 @@ impl Default for Limits {
 /// # Ok::<(), tenure_core::resp::ProtocolError>(())
 /// ```
 ///
-/// If a frame announces a length above the limit, the scanner fails without waiting for the payload:
+/// If a frame announces a length above the limit, the scanner fails without waiting for the
+/// payload:
 ///
 /// ```
 /// # use tenure_core::resp::{Limits, ProtocolError, Scanner};
@@ -81,26 +86,30 @@ impl Default for Limits {
 pub struct Scanner {
     limits: Limits,
     error: Option<ProtocolError>,
-    /// Whether this is the first frame of the connection. Used to detect a peer that speaks TLS or HTTP instead of RESP.
+    /// Whether this is the first frame of the connection. Used to detect a peer that speaks TLS or
+    /// HTTP instead of RESP.
     is_first_frame: bool,
     /// The offset of the value that is being scanned.
     value_start: usize,
-    /// The offset of that value's payload. `None` if the value has no payload, or if its first line is not complete yet.
+    /// The offset of that value's payload. `None` if the value has no payload, or if its first line
+    /// is not complete yet.
     payload_start: Option<usize>,
     /// The offset at which scanning continues.
     position: usize,
     elements: u32,
     /// The number of aggregates that have started but are not complete yet.
     depth: u8,
-    /// For each nesting level, the number of values that have not arrived yet. Level 0 is the frame itself, which is one value. Each deeper
-    /// level is an aggregate that is not complete yet.
+    /// For each nesting level, the number of values that have not arrived yet. Level 0 is the frame
+    /// itself, which is one value. Each deeper level is an aggregate that is not complete yet.
     remaining_values: [u32; MAX_DEPTH as usize + 1],
-    /// The number of bytes that were searched for the end of a line. Tests use it to check that scanning takes linear time.
+    /// The number of bytes that were searched for the end of a line. Tests use it to check that
+    /// scanning takes linear time.
     #[cfg(test)]
     bytes_read: usize,
 }
 
-/// Why the scanner cannot continue: `Some(error)` if the bytes are not valid, or `None` if more bytes have to arrive.
+/// Why the scanner cannot continue: `Some(error)` if the bytes are not valid, or `None` if more
+/// bytes have to arrive.
 type StopReason = Option<ProtocolError>;
 
 impl Scanner {
@@ -124,12 +133,15 @@ impl Scanner {
 
     /// Finds the end of the first frame in `bytes`. Any bytes after that frame are ignored.
     ///
-    /// - `Some(len)`: `bytes[..len]` is a complete frame for [`read`](super::read). In the next call, pass the bytes after it.
-    /// - `None`: the frame is incomplete. When more bytes have arrived, append them to `bytes` and call this method again.
+    /// - `Some(len)`: `bytes[..len]` is a complete frame for [`read`](super::read). In the next
+    ///   call, pass the bytes after it.
+    /// - `None`: the frame is incomplete. When more bytes have arrived, append them to `bytes` and
+    ///   call this method again.
     ///
     /// # Errors
     ///
-    /// [`ProtocolError`] if the bytes are not valid. All later calls return the same error, until [`reset`](Self::reset) is called.
+    /// [`ProtocolError`] if the bytes are not valid. All later calls return the same error, until
+    /// [`reset`](Self::reset) is called.
     pub fn scan(&mut self, bytes: &[u8]) -> Result<Option<usize>, ProtocolError> {
         if self.error.is_none() {
             match self.scan_frame(bytes) {
@@ -140,11 +152,13 @@ impl Scanner {
         self.error.map_or(Ok(None), Err)
     }
 
-    /// The fast path for the most common replies: null, `OK` and one-digit integers. Servers send these when a lock is granted, renewed or
-    /// released. Returns the value and the length of the frame.
+    /// The fast path for the most common replies: null, `OK` and one-digit integers. Servers send
+    /// these when a lock is granted, renewed or released. Returns the value and the length of the
+    /// frame.
     ///
-    /// This method and [`scan_short_string`](Self::scan_short_string) are faster than [`scan`](Self::scan), but recognize only a few kinds
-    /// of frames. For all other frames, and for invalid bytes, they return `None`.
+    /// This method and [`scan_short_string`](Self::scan_short_string) are faster than
+    /// [`scan`](Self::scan), but recognize only a few kinds of frames. For all other frames, and
+    /// for invalid bytes, they return `None`.
     #[inline]
     #[cfg_attr(not(feature = "alloc"), allow(dead_code))] // Only `Connection` uses the fast paths.
     pub(crate) fn scan_common_reply(&mut self, bytes: &[u8]) -> Option<(Value<'static>, usize)> {
@@ -158,7 +172,8 @@ impl Scanner {
         self.accept_fast_path_frame(len).then_some((value, len))
     }
 
-    /// Returns the position of the payload, if the next frame is a complete string of less than 1,000 bytes.
+    /// Returns the position of the payload, if the next frame is a complete string of less than
+    /// 1,000 bytes.
     #[cfg_attr(not(feature = "alloc"), allow(dead_code))] // Only `Connection` uses the fast paths.
     pub(crate) fn scan_short_string(&mut self, bytes: &[u8]) -> Option<Range<usize>> {
         let digit = |byte: u8| usize::from(byte - b'0');
@@ -175,11 +190,12 @@ impl Scanner {
         (is_complete && self.accept_fast_path_frame(end + 2)).then_some(start..end)
     }
 
-    /// Accepts a frame of `len` bytes that a fast path has found. Returns `false` if the frame may exceed a limit. Also returns `false` if
-    /// the scanner has already failed, or has already scanned a part of this frame.
+    /// Accepts a frame of `len` bytes that a fast path has found. Returns `false` if the frame may
+    /// exceed a limit. Also returns `false` if the scanner has already failed, or has already
+    /// scanned a part of this frame.
     ///
-    /// The fast paths only match lines with at most three bytes of content, such as the `999` in `$999`. So such a line cannot exceed
-    /// `Limits::line` if that limit is 3 or more.
+    /// The fast paths only match lines with at most three bytes of content, such as the `999` in
+    /// `$999`. So such a line cannot exceed `Limits::line` if that limit is 3 or more.
     fn accept_fast_path_frame(&mut self, len: usize) -> bool {
         let is_frame_start = self.position == 0 && self.error.is_none();
         if !is_frame_start || len > self.limits.frame || self.limits.line < 3 {
@@ -204,7 +220,8 @@ impl Scanner {
         *self = Self::new(self.limits);
     }
 
-    /// Scans values until the frame is complete, and returns its length. Then prepares the scanner for the next frame.
+    /// Scans values until the frame is complete, and returns its length. Then prepares the scanner
+    /// for the next frame.
     fn scan_frame(&mut self, bytes: &[u8]) -> Result<usize, StopReason> {
         while self.depth > 0 || self.remaining_values[0] > 0 {
             self.scan_value(bytes)?;
@@ -221,7 +238,8 @@ impl Scanner {
         Ok(core::mem::take(&mut self.position))
     }
 
-    /// Scans one value. For an aggregate, scans only the header, because its elements follow as separate values.
+    /// Scans one value. For an aggregate, scans only the header, because its elements follow as
+    /// separate values.
     fn scan_value(&mut self, bytes: &[u8]) -> Result<(), StopReason> {
         let type_byte = *bytes.get(self.value_start).ok_or(None)?;
         let level = usize::from(self.depth);
@@ -239,7 +257,8 @@ impl Scanner {
                 return Err(Some(ProtocolError::BadVerbatim));
             }
         }
-        // A RESP3 attribute (`|`) is metadata about the value that follows, so do not count it as a value.
+        // A RESP3 attribute (`|`) is metadata about the value that follows, so do not count it as a
+        // value.
         if type_byte != b'|' {
             self.remaining_values[level] -= 1;
         }
@@ -252,18 +271,20 @@ impl Scanner {
             b'+' | b'-' | b':' | b'_' | b'#' | b',' | b'(' => Ok(()),
             b'$' | b'!' | b'=' | b'*' | b'~' | b'>' | b'%' | b'|' => Ok(()),
             b';' | b'.' => Err(ProtocolError::Streamed),
-            // These bytes indicate a TLS or HTTP server, but only at the very start of a connection. Later, they mean corrupt data.
+            // These bytes indicate a TLS or HTTP server, but only at the very start of a
+            // connection. Later, they mean corrupt data.
             0x15 | 0x16 if is_first_byte => Err(ProtocolError::TlsPeer),
             b'H' if is_first_byte => Err(ProtocolError::HttpPeer),
             other => Err(ProtocolError::UnknownType(other)),
         }
     }
 
-    /// Moves past the first line of the current value, and returns the text between its type byte and CR LF. The search for the end of the
-    /// line continues where it stopped.
+    /// Moves past the first line of the current value, and returns the text between its type byte
+    /// and CR LF. The search for the end of the line continues where it stopped.
     ///
-    /// The search never looks beyond the length limit, even if more bytes have arrived. Otherwise, the same invalid line could cause
-    /// different errors, depending on how many bytes arrive at once.
+    /// The search never looks beyond the length limit, even if more bytes have arrived. Otherwise,
+    /// the same invalid line could cause different errors, depending on how many bytes arrive at
+    /// once.
     fn scan_line<'a>(&mut self, bytes: &'a [u8]) -> Result<&'a [u8], StopReason> {
         let Limits { line, frame, .. } = self.limits;
         let start = self.value_start + 1;

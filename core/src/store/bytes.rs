@@ -7,10 +7,11 @@ use core::ops::Deref;
 
 use crate::names::Token;
 
-/// A byte string that a store receives or returns, such as a key, a token, or an error message that may quote a token.
+/// A byte string that a store receives or returns, such as a key, a token, or an error message that
+/// may quote a token.
 ///
-/// Anybody who knows a token can release its lock. So the `Debug` output shows only the label and the attempt number of a token, and only
-/// the length of anything else.
+/// Anybody who knows a token can release its lock. So the `Debug` output shows only the label and
+/// the attempt number of a token, and only the length of anything else.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Bytes(Box<[u8]>);
 

@@ -1,7 +1,8 @@
 //! Compares the RESP parser and encoder of this crate with those of redis-protocol.
 //!
-//! Each library must be able to read what the other library writes. For damaged or random bytes, both parsers must have the same result.
-//! The known exceptions are listed in `differential/README.md`.
+//! Each library must be able to read what the other library writes. For damaged or random bytes,
+//! both parsers must have the same result. The known exceptions are listed in
+//! `differential/README.md`.
 
 mod difference_classes;
 mod nodes;
@@ -80,7 +81,8 @@ fn parse_with_tenure(bytes: &[u8]) -> Tree {
     Tree::of(read(bytes))
 }
 
-/// Returns fragments of RESP in random order. Such an input resembles a valid reply more than random bytes do.
+/// Returns fragments of RESP in random order. Such an input resembles a valid reply more than
+/// random bytes do.
 fn random_fragments() -> impl Strategy<Value = Vec<u8>> {
     let fragments: &[&[u8]] = &[
         b"+",
@@ -224,8 +226,8 @@ proptest! {
         prop_assert_eq!(parse_with_tenure(&reference::encode_resp2(&tree)), tree);
     }
 
-    /// This crate reads the same RESP3 value that redis-protocol has encoded. The test ignores the order of maps and sets, because
-    /// redis-protocol does not keep it.
+    /// This crate reads the same RESP3 value that redis-protocol has encoded. The test ignores the
+    /// order of maps and sets, because redis-protocol does not keep it.
     #[test]
     fn our_parser_reads_resp3_from_the_reference_encoder(tree in tree::resp3_reply()) {
         let (bytes, deduplicated) = reference::encode_resp3(&tree);
@@ -301,7 +303,8 @@ mod frames {
     }
 }
 
-/// For the example of each class, the parsers must disagree, and this class must be the first one that explains the difference.
+/// For the example of each class, the parsers must disagree, and this class must be the first one
+/// that explains the difference.
 #[test]
 fn every_class_of_differences_has_an_example_that_differs() {
     for class in DIFFERENCE_CLASSES {

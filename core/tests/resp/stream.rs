@@ -1,4 +1,5 @@
-//! Tests of the RESP scanner with streams. The result must not depend on how the stream is split into pieces.
+//! Tests of the RESP scanner with streams. The result must not depend on how the stream is split
+//! into pieces.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -6,8 +7,9 @@ use tenure_core::resp::{Limits, ProtocolError, Scanner, Value, read};
 
 use crate::tree::{self, Tree};
 
-/// Passes `bytes` to a scanner in pieces. `piece_lens` contains the lengths of the pieces. After the last length, the first one is used
-/// again. Returns the frames, and the error if the scanner refused the bytes.
+/// Passes `bytes` to a scanner in pieces. `piece_lens` contains the lengths of the pieces. After
+/// the last length, the first one is used again. Returns the frames, and the error if the scanner
+/// refused the bytes.
 fn split_into_frames(
     bytes: &[u8],
     piece_lens: &[usize],
@@ -83,7 +85,8 @@ proptest! {
         }
     }
 
-    /// Every value equals itself, unless it contains a NaN. If two values are equal, their trees are equal too.
+    /// Every value equals itself, unless it contains a NaN. If two values are equal, their trees
+    /// are equal too.
     #[test]
     fn equal_values_have_equal_trees(first_tree in tree::any_resp3_reply(), second_tree in tree::any_resp3_reply()) {
         let (first_bytes, second_bytes) = (first_tree.bytes(), second_tree.bytes());
@@ -103,7 +106,8 @@ proptest! {
         }
     }
 
-    /// For invalid bytes, the error and the frames before it must not depend on how the bytes are split.
+    /// For invalid bytes, the error and the frames before it must not depend on how the bytes are
+    /// split.
     #[test]
     fn any_split_gives_the_same_error(bytes in resp_like_bytes(), piece_lens in vec(1..10_usize, 1..8), frame in 3..60_usize, line in 0..20_usize) {
         for limits in [Limits::DEFAULT, Limits { frame, depth: 2, elements: 9, line }] {
@@ -113,7 +117,8 @@ proptest! {
         }
     }
 
-    /// Random bytes and limits never cause a panic or an endless loop. The test also parses bytes that the scanner refuses.
+    /// Random bytes and limits never cause a panic or an endless loop. The test also parses bytes
+    /// that the scanner refuses.
     #[test]
     fn no_input_makes_the_parser_panic(
         bytes in prop_oneof![vec(any::<u8>(), 0..300), resp_like_bytes()],
@@ -136,7 +141,8 @@ proptest! {
         }
     }
 
-    /// If a caller passes the wrong bytes, for example fewer bytes than in the previous call, the scanner must not panic.
+    /// If a caller passes the wrong bytes, for example fewer bytes than in the previous call, the
+    /// scanner must not panic.
     #[test]
     fn scanner_does_not_panic_if_it_is_called_incorrectly(calls in vec(resp_like_bytes(), 1..12)) {
         let mut scanner = Scanner::new(Limits::DEFAULT);
@@ -168,7 +174,8 @@ fn one_megabyte_reply_can_arrive_byte_by_byte() {
     assert_eq!(items.get(59_999), Some(Value::Bulk(b"0000059999")));
 }
 
-/// The parser reads nested values only up to the maximum depth, so that deep nesting cannot overflow the stack.
+/// The parser reads nested values only up to the maximum depth, so that deep nesting cannot
+/// overflow the stack.
 #[test]
 fn ten_megabytes_of_nesting_do_not_overflow_the_stack() {
     let nested_arrays: Vec<u8> = b"*1\r\n".iter().copied().cycle().take(10 << 20).collect();

@@ -1,4 +1,5 @@
-//! A tree represents a reply and owns its bytes. The tests generate random trees, and convert parsed values into trees to compare them.
+//! A tree represents a reply and owns its bytes. The tests generate random trees, and convert
+//! parsed values into trees to compare them.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -21,7 +22,8 @@ pub(crate) enum Tree {
     Set(Vec<Tree>),
     Push(Vec<Tree>),
     Map(Vec<(Tree, Tree)>),
-    /// A value with attributes. Parsed values never have this form, because the parser skips attributes.
+    /// A value with attributes. Parsed values never have this form, because the parser skips
+    /// attributes.
     WithAttributes(Vec<(Tree, Tree)>, Box<Tree>),
     /// A value of a type that only redis-protocol supports.
     Unsupported,
@@ -174,7 +176,8 @@ fn text() -> impl Strategy<Value = Vec<u8>> {
     "[^\r\n]{0,12}".prop_map(String::into_bytes)
 }
 
-/// Returns a value that contains no other values. Its content is random, within the rules of its type.
+/// Returns a value that contains no other values. Its content is random, within the rules of its
+/// type.
 pub(crate) fn scalar() -> impl Strategy<Value = Tree> {
     let bytes = || vec(any::<u8>(), 0..24);
     prop_oneof![
@@ -193,7 +196,8 @@ pub(crate) fn scalar() -> impl Strategy<Value = Tree> {
     ]
 }
 
-/// Returns random replies of RESP2. To encode them, use `reference::encode_resp2`, because `Tree::write` writes the null of RESP3.
+/// Returns random replies of RESP2. To encode them, use `reference::encode_resp2`, because
+/// `Tree::write` writes the null of RESP3.
 pub(crate) fn resp2_reply() -> impl Strategy<Value = Tree> {
     let leaf = prop_oneof![
         text().prop_map(Tree::Simple),
@@ -205,7 +209,8 @@ pub(crate) fn resp2_reply() -> impl Strategy<Value = Tree> {
     leaf.prop_recursive(4, 24, 5, |inner| vec(inner, 0..5).prop_map(Tree::Array))
 }
 
-/// Returns random replies of RESP3. Map keys and set members are scalars, because redis-protocol cannot hash other values.
+/// Returns random replies of RESP3. Map keys and set members are scalars, because redis-protocol
+/// cannot hash other values.
 pub(crate) fn resp3_reply() -> impl Strategy<Value = Tree> {
     scalar().prop_recursive(4, 24, 5, |inner| {
         let pairs = || vec((scalar(), inner.clone()), 0..3);
@@ -233,8 +238,8 @@ pub(crate) fn any_resp3_reply() -> impl Strategy<Value = Tree> {
     })
 }
 
-/// Adds attributes to a value. If the value is a null or already has attributes, returns it unchanged, because redis-protocol cannot add
-/// attributes to it.
+/// Adds attributes to a value. If the value is a null or already has attributes, returns it
+/// unchanged, because redis-protocol cannot add attributes to it.
 fn with_attributes(attributes: Vec<(Tree, Tree)>, value: Tree) -> Tree {
     match value {
         Tree::Null | Tree::WithAttributes(..) => value,

@@ -1,4 +1,5 @@
-//! Tests of the RESP parser and encoder with fixed examples: replies of real servers, limits, errors and debug output.
+//! Tests of the RESP parser and encoder with fixed examples: replies of real servers, limits,
+//! errors and debug output.
 
 use tenure_core::resp::{
     Arg, BufferTooSmall, Items, Limits, MAX_DEPTH, ProtocolError, Scanner, Value, encode,
@@ -141,7 +142,8 @@ fn push_messages_are_read_between_replies_and_inside_one() {
     }
     assert_eq!((at, kinds), (stream.len(), vec![false, true, false]));
 
-    // If `SUBSCRIBE` is sent in a transaction, the reply to `EXEC` contains the push message of the subscription.
+    // If `SUBSCRIBE` is sent in a transaction, the reply to `EXEC` contains the push message of the
+    // subscription.
     let exec = parse_items(b"*2\r\n>3\r\n$9\r\nsubscribe\r\n$1\r\nx\r\n:1\r\n_\r\n");
     assert!(matches!(exec.get(0), Some(Value::Push(push)) if push.len() == 3));
     assert_eq!(exec.get(1), Some(Value::Null));
@@ -182,7 +184,8 @@ fn attributes_are_skipped_at_every_level() {
     assert_eq!(scan(b"*1\r\n|0\r\n", Limits::DEFAULT), Ok(None));
 }
 
-// Limits. The parser accepts a reply that reaches a limit, and refuses a reply that exceeds it by one.
+// Limits. The parser accepts a reply that reaches a limit, and refuses a reply that exceeds it by
+// one.
 
 #[test]
 fn frame_above_the_size_limit_is_refused() {
@@ -482,8 +485,8 @@ fn appended_command_keeps_the_bytes_before_it() {
     assert_eq!(out.chunk(), b"before*1\r\n$4\r\nPING\r\n");
 }
 
-/// Encodes arguments of many lengths, each into a buffer of exactly the right size and into larger ones. The result must not depend on the
-/// size of the buffer.
+/// Encodes arguments of many lengths, each into a buffer of exactly the right size and into larger
+/// ones. The result must not depend on the size of the buffer.
 #[test]
 fn arguments_are_encoded_the_same_with_any_spare_room() {
     let text = "x".repeat(1100);
@@ -529,7 +532,8 @@ fn arguments_are_encoded_the_same_with_any_spare_room() {
     }
 }
 
-/// A command can be larger than the memory of the machine, because many parts can refer to the same slice.
+/// A command can be larger than the memory of the machine, because many parts can refer to the same
+/// slice.
 #[test]
 fn a_command_larger_than_any_memory_is_an_error() {
     let huge = vec![0_u8; 1 << 20];

@@ -1,8 +1,8 @@
-//! Checks every interleaving of two leases for one key, up to a maximum number of steps. The search also simulates faults of the network
-//! and the server.
+//! Checks every interleaving of two leases for one key, up to a maximum number of steps. The search
+//! also simulates faults of the network and the server.
 //!
-//! A state consists of both leases, the key, the messages on their way and the time. From each state, the search tries every possible next
-//! step:
+//! A state consists of both leases, the key, the messages on their way and the time. From each
+//! state, the search tries every possible next step:
 //!
 //! - A command or a reply arrives, or the transport delays it.
 //! - A connection closes. Its commands are lost, or arrive at any later time.
@@ -10,11 +10,11 @@
 //! - A process is paused, or time passes until the next event.
 //! - A caller releases its lock or drops its guard.
 //!
-//! The search visits each state once. [`SearchLimits`] limits the time and the numbers of steps, attempts and faults. Within these limits,
-//! the search is complete.
+//! The search visits each state once. [`SearchLimits`] limits the time and the numbers of steps,
+//! attempts and faults. Within these limits, the search is complete.
 //!
-//! `World::check` and `World::check_all_leases_end` contain the rules. A separate test adds bugs to the simulated driver and server, and
-//! checks that the search finds them.
+//! `World::check` and `World::check_all_leases_end` contain the rules. A separate test adds bugs to
+//! the simulated driver and server, and checks that the search finds them.
 
 use std::collections::{HashSet, VecDeque};
 use std::fmt::Write as _;
@@ -50,7 +50,8 @@ struct SearchLimits {
     late_delivery: bool,
     /// The maximum number of commands that the server executes twice.
     double_executions: u8,
-    /// The maximum number of times that the clock advances while a message is on its way or a client is disconnected.
+    /// The maximum number of times that the clock advances while a message is on its way or a
+    /// client is disconnected.
     delays: u8,
     /// The maximum number of deadlines that pass while a process is paused.
     pauses: u8,
@@ -66,7 +67,8 @@ struct SearchLimits {
 enum Bug {
     /// The validity starts when the reply arrives, and not when the command was sent.
     ValidityStartsAtReply,
-    /// If the server refuses an attempt because the key has an earlier token of the same request, the driver reports a grant.
+    /// If the server refuses an attempt because the key has an earlier token of the same request,
+    /// the driver reports a grant.
     OwnTokenReportedGranted,
     /// The server deletes the key without comparing the token.
     DeletesAnyToken,
@@ -74,7 +76,8 @@ enum Bug {
     RenewsAnyToken,
     /// The driver reports commands as unsent, although it has sent some of their bytes.
     SentReportedUnsent,
-    /// If a command has no reply, the driver reports that the server has not executed it, even if the server has executed it.
+    /// If a command has no reply, the driver reports that the server has not executed it, even if
+    /// the server has executed it.
     UnansweredReportedUnexecuted,
 }
 
@@ -109,7 +112,8 @@ struct Client {
     has_released: bool,
     /// The attempts whose tokens were deleted by a clean-up.
     cleaned_up_attempts: Vec<u32>,
-    /// Whether the server has executed a command of this client twice, or after the connection had closed.
+    /// Whether the server has executed a command of this client twice, or after the connection had
+    /// closed.
     had_late_command: bool,
 }
 
@@ -125,9 +129,11 @@ struct World {
     now: Tick,
     clients: [Client; 2],
     key: Option<Key>,
-    /// Commands that will arrive late: commands of closed connections, and second copies of commands.
+    /// Commands that will arrive late: commands of closed connections, and second copies of
+    /// commands.
     late_commands: Vec<Command>,
-    // The numbers of faults that can still occur. The fields have the same names as in `SearchLimits`.
+    // The numbers of faults that can still occur. The fields have the same names as in
+    // `SearchLimits`.
     disconnects: u8,
     double_executions: u8,
     delays: u8,
@@ -137,7 +143,8 @@ struct World {
     has_lost_data: bool,
 }
 
-/// A step of the simulation. The number is the index of the client. Only in `ExecuteLate`, it is the index of a late command.
+/// A step of the simulation. The number is the index of the client. Only in `ExecuteLate`, it is
+/// the index of a late command.
 #[derive(Clone, Copy, Debug)]
 enum Step {
     /// The client requests the lock.
@@ -228,7 +235,8 @@ impl World {
             if !client.replies.is_empty() {
                 steps.push(Step::Receive(index));
             }
-            // If the lease has ended, closing the connection has no effect, so the search omits this step.
+            // If the lease has ended, closing the connection has no effect, so the search omits
+            // this step.
             let has_ended = client.lease.state() == State::Done;
             if client.is_connected && self.disconnects > 0 && !has_ended {
                 steps.push(Step::Disconnect(index));
@@ -411,7 +419,8 @@ impl World {
             }
             Step::AdvanceClock => {
                 let is_io_pending = self.clients.iter().any(Client::is_io_pending);
-                // `check_all_leases_end` also advances the clock if no delays are left, so the number can already be zero.
+                // `check_all_leases_end` also advances the clock if no delays are left, so the
+                // number can already be zero.
                 self.delays = self.delays.saturating_sub(u8::from(is_io_pending));
                 self.pauses -= u8::from(self.clients.iter().any(|client| client.is_due(now)));
                 self.now = self.next_instant().unwrap_or(now);
@@ -629,7 +638,8 @@ impl World {
         }
     }
 
-    /// Checks that all leases end if no more faults occur and every client drops its guard. The search does this in every state.
+    /// Checks that all leases end if no more faults occur and every client drops its guard. The
+    /// search does this in every state.
     fn check_all_leases_end(mut self, limits: &SearchLimits) -> CheckResult {
         let started_at = self.now;
         while !self.late_commands.is_empty() {
@@ -806,8 +816,8 @@ fn search(limits: &SearchLimits) -> SearchResult {
         }
     };
     let mut visited = HashSet::from([start.state_hash()]);
-    // For each state, the index of the previous state, and the step that led from there to this state. `steps_to_state` uses this to find
-    // the steps that led to a violation.
+    // For each state, the index of the previous state, and the step that led from there to this
+    // state. `steps_to_state` uses this to find the steps that led to a violation.
     let mut previous_states: Vec<(usize, Step)> = vec![(0, Step::AdvanceClock)];
     let mut unexplored = VecDeque::from([(0, 0, start)]);
     'search: while let Some((previous_index, depth, world)) = unexplored.pop_front() {
@@ -956,8 +966,8 @@ fn every_interleaving_keeps_the_rules_when_connections_fail() {
     }
 }
 
-/// This search goes two steps deeper than the usual tests, and visits millions of states. To run it, use `cargo test --release -p
-/// tenure-core --test searches -- --ignored --nocapture lease::`.
+/// This search goes two steps deeper than the usual tests, and visits millions of states. To run
+/// it, use `cargo test --release -p tenure-core --test searches -- --ignored --nocapture lease::`.
 #[test]
 #[ignore = "more than a minute, in a release build"]
 fn every_interleaving_keeps_the_rules_in_a_deeper_search() {

@@ -1,11 +1,12 @@
-//! Checks every interleaving of two lease tables, up to a maximum number of steps. This search works like the one in `lease.rs`, but
-//! with whole tables instead of single leases.
+//! Checks every interleaving of two lease tables, up to a maximum number of steps. This search
+//! works like the one in `lease.rs`, but with whole tables instead of single leases.
 //!
-//! One of the two processes has two requests for the same lock, to test its local queue. The server can restart and return errors, even for
-//! a command that it has executed. At any time, a caller can release or abandon its lock, drop its guard, or close the client.
+//! One of the two processes has two requests for the same lock, to test its local queue. The server
+//! can restart and return errors, even for a command that it has executed. At any time, a caller
+//! can release or abandon its lock, drop its guard, or close the client.
 //!
-//! The search stores each state as the steps that lead to it, and repeats these steps to restore the state. Two states count as equal if
-//! their debug output is the same.
+//! The search stores each state as the steps that lead to it, and repeats these steps to restore
+//! the state. Two states count as equal if their debug output is the same.
 
 use std::collections::{HashSet, VecDeque};
 use std::fmt::Write as _;
@@ -38,11 +39,13 @@ struct SearchLimits {
     disconnects: u8,
     /// The maximum number of commands that the server executes twice.
     double_executions: u8,
-    /// The maximum number of times that the clock advances while a message is on its way or a process is disconnected.
+    /// The maximum number of times that the clock advances while a message is on its way or a
+    /// process is disconnected.
     delays: u8,
     /// The maximum number of deadlines that pass while a process is paused.
     pauses: u8,
-    /// The maximum number of error replies. The server can execute a command before it returns an error.
+    /// The maximum number of error replies. The server can execute a command before it returns an
+    /// error.
     errors: u8,
     /// The maximum number of restarts of the server, with or without its data.
     restarts: u8,
@@ -54,7 +57,8 @@ struct SearchLimits {
 /// A bug in the simulated driver or server. The search must find it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Bug {
-    /// If a script fails after its write, the driver reports that the server has not executed the script.
+    /// If a script fails after its write, the driver reports that the server has not executed the
+    /// script.
     FailedReportedUnexecuted,
     /// The driver does not report to the table that a connection has closed.
     UnreportedDisconnect,
@@ -86,7 +90,8 @@ struct Caller {
     has_dropped_guard: bool,
     has_released: bool,
     has_abandoned: bool,
-    /// Whether the server has executed a command of this request twice, or after the connection had closed.
+    /// Whether the server has executed a command of this request twice, or after the connection had
+    /// closed.
     had_late_command: bool,
 }
 
@@ -112,7 +117,8 @@ struct World {
     processes: [Process; 2],
     callers: [Caller; 3],
     key: Option<Key>,
-    /// Commands that will arrive late: commands of closed connections, and second copies of commands.
+    /// Commands that will arrive late: commands of closed connections, and second copies of
+    /// commands.
     late_commands: Vec<Command>,
     /// The numbers of faults and calls that can still occur.
     remaining: SearchLimits,
@@ -222,7 +228,8 @@ impl World {
             if !process.replies.is_empty() {
                 steps.push(Step::Receive(index));
             }
-            // If the table is empty, closing the connection has no effect, so the search omits this step.
+            // If the table is empty, closing the connection has no effect, so the search omits this
+            // step.
             if process.is_connected && self.remaining.disconnects > 0 && !process.leases.is_empty()
             {
                 steps.push(Step::Disconnect(index));
@@ -387,7 +394,8 @@ impl World {
             Step::AdvanceClock => {
                 let is_io_pending = self.processes.iter().any(Process::is_io_pending);
                 let is_paused = self.processes.iter().any(|process| process.is_due(now));
-                // `check_all_leases_end` also advances the clock if no delays are left, so the number can already be zero.
+                // `check_all_leases_end` also advances the clock if no delays are left, so the
+                // number can already be zero.
                 self.remaining.delays = self
                     .remaining
                     .delays
@@ -557,13 +565,15 @@ impl World {
         };
         loop {
             while let Some(LockEvent { id, kind }) = leases.poll_event() {
-                // An event with an unknown ID belongs to a request for which `acquire` has not returned yet.
+                // An event with an unknown ID belongs to a request for which `acquire` has not
+                // returned yet.
                 let request = request_of(callers, Some(id)).or_else(|| request_of(callers, None));
                 let request = request.ok_or("event for an unknown request")?;
                 callers[request].record_event(&kind)?;
             }
             if let Some(op) = leases.poll_cancelled_op() {
-                // All operations are sent immediately, so only a buggy driver reports an operation as unsent.
+                // All operations are sent immediately, so only a buggy driver reports an operation
+                // as unsent.
                 if remaining.bug == Some(Bug::SentReportedUnsent) {
                     leases.handle_unsent_op(now, op);
                 }
@@ -657,7 +667,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks that all leases end if no more faults occur and every caller drops its guard. The search does this in every state.
+    /// Checks that all leases end if no more faults occur and every caller drops its guard. The
+    /// search does this in every state.
     fn check_all_leases_end(mut self) -> CheckResult {
         let started_at = self.now;
         while !self.late_commands.is_empty() {
@@ -696,7 +707,8 @@ impl World {
                     _ => Ok(()),
                 };
             }
-            // After a connection has closed, the table repeats clean-ups until the duration of one lease and one safety margin has passed.
+            // After a connection has closed, the table repeats clean-ups until the duration of one
+            // lease and one safety margin has passed.
             let is_too_late = self.now.saturating_since(started_at) > LEASE * 11 / 10 + MS * 2;
             if is_too_late || self.next_instant().is_none() {
                 return Err("no end within a lease, though everything is well".to_owned());
@@ -920,8 +932,8 @@ fn every_interleaving_of_two_lease_tables_keeps_the_rules() {
     }
 }
 
-/// This search goes two steps deeper than the usual test. To run it, use `cargo test --release -p tenure-core --test searches --
-/// --ignored --nocapture leases::`.
+/// This search goes two steps deeper than the usual test. To run it, use
+/// `cargo test --release -p tenure-core --test searches -- --ignored --nocapture leases::`.
 #[test]
 #[ignore = "minutes, in a release build"]
 fn every_interleaving_of_two_lease_tables_keeps_the_rules_in_a_deeper_search() {

@@ -1,15 +1,17 @@
-//! Checks every interleaving of notifications, up to a maximum number of steps. Two processes have three requests for the same lock.
-//! Another client deletes or replaces the key, and connections close. When the key changes, the server notifies each process that has
-//! subscribed to it.
+//! Checks every interleaving of notifications, up to a maximum number of steps. Two processes have
+//! three requests for the same lock. Another client deletes or replaces the key, and connections
+//! close. When the key changes, the server notifies each process that has subscribed to it.
 //!
-//! Only notifications can wake a waiter, because the processes do not poll and do not know when a lease expires.
+//! Only notifications can wake a waiter, because the processes do not poll and do not know when a
+//! lease expires.
 //!
-//! In each state in which no message is on its way, the search checks two rules. First, no request waits for a lock that is free. Second,
-//! if a request holds a lock, the key has the token of this request. A separate test adds bugs to the simulated server and driver, and
-//! checks that the search finds them.
+//! In each state in which no message is on its way, the search checks two rules. First, no request
+//! waits for a lock that is free. Second, if a request holds a lock, the key has the token of this
+//! request. A separate test adds bugs to the simulated server and driver, and checks that the
+//! search finds them.
 //!
-//! As in `leases.rs`, the search stores each state as the steps that lead to it. Two states count as equal if their debug output
-//! is the same.
+//! As in `leases.rs`, the search stores each state as the steps that lead to it. Two states count
+//! as equal if their debug output is the same.
 
 use std::collections::{HashSet, VecDeque};
 use std::fmt::Write as _;
@@ -38,11 +40,13 @@ const PROCESS_OF_REQUEST: [usize; 3] = [0, 1, 1];
 struct SearchLimits {
     name: &'static str,
     depth: usize,
-    /// The maximum number of times that another client deletes or replaces the key, or a caller drops its request.
+    /// The maximum number of times that another client deletes or replaces the key, or a caller
+    /// drops its request.
     interferences: u8,
     /// The maximum number of connections that close.
     disconnects: u8,
-    /// Whether the server is an older version, which does not return the holder's token when it refuses a request.
+    /// Whether the server is an older version, which does not return the holder's token when it
+    /// refuses a request.
     is_server_old: bool,
     bug: Option<Bug>,
 }
@@ -92,13 +96,15 @@ enum ReplyValue {
 /// A message from the server.
 #[derive(Debug)]
 enum Message {
-    /// The exchange to which the reply belongs, the number of replies that follow for this exchange, and the value.
+    /// The exchange to which the reply belongs, the number of replies that follow for this
+    /// exchange, and the value.
     Reply(Exchange, u8, ReplyValue),
     /// The notification that the key has changed.
     KeyChanged,
 }
 
-/// The arguments of a command, the exchange to which it belongs, and the number of commands that follow in this exchange.
+/// The arguments of a command, the exchange to which it belongs, and the number of commands that
+/// follow in this exchange.
 type Command = (Vec<Vec<u8>>, Exchange, u8);
 
 struct Process {
@@ -248,7 +254,8 @@ impl World {
                 self.interferences -= 1;
                 self.write_key(Some(b"theirs".to_vec()));
             }
-            // This needs no limit, because the other client has acquired the lock by `ReplaceToken`, which is limited.
+            // This needs no limit, because the other client has acquired the lock by
+            // `ReplaceToken`, which is limited.
             Step::ReleaseByOther => self.write_key(None),
             Step::Disconnect(index) => {
                 self.disconnects -= 1;
@@ -339,7 +346,8 @@ impl World {
                 }
                 old_value
             }
-            // The client sends these scripts to older servers. A script compares the token, and then renews, replaces or deletes the key.
+            // The client sends these scripts to older servers. A script compares the token, and
+            // then renews, replaces or deletes the key.
             b"EVAL" | b"EVALSHA" => match self.key.clone() {
                 Some(key) if key == arguments[4] => {
                     let is_renewal = arguments.len() == 6;
@@ -362,7 +370,8 @@ impl World {
                 }
                 ReplyValue::Int(i64::from(is_own_token))
             }
-            // The reply says that the key never expires, so the processes do not know when the lease ends.
+            // The reply says that the key never expires, so the processes do not know when the
+            // lease ends.
             b"PTTL" if self.key.is_some() => self.read_key(index, ReplyValue::Int(-1)),
             b"PTTL" => self.read_key(index, ReplyValue::Int(-2)),
             b"GET" if arguments[1] == KEY => {
@@ -643,8 +652,8 @@ fn rule_s9_no_interleaving_leaves_a_waiter_waiting_for_a_free_lock() {
     }
 }
 
-/// This search goes four steps deeper than the usual test. To run it, use `cargo test --release -p tenure-core --test searches --
-/// --ignored --nocapture waking::`.
+/// This search goes four steps deeper than the usual test. To run it, use
+/// `cargo test --release -p tenure-core --test searches -- --ignored --nocapture waking::`.
 #[test]
 #[ignore = "minutes, in a release build"]
 fn rule_s9_no_interleaving_leaves_a_waiter_waiting_for_a_free_lock_in_a_deeper_search() {

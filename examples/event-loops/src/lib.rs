@@ -1,6 +1,7 @@
 //! Event loops that drive the core without a runtime. See `docs/event-loops.md` in the repository.
 //!
-//! Each loop is one program, and `src/bin/poll.rs` is the simplest. This library contains the functions that they share.
+//! Each loop is one program, and `src/bin/poll.rs` is the simplest. This library contains the
+//! functions that they share.
 //!
 //! ```
 //! use tenure_event_loops::secret;
@@ -32,7 +33,8 @@ pub fn arguments<const N: usize>(usage: &str) -> Result<[String; N], String> {
     arguments.try_into().map_err(|_| format!("usage: {usage}"))
 }
 
-/// Returns random bytes that make the tokens of a request unique. Use a new secret for every request.
+/// Returns random bytes that make the tokens of a request unique. Use a new secret for every
+/// request.
 ///
 /// # Errors
 /// Fails if the system provides no random bytes. In that case, do not request a lock.
@@ -51,8 +53,8 @@ pub fn unix_ms() -> u64 {
     })
 }
 
-/// Closes a socket with a reset, so that the kernel discards unsent bytes. Otherwise, a command of the old connection could arrive after a
-/// command of the new one.
+/// Closes a socket with a reset, so that the kernel discards unsent bytes. Otherwise, a command of
+/// the old connection could arrive after a command of the new one.
 pub fn abort(socket: impl AsFd) {
     // If this fails, the connection is closed normally. At worst, a key then remains for one TTL.
     let _ = rustix::net::sockopt::set_socket_linger(&socket, Some(Duration::ZERO));

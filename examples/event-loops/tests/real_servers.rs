@@ -1,4 +1,5 @@
-//! Runs the example programs against real servers, and checks their output and the keys on the server.
+//! Runs the example programs against real servers, and checks their output and the keys on the
+//! server.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, ChildStdin, Command, Stdio};
@@ -105,7 +106,8 @@ fn check_renewal_and_loss(path: &str, address: impl Fn(&Proxy) -> String) -> Out
         let connections = proxy.counts().connections;
         proxy.cut(Cut::Reset);
         program.wait_for_line("renewed")?;
-        // On a busy machine, a connection attempt can time out, so there may be several new connections.
+        // On a busy machine, a connection attempt can time out, so there may be several new
+        // connections.
         assert!(proxy.counts().connections > connections);
         assert_eq!(program.end()?, 0);
         assert!(!client.exists(&key)?);
@@ -182,7 +184,8 @@ fn tls_takes_a_lock_only_from_a_server_with_the_right_certificate() -> Outcome {
         ("127.0.0.1", &authority, "not valid for name"),
     ] {
         let program = start(host, authority)?;
-        // An attempt may also fail at an address of `localhost` on which the server does not listen.
+        // An attempt may also fail at an address of `localhost` on which the server does not
+        // listen.
         let line = program.wait_for_line("Connection(ConnectFailed { fault: Closed")?;
         assert!(line.contains(reason), "{line}");
     }

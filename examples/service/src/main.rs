@@ -18,7 +18,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-/// Longer than a payment may take, and shorter than the 30 s after which Kubernetes kills a process.
+/// Longer than a payment may take, and shorter than the 30 s after which Kubernetes kills a
+/// process.
 const DRAIN_LIMIT: Duration = Duration::from_secs(25);
 
 /// Each field is an environment variable.
@@ -71,7 +72,8 @@ async fn main() -> Result<()> {
         failed = &mut leader => failed.unwrap_or_else(|panic| Err(panic.into())),
     };
 
-    // The server runs during the drain, so the load balancer sees that `/health` fails, and new payments get 503.
+    // The server runs during the drain, so the load balancer sees that `/health` fails, and new
+    // payments get 503.
     let deadline = Instant::now() + DRAIN_LIMIT + Duration::from_secs(3);
     let drained = locks.drain(DRAIN_LIMIT).await;
     drop(stop);

@@ -50,7 +50,8 @@ async fn ship(locks: &Locks, database: &PgPool, order: i64, lock: &Held) -> Resu
         return Ok(receipt); // The lock does not prevent a second request after the first.
     }
 
-    // The carrier allows three calls at a time, from all replicas together. A shipment that has begun gets its permit even in a drain.
+    // The carrier allows three calls at a time, from all replicas together. A shipment that has
+    // begun gets its permit even in a drain.
     let permit = locks.lock("carrier").metric_name("carrier").limit(3);
     permit.run_fallible(|_permit| book(order)).await?;
 
@@ -65,7 +66,8 @@ async fn ship(locks: &Locks, database: &PgPool, order: i64, lock: &Held) -> Resu
     Ok(receipt)
 }
 
-/// Stands for the call to a carrier. Send the order as the idempotency key: if a replica crashes after this call, the next request repeats it.
+/// Stands for the call to a carrier. Send the order as the idempotency key: if a replica crashes
+/// after this call, the next request repeats it.
 async fn book(_order: i64) -> Result<()> {
     tokio::time::sleep(Duration::from_millis(50)).await;
     Ok(())

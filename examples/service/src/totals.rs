@@ -7,7 +7,8 @@ use anyhow::{Context as _, Result, ensure};
 use sqlx::PgPool;
 use tenure::{Held, Locks};
 
-/// Competes for the lead until the client drains. Fails only if waiting cannot help, for example without a permission.
+/// Competes for the lead until the client drains. Fails only if waiting cannot help, for example
+/// without a permission.
 pub(crate) async fn lead(locks: Locks, database: PgPool) -> Result<()> {
     let work = async move |term: Held| {
         loop {

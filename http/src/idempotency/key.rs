@@ -7,7 +7,8 @@ use sha2::{Digest, Sha256};
 
 pub(super) const HEADER: &str = "idempotency-key";
 
-/// Returns the key without quotes and escapes. Returns `None` unless there is exactly one, and it is well-formed.
+/// Returns the key without quotes and escapes. Returns `None` unless there is exactly one, and it
+/// is well-formed.
 pub(super) fn parse(headers: &HeaderMap) -> Option<Vec<u8>> {
     let mut values = headers.get_all(HEADER).iter();
     let value = values.next()?.as_bytes().trim_ascii();
@@ -36,7 +37,8 @@ fn unescape(quoted: &[u8]) -> Option<Vec<u8>> {
     Some(key)
 }
 
-/// Returns the name of the lock and the result. A key has no line feed, so different pairs never give the same input for the hash.
+/// Returns the name of the lock and the result. A key has no line feed, so different pairs never
+/// give the same input for the hash.
 pub(super) fn name(key: &[u8], scope: &str) -> String {
     let mut name = String::from("idempotency:");
     for byte in Sha256::digest([key, b"\n", scope.as_bytes()].concat()) {

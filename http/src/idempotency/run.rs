@@ -170,8 +170,8 @@ impl Run {
         }
     }
 
-    /// Finishes a body, which may do the work. As a task, this meets its time limit even if the client
-    /// stops reading.
+    /// Finishes a body, which may do the work. As a task, this meets its time limit even if the
+    /// client stops reading.
     async fn stream<R>(mut self, body: R, mut sender: Sender, mut outcome: Outcome)
     where
         R: Body<Data = Bytes, Error: Into<BoxError>>,

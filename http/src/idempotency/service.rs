@@ -54,7 +54,8 @@ where
     type Error = S::Error;
     type Future = ResponseFuture<R, S::Error>;
 
-    /// Always ready. The inner service is polled only if the handler has to run, so that replays do not use its capacity.
+    /// Always ready. The inner service is polled only if the handler has to run, so that replays do
+    /// not use its capacity.
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         Poll::Ready(Ok(()))
     }
@@ -83,7 +84,8 @@ async fn call<S: Service<T>, T>(mut inner: S, request: T) -> Result<S::Response,
 }
 
 impl IdempotencyLayer {
-    /// Answers a request that needs a key. `started` is set once the request has to continue without its client.
+    /// Answers a request that needs a key. `started` is set once the request has to continue
+    /// without its client.
     async fn respond<S, B, R>(
         self: &Arc<Self>,
         inner: S,

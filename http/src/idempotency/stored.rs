@@ -1,8 +1,9 @@
 //! What the store keeps of a request.
 //!
-//! It begins with the version `th1:` and the 32 bytes of the fingerprint. If the response was kept, there follow a line with the status, a
-//! line `name:value` for each header, an empty line, and the body. Each line ends with a line feed.
-//! If the request did not reach its end, only the word `interrupted` follows.
+//! It begins with the version `th1:` and the 32 bytes of the fingerprint. If the response was kept,
+//! there follow a line with the status, a line `name:value` for each header, an empty line, and the
+//! body. Each line ends with a line feed. If the request did not reach its end, only the word
+//! `interrupted` follows.
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, response};

@@ -1,4 +1,5 @@
-//! Tests of the responses, and of what happens to the lock. They use real connections and every kind of store.
+//! Tests of the responses, and of what happens to the lock. They use real connections and every
+//! kind of store.
 
 use crate::common;
 
@@ -119,7 +120,8 @@ async fn lost_lock_cancels_the_handler_and_returns_500() {
     on_redis_and_sqlite(async |store, version| {
         let work = Work::default();
         let locks = store.connect().await;
-        // Some servers do not notify clients of changes. The client then notices the loss at its next renewal.
+        // Some servers do not notify clients of changes. The client then notices the loss at its
+        // next renewal.
         let lease = Duration::from_secs(5);
         let address = start(&locks, &work, |lock| lock.lease(lease)).await;
         let running = tokio::spawn(post(version, address, PAY_PATH));

@@ -1,4 +1,5 @@
-//! Shared helpers: real stores, a listener, a client for each version of HTTP, and a handler that the test controls.
+//! Shared helpers: real stores, a listener, a client for each version of HTTP, and a handler that
+//! the test controls.
 
 // Each test binary uses only some of these helpers.
 #![allow(dead_code)]
@@ -25,7 +26,8 @@ use tenure_support::{Server, ServerVersion};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 
-/// Every wait ends after this time. It is shorter than the default lease, so that no lock becomes free only because it has expired.
+/// Every wait ends after this time. It is shorter than the default lease, so that no lock becomes
+/// free only because it has expired.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Waits for the future. Panics if it takes longer than `TIMEOUT`.
@@ -86,7 +88,8 @@ impl Store {
         locks
     }
 
-    /// Makes the store unusable. SQLite works again when the returned connection is dropped. Redis does not work again.
+    /// Makes the store unusable. SQLite works again when the returned connection is dropped. Redis
+    /// does not work again.
     pub(crate) fn fail(&mut self) -> Option<Connection> {
         match self {
             Store::Redis(server) => {

@@ -1,5 +1,5 @@
-//! Tests of the ways in which a client can disconnect. The lock is free afterwards, and two handlers never run for the same order at the
-//! same time.
+//! Tests of the ways in which a client can disconnect. The lock is free afterwards, and two
+//! handlers never run for the same order at the same time.
 
 use crate::common;
 
@@ -21,7 +21,8 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::sleep;
 use tower::ServiceExt;
 
-/// If the server does not notice that a client has disconnected, the handler is cancelled after this time.
+/// If the server does not notice that a client has disconnected, the handler is cancelled after
+/// this time.
 const MAX_HOLD: Duration = Duration::from_secs(5);
 
 /// What the handler does with the body of the request.
@@ -68,7 +69,8 @@ async fn use_body(mut body: Body, how: BodyUse) -> Option<Body> {
     }
 }
 
-/// Checks that another request for the same order acquires the lock, and that its handler does not run at the same time as the first one.
+/// Checks that another request for the same order acquires the lock, and that its handler does not
+/// run at the same time as the first one.
 async fn assert_next_runs(work: &Work, address: SocketAddr, path: &str, case: &str) {
     let next = async { post(Version::Http1, address, path).await };
     let finish = async {
@@ -157,7 +159,8 @@ async fn lock_is_released_when_an_http2_stream_is_reset() {
     }
 }
 
-/// Calls a service without a network, so that time can be virtual. The handler takes `time`, and counts its ends.
+/// Calls a service without a network, so that time can be virtual. The handler takes `time`, and
+/// counts its ends.
 fn pay(
     layer: &LockLayer,
     time: Duration,

@@ -45,7 +45,8 @@ fn layer(locks: &Locks) -> IdempotencyLayer {
     )
 }
 
-/// A handler that does the work, and then answers with what `respond` makes of the number of the run.
+/// A handler that does the work, and then answers with what `respond` makes of the number of the
+/// run.
 fn handler<R: IntoResponse + 'static>(
     work: &Work,
     respond: impl Fn(usize) -> R + Clone + Send + Sync + 'static,

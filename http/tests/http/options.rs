@@ -305,7 +305,8 @@ async fn route_that_takes_the_same_lock_twice_returns_500() {
     assert_eq!(answer.unwrap().status(), 500);
 }
 
-/// The inner layer could let the handler finish in a spawned task. There, the outer lock would not protect it.
+/// The inner layer could let the handler finish in a spawned task. There, the outer lock would not
+/// protect it.
 #[tokio::test(start_paused = true)]
 async fn handler_under_two_locks_is_cancelled_when_the_outer_lock_is_lost() {
     let locks = tenure_tokio::memory();

@@ -1,4 +1,5 @@
-//! Tests that the lock does not change a response, whatever its shape, and that it is released afterwards.
+//! Tests that the lock does not change a response, whatever its shape, and that it is released
+//! afterwards.
 
 use crate::common;
 

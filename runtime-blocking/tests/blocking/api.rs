@@ -188,7 +188,8 @@ fn lock_in_a_thread_local_is_released_when_the_thread_ends() {
 
     impl Drop for ReleaseOnDrop {
         fn drop(&mut self) {
-            // The release may wait even here, although the thread's other variables may already be gone.
+            // The release may wait even here, although the thread's other variables may already be
+            // gone.
             self.0.take().unwrap().release().unwrap();
         }
     }

@@ -18,7 +18,8 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 /// Whether a store has released the lock `last`.
 static LAST_IS_RELEASED: AtomicBool = AtomicBool::new(false);
 
-/// A store that grants every request. The request for `slow` takes 300 ms. The request for `stuck` waits until the test lets it continue.
+/// A store that grants every request. The request for `slow` takes 300 ms. The request for `stuck`
+/// waits until the test lets it continue.
 struct SlowStore {
     slow_started: Sender<()>,
     let_continue: Receiver<()>,
@@ -86,7 +87,8 @@ fn slow_thread_leaves_jobs_of_other_threads_to_the_worker_thread() -> Result<(),
     })?;
     let (done, is_done) = channel();
     let client = locks.clone();
-    // This thread must not drop the lock. To release it, the thread would first execute the commands that are already in the queue.
+    // This thread must not drop the lock. To release it, the thread would first execute the
+    // commands that are already in the queue.
     let slow = thread::spawn(move || done.send(client.acquire("slow")));
     slow_has_started
         .recv_timeout(TIMEOUT)

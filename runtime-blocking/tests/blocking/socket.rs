@@ -15,7 +15,8 @@ use tenure_support::assert_in_time;
 
 const DEFAULT_REPLY_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// A thread that waits on a socket keeps it open. It must stop as soon as the client gives up the connection, not when its reply arrives.
+/// A thread that waits on a socket keeps it open. It must stop as soon as the client gives up the
+/// connection, not when its reply arrives.
 #[test]
 fn rule_s5_abandoned_connection_is_reset_even_if_a_thread_waits_on_it() {
     let (sender, ended) = channel();
@@ -55,8 +56,8 @@ fn rule_s5_abandoned_connection_is_reset_even_if_a_thread_waits_on_it() {
     assert!(waiting.join().unwrap().unwrap().is_held());
 }
 
-/// A thread may get the read permit for a request that the client answers without the server. It must then return the permit to other
-/// threads.
+/// A thread may get the read permit for a request that the client answers without the server. It
+/// must then return the permit to other threads.
 #[test]
 fn rule_s17_thread_that_needs_no_reply_returns_its_read_permit() {
     const PAIRS: u32 = 40;
@@ -71,13 +72,15 @@ fn rule_s17_thread_that_needs_no_reply_returns_its_read_permit() {
     });
     let mut pairs: Vec<_> = pairs.collect();
     pairs.sort();
-    // Otherwise only the driver would read the replies, which it does every 10 ms. On a busy machine, some requests take that long anyway.
+    // Otherwise only the driver would read the replies, which it does every 10 ms. On a busy
+    // machine, some requests take that long anyway.
     let median = pairs[pairs.len() / 2];
     assert_in_time!(median < Duration::from_millis(5), "{median:?}");
     assert!(held.is_held());
 }
 
-/// Between the requests of threads that read replies themselves, the driver soon checks the connection again.
+/// Between the requests of threads that read replies themselves, the driver soon checks the
+/// connection again.
 #[test]
 fn rule_s17_driver_notices_that_an_idle_connection_was_closed() {
     // After this many requests, the driver has stopped waiting on the socket.
@@ -105,6 +108,7 @@ fn rule_s17_driver_notices_that_an_idle_connection_was_closed() {
         assert_in_time!(locks.acquire("a").unwrap().release().unwrap().confirmed);
     }
     assert_eq!(greeted.recv_timeout(TIMEOUT), Ok(0));
-    // The client reconnects without a request. It does not wait for the reply timeout, when the driver would wake up anyway.
+    // The client reconnects without a request. It does not wait for the reply timeout, when the
+    // driver would wake up anyway.
     assert_eq!(greeted.recv_timeout(TIMEOUT), Ok(1));
 }

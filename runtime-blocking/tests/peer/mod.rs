@@ -12,16 +12,17 @@ use tenure_blocking::Config;
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 const GREETING: &[u8] = b"%3\r\n+server\r\n+redis\r\n+version\r\n+8.6.0\r\n+proto\r\n:3\r\n";
 
-/// A server that grants every request and confirms every release, until the test ends the connection.
+/// A server that grants every request and confirms every release, until the test ends the
+/// connection.
 pub(crate) struct Peer {
     port: u16,
     sent: Arc<Mutex<Vec<u8>>>,
 }
 
 impl Peer {
-    /// Starts a server that calls `before_reply` before it replies to a command. The arguments are the number of the connection, the number
-    /// of the command on it, and the stream. Command 0 is the greeting. If `before_reply` returns `false`, the server closes the
-    /// connection.
+    /// Starts a server that calls `before_reply` before it replies to a command. The arguments are
+    /// the number of the connection, the number of the command on it, and the stream. Command 0 is
+    /// the greeting. If `before_reply` returns `false`, the server closes the connection.
     pub(crate) fn start(
         before_reply: impl Fn(usize, usize, &mut TcpStream) -> bool + Send + Sync + 'static,
     ) -> Peer {
@@ -69,7 +70,8 @@ fn serve(
         let new = &bytes[..n];
         all_sent.lock().unwrap().extend(new);
         let text = String::from_utf8_lossy(new).into_owned();
-        // Commands are small, and the client writes each one at once. One read therefore returns whole commands.
+        // Commands are small, and the client writes each one at once. One read therefore returns
+        // whole commands.
         for words in text.split('*').skip(1) {
             if !before_reply(command, &mut stream) {
                 return Ok(());

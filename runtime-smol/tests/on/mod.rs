@@ -44,8 +44,8 @@ impl Executor {
     }
 }
 
-/// A server for one connection, on its own thread. It sends a greeting, then one of the given replies after each read, and then nothing
-/// more. The thread ends with the connection.
+/// A server for one connection, on its own thread. It sends a greeting, then one of the given
+/// replies after each read, and then nothing more. The thread ends with the connection.
 pub(crate) struct ScriptedServer {
     pub(crate) port: u16,
     serving: JoinHandle<(Vec<u8>, Option<std::io::ErrorKind>)>,
@@ -69,7 +69,8 @@ impl ScriptedServer {
             .no_server_checks()
     }
 
-    /// Waits until the connection has ended. Returns everything that the client has sent, and the error that ended the connection, if any.
+    /// Waits until the connection has ended. Returns everything that the client has sent, and the
+    /// error that ended the connection, if any.
     pub(crate) fn wait_for_end(self) -> (String, Option<std::io::ErrorKind>) {
         let (sent, error) = self.serving.join().unwrap();
         (String::from_utf8_lossy(&sent).into_owned(), error)

@@ -1,4 +1,5 @@
-//! Tests of the public API on each executor. The conformance scenarios test what all runtimes have in common.
+//! Tests of the public API on each executor. The conformance scenarios test what all runtimes have
+//! in common.
 
 use crate::on;
 
@@ -53,8 +54,8 @@ fn a_suspension_is_noticed_within_a_second() {
             let Cause::Expired { late_by } = lost.cause else {
                 panic!("{lost:?}");
             };
-            // The first timer is due only after a minute. The driver notices the suspension earlier, because it reads the clock every
-            // second while a lock is held.
+            // The first timer is due only after a minute. The driver notices the suspension
+            // earlier, because it reads the clock every second while a lock is held.
             assert_in_time!(begin.elapsed() < 20 * SECOND, "{:?}", begin.elapsed());
             assert!(late_by >= 900 * SECOND);
         });

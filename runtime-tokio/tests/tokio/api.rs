@@ -1,4 +1,5 @@
-//! Tests of the public API on the store in memory, with paused time. Other tests cover the behaviour of servers.
+//! Tests of the public API on the store in memory, with paused time. Other tests cover the
+//! behaviour of servers.
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;
@@ -358,7 +359,8 @@ impl Observer for Record {
         };
         self.lines.lock().unwrap().push(line);
         if let Some(locks) = &*self.locks.lock().unwrap() {
-            // The client holds no mutex while it calls an observer, so the observer may use the client.
+            // The client holds no mutex while it calls an observer, so the observer may use the
+            // client.
             drop(locks.lock("from the observer"));
         }
     }

@@ -1,4 +1,5 @@
-//! Tests of locks over a custom transport: one with a small buffer, one that buffers data until it is flushed, and a simulated network.
+//! Tests of locks over a custom transport: one with a small buffer, one that buffers data until it
+//! is flushed, and a simulated network.
 
 use std::cell::RefCell;
 use std::io;
@@ -124,8 +125,8 @@ impl AsyncWrite for Buffered {
     }
 }
 
-/// Returns a function that connects to the server, and a future that accepts the connections. Each connection buffers at most `capacity`
-/// bytes.
+/// Returns a function that connects to the server, and a future that accepts the connections. Each
+/// connection buffers at most `capacity` bytes.
 fn dial<T: Send + 'static>(
     server: &Server,
     capacity: usize,
@@ -231,7 +232,8 @@ async fn failed_connection_attempt_is_reported_and_retried() {
         .await;
 }
 
-/// Creates a client on a host of the simulated network. The client ignores suspensions of the real machine.
+/// Creates a client on a host of the simulated network. The client ignores suspensions of the real
+/// machine.
 fn connect_simulated() -> (Locks, Driver) {
     let runtime = TokioRuntime::with_suspended(|| Duration::ZERO).over(|endpoint| async move {
         let Endpoint::Tcp { host, port } = endpoint else {

@@ -1,7 +1,8 @@
-//! An example to copy: how to test code that uses locks, with tokio's paused time and the store in memory. Such a test needs no server and
-//! takes no time.
+//! An example to copy: how to test code that uses locks, with tokio's paused time and the store in
+//! memory. Such a test needs no server and takes no time.
 //!
-//! `sleep` executes every renewal on the way. `advance` skips them, as if the process had been paused.
+//! `sleep` executes every renewal on the way. `advance` skips them, as if the process had been
+//! paused.
 
 use std::time::Duration;
 

@@ -134,7 +134,8 @@ async fn lead_returns_permanent_errors() {
     assert_eq!(led.await, Err(Error::Closed));
 }
 
-/// Leaders lose their locks, time out, panic or are aborted. Two leaders never work at the same time.
+/// Leaders lose their locks, time out, panic or are aborted. Two leaders never work at the same
+/// time.
 #[tokio::test(start_paused = true)]
 async fn at_most_one_leader_works_despite_losses_shutdowns_and_panics() {
     let locks = tenure_tokio::memory();

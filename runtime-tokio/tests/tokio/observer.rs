@@ -137,7 +137,8 @@ async fn flood_of_events_does_not_trap_the_thread_that_delivers_them() {
     assert_eq!(flood.remaining.load(Ordering::Relaxed), 0);
 }
 
-/// A woken task can end the process before the thread that woke it continues. So the task must be able to deliver the events itself.
+/// A woken task can end the process before the thread that woke it continues. So the task must be
+/// able to deliver the events itself.
 #[tokio::test(start_paused = true)]
 async fn woken_task_delivers_the_queued_events() {
     /// Acts like a task that runs at once on another thread.

@@ -1,6 +1,7 @@
 //! Tests of shared locks and limits with tokio's paused time.
 //!
-//! Some resemble conformance scenarios. Mutants of the core name them, because this program is built much faster.
+//! Some resemble conformance scenarios. Mutants of the core name them, because this program is
+//! built much faster.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;

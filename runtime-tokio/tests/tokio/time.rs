@@ -1,5 +1,6 @@
-//! Tests of time limits with tokio's paused time. Hours pass at once, and everything happens at the documented time. Some tests simulate a
-//! suspended machine, during which tokio's clock stands still.
+//! Tests of time limits with tokio's paused time. Hours pass at once, and everything happens at the
+//! documented time. Some tests simulate a suspended machine, during which tokio's clock stands
+//! still.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -91,7 +92,8 @@ async fn lock_ends_before_its_maximum_hold_time_is_over() {
     let lock = request.acquire().await.unwrap();
     let lost = lock.lost().await;
     assert_eq!(lost.cause, Cause::MaxHold);
-    // The client reports the loss during the last lease. The stop window ends before the maximum hold time.
+    // The client reports the loss during the last lease. The stop window ends before the maximum
+    // hold time.
     assert!(start.elapsed() > max_hold - LEASE && start.elapsed() < max_hold);
     assert!(start.elapsed() + lock.stop_window(&lost) <= max_hold);
     assert!(!lock.is_held());
@@ -246,14 +248,16 @@ async fn suspension_beyond_the_lease_ends_the_lock_at_once_and_is_reported_soon(
     assert_eq!(lock.remaining(), Duration::ZERO);
     assert!(matches!(lock.check(), Err(Error::Lost(_))));
 
-    // No timer has fired in the meantime. The driver reads the clock every second while a lock is held.
+    // No timer has fired in the meantime. The driver reads the clock every second while a lock is
+    // held.
     let start = Instant::now();
     let lost = lock.lost().await;
     assert!(start.elapsed() <= Duration::from_secs(1) + TIMER_PRECISION);
     let Cause::Expired { late_by } = lost.cause else {
         panic!("{lost:?}");
     };
-    // The client gives up a lock 20 s after its last renewal, which was at most 6 s before the suspension.
+    // The client gives up a lock 20 s after its last renewal, which was at most 6 s before the
+    // suspension.
     assert!(
         late_by >= Duration::from_secs(100)
             && late_by <= Duration::from_secs(107) + TIMER_PRECISION
@@ -286,7 +290,8 @@ async fn short_suspension_does_not_lose_the_lock() {
         let (_, renewed) = machine.count();
         machine.suspend(12);
         assert!(lock.is_held());
-        // The driver renews the lock when it next reads the clock, not when the timer would have fired.
+        // The driver renews the lock when it next reads the clock, not when the timer would have
+        // fired.
         sleep(Duration::from_secs(1) + TIMER_PRECISION).await;
         assert!(machine.count().1 > renewed);
         assert!(lock.is_held());

@@ -1,4 +1,5 @@
-//! Tests of work under a lock, with tokio's paused time: its errors, its time limit, its threads, and a drain.
+//! Tests of work under a lock, with tokio's paused time: its errors, its time limit, its threads,
+//! and a drain.
 
 use std::future::pending;
 use std::time::Duration;

@@ -41,8 +41,8 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    /// Connects to the first member that can read `probe`, beginning with the member at this position.
-    /// Also returns whether that read has found a key.
+    /// Connects to the first member that can read `probe`, beginning with the member at this
+    /// position. Also returns whether that read has found a key.
     pub(crate) async fn open(
         url: &DatabaseUrl,
         logins: &LoginGate,

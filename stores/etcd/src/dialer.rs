@@ -15,7 +15,8 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
 #[derive(Clone)]
 pub(crate) struct Dialer {
     address: (String, u16),
-    /// Says which address of the name comes first. A member that accepts connections may still be cut off.
+    /// Says which address of the name comes first. A member that accepts connections may still be
+    /// cut off.
     round: usize,
     pub(crate) resetter: Resetter,
     #[cfg(feature = "_tls")]

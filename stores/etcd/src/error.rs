@@ -76,7 +76,8 @@ pub(crate) fn of_connection(error: &(dyn Error + 'static), host: &str) -> StoreE
         Some(status) => status.message().to_owned(),
         None => cause.to_string(),
     };
-    // With TLS 1.3, the server refuses a client certificate after the handshake. Of an error that late, HTTP/2 keeps only the text.
+    // With TLS 1.3, the server refuses a client certificate after the handshake. Of an error that
+    // late, HTTP/2 keeps only the text.
     #[cfg(feature = "_tls")]
     {
         use tokio_rustls::rustls::AlertDescription::{

@@ -17,7 +17,8 @@ use tenure_client::{Config, Error};
 #[derive(Clone)]
 pub(crate) struct Keys {
     prefix: Vec<u8>,
-    /// Whether names are not escaped. A lock `a/b` then also blocks the lock `a`, as it does for `etcdctl`.
+    /// Whether names are not escaped. A lock `a/b` then also blocks the lock `a`, as it does for
+    /// `etcdctl`.
     are_plain: bool,
 }
 

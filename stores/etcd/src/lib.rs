@@ -1,4 +1,5 @@
-//! A distributed lock on etcd. Unlike Redis and the SQL databases, etcd forgets no lock in a failover.
+//! A distributed lock on etcd. Unlike Redis and the SQL databases, etcd forgets no lock in a
+//! failover.
 //!
 //! ```no_run
 //! let locks = tenure::blocking::connect("etcd://etcd1,etcd2,etcd3")?;
@@ -8,10 +9,12 @@
 //! # Ok::<(), tenure_client::Error>(())
 //! ```
 //!
-//! The store has fencing tokens, fair and shared locks, minimum hold times and `once`. It needs etcd 3.4 or later. Start etcd with
-//! `--auto-compaction-retention`, because each renewal adds to its history.
+//! The store has fencing tokens, fair and shared locks, minimum hold times and `once`. It needs
+//! etcd 3.4 or later. Start etcd with `--auto-compaction-retention`, because each renewal adds to
+//! its history.
 //!
-//! `etcdctl lock lock:NAME` and Tenure exclude each other. In the repository, `docs/etcd.md` says what the store guarantees and costs.
+//! `etcdctl lock lock:NAME` and Tenure exclude each other. In the repository, `docs/etcd.md` says
+//! what the store guarantees and costs.
 
 mod batch;
 mod connection;
@@ -34,12 +37,15 @@ use tenure_client::runtime::{Driver, Runtime};
 use tenure_client::{Config, Error, Locks, Reason};
 use tenure_swap::{SwapEngine, SystemClock};
 
-/// Creates locks that are stored in the etcd cluster that `config` names. The caller must run the returned driver.
+/// Creates locks that are stored in the etcd cluster that `config` names. The caller must run the
+/// returned driver.
 ///
-/// The URL has the form `etcd://user:password@host:port,host:port?parameter=value`. [`Config::from_url`] lists the parameters.
+/// The URL has the form `etcd://user:password@host:port,host:port?parameter=value`.
+/// [`Config::from_url`] lists the parameters.
 ///
 /// # Errors
-/// [`Error::Misconfigured`] if the settings name no etcd cluster, or if a prefix, label, timeout or default is invalid.
+/// [`Error::Misconfigured`] if the settings name no etcd cluster, or if a prefix, label, timeout or
+/// default is invalid.
 pub fn open<B: Runtime>(runtime: B, config: &Config) -> Result<(Locks, Driver), Error> {
     let (engine, logins) = create(config, SystemClock::default())?;
     open_with_logins(runtime, config, engine, logins)

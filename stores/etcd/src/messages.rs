@@ -1,4 +1,5 @@
-//! The parts of etcd's gRPC messages that the store uses. Declaring them here saves users the program `protoc`.
+//! The parts of etcd's gRPC messages that the store uses. Declaring them here saves users the
+//! program `protoc`.
 
 use std::str::FromStr;
 

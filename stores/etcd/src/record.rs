@@ -149,7 +149,8 @@ pub(crate) fn swap(keys: &Keys, write: &Write<'_, Version>, leases: Chosen) -> T
         create_revision: Some(0),
         ..Compare::default()
     };
-    // Only a write of the record creates the mark. So if both conditions hold, the mark has existed all the time.
+    // Only a write of the record creates the mark. So if both conditions hold, the mark has existed
+    // all the time.
     if write.version.has_mark {
         compare.push(creation(GREATER, mark.clone(), Vec::new()));
     } else if has_mark_after(write) {
@@ -157,7 +158,8 @@ pub(crate) fn swap(keys: &Keys, write: &Write<'_, Version>, leases: Chosen) -> T
         compare.push(creation(EQUAL, contenders.clone(), range_end(&contenders)));
     }
 
-    // To name a lease, the user needs the rights for all of its keys. To keep it, the user does not.
+    // To name a lease, the user needs the rights for all of its keys. To keep it, the user does
+    // not.
     let new_lease = Some(leases.record).filter(|lease| *lease != write.version.lease);
     let mut success = vec![match value_after(write) {
         Some(value) => Step::put(record, value, new_lease),

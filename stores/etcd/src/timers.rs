@@ -1,7 +1,8 @@
 //! Timers. A timer is a lease of etcd with one key, and it has ended when that key is gone.
 //!
-//! No lease is ever kept alive. A leader whose disk stalls can delete a lease right after confirming a keep-alive, but a lease without
-//! keep-alives has only one end. [`Leases`] decides which leases to start, and this module asks etcd.
+//! No lease is ever kept alive. A leader whose disk stalls can delete a lease right after
+//! confirming a keep-alive, but a lease without keep-alives has only one end. [`Leases`] decides
+//! which leases to start, and this module asks etcd.
 //!
 //! Each entry of a record, such as a holder or a waiter, names a timer that outlasts it. A new
 //! process has not seen when the entry was written, so only the timer tells it that the entry has
@@ -95,8 +96,8 @@ impl Timers {
         }
     }
 
-    /// Returns whether a long timer ends about when a new one would. Otherwise each write of a history
-    /// would leave a lease behind for two weeks.
+    /// Returns whether a long timer ends about when a new one would. Otherwise each write of a
+    /// history would leave a lease behind for two weeks.
     pub(crate) async fn can_reuse(
         &self,
         connection: &Connection,
@@ -231,8 +232,9 @@ impl Timers {
     /// Returns the time that each timer has left. Zero means that etcd has deleted its key. Any
     /// other value is an estimate, and [`Duration::MAX`] means that there is none.
     ///
-    /// While the wall clock says that a timer runs, etcd is not asked. That saves a request for most refusals. A wrong clock can only make
-    /// this client believe it for one more length of the timer.
+    /// While the wall clock says that a timer runs, etcd is not asked. That saves a request for
+    /// most refusals. A wrong clock can only make this client believe it for one more length of the
+    /// timer.
     pub(crate) async fn time_left(
         &self,
         connection: &Connection,
@@ -241,8 +243,8 @@ impl Timers {
         let wall_time = self.clock.wall_time();
         let estimate = |timer: &Timer| estimate_time_left(timer, wall_time);
 
-        // A client with another prefix can have the same lock, but the keys of its timers are elsewhere.
-        // They would seem to have ended, so this client does not look for them.
+        // A client with another prefix can have the same lock, but the keys of its timers are
+        // elsewhere. They would seem to have ended, so this client does not look for them.
         let is_unclear =
             |timer: &&Timer| timer.scope == self.keys.scope() && estimate(timer).is_none();
         let unclear = timers.iter().filter(is_unclear);

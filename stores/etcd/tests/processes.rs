@@ -1,4 +1,5 @@
-//! Ten processes race for one lock on three members, while the leader is killed, frozen and cut off in turn.
+//! Ten processes race for one lock on three members, while the leader is killed, frozen and cut off
+//! in turn.
 //!
 //! A witness checks the holders. `TENURE_ETCD_FAULTS` sets the number of faults.
 
@@ -64,7 +65,8 @@ fn rule_s14_locks_stay_exclusive_and_held_while_the_etcd_leader_fails() {
         };
         let has_rejoined = eventually(LONG, has_rejoined);
         assert!(has_rejoined, "after fault {fault}:\n{}", member.log());
-        // A lock survives each single fault, but not an endless series in which every renewal meets the next one.
+        // A lock survives each single fault, but not an endless series in which every renewal meets
+        // the next one.
         racers.iter().for_each(|racer| racer.tell(""));
         wait_for_notes("recovered", (fault + 1) * PROCESSES);
     }
@@ -81,7 +83,8 @@ fn rule_s14_locks_stay_exclusive_and_held_while_the_etcd_leader_fails() {
     );
 }
 
-/// Takes the common lock again and again, and holds another lock all the time. Both have the default lease.
+/// Takes the common lock again and again, and holds another lock all the time. Both have the
+/// default lease.
 ///
 /// Answers each line of input when no renewal is overdue, and stops when the input is closed.
 fn compete(witness: &Witness, number: usize, url: &str) {

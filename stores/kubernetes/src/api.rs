@@ -27,7 +27,8 @@ use crate::transport::Transport;
 /// How many reads or writes run at once. Each write can take a read along, and the server allows
 /// 100 requests on a connection.
 pub(crate) const MAX_REQUESTS: usize = 32;
-/// How many times a request is sent at most, if the server closes each connection before reading it.
+/// How many times a request is sent at most, if the server closes each connection before reading
+/// it.
 const MAX_SENDS: usize = 4;
 /// How many Leases a page has at most.
 const PAGE_SIZE: &str = "200";
@@ -165,7 +166,8 @@ impl Api {
         lease.map_err(error::not_executed)
     }
 
-    /// Creates or replaces a Lease, and returns it as it is stored. Returns `None` if it has changed.
+    /// Creates or replaces a Lease, and returns it as it is stored. Returns `None` if it has
+    /// changed.
     pub(crate) async fn write(
         &self,
         lease: &Lease,
@@ -274,7 +276,8 @@ impl Api {
                 return Err(error::of_status(status, message));
             }
         };
-        // Only now is it certain that the reply is not from a load balancer, which has another clock.
+        // Only now is it certain that the reply is not from a load balancer, which has another
+        // clock.
         let header = head.headers.get(DATE);
         if let Some(time) = header.and_then(|it| DateTimeParser::new().parse_timestamp(it).ok()) {
             *locked(&self.date) = Some(Date {

@@ -95,7 +95,8 @@ pub(crate) fn of_connection(error: &(dyn Error + 'static), host: &str) -> StoreE
 ///
 /// An API server sends GOAWAY when it stops, after it has refused a login, and to spread its load.
 /// It still answers the requests that it has read. In a race, hyper also returns this error after
-/// it has sent only the headers. That changes nothing either, because each of our writes has a body.
+/// it has sent only the headers. That changes nothing either, because each of our writes has a
+/// body.
 pub(crate) fn is_ignored_after_goaway(error: &(dyn Error + 'static)) -> bool {
     causes(error)
         .filter_map(|cause| cause.downcast_ref::<h2::Error>())
@@ -110,7 +111,8 @@ fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn
     })
 }
 
-/// Describes an error whose own text would quote the output of a login plugin, or the URL of a proxy. Returns `None` for other errors.
+/// Describes an error whose own text would quote the output of a login plugin, or the URL of a
+/// proxy. Returns `None` for other errors.
 fn without_secrets(error: &(dyn Error + 'static)) -> Option<String> {
     if let Some(kube_client::Error::ProxyProtocolUnsupported { .. }) = error.downcast_ref() {
         return Some("the URL of the proxy must begin with http, https or socks5".into());

@@ -8,8 +8,9 @@ use kube_client::config::{AuthInfo, KubeConfigOptions, Kubeconfig, KubeconfigErr
 use tenure_client::engine::StoreError;
 use tenure_client::{DatabaseUrl, StoreFault};
 
-/// Reads the settings anew, so that new credentials are used. The cluster and the namespace stay those of `earlier`, because
-/// `kubectl config use-context` must not move the locks of a running program.
+/// Reads the settings anew, so that new credentials are used. The cluster and the namespace stay
+/// those of `earlier`, because `kubectl config use-context` must not move the locks of a running
+/// program.
 pub(crate) async fn load(
     url: &DatabaseUrl,
     earlier: Option<&Config>,

@@ -1,6 +1,7 @@
 //! The Lease object of a lock. `docs/wire.md` lists its fields.
 //!
-//! A Lease is kept as JSON, so that a write keeps all that other programs and newer servers have put into it.
+//! A Lease is kept as JSON, so that a write keeps all that other programs and newer servers have
+//! put into it.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
@@ -20,12 +21,14 @@ use crate::time::{self, SECOND_US};
 
 /// The label of a Lease that Tenure has created, and so may delete. Its value is `tenure`.
 pub(crate) const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
-/// The label with the second from which every client may delete the Lease, by the clock of any API server.
+/// The label with the second from which every client may delete the Lease, by the clock of any API
+/// server.
 pub(crate) const KEEP_UNTIL: &str = "tenure/keep-until";
 const RECORD: &str = "tenure/record";
 /// The annotation with the key, if the name is hashed.
 const KEY: &str = "tenure/key";
-/// The annotation with the last `holderIdentity` that Tenure wrote. client-go keeps the annotations when it takes a Lease.
+/// The annotation with the last `holderIdentity` that Tenure wrote. client-go keeps the annotations
+/// when it takes a Lease.
 const HOLDER: &str = "tenure/holder";
 
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
@@ -42,7 +45,8 @@ pub(crate) struct Writer {
     pub(crate) id: u32,
     /// A time that no API server has passed, if their clocks agree as the writer assumes.
     pub(crate) latest_time: u64,
-    /// About the server's time. It never jumps, because client-go notices a renewal only by a change of its second.
+    /// About the server's time. It never jumps, because client-go notices a renewal only by a
+    /// change of its second.
     pub(crate) steady_time: u64,
 }
 
@@ -136,7 +140,8 @@ impl Lease {
         spec.to_string().hash(&mut write_id);
         let seconds = spec["leaseDurationSeconds"].as_u64();
         let lease = seconds.map_or(Duration::MAX, Duration::from_secs);
-        // The server notes the second of each program's last change. The holder's own clock can only make the timer later.
+        // The server notes the second of each program's last change. The holder's own clock can
+        // only make the timer later.
         let changes = self.0["metadata"]["managedFields"].as_array();
         let times = changes.into_iter().flatten().map(|it| &it["time"]);
         let changed_at = times.filter_map(parse_time).max();
@@ -149,7 +154,8 @@ impl Lease {
         }
     }
 
-    /// Returns the object to send for a write. It keeps `uid` and `resourceVersion`, which are the conditions of the write.
+    /// Returns the object to send for a write. It keeps `uid` and `resourceVersion`, which are the
+    /// conditions of the write.
     pub(crate) fn after(write: &Write<'_, Lease>, writer: &Writer) -> Lease {
         let mut object = if write.version.exists() {
             write.version.object().clone()
@@ -205,7 +211,8 @@ fn hold(spec: &mut Value, identity: String, held_for: Duration, time: u64) {
     spec["renewTime"] = time;
 }
 
-/// Names the holders by their labels. With the id, client-go also notices a renewal by a client whose clock differs.
+/// Names the holders by their labels. With the id, client-go also notices a renewal by a client
+/// whose clock differs.
 fn identity(tokens: &[Vec<u8>], writer_id: u32) -> String {
     let labels = tokens.iter().take(MAX_LABELS);
     let labels = Vec::from_iter(labels.map(|token| Token::label_of(token).unwrap_or("unknown")));

@@ -8,11 +8,13 @@
 //! # Ok::<(), tenure_client::Error>(())
 //! ```
 //!
-//! The store has fencing tokens, fair and shared locks, minimum hold times and `once`. It logs in with a kubeconfig, or with the service
-//! account of its pod. `kubectl get leases` shows who holds a lock, and the electors of client-go and Tenure exclude each other.
+//! The store has fencing tokens, fair and shared locks, minimum hold times and `once`. It logs in
+//! with a kubeconfig, or with the service account of its pod. `kubectl get leases` shows who holds
+//! a lock, and the electors of client-go and Tenure exclude each other.
 //!
-//! The default feature `openapi-version` selects the feature `latest` of `k8s-openapi`. If your program selects another version, turn it
-//! off. In the repository, `docs/kubernetes.md` says what the store guarantees and costs.
+//! The default feature `openapi-version` selects the feature `latest` of `k8s-openapi`. If your
+//! program selects another version, turn it off. In the repository, `docs/kubernetes.md` says what
+//! the store guarantees and costs.
 
 mod api;
 mod certificate;
@@ -43,12 +45,15 @@ use tenure_swap::{SwapEngine, SystemClock};
 #[doc(hidden)]
 pub use crate::names::name_of;
 
-/// Creates locks that are stored in the namespace that `config` names. The caller must run the returned driver.
+/// Creates locks that are stored in the namespace that `config` names. The caller must run the
+/// returned driver.
 ///
-/// The URL has the form `kubernetes://namespace?parameter=value`. [`Config::from_url`] lists the parameters.
+/// The URL has the form `kubernetes://namespace?parameter=value`. [`Config::from_url`] lists the
+/// parameters.
 ///
 /// # Errors
-/// [`Error::Misconfigured`] if the settings name another store, or if a prefix, label, timeout or default is invalid.
+/// [`Error::Misconfigured`] if the settings name another store, or if a prefix, label, timeout or
+/// default is invalid.
 pub fn open<B: Runtime>(runtime: B, config: &Config) -> Result<(Locks, Driver), Error> {
     let (engine, logins) = create(config, SystemClock::default())?;
     open_with_logins(runtime, config, engine, logins)

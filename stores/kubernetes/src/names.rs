@@ -1,6 +1,7 @@
 //! The name of the Lease for a key.
 //!
-//! A key that is a valid name stays as it is, so that other programs find its Lease. Any other key becomes `HINT.tn1-HASH`.
+//! A key that is a valid name stays as it is, so that other programs find its Lease. Any other key
+//! becomes `HINT.tn1-HASH`.
 
 use data_encoding::BASE32_NOPAD;
 use sha2::{Digest, Sha256};

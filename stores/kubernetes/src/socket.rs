@@ -22,7 +22,8 @@ pub(crate) fn host(server: &Uri) -> &str {
     server.host().unwrap_or_default().trim_matches(['[', ']'])
 }
 
-/// Lets this crate implement [`Connection`] for a socket. In a `Pin`, it reads and writes as that does.
+/// Lets this crate implement [`Connection`] for a socket. In a `Pin`, it reads and writes as that
+/// does.
 pub(crate) struct Direct(Socket);
 
 impl Connection for Pin<Direct> {

@@ -1,4 +1,5 @@
-//! The store. Each lock is one Lease, and each write has the Lease's `uid` and `resourceVersion` as its conditions.
+//! The store. Each lock is one Lease, and each write has the Lease's `uid` and `resourceVersion` as
+//! its conditions.
 
 use std::pin::pin;
 use std::sync::{Arc, Mutex, mpsc};
@@ -25,9 +26,11 @@ use crate::watch::Watch;
 use crate::write::swap_one;
 use crate::{facts, sweep};
 
-/// The wall times of two clients also differ by the rounding of `Date`, and by the time that it takes to arrive.
+/// The wall times of two clients also differ by the rounding of `Date`, and by the time that it
+/// takes to arrive.
 const WALL_TIME_ERROR: Duration = Duration::from_secs(30);
-/// How many API servers a balancer usually has. One failed connection says nothing about the others.
+/// How many API servers a balancer usually has. One failed connection says nothing about the
+/// others.
 const USUAL_SERVERS: usize = 3;
 
 pub(crate) struct Kubernetes {

@@ -1,4 +1,5 @@
-//! Deletes the Leases that crashed clients have left behind, and those whose fence or result is no longer needed.
+//! Deletes the Leases that crashed clients have left behind, and those whose fence or result is no
+//! longer needed.
 
 use std::pin::pin;
 use std::time::Duration;

@@ -1,7 +1,8 @@
-//! The time of the API server, as its `Date` headers tell it. All times are Unix times in microseconds.
+//! The time of the API server, as its `Date` headers tell it. All times are Unix times in
+//! microseconds.
 //!
-//! A timer is a time on that clock. It starts at the latest time that the server can have, and has ended when a header is later than its
-//! end by more than the clocks of two API servers may differ.
+//! A timer is a time on that clock. It starts at the latest time that the server can have, and has
+//! ended when a header is later than its end by more than the clocks of two API servers may differ.
 
 use std::time::Duration;
 
@@ -51,7 +52,8 @@ impl Date {
         self.time + SECOND_US + micros(now.saturating_since(self.sent_at.tick))
     }
 
-    /// Returns whether a new timer needs a newer header. Only the wall clock may count a pause of a virtual machine.
+    /// Returns whether a new timer needs a newer header. Only the wall clock may count a pause of a
+    /// virtual machine.
     pub(crate) fn is_stale(&self, now: Local) -> bool {
         let age = micros(now.tick.saturating_since(self.sent_at.tick));
         age > MAX_AGE_US || now.wall_time.abs_diff(self.sent_at.wall_time + age) > SECOND_US
@@ -68,7 +70,8 @@ impl Date {
         self.time >= timer.started_at_us.saturating_add(timer.length_us)
     }
 
-    /// Returns zero if the timer has ended. Otherwise, returns the likely time until its holder stops, or else until it ends.
+    /// Returns zero if the timer has ended. Otherwise, returns the likely time until its holder
+    /// stops, or else until it ends.
     pub(crate) fn time_left(&self, timer: &Timer, allowance: Allowance, now: Tick) -> Duration {
         let end = timer.started_at_us.saturating_add(timer.length_us);
         let safe_end = end.saturating_add(allowance.0.unwrap_or(u64::MAX));
@@ -102,7 +105,8 @@ mod tests {
         Local { tick, wall_time }
     }
 
-    /// Returns the header that a server writes at this true time, for a request that takes `delay_ms` in each direction.
+    /// Returns the header that a server writes at this true time, for a request that takes
+    /// `delay_ms` in each direction.
     fn header(at_ms: u64, delay_ms: u64, ahead_ms: u64) -> Date {
         Date {
             time: (at_ms + ahead_ms) / 1_000 * SECOND_US,

@@ -1,7 +1,8 @@
 //! Builds the HTTP client.
 //!
-//! The client of `kube` speaks only HTTP/1.1, and so needs a TLS handshake for each concurrent request. With HTTP/2, all requests and the
-//! watch share one connection. Through a proxy, the client of `kube` is used as it is.
+//! The client of `kube` speaks only HTTP/1.1, and so needs a TLS handshake for each concurrent
+//! request. With HTTP/2, all requests and the watch share one connection. Through a proxy, the
+//! client of `kube` is used as it is.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,7 +27,8 @@ const PING_INTERVAL: Duration = Duration::from_secs(10);
 
 type NewClient = dyn Fn(Resetter) -> Result<Client, BoxError> + Send + Sync;
 
-/// Makes new connections with the same credentials, so that a broken connection does not wait for a login plugin.
+/// Makes new connections with the same credentials, so that a broken connection does not wait for a
+/// login plugin.
 pub(crate) struct Transport {
     pub(crate) config: Config,
     /// When the credentials of a login plugin expire.

@@ -132,7 +132,8 @@ impl Watcher {
         }
     }
 
-    /// Reads all watched Leases, and reports their changes until something fails. Without the right to watch, it only reads them.
+    /// Reads all watched Leases, and reports their changes until something fails. Without the right
+    /// to watch, it only reads them.
     async fn follow(&self, only: Option<&str>) {
         let selector: &str = &only.map_or(String::new(), |name| format!("metadata.name={name}"));
         let list = self
@@ -212,7 +213,8 @@ impl Watcher {
         };
         let _ = self.changes.send(Change {
             key,
-            // Without a revision, the engine could not tell whether this state is older than the one that it knows.
+            // Without a revision, the engine could not tell whether this state is older than the
+            // one that it knows.
             loaded: Some(loaded).filter(|loaded| loaded.revision != 0),
             received_at: self.api.now().tick,
             is_prompt: source == Source::Event,

@@ -80,7 +80,8 @@ async fn try_write(
     let old = &write.version;
     let names = api.only_names();
     let name = name_of(write.key);
-    // The right to create covers all names. But this account could neither renew nor release others.
+    // The right to create covers all names. But this account could neither renew nor release
+    // others.
     if !old.exists() && !names.is_empty() && !names.contains(&name) {
         api.get(&name).await?;
     }

@@ -24,8 +24,8 @@ const SLOW_LOGIN: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub(crate) struct Address {
     pub(crate) logins: LoginGate,
-    /// Whether a command has ever succeeded, also for a client that this one replaces. From then on, a
-    /// missing or incomplete table is a temporary problem.
+    /// Whether a command has ever succeeded, also for a client that this one replaces. From then
+    /// on, a missing or incomplete table is a temporary problem.
     pub(crate) has_used_tables: Arc<AtomicBool>,
     /// Whether a token may be sent as clear text inside TLS.
     sends_clear_token: bool,
@@ -36,8 +36,8 @@ pub(crate) struct Address {
     encrypted: Option<Opts>,
     /// Whether the client may connect without TLS.
     is_tls_optional: bool,
-    /// Whether the server offered no TLS the last time. The driver can only find out by abandoning a handshake, and a server blocks hosts
-    /// that do so too often in a row.
+    /// Whether the server offered no TLS the last time. The driver can only find out by abandoning
+    /// a handshake, and a server blocks hosts that do so too often in a row.
     lacks_tls: bool,
 }
 
@@ -59,8 +59,8 @@ impl Address {
             dial::KEEPALIVE
         };
         let keepalive = tuned.tcp_keepalive().or(Some(default_keepalive));
-        // Set both limits, because the driver would otherwise query them. Without `prefer_socket(false)`, it would connect a second time if
-        // the server has a Unix socket.
+        // Set both limits, because the driver would otherwise query them. Without
+        // `prefer_socket(false)`, it would connect a second time if the server has a Unix socket.
         let plain = OptsBuilder::from_opts(tuned)
             .ip_or_hostname(host)
             .tcp_port(
@@ -209,8 +209,8 @@ impl Address {
 
 /// Returns an address that answers while the first one is silent. Otherwise, never returns.
 ///
-/// The driver takes no socket, so the winner of a race has to be closed again. A server blocks hosts
-/// that abandon handshakes too often, so there is a race only during a slow login.
+/// The driver takes no socket, so the winner of a race has to be closed again. A server blocks
+/// hosts that abandon handshakes too often, so there is a race only during a slow login.
 async fn quicker_address(mut addresses: Vec<SocketAddr>) -> SocketAddr {
     if let [first, _, ..] = addresses[..] {
         tokio::time::sleep(SLOW_LOGIN).await;

@@ -1,6 +1,7 @@
 //! Executes many commands with one message, which takes one round trip and one write to the disk.
 //!
-//! The statements of a message talk through session variables. `statements.sql` of this crate lists them, and shows each message.
+//! The statements of a message talk through session variables. `statements.sql` of this crate lists
+//! them, and shows each message.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
@@ -20,7 +21,8 @@ use crate::sql::BEGIN;
 use crate::sql::{Hex, NOW, begin, column};
 use crate::table::MySqlTable;
 
-/// The answers to the commands of a message. `None` for a command that must be passed to [`execute`] afterwards.
+/// The answers to the commands of a message. `None` for a command that must be passed to
+/// [`execute`] afterwards.
 pub(crate) type Answers = Result<Vec<Option<Answer>>, MySqlError>;
 
 /// Executes commands of any kind. Those with the same key are executed in their order, except that
@@ -46,7 +48,8 @@ pub(crate) fn execute(table: &mut MySqlTable<'_>, commands: &[&Command<'_>]) -> 
     Ok(answers)
 }
 
-/// Renews shared locks with a few statements, even if they have the same key. Gives no answer for a share that is lost.
+/// Renews shared locks with a few statements, even if they have the same key. Gives no answer for a
+/// share that is lost.
 pub(crate) fn renew_shares(table: &mut MySqlTable<'_>, commands: &[&Command<'_>]) -> Answers {
     let keys = || commands.iter().map(|command| command.key);
     let rows = table.query(format!(
@@ -63,8 +66,8 @@ pub(crate) fn renew_shares(table: &mut MySqlTable<'_>, commands: &[&Command<'_>]
     Ok(commands.iter().map(answer).collect())
 }
 
-/// Executes attempts of requests that are in the queue already. Gives no answer if a request has lost its place, or if its turn may have
-/// come.
+/// Executes attempts of requests that are in the queue already. Gives no answer if a request has
+/// lost its place, or if its turn may have come.
 pub(crate) fn keep_places(table: &mut MySqlTable<'_>, commands: &[&Command<'_>]) -> Answers {
     let requests = commands.iter().filter_map(|command| match command.action {
         Action::Acquire { queue, .. } => Some(AttemptParameters::of(command, queue?)),
@@ -85,7 +88,8 @@ pub(crate) fn keep_places(table: &mut MySqlTable<'_>, commands: &[&Command<'_>])
     Ok(commands.iter().zip(states).map(answer).collect())
 }
 
-/// Sends statements that select one row for each command whose key has one. Returns the state for each command.
+/// Sends statements that select one row for each command whose key has one. Returns the state for
+/// each command.
 fn states(
     table: &mut MySqlTable<'_>,
     sql: String,

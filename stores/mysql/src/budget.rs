@@ -5,7 +5,8 @@
 
 use std::time::{Duration, Instant};
 
-/// How long a statement can wait for a locked row. The limit on the server is 1 s, but MySQL checks it only once a second.
+/// How long a statement can wait for a locked row. The limit on the server is 1 s, but MySQL checks
+/// it only once a second.
 pub(crate) const MAX_ROW_WAIT: Duration = Duration::from_millis(2_200);
 
 #[derive(Clone, Copy)]

@@ -67,7 +67,8 @@ impl From<MySqlError> for StoreError {
     }
 }
 
-/// Converts an error of the database driver. The message begins with what to do, because its end may be cut off.
+/// Converts an error of the database driver. The message begins with what to do, because its end
+/// may be cut off.
 pub(crate) fn of(error: &Error) -> MySqlError {
     if let Error::Server(error) = error {
         return of_server(error);
@@ -240,12 +241,14 @@ const LOCKED_ROW: &str = "end the transaction that holds the row of this lock";
 const LOCKED_TABLE: &str = "end the backup or the statement that has locked the tables of Tenure; run mariadb-dump and mysqldump with --single-transaction";
 const READ_ONLY: &str = "connect to the primary: this server is read-only";
 
-/// Returns the error for a read-only server. An administrator may write there anyway, but other clients would not see these locks.
+/// Returns the error for a read-only server. An administrator may write there anyway, but other
+/// clients would not see these locks.
 pub(crate) fn read_only() -> MySqlError {
     MySqlError::new(StoreFault::Io, READ_ONLY)
 }
 
-/// Returns whether the server has rolled back a statement because of a conflict, so that it can be repeated at once.
+/// Returns whether the server has rolled back a statement because of a conflict, so that it can be
+/// repeated at once.
 pub(crate) fn is_undone(error: &MySqlError) -> bool {
     error.server.as_ref().is_some_and(is_conflict)
 }
@@ -291,7 +294,8 @@ pub(crate) fn while_restoring(error: MySqlError) -> MySqlError {
     }
 }
 
-/// Returns the error for a command that was not executed, because another transaction has locked its row.
+/// Returns the error for a command that was not executed, because another transaction has locked
+/// its row.
 pub(crate) fn locked_row() -> MySqlError {
     MySqlError::new(StoreFault::Busy, LOCKED_ROW)
 }

@@ -26,7 +26,8 @@ pub(crate) fn fact(mut row: Row) -> Option<(Bytes, Bytes)> {
 }
 
 impl MySqlTable<'_> {
-    /// Returns the version of the server, and what can cost locks: settings, a lack of connections, and backups of other tables.
+    /// Returns the version of the server, and what can cost locks: settings, a lack of connections,
+    /// and backups of other tables.
     pub(crate) fn facts(&mut self) -> Result<Vec<(Bytes, Bytes)>, MySqlError> {
         let variables = [
             "version",
@@ -54,7 +55,8 @@ impl MySqlTable<'_> {
         Ok(rows.into_iter().filter_map(fact).chain(others).collect())
     }
 
-    /// Returns `false` if the server says that the user has no permission to delete rows. Deletes nothing.
+    /// Returns `false` if the server says that the user has no permission to delete rows. Deletes
+    /// nothing.
     fn may_delete(&mut self) -> bool {
         let tables = ["tenure_locks", "tenure_holders", "tenure_queue"];
         let statements = tables.map(|table| format!("explain delete from {table} where false"));

@@ -1,10 +1,11 @@
 //! Fair locks, which are granted in the order of the requests.
 //!
-//! The statements run in a transaction that has [locked](crate::sql::begin) the row of the lock, and after `@now_us` was set to the time. They store what they have read in session
-//! variables.
+//! The statements run in a transaction that has [locked](crate::sql::begin) the row of the lock,
+//! and after `@now_us` was set to the time. They store what they have read in session variables.
 //!
-//! An attempt that can [only join the queue](AttemptParameters::only_joins) does not lock that row, so that the holder never waits behind a
-//! crowd of waiters. The variable `@joins` is set for such an attempt. If the lock is released before it commits, the waiter finds it free.
+//! An attempt that can [only join the queue](AttemptParameters::only_joins) does not lock that row,
+//! so that the holder never waits behind a crowd of waiters. The variable `@joins` is set for such
+//! an attempt. If the lock is released before it commits, the waiter finds it free.
 
 use tenure_client::engine::Bytes;
 use tenure_core::store::Waiter;
@@ -14,8 +15,8 @@ use crate::queue::{AttemptParameters, first, join};
 use crate::shared;
 use crate::sql::{DAY_US, Hex, NOW, clamp, list};
 
-/// Returns statements that acquire the lock if it is the turn of this request, and otherwise add the request to the queue. If they are
-/// executed twice, the request may already have the lock.
+/// Returns statements that acquire the lock if it is the turn of this request, and otherwise add
+/// the request to the queue. If they are executed twice, the request may already have the lock.
 pub(crate) fn acquire(request: &AttemptParameters<'_>) -> String {
     let name = Hex(request.key);
     let token = Hex(&request.token);
@@ -70,8 +71,9 @@ pub(crate) fn acquire(request: &AttemptParameters<'_>) -> String {
     )
 }
 
-/// Returns statements that hand the lock over to the first waiter if it has one of the tokens `own`. The request `leaving` leaves the queue,
-/// and `next` joins it. They select the state before the release.
+/// Returns statements that hand the lock over to the first waiter if it has one of the tokens
+/// `own`. The request `leaving` leaves the queue, and `next` joins it. They select the state before
+/// the release.
 pub(crate) fn release(
     key: &[u8],
     own: &[Bytes],
@@ -82,7 +84,8 @@ pub(crate) fn release(
     let leaving = Hex(leaving);
     let select = Select {
         now: "@now_us",
-        // The request was only waiting. Without it, the waiters behind it may be able to share the lock.
+        // The request was only waiting. Without it, the waiters behind it may be able to share the
+        // lock.
         admits: "left(lock_row.token, 1) = '*' and lock_row.until_us > @now_us",
         ..Select::ROW
     };
@@ -102,8 +105,9 @@ pub(crate) fn release(
     )
 }
 
-/// Returns statements that keep the places of these waiters, and select the state of each lock. They need no transaction and do not lock
-/// the row of the lock, so that the holder does not wait for them. Their cost does not grow with the queue.
+/// Returns statements that keep the places of these waiters, and select the state of each lock.
+/// They need no transaction and do not lock the row of the lock, so that the holder does not wait
+/// for them. Their cost does not grow with the queue.
 pub(crate) fn keep_places(requests: &[AttemptParameters<'_>]) -> String {
     let place = |request: &AttemptParameters<'_>| {
         format!(

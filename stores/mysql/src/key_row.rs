@@ -12,8 +12,8 @@ use crate::sql::{NOW, bytes, list, number, unsigned};
 #[derive(Debug, Default)]
 pub(crate) struct MySqlKeyRow {
     pub(crate) key: Bytes,
-    /// The token, even if its lease has ended. `None` after a release. A shared lock has the token `*` here, and the tokens of its holders
-    /// in another table.
+    /// The token, even if its lease has ended. `None` after a release. A shared lock has the token
+    /// `*` here, and the tokens of its holders in another table.
     pub(crate) token: Option<Bytes>,
     pub(crate) until_us: i64,
     pub(crate) fence: i64,
@@ -21,9 +21,11 @@ pub(crate) struct MySqlKeyRow {
     pub(crate) note: Option<Bytes>,
     /// The time of the server's clock.
     pub(crate) now_us: i64,
-    /// Whether the request has got what its command is about: the lock, a share of it, or a place in the queue.
+    /// Whether the request has got what its command is about: the lock, a share of it, or a place
+    /// in the queue.
     pub(crate) is_own: bool,
-    /// Whether it was the turn of the request. If no fencing token can be issued, the lock is not granted even then.
+    /// Whether it was the turn of the request. If no fencing token can be issued, the lock is not
+    /// granted even then.
     pub(crate) is_turn: bool,
     /// Whether the request wanted to wait, but the queue was full.
     pub(crate) is_full: bool,
@@ -65,15 +67,16 @@ impl MySqlKeyRow {
         self.token.as_deref() == Some(token.as_bytes())
     }
 
-    /// Returns how long the last token remains valid. `None` if there is none, or if it never expires. Only other programs write such a
-    /// token.
+    /// Returns how long the last token remains valid. `None` if there is none, or if it never
+    /// expires. Only other programs write such a token.
     pub(crate) fn remaining(&self) -> Option<Duration> {
         let left = unsigned(self.until_us.saturating_sub(self.now_us));
         (self.token.is_some() && self.until_us != i64::MAX).then(|| Duration::from_micros(left))
     }
 }
 
-/// The SQL expressions for the fields of a [`MySqlKeyRow`] that depend on the command. They can refer to the row `lock_row` of `tenure_locks`.
+/// The SQL expressions for the fields of a [`MySqlKeyRow`] that depend on the command. They can
+/// refer to the row `lock_row` of `tenure_locks`.
 pub(crate) struct Select<'a> {
     pub(crate) now: &'a str,
     pub(crate) is_own: &'a str,

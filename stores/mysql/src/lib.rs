@@ -1,7 +1,8 @@
 //! A distributed lock on MySQL and MariaDB, for programs that already use such a database.
 //!
-//! There are three kinds of locks: leases in a table, [session locks](#session-locks) and [transaction locks](transaction). Use leases
-//! unless you have a reason for another kind. The following sections describe leases, unless they say otherwise.
+//! There are three kinds of locks: leases in a table, [session locks](#session-locks) and
+//! [transaction locks](transaction). Use leases unless you have a reason for another kind. The
+//! following sections describe leases, unless they say otherwise.
 //!
 //! ```no_run
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), tenure_client::Error> {
@@ -13,53 +14,64 @@
 //! # Ok(()) }
 //! ```
 //!
-//! The store is tested with MariaDB 10.11 and MySQL 9.7. To acquire, renew or release a lock takes one round trip, and commands
-//! that are due at the same time share it. Each client has one connection. It can open a second one to [wait](#waiting), and at most once a
-//! minute a third one to delete old rows.
+//! The store is tested with MariaDB 10.11 and MySQL 9.7. To acquire, renew or release a lock takes
+//! one round trip, and commands that are due at the same time share it. Each client has one
+//! connection. It can open a second one to [wait](#waiting), and at most once a minute a third one
+//! to delete old rows.
 //!
-//! With [`polling_only`](tenure_client::Config::polling_only), the client sends nothing between two renewals, and does not notice if the
-//! connection ends. After a second without a statement, a release then takes two round trips: the first one tests the connection. The store
-//! cannot simply repeat the release on a new connection, because a release that is executed twice reports a lost lock.
+//! With [`polling_only`](tenure_client::Config::polling_only), the client sends nothing between two
+//! renewals, and does not notice if the connection ends. After a second without a statement, a
+//! release then takes two round trips: the first one tests the connection. The store cannot simply
+//! repeat the release on a new connection, because a release that is executed twice reports a lost
+//! lock.
 //!
 //! # Tables
 //!
-//! The store creates the tables `tenure_locks`, `tenure_holders`, `tenure_queue`, `tenure_results` and `tenure_transactions` in the
-//! database of the URL if they are missing. If the user of your program may not create tables, create them with [`CREATE_TABLES`], and
-//! grant `select`, `insert`, `update` and `delete` on them.
+//! The store creates the tables `tenure_locks`, `tenure_holders`, `tenure_queue`, `tenure_results`
+//! and `tenure_transactions` in the database of the URL if they are missing. If the user of your
+//! program may not create tables, create them with [`CREATE_TABLES`], and grant `select`, `insert`,
+//! `update` and `delete` on them.
 //!
-//! Each lock has one row, which is deleted a day after its last use. Each waiter and each holder of a shared lock has another row.
+//! Each lock has one row, which is deleted a day after its last use. Each waiter and each holder of
+//! a shared lock has another row.
 //!
 //! # Time
 //!
-//! Leases end by the clock of the server. If this clock is set, locks may end earlier or later by the same amount. The client reports this
-//! as [`Event::ClockStepped`](tenure_client::Event::ClockStepped).
+//! Leases end by the clock of the server. If this clock is set, locks may end earlier or later by
+//! the same amount. The client reports this as
+//! [`Event::ClockStepped`](tenure_client::Event::ClockStepped).
 //!
 //! # Waiting
 //!
-//! These servers do not notify clients. So each request holds a user-level lock (`GET_LOCK`) whose name begins with `tenure:`, and a waiter
-//! waits in the server for that of the holder, or of the waiter before it. A release wakes it at once. A client that holds no exclusive
-//! lock waits on its only connection.
+//! These servers do not notify clients. So each request holds a user-level lock (`GET_LOCK`) whose
+//! name begins with `tenure:`, and a waiter waits in the server for that of the holder, or of the
+//! waiter before it. A release wakes it at once. A client that holds no exclusive lock waits on its
+//! only connection.
 //!
-//! A client waits in this way for one lock at a time. It polls for other locks, for a lock that is shared, behind a proxy, and if the holder
-//! has an earlier version of Tenure or holds more than 256 locks. It starts with 40 checks a second. While the lock does not change, the
-//! time between two checks grows to an eighth of the time waited, and at most to a second.
+//! A client waits in this way for one lock at a time. It polls for other locks, for a lock that is
+//! shared, behind a proxy, and if the holder has an earlier version of Tenure or holds more than
+//! 256 locks. It starts with 40 checks a second. While the lock does not change, the time between
+//! two checks grows to an eighth of the time waited, and at most to a second.
 //!
 //! While locks are held, the client checks twice a second whether one was released by force.
 //!
 //! # Session locks
 //!
-//! With `mode=session` in the URL, the store uses the locks of `GET_LOCK`, which belong to a connection. [`lock_name`] returns their
-//! names. They exclude the .NET library DistributedLock and all other programs that use `GET_LOCK` with the same names. They do not exclude
-//! leases. They need no table and no privilege.
+//! With `mode=session` in the URL, the store uses the locks of `GET_LOCK`, which belong to a
+//! connection. [`lock_name`] returns their names. They exclude the .NET library DistributedLock and
+//! all other programs that use `GET_LOCK` with the same names. They do not exclude leases. They
+//! need no table and no privilege.
 //!
-//! When the connection ends, all its locks are lost, and [`lost`](tenure_client::Held::lost) is ready within 50 ms. Another client may
-//! already have acquired them by then. If a process freezes, the server ends its connection when the longest lease is over.
+//! When the connection ends, all its locks are lost, and [`lost`](tenure_client::Held::lost) is
+//! ready within 50 ms. Another client may already have acquired them by then. If a process freezes,
+//! the server ends its connection when the longest lease is over.
 //!
-//! Session locks are valid on one server only. Replicas and other nodes of a Galera cluster do not know them. Connections through a proxy
-//! such as ProxySQL are refused, because the locks would not exclude anybody there.
+//! Session locks are valid on one server only. Replicas and other nodes of a Galera cluster do not
+//! know them. Connections through a proxy such as ProxySQL are refused, because the locks would not
+//! exclude anybody there.
 //!
-//! Session locks have no fencing tokens, queues or minimum hold times. Their names have no prefix unless the URL sets one. MySQL ignores
-//! the case of a name, MariaDB does not.
+//! Session locks have no fencing tokens, queues or minimum hold times. Their names have no prefix
+//! unless the URL sets one. MySQL ignores the case of a name, MariaDB does not.
 //!
 //! # Clusters with several writers
 //!
@@ -69,11 +81,13 @@
 //!
 //! # What a crash can forget
 //!
-//! With the default settings, a crash of the server loses no locks. With `innodb_flush_log_at_trx_commit=2`, a power failure can lose the
-//! locks of the last second. With `0`, a crash of the server process can do so too.
+//! With the default settings, a crash of the server loses no locks. With
+//! `innodb_flush_log_at_trx_commit=2`, a power failure can lose the locks of the last second. With
+//! `0`, a crash of the server process can do so too.
 //!
-//! After a failover to an asynchronous replica, the newest locks may be missing there. Use [fencing
-//! tokens](tenure_client::LockOptions::fenced) to protect data that two clients must not write at the same time.
+//! After a failover to an asynchronous replica, the newest locks may be missing there. Use
+//! [fencing tokens](tenure_client::LockOptions::fenced) to protect data that two clients must not
+//! write at the same time.
 
 #![forbid(unsafe_code)]
 
@@ -122,18 +136,22 @@ use session::MySqlSession;
 pub use session::lock_name;
 use store::MySql;
 
-/// Creates locks that are stored in the database that `config` names. The caller must run the returned driver.
+/// Creates locks that are stored in the database that `config` names. The caller must run the
+/// returned driver.
 ///
-/// The URL is `mysql://user:password@host:port/database`, or the same with `mariadb://`. [`Config::from_url`] lists the parameters
-/// and the other forms. `socket=/path/to/socket` connects to a Unix socket.
+/// The URL is `mysql://user:password@host:port/database`, or the same with `mariadb://`.
+/// [`Config::from_url`] lists the parameters and the other forms. `socket=/path/to/socket` connects
+/// to a Unix socket.
 ///
-/// With a feature for TLS, the client encrypts the connection if the server offers it. It checks the server's certificate only if the URL
-/// asks for that, for example with `tls=verify-full`. If the process has no default crypto provider for rustls, this function installs one.
+/// With a feature for TLS, the client encrypts the connection if the server offers it. It checks
+/// the server's certificate only if the URL asks for that, for example with `tls=verify-full`. If
+/// the process has no default crypto provider for rustls, this function installs one.
 ///
 /// The client connects when the driver is first polled. [`Locks::ready`] returns the result.
 ///
 /// # Errors
-/// [`Error::Misconfigured`] if the settings name no MySQL or MariaDB database, or if a prefix, label, timeout or default is invalid.
+/// [`Error::Misconfigured`] if the settings name no MySQL or MariaDB database, or if a prefix,
+/// label, timeout or default is invalid.
 pub fn open<B: Runtime>(runtime: B, config: &Config) -> Result<(Locks, Driver), Error> {
     let has_session_locks = config
         .database()

@@ -1,7 +1,9 @@
-//! Keys that are longer than the column `name`. A name has at most 1,024 bytes, but escaping can make its key three times as long.
+//! Keys that are longer than the column `name`. A name has at most 1,024 bytes, but escaping can
+//! make its key three times as long.
 //!
-//! Such a key is stored as its first 256 bytes, which contain the whole prefix, then the rest without escapes, then `{` and spaces up to the
-//! size of the column. Other keys of that size contain no brace.
+//! Such a key is stored as its first 256 bytes, which contain the whole prefix, then the rest
+//! without escapes, then `{` and spaces up to the size of the column. Other keys of that size
+//! contain no brace.
 
 use std::borrow::Cow;
 

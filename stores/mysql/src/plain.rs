@@ -8,8 +8,8 @@ use tenure_core::store::AfterRelease;
 use crate::key_row::Select;
 use crate::sql::{DAY_US, Hex, NOW, clamp, list, micros};
 
-/// Returns the statements for these commands, which must have different keys. They select one row for each key that has one: before a
-/// release, and after any other command.
+/// Returns the statements for these commands, which must have different keys. They select one row
+/// for each key that has one: before a release, and after any other command.
 pub(crate) fn statements(commands: &[&Command<'_>]) -> String {
     debug_assert_eq!(
         BTreeSet::from_iter(commands.iter().map(|it| it.key)).len(),
@@ -107,8 +107,8 @@ fn acquire(mut attempts: Vec<&Command<'_>>) -> String {
         let is_valid = format!("{floor} <= {NOW} + {DAY_US}");
         format!("({name}, if({is_valid}, {token}, ''), if({is_valid}, {NOW} + {ttl}, 0), if({is_valid}, greatest({NOW}, {floor} + 1), 0))")
     });
-    // MySQL executes the assignments in order. The first one decides, and the others depend on its result. `greatest` keeps a delayed copy
-    // of this statement from shortening the lease.
+    // MySQL executes the assignments in order. The first one decides, and the others depend on its
+    // result. `greatest` keeps a delayed copy of this statement from shortening the lease.
     format!(
         "insert into tenure_locks (name, token, until_us, fence) values {} on duplicate key update
           token = if(until_us <= {NOW} and values(token) <> '' and (values(fence) = 0 or fence <= {NOW} + {DAY_US}), values(token), token),
@@ -138,7 +138,8 @@ fn swap(command: &Command<'_>, old: u32) -> String {
     )
 }
 
-/// Returns an SQL expression for the TTL of a row in microseconds. The `token` of the row must be the new token of one of these commands.
+/// Returns an SQL expression for the TTL of a row in microseconds. The `token` of the row must be
+/// the new token of one of these commands.
 pub(crate) fn ttl_by_token(commands: &[&Command<'_>]) -> String {
     let mut groups = BTreeMap::<i64, Vec<Bytes>>::new();
     for command in commands {

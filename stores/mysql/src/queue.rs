@@ -15,7 +15,8 @@ pub(crate) struct AttemptParameters<'a> {
     pub(crate) ttl_us: i64,
     pub(crate) floor: Option<u64>,
     pub(crate) sharing: Sharing,
-    /// The token under which the request waits, and its place in the queue. `None` if it does not wait.
+    /// The token under which the request waits, and its place in the queue. `None` if it does not
+    /// wait.
     pub(crate) waiter: Option<(Bytes, Waiter)>,
     pub(crate) max_waiters: Option<u32>,
 }
@@ -39,8 +40,9 @@ impl<'a> AttemptParameters<'a> {
         list(self.waiter.iter().map(|(token, _)| &**token))
     }
 
-    /// Returns the token of the waiter that must be served before this request, as SQL. For an exclusive lock this is the previous waiter,
-    /// with a limit of three holders the third one before it, and for a reader the nearest writer.
+    /// Returns the token of the waiter that must be served before this request, as SQL. For an
+    /// exclusive lock this is the previous waiter, with a limit of three holders the third one
+    /// before it, and for a reader the nearest writer.
     pub(crate) fn ahead(&self) -> String {
         let name = Hex(self.key);
         let waiting = self.waiting();
@@ -55,8 +57,9 @@ impl<'a> AttemptParameters<'a> {
         )
     }
 
-    /// Returns the condition, as SQL, that the attempt changes nothing but the place of its request in the queue. `None` if it does not wait,
-    /// or if the waiters must be counted. `earlier` are the tokens of its unanswered attempts.
+    /// Returns the condition, as SQL, that the attempt changes nothing but the place of its request
+    /// in the queue. `None` if it does not wait, or if the waiters must be counted. `earlier` are
+    /// the tokens of its unanswered attempts.
     pub(crate) fn only_joins(&self, earlier: Vec<Bytes>) -> Option<String> {
         if self.max_waiters.is_some() {
             return None;
@@ -88,7 +91,8 @@ impl<'a> AttemptParameters<'a> {
         ))
     }
 
-    /// Returns the time at which the request came, as SQL. `@since` is the time at which it joined the queue.
+    /// Returns the time at which the request came, as SQL. `@since` is the time at which it joined
+    /// the queue.
     pub(crate) fn came(&self) -> String {
         let waiting = self
             .waiter
@@ -97,7 +101,8 @@ impl<'a> AttemptParameters<'a> {
         format!("least(ifnull(@since, @now_us), @now_us - {waiting})")
     }
 
-    /// Returns the condition, as SQL, that the request cannot join the queue because it is full. `others` is the number of other waiters.
+    /// Returns the condition, as SQL, that the request cannot join the queue because it is full.
+    /// `others` is the number of other waiters.
     pub(crate) fn full(&self, others: &str) -> String {
         match self.waiter.as_ref().and(self.max_waiters) {
             Some(most) => format!("(not @turn and @since is null and {others} >= {most})"),
@@ -120,7 +125,8 @@ pub(crate) fn first(key: &[u8]) -> String {
     )
 }
 
-/// Returns the statement that adds a waiter to the queue, or keeps its place, if `condition` is true.
+/// Returns the statement that adds a waiter to the queue, or keeps its place, if `condition` is
+/// true.
 pub(crate) fn join(key: &[u8], waiter: Option<&(Bytes, Waiter)>, condition: &str) -> String {
     let Some((token, waiter)) = waiter else {
         return String::new();

@@ -22,7 +22,8 @@ impl From<Reply> for Answer {
     }
 }
 
-/// Returns `None` if another client changed the lock at the same time, and the command must be repeated.
+/// Returns `None` if another client changed the lock at the same time, and the command must be
+/// repeated.
 pub(crate) fn answer(command: &Command<'_>, mut state: MySqlKeyRow) -> Option<Answer> {
     let tokens = &command.tokens;
     let ahead = Some(state.ahead.take());
@@ -79,7 +80,8 @@ pub(crate) fn answer(command: &Command<'_>, mut state: MySqlKeyRow) -> Option<An
             after_release,
         } => {
             let mut held = attempts.iter().take(holder_token_count);
-            // If the key has the placeholder, an earlier message has already replaced the token, but its reply was lost.
+            // If the key has the placeholder, an earlier message has already replaced the token,
+            // but its reply was lost.
             let is_kept = matches!(after_release, AfterRelease::KeepLocked(_))
                 && state.is_held()
                 && state.has_token(&tokens.placeholder());
@@ -120,7 +122,8 @@ fn state_for_holder(state: MySqlKeyRow) -> KeyState {
     }
 }
 
-/// Returns the reply if the lock is free but no fencing token can be issued. `None` if one can be issued.
+/// Returns the reply if the lock is free but no fencing token can be issued. `None` if one can be
+/// issued.
 fn fence_error(command: &Command<'_>, state: &MySqlKeyRow) -> Option<Reply> {
     let counter = Some(unsigned(state.fence));
     let fence = fence::new_fence(unsigned(state.now_us), counter, command.fence?);

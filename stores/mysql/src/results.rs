@@ -49,7 +49,8 @@ pub(crate) fn read(
         .collect())
 }
 
-/// Makes the changes in one transaction. It locks the rows of the holders, so the next holder gets a lock only after the commit.
+/// Makes the changes in one transaction. It locks the rows of the holders, so the next holder gets
+/// a lock only after the commit.
 pub(crate) fn change(
     table: &mut MySqlTable<'_>,
     changes: &[(Bytes, ResultChange)],
@@ -82,7 +83,8 @@ pub(crate) fn change(
 }
 
 /// Returns the statements that lock the rows of a lock and of its result, or fail. The shortest
-/// wait would delay all other commands by a second. On MySQL, only the hint ends the wait for a table.
+/// wait would delay all other commands by a second. On MySQL, only the hint ends the wait for a
+/// table.
 fn lock_rows(name: &[u8]) -> String {
     let lock = |table| {
         format!(
@@ -98,8 +100,9 @@ fn statements(name: &[u8], change: &ResultChange) -> String {
     let name = Hex(name);
     let check = match &change.token {
         Some(token) => format!("select count(*) into @changes from tenure_locks where name = {name} and token = {}", Hex(token)),
-        // A transaction of the user can keep this row locked for long, and a wait would delay all other commands. The first statement
-        // keeps work that is still running from causing an error.
+        // A transaction of the user can keep this row locked for long, and a wait would delay all
+        // other commands. The first statement keeps work that is still running from causing an
+        // error.
         None => format!(
             "select count(*) into @found from tenure_results where name = {name} and until_us > {NOW};
             select count(*) into @changes from tenure_results where name = if(@found, {name}, null) for update nowait"
@@ -117,8 +120,8 @@ fn statements(name: &[u8], change: &ResultChange) -> String {
     format!("{check};{write};select @changes;")
 }
 
-/// Deletes expired results, a few at a time. Leaves out those that a transaction of the user is replacing.
-/// Its driver executes each statement, and passes back the names that it has selected.
+/// Deletes expired results, a few at a time. Leaves out those that a transaction of the user is
+/// replacing. Its driver executes each statement, and passes back the names that it has selected.
 #[derive(Default)]
 pub(crate) struct Sweep {
     step: usize,

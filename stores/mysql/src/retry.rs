@@ -1,4 +1,5 @@
-//! Sends a message. If another transaction has locked a row, repeats it without the commands for that row.
+//! Sends a message. If another transaction has locked a row, repeats it without the commands for
+//! that row.
 
 use std::collections::HashSet;
 use std::thread;
@@ -17,10 +18,11 @@ use crate::table::MySqlTable;
 
 /// How often a command is repeated if another client changed the lock at the same time.
 pub(crate) const TRIES: usize = 20;
-/// After a message has timed out on a locked row, attempts and releases do not wait for their rows for this long. Otherwise, each locked row
-/// would delay all renewals by another second.
+/// After a message has timed out on a locked row, attempts and releases do not wait for their rows
+/// for this long. Otherwise, each locked row would delay all renewals by another second.
 const AVOID_LOCKED_ROWS_FOR: Duration = Duration::from_secs(5);
-/// How long a command still waits for its row in that time. Other clients of Tenure lock a row only for a moment.
+/// How long a command still waits for its row in that time. Other clients of Tenure lock a row only
+/// for a moment.
 const SHORT_ROW_WAIT: Duration = Duration::from_millis(20);
 
 /// A function that executes commands with one message.
@@ -124,8 +126,8 @@ fn repeat_for(commands: &[&Command<'_>]) -> Repeat {
     }
 }
 
-/// Removes the commands that would wait for another transaction, and stores their errors. Returns `false` if the server
-/// cannot say which they are, like MariaDB 10.5.
+/// Removes the commands that would wait for another transaction, and stores their errors. Returns
+/// `false` if the server cannot say which they are, like MariaDB 10.5.
 fn fail_locked(
     link: &mut Link,
     pending: &mut Pending<'_>,

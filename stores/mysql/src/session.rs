@@ -21,17 +21,21 @@ use crate::sql::{Hex, IS_READ_ONLY, number, value};
 
 /// The longest name that the server accepts, in UTF-16 units.
 const MAX_NAME_LENGTH: usize = 64;
-/// How long the server keeps an idle session without locks, in seconds. Windows does not allow a higher value.
+/// How long the server keeps an idle session without locks, in seconds. Windows does not allow a
+/// higher value.
 const IDLE_TIMEOUT: u128 = 2_147_483;
 /// The longest wait of one statement. MySQL counts its limit in 32 bits of milliseconds.
 const MAX_WAIT: Duration = Duration::from_secs(24 * 3_600);
-/// How long each step may take that ends a cancelled wait. After that, the session is closed, which the server notices within a second.
+/// How long each step may take that ends a cancelled wait. After that, the session is closed, which
+/// the server notices within a second.
 const TIME_TO_KILL: Duration = Duration::from_secs(1);
 
-/// Returns the name that a lock has for `GET_LOCK` and similar functions. Usually this is the name itself.
+/// Returns the name that a lock has for `GET_LOCK` and similar functions. Usually this is the name
+/// itself.
 ///
-/// If the name has more than 64 UTF-16 units, looks like a hash, contains a zero byte or is not UTF-8, its SHA-256 is used instead, in
-/// upper-case hexadecimal digits. On MySQL, the store also uses the hash if the name has a character above U+FFFF, such as an emoji.
+/// If the name has more than 64 UTF-16 units, looks like a hash, contains a zero byte or is not
+/// UTF-8, its SHA-256 is used instead, in upper-case hexadecimal digits. On MySQL, the store also
+/// uses the hash if the name has a character above U+FFFF, such as an emoji.
 ///
 /// ```
 /// assert_eq!(tenure::mysql::lock_name("order:42"), "order:42");
@@ -55,10 +59,12 @@ fn hash(name: &[u8]) -> String {
     digest.iter().map(|byte| format!("{byte:02X}")).collect()
 }
 
-/// The name of a lock on the server. Two names are equal if the server could treat them as one lock.
+/// The name of a lock on the server. Two names are equal if the server could treat them as one
+/// lock.
 #[derive(Clone, Debug, Eq)]
 pub(crate) struct SessionLockName {
-    /// The name that is sent. It keeps its case, because Rust and MySQL disagree about the lower case of some letters, such as `ẞ`.
+    /// The name that is sent. It keeps its case, because Rust and MySQL disagree about the lower
+    /// case of some letters, such as `ẞ`.
     text: String,
     ignores_case: bool,
 }
@@ -126,7 +132,8 @@ impl MySqlSession {
         }
     }
 
-    /// Evaluates an expression for each name. The result is one row, which begins with the id of the session.
+    /// Evaluates an expression for each name. The result is one row, which begins with the id of
+    /// the session.
     fn query(
         &mut self,
         timeout: Duration,
@@ -153,7 +160,8 @@ impl MySqlSession {
             self.applied_idle_timeout = Some(self.idle_timeout);
         }
         if number(&mut row, 1 + names.len()) != 0 {
-            // Another server may be the primary now. Its clients do not see the locks of this session.
+            // Another server may be the primary now. Its clients do not see the locks of this
+            // session.
             self.close();
             return Err(error::read_only());
         }
@@ -213,7 +221,8 @@ impl Session for MySqlSession {
         names: &[SessionLockName],
         timeout: Duration,
     ) -> Result<Vec<bool>, StoreError> {
-        // The server would grant a lock to the same session twice, and it may treat two names as the same.
+        // The server would grant a lock to the same session twice, and it may treat two names as
+        // the same.
         let mut row = self.query(timeout, names, |name| {
             format!("if(is_used_lock({name}) = connection_id(), 0, get_lock({name}, 0))")
         })?;
@@ -264,7 +273,8 @@ impl Session for MySqlSession {
         Ok(false)
     }
 
-    /// The session keeps its idle timeout until the next check. That saves two statements if the next lock follows soon.
+    /// The session keeps its idle timeout until the next check. That saves two statements if the
+    /// next lock follows soon.
     fn unlock(&mut self, names: &[SessionLockName], timeout: Duration) -> Result<(), StoreError> {
         let calls = names
             .iter()

@@ -1,11 +1,13 @@
 //! Shared locks, which several requests hold at the same time: readers and permits.
 //!
-//! Each holder has a row in `tenure_holders`. Meanwhile the row in `tenure_locks` contains the token `*`, followed by the common fencing
-//! token of the holders, and the latest end of their leases. So a request for an exclusive lock finds it taken. If that row has another
-//! token, or none, the rows in `tenure_holders` are old and have no meaning.
+//! Each holder has a row in `tenure_holders`. Meanwhile the row in `tenure_locks` contains the
+//! token `*`, followed by the common fencing token of the holders, and the latest end of their
+//! leases. So a request for an exclusive lock finds it taken. If that row has another token, or
+//! none, the rows in `tenure_holders` are old and have no meaning.
 //!
-//! As for a [fair lock](crate::fair), the statements run in a transaction. If there are waiters, a second message grants the lock to those
-//! that can share it. If that message is lost, the first waiter detects this itself.
+//! As for a [fair lock](crate::fair), the statements run in a transaction. If there are waiters, a
+//! second message grants the lock to those that can share it. If that message is lost, the first
+//! waiter detects this itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -64,11 +66,12 @@ pub(crate) fn waiter_token(tokens: TokenFactory<'_>) -> Bytes {
     tokens.waiter_token().as_bytes().into()
 }
 
-/// Returns statements that acquire a share of the lock if there is room and no earlier waiter, or if the request was already admitted.
-/// Otherwise the request can join the queue. Rows that its `earlier` attempts have written are removed.
+/// Returns statements that acquire a share of the lock if there is room and no earlier waiter, or
+/// if the request was already admitted. Otherwise the request can join the queue. Rows that its
+/// `earlier` attempts have written are removed.
 ///
-/// If this attempt already holds a share, the message was sent twice, and the share is kept. The first copy may be executed last, after the
-/// lock was granted for the second one.
+/// If this attempt already holds a share, the message was sent twice, and the share is kept. The
+/// first copy may be executed last, after the lock was granted for the second one.
 pub(crate) fn acquire(request: &AttemptParameters<'_>, earlier: &[Bytes]) -> String {
     let name = Hex(request.key);
     let token = Hex(&request.token);
@@ -77,7 +80,8 @@ pub(crate) fn acquire(request: &AttemptParameters<'_>, earlier: &[Bytes]) -> Str
     let waiting = request.waiting();
     let earlier = list(earlier.to_vec());
 
-    // All holders have the same fencing token. With different ones, the protected resource would accept only the newest holder.
+    // All holders have the same fencing token. With different ones, the protected resource would
+    // accept only the newest holder.
     let (fence, fence_ok, shared) = match request.floor.map(clamp) {
         None => (
             "fence".to_owned(),
@@ -179,7 +183,8 @@ pub(crate) fn release(key: &[u8], release: &Release) -> String {
     )
 }
 
-/// Returns statements that remove holders whose leases have ended before `until`. If there are none, no row is locked.
+/// Returns statements that remove holders whose leases have ended before `until`. If there are
+/// none, no row is locked.
 pub(crate) fn remove_ended(key: &[u8], until: &str) -> String {
     let name = Hex(key);
     format!(
@@ -194,8 +199,8 @@ pub(crate) fn last(key: &[u8]) -> String {
     format!("ifnull((select max(until_us) from tenure_holders where name = {name}), 0)")
 }
 
-/// Returns the condition, as SQL, that the first waiter wants to share the lock. If it wants an exclusive lock, the waiters behind it must
-/// wait too.
+/// Returns the condition, as SQL, that the first waiter wants to share the lock. If it wants an
+/// exclusive lock, the waiters behind it must wait too.
 fn is_awaited(key: &[u8]) -> String {
     format!(
         "ifnull((select most > 1 from {} first_waiter), false)",
@@ -203,8 +208,9 @@ fn is_awaited(key: &[u8]) -> String {
     )
 }
 
-/// Returns statements that grant the lock to the next waiters that can share it, up to 100 at once, if `condition` is true. In rare cases a
-/// waiter already holds a share. It does not get a second one.
+/// Returns statements that grant the lock to the next waiters that can share it, up to 100 at once,
+/// if `condition` is true. In rare cases a waiter already holds a share. It does not get a second
+/// one.
 pub(crate) fn admit(key: &[u8], condition: &str) -> String {
     let name = Hex(key);
     let admitted = format!(
@@ -229,7 +235,8 @@ pub(crate) fn admit(key: &[u8], condition: &str) -> String {
     )
 }
 
-/// Returns statements that renew the shares of these commands, and replace their tokens if necessary.
+/// Returns statements that renew the shares of these commands, and replace their tokens if
+/// necessary.
 pub(crate) fn renew(commands: &[&Command<'_>]) -> String {
     let mut sql = String::new();
     for command in commands {
@@ -246,7 +253,8 @@ pub(crate) fn renew(commands: &[&Command<'_>]) -> String {
             );
         }
     }
-    // Each lock has its own subquery, because the server finds a maximum in the index only if the name is a constant.
+    // Each lock has its own subquery, because the server finds a maximum in the index only if the
+    // name is a constant.
     let keys = BTreeSet::from_iter(commands.iter().map(|command| command.key));
     let last_ends = keys
         .iter()
@@ -264,7 +272,8 @@ pub(crate) fn renew(commands: &[&Command<'_>]) -> String {
 /// The condition that the lock of a row in `tenure_holders` is still shared.
 const IS_SHARED: &str = "(select left(lock_row.token, 1) = '*' from tenure_locks lock_row where lock_row.name = tenure_holders.name)";
 
-/// Returns the condition, as SQL, that a row of `tenure_holders` is the valid share of one of these commands.
+/// Returns the condition, as SQL, that a row of `tenure_holders` is the valid share of one of these
+/// commands.
 pub(crate) fn places(commands: &[&Command<'_>]) -> String {
     // With pairs, the server looks up each row directly, however many other holders a lock has.
     let pairs = commands
@@ -277,7 +286,8 @@ fn place(key: &[u8], token: &[u8]) -> String {
     format!("name = {} and token = {}", Hex(key), Hex(token))
 }
 
-/// Returns the statement that selects the state of the lock, and whether the request of this command holds a share.
+/// Returns the statement that selects the state of the lock, and whether the request of this
+/// command holds a share.
 pub(crate) fn read(command: &Command<'_>) -> String {
     let is_own = &has_place(&list([new_token(command)]));
     Select {
@@ -348,8 +358,8 @@ pub(crate) fn has_place(waiting: &str) -> String {
     )
 }
 
-/// Returns the condition of [`has_place`], or that one of these waiters is the first in the queue and can share the lock because another
-/// lease has ended.
+/// Returns the condition of [`has_place`], or that one of these waiters is the first in the queue
+/// and can share the lock because another lease has ended.
 pub(crate) fn finds_room(waiting: &str) -> String {
     format!(
         "{has_place} or exists (select 1 from tenure_queue waiter where waiter.name = lock_row.name and waiter.token in ({waiting}) and waiter.most > 1
@@ -360,7 +370,8 @@ pub(crate) fn finds_room(waiting: &str) -> String {
     )
 }
 
-/// Releases a shared lock by force, for all holders or only for the one with the token `expected_token`. Returns one of the removed tokens.
+/// Releases a shared lock by force, for all holders or only for the one with the token
+/// `expected_token`. Returns one of the removed tokens.
 pub(crate) fn force_release(
     table: &mut MySqlTable<'_>,
     key: &[u8],

@@ -1,8 +1,9 @@
 //! Signals, with which a request wakes those that wait for it. These servers have no notifications.
 //!
-//! A signal is a user-level lock (`get_lock`) whose name is derived from the token of a request. The client takes it with the first attempt,
-//! and frees it with the release. A waiter waits in the server for the signal of the holder, or of the waiter before it. Signals never
-//! decide who holds a lock: without them, a waiter polls.
+//! A signal is a user-level lock (`get_lock`) whose name is derived from the token of a request.
+//! The client takes it with the first attempt, and frees it with the release. A waiter waits in the
+//! server for the signal of the holder, or of the waiter before it. Signals never decide who holds
+//! a lock: without them, a waiter polls.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -12,7 +13,8 @@ use sha2::{Digest as _, Sha256};
 use tenure_client::engine::{Action, Command, KeyHolder, Reply};
 use tenure_core::names::Token;
 
-/// The server searches the user-level locks of a session one by one, so a connection holds no more than this.
+/// The server searches the user-level locks of a session one by one, so a connection holds no more
+/// than this.
 const MAX_SIGNALS: usize = 256;
 
 /// The name of a signal. It is displayed as SQL.
@@ -20,7 +22,8 @@ const MAX_SIGNALS: usize = 256;
 pub(crate) struct Signal(u128);
 
 impl Signal {
-    /// Returns the signal for the random part of a token, which a request keeps until it rotates its token. `None` for other values.
+    /// Returns the signal for the random part of a token, which a request keeps until it rotates
+    /// its token. `None` for other values.
     pub(crate) fn of(token: &[u8]) -> Option<Signal> {
         Token::parse(token)?;
         // Other users can see the names of user-level locks, but the random part must stay secret.
@@ -28,7 +31,8 @@ impl Signal {
         Some(Signal(u128::from_be_bytes(*digest.first_chunk()?)))
     }
 
-    /// Returns the statement that waits for this signal. It selects 1 when the signal was freed, and 2 if nobody held it.
+    /// Returns the statement that waits for this signal. It selects 1 when the signal was freed,
+    /// and 2 if nobody held it.
     pub(crate) fn wait(self, limit: Duration) -> String {
         let (hint, get_lock) = get_lock_within(self, limit);
         format!(
@@ -43,9 +47,11 @@ impl fmt::Display for Signal {
     }
 }
 
-/// Returns a hint for `select`, and an expression that waits for a user-level lock for at most `limit`, which is at least 1 ms.
+/// Returns a hint for `select`, and an expression that waits for a user-level lock for at most
+/// `limit`, which is at least 1 ms.
 pub(crate) fn get_lock_within(name: impl fmt::Display, limit: Duration) -> (String, String) {
-    // MySQL accepts only whole seconds, so the hint ends the statement. MariaDB ignores the hint and the second comment.
+    // MySQL accepts only whole seconds, so the hint ends the statement. MariaDB ignores the hint
+    // and the second comment.
     let ms = limit.as_millis();
     let seconds = limit.as_secs_f32();
     (
@@ -63,7 +69,8 @@ pub(crate) struct Signals {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
-    /// The next message takes the signal. It is needed until the given time, when the request has made another command or has ended.
+    /// The next message takes the signal. It is needed until the given time, when the request has
+    /// made another command or has ended.
     Wanted(Instant),
     Held(Instant),
     /// The next message frees the signal.
@@ -104,7 +111,8 @@ impl Signals {
         }
     }
 
-    /// Frees the signal of a request that keeps nobody waiting after this reply. Returns whether others may be waiting for that signal.
+    /// Frees the signal of a request that keeps nobody waiting after this reply. Returns whether
+    /// others may be waiting for that signal.
     pub(crate) fn handle_reply(&mut self, command: &Command<'_>, reply: &Reply) -> bool {
         let token = |attempt| command.tokens.token(attempt);
         match (command.action, reply) {
@@ -117,7 +125,8 @@ impl Signals {
             ) if command.sharing.is_shared() => {
                 self.free(&token(attempt)) && queue.waiter.is_some() && attempt > 1
             }
-            // A request that makes further attempts is waiting, and keeps its signal for the next one.
+            // A request that makes further attempts is waiting, and keeps its signal for the next
+            // one.
             (
                 Action::Acquire {
                     attempt: attempt @ 1,
@@ -143,7 +152,8 @@ impl Signals {
         }
     }
 
-    /// Returns the statements that free and take signals, or nothing. If they succeed, call [`confirm`](Signals::confirm).
+    /// Returns the statements that free and take signals, or nothing. If they succeed, call
+    /// [`confirm`](Signals::confirm).
     pub(crate) fn statement(&mut self) -> String {
         let now = Instant::now();
         let mut frees = Vec::new();
@@ -180,7 +190,8 @@ impl Signals {
         });
     }
 
-    /// Makes the next message on this connection free all signals, and the next one on `other` take them.
+    /// Makes the next message on this connection free all signals, and the next one on `other` take
+    /// them.
     pub(crate) fn pass_to(&mut self, other: &mut Signals) {
         for (signal, state) in &mut self.signals {
             let state = other.signals.get(signal).copied().unwrap_or(*state);

@@ -11,11 +11,12 @@ use tenure_client::engine::Bytes;
 /// The first statement of a message that writes in a single transaction.
 pub(crate) const BEGIN: &str = "start transaction;";
 
-/// The server's clock at the start of the statement. `sysdate` would read the clock for each use, so that the same lease could appear both
-/// valid and expired.
+/// The server's clock at the start of the statement. `sysdate` would read the clock for each use,
+/// so that the same lease could appear both valid and expired.
 pub(crate) const NOW: &str = "timestampdiff(microsecond,'1970-01-01',utc_timestamp(6))";
 
-/// Whether the server is a replica. An Aurora reader sets only the second variable. Servers show the values as numbers or as words.
+/// Whether the server is a replica. An Aurora reader sets only the second variable. Servers show
+/// the values as numbers or as words.
 pub(crate) const IS_READ_ONLY: &str = "(cast(@@global.read_only as char) not in ('0', 'OFF') or cast(@@global.innodb_read_only as char) not in ('0', 'OFF'))";
 
 /// By how much a fencing token may be ahead of the clock: a day, in microseconds.
@@ -23,9 +24,10 @@ pub(crate) const DAY_US: u64 = 86_400_000_000;
 
 /// Returns statements that start a transaction and lock the rows of these keys.
 ///
-/// The rows are locked in the order of their names, so that two clients cannot block each other. Later statements see all earlier changes,
-/// and read the clock only now. Otherwise, a renewal that has stalled on an old connection could overwrite the expiry of a later renewal
-/// with an earlier time.
+/// The rows are locked in the order of their names, so that two clients cannot block each other.
+/// Later statements see all earlier changes, and read the clock only now. Otherwise, a renewal that
+/// has stalled on an old connection could overwrite the expiry of a later renewal with an earlier
+/// time.
 pub(crate) fn begin<'a>(keys: impl IntoIterator<Item = &'a [u8]>) -> String {
     let keys = list(keys);
     format!(

@@ -8,8 +8,9 @@ use tenure_client::engine::StoreError;
 use tenure_client::internal::{TlsMode, read_tls_file};
 use tenure_client::{DatabaseUrl, StoreFault, Tls};
 
-/// The driver skips the check of the name only if the error of that check contains this word, which rustls does not write. But rustls
-/// quotes the name that was expected. It checks the name last, so no other error is skipped.
+/// The driver skips the check of the name only if the error of that check contains this word, which
+/// rustls does not write. But rustls quotes the name that was expected. It checks the name last, so
+/// no other error is skipped.
 const ANY_NAME: &str = "NotValidForName";
 
 /// Returns the settings for a mode that uses TLS.
@@ -86,7 +87,8 @@ pub(crate) fn explain(error: &Error, server: &Opts) -> Option<StoreError> {
     ))
 }
 
-/// Returns the authorities of the system. Skips those that cannot be parsed, for which the driver would fail.
+/// Returns the authorities of the system. Skips those that cannot be parsed, for which the driver
+/// would fail.
 fn system_authorities() -> impl Iterator<Item = Vec<u8>> {
     let certificates = rustls_native_certs::load_native_certs().certs.into_iter();
     let usable =

@@ -13,15 +13,18 @@
 //! # }
 //! ```
 //!
-//! MySQL and MariaDB have no such locks, so this module locks a row of the table `tenure_transactions`.
-//! [`CREATE_TABLES`](crate::CREATE_TABLES) creates this table. Transaction locks exclude only each other. They do not exclude leases,
-//! [session locks](crate#session-locks) or locks of the .NET library DistributedLock.
+//! MySQL and MariaDB have no such locks, so this module locks a row of the table
+//! `tenure_transactions`. [`CREATE_TABLES`](crate::CREATE_TABLES) creates this table. Transaction
+//! locks exclude only each other. They do not exclude leases, [session locks](crate#session-locks)
+//! or locks of the .NET library DistributedLock.
 //!
-//! The table has 16,384 rows, and each name belongs to one of them. Two different names share a row with a probability of 1 in 16,384. Then
-//! one of them waits for the other. In return, no transaction has to create a row, which could cause a deadlock. If the rows
-//! were deleted, [`try_lock`] refuses free names. Execute `CREATE_TABLES` again to restore the rows.
+//! The table has 16,384 rows, and each name belongs to one of them. Two different names share a row
+//! with a probability of 1 in 16,384. Then one of them waits for the other. In return, no
+//! transaction has to create a row, which could cause a deadlock. If the rows were deleted,
+//! [`try_lock`] refuses free names. Execute `CREATE_TABLES` again to restore the rows.
 //!
-//! Lock first, then read. With the default isolation level `repeatable read`, a transaction sees the data as it was at its first `select`.
+//! Lock first, then read. With the default isolation level `repeatable read`, a transaction sees
+//! the data as it was at its first `select`.
 //!
 //! # Clusters with several writers
 //!
@@ -31,8 +34,9 @@
 //!
 //! # Cancellation
 //!
-//! If the future of [`lock`] is dropped, the server continues to wait, and the transaction may still get the lock. Roll it back. The server
-//! gives up after `innodb_lock_wait_timeout`, 50 s by default. To set another limit, use [`lock_with`].
+//! If the future of [`lock`] is dropped, the server continues to wait, and the transaction may
+//! still get the lock. Roll it back. The server gives up after `innodb_lock_wait_timeout`, 50 s by
+//! default. To set another limit, use [`lock_with`].
 
 pub mod any;
 #[cfg(feature = "sqlx")]
@@ -51,14 +55,16 @@ use crate::{connection, warning};
 /// Locks a name until the transaction ends. Waits while another transaction has locked it.
 ///
 /// # Errors
-/// The error of the statement, such as a deadlock or a timeout. After a deadlock, the server has rolled back the whole transaction and
-/// released its locks. Further calls fail with error 1305, so start a new transaction.
+/// The error of the statement, such as a deadlock or a timeout. After a deadlock, the server has
+/// rolled back the whole transaction and released its locks. Further calls fail with error 1305, so
+/// start a new transaction.
 pub async fn lock(transaction: &mut Transaction<'_>, name: impl AsRef<[u8]>) -> Result<(), Error> {
     warn_of_cluster(transaction).await?;
     any::lock(transaction, name).await
 }
 
-/// Locks a name like [`lock`], but does not wait. Returns whether the name is locked now. Needs MySQL 8 or MariaDB 10.6.
+/// Locks a name like [`lock`], but does not wait. Returns whether the name is locked now. Needs
+/// MySQL 8 or MariaDB 10.6.
 ///
 /// # Errors
 /// The error of the statement.
@@ -86,8 +92,9 @@ pub async fn lock_with(
     any::lock_with(transaction, name, options).await
 }
 
-/// Runs `work` in this transaction, unless it has already succeeded under this name. Stores its result for `keep`, and returns it to every
-/// caller. The record commits together with what the work has written, so that happens **exactly once**.
+/// Runs `work` in this transaction, unless it has already succeeded under this name. Stores its
+/// result for `keep`, and returns it to every caller. The record commits together with what the
+/// work has written, so that happens **exactly once**.
 ///
 /// ```no_run
 /// use std::time::Duration;
@@ -108,26 +115,29 @@ pub async fn lock_with(
 /// ```
 ///
 /// Write the work as an async closure: `async |t| insert(t).await`, not `|t| insert(t)`. Its error
-/// type must hold the errors of Tenure and of the driver, as `anyhow::Error` does. In a web handler,
-/// `IdempotencyKey` of `tenure-http` gives the name, and binds the result to the request.
+/// type must hold the errors of Tenure and of the driver, as `anyhow::Error` does. In a web
+/// handler, `IdempotencyKey` of `tenure-http` gives the name, and binds the result to the request.
 ///
-/// A concurrent caller waits until this transaction ends. It then gets the result, or runs the work after a rollback or a crash. If the
-/// work returns an error, its writes are undone and nothing is stored, even if you commit. Effects outside this database can repeat.
+/// A concurrent caller waits until this transaction ends. It then gets the result, or runs the work
+/// after a rollback or a crash. If the work returns an error, its writes are undone and nothing is
+/// stored, even if you commit. Effects outside this database can repeat.
 ///
-/// This function [locks](lock) the name until the transaction ends. The work must use InnoDB tables, and no statement that commits, such
-/// as `create table`.
+/// This function [locks](lock) the name until the transaction ends. The work must use InnoDB
+/// tables, and no statement that commits, such as `create table`.
 ///
-/// The record is in the table `tenure_results`, which [`CREATE_TABLES`](crate::CREATE_TABLES) creates. A client with the default prefix
-/// can [show](tenure_client::Locks::last_run) and [forget](tenure_client::Locks::forget) it. Clients with leases also delete expired
-/// records; without one, call [`delete_expired`]. This function does not wait for work under a lease, so use each name either here or with
-/// [`Locks::once`](tenure_client::Locks::once).
+/// The record is in the table `tenure_results`, which [`CREATE_TABLES`](crate::CREATE_TABLES)
+/// creates. A client with the default prefix can [show](tenure_client::Locks::last_run) and
+/// [forget](tenure_client::Locks::forget) it. Clients with leases also delete expired records;
+/// without one, call [`delete_expired`]. This function does not wait for work under a lease, so use
+/// each name either here or with [`Locks::once`](tenure_client::Locks::once).
 ///
 /// # Errors
-/// The error of the work or of a statement. [`Misconfigured`](tenure_client::Error::Misconfigured) if the name or `keep` is not valid, and
-/// [`NoResult`](tenure_client::Error::NoResult).
+/// The error of the work or of a statement. [`Misconfigured`](tenure_client::Error::Misconfigured)
+/// if the name or `keep` is not valid, and [`NoResult`](tenure_client::Error::NoResult).
 ///
 /// # Cancellation
-/// If the future is dropped, roll the transaction back. A commit would keep a part of the work without a record.
+/// If the future is dropped, roll the transaction back. A commit would keep a part of the work
+/// without a record.
 pub async fn once<T: Value, E: From<tenure_client::Error> + From<Error>>(
     transaction: &mut Transaction<'_>,
     name: impl AsRef<[u8]>,
@@ -138,9 +148,9 @@ pub async fn once<T: Value, E: From<tenure_client::Error> + From<Error>>(
     any::once(transaction, name, keep, work).await
 }
 
-/// Deletes the expired records of [`once`], and returns how many there were. If no client has its leases
-/// in this database, call this now and then, outside any transaction. It skips the records of running work.
-/// Behind a proxy that splits reads from writes, use a connection to the primary.
+/// Deletes the expired records of [`once`], and returns how many there were. If no client has its
+/// leases in this database, call this now and then, outside any transaction. It skips the records
+/// of running work. Behind a proxy that splits reads from writes, use a connection to the primary.
 ///
 /// # Errors
 /// The error of a statement. The user needs `delete` on `tenure_results`.

@@ -1,4 +1,5 @@
-//! A statement that waits in the server for a [signal](crate::signal). It runs on its own thread, because the engine must not block.
+//! A statement that waits in the server for a [signal](crate::signal). It runs on its own thread,
+//! because the engine must not block.
 
 use std::sync::mpsc::{self, Receiver};
 use std::thread;
@@ -36,8 +37,8 @@ pub(crate) struct Wait {
 }
 
 impl Wait {
-    /// Starts to wait on the connection that `connection` returns, or on a new one. Calls the notifier when the wait has ended. Returns
-    /// `None` if there is no thread for it.
+    /// Starts to wait on the connection that `connection` returns, or on a new one. Calls the
+    /// notifier when the wait has ended. Returns `None` if there is no thread for it.
     pub(crate) fn start(
         (signal, limit): (Signal, Duration),
         timeout: Duration,
@@ -79,7 +80,8 @@ impl Wait {
         self.finished.try_recv().ok()
     }
 
-    /// Returns the connection at once. If the statement is still running, the next one on this connection waits for it.
+    /// Returns the connection at once. If the statement is still running, the next one on this
+    /// connection waits for it.
     pub(crate) fn stop(self) -> Option<Finished> {
         drop(self.stop);
         self.finished.recv().ok()

@@ -1,7 +1,9 @@
-//! The locks that this client holds or waits for, and when to check them for changes by others. One statement checks all of them.
+//! The locks that this client holds or waits for, and when to check them for changes by others. One
+//! statement checks all of them.
 //!
-//! The client waits in the server for the [signal](crate::signal) of one lock. It polls for the other locks, and for those without a signal.
-//! The longer such a lock has not changed, the less often it is checked.
+//! The client waits in the server for the [signal](crate::signal) of one lock. It polls for the
+//! other locks, and for those without a signal. The longer such a lock has not changed, the less
+//! often it is checked.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -18,7 +20,8 @@ use crate::signal::Signal;
 use crate::sql::list;
 use crate::wait::WaitEnd;
 
-/// How much longer than its lease a key is checked, because the request may make its next attempt a little late.
+/// How much longer than its lease a key is checked, because the request may make its next attempt a
+/// little late.
 const EXTRA_TIME: Duration = Duration::from_secs(1);
 /// How long an expired key is kept if the client does not check for changes.
 const FORGET_AFTER: Duration = Duration::from_secs(10);
@@ -27,11 +30,14 @@ const FORGET_AFTER: Duration = Duration::from_secs(10);
 pub(crate) const MIN_INTERVAL: Duration = Duration::from_millis(25);
 /// The longest time between two checks of an awaited lock, if the client waits for no other lock.
 const MAX_INTERVAL: Duration = Duration::from_secs(1);
-/// The time between two checks of a lock while the client waits for its signal. A frozen holder does not free its signal.
+/// The time between two checks of a lock while the client waits for its signal. A frozen holder
+/// does not free its signal.
 pub(crate) const INTERVAL_WITH_SIGNAL: Duration = Duration::from_secs(3);
-/// The time between two checks of a held lock. It is a little less than the interval at which a client without waiters asks for changes.
+/// The time between two checks of a held lock. It is a little less than the interval at which a
+/// client without waiters asks for changes.
 const INTERVAL_WHILE_HELD: Duration = Duration::from_millis(450);
-/// How often to look for a signal that nobody holds. A request takes its signal a moment after others can see its token.
+/// How often to look for a signal that nobody holds. A request takes its signal a moment after
+/// others can see its token.
 const MAX_MISSES: u8 = 3;
 
 /// The keys to check.
@@ -47,9 +53,11 @@ struct Watched {
     held: Option<Bytes>,
     /// The requests of this client that are in the queue.
     waiting: Vec<WatchedWaiter>,
-    /// Whether a request that is not in the queue may be waiting. Such requests are not listed, because they end without another command.
+    /// Whether a request that is not in the queue may be waiting. Such requests are not listed,
+    /// because they end without another command.
     has_unqueued_waiter: bool,
-    /// When to stop checking the key. By then the request has made another attempt, or the lock was renewed.
+    /// When to stop checking the key. By then the request has made another attempt, or the lock was
+    /// renewed.
     until: Instant,
     /// The signal of the holder.
     holder: Option<Signal>,
@@ -184,7 +192,8 @@ impl WatchedKeys {
         }
     }
 
-    /// Returns whether this command is an attempt that is due only because a waiter has to keep its place in the queue.
+    /// Returns whether this command is an attempt that is due only because a waiter has to keep its
+    /// place in the queue.
     pub(crate) fn only_keeps_place(&self, command: &Command<'_>) -> bool {
         let (Action::Acquire { queue: Some(_), .. }, Some(watched)) =
             (command.action, self.keys.get(command.key))
@@ -198,7 +207,8 @@ impl WatchedKeys {
             .any(|waiting| waiting.is_checked && *waiting.token == *token.as_bytes())
     }
 
-    /// Returns the keys for which a waiter should make another attempt without a check: because a wait has ended, or their time is over.
+    /// Returns the keys for which a waiter should make another attempt without a check: because a
+    /// wait has ended, or their time is over.
     pub(crate) fn take_ended(&mut self, wait: Option<(Signal, WaitEnd)>) -> Vec<Bytes> {
         let now = Instant::now();
         let mut ended = Vec::new();
@@ -207,7 +217,8 @@ impl WatchedKeys {
                 .filter(|(signal, _)| watched.signal() == Some(*signal))
                 .map(|(_, end)| end);
             match end {
-                // Each woken waiter holds the signal for a moment. If they waited for it again, they could keep waking each other.
+                // Each woken waiter holds the signal for a moment. If they waited for it again,
+                // they could keep waking each other.
                 Some(WaitEnd::Woken) => {
                     watched.misses = MAX_MISSES;
                     watched.read_at = Some(now);
@@ -247,7 +258,8 @@ impl WatchedKeys {
         self.keys.values().any(|watched| watched.held.is_some())
     }
 
-    /// Returns each key with the time until its next check. All awaited locks together cost about one statement a second each.
+    /// Returns each key with the time until its next check. All awaited locks together cost about
+    /// one statement a second each.
     fn schedule(&self, awaited: Option<Signal>) -> impl Iterator<Item = (&Watched, Duration)> {
         let count = self
             .keys
@@ -261,13 +273,14 @@ impl WatchedKeys {
             .map(move |watched| (watched, watched.time_to_check(now, awaited, max_interval)))
     }
 
-    /// Returns the time until the next check while the client waits for this signal. `None` if there are no keys.
+    /// Returns the time until the next check while the client waits for this signal. `None` if
+    /// there are no keys.
     pub(crate) fn time_to_check(&self, awaited: Option<Signal>) -> Option<Duration> {
         self.schedule(awaited).map(|(_, time)| time).min()
     }
 
-    /// Returns the keys that are due for a check, and the statement that reads them. If one held or awaited lock is due, all of that kind
-    /// are checked.
+    /// Returns the keys that are due for a check, and the statement that reads them. If one held or
+    /// awaited lock is due, all of that kind are checked.
     pub(crate) fn due(&self, awaited: Option<Signal>) -> Option<(Vec<Bytes>, String)> {
         let mut is_held_due = false;
         let mut is_awaited_due = false;
@@ -302,7 +315,8 @@ impl WatchedKeys {
         Some((keys, sql))
     }
 
-    /// Compares these keys with their new states. Returns the keys of locks that were lost, or that can be acquired.
+    /// Compares these keys with their new states. Returns the keys of locks that were lost, or that
+    /// can be acquired.
     pub(crate) fn compare(&mut self, mut keys: Vec<Bytes>, states: &[MySqlKeyRow]) -> Vec<Bytes> {
         let states = BTreeMap::from_iter(states.iter().map(|state| (&state.key, state)));
         keys.retain(|key| {
@@ -329,7 +343,8 @@ impl WatchedKeys {
         keys
     }
 
-    /// Removes the request of this command, because it no longer waits. The client does not hold an exclusive lock with this key either.
+    /// Removes the request of this command, because it no longer waits. The client does not hold an
+    /// exclusive lock with this key either.
     fn leave(&mut self, command: &Command<'_>) {
         if let Some(watched) = self.keys.get_mut(command.key) {
             watched.held = None;

@@ -82,7 +82,8 @@ fn idle_waiter_needs_one_connection_and_few_statements() {
     });
 }
 
-/// While a statement waits for `a`, the waiter's client makes other requests, and later holds a lock for which others wait.
+/// While a statement waits for `a`, the waiter's client makes other requests, and later holds a
+/// lock for which others wait.
 #[test]
 fn rule_s9_release_wakes_the_statement_of_the_waiter() {
     on_both(|server| {

@@ -59,7 +59,8 @@ fn locks_stay_exclusive_while_connections_are_killed() {
             let racing = scope.spawn(|| race.run());
             while !racing.is_finished() {
                 server.kill_connections();
-                // Each process needs a lock to finish. On a slow machine, it gets one only if connections live longer and longer.
+                // Each process needs a lock to finish. On a slow machine, it gets one only if
+                // connections live longer and longer.
                 let overtime = Instant::now().saturating_duration_since(end);
                 thread::sleep(Duration::from_millis(100) + overtime / 4);
             }

@@ -67,7 +67,8 @@ pub(crate) fn of(config: &Config) -> Result<Vec<Arc<Address>>, Error> {
     zip(list("host"), list("port")).map(address).collect()
 }
 
-/// Returns the connect descriptor of one host. The URL parser has refused the characters that have a meaning there.
+/// Returns the connect descriptor of one host. The URL parser has refused the characters that have
+/// a meaning there.
 fn descriptor(url: &DatabaseUrl, has_tls: bool, host: &str, port: &str) -> String {
     let protocol = if has_tls { "tcps" } else { "tcp" };
     let keys = [

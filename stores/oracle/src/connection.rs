@@ -1,4 +1,5 @@
-//! A connection with a thread of its own. The driver blocks, and has no timeout for logging in or out.
+//! A connection with a thread of its own. The driver blocks, and has no timeout for logging in or
+//! out.
 
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
@@ -21,8 +22,9 @@ type Outcome = Result<(), StoreError>;
 
 /// A session on the server. Dropping it ends the session, and does not wait.
 ///
-/// A call whose caller has run out of time goes on, and the next call waits for it. To interrupt it could leave an unknown lock behind, and
-/// to end the session would lose all locks because of one impatient request.
+/// A call whose caller has run out of time goes on, and the next call waits for it. To interrupt it
+/// could leave an unknown lock behind, and to end the session would lose all locks because of one
+/// impatient request.
 pub(crate) struct Connection {
     pub(crate) address: Arc<Address>,
     calls: Sender<Call>,
@@ -76,7 +78,8 @@ impl Connection {
         self.failure.is_some()
     }
 
-    /// Runs `work` on the thread, and waits for its result until `deadline`. Ends the session if `work` takes longer than `max_silence`.
+    /// Runs `work` on the thread, and waits for its result until `deadline`. Ends the session if
+    /// `work` takes longer than `max_silence`.
     ///
     /// The socket has no timeout. With one, Linux interrupts a read after a pause of the process or
     /// a signal, and the driver does not repeat the read.
@@ -104,7 +107,8 @@ impl Connection {
         result.try_recv().map_err(|_| error::closed())
     }
 
-    /// Waits until the thread is idle, and returns the outcome of its last work. Fails if the thread is still busy.
+    /// Waits until the thread is idle, and returns the outcome of its last work. Fails if the
+    /// thread is still busy.
     fn wait(&mut self, deadline: Instant) -> Result<Outcome, StoreError> {
         let (Some(busy_until), None) = (self.busy_until, &self.failure) else {
             return Ok(Ok(()));
@@ -170,7 +174,8 @@ fn serve(
     for call in calls {
         let _ = outcomes.send(call(&connection, &mut handles));
     }
-    // If this gets no reply, the driver closes the socket. Otherwise it would wait for ever for the reply to its logout.
+    // If this gets no reply, the driver closes the socket. Otherwise it would wait for ever for the
+    // reply to its logout.
     let _ = connection.set_call_timeout(Some(CLOSE_TIMEOUT));
     let _ = connection.ping();
 }

@@ -73,7 +73,8 @@ fn of_server(code: usize, text: &str) -> (StoreFault, &'static str) {
         1653 | 1654 | 30036 => (Full, "make room in the tablespace that the server names"),
         18 | 20 | 2391 => (Io, "raise the limit on sessions or processes"),
         16000 => (Io, NOT_PRIMARY),
-        // The session was killed or interrupted, has reached a limit, or the server starts or stops.
+        // The session was killed or interrupted, has reached a limit, or the server starts or
+        // stops.
         22
         | 28
         | 31

@@ -1,4 +1,5 @@
-//! Locks and unlocks names. The server identifies a lock by a handle, which is valid in one session.
+//! Locks and unlocks names. The server identifies a lock by a handle, which is valid in one
+//! session.
 
 use std::collections::HashMap;
 use std::iter::zip;
@@ -10,7 +11,8 @@ use tenure_client::engine::{Owner, StoreError};
 use crate::error;
 use crate::statements::{self, MAX_LOCKS, NO_CHANGE, SUCCESS, TIMEOUT};
 
-/// How often a handle in use is allocated again. The server may give a name another lock ten days after its last allocation.
+/// How often a handle in use is allocated again. The server may give a name another lock ten days
+/// after its last allocation.
 pub(crate) const REFRESH_INTERVAL: Duration = Duration::from_secs(3_600);
 /// How long the handle of a lock that is not held stays known after its last use.
 const RETENTION: Duration = Duration::from_secs(60);
@@ -39,7 +41,8 @@ impl Handle {
 }
 
 impl Handles {
-    /// Locks up to [`MAX_LOCKS`] names, and waits for each for this many seconds. Returns for each whether this call has locked it.
+    /// Locks up to [`MAX_LOCKS`] names, and waits for each for this many seconds. Returns for each
+    /// whether this call has locked it.
     pub(crate) fn lock(
         &mut self,
         connection: &Connection,
@@ -84,7 +87,8 @@ impl Handles {
     /// Returns the owners of up to [`MAX_LOCKS`] names.
     ///
     /// # Errors
-    /// If the session no longer holds one of its locks, the error ends the session. That is how all callers learn of the loss.
+    /// If the session no longer holds one of its locks, the error ends the session. That is how all
+    /// callers learn of the loss.
     pub(crate) fn owners(
         &mut self,
         connection: &Connection,
@@ -113,8 +117,9 @@ impl Handles {
         zip(names, statuses).map(owner).collect()
     }
 
-    /// Checks that the session still holds the locks whose handles are stale. If there are none and `must_ask` is set, checks the lock
-    /// whose last check is the oldest, or else that the server replies.
+    /// Checks that the session still holds the locks whose handles are stale. If there are none and
+    /// `must_ask` is set, checks the lock whose last check is the oldest, or else that the server
+    /// replies.
     pub(crate) fn keep_alive(
         &mut self,
         connection: &Connection,

@@ -5,13 +5,15 @@ use sha2::{Digest as _, Sha256};
 /// The longest name: in UTF-16 units for the .NET library, and in bytes for the server.
 const MAX_LENGTH: usize = 128;
 
-/// Returns the name that a lock has for `DBMS_LOCK.ALLOCATE_UNIQUE`. Usually this is the name itself.
+/// Returns the name that a lock has for `DBMS_LOCK.ALLOCATE_UNIQUE`. Usually this is the name
+/// itself.
 ///
-/// If the name has more than 128 bytes, looks like a hash, is empty or is not UTF-8, its SHA-256 is used instead, in upper-case
-/// hexadecimal digits. The same applies to a name that begins with `ORA$`, because Oracle reserves these names for its own locks.
+/// If the name has more than 128 bytes, looks like a hash, is empty or is not UTF-8, its SHA-256 is
+/// used instead, in upper-case hexadecimal digits. The same applies to a name that begins with
+/// `ORA$`, because Oracle reserves these names for its own locks.
 ///
-/// The result is for a database with the default character set, AL32UTF8. In a character set other than UTF-8, the limit is 128 UTF-16
-/// units, as in the .NET library.
+/// The result is for a database with the default character set, AL32UTF8. In a character set other
+/// than UTF-8, the limit is 128 UTF-16 units, as in the .NET library.
 ///
 /// ```
 /// assert_eq!(tenure::oracle::lock_name("order:42"), "order:42");

@@ -21,7 +21,8 @@ use crate::statements::MAX_LOCKS;
 
 const GREETING: &str = "select sys_context('USERENV','DATABASE_ROLE'), sys_context('USERENV','LANGUAGE'), \
     sys_context('USERENV','CON_NAME') from dual";
-/// A wait of 4.95 s counts as one of 5 s. If it were split in two, it would lose its place in the queue.
+/// A wait of 4.95 s counts as one of 5 s. If it were split in two, it would lose its place in the
+/// queue.
 const WAIT_TOLERANCE: Duration = Duration::from_millis(100);
 
 type BatchWork<T> = fn(&mut Handles, &oracledb::Connection, &[&str]) -> Result<Vec<T>, StoreError>;
@@ -181,8 +182,8 @@ impl Session for OracleSession {
         Some(OracleSession::new(self.addresses.clone()))
     }
 
-    /// The server counts whole seconds, so a shorter wait takes a second. A wait ends when its handle must be refreshed. The driver cannot
-    /// cancel a call.
+    /// The server counts whole seconds, so a shorter wait takes a second. A wait ends when its
+    /// handle must be refreshed. The driver cannot cancel a call.
     fn wait_for_lock(
         &mut self,
         name: &String,

@@ -18,7 +18,8 @@ pub(crate) fn allocate(connection: &Connection, names: &[&str]) -> Result<Vec<St
     (0..names.len()).map(|at| row.get(at)).collect()
 }
 
-/// Requests each lock, and waits for it for this many seconds. Returns the handle and the status of each.
+/// Requests each lock, and waits for it for this many seconds. Returns the handle and the status of
+/// each.
 pub(crate) fn request(
     connection: &Connection,
     names: &[&str],
@@ -39,8 +40,9 @@ pub(crate) fn release(connection: &Connection, handles: &[&str]) -> Result<Vec<i
     (0..handles.len()).map(|at| row.get(at)).collect()
 }
 
-/// Requests each lock in the weakest mode that conflicts with a holder, and releases it if it was free. Returns the status of each
-/// request. The views that show locks would need further privileges.
+/// Requests each lock in the weakest mode that conflicts with a holder, and releases it if it was
+/// free. Returns the status of each request. The views that show locks would need further
+/// privileges.
 pub(crate) fn probe(connection: &Connection, handles: &[&str]) -> Result<Vec<i32>, Error> {
     let part = "s := sys.dbms_lock.request(lockhandle => :h#, lockmode => 2, timeout => 0); :r# := s; \
         if s = 0 then s := sys.dbms_lock.release(lockhandle => :h#); end if;";
@@ -48,8 +50,8 @@ pub(crate) fn probe(connection: &Connection, handles: &[&str]) -> Result<Vec<i32
     (0..handles.len()).map(|at| row.get(at)).collect()
 }
 
-/// Executes `part` for each input, with its position in place of `#`. The input is the first parameter of its part, and `others` are the
-/// remaining ones. Returns the output parameters.
+/// Executes `part` for each input, with its position in place of `#`. The input is the first
+/// parameter of its part, and `others` are the remaining ones. Returns the output parameters.
 fn execute(
     connection: &Connection,
     part: &str,

@@ -10,10 +10,12 @@
 //! # }
 //! ```
 //!
-//! Transaction locks have the same [names](crate::lock_name) as session locks without a prefix. They exclude each other, session locks,
-//! and the locks of the .NET library DistributedLock. A transaction can lock a name twice. These functions never commit your work.
+//! Transaction locks have the same [names](crate::lock_name) as session locks without a prefix.
+//! They exclude each other, session locks, and the locks of the .NET library DistributedLock. A
+//! transaction can lock a name twice. These functions never commit your work.
 //!
-//! Like the driver, the functions block. In async code, call them where you call the driver, for example in `spawn_blocking`.
+//! Like the driver, the functions block. In async code, call them where you call the driver, for
+//! example in `spawn_blocking`.
 //!
 //! # Timeouts
 //!
@@ -42,7 +44,8 @@ const FOR_EVER: u16 = 32_767;
 /// Locks a name until the transaction ends. Waits while another session has locked it.
 ///
 /// # Errors
-/// The error of the statement. A deadlock has the code ORA-20060. The transaction then still has its other locks, so roll it back.
+/// The error of the statement. A deadlock has the code ORA-20060. The transaction then still has
+/// its other locks, so roll it back.
 pub fn lock(connection: &Connection, name: impl AsRef<[u8]>) -> Result<(), Error> {
     while !request(connection, name.as_ref(), FOR_EVER)? {}
     Ok(())

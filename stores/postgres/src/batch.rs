@@ -1,7 +1,8 @@
 //! Executes any mix of commands in one round trip. The commands for each key keep their order.
 //!
-//! A message first [locks the rows](crate::row_locks) of its keys. Then it executes the first command for each key, then the second, and so
-//! on. Commands whose rows another transaction has locked take a second round trip, which waits for these rows.
+//! A message first [locks the rows](crate::row_locks) of its keys. Then it executes the first
+//! command for each key, then the second, and so on. Commands whose rows another transaction has
+//! locked take a second round trip, which waits for these rows.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -19,11 +20,12 @@ use crate::{fair, plain, shared};
 /// The wait for locked rows when a longer one would delay other commands for no good reason.
 pub(crate) const SHORT_LOCK_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// A key of this many bytes fits into an index entry together with any token. A longer key fits only because the server compresses it.
+/// A key of this many bytes fits into an index entry together with any token. A longer key fits
+/// only because the server compresses it.
 const ALWAYS_FITS: usize = 2_400;
 
-/// The last statement of a message. The commit waits for the disk only if a statement has granted or renewed a lock. At worst, a crash
-/// undoes a release, and the lock is free when its lease ends.
+/// The last statement of a message. The commit waits for the disk only if a statement has granted
+/// or renewed a lock. At worst, a crash undoes a release, and the lock is free when its lease ends.
 pub(crate) const SKIP_DISK: &str = "select set_config('synchronous_commit', 'off', true) where current_setting('tenure.durable', true) is distinct from 'on'";
 
 /// A key, and the positions of its commands in the batch.

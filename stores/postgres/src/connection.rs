@@ -20,13 +20,14 @@ use crate::login::{Listener, Login};
 use crate::primary::{self, Survey};
 use crate::runtime::{ConnectionRuntime, time_limited};
 
-/// A message without a reply is cancelled at most this long before its timeout, so that the server can still say what it has waited for.
+/// A message without a reply is cancelled at most this long before its timeout, so that the server
+/// can still say what it has waited for.
 const CANCEL_EARLY_BY: Duration = Duration::from_millis(250);
 /// How long the client tries to deliver the request that cancels a message.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A parameter of a statement, and its type. With explicit types, a statement needs only one round trip and no name on the server, which
-/// would not work with a pooler.
+/// A parameter of a statement, and its type. With explicit types, a statement needs only one round
+/// trip and no name on the server, which would not work with a pooler.
 pub(crate) type Param = (Box<dyn ToSql + Sync + Send>, Type);
 
 /// The reply to a message.
@@ -38,7 +39,8 @@ pub(crate) struct PostgresConnection {
     login: Login,
     survey: Survey,
     is_subscribed: Cell<bool>,
-    /// The statements of [messages](crate::message) that the session has prepared. `None` if a pooler may change the session.
+    /// The statements of [messages](crate::message) that the session has prepared. `None` if a
+    /// pooler may change the session.
     pub(crate) prepared: Option<RefCell<HashSet<u64>>>,
 }
 
@@ -60,8 +62,8 @@ impl PostgresConnection {
         })
     }
 
-    /// Returns whether the connection goes through a pooler. `serving` is the process that has executed the last statement. With a pooler,
-    /// it differs from the announced one.
+    /// Returns whether the connection goes through a pooler. `serving` is the process that has
+    /// executed the last statement. With a pooler, it differs from the announced one.
     pub(crate) fn is_pooled(&self, serving: i32) -> bool {
         self.login.process != Some(serving)
     }
@@ -98,7 +100,8 @@ impl PostgresConnection {
         })
     }
 
-    /// Prepares statements whose parameters have the same types, in one round trip. This does not work with a pooler.
+    /// Prepares statements whose parameters have the same types, in one round trip. This does not
+    /// work with a pooler.
     pub(crate) fn prepare(
         &self,
         timeout: Duration,
@@ -139,8 +142,9 @@ impl PostgresConnection {
 
     /// Executes messages in order, in one round trip. Each is a transaction of its own.
     ///
-    /// If a reply is missing, cancels the message. Otherwise, a server process that waits for a standby would outlive the connection.
-    /// It never does so through a pooler: the driver closes its request at once, and this can crash PgBouncer 1.18.
+    /// If a reply is missing, cancels the message. Otherwise, a server process that waits for a
+    /// standby would outlive the connection. It never does so through a pooler: the driver closes
+    /// its request at once, and this can crash PgBouncer 1.18.
     pub(crate) fn messages(
         &self,
         timeout: Duration,
@@ -160,7 +164,8 @@ impl PostgresConnection {
 
         let (replies, cancelling) = self.runtime.run(async move {
             let cancel_at = time::Instant::now() + (timeout - early);
-            // A cancelled commit looks like a success, although the standby does not have it. So no later reply counts.
+            // A cancelled commit looks like a success, although the standby does not have it. So no
+            // later reply counts.
             let client = &client;
             let cancel = &cancel;
             let missed_standby = &missed_standby;
@@ -194,8 +199,9 @@ impl PostgresConnection {
 
     /// Executes a message that waits for a lock, and returns whether it has selected a row.
     ///
-    /// Also returns `false` if `lock_timeout` has ended it, or if it was cancelled because `cancelled`
-    /// became ready. After an error, the connection must not be used again, because the cancellation could hit another statement.
+    /// Also returns `false` if `lock_timeout` has ended it, or if it was cancelled because
+    /// `cancelled` became ready. After an error, the connection must not be used again, because the
+    /// cancellation could hit another statement.
     pub(crate) fn wait(
         &self,
         timeout: Duration,
@@ -242,8 +248,8 @@ impl PostgresConnection {
         self.is_subscribed.get()
     }
 
-    /// Subscribes to notifications of releases, or unsubscribes. Only waiting clients subscribe, because each subscriber makes every
-    /// release slower.
+    /// Subscribes to notifications of releases, or unsubscribes. Only waiting clients subscribe,
+    /// because each subscriber makes every release slower.
     pub(crate) fn set_subscribed(
         &self,
         timeout: Duration,

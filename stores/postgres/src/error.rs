@@ -68,7 +68,8 @@ impl From<PostgresError> for StoreError {
     }
 }
 
-/// Converts an error of the database driver. The message begins with what to do, because its end may be cut off.
+/// Converts an error of the database driver. The message begins with what to do, because its end
+/// may be cut off.
 pub(crate) fn of(error: &Error) -> PostgresError {
     if let Some(error) = error.as_db_error() {
         return of_server(error);
@@ -136,7 +137,8 @@ pub(crate) fn locked() -> PostgresError {
     }
 }
 
-/// Returns the error for a commit that no synchronous standby has confirmed. The primary may have it.
+/// Returns the error for a commit that no synchronous standby has confirmed. The primary may have
+/// it.
 pub(crate) fn no_standby() -> PostgresError {
     PostgresError {
         maybe_executed: true,
@@ -166,7 +168,8 @@ pub(crate) fn no_answer(timeout: Duration) -> PostgresError {
     }
 }
 
-/// Adds a likely cause to the error for a missing reply. PgBouncer keeps its clients waiting while it has no connection to the server.
+/// Adds a likely cause to the error for a missing reply. PgBouncer keeps its clients waiting while
+/// it has no connection to the server.
 pub(crate) fn explain_for_pooler(error: &mut PostgresError) {
     if let Some(cause) = error.text.strip_prefix(OVERLOADED) {
         error.text = format!("{POOLER_PAUSES}{cause}");

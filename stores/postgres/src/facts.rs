@@ -1,4 +1,5 @@
-//! Reads the facts about the server and the tables that `tenure doctor` checks. The tables may be missing.
+//! Reads the facts about the server and the tables that `tenure doctor` checks. The tables may be
+//! missing.
 
 use tenure_client::engine::Bytes;
 use tokio_postgres::Row;
@@ -6,7 +7,8 @@ use tokio_postgres::Row;
 use crate::error::PostgresError;
 use crate::table::PostgresTable;
 
-/// Selects settings that matter for locks, and the state of the tables. A fact that does not apply is null.
+/// Selects settings that matter for locks, and the state of the tables. A fact that does not apply
+/// is null.
 const FACTS: &str = "with t as (select to_regclass(name) id from unnest(array['tenure_locks', 'tenure_holders', 'tenure_queue']) name)
     select name, setting from pg_settings where name in ('server_version', 'synchronous_commit', 'fsync', 'full_page_writes',
       'synchronous_standby_names', 'statement_timeout', 'max_connections', 'superuser_reserved_connections')
@@ -18,7 +20,8 @@ const FACTS: &str = "with t as (select to_regclass(name) id from unnest(array['t
       where relname = 'tenure_locks' and oid <> to_regclass('tenure_locks')
     union all select 'may_delete', case when bool_and(has_table_privilege(id, 'delete')) then 'yes' else 'no' end from t";
 
-/// Selects the publications that cover the tables, or would cover them. `$more` is a further condition for the publication `p`.
+/// Selects the publications that cover the tables, or would cover them. `$more` is a further
+/// condition for the publication `p`.
 macro_rules! publications {
     ($more:literal) => {
         concat!(
@@ -36,7 +39,8 @@ const PUBLICATIONS_SINCE_15: &str = publications!(
       (select relnamespace from pg_class where oid = to_regclass('tenure_locks')), (select oid from pg_namespace where nspname = current_schema())))"
 );
 
-/// Selects a row if commits wait for a synchronous standby that is missing or silent. For most users, `sync_state` is null.
+/// Selects a row if commits wait for a synchronous standby that is missing or silent. For most
+/// users, `sync_state` is null.
 ///
 /// The server shows only when a statement began, not when its commit did. So only the messages of
 /// Tenure count, which are short: a long statement of the application is old during every commit.
@@ -46,7 +50,8 @@ const STANDBY: &str = "select 'synchronous_standby', 'missing' where current_set
       or exists (select from pg_stat_activity where wait_event = 'SyncRep' and query_start < now() - interval '500 ms'
         and query ~ '^(set transaction .*force_generic_plan;)?set local lock_timeout = [0-9]+;'))";
 
-/// Selects the number of standbys, if there are any. A subscriber of logical replication has a database.
+/// Selects the number of standbys, if there are any. A subscriber of logical replication has a
+/// database.
 pub(crate) const STANDBYS: &str =
     "select 'standbys', count(*)::text from pg_stat_replication join pg_stat_activity a using (pid)
     where a.datid is null having count(*) > 0";

@@ -1,6 +1,7 @@
 //! Locks that are granted in the order of the requests: fair locks and shared locks.
 //!
-//! The statements run after the row of the lock [was locked](crate::row_locks). If `KEY` is null, they change nothing.
+//! The statements run after the row of the lock [was locked](crate::row_locks). If `KEY` is null,
+//! they change nothing.
 
 use tenure_client::engine::{Action, Command, QueueOptions, Reply, TokenFactory, Waiter};
 use tokio_postgres::SimpleQueryRow;
@@ -11,7 +12,8 @@ use crate::message::{Message, Parameter, Rows, bytes, list, number};
 use crate::shared;
 use crate::table::{day, durable, is_shared, micros, now, signed};
 
-/// Grants a free lock to the request if it is first, and otherwise to the first waiter. A request that does not get the lock joins the queue.
+/// Grants a free lock to the request if it is first, and otherwise to the first waiter. A request
+/// that does not get the lock joins the queue.
 pub(crate) const ACQUIRE: &str = concat!(
     "with request as materialized (
       select TOKEN as new_token, WAITING as waiter_token, TTL as ttl_us, FLOOR as floor, AGE as age_us, LEASE as lease_us,
@@ -65,8 +67,8 @@ pub(crate) const ACQUIRE: &str = concat!(
     from request, lock, decision left join changed on true"
 );
 
-/// Adds the statements that acquire the lock if it is the turn of this request, and otherwise add the request to the queue. Returns the
-/// position of the result.
+/// Adds the statements that acquire the lock if it is the turn of this request, and otherwise add
+/// the request to the queue. Returns the position of the result.
 pub(crate) fn add_acquire(
     message: &mut Message<'_>,
     key: Parameter,
@@ -114,8 +116,9 @@ pub(crate) fn acquire_reply(command: &Command<'_>, row: &SimpleQueryRow) -> Opti
     })
 }
 
-/// Adds the statements that release the lock of these attempts, and leave the queue. Then the first waiter gets the lock, or all waiters
-/// that can share it with the other holders. Returns the position of the first of two results.
+/// Adds the statements that release the lock of these attempts, and leave the queue. Then the first
+/// waiter gets the lock, or all waiters that can share it with the other holders. Returns the
+/// position of the first of two results.
 pub(crate) fn add_release(
     message: &mut Message<'_>,
     key: Parameter,
@@ -159,7 +162,8 @@ pub(crate) fn release_reply(command: &Command<'_>, results: &[Rows]) -> Option<R
     })
 }
 
-/// Returns how long a waiter has waited. All statements of a message read the same time, so each counts as a microsecond to keep the order.
+/// Returns how long a waiter has waited. All statements of a message read the same time, so each
+/// counts as a microsecond to keep the order.
 fn age(message: &Message<'_>, waiter: Option<&Waiter>) -> Parameter {
     let later_by = message.statement_count() as i64;
     number("AGE", waiter.map(|waiter| micros(waiter.waited) - later_by))

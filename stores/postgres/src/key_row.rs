@@ -58,13 +58,15 @@ impl PostgresKeyRow {
         token.is_some_and(|token| token.starts_with(ALL_HOLDERS))
     }
 
-    /// Returns how long the token remains valid. `None` if it has no end. Only other programs write such a token.
+    /// Returns how long the token remains valid. `None` if it has no end. Only other programs write
+    /// such a token.
     pub(crate) fn remaining(&self) -> Option<Duration> {
         let left = unsigned(self.until_us.saturating_sub(self.now_us));
         (self.until_us != i64::MAX).then(|| Duration::from_micros(left))
     }
 
-    /// Describes the lock for the owner of its token. A token whose lease has ended still counts, because nobody has replaced it.
+    /// Describes the lock for the owner of its token. A token whose lease has ended still counts,
+    /// because nobody has replaced it.
     pub(crate) fn for_holder(self) -> KeyState {
         let is_shared = self.is_shared();
         let remaining = if self.token.is_some() && !is_shared {
@@ -91,7 +93,8 @@ impl PostgresKeyRow {
         self.for_holder()
     }
 
-    /// Describes the lock for a request whose token it no longer has. If the request shares the lock, the other holders do not matter.
+    /// Describes the lock for a request whose token it no longer has. If the request shares the
+    /// lock, the other holders do not matter.
     pub(crate) fn for_former_holder(mut self, command: &Command<'_>) -> KeyState {
         if self.is_shared() && command.sharing.is_shared() {
             self.token = None;
@@ -99,7 +102,8 @@ impl PostgresKeyRow {
         self.for_other()
     }
 
-    /// Returns the reply if the lock is free but no fencing token can be issued. `None` if one can be issued.
+    /// Returns the reply if the lock is free but no fencing token can be issued. `None` if one can
+    /// be issued.
     pub(crate) fn fence_error(&self, floor: Option<u64>) -> Option<Reply> {
         let fence = fence::new_fence(unsigned(self.now_us), Some(self.fence), floor?);
         fence.err().map(Reply::from)

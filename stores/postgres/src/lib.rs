@@ -1,7 +1,8 @@
 //! A distributed lock on PostgreSQL, for programs that already use such a database.
 //!
-//! There are three kinds of locks: leases in a table, [session locks](#session-locks) and [transaction locks](transaction). Use leases
-//! unless you have a reason for another kind. The following sections describe leases, unless they say otherwise.
+//! There are three kinds of locks: leases in a table, [session locks](#session-locks) and
+//! [transaction locks](transaction). Use leases unless you have a reason for another kind. The
+//! following sections describe leases, unless they say otherwise.
 //!
 //! ```no_run
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), tenure_client::Error> {
@@ -13,23 +14,27 @@
 //! # Ok(()) }
 //! ```
 //!
-//! The store has fencing tokens, fair and shared locks, minimum hold times, `once`, inspection and forced release. To
-//! acquire, renew or release a lock takes one round trip. Commands that are due at the same time share that round trip.
+//! The store has fencing tokens, fair and shared locks, minimum hold times, `once`, inspection and
+//! forced release. To acquire, renew or release a lock takes one round trip. Commands that are due
+//! at the same time share that round trip.
 //!
 //! # Server
 //!
-//! The server must be PostgreSQL 12 or later, and a primary server. Standby servers are refused. For a cluster, name all its servers:
-//! `postgres://app@a,b/app`. The client asks all of them at once, and uses the writable one with the highest timeline.
+//! The server must be PostgreSQL 12 or later, and a primary server. Standby servers are refused.
+//! For a cluster, name all its servers: `postgres://app@a,b/app`. The client asks all of them at
+//! once, and uses the writable one with the highest timeline.
 //!
-//! The tables `tenure_locks`, `tenure_holders`, `tenure_queue` and `tenure_results` are created in the first schema of the search path if
-//! they are missing. If another schema has them, the client refuses to create a second set, unless the URL names a schema with
-//! `schema=NAME`.
+//! The tables `tenure_locks`, `tenure_holders`, `tenure_queue` and `tenure_results` are created in
+//! the first schema of the search path if they are missing. If another schema has them, the client
+//! refuses to create a second set, unless the URL names a schema with `schema=NAME`.
 //!
-//! If the user of your program may not create tables, execute [`CREATE_TABLES`], and grant `select`, `insert`, `update` and `delete` on
-//! them. A row of `tenure_locks` stays for a day after the last use of its lock, because it contains the last fencing token.
+//! If the user of your program may not create tables, execute [`CREATE_TABLES`], and grant
+//! `select`, `insert`, `update` and `delete` on them. A row of `tenure_locks` stays for a day after
+//! the last use of its lock, because it contains the last fencing token.
 //!
-//! Before an acquire or a renewal succeeds, the server writes it to its disk. With `synchronous_commit = off` it does not, and a crash of
-//! the server can lose locks that are held. A failover loses changes that the new primary server has not received: see
+//! Before an acquire or a renewal succeeds, the server writes it to its disk. With
+//! `synchronous_commit = off` it does not, and a crash of the server can lose locks that are held.
+//! A failover loses changes that the new primary server has not received: see
 //! `synchronous_standby_names`.
 //!
 //! # Time
@@ -38,32 +43,37 @@
 //!
 //! # Waiting
 //!
-//! When a lock is released, the server notifies the waiting clients at once. When a lock is released by force, it notifies the holder. If a
-//! holder has died, its lock becomes free when the lease ends.
+//! When a lock is released, the server notifies the waiting clients at once. When a lock is
+//! released by force, it notifies the holder. If a holder has died, its lock becomes free when the
+//! lease ends.
 //!
 //! # Poolers
 //!
-//! PgBouncer works in every mode. The client detects them. Since they do not forward notifications, a waiting client
-//! checks for free locks 20 times a second, and a holder learns of a forced release at its next renewal.
+//! PgBouncer works in every mode. The client detects them. Since they do not forward notifications,
+//! a waiting client checks for free locks 20 times a second, and a holder learns of a forced
+//! release at its next renewal.
 //!
 //! # Session locks
 //!
-//! With `mode=session` in the URL, the store uses the advisory locks of PostgreSQL, which belong to a connection. [`lock_id`] returns
-//! their numbers. They exclude the .NET library DistributedLock and all other programs that use `pg_advisory_lock` with the same numbers.
-//! They do not exclude leases. They need no table and no privilege. With `numeric_ids=true`, a name such as `12345` is its own number.
+//! With `mode=session` in the URL, the store uses the advisory locks of PostgreSQL, which belong to
+//! a connection. [`lock_id`] returns their numbers. They exclude the .NET library DistributedLock
+//! and all other programs that use `pg_advisory_lock` with the same numbers. They do not exclude
+//! leases. They need no table and no privilege. With `numeric_ids=true`, a name such as `12345` is
+//! its own number.
 //!
-//! When the connection ends, all its locks are lost, and [`lost`](tenure_client::Held::lost) is ready at once. Another client may already
-//! have acquired them by then. If a process freezes, the server ends its connection when the longest lease is over.
+//! When the connection ends, all its locks are lost, and [`lost`](tenure_client::Held::lost) is
+//! ready at once. Another client may already have acquired them by then. If a process freezes, the
+//! server ends its connection when the longest lease is over.
 //!
-//! Session locks need PostgreSQL 14 or later, and a direct connection. Connections through a pooler are refused, because the locks would
-//! not exclude anybody there. Session locks have no fencing tokens, queues or minimum hold times. Their names have no prefix unless the URL
-//! sets one.
+//! Session locks need PostgreSQL 14 or later, and a direct connection. Connections through a pooler
+//! are refused, because the locks would not exclude anybody there. Session locks have no fencing
+//! tokens, queues or minimum hold times. Their names have no prefix unless the URL sets one.
 //!
 //! # Encryption
 //!
-//! With a feature for TLS, the client encrypts the connection if the server offers it, as psql does. It checks the server's certificate only
-//! if the URL asks for that, with `tls=verify-full` or `sslmode=require`. In psql, `require` checks nothing; here, that is
-//! `tls=encrypt-only`.
+//! With a feature for TLS, the client encrypts the connection if the server offers it, as psql
+//! does. It checks the server's certificate only if the URL asks for that, with `tls=verify-full`
+//! or `sslmode=require`. In psql, `require` checks nothing; here, that is `tls=encrypt-only`.
 
 #![forbid(unsafe_code)]
 
@@ -110,15 +120,17 @@ use store::Postgres;
 pub use session::lock_id;
 pub use table::CREATE_TABLES;
 
-/// Creates locks that are stored in the database that `config` names. The caller must run the returned driver.
+/// Creates locks that are stored in the database that `config` names. The caller must run the
+/// returned driver.
 ///
-/// The URL has the usual form, `postgres://user:password@host:port/database?parameter=value`. [`Config::from_url`] lists the
-/// parameters and the other forms.
+/// The URL has the usual form, `postgres://user:password@host:port/database?parameter=value`.
+/// [`Config::from_url`] lists the parameters and the other forms.
 ///
 /// The client connects when the driver is first polled. [`Locks::ready`] returns the result.
 ///
 /// # Errors
-/// [`Error::Misconfigured`] if the settings name no PostgreSQL database, or if a prefix, label, timeout or default is invalid.
+/// [`Error::Misconfigured`] if the settings name no PostgreSQL database, or if a prefix, label,
+/// timeout or default is invalid.
 pub fn open<B: Runtime>(runtime: B, config: &Config) -> Result<(Locks, Driver), Error> {
     let has_session_locks = config
         .database()
@@ -133,8 +145,8 @@ pub fn open<B: Runtime>(runtime: B, config: &Config) -> Result<(Locks, Driver), 
     open_with_logins(runtime, config, engine, logins)
 }
 
-/// Returns the id of the advisory lock that a client with these settings uses for a name. `None` unless the settings name session locks
-/// on PostgreSQL, and the name is valid.
+/// Returns the id of the advisory lock that a client with these settings uses for a name. `None`
+/// unless the settings name session locks on PostgreSQL, and the name is valid.
 ///
 /// ```
 /// # use tenure_client::Config;

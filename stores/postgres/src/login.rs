@@ -34,7 +34,8 @@ pub(crate) struct Listener {
 pub(crate) struct Login {
     pub(crate) client: Arc<Client>,
     pub(crate) notifications: Receiver<Result<Bytes, PostgresError>>,
-    /// The id of the server process for this client, as the server announced it when the client connected.
+    /// The id of the server process for this client, as the server announced it when the client
+    /// connected.
     pub(crate) process: Option<i32>,
     /// Asks the server, over another connection, to cancel the running statement.
     pub(crate) cancel: Arc<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>,
@@ -73,8 +74,8 @@ impl Login {
         })
     }
 
-    /// Goes on to the other addresses of a name if a login fails, or if the URL asks for the primary
-    /// and the server is read-only.
+    /// Goes on to the other addresses of a name if a login fails, or if the URL asks for the
+    /// primary and the server is read-only.
     async fn dial(
         config: &Config,
         url: &DatabaseUrl,
@@ -166,7 +167,8 @@ impl Login {
             Ok(login) => return Ok(login),
             Err(error) => error,
         };
-        // As psql does, try without TLS if the handshake has failed, or if pg_hba.conf has no entry for TLS.
+        // As psql does, try without TLS if the handshake has failed, or if pg_hba.conf has no entry
+        // for TLS.
         let is_rejected =
             |error: &Error| error.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION);
         let is_refused_for_tls = is_rejected(&error) || error.to_string() == error::HANDSHAKE;
@@ -263,7 +265,8 @@ async fn drive<S, T>(
             None => break error::closed(),
         }
     };
-    // Close the connection first, so that `Client::is_closed` returns `true` when the client is notified.
+    // Close the connection first, so that `Client::is_closed` returns `true` when the client is
+    // notified.
     drop(connection);
     report(Err(error));
 }

@@ -1,7 +1,8 @@
 //! Messages with several statements. Each message is one round trip and one transaction.
 //!
-//! The server prepares each statement once for each session, because planning is most of its work. Behind a pooler, each message may get
-//! another session. So it always contains its statements, and prepares those that the session lacks.
+//! The server prepares each statement once for each session, because planning is most of its work.
+//! Behind a pooler, each message may get another session. So it always contains its statements, and
+//! prepares those that the session lacks.
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
@@ -13,14 +14,15 @@ use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow};
 use crate::connection::PostgresConnection;
 use crate::error::PostgresError;
 
-/// The longest wait for a row or a table that another transaction has locked. In the meantime, the other locks of this client must wait
-/// too.
+/// The longest wait for a row or a table that another transaction has locked. In the meantime, the
+/// other locks of this client must wait too.
 pub(crate) const MAX_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The settings for all messages. Behind a pooler, each message begins with them.
 ///
-/// The statistics of these tables are often missing or old, and a plan outlives the small table for which it was made. So the planner
-/// may only use indexes. It also overestimates the statements, and would compile them for seconds while rows are locked.
+/// The statistics of these tables are often missing or old, and a plan outlives the small table for
+/// which it was made. So the planner may only use indexes. It also overestimates the statements,
+/// and would compile them for seconds while rows are locked.
 pub(crate) const SETTINGS: &str = "set transaction isolation level read committed; set local jit = off; set local enable_seqscan = off; \
     set local enable_bitmapscan = off; set local plan_cache_mode = force_generic_plan";
 
@@ -33,8 +35,9 @@ pub(crate) fn session_settings() -> String {
     settings.replace("set local", "set")
 }
 
-/// Ends the server processes of this user whose messages have waited for a standby for so long that their clients have given up. Returns
-/// whether there were any. This is for clients behind a pooler, which cannot cancel their messages.
+/// Ends the server processes of this user whose messages have waited for a standby for so long that
+/// their clients have given up. Returns whether there were any. This is for clients behind a
+/// pooler, which cannot cancel their messages.
 pub(crate) fn end_stuck_commits(
     connection: &PostgresConnection,
     timeout: Duration,
@@ -68,7 +71,8 @@ pub(crate) struct Message<'a> {
 }
 
 impl<'a> Message<'a> {
-    /// Creates a message whose statements wait for each locked row or table for at most `lock_timeout`.
+    /// Creates a message whose statements wait for each locked row or table for at most
+    /// `lock_timeout`.
     pub(crate) fn new(connection: &'a PostgresConnection, lock_timeout: Duration) -> Message<'a> {
         Message {
             connection,
@@ -80,7 +84,8 @@ impl<'a> Message<'a> {
         }
     }
 
-    /// Adds a statement, which uses some of the values. Returns the position of its rows in the reply.
+    /// Adds a statement, which uses some of the values. Returns the position of its rows in the
+    /// reply.
     pub(crate) fn add(&mut self, statement: &'static str, values: &[Parameter]) -> usize {
         let address = (statement.as_ptr(), statement.len());
         if !self.statements.contains_key(&address) {
@@ -118,7 +123,8 @@ impl<'a> Message<'a> {
         self.count += 1;
     }
 
-    /// Returns the id of a statement and its placeholders. The id depends on the text, because other versions may share the session.
+    /// Returns the id of a statement and its placeholders. The id depends on the text, because
+    /// other versions may share the session.
     fn prepare(
         &mut self,
         statement: &'static str,
@@ -184,7 +190,8 @@ impl<'a> Message<'a> {
     }
 }
 
-/// Executes messages in order, in one round trip. Returns the rows of each statement of each message.
+/// Executes messages in order, in one round trip. Returns the rows of each statement of each
+/// message.
 pub(crate) fn execute_all(
     connection: &PostgresConnection,
     timeout: Duration,
@@ -231,7 +238,8 @@ fn fill(sql: &str, values: &[(&str, String)]) -> String {
     filled
 }
 
-// Literals with bytes are in dollar quotes. In other quotes, the meaning of a backslash depends on a setting.
+// Literals with bytes are in dollar quotes. In other quotes, the meaning of a backslash depends on
+// a setting.
 
 pub(crate) fn bytes(word: &'static str, value: Option<&[u8]>) -> Parameter {
     let literal = value.map(|value| format!(r"$$\x{}$$", to_hex(value)));

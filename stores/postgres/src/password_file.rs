@@ -55,7 +55,8 @@ fn default_file() -> Option<PathBuf> {
     Some(Path::new(&env::var_os(folder)?).join(file))
 }
 
-/// Returns the password of the first line that matches. `*` matches everything, and a backslash escapes the next character.
+/// Returns the password of the first line that matches. `*` matches everything, and a backslash
+/// escapes the next character.
 fn find(text: &str, wanted: [&str; 4]) -> Option<String> {
     text.lines()
         .filter(|line| !line.starts_with('#'))

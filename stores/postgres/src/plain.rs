@@ -12,11 +12,14 @@ use crate::key_row::{PostgresKeyRow, state};
 use crate::message::{Message, bytes, flags, list, numbers};
 use crate::table::{day, durable, is_shared, micros, now, signed, write_time};
 
-/// Replaces the tokens of different keys. Without an old token, the lock must be free. An old token also counts after its lease has ended,
-/// because no other client has replaced it. Selects the state before the change, whether the token was replaced, and the new fencing token.
+/// Replaces the tokens of different keys. Without an old token, the lock must be free. An old token
+/// also counts after its lease has ended, because no other client has replaced it. Selects the
+/// state before the change, whether the token was replaced, and the new fencing token.
 ///
-/// If the message has [locked no rows](crate::row_locks), there must be only one key, and it is replaced only if its row has not changed
-/// since the statement began. A row that was deleted meanwhile is not inserted again. Unlike an update, an upsert needs no join, for which the planner might read the whole index.
+/// If the message has [locked no rows](crate::row_locks), there must be only one key, and it is
+/// replaced only if its row has not changed since the statement began. A row that was deleted
+/// meanwhile is not inserted again. Unlike an update, an upsert needs no join, for which the
+/// planner might read the whole index.
 pub(crate) const REPLACE: &str = concat!(
     "with clock as materialized (
       select ", now!(), " as now_us, nullif(current_setting('tenure.locked', true), '')::varbit as locked),
@@ -56,8 +59,8 @@ pub(crate) const REPLACE: &str = concat!(
     from clock, (select count(*) > 0 as has_written from written) outcome, request order by ordinal"
 );
 
-/// Reads the state of a key. If `OWN` is one of several holders, its lease is shown without an end, because it does not say when other
-/// requests can join.
+/// Reads the state of a key. If `OWN` is one of several holders, its lease is shown without an end,
+/// because it does not say when other requests can join.
 pub(crate) const READ: &str = concat!(
     "with clock as materialized (select ", now!(), " as now_us),
     found as (select coalesce(holder.token, lock.token) token, case when holder.token is null then lock.until_us else 9223372036854775807 end until_us,
@@ -95,7 +98,8 @@ pub(crate) struct Replacement<'a> {
     is_release: bool,
 }
 
-/// Returns the replacements that execute a command. A release has one for each token that the key may have.
+/// Returns the replacements that execute a command. A release has one for each token that the key
+/// may have.
 pub(crate) fn replacements<'a>(command: &Command<'a>, place: usize) -> Vec<Replacement<'a>> {
     let key = command.key;
     let tokens = &command.tokens;
@@ -179,7 +183,8 @@ pub(crate) fn add_read(message: &mut Message<'_>, command: &Command<'_>, attempt
     )
 }
 
-/// Returns the reply to a command, from its rows of `REPLACE` or `READ`. `None` if the command must be repeated with its row locked.
+/// Returns the reply to a command, from its rows of `REPLACE` or `READ`. `None` if the command must
+/// be repeated with its row locked.
 pub(crate) fn reply(
     command: &Command<'_>,
     rows: &[SimpleQueryRow],

@@ -1,8 +1,9 @@
 //! Detects a pooler, such as PgBouncer, between the client and the server.
 //!
-//! A pooler announces a process id of its own to the client, which differs from `pg_backend_pid()`. The database driver does not expose
-//! this id. It only writes it into requests that cancel a statement. So this module makes the driver write such a request to memory, and
-//! reads the id from it.
+//! A pooler announces a process id of its own to the client, which differs from `pg_backend_pid()`.
+//! The database driver does not expose this id. It only writes it into requests that cancel a
+//! statement. So this module makes the driver write such a request to memory, and reads the id from
+//! it.
 
 use std::future::{Ready, ready};
 use std::io::{Error, Result};

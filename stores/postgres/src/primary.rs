@@ -1,7 +1,8 @@
 //! Finds the primary among several hosts.
 //!
-//! After a failover, the old primary can start again and accept writes. Each promotion begins a new timeline, so the client asks all hosts
-//! at once, and uses the writable one with the highest timeline.
+//! After a failover, the old primary can start again and accept writes. Each promotion begins a new
+//! timeline, so the client asks all hosts at once, and uses the writable one with the highest
+//! timeline.
 
 use std::cmp::Reverse;
 use std::sync::atomic::Ordering;
@@ -18,11 +19,13 @@ use crate::login::{Listener, Login, value};
 use crate::password_file;
 use crate::runtime::{ConnectionRuntime, time_limited};
 
-/// Selects nothing on a host that is read-only. The time of its start shows whether two hosts are the same server.
+/// Selects nothing on a host that is read-only. The time of its start shows whether two hosts are
+/// the same server.
 const WRITABLE: &str = "select extract(epoch from pg_postmaster_start_time()) where current_setting('transaction_read_only') = 'off'";
 const TIMELINE: &str = "select substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8)";
 
-/// How long the client waits for the other hosts after a primary has answered. A silent host delays each connection by this much.
+/// How long the client waits for the other hosts after a primary has answered. A silent host delays
+/// each connection by this much.
 const OTHER_HOSTS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A host that accepts writes.

@@ -24,7 +24,8 @@ pub(crate) const READ: &str = concat!(
     from unnest(KEYS) with ordinality asked (key, place) order by asked.place"
 );
 
-/// Selects a row if `TOKEN` holds the lock. The row stays locked, so the next holder gets the lock only after the commit.
+/// Selects a row if `TOKEN` holds the lock. The row stays locked, so the next holder gets the lock
+/// only after the commit.
 macro_rules! holder {
     () => {
         "with holder as materialized (select from tenure_locks where key = KEY and token = TOKEN for update)"

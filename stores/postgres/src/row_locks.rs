@@ -1,9 +1,12 @@
-//! The first statements of a message. They lock rows of `tenure_locks`, so that the next statements see all earlier changes.
+//! The first statements of a message. They lock rows of `tenure_locks`, so that the next statements
+//! see all earlier changes.
 //!
-//! A row that another transaction has locked can be skipped. The setting `tenure.locked` has a bit for each key of the message, which says
-//! whether its row is locked. The next statements change nothing for the other keys.
+//! A row that another transaction has locked can be skipped. The setting `tenure.locked` has a bit
+//! for each key of the message, which says whether its row is locked. The next statements change
+//! nothing for the other keys.
 //!
-//! A statement waits for rows only in the order of their keys, so that two clients cannot block each other.
+//! A statement waits for rows only in the order of their keys, so that two clients cannot block
+//! each other.
 
 use std::time::Duration;
 
@@ -23,7 +26,8 @@ macro_rules! lock_one {
 /// Locks the row of `KEY`. Creates the row if it is missing.
 pub(crate) const LOCK_ONE: &str = lock_one!("KEY");
 
-/// Creates the rows that are missing. This waits for other transactions that create them. If `WAITS` is 1, also locks the other rows.
+/// Creates the rows that are missing. This waits for other transactions that create them. If
+/// `WAITS` is 1, also locks the other rows.
 ///
 /// The row of a held lock is only needed with `ALWAYS`. So a refused attempt only reads.
 pub(crate) const CREATE: &str = concat!(
@@ -35,7 +39,8 @@ pub(crate) const CREATE: &str = concat!(
     order by asked.key on conflict (key, slot) do update set key = excluded.key where false"
 );
 
-/// Creates and locks rows for up to `MS` milliseconds, and skips those that stay locked. Each row may use half of the remaining time.
+/// Creates and locks rows for up to `MS` milliseconds, and skips those that stay locked. Each row
+/// may use half of the remaining time.
 pub(crate) const WAIT: &str =
     concat!(
     "do $w$ declare k bytea; ms int; ends timestamptz := clock_timestamp() + MS * interval '1 ms';
@@ -69,8 +74,8 @@ pub(crate) enum Waiting {
     OrSkip(Duration),
 }
 
-/// Adds the statements that lock the rows of these sorted keys. The flag of a key says whether its row is needed even if its lock is held.
-/// Returns the position of the result of `MARK`.
+/// Adds the statements that lock the rows of these sorted keys. The flag of a key says whether its
+/// row is needed even if its lock is held. Returns the position of the result of `MARK`.
 pub(crate) fn add(message: &mut Message<'_>, keys: &[(&[u8], bool)], waiting: Waiting) -> usize {
     let values = [
         list("KEYS", keys.iter().map(|(key, _)| Some(key))),
@@ -87,7 +92,8 @@ pub(crate) fn add(message: &mut Message<'_>, keys: &[(&[u8], bool)], waiting: Wa
     message.add(MARK, &values)
 }
 
-/// Returns the value `KEY` for the key at this place. It is null if the row was skipped, so that a statement finds no rows.
+/// Returns the value `KEY` for the key at this place. It is null if the row was skipped, so that a
+/// statement finds no rows.
 pub(crate) fn key_if_locked(key: &[u8], place: usize) -> Parameter {
     let (word, kind, key) = bytes("KEY", Some(key));
     let is_locked = format!("get_bit(current_setting('tenure.locked')::varbit, {place}) = 1");

@@ -1,7 +1,8 @@
 //! Runs a connection, so that the store works with every runtime, and without one.
 //!
-//! A thread that waits for a reply reads it itself, because waking another thread takes longer than a short statement. Between
-//! statements, a thread of the connection receives notifications, and notices if the connection ends.
+//! A thread that waits for a reply reads it itself, because waking another thread takes longer than
+//! a short statement. Between statements, a thread of the connection receives notifications, and
+//! notices if the connection ends.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, mpsc};

@@ -1,4 +1,5 @@
-//! Decides in which schema the tables are, and creates them. Clients that use different schemas do not exclude each other.
+//! Decides in which schema the tables are, and creates them. Clients that use different schemas do
+//! not exclude each other.
 
 use tenure_client::StoreFault;
 use tokio_postgres::types::Type;
@@ -7,16 +8,19 @@ use crate::connection::Param;
 use crate::error::PostgresError;
 use crate::table::{CREATE_TABLES, PostgresTable, compress_keys, create_results};
 
-/// Lets only one client create the tables at a time, because `create table if not exists` fails if it runs twice at once. With
-/// `read committed`, the second client sees what the first one has created.
+/// Lets only one client create the tables at a time, because `create table if not exists` fails if
+/// it runs twice at once. With `read committed`, the second client sees what the first one has
+/// created.
 const ONE_AT_A_TIME: &str = "set transaction isolation level read committed; select pg_advisory_xact_lock(7885632091244113779);";
 
-/// Selects the schema that already has `tenure_locks`. Otherwise, an upgrade could create a second table in another schema.
+/// Selects the schema that already has `tenure_locks`. Otherwise, an upgrade could create a second
+/// table in another schema.
 const USE_EXISTING_SCHEMA: &str =
     "select set_config('search_path', relnamespace::regnamespace::text, true)
     from pg_class where oid = to_regclass('tenure_locks');";
 
-/// Continues as the owner of `tenure_locks`, or fails. A table with another owner would break that owner's backups and migrations.
+/// Continues as the owner of `tenure_locks`, or fails. A table with another owner would break that
+/// owner's backups and migrations.
 const BECOME_OWNER: &str = "select set_config('role', pg_get_userbyid(relowner), true) from pg_class where oid = to_regclass('tenure_locks');";
 
 /// Fails if only other schemas have the tables. `crate::error` knows the code.
@@ -26,7 +30,8 @@ const REFUSE_SECOND_SET: &str = "do $$ declare others text := (select string_agg
       raise sqlstate 'TN001' using message = 'the locks are in the schema ' || others || ', which this user does not search or may not use';
     end if; end $$;";
 
-/// Fails while `pg_restore` runs, because it fails if a table exists already. `crate::error` knows the code.
+/// Fails while `pg_restore` runs, because it fails if a table exists already. `crate::error` knows
+/// the code.
 const REFUSE_DURING_RESTORE: &str = "do $$ begin
     if exists (select from pg_stat_activity where datname = current_database() and application_name = 'pg_restore') then
       raise undefined_table using message = 'the tables are missing, and pg_restore is running';
@@ -37,7 +42,8 @@ const REFUSE_MISSING_SCHEMA: &str = "do $$ begin if current_schema() is null the
       raise invalid_schema_name using message = 'no schema has been selected';
     end if; end $$;";
 
-/// Selects the schema in which the session finds the tables or would create them: as a name, and in quotes. Also selects the search path.
+/// Selects the schema in which the session finds the tables or would create them: as a name, and in
+/// quotes. Also selects the search path.
 const CURRENT: &str = "select name, '\"' || replace(name, '\"', '\"\"') || '\"', current_setting('search_path') from (select coalesce(
     (select nspname from pg_class c join pg_namespace n on n.oid = relnamespace where c.oid = to_regclass('tenure_locks')),
     current_schema(), '')::text as name) s";
@@ -58,7 +64,8 @@ pub(crate) fn select(table: &PostgresTable<'_>, path: &str) -> Result<(), Postgr
         .map(drop)
 }
 
-/// Checks that the session has this search path already. A pooler gives each statement another session, and may ignore `options`.
+/// Checks that the session has this search path already. A pooler gives each statement another
+/// session, and may ignore `options`.
 pub(crate) fn check_behind_pooler(
     table: &PostgresTable<'_>,
     path: &str,
@@ -79,7 +86,8 @@ pub(crate) fn check_behind_pooler(
     ))
 }
 
-/// Checks that a client that finds no tables has looked in the right schema. Otherwise, it would report held locks as free.
+/// Checks that a client that finds no tables has looked in the right schema. Otherwise, it would
+/// report held locks as free.
 pub(crate) fn check_without_tables(
     table: &PostgresTable<'_>,
     is_schema_named: bool,
@@ -91,7 +99,8 @@ pub(crate) fn check_without_tables(
         .map(drop)
 }
 
-/// Creates the tables that are missing. If another schema has tables already, the URL must have named a schema.
+/// Creates the tables that are missing. If another schema has tables already, the URL must have
+/// named a schema.
 pub(crate) fn create_tables(
     table: &PostgresTable<'_>,
     is_schema_named: bool,

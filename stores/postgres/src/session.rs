@@ -1,4 +1,5 @@
-//! Session locks: the advisory locks of PostgreSQL, with the same ids as the .NET library DistributedLock.
+//! Session locks: the advisory locks of PostgreSQL, with the same ids as the .NET library
+//! DistributedLock.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -30,7 +31,8 @@ const GREETING: &str =
 /// Without this, the server plans a prepared statement again for each array.
 const PLAN_ONCE: &str = "set plan_cache_mode = force_generic_plan";
 
-/// Without this, a waiting server process does not notice that its client has gone. Servers on Windows refuse it.
+/// Without this, a waiting server process does not notice that its client has gone. Servers on
+/// Windows refuse it.
 const CHECK_CLIENT: &str = "set client_connection_check_interval = 100";
 
 /// A waiting statement has a snapshot, which holds back `vacuum` and `create index concurrently`.
@@ -42,7 +44,8 @@ const FACTS: &str = "select name, setting from pg_settings where name in ('serve
 /// The longest time that Linux accepts for `tcp_keepalives_idle`, in seconds.
 const MAX_KEEPALIVE: u64 = 32_767;
 
-/// Sets how long the server waits for the next statement, and for any sign of life. Each statement contains this.
+/// Sets how long the server waits for the next statement, and for any sign of life. Each statement
+/// contains this.
 macro_rules! idle_timeout {
     () => {
         "set_config('idle_session_timeout', $2, false), set_config('tcp_keepalives_idle', $3, false)"
@@ -81,8 +84,8 @@ enum Prepared {
     Owners,
 }
 
-/// Returns the id that a lock has for `pg_advisory_lock` and similar functions. These are the first 8 bytes of the SHA-256 of its name, as
-/// a little-endian number.
+/// Returns the id that a lock has for `pg_advisory_lock` and similar functions. These are the first
+/// 8 bytes of the SHA-256 of its name, as a little-endian number.
 ///
 /// ```
 /// assert_eq!(tenure::postgres::lock_id("order:42"), -4054890168803890982);
@@ -92,7 +95,8 @@ pub fn lock_id(name: impl AsRef<[u8]>) -> i64 {
     i64::from_le_bytes(std::array::from_fn(|at| digest[at]))
 }
 
-/// Returns the id of the session lock with this key. With `numeric_ids`, a key that is a number is its own id.
+/// Returns the id of the session lock with this key. With `numeric_ids`, a key that is a number is
+/// its own id.
 pub(crate) fn id_of_key(url: &DatabaseUrl, key: &[u8]) -> i64 {
     let number = || {
         url.setting("numeric_ids")?;
@@ -128,7 +132,8 @@ impl PostgresSession {
         }
     }
 
-    /// 0 means that there is no limit. It is also used for leases of more than 24 days, for which the server has no value.
+    /// 0 means that there is no limit. It is also used for leases of more than 24 days, for which
+    /// the server has no value.
     fn idle_timeout_ms(&self) -> i32 {
         let ms = self
             .idle_timeout
@@ -136,7 +141,8 @@ impl PostgresSession {
         ms.and_then(|ms| i32::try_from(ms).ok()).unwrap_or(0)
     }
 
-    /// The server's probes end a dead session that has no lock. They must not end one before its lease does.
+    /// The server's probes end a dead session that has no lock. They must not end one before its
+    /// lease does.
     fn keepalive_seconds(&self) -> u64 {
         let idle = self
             .idle_timeout
@@ -227,8 +233,8 @@ impl Session for PostgresSession {
         Some(PostgresSession::new(self.address.clone()))
     }
 
-    /// A holder that builds an index waits for the snapshot of the waiter. That is a deadlock, so the
-    /// wait must end before the server looks for one.
+    /// A holder that builds an index waits for the snapshot of the waiter. That is a deadlock, so
+    /// the wait must end before the server looks for one.
     fn default_wait_limit(&self) -> Duration {
         DEFAULT_WAIT_LIMIT.min(self.deadlock_timeout / 2)
     }
@@ -257,7 +263,8 @@ impl Session for PostgresSession {
         let connection = self.connection.as_ref().map_err(Clone::clone)?;
         let is_granted = connection.wait(limit + timeout, sql, cancelled)?;
         if !is_granted {
-            // The server can grant the lock while it ends the statement, and a rollback does not release it.
+            // The server can grant the lock while it ends the statement, and a rollback does not
+            // release it.
             let sql = "select pg_advisory_unlock_all(), set_config('idle_session_timeout', '0', false), set_config('tcp_keepalives_idle', '60', false)";
             connection.query(timeout, sql, Vec::new())?;
         }

@@ -1,10 +1,12 @@
 //! Shared locks, which several requests hold at the same time: readers and permits.
 //!
-//! Each holder has a row in `tenure_holders`. Meanwhile the row in `tenure_locks` contains the token `*`, followed by the common fencing
-//! token of the holders, and the latest end of their leases. So a request for an exclusive lock finds it taken. If that row has another
-//! token, or none, the rows in `tenure_holders` are old and have no meaning.
+//! Each holder has a row in `tenure_holders`. Meanwhile the row in `tenure_locks` contains the
+//! token `*`, followed by the common fencing token of the holders, and the latest end of their
+//! leases. So a request for an exclusive lock finds it taken. If that row has another token, or
+//! none, the rows in `tenure_holders` are old and have no meaning.
 //!
-//! Each statement that adds or removes a holder first locks the row in `tenure_locks`, and removes holders whose leases have ended.
+//! Each statement that adds or removes a holder first locks the row in `tenure_locks`, and removes
+//! holders whose leases have ended.
 
 use std::time::Duration;
 
@@ -19,7 +21,8 @@ use crate::message::{Message, Parameter, bytes, execute, number};
 use crate::row_locks::LOCK_ONE;
 use crate::table::{day, durable, is_shared, micros, now, write_time};
 
-/// Removes waiters and holders whose leases have ended, and rows that earlier attempts of this request have written.
+/// Removes waiters and holders whose leases have ended, and rows that earlier attempts of this
+/// request have written.
 ///
 /// `between 0 and` makes the server expect only a few such rows, so that it uses the index.
 pub(crate) const REMOVE_OVER: &str = concat!(
@@ -35,8 +38,9 @@ pub(crate) const REMOVE_OVER: &str = concat!(
     " else 9223372036854775807 end from tenure_locks stored where stored.key = KEY)"
 );
 
-/// Reads the queue, and the number and the lowest limit of the holders if `$are_valid`. 4294967295 means no limit. The count stops
-/// above the highest limit that matters, so that the time does not grow with the number of readers.
+/// Reads the queue, and the number and the lowest limit of the holders if `$are_valid`. 4294967295
+/// means no limit. The count stops above the highest limit that matters, so that the time does not
+/// grow with the number of readers.
 macro_rules! queue_and_holders {
     ($are_valid:literal) => {
         concat!(
@@ -50,10 +54,12 @@ macro_rules! queue_and_holders {
     };
 }
 
-/// Grants the lock to the next waiters that can share it, up to 100 at once, and notifies their clients.
+/// Grants the lock to the next waiters that can share it, up to 100 at once, and notifies their
+/// clients.
 ///
-/// `present` contains the number of holders and their lowest limit. It has no row if no request may join them. `waiting` contains the
-/// queue. In rare cases a waiter already holds a share. It does not get a second one.
+/// `present` contains the number of holders and their lowest limit. It has no row if no request may
+/// join them. `waiting` contains the queue. In rare cases a waiter already holds a share. It does
+/// not get a second one.
 macro_rules! admit {
     () => {
         "admitted as materialized (select waiter.token, waiter.lease_us, waiter.most from present, (
@@ -67,10 +73,11 @@ macro_rules! admit {
     };
 }
 
-/// Acquires a share of the lock. The values and columns are the same as in the statement for a fair lock.
+/// Acquires a share of the lock. The values and columns are the same as in the statement for a fair
+/// lock.
 ///
-/// While the lock is held exclusively, plain requests wait outside the queue. When the lock is then handed over to a holder that shares it,
-/// a notification tells them to join the queue.
+/// While the lock is held exclusively, plain requests wait outside the queue. When the lock is then
+/// handed over to a holder that shares it, a notification tells them to join the queue.
 pub(crate) const ACQUIRE: &str = concat!(
     "with clock as materialized (select ", now!(), " as now_us),
     lock as materialized (select stored.*, stored.until_us > clock.now_us and not ", is_shared!("stored"), " is_exclusive from clock, tenure_locks stored where stored.key = KEY),
@@ -118,8 +125,9 @@ pub(crate) const ACQUIRE: &str = concat!(
     from clock, lock, turn, decision left join changed on true"
 );
 
-/// Removes the shares of the request that releases the lock, and waiters whose leases have ended. If others hold the lock, also removes
-/// holders whose leases have ended. Returns which of the tokens held a share.
+/// Removes the shares of the request that releases the lock, and waiters whose leases have ended.
+/// If others hold the lock, also removes holders whose leases have ended. Returns which of the
+/// tokens held a share.
 pub(crate) const REMOVE_LEAVING: &str = concat!(
     "with lock as materialized (select stored.until_us, ",
     now!(),
@@ -136,8 +144,8 @@ pub(crate) const REMOVE_LEAVING: &str = concat!(
     select min(array_position(OWN, token)) as own_place from removed"
 );
 
-/// Releases a shared or a fair lock, after `REMOVE_LEAVING`. Returns which of the tokens held it exclusively, and the marker of a forced
-/// release.
+/// Releases a shared or a fair lock, after `REMOVE_LEAVING`. Returns which of the tokens held it
+/// exclusively, and the marker of a forced release.
 pub(crate) const RELEASE: &str = concat!(
     "with clock as materialized (select ", now!(), " as now_us),
     lock as materialized (select stored.*, stored.until_us > clock.now_us is_held, coalesce(", is_shared!("stored"), ", false) is_shared
@@ -168,8 +176,9 @@ pub(crate) const RELEASE: &str = concat!(
       (select count(*) from changed), (select count(*) from woken) from clock, lock"
 );
 
-/// Renews a share. The row of the lock contains the latest end of all leases. The other holders are read only if this lease was the last to
-/// end, and now ends earlier. Selects the state of the lock, and whether the share was renewed.
+/// Renews a share. The row of the lock contains the latest end of all leases. The other holders are
+/// read only if this lease was the last to end, and now ends earlier. Selects the state of the
+/// lock, and whether the share was renewed.
 pub(crate) const RENEW: &str = concat!(
     "with clock as materialized (select ", now!(), " as now_us),
     lock as materialized (select * from tenure_locks where key = KEY),
@@ -199,7 +208,8 @@ pub(crate) const FORCE_RELEASE: &str = concat!(
     select encode(token, 'hex'), (select count(*) from changed) from found where token is not null"
 );
 
-/// Adds the statement that renews a share, and replaces its token. Returns the position of the result.
+/// Adds the statement that renews a share, and replaces its token. Returns the position of the
+/// result.
 pub(crate) fn add_renewal(
     message: &mut Message<'_>,
     key: Parameter,
@@ -223,7 +233,8 @@ pub(crate) fn renewal_reply(command: &Command<'_>, row: &SimpleQueryRow) -> Repl
     }
 }
 
-/// Releases a key by force, for all holders or only for the one with the token `expected_token`. Returns one of the removed tokens.
+/// Releases a key by force, for all holders or only for the one with the token `expected_token`.
+/// Returns one of the removed tokens.
 pub(crate) fn force_release(
     connection: &PostgresConnection,
     timeout: Duration,

@@ -15,7 +15,8 @@ pub(crate) type Socket = Either<Tcp, tokio::net::UnixStream>;
 #[cfg(not(unix))]
 pub(crate) type Socket = Either<Tcp, Tcp>;
 
-/// The server that has answered. A second try without TLS and a request to cancel must go to the same one.
+/// The server that has answered. A second try without TLS and a request to cancel must go to the
+/// same one.
 #[derive(Clone)]
 pub(crate) enum Peer {
     Tcp(SocketAddr),

@@ -31,10 +31,11 @@ const BATCH: usize = 1_000;
 const POLL_EVERY: Duration = Duration::from_millis(50);
 /// How often to check for notifications that were not reported to the client. There should be none.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// After a command has timed out on a locked row, commands wait only briefly for their rows for this long. Otherwise, each locked row would
-/// delay all other commands by another second.
+/// After a command has timed out on a locked row, commands wait only briefly for their rows for
+/// this long. Otherwise, each locked row would delay all other commands by another second.
 const AVOID_LOCKED_ROWS_FOR: Duration = Duration::from_secs(5);
-/// If the tables vanish, the client waits this long before it creates them again. A restore drops them, and fails if they exist later.
+/// If the tables vanish, the client waits this long before it creates them again. A restore drops
+/// them, and fails if they exist later.
 const RECREATE_AFTER: Duration = Duration::from_secs(10);
 
 /// The store in a PostgreSQL database.
@@ -63,7 +64,8 @@ pub(crate) struct Postgres {
     clock: ServerClock,
     /// How many commands remain until old rows are deleted again.
     until_sweep: usize,
-    /// When a command last timed out after a full wait for a locked row, and the keys whose rows have stayed locked since then.
+    /// When a command last timed out after a full wait for a locked row, and the keys whose rows
+    /// have stayed locked since then.
     blocked: Option<(Instant, HashSet<Bytes>)>,
     /// When the client last looked for requests that may no longer wait.
     pruned_at: Instant,
@@ -71,7 +73,8 @@ pub(crate) struct Postgres {
 
 impl Postgres {
     pub(crate) fn new(address: Address, creates_tables: bool) -> Postgres {
-        // Start with a random value. So if 1,000 processes send one command each, about one of them deletes old rows.
+        // Start with a random value. So if 1,000 processes send one command each, about one of them
+        // deletes old rows.
         let random = RandomState::new().hash_one(());
         Postgres {
             address,
@@ -195,8 +198,8 @@ impl Postgres {
         Ok(connection)
     }
 
-    /// Closes the connection after most errors. The client opens the store again, and commands before that fail at once instead of after a
-    /// timeout.
+    /// Closes the connection after most errors. The client opens the store again, and commands
+    /// before that fail at once instead of after a timeout.
     fn handle_error(&mut self, error: &mut PostgresError) {
         self.has_missed_standby |= error.cause == Cause::NoStandby;
         if self.is_pooled {
@@ -230,7 +233,8 @@ impl Postgres {
         })
     }
 
-    /// Runs a query of `tenure_results`. If only this table is missing, the connection stays open for the locks.
+    /// Runs a query of `tenure_results`. If only this table is missing, the connection stays open
+    /// for the locks.
     fn query_results<T>(
         &mut self,
         timeout: Duration,
@@ -322,7 +326,8 @@ impl Postgres {
             .collect())
     }
 
-    /// Removes the requests that may no longer wait, and returns their keys. Does so only once a second, because it reads all requests.
+    /// Removes the requests that may no longer wait, and returns their keys. Does so only once a
+    /// second, because it reads all requests.
     fn take_inactive(&mut self) -> Vec<Bytes> {
         if self.pruned_at.elapsed() < CHECK_INTERVAL {
             return Vec::new();
@@ -483,7 +488,8 @@ impl Engine for Postgres {
     }
 
     fn changes(&mut self, timeout: Duration) -> Result<Option<Vec<Bytes>>, StoreError> {
-        // A request that still waits for one of these keys makes a new attempt, and is then recorded again.
+        // A request that still waits for one of these keys makes a new attempt, and is then
+        // recorded again.
         let mut changed = self.take_inactive();
         let connection = self.table(timeout)?.connection;
         while let Some(key) = connection.next_change()? {

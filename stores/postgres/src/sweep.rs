@@ -1,7 +1,9 @@
-//! Deletes rows that are no longer needed. By then, the clock yields higher fencing tokens than the deleted ones.
+//! Deletes rows that are no longer needed. By then, the clock yields higher fencing tokens than the
+//! deleted ones.
 //!
-//! Each sweep reads about 100 random pages of each table. So it takes the same short time for tables of any size, and clients need not
-//! agree on where to continue. These pages hold several times as many rows as the commands between two sweeps can add.
+//! Each sweep reads about 100 random pages of each table. So it takes the same short time for
+//! tables of any size, and clients need not agree on where to continue. These pages hold several
+//! times as many rows as the commands between two sweeps can add.
 
 use std::time::Duration;
 
@@ -46,7 +48,8 @@ const STATEMENTS: [&str; 4] = [
     ),
 ];
 
-/// Results are large and may stay for years, so an index finds the expired ones. Each result takes at least two commands.
+/// Results are large and may stay for years, so an index finds the expired ones. Each result takes
+/// at least two commands.
 pub(crate) const RESULTS: &str = concat!(
     "delete from tenure_results where ctid = any (array(select ctid from tenure_results where until_us < (select ",
     now!(),

@@ -1,8 +1,9 @@
 //! The tables, and the statements that only read them.
 //!
-//! `tenure_locks` has a row for each recently used name. The row stays after the release because it contains the last fencing token. It is
-//! deleted after a day. `tenure_holders` contains the holders of shared locks: see [`shared`](crate::shared). Times are Unix time in
-//! microseconds by the server's clock, at the start of the statement.
+//! `tenure_locks` has a row for each recently used name. The row stays after the release because it
+//! contains the last fencing token. It is deleted after a day. `tenure_holders` contains the
+//! holders of shared locks: see [`shared`](crate::shared). Times are Unix time in microseconds by
+//! the server's clock, at the start of the statement.
 
 use std::time::Duration;
 
@@ -44,15 +45,16 @@ end $$;"
 }
 pub(crate) use compress_keys;
 
-/// The statements that create the tables. Execute them if Tenure may not create tables in your database.
+/// The statements that create the tables. Execute them if Tenure may not create tables in your
+/// database.
 ///
 /// The user of your program needs `select`, `insert`, `update` and `delete` on these tables.
 ///
-/// The statements also upgrade the tables of an earlier version without shared locks. That version can still use the tables. It needs the
-/// column `slot`, which is always 0.
+/// The statements also upgrade the tables of an earlier version without shared locks. That version
+/// can still use the tables. It needs the column `slot`, which is always 0.
 ///
-/// The longest keys fit into an index only if they are compressed. The default method gives up on some of them, so the statements select
-/// LZ4 if the server has it.
+/// The longest keys fit into an index only if they are compressed. The default method gives up on
+/// some of them, so the statements select LZ4 if the server has it.
 pub const CREATE_TABLES: &str = concat!("\
 create table if not exists tenure_locks (
   key bytea not null, slot int not null default 0, token bytea, until_us bigint not null default 0,
@@ -83,8 +85,9 @@ macro_rules! now {
 }
 pub(crate) use now;
 
-/// The time at which this expression is evaluated. Renewals use it instead of the start of the statement. Otherwise, a renewal that has
-/// stalled on an old connection could overwrite the expiry of a later renewal with an earlier time.
+/// The time at which this expression is evaluated. Renewals use it instead of the start of the
+/// statement. Otherwise, a renewal that has stalled on an old connection could overwrite the expiry
+/// of a later renewal with an earlier time.
 macro_rules! write_time {
     () => {
         "(extract(epoch from clock_timestamp()) * 1000000)::bigint"
@@ -116,8 +119,9 @@ macro_rules! day {
 }
 pub(crate) use day;
 
-/// Checks for the tables, and reads what a new client must know. `create table if not exists` fails for a user who may not create tables,
-/// even if they exist. So it is only executed if they are missing.
+/// Checks for the tables, and reads what a new client must know. `create table if not exists` fails
+/// for a user who may not create tables, even if they exist. So it is only executed if they are
+/// missing.
 const GREETING: &str = concat!(
     "select to_regclass('tenure_locks') is not null and to_regclass('tenure_holders') is not null
       and to_regclass('tenure_queue') is not null, pg_backend_pid(),
@@ -129,16 +133,18 @@ const GREETING: &str = concat!(
       current_setting('synchronous_standby_names') <> ''"
 );
 
-/// Subscribes to notifications of forced releases. Also prevents the server from closing an idle session.
+/// Subscribes to notifications of forced releases. Also prevents the server from closing an idle
+/// session.
 const LISTEN: &str = "listen tenure; select set_config(name, '0', false) from pg_settings where name = 'idle_session_timeout'";
 
-/// Makes the server end the session two minutes after its client has vanished, unless it would do so
-/// sooner. A reset is not resent, so it may never arrive.
+/// Makes the server end the session two minutes after its client has vanished, unless it would do
+/// so sooner. A reset is not resent, so it may never arrive.
 pub(crate) const PROBE_CLIENT: &str = "select set_config(name, most::text, false) from pg_settings
     join (values ('tcp_keepalives_idle', 60), ('tcp_keepalives_interval', 10), ('tcp_keepalives_count', 6)) v (name, most) using (name)
     where setting::int not between 1 and most";
 
-// With `limit 1`, the server looks up each key in the index. For a join, it might read the whole index of a table that it believes empty.
+// With `limit 1`, the server looks up each key in the index. For a join, it might read the whole
+// index of a table that it believes empty.
 
 const INSPECT: &str = concat!(
     "with clock as materialized (select ", now!(), " as now_us) select ", state!("lock"), ", case when ", is_shared!("lock"), "
@@ -165,8 +171,9 @@ const LIST: &str = concat!(
     ") order by key"
 );
 
-/// Selects those of the `KEYS` that are free, or that were handed over to the token at the same position of `WAITING`. A request without a
-/// token is also reported if the lock is shared, because it must join the queue.
+/// Selects those of the `KEYS` that are free, or that were handed over to the token at the same
+/// position of `WAITING`. A request without a token is also reported if the lock is shared, because
+/// it must join the queue.
 const FREED: &str = concat!(
     "select encode(asked.key, 'hex') from unnest(KEYS, WAITING) asked (key, waiting)
       left join lateral (select * from tenure_locks where key = asked.key limit 1) lock on true
@@ -182,7 +189,8 @@ pub(crate) struct Greeting {
     pub(crate) has_tables: bool,
     /// Whether `tenure_locks` exists. Without it, no lock is held.
     pub(crate) has_locks_table: bool,
-    /// Whether `tenure_results` is in the schema of the locks. One in another schema belongs to other locks.
+    /// Whether `tenure_results` is in the schema of the locks. One in another schema belongs to
+    /// other locks.
     pub(crate) has_results_table: bool,
     pub(crate) version: i32,
     /// Whether the server is set up to wait for a synchronous standby.
@@ -314,8 +322,8 @@ fn keys_of(rows: Rows) -> Vec<Bytes> {
     rows.iter().filter_map(|row| hex(row.get(0))).collect()
 }
 
-/// Converts a lower limit for fencing tokens. If it does not fit, returns the largest value, which is refused like any other that is too
-/// far ahead of the clock.
+/// Converts a lower limit for fencing tokens. If it does not fit, returns the largest value, which
+/// is refused like any other that is too far ahead of the clock.
 pub(crate) fn signed(floor: u64) -> i64 {
     i64::try_from(floor).unwrap_or(i64::MAX).min(i64::MAX - 1)
 }

@@ -12,7 +12,8 @@ use crate::socket::Socket;
 
 type Handshake = <MakeRustlsConnect as MakeTlsConnect<Socket>>::TlsConnect;
 
-/// Starts TLS for one connection, and records that it did. The driver does not say whether it has encrypted a connection.
+/// Starts TLS for one connection, and records that it did. The driver does not say whether it has
+/// encrypted a connection.
 #[derive(Clone)]
 pub(crate) struct Connector {
     rustls: MakeRustlsConnect,
@@ -22,7 +23,8 @@ pub(crate) struct Connector {
 }
 
 impl Connector {
-    /// The files are read for each connection, so that a renewed certificate is used from the next connection on.
+    /// The files are read for each connection, so that a renewed certificate is used from the next
+    /// connection on.
     pub(crate) fn new(url: &DatabaseUrl, host: &str) -> Result<Connector, StoreError> {
         let mut config = Tls::config_for_database(url).map_err(|text| {
             let text = format!(

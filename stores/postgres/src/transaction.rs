@@ -12,16 +12,18 @@
 //! # }
 //! ```
 //!
-//! These are the advisory locks of PostgreSQL. They exclude [session locks](crate#session-locks) with the same name, and those of the .NET
-//! library DistributedLock. They do not exclude leases. They need no table, privilege or renewal, and work with every pooler.
+//! These are the advisory locks of PostgreSQL. They exclude [session locks](crate#session-locks)
+//! with the same name, and those of the .NET library DistributedLock. They do not exclude leases.
+//! They need no table, privilege or renewal, and work with every pooler.
 //!
-//! Use the default isolation level, `read committed`. With `repeatable read` or `serializable`, a transaction sees the data as it was at
-//! its first statement. So after waiting for the lock, it would not see the changes of the previous holder.
+//! Use the default isolation level, `read committed`. With `repeatable read` or `serializable`, a
+//! transaction sees the data as it was at its first statement. So after waiting for the lock, it
+//! would not see the changes of the previous holder.
 //!
 //! # Cancellation
 //!
-//! If the future of [`lock`] is dropped, the server continues to wait, and the transaction may still get the lock. Roll it back. To limit
-//! the wait, use [`lock_with`].
+//! If the future of [`lock`] is dropped, the server continues to wait, and the transaction may
+//! still get the lock. Roll it back. To limit the wait, use [`lock_with`].
 
 pub mod any;
 #[cfg(feature = "sqlx")]
@@ -39,15 +41,18 @@ use any::Statements;
 const LOCK: &str = "select pg_advisory_xact_lock($1)";
 const TRY_LOCK: &str = "select pg_try_advisory_xact_lock($1)";
 
-/// Locks a name until the transaction ends. Waits while another session or transaction has locked it.
+/// Locks a name until the transaction ends. Waits while another session or transaction has locked
+/// it.
 ///
 /// # Errors
-/// The error of the statement, such as a deadlock or a timeout. Then the transaction can only be rolled back.
+/// The error of the statement, such as a deadlock or a timeout. Then the transaction can only be
+/// rolled back.
 pub async fn lock(transaction: &Transaction<'_>, name: impl AsRef<[u8]>) -> Result<(), Error> {
     lock_by_id(transaction, lock_id(name)).await
 }
 
-/// Like [`lock`], for the id that another program passes to `pg_advisory_lock` or a similar function.
+/// Like [`lock`], for the id that another program passes to `pg_advisory_lock` or a similar
+/// function.
 ///
 /// # Errors
 /// See [`lock`].
@@ -67,7 +72,8 @@ pub async fn try_lock(
     try_lock_by_id(transaction, lock_id(name)).await
 }
 
-/// Like [`try_lock`], for the id that another program passes to `pg_advisory_lock` or a similar function.
+/// Like [`try_lock`], for the id that another program passes to `pg_advisory_lock` or a similar
+/// function.
 ///
 /// # Errors
 /// The error of the statement.
@@ -93,8 +99,9 @@ pub async fn lock_with(
     any::lock_with(&mut { transaction }, name, options).await
 }
 
-/// Runs `work` in this transaction, unless it has already succeeded under this name. Stores its result for `keep`, and returns it to every
-/// caller. The record commits together with what the work has written, so that happens **exactly once**.
+/// Runs `work` in this transaction, unless it has already succeeded under this name. Stores its
+/// result for `keep`, and returns it to every caller. The record commits together with what the
+/// work has written, so that happens **exactly once**.
 ///
 /// ```no_run
 /// use std::time::Duration;
@@ -113,28 +120,32 @@ pub async fn lock_with(
 /// ```
 ///
 /// Write the work as an async closure: `async |t| insert(t).await`, not `|t| insert(t)`. Its error
-/// type must hold the errors of Tenure and of the driver, as `anyhow::Error` does. In a web handler,
-/// `IdempotencyKey` of `tenure-http` gives the name, and binds the result to the request.
+/// type must hold the errors of Tenure and of the driver, as `anyhow::Error` does. In a web
+/// handler, `IdempotencyKey` of `tenure-http` gives the name, and binds the result to the request.
 ///
-/// A concurrent caller waits until this transaction ends. It then gets the result, or runs the work after a rollback or a crash. If the
-/// work returns an error, its writes are undone and nothing is stored, even if you commit. Effects outside this database can repeat.
+/// A concurrent caller waits until this transaction ends. It then gets the result, or runs the work
+/// after a rollback or a crash. If the work returns an error, its writes are undone and nothing is
+/// stored, even if you commit. Effects outside this database can repeat.
 ///
-/// With `repeatable read` or `serializable`, a caller that has waited gets a serialization failure instead of the result. Repeat its
-/// transaction.
+/// With `repeatable read` or `serializable`, a caller that has waited gets a serialization failure
+/// instead of the result. Repeat its transaction.
 ///
-/// The record is in the table `tenure_results`, which [`CREATE_TABLES`](crate::CREATE_TABLES) creates. A client with the default prefix
-/// can [show](tenure_client::Locks::last_run) and [forget](tenure_client::Locks::forget) it. Clients with leases also delete expired
-/// records; without one, call [`delete_expired`]. This function does not wait for work under a lease, so use each name either here or with
-/// [`Locks::once`](tenure_client::Locks::once).
+/// The record is in the table `tenure_results`, which [`CREATE_TABLES`](crate::CREATE_TABLES)
+/// creates. A client with the default prefix can [show](tenure_client::Locks::last_run) and
+/// [forget](tenure_client::Locks::forget) it. Clients with leases also delete expired records;
+/// without one, call [`delete_expired`]. This function does not wait for work under a lease, so use
+/// each name either here or with [`Locks::once`](tenure_client::Locks::once).
 ///
 /// # Errors
-/// The error of the work or of a statement. [`Misconfigured`](tenure_client::Error::Misconfigured) if the name or `keep` is not valid, and
-/// [`NoResult`](tenure_client::Error::NoResult).
+/// The error of the work or of a statement. [`Misconfigured`](tenure_client::Error::Misconfigured)
+/// if the name or `keep` is not valid, and [`NoResult`](tenure_client::Error::NoResult).
 ///
 /// # Cancellation
-/// If the future is dropped, roll the transaction back. A commit would keep a part of the work without a record.
+/// If the future is dropped, roll the transaction back. A commit would keep a part of the work
+/// without a record.
 pub async fn once<T: Value, E: From<tenure_client::Error> + From<Error>>(
-    // Exclusive, because a rollback to the savepoint would also undo statements that run at the same time.
+    // Exclusive, because a rollback to the savepoint would also undo statements that run at the
+    // same time.
     transaction: &mut Transaction<'_>,
     name: impl AsRef<[u8]>,
     keep: impl Into<Keep>,
@@ -143,8 +154,9 @@ pub async fn once<T: Value, E: From<tenure_client::Error> + From<Error>>(
     any::once(transaction, name, keep, work).await
 }
 
-/// Deletes the expired records of [`once`], and returns how many there were. If no client has its leases
-/// in this database, call this now and then, outside any transaction. It waits for no running work.
+/// Deletes the expired records of [`once`], and returns how many there were. If no client has its
+/// leases in this database, call this now and then, outside any transaction. It waits for no
+/// running work.
 ///
 /// # Errors
 /// The error of a statement. The user needs `delete` on `tenure_results`.

@@ -1,7 +1,7 @@
 //! The keys for which requests of this client wait, and the notifications of the server.
 //!
-//! After each release, the server notifies every waiting client. The payload contains the key. A client wakes only the requests that wait
-//! for this key.
+//! After each release, the server notifies every waiting client. The payload contains the key. A
+//! client wakes only the requests that wait for this key.
 //!
 //! | payload | meaning |
 //! |---|---|
@@ -27,13 +27,13 @@ const INACTIVE_AFTER: Duration = Duration::from_secs(30);
 #[derive(Default)]
 pub(crate) struct Awaited(Mutex<HashMap<Bytes, LastAttempts>>);
 
-/// The time of each request's last attempt. The key is the token under which the request may get the lock, or `None` for requests that are
-/// not in the queue.
+/// The time of each request's last attempt. The key is the token under which the request may get
+/// the lock, or `None` for requests that are not in the queue.
 type LastAttempts = HashMap<Option<Bytes>, Instant>;
 
 impl Awaited {
-    /// Records that an attempt is about to be made. This must happen before, because the attempt may be refused and the key may become free
-    /// again before the reply is read.
+    /// Records that an attempt is about to be made. This must happen before, because the attempt
+    /// may be refused and the key may become free again before the reply is read.
     fn add(&self, key: &[u8], waiting: Option<&[u8]>) {
         let mut keys = self.keys();
         let requests = keys.entry(key.into()).or_default();
@@ -49,7 +49,8 @@ impl Awaited {
         }
     }
 
-    /// Removes the attempts of a batch that do not wait for a notification. Returns whether any attempt does.
+    /// Removes the attempts of a batch that do not wait for a notification. Returns whether any
+    /// attempt does.
     pub(crate) fn remove_finished(
         &self,
         commands: &[Command<'_>],
@@ -151,7 +152,8 @@ impl Awaited {
     }
 }
 
-/// Returns the token under which an attempt waits in the queue, if it uses the queue. `None` for other commands.
+/// Returns the token under which an attempt waits in the queue, if it uses the queue. `None` for
+/// other commands.
 fn waiting_token(command: &Command<'_>) -> Option<Option<Token>> {
     match command.action {
         Action::Acquire { queue, .. } => Some(queue.map(|_| command.tokens.waiter_token())),

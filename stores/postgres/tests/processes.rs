@@ -9,7 +9,8 @@ use tenure_support::servers::postgres::Server;
 
 #[test]
 fn rule_s14_locks_stay_exclusive_while_racing_processes_are_killed() {
-    // The race repeats a request that could not connect in time. With 20 processes, that happens on a busy machine.
+    // The race repeats a request that could not connect in time. With 20 processes, that happens on
+    // a busy machine.
     if compete(|url| open_with(&Config::from_url(url).unwrap(), tenure_postgres::open).unwrap()) {
         return;
     }

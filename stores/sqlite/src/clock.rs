@@ -1,8 +1,9 @@
 //! Detects whether the clock was set while locks were held.
 //!
-//! A client that keeps running compares two clocks at every step, and reports a difference to its observers. A command that runs only for a
-//! moment cannot do this. So each client that opens the file records by how much the wall clock is ahead of the machine's uptime, and
-//! compares this with the last record.
+//! A client that keeps running compares two clocks at every step, and reports a difference to its
+//! observers. A command that runs only for a moment cannot do this. So each client that opens the
+//! file records by how much the wall clock is ahead of the machine's uptime, and compares this with
+//! the last record.
 
 use rusqlite::{Connection, Result, params};
 
@@ -15,8 +16,8 @@ pub(crate) struct Uptime {
     pub(crate) us: i64,
 }
 
-/// The limits for the rate of a clock, which may be corrected by a thousandth, and for the smallest step. A larger difference, in
-/// microseconds, means that the clock was set.
+/// The limits for the rate of a clock, which may be corrected by a thousandth, and for the smallest
+/// step. A larger difference, in microseconds, means that the clock was set.
 const STEP: i64 = 250_000;
 const SLEW: i64 = 1_000;
 
@@ -30,8 +31,8 @@ struct ClockRecord {
     ahead_us: i64,
     /// The uptime when this was recorded.
     noted_us: i64,
-    /// By how much the clock was set while locks were held. Positive if it was set forward. The leases of these locks end at `until_ms` at
-    /// the latest.
+    /// By how much the clock was set while locks were held. Positive if it was set forward. The
+    /// leases of these locks end at `until_ms` at the latest.
     step_us: i64,
     until_ms: i64,
 }
@@ -54,7 +55,8 @@ impl Uptime {
     }
 }
 
-/// Compares the clocks with the last record, and writes a new one if they differ. Usually they do not.
+/// Compares the clocks with the last record, and writes a new one if they differ. Usually they do
+/// not.
 pub(crate) fn update_record(conn: &Connection, uptime: &Uptime, now: Now) -> Result<()> {
     run(conn, CREATE, [])?;
     let ahead_us = i64::try_from(now.us).unwrap_or(i64::MAX) - uptime.us;
@@ -84,7 +86,8 @@ pub(crate) fn update_record(conn: &Connection, uptime: &Uptime, now: Now) -> Res
                 row.get::<_, Option<i64>>(0)
             })?;
             if let Some(last) = last.flatten() {
-                // A clock that was set forward has ended these leases, but their holders may still rely on them.
+                // A clock that was set forward has ended these leases, but their holders may still
+                // rely on them.
                 fresh.step_us = by;
                 fresh.until_ms = last.max(now.ms + (last - before_ms));
             }
@@ -93,8 +96,8 @@ pub(crate) fn update_record(conn: &Connection, uptime: &Uptime, now: Now) -> Res
     put(conn, &fresh)
 }
 
-/// Returns by how many microseconds the clock was set while locks were held. Positive if it was set forward. `None` if all these leases
-/// have ended.
+/// Returns by how many microseconds the clock was set while locks were held. Positive if it was set
+/// forward. `None` if all these leases have ended.
 pub(crate) fn step(conn: &Connection, now: Now) -> Result<Option<i64>> {
     let last_record = last_record(conn)?;
     Ok(last_record
@@ -144,7 +147,8 @@ mod tests {
     /// The wall clock when the machine was started.
     const EPOCH: i64 = 1_800_000_000 * SECOND;
 
-    /// Creates a database in memory. If `ends` is set, it has a lock whose lease ends at this uptime.
+    /// Creates a database in memory. If `ends` is set, it has a lock whose lease ends at this
+    /// uptime.
     fn file(ends: Option<i64>) -> Connection {
         let conn = Connection::open_in_memory().unwrap();
         SqliteTable::own().create(&conn).unwrap();
@@ -196,7 +200,8 @@ mod tests {
         let conn = file(Some(2 * HOUR));
         for minute in 0..60 {
             let at = minute * 60 * SECOND;
-            // The clock gains half a millisecond per second. This is not a step, no matter how often the file is opened.
+            // The clock gains half a millisecond per second. This is not a step, no matter how
+            // often the file is opened.
             assert_eq!(open(&conn, at, at / 2_000), None, "{minute}");
         }
     }

@@ -1,9 +1,11 @@
 //! Keeps locks working when the disk is full.
 //!
-//! SQLite appends every transaction to a write-ahead log. A checkpoint copies the log into the database file. On a full disk the log cannot
-//! grow. Then a write makes a checkpoint, after which SQLite overwrites the log from its start.
+//! SQLite appends every transaction to a write-ahead log. A checkpoint copies the log into the
+//! database file. On a full disk the log cannot grow. Then a write makes a checkpoint, after which
+//! SQLite overwrites the log from its start.
 //!
-//! The checkpoint itself must not need more room either. So whenever the database gets longer, its file is extended at once.
+//! The checkpoint itself must not need more room either. So whenever the database gets longer, its
+//! file is extended at once.
 
 use std::fs;
 use std::path::Path;
@@ -20,8 +22,8 @@ pub(crate) fn checkpoint(conn: &Connection) -> Result<()> {
     wal_checkpoint(conn, "passive").map(drop)
 }
 
-/// Copies the whole log into the file, so that the next transaction overwrites the log from its start. Returns `false` if other connections
-/// use the log for too long, or if there is no log.
+/// Copies the whole log into the file, so that the next transaction overwrites the log from its
+/// start. Returns `false` if other connections use the log for too long, or if there is no log.
 pub(crate) fn restart_log(conn: &Connection) -> Result<bool> {
     wal_checkpoint(conn, "restart")
 }
@@ -35,7 +37,8 @@ fn wal_checkpoint(conn: &Connection, mode: &str) -> Result<bool> {
     })
 }
 
-/// Returns the number of pages in the database, including those that the current transaction has added.
+/// Returns the number of pages in the database, including those that the current transaction has
+/// added.
 pub(crate) fn pages(conn: &Connection) -> Result<i64> {
     ask(conn, "pragma page_count")
 }
@@ -59,7 +62,8 @@ fn ask(conn: &Connection, pragma: &str) -> Result<i64> {
     Ok(answer.unwrap_or(0))
 }
 
-/// Returns whether the disk has room for the file to grow. If the system does not report this, returns `true`.
+/// Returns whether the disk has room for the file to grow. If the system does not report this,
+/// returns `true`.
 pub(crate) fn has_room(path: &Path) -> bool {
     free(path).is_none_or(|free| free >= ROOM)
 }

@@ -10,7 +10,8 @@ use tenure_client::engine::StoreError;
 pub(crate) const GRANT_ACCESS: &str =
     "give this user write access to the file, its -wal and -shm files, and its directory";
 
-/// Converts an error that occurred when the file was opened. If permissions are missing, SQLite only reports that it cannot open the file.
+/// Converts an error that occurred when the file was opened. If permissions are missing, SQLite
+/// only reports that it cannot open the file.
 pub(crate) fn of_opening(error: &Error, path: &Path) -> StoreError {
     let cannot = error.sqlite_error_code() == Some(ErrorCode::CannotOpen);
     if cannot && is_refused(access_checks(path)) {
@@ -32,8 +33,8 @@ fn is_refused(access_checks: impl IntoIterator<Item = io::Result<()>>) -> bool {
         .any(refused)
 }
 
-/// Checks whether this user may write the file, its log and its folder. Does not open them, because closing them again would release the
-/// file locks that this process has on them.
+/// Checks whether this user may write the file, its log and its folder. Does not open them, because
+/// closing them again would release the file locks that this process has on them.
 #[cfg(target_os = "linux")]
 fn access_checks(path: &Path) -> Vec<io::Result<()>> {
     use rustix::fs::{Access, access};
@@ -57,7 +58,8 @@ fn access_checks(_: &Path) -> Vec<io::Result<()>> {
     Vec::new()
 }
 
-/// Returns whether the system refused to write. SQLite reports this if a quota is used up, or if the disk fails.
+/// Returns whether the system refused to write. SQLite reports this if a quota is used up, or if
+/// the disk fails.
 pub(crate) fn is_failed_write(error: &Error) -> bool {
     matches!(
         error.sqlite_error().map(|error| error.extended_code),

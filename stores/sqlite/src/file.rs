@@ -30,14 +30,16 @@ pub(crate) struct OpenFile {
     pub(crate) conn: Connection,
     /// Whether the file is mounted without its folder, which has the log and the shared memory.
     pub(crate) is_mounted_alone: bool,
-    /// The database file, its write-ahead log and its shared memory, as they were when this client first saw them.
+    /// The database file, its write-ahead log and its shared memory, as they were when this client
+    /// first saw them.
     parts: Vec<(PathBuf, Cell<Option<Identity>>)>,
     /// Declared after the connection, and therefore dropped after it.
     _opened: Opened,
 }
 
 impl OpenFile {
-    /// Returns the path of a file that was deleted or replaced while it was open. Other clients do not see what is written to that file.
+    /// Returns the path of a file that was deleted or replaced while it was open. Other clients do
+    /// not see what is written to that file.
     pub(crate) fn replaced_path(&self) -> Option<&Path> {
         let mut parts = self.parts.iter();
         let (path, _) = parts.find(|(path, first_seen)| {
@@ -69,7 +71,8 @@ pub(crate) fn open(
     let until = Instant::now() + timeout;
     loop {
         match try_open(path, table, timeout) {
-            // The first client creates the tables. Some of these steps fail at once if another client uses the file.
+            // The first client creates the tables. Some of these steps fail at once if another
+            // client uses the file.
             Err(error) if error.fault == StoreFault::Busy && Instant::now() < until => {
                 std::thread::sleep(RETRY_DELAY);
             }
@@ -129,7 +132,8 @@ fn unusable(text: &str) -> SetupError {
 
 fn set_up(conn: &Connection, table: &SqliteTable, timeout: Duration) -> Result<(), SetupError> {
     conn.set_prepared_statement_cache_capacity(STATEMENTS);
-    // Without this setting, SQLite plans some statements again for each value, which takes ten times as long as executing them.
+    // Without this setting, SQLite plans some statements again for each value, which takes ten
+    // times as long as executing them.
     conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true)?;
     conn.busy_timeout(timeout)?;
 
@@ -148,7 +152,8 @@ fn set_up(conn: &Connection, table: &SqliteTable, timeout: Duration) -> Result<(
 
 /// Sets up a file whose table of locks is shared with programs of the .NET library.
 fn set_up_shared_file(conn: &Connection, table: &SqliteTable) -> Result<(), SetupError> {
-    // The file belongs to another program, so do not change its settings. Write only if necessary, because that can block its readers.
+    // The file belongs to another program, so do not change its settings. Write only if necessary,
+    // because that can block its readers.
     if table.is_registered(conn).unwrap_or(false) {
         return Ok(());
     }
@@ -171,7 +176,8 @@ fn set_up_shared_file(conn: &Connection, table: &SqliteTable) -> Result<(), Setu
 
 /// Sets up a file that belongs to Tenure. Refuses the file of another program or a newer version.
 fn set_up_own_file(conn: &Connection, table: &SqliteTable) -> Result<(), SetupError> {
-    // Read all three values in one statement, because another client could create the tables between two statements.
+    // Read all three values in one statement, because another client could create the tables
+    // between two statements.
     let (application, version, is_empty): (i64, i64, bool) = conn.query_row(
         "select application_id, user_version, not exists (select 1 from sqlite_schema) from pragma_application_id, pragma_user_version",
         [],
@@ -199,7 +205,8 @@ fn set_up_own_file(conn: &Connection, table: &SqliteTable) -> Result<(), SetupEr
             "use a path on a local disk: on this file system, processes cannot share memory",
         ));
     }
-    // A crash of the system may undo the last writes. But it also ends the processes that hold the locks.
+    // A crash of the system may undo the last writes. But it also ends the processes that hold the
+    // locks.
     conn.pragma_update(None, "synchronous", "normal")?;
 
     // Do not write to a file that already has its tables, because this would need room on the disk.
@@ -241,7 +248,8 @@ fn create(path: &Path) -> Result<(), StoreError> {
     })
 }
 
-/// Creates the file, but never opens an existing one. Closing it again would release the file locks that this process has on it.
+/// Creates the file, but never opens an existing one. Closing it again would release the file locks
+/// that this process has on it.
 fn make(path: &Path) -> io::Result<()> {
     let mut options = OpenOptions::new();
     options.write(true).create_new(true);

@@ -1,8 +1,9 @@
 //! Prevents a forked process from opening a file that was open during the fork.
 //!
-//! SQLite records in the memory of a process which files it has locked, and asks the system only for the first lock. A forked process
-//! inherits this record, but the system has not given it the locks. So it would use the file without a lock, and the parent process would
-//! remove the log to which it writes. Then two clients could hold the same lock.
+//! SQLite records in the memory of a process which files it has locked, and asks the system only
+//! for the first lock. A forked process inherits this record, but the system has not given it the
+//! locks. So it would use the file without a lock, and the parent process would remove the log to
+//! which it writes. Then two clients could hold the same lock.
 
 use std::sync::{Mutex, TryLockError};
 use std::time::{Duration, Instant};
@@ -47,7 +48,8 @@ impl Drop for Opened {
     }
 }
 
-/// Changes the list of open files. In a forked process its mutex may stay locked forever, so this waits at most for `timeout`.
+/// Changes the list of open files. In a forked process its mutex may stay locked forever, so this
+/// waits at most for `timeout`.
 fn with_open<T>(
     timeout: Duration,
     change: impl FnOnce(&mut Vec<(Identity, u32)>) -> T,

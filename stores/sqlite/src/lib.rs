@@ -1,4 +1,5 @@
-//! A distributed lock for the processes of one machine, stored in an SQLite file. It needs no server.
+//! A distributed lock for the processes of one machine, stored in an SQLite file. It needs no
+//! server.
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), tenure_client::Error> {
@@ -12,33 +13,36 @@
 //! # Ok(()) }
 //! ```
 //!
-//! Most programs use `tenure::connect("sqlite:path")` instead, with the feature `sqlite` of the crate `tenure`.
-//! The module [`transaction`] has locks that belong to a transaction on your own connection.
+//! Most programs use `tenure::connect("sqlite:path")` instead, with the feature `sqlite` of the
+//! crate `tenure`. The module [`transaction`] has locks that belong to a transaction on your own
+//! connection.
 //!
 //! # The file
 //!
-//! The file and its folder are created if they are missing, and only their owner can access them. Folders above that are not created.
-//! SQLite adds two files, with the endings `-wal` and `-shm`.
+//! The file and its folder are created if they are missing, and only their owner can access them.
+//! Folders above that are not created. SQLite adds two files, with the endings `-wal` and `-shm`.
 //!
-//! Put the file on a local disk. On a network file system, the processes of different machines would not see each other's locks. Do not
-//! delete or replace the file while locks are held, because this releases all of them. Their holders learn of the loss within half a
-//! second.
+//! Put the file on a local disk. On a network file system, the processes of different machines
+//! would not see each other's locks. Do not delete or replace the file while locks are held,
+//! because this releases all of them. Their holders learn of the loss within half a second.
 //!
 //! # Time
 //!
-//! Leases end by the clock of this machine. If the clock is set, locks may end earlier or later by the same amount. The client reports this
-//! as [`Event::ClockStepped`](tenure_client::Event::ClockStepped).
+//! Leases end by the clock of this machine. If the clock is set, locks may end earlier or later by
+//! the same amount. The client reports this as
+//! [`Event::ClockStepped`](tenure_client::Event::ClockStepped).
 //!
 //! # Forks
 //!
-//! A client works only in the process that created it. If the file was open when the process was forked, the forked process cannot open it
-//! again, because SQLite does not support this. Programs that the forked process starts with `exec` can open it.
+//! A client works only in the process that created it. If the file was open when the process was
+//! forked, the forked process cannot open it again, because SQLite does not support this. Programs
+//! that the forked process starts with `exec` can open it.
 //!
 //! # Waiting
 //!
-//! SQLite does not notify clients of changes. While a request waits, its client checks for changes 40 times a second, which takes a few
-//! microseconds each time. After a release, a waiter in another client acquires the lock within about 25 ms, and a waiter in the same
-//! client at once.
+//! SQLite does not notify clients of changes. While a request waits, its client checks for changes
+//! 40 times a second, which takes a few microseconds each time. After a release, a waiter in
+//! another client acquires the lock within about 25 ms, and a waiter in the same client at once.
 //!
 //! While locks are held, the client checks twice a second whether one was released by force.
 
@@ -67,12 +71,14 @@ use store::{Sqlite, WallClock};
 /// The driver, in the version that [`transaction`] uses.
 pub use rusqlite;
 
-/// Creates locks that are stored in the file that `config` names. The caller must run the returned driver.
+/// Creates locks that are stored in the file that `config` names. The caller must run the returned
+/// driver.
 ///
 /// The file is opened when the driver is first polled. [`Locks::ready`] returns the result.
 ///
 /// # Errors
-/// [`Error::Misconfigured`] if the settings name no file, or if a prefix, label, timeout or default is invalid.
+/// [`Error::Misconfigured`] if the settings name no file, or if a prefix, label, timeout or default
+/// is invalid.
 pub fn open<B: Runtime>(runtime: B, config: &Config) -> Result<(Locks, Driver), Error> {
     open_with(runtime, config, engine(config)?)
 }
@@ -92,8 +98,9 @@ pub fn engine(config: &Config) -> Result<impl Engine + use<>, Error> {
     engine_by(config, (Box::new(wall), Uptime::read))
 }
 
-/// Creates locks like [`open`], with another clock. `clock` returns Unix time in microseconds. This is meant for tests in which the clock
-/// is set. All clients that share a file must use the same clock.
+/// Creates locks like [`open`], with another clock. `clock` returns Unix time in microseconds. This
+/// is meant for tests in which the clock is set. All clients that share a file must use the same
+/// clock.
 ///
 /// ```
 /// use std::sync::Arc;

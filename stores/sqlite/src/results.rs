@@ -1,6 +1,7 @@
 //! The table `tenure_results`, which contains the stored results of `once`.
 //!
-//! The first result creates the table. So opening a file of an earlier version needs no room on the disk.
+//! The first result creates the table. So opening a file of an earlier version needs no room on the
+//! disk.
 
 use rusqlite::{Connection, Result, params};
 use tenure_client::engine::{Bytes, ResultChange};

@@ -1,4 +1,5 @@
-//! The engine. It executes each command as one transaction. A command that changes nothing only reads.
+//! The engine. It executes each command as one transaction. A command that changes nothing only
+//! reads.
 
 use std::cell::Cell;
 use std::path::{Path, PathBuf};
@@ -30,19 +31,22 @@ pub(crate) type WallClock = Box<dyn Fn() -> u64 + Send>;
 pub(crate) struct Sqlite {
     path: PathBuf,
     table: SqliteTable,
-    /// Whether a missing file is created. If not, the store stays closed until another client creates it.
+    /// Whether a missing file is created. If not, the store stays closed until another client
+    /// creates it.
     pub(crate) creates_file: bool,
     wall: WallClock,
     /// Reads the uptime of the machine. Returns `None` if `wall` is not the clock of the system.
     uptime: fn() -> Option<Uptime>,
     open: Option<Open>,
-    /// Why the last attempt to open the file failed. Calls that were queued after it return the same error.
+    /// Why the last attempt to open the file failed. Calls that were queued after it return the
+    /// same error.
     open_error: Option<StoreError>,
 }
 
 struct Open {
     file: OpenFile,
-    /// The value of `data_version` when it was last read. SQLite changes it when another connection writes.
+    /// The value of `data_version` when it was last read. SQLite changes it when another connection
+    /// writes.
     version: i64,
     timeout: Duration,
     writes: u32,
@@ -89,7 +93,8 @@ impl Sqlite {
         read(self.conn()?, self.now()).map_err(|error| error::of(&error, &self.path))
     }
 
-    /// Writes in one transaction. If the disk is full, makes room in the write-ahead log and tries again.
+    /// Writes in one transaction. If the disk is full, makes room in the write-ahead log and tries
+    /// again.
     fn write<T>(
         &self,
         write: impl Fn(&Connection, Now) -> rusqlite::Result<T>,
@@ -108,7 +113,8 @@ impl Sqlite {
         }
     }
 
-    /// Like [`write`](Sqlite::write), but waits for the disk. Unlike a lock, a result still matters after a crash of the system.
+    /// Like [`write`](Sqlite::write), but waits for the disk. Unlike a lock, a result still matters
+    /// after a crash of the system.
     fn write_durably<T>(
         &self,
         write: impl Fn(&Connection, Now) -> rusqlite::Result<T>,
@@ -138,7 +144,8 @@ impl Sqlite {
         done
     }
 
-    /// Reads the time after the transaction has begun, because no other connection can write from then on.
+    /// Reads the time after the transaction has begun, because no other connection can write from
+    /// then on.
     fn write_and_commit<T>(
         &self,
         conn: &Connection,
@@ -201,7 +208,8 @@ impl Sqlite {
         })
     }
 
-    /// Checks that the path still leads to the file that was opened. If the file was deleted, other clients do not see its locks.
+    /// Checks that the path still leads to the file that was opened. If the file was deleted, other
+    /// clients do not see its locks.
     fn check_identity(&self) -> Result<(), StoreError> {
         debug_assert!(
             self.open.is_none() || self.open_error.is_none(),

@@ -1,8 +1,10 @@
 //! The tables of the file, and the statements that read and write them.
 //!
-//! - `tenure_locks` contains the holder of each lock. A table that is shared with programs of another library can take its place.
-//! - `tenure_holders` contains the holders of shared locks. Meanwhile the row in `tenure_locks` contains `*` and their common fencing
-//!   token. So clients that know only exclusive locks see the lock as taken.
+//! - `tenure_locks` contains the holder of each lock. A table that is shared with programs of
+//!   another library can take its place.
+//! - `tenure_holders` contains the holders of shared locks. Meanwhile the row in `tenure_locks`
+//!   contains `*` and their common fencing token. So clients that know only exclusive locks see the
+//!   lock as taken.
 //! - `tenure_fences` contains the last fencing token of a lock.
 //! - `tenure_forced` contains the markers of locks that were released by force.
 //! - `tenure_queue` contains the waiters.
@@ -18,8 +20,8 @@ use tenure_core::record::{HolderEntry, QueueEntry, Record};
 
 type Result<T> = rusqlite::Result<T>;
 
-/// The time of a command. It is read after the command can write, so no command sees an earlier time than the previous one, unless the
-/// clock is set.
+/// The time of a command. It is read after the command can write, so no command sees an earlier
+/// time than the previous one, unless the clock is set.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Now {
     pub(crate) us: u64,
@@ -63,8 +65,8 @@ create table if not exists tenure_queue (
     lease_ms integer not null, primary key (key, value)) strict, without rowid;";
 
 const HOLDERS: &str = "select value, until_ms, most from tenure_holders where key = ?1";
-/// Selects one holder, and of the others the one whose lease ends last. This is enough to renew, and to see whether somebody holds the
-/// lock.
+/// Selects one holder, and of the others the one whose lease ends last. This is enough to renew,
+/// and to see whether somebody holds the lock.
 const HOLDER_AND_LAST: &str = "select * from (select value, until_ms, most from tenure_holders
     where key = ?1 and value <> ?2 order by until_ms desc limit 1)
     union all select value, until_ms, most from tenure_holders where key = ?1 and value = ?2";
@@ -86,10 +88,11 @@ impl SqliteTable {
         }
     }
 
-    /// Returns a table that is shared with programs of the .NET library. It stores names and times as text, the times in whole seconds.
+    /// Returns a table that is shared with programs of the .NET library. It stores names and times
+    /// as text, the times in whole seconds.
     ///
-    /// Times are rounded up, so that the other programs do not take a lock too early. In an older form of the table, rows have no time.
-    /// They remain valid until they are deleted.
+    /// Times are rounded up, so that the other programs do not take a lock too early. In an older
+    /// form of the table, rows have no time. They remain valid until they are deleted.
     pub(crate) fn dotnet(name: &str) -> SqliteTable {
         let table = quoted(name);
         SqliteTable {
@@ -122,8 +125,9 @@ impl SqliteTable {
         self.dotnet.is_some()
     }
 
-    /// Returns whether the file is set up for this table of the .NET library. Tenure can use only one such table in a file, because the
-    /// holders and waiters of all locks are stored by name alone.
+    /// Returns whether the file is set up for this table of the .NET library. Tenure can use only
+    /// one such table in a file, because the holders and waiters of all locks are stored by name
+    /// alone.
     pub(crate) fn is_registered(&self, conn: &Connection) -> Result<bool> {
         // These statements fail if a table or a column is missing.
         for sql in [&self.load, HOLDERS, QUEUE] {
@@ -137,7 +141,8 @@ impl SqliteTable {
     pub(crate) fn create(&self, conn: &Connection) -> Result<()> {
         conn.execute_batch(&self.create)?;
         conn.execute_batch(CREATE_TABLES)?;
-        // The default value lets older versions of Tenure, which know only exclusive locks, write to this table.
+        // The default value lets older versions of Tenure, which know only exclusive locks, write
+        // to this table.
         add_column(conn, "tenure_queue", "most", "integer not null default 1")?;
         match &self.dotnet {
             Some(name) => {
@@ -174,7 +179,8 @@ impl SqliteTable {
         Ok(done)
     }
 
-    /// Loads the record of a lock. If `command` is set, loads only the parts that it needs. Leases that have ended are included.
+    /// Loads the record of a lock. If `command` is set, loads only the parts that it needs. Leases
+    /// that have ended are included.
     pub(crate) fn load(
         &self,
         conn: &Connection,
@@ -318,8 +324,8 @@ pub(crate) fn all_forced(conn: &Connection, now: Now) -> Result<Vec<Bytes>> {
     all(conn, get, params![now.ms], |row| bytes(row, 0))
 }
 
-/// Returns the statement that selects the holder of a lock, its force-release marker and its last fencing token. A join would take ten
-/// times as long.
+/// Returns the statement that selects the holder of a lock, its force-release marker and its last
+/// fencing token. A join would take ten times as long.
 fn load(holder: &str) -> String {
     format!(
         "select 'holder', {holder} union all select 'note', note, until_ms from tenure_forced where key = ?1
@@ -327,7 +333,8 @@ fn load(holder: &str) -> String {
     )
 }
 
-/// Returns the attempt of the only holder that the command needs. `None` if it needs all holders and the queue.
+/// Returns the attempt of the only holder that the command needs. `None` if it needs all holders
+/// and the queue.
 fn only_holder(command: &Command<'_>) -> Option<u32> {
     match command.action {
         Action::Acquire { queue: Some(_), .. }
@@ -356,7 +363,8 @@ fn sharing(record: &Record) -> &[HolderEntry] {
 
 /// Returns whether the only change is that a waiter keeps its place in the queue a little longer.
 ///
-/// Such a change is not saved. Every write makes the waiters of other processes try again, so they would wake each other forever.
+/// Such a change is not saved. Every write makes the waiters of other processes try again, so they
+/// would wake each other forever.
 fn is_early_heartbeat(before: &Record, after: &Record) -> bool {
     // A waiter that has made an attempt is the last entry.
     let Some(new) = after.queue.last() else {
@@ -387,7 +395,8 @@ fn row_of(record: &Record) -> Option<(Vec<u8>, u64)> {
     Some((token, last))
 }
 
-/// Compares two lists. Returns the removed elements and the new ones. New elements are always at the end.
+/// Compares two lists. Returns the removed elements and the new ones. New elements are always at
+/// the end.
 fn changes<'a, T: PartialEq>(before: &'a [T], mut after: &'a [T]) -> (Vec<&'a T>, &'a [T]) {
     let mut gone = Vec::new();
     for old in before {
@@ -423,7 +432,8 @@ fn time(row: &Row<'_>, column: usize) -> Result<u64> {
     Ok(u64::try_from(ms).unwrap_or(0).saturating_mul(1_000))
 }
 
-/// Converts a time to milliseconds, as the file stores it. It is rounded up, so that no lease ends too early.
+/// Converts a time to milliseconds, as the file stores it. It is rounded up, so that no lease ends
+/// too early.
 fn ms(us: u64) -> i64 {
     integer(us.div_ceil(1_000))
 }

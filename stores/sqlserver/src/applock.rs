@@ -11,8 +11,8 @@ const HASH_LENGTH: usize = 64;
 
 /// Returns the name that a lock has for `sp_getapplock`. Usually this is the name itself.
 ///
-/// If the name has more than 255 UTF-16 units, looks like a hash or is not UTF-8, its SHA-256 is used instead, in upper-case hexadecimal
-/// digits.
+/// If the name has more than 255 UTF-16 units, looks like a hash or is not UTF-8, its SHA-256 is
+/// used instead, in upper-case hexadecimal digits.
 ///
 /// ```
 /// assert_eq!(tenure::sqlserver::lock_name("order:42"), "order:42");

@@ -1,5 +1,5 @@
-//! The connection to the server. The thread that currently uses the store runs it, on a small Tokio runtime of its own. So the store works
-//! with every runtime, and without one.
+//! The connection to the server. The thread that currently uses the store runs it, on a small Tokio
+//! runtime of its own. So the store works with every runtime, and without one.
 
 use std::mem;
 use std::pin::{Pin, pin};
@@ -19,7 +19,8 @@ use crate::error;
 
 type Reply = Result<Vec<Row>, DriverError>;
 
-/// A connection to the server, which is one session there. Dropping it closes the socket, and does not wait.
+/// A connection to the server, which is one session there. Dropping it closes the socket, and does
+/// not wait.
 pub(crate) struct Connection {
     state: State,
     runtime: OwnRuntime,
@@ -29,7 +30,8 @@ pub(crate) struct Connection {
 
 enum State {
     Idle(Box<Client>),
-    /// A batch was sent. If its caller gives up, the reply is read before the next batch is sent. So one short timeout costs no locks.
+    /// A batch was sent. If its caller gives up, the reply is read before the next batch is sent.
+    /// So one short timeout costs no locks.
     Busy {
         exchange: Pin<Box<dyn Future<Output = (Box<Client>, Reply)> + Send>>,
         sent_at: Instant,
@@ -84,8 +86,9 @@ impl Connection {
         self.read_reply(until)?.map_err(|error| error::of(&error))
     }
 
-    /// Executes a batch that may wait in the server for `limit`. Returns `None` if the server has stopped it because of `cancelled`. A part
-    /// of it may have been executed then. After an error, the connection is closed.
+    /// Executes a batch that may wait in the server for `limit`. Returns `None` if the server has
+    /// stopped it because of `cancelled`. A part of it may have been executed then. After an error,
+    /// the connection is closed.
     pub(crate) fn query_or_cancel(
         &mut self,
         batch: Query<'static>,
@@ -102,8 +105,8 @@ impl Connection {
         });
         let reply = reply.and_then(|reply| match reply {
             Some(reply) => Some(reply.map(Some)),
-            // This fails if the reply to the batch is already on its way, or if the server
-            // confirms in a second message. The driver reads only one message for each that it sends.
+            // This fails if the reply to the batch is already on its way, or if the server confirms
+            // in a second message. The driver reads only one message for each that it sends.
             None => {
                 let confirmed = self
                     .runtime
@@ -117,7 +120,8 @@ impl Connection {
         Ok(rows)
     }
 
-    /// Waits until the connection is free. The caller must put the client back, or the connection stays closed.
+    /// Waits until the connection is free. The caller must put the client back, or the connection
+    /// stays closed.
     fn take_client(&mut self, until: Instant) -> Result<Box<Client>, StoreError> {
         if let State::Busy { .. } = self.state {
             // Nobody waits for this reply any more.
@@ -156,7 +160,8 @@ async fn execute(client: &mut Client, batch: Query<'static>) -> Reply {
     Ok(results.into_iter().flatten().collect())
 }
 
-/// A runtime that can be used and dropped inside another one. It is `None` only while it is dropped.
+/// A runtime that can be used and dropped inside another one. It is `None` only while it is
+/// dropped.
 struct OwnRuntime(Option<Runtime>);
 
 impl OwnRuntime {

@@ -1,4 +1,5 @@
-//! Converts errors of SQL Server to errors of the store. Each message begins with what to do, because its end may be cut off.
+//! Converts errors of SQL Server to errors of the store. Each message begins with what to do,
+//! because its end may be cut off.
 
 use std::io::ErrorKind;
 use std::time::Instant;
@@ -151,7 +152,8 @@ fn is_missing_database(code: u32) -> bool {
     matches!(code, 4060 | 4063 | 4064)
 }
 
-/// Returns whether a status of `sp_getapplock` is a grant or a refusal. Every other status is an error.
+/// Returns whether a status of `sp_getapplock` is a grant or a refusal. Every other status is an
+/// error.
 pub(crate) fn is_granted(status: Status) -> Result<bool, StoreError> {
     let (fault, text) = match status {
         Status::Granted => return Ok(true),
@@ -177,7 +179,8 @@ pub(crate) fn lacks_tls(error: &Error) -> bool {
     matches!(error, Error::Protocol(text) if text.contains("encryption level"))
 }
 
-/// Returns the error for a database that is not the primary. After a failover, the same address may lead to the primary.
+/// Returns the error for a database that is not the primary. After a failover, the same address may
+/// lead to the primary.
 pub(crate) fn secondary() -> StoreError {
     let text = "connect to the primary, or to the listener of its availability group: this database is read-only or a secondary replica";
     StoreError::new(Io, text)

@@ -4,8 +4,8 @@
 //! and a mock server that speaks the protocol of the server. The mock's locks follow Microsoft's
 //! documentation.
 //!
-//! There are two kinds of locks: session locks, which this page describes, and [transaction locks](transaction). There are no leases in a
-//! table.
+//! There are two kinds of locks: session locks, which this page describes, and
+//! [transaction locks](transaction). There are no leases in a table.
 //!
 //! ```no_run
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), tenure_client::Error> {
@@ -19,23 +19,28 @@
 //!
 //! # Session locks
 //!
-//! The store uses the locks of `sp_getapplock`, which belong to a connection. [`lock_name`] returns their names. They exclude the .NET
-//! library DistributedLock, and all other programs that lock the same names for the principal `public`. They need no table and no
-//! privilege. They have no fencing tokens, shared holders or minimum hold times. Their names have no prefix unless the URL sets one.
+//! The store uses the locks of `sp_getapplock`, which belong to a connection. [`lock_name`] returns
+//! their names. They exclude the .NET library DistributedLock, and all other programs that lock the
+//! same names for the principal `public`. They need no table and no privilege. They have no fencing
+//! tokens, shared holders or minimum hold times. Their names have no prefix unless the URL sets
+//! one.
 //!
-//! A lock is valid in one database on one server. So all clients must name the same database. A read-only database is refused, because a
-//! secondary replica has locks of its own.
+//! A lock is valid in one database on one server. So all clients must name the same database. A
+//! read-only database is refused, because a secondary replica has locks of its own.
 //!
 //! # Loss
 //!
-//! When the connection ends, all its locks are lost. By default, the client notices and reports that within 50 ms. Another
-//! client may already have acquired the locks by then. Each renewal also asks the server whether the session still holds its lock.
+//! When the connection ends, all its locks are lost. By default, the client notices and reports
+//! that within 50 ms. Another client may already have acquired the locks by then. Each renewal also
+//! asks the server whether the session still holds its lock.
 //!
-//! The server ends the session of an unreachable client after about 35 s. So after 15 s without a reply, the client ends the session
-//! itself and reports the loss, even if the lease is longer. [`Config::max_silence`] sets this time.
+//! The server ends the session of an unreachable client after about 35 s. So after 15 s without a
+//! reply, the client ends the session itself and reports the loss, even if the lease is longer.
+//! [`Config::max_silence`] sets this time.
 //!
-//! The server does not end an idle session. **A frozen process keeps its locks** until it continues, or an administrator ends its session.
-//! [`force_release`](Locks::force_release) fails with the statements for that.
+//! The server does not end an idle session. **A frozen process keeps its locks** until it
+//! continues, or an administrator ends its session. [`force_release`](Locks::force_release) fails
+//! with the statements for that.
 
 #![forbid(unsafe_code)]
 
@@ -55,21 +60,24 @@ use address::Address;
 pub use applock::lock_name;
 use session::SqlServerSession;
 
-/// Creates locks that are held in the database that `config` names. The caller must run the returned driver.
+/// Creates locks that are held in the database that `config` names. The caller must run the
+/// returned driver.
 ///
-/// The URL is `sqlserver://user:password@host:port/database`. A string of JDBC works too, and so does one of ADO.NET after `sqlserver:`.
-/// In the repository, `docs/urls.md` and `docs/sqlserver.md` list the parameters.
+/// The URL is `sqlserver://user:password@host:port/database`. A string of JDBC works too, and so
+/// does one of ADO.NET after `sqlserver:`. In the repository, `docs/urls.md` and
+/// `docs/sqlserver.md` list the parameters.
 ///
-/// With a URL, the client encrypts the connection if the server offers it. It checks the server's certificate only if the URL asks for
-/// that, for example with `tls=verify-full`. With a string of JDBC or ADO.NET, it checks the certificate by default. The authorities in
-/// `ca` are trusted in addition to those of the system. If the process has no default crypto provider for rustls, this function installs
-/// ring.
+/// With a URL, the client encrypts the connection if the server offers it. It checks the server's
+/// certificate only if the URL asks for that, for example with `tls=verify-full`. With a string of
+/// JDBC or ADO.NET, it checks the certificate by default. The authorities in `ca` are trusted in
+/// addition to those of the system. If the process has no default crypto provider for rustls, this
+/// function installs ring.
 ///
 /// The client connects when the driver is first polled. [`Locks::ready`] returns the result.
 ///
 /// # Errors
-/// [`Error::Misconfigured`] if the settings name no SQL Server or no user, if a file for TLS cannot be used, or if a prefix, label,
-/// timeout or default is invalid.
+/// [`Error::Misconfigured`] if the settings name no SQL Server or no user, if a file for TLS cannot
+/// be used, or if a prefix, label, timeout or default is invalid.
 pub fn open<B: Runtime>(runtime: B, config: &Config) -> Result<(Locks, Driver), Error> {
     let address = Address::of(config)?;
     let logins = address.logins.clone();

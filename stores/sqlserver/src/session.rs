@@ -33,7 +33,8 @@ const WAIT: &str = "declare @r int; \
     exec @r = sys.sp_getapplock @Resource = @P1, @LockMode = 'Exclusive', @LockOwner = 'Session', @LockTimeout = @P2; select @r;";
 const GREETING: &str = "select cast(databasepropertyex(db_name(), 'Updateability') as nvarchar(20)), db_name(), \
     cast(serverproperty('ProductVersion') as nvarchar(40)), cast(serverproperty('Babelfish') as nvarchar(20))";
-/// The view needs a privilege, and shows only the start of each name. So the store cannot name the holder itself.
+/// The view needs a privilege, and shows only the start of each name. So the store cannot name the
+/// holder itself.
 const FIND_AND_KILL: &str = "select request_session_id, resource_description from sys.dm_tran_locks \
     where resource_type = 'APPLICATION' and request_status = 'GRANT'; kill ID";
 
@@ -82,7 +83,8 @@ impl SqlServerSession {
     }
 }
 
-/// Returns the name of the database and the version of the server. Fails unless the database is the primary.
+/// Returns the name of the database and the version of the server. Fails unless the database is the
+/// primary.
 fn greet(connection: &mut Connection, until: Instant) -> Result<[String; 2], StoreError> {
     let rows = connection.query(Query::new(GREETING), until)?;
     let row = rows.first().ok_or_else(error::unexpected_reply)?;

@@ -12,15 +12,17 @@
 //! # Ok(()) }
 //! ```
 //!
-//! These locks have the same [names](crate::lock_name) as session locks. So within a database, they exclude each other, session locks and
-//! the locks of the .NET library DistributedLock. A transaction can lock a name twice. A rollback to a savepoint releases nothing.
+//! These locks have the same [names](crate::lock_name) as session locks. So within a database, they
+//! exclude each other, session locks and the locks of the .NET library DistributedLock. A
+//! transaction can lock a name twice. A rollback to a savepoint releases nothing.
 //!
-//! Lock first, then read. With the isolation level `snapshot`, a transaction sees the data as it was at its first read.
+//! Lock first, then read. With the isolation level `snapshot`, a transaction sees the data as it
+//! was at its first read.
 //!
 //! # Cancellation
 //!
-//! If the future of [`lock`] is dropped, the server waits for up to 20 s more, and the transaction may still get the lock. Roll it back,
-//! or close the connection.
+//! If the future of [`lock`] is dropped, the server waits for up to 20 s more, and the transaction
+//! may still get the lock. Roll it back, or close the connection.
 
 use std::fmt;
 use std::time::Duration;
@@ -34,7 +36,8 @@ use crate::applock::{Status, lock_name};
 
 const LOCK: &str = "declare @r int; \
     exec @r = sys.sp_getapplock @Resource = @P1, @LockMode = 'Exclusive', @LockOwner = 'Transaction', @LockTimeout = @P2; select @r;";
-/// The length of one wait. It is below the driver's default timeout of 30 s, and long enough for the server to find a deadlock.
+/// The length of one wait. It is below the driver's default timeout of 30 s, and long enough for
+/// the server to find a deadlock.
 const WAIT: Duration = Duration::from_secs(20);
 
 /// Why a name was not locked.
@@ -43,8 +46,8 @@ const WAIT: Duration = Duration::from_secs(20);
 pub enum Error {
     /// The connection has no open transaction.
     NoTransaction,
-    /// The server has ended this wait to resolve a deadlock. The transaction is still open and keeps its other locks. Roll it back, so that
-    /// the other transaction can continue.
+    /// The server has ended this wait to resolve a deadlock. The transaction is still open and
+    /// keeps its other locks. Roll it back, so that the other transaction can continue.
     Deadlock,
     /// The server has cancelled the request.
     Cancelled,
@@ -55,8 +58,9 @@ pub enum Error {
 /// Locks a name until the transaction ends. Waits while another connection has locked it.
 ///
 /// The function waits in the server's queue for 20 s, and then joins the queue again. So the
-/// [`command_timeout`](tiberius::Config::command_timeout) of the connection must be longer than that, as it is by default.
-/// If other programs always have more than 20 s of work in the queue, use [`lock_keeping_place`].
+/// [`command_timeout`](tiberius::Config::command_timeout) of the connection must be longer than
+/// that, as it is by default. If other programs always have more than 20 s of work in the queue,
+/// use [`lock_keeping_place`].
 ///
 /// # Errors
 /// If there is no transaction, if the wait is part of a deadlock, or if the statement fails.
@@ -67,7 +71,8 @@ where
     lock_keeping_place(transaction, name, WAIT).await
 }
 
-/// Locks a name like [`lock`], but keeps its place in the server's queue for `time` instead of 20 s.
+/// Locks a name like [`lock`], but keeps its place in the server's queue for `time` instead of 20
+/// s.
 ///
 /// The [`command_timeout`](tiberius::Config::command_timeout) of the connection must be longer than
 /// `time`, or `None`. If the future is dropped, the server waits for up to `time` more.

@@ -1,4 +1,5 @@
-//! How long a batch may take. A slow store is not dead, so each of its replies restarts the timeout.
+//! How long a batch may take. A slow store is not dead, so each of its replies restarts the
+//! timeout.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

@@ -1,6 +1,7 @@
 //! Executes operations on a copy of a record, and says what to write.
 //!
-//! [`Record`] needs end times. So each operation converts the durations to end times, and afterwards converts new end times back.
+//! [`Record`] needs end times. So each operation converts the durations to end times, and
+//! afterwards converts new end times back.
 
 use std::collections::VecDeque;
 use std::mem;
@@ -26,8 +27,9 @@ const DAY: Duration = Duration::from_micros(DAY_US);
 /// to wait after the epoch.
 const MIN_TIME_SINCE_EPOCH: Duration = DAY.saturating_mul(365);
 
-/// Every write goes to all waiters. So a waiter keeps its place for one more waiter lease for each of this many waiters before it, and
-/// writes only when its last one, or the last quarter of that time, has begun.
+/// Every write goes to all waiters. So a waiter keeps its place for one more waiter lease for each
+/// of this many waiters before it, and writes only when its last one, or the last quarter of that
+/// time, has begun.
 const WAITERS_PER_EXTRA_LEASE: usize = 3;
 /// This limits how long dead waiters stay in the queue.
 const MAX_EXTRA_LEASES: usize = 11;
@@ -38,7 +40,8 @@ pub(crate) struct Draft<'a, V> {
     now: Moment,
     /// How long ago the operations were started.
     delay: Duration,
-    /// The same moment as Unix time. Fences come from it. For all other purposes of [`Record`], any number would do.
+    /// The same moment as Unix time. Fences come from it. For all other purposes of [`Record`], any
+    /// number would do.
     wall_time: WallTime,
     /// The wall time before it was adjusted to the last fence.
     real_wall_time: WallTime,
@@ -53,7 +56,8 @@ impl<'a, V: Clone> Draft<'a, V> {
         wall_time: WallTime,
         random: &'a (dyn Fn() -> u64 + Sync),
     ) -> Draft<'a, V> {
-        // `Record` refuses a fence that is more than a day ahead. But a wrong clock of one client must not keep the others out.
+        // `Record` refuses a fence that is more than a day ahead. But a wrong clock of one client
+        // must not keep the others out.
         let least = WallTime::from_micros(known.stored.fence.unwrap_or(0)) - DAY;
         Draft {
             known,
@@ -196,7 +200,8 @@ impl<'a, V: Clone> Draft<'a, V> {
 
     /// Sets the age by which [`Record`] places a waiter of this client in the queue.
     fn adjust_age(&mut self, token: &[u8], waiter: &mut Waiter) {
-        // Clients know the ages of other waiters only roughly. So once a waiter has a place, its age does not move it.
+        // Clients know the ages of other waiters only roughly. So once a waiter has a place, its
+        // age does not move it.
         match find(&self.known.stored.queue, token) {
             Some(entry) if self.known.is_running(entry, self.now) => {
                 waiter.waited = Duration::ZERO;
@@ -255,7 +260,8 @@ impl<'a, V: Clone> Draft<'a, V> {
         }
     }
 
-    /// Once all leases have ended, other programs may take the lock. So none of these leases can be renewed.
+    /// Once all leases have ended, other programs may take the lock. So none of these leases can be
+    /// renewed.
     fn current_holders(&self) -> &[Entry] {
         let holders = &self.known.stored.holders;
         let is_running = |holder| self.known.is_running(holder, self.now);
@@ -266,9 +272,11 @@ impl<'a, V: Clone> Draft<'a, V> {
         }
     }
 
-    /// Converts a changed record back. An entry keeps its write id if its end has not changed, and its token is not `restarted`.
+    /// Converts a changed record back. An entry keeps its write id if its end has not changed, and
+    /// its token is not `restarted`.
     ///
-    /// The end alone cannot tell, because a renewal can lead to the same end that this client has assumed for an entry that it just read.
+    /// The end alone cannot tell, because a renewal can lead to the same end that this client has
+    /// assumed for an entry that it just read.
     fn store(&mut self, before: &Record, mut after: Record, restarted: &[Option<&[u8]>]) {
         let is_restarted = |token: &[u8]| restarted.contains(&Some(token));
         let mut tokens = (after.holders.iter().map(|holder| &holder.token))
@@ -347,7 +355,8 @@ impl<'a, V: Clone> Draft<'a, V> {
         }
     }
 
-    /// Removes what has ended, and returns the write that replaces `old`. Its `bytes` are still empty, because entries need timers first.
+    /// Removes what has ended, and returns the write that replaces `old`. Its `bytes` are still
+    /// empty, because entries need timers first.
     pub(crate) fn finish<'k>(
         &mut self,
         key: &'k [u8],
@@ -375,7 +384,8 @@ impl<'a, V: Clone> Draft<'a, V> {
             },
         };
 
-        // The next fence after a deletion comes from a wall clock, so all wall clocks must have passed this fence first.
+        // The next fence after a deletion comes from a wall clock, so all wall clocks must have
+        // passed this fence first.
         let fence = known.stored.fence.map(WallTime::from_micros);
         let fence_end = fence.map_or(WallTime::EPOCH, |fence| fence + wall_time_allowance);
         let keep_fence_for = fence_end.saturating_since(self.real_wall_time);

@@ -1,7 +1,8 @@
 //! Makes an [`Engine`] of a store.
 //!
-//! The thread that calls the engine polls the futures. A thread of the engine runs their sockets, timers and background tasks on a private
-//! tokio runtime. So the store works with every runtime, and without one.
+//! The thread that calls the engine polls the futures. A thread of the engine runs their sockets,
+//! timers and background tasks on a private tokio runtime. So the store works with every runtime,
+//! and without one.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,7 +25,8 @@ use crate::records::{Records, timed_out};
 use crate::store::{Clock, SwapStore};
 use crate::time::micros;
 
-/// Watches report changes at once. The regular call of [`Engine::changes`] only starts and ends them.
+/// Watches report changes at once. The regular call of [`Engine::changes`] only starts and ends
+/// them.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A store on a server. The methods of [`Engine`] say what these methods do.
@@ -35,7 +37,8 @@ pub trait Server: SwapStore {
     /// Whether a command that is denied says nothing about other locks.
     const HAS_RIGHTS_PER_LOCK: bool = false;
 
-    /// Drops the connection and its watches, and opens a new one. The store calls `notifier` for each change that it collects.
+    /// Drops the connection and its watches, and opens a new one. The store calls `notifier` for
+    /// each change that it collects.
     fn open(&mut self, notifier: ChangeNotifier) -> impl Future<Output = Result<(), StoreError>>;
 
     /// Waits for the removal of old data, if `open` has started that in the background.
@@ -73,7 +76,8 @@ impl SystemClock {
         self.0.1.fetch_add(micros(time), Ordering::Relaxed);
     }
 
-    /// Returns by how much tests have moved the clocks. A store adds this to the times that its server reports.
+    /// Returns by how much tests have moved the clocks. A store adds this to the times that its
+    /// server reports.
     pub fn skipped(&self) -> Duration {
         Duration::from_micros(self.0.1.load(Ordering::Relaxed))
     }

@@ -1,4 +1,5 @@
-//! The stored form of a record: one byte with the version of the format, and a message in the encoding of Protocol Buffers.
+//! The stored form of a record: one byte with the version of the format, and a message in the
+//! encoding of Protocol Buffers.
 
 use std::time::Duration;
 

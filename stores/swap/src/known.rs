@@ -1,4 +1,5 @@
-//! What one client knows about the record of a lock: its last state, when its entries end, and whether a request must hear of a change.
+//! What one client knows about the record of a lock: its last state, when its entries end, and
+//! whether a request must hear of a change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -29,7 +30,8 @@ pub(crate) struct Known<V> {
     pub(crate) foreign: Option<Entry>,
     /// The end of each entry, by its write id.
     pub(crate) ends: BTreeMap<u64, End>,
-    /// When each waiter began to wait. If that is uncertain, this is the earliest possible time, so that nobody overtakes the waiter.
+    /// When each waiter began to wait. If that is uncertain, this is the earliest possible time, so
+    /// that nobody overtakes the waiter.
     pub(crate) joined_at: BTreeMap<Arc<[u8]>, Moment>,
     /// When this state was last known to be current.
     pub(crate) confirmed_at: Option<Moment>,
@@ -69,7 +71,8 @@ pub(crate) struct End {
 }
 
 impl End {
-    /// Returns the end of an entry whose write id is new to this client. Its holder began to count earlier, so it stops earlier.
+    /// Returns the end of an entry whose write id is new to this client. Its holder began to count
+    /// earlier, so it stops earlier.
     fn after(now: Moment, entry: &Entry) -> End {
         let at = now + entry.duration();
         End {
@@ -98,7 +101,8 @@ impl End {
 }
 
 impl<V> Known<V> {
-    /// Takes over a state that was received at `now`. `is_prompt` says that it was written just before.
+    /// Takes over a state that was received at `now`. `is_prompt` says that it was written just
+    /// before.
     pub(crate) fn load(
         &mut self,
         loaded: Loaded<V>,
@@ -157,7 +161,8 @@ impl<V> Known<V> {
         }
     }
 
-    /// Forgets the entries that are no longer in the record. Returns whether a holder or a waiter of this client was among them.
+    /// Forgets the entries that are no longer in the record. Returns whether a holder or a waiter
+    /// of this client was among them.
     pub(crate) fn forget_removed_entries(&mut self) -> bool {
         let Stored { holders, queue, .. } = &self.stored;
         let entries = || self.stored.entries().chain(&self.foreign);
@@ -190,7 +195,8 @@ impl<V> Known<V> {
         (self.foreign.as_ref()).filter(|entry| self.is_running(entry, now))
     }
 
-    /// Returns the write ids and the timers of the entries that may have ended without this client knowing.
+    /// Returns the write ids and the timers of the entries that may have ended without this client
+    /// knowing.
     pub(crate) fn timers_to_ask(&self, now: Moment) -> impl Iterator<Item = (u64, Timer)> {
         let entries = self.stored.entries().chain(&self.foreign);
         entries
@@ -226,7 +232,8 @@ impl<V> Known<V> {
         holders.map(|holder| holder.value.clone()).collect()
     }
 
-    /// Records an attempt. The engine does not learn when a request stops waiting, except that its attempts stop.
+    /// Records an attempt. The engine does not learn when a request stops waiting, except that its
+    /// attempts stop.
     pub(crate) fn handle_attempt(&mut self, now: Moment, is_fair: bool, is_refused: bool) {
         self.is_fair = is_fair;
         self.awaited = is_refused.then(|| self.holder_tokens());
@@ -254,8 +261,9 @@ impl<V> Known<V> {
             && entries.any(|entry| self.is_running(entry, now))
     }
 
-    /// Returns whether the lock must be watched. For a short hold, a watch would only echo this client's own writes.
-    /// Its release may have had to wait for the last batch, which took `batch_time`.
+    /// Returns whether the lock must be watched. For a short hold, a watch would only echo this
+    /// client's own writes. Its release may have had to wait for the last batch, which took
+    /// `batch_time`.
     pub(crate) fn needs_watch(&self, now: Moment, batch_time: Duration) -> bool {
         let is_new = self
             .confirmed_at
@@ -272,7 +280,8 @@ impl<V> Known<V> {
 
     /// Returns once whether the requests of this client must look at the lock again.
     ///
-    /// A renewal is no reason for that. A waiter in the queue is woken only at its turn, because each of its attempts is a write.
+    /// A renewal is no reason for that. A waiter in the queue is woken only at its turn, because
+    /// each of its attempts is a write.
     pub(crate) fn take_news(&mut self) -> bool {
         let has_chance = self.awaited.as_ref().is_some_and(|awaited| {
             let holders = self.holder_tokens();

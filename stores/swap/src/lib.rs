@@ -1,11 +1,12 @@
-//! The engine for stores that can only compare and swap. It is for the stores of this project, and can change in any release.
+//! The engine for stores that can only compare and swap. It is for the stores of this project, and
+//! can change in any release.
 //!
-//! Such a store keeps one record for each lock. [`Records`] reads the record, executes a command on it with
-//! [`Record`](tenure_core::record::Record), and writes it back if nobody else has written it meanwhile. So every kind of lock works on
-//! every [`SwapStore`].
+//! Such a store keeps one record for each lock. [`Records`] reads the record, executes a command on
+//! it with [`Record`](tenure_core::record::Record), and writes it back if nobody else has written
+//! it meanwhile. So every kind of lock works on every [`SwapStore`].
 //!
-//! A record contains durations instead of end times, so no wall clock decides who holds a lock. In the repository,
-//! `docs/internals/decisions/0023-time-and-fences-without-a-clock-in-the-store.md`
+//! A record contains durations instead of end times, so no wall clock decides who holds a lock. In
+//! the repository, `docs/internals/decisions/0023-time-and-fences-without-a-clock-in-the-store.md`
 //! has the rules and the reasons.
 
 #![doc(hidden)]

@@ -39,7 +39,8 @@ pub struct Records<S: SwapStore, C> {
     changed: BTreeSet<Vec<u8>>,
     /// Whether an attempt was refused for a key that is not watched yet.
     waiter_lacks_watch: bool,
-    /// Whether a fair lock is held, but not watched yet. Its holder must see when others join the queue, to place its own waiters among them.
+    /// Whether a fair lock is held, but not watched yet. Its holder must see when others join the
+    /// queue, to place its own waiters among them.
     holder_lacks_watch: bool,
     /// How long the last batch took.
     batch_time: Duration,
@@ -52,7 +53,8 @@ struct Group<'a> {
     key: &'a [u8],
     /// Each operation, with its position in the batch.
     operations: Vec<(usize, Operation<'a>)>,
-    /// Whether the record was read during this batch. A result that needs no write counts only then.
+    /// Whether the record was read during this batch. A result that needs no write counts only
+    /// then.
     is_current: bool,
 }
 
@@ -134,7 +136,8 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         }
     }
 
-    /// Executes each operation on the record of its key, atomically and in order. Returns one result for each.
+    /// Executes each operation on the record of its key, atomically and in order. Returns one
+    /// result for each.
     pub async fn run(
         &mut self,
         operations: &[(&[u8], Operation<'_>)],
@@ -194,7 +197,8 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         outputs.map(|it| it.unwrap_or_else(no_reply)).collect()
     }
 
-    /// Each round starts from what the client knows. So without contention, a command is one request.
+    /// Each round starts from what the client knows. So without contention, a command is one
+    /// request.
     async fn run_rounds(
         &mut self,
         mut groups: Vec<Group<'_>>,
@@ -486,7 +490,8 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         Ok(())
     }
 
-    /// Watches the locks that this client holds or waits for. Returns the keys whose requests must look at their locks again.
+    /// Watches the locks that this client holds or waits for. Returns the keys whose requests must
+    /// look at their locks again.
     pub fn changes(&mut self) -> Vec<Bytes> {
         self.receive_changes();
         let now = self.now();
@@ -524,7 +529,8 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         !self.changed.is_empty() || self.holder_lacks_watch
     }
 
-    /// Returns whether a waiter would miss a release until the next call of [`changes`](Records::changes).
+    /// Returns whether a waiter would miss a release until the next call of
+    /// [`changes`](Records::changes).
     pub(crate) fn waiter_lacks_watch(&self) -> bool {
         self.waiter_lacks_watch
     }
@@ -556,7 +562,8 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         }
     }
 
-    /// Limits the memory. This is safe, because a forgotten entry only seems younger when the client reads it again.
+    /// Limits the memory. This is safe, because a forgotten entry only seems younger when the
+    /// client reads it again.
     fn forget_unused(&mut self) {
         if self.known.len() >= self.max_known {
             let now = self.now();

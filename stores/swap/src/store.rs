@@ -11,10 +11,12 @@ use crate::format::Timer;
 ///
 /// The engine cancels a call when its time is up. A store must never repeat a write by itself.
 pub trait SwapStore: Send + 'static {
-    /// Identifies one state of a record. No two states of an existing record have the same version. The default means "no record".
+    /// Identifies one state of a record. No two states of an existing record have the same version.
+    /// The default means "no record".
     type Version: Clone + Default + Send + Sync;
 
-    /// Returns the current records, in the order of `keys`. A read sees every write that was confirmed before it began.
+    /// Returns the current records, in the order of `keys`. A read sees every write that was
+    /// confirmed before it began.
     fn read(
         &mut self,
         keys: &[&[u8]],
@@ -29,7 +31,8 @@ pub trait SwapStore: Send + 'static {
         async { Ok(()) }
     }
 
-    /// Makes each write whose version is still current. The keys all differ. Returns one result for each write.
+    /// Makes each write whose version is still current. The keys all differ. Returns one result for
+    /// each write.
     fn swap(
         &mut self,
         writes: &[Write<'_, Self::Version>],
@@ -50,8 +53,8 @@ pub trait SwapStore: Send + 'static {
         self.timer(at_least)
     }
 
-    /// Returns whether a running timer is as good as a new [`timer`](SwapStore::timer). A result that
-    /// replaces another one then keeps its timer. Default: `false`.
+    /// Returns whether a running timer is as good as a new [`timer`](SwapStore::timer). A result
+    /// that replaces another one then keeps its timer. Default: `false`.
     fn can_reuse(
         &mut self,
         _timer: &Timer,
@@ -66,7 +69,8 @@ pub trait SwapStore: Send + 'static {
         false
     }
 
-    /// Returns the time that each timer has left. Zero needs a proof that the timer has ended. Any other value can be an estimate.
+    /// Returns the time that each timer has left. Zero needs a proof that the timer has ended. Any
+    /// other value can be an estimate.
     fn time_left(
         &mut self,
         timers: &[Timer],
@@ -75,7 +79,8 @@ pub trait SwapStore: Send + 'static {
     /// Returns the Unix time in microseconds from which fences are made.
     fn wall_time(&self) -> u64;
 
-    /// Returns by how much [`wall_time`](SwapStore::wall_time) may differ between clients. A record stays for this long after its fence.
+    /// Returns by how much [`wall_time`](SwapStore::wall_time) may differ between clients. A record
+    /// stays for this long after its fence.
     fn wall_time_allowance(&self) -> Duration;
 
     /// Starts to collect the changes of a record that follow this version.
@@ -105,7 +110,8 @@ pub trait Clock: Clone + Send + Sync + 'static {
 pub struct Loaded<V> {
     /// The condition for the next write.
     pub version: V,
-    /// A number that grows with each change. It tells the engine that a [`Change`] is out of date. 0 if it is not known.
+    /// A number that grows with each change. It tells the engine that a [`Change`] is out of date.
+    /// 0 if it is not known.
     pub revision: u64,
     /// The record, if there is one.
     pub bytes: Option<Vec<u8>>,
@@ -113,7 +119,8 @@ pub struct Loaded<V> {
     pub occupant: Occupant,
 }
 
-/// Who holds a lock, as other programs see it. The holders in the record count only if this is [`Tenure`](Occupant::Tenure).
+/// Who holds a lock, as other programs see it. The holders in the record count only if this is
+/// [`Tenure`](Occupant::Tenure).
 #[derive(Clone, Debug, Default)]
 pub enum Occupant {
     /// The lock is free.
@@ -132,7 +139,8 @@ pub struct Foreign {
     pub name: Vec<u8>,
     /// A number that changes with each of its renewals.
     pub write_id: u64,
-    /// The length of its lease. [`Duration::MAX`] if the store itself removes a holder that has died.
+    /// The length of its lease. [`Duration::MAX`] if the store itself removes a holder that has
+    /// died.
     pub lease: Duration,
     /// A timer that outlasts its lease.
     pub timer: Option<Timer>,
@@ -160,7 +168,8 @@ pub enum Holders {
     Same,
     /// The lock becomes free.
     None,
-    /// The lock is granted or renewed. The write must fail if another program has taken the lock since it was read.
+    /// The lock is granted or renewed. The write must fail if another program has taken the lock
+    /// since it was read.
     New {
         /// How long other programs must be kept out.
         held_for: Duration,

@@ -1,6 +1,8 @@
-//! A program of the first release that uses every name that was renamed since. It compiles against that release and against this commit.
+//! A program of the first release that uses every name that was renamed since. It compiles against
+//! that release and against this commit.
 //!
-//! Its argument is the URL of a Redis server. It checks that the old options have their effect there.
+//! Its argument is the URL of a Redis server. It checks that the old options have their effect
+//! there.
 
 use std::time::Duration;
 

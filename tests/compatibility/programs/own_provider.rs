@@ -1,4 +1,5 @@
-//! Installs a provider for rustls, takes a lock over TLS in each store, and prints whether Tenure has used that provider.
+//! Installs a provider for rustls, takes a lock over TLS in each store, and prints whether Tenure
+//! has used that provider.
 //!
 //! Arguments: URLs.
 

@@ -1,6 +1,8 @@
-//! Uses transaction locks and `once` through sqlx 0.8, and the SQLite that this version of sqlx selects.
+//! Uses transaction locks and `once` through sqlx 0.8, and the SQLite that this version of sqlx
+//! selects.
 //!
-//! Arguments: the URL of PostgreSQL for Tenure and for sqlx, and the same for MariaDB and for MySQL.
+//! Arguments: the URL of PostgreSQL for Tenure and for sqlx, and the same for MariaDB and for
+//! MySQL.
 
 use std::time::Duration;
 

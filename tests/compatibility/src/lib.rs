@@ -1,6 +1,7 @@
 //! Unpacks and builds the released commits, so that tests can compare them with this one.
 //!
-//! The tests of this crate build other programs, which takes minutes. So only `cargo xtask verify` runs them.
+//! The tests of this crate build other programs, which takes minutes. So only `cargo xtask verify`
+//! runs them.
 
 use std::env;
 use std::fs::{self, File};
@@ -77,7 +78,8 @@ pub fn kept(commit: &str, name: &str, make: impl FnOnce(&Path)) -> PathBuf {
     path
 }
 
-/// Returns the folder for everything that these tests build. It is kept, so that the next run builds little.
+/// Returns the folder for everything that these tests build. It is kept, so that the next run
+/// builds little.
 pub fn work_folder() -> PathBuf {
     let folder = target_folder().join("compatibility");
     fs::create_dir_all(&folder).unwrap();
@@ -115,7 +117,8 @@ pub fn checkout(commit: &str) -> PathBuf {
     folder
 }
 
-/// Returns a `cargo` command. All of them share a target folder, so that each dependency is built once.
+/// Returns a `cargo` command. All of them share a target folder, so that each dependency is built
+/// once.
 pub fn cargo() -> Command {
     let mut cargo = Command::new("cargo");
     // Cargo sets these variables for a test. Build scripts that read them would run again.
@@ -144,8 +147,9 @@ pub fn cargo_in(folder: &Path) -> Command {
 /// Like [`cargo_in`], in the sources of a release.
 pub fn cargo_of(commit: &str) -> Command {
     let folder = checkout(commit);
-    // The packages of all commits have the same names and versions, so Cargo would reuse the build of one for another. The path of a
-    // wrapper is part of a build's identity, and only for the packages of the workspace.
+    // The packages of all commits have the same names and versions, so Cargo would reuse the build
+    // of one for another. The path of a wrapper is part of a build's identity, and only for the
+    // packages of the workspace.
     let wrapper = folder.join("env");
     let _ = symlink("/usr/bin/env", &wrapper);
     let mut cargo = cargo_in(&folder);
@@ -214,7 +218,8 @@ pub fn published(workspace: &Path) -> Vec<Package> {
         .collect()
 }
 
-/// Writes the package of a program, with these lines under `[dependencies]`. Other crates get the versions that this repository uses.
+/// Writes the package of a program, with these lines under `[dependencies]`. Other crates get the
+/// versions that this repository uses.
 pub fn new_package(folder: &Path, dependencies: &str, main: &str) {
     let manifest =
         "[package]\nname = \"program\"\nedition = \"2024\"\n\n[workspace]\n\n[dependencies]\n";

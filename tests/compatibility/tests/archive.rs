@@ -1,4 +1,5 @@
-//! Runs the command from the archive of `cargo xtask dist` where nothing else is installed: `cargo xtask verify archive`.
+//! Runs the command from the archive of `cargo xtask dist` where nothing else is installed:
+//! `cargo xtask verify archive`.
 
 use std::env::consts::ARCH;
 use std::fs::{self, Permissions};

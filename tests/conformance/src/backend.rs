@@ -13,7 +13,8 @@ use crate::test_client::ClientApi;
 
 /// The store of one scenario.
 ///
-/// Unsupported operations return an error. A scenario that declares its needs correctly never calls them.
+/// Unsupported operations return an error. A scenario that declares its needs correctly never calls
+/// them.
 pub trait Backend: Send + Sync + 'static {
     /// Opens a client with these settings and its own connection. `prepare` gets the link before
     /// the client can use it.

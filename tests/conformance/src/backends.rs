@@ -1,4 +1,5 @@
-//! The backends: real servers and databases behind a proxy, memory, a file, and the simulated server.
+//! The backends: real servers and databases behind a proxy, memory, a file, and the simulated
+//! server.
 
 mod database;
 mod deployment;

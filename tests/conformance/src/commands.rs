@@ -1,6 +1,7 @@
 //! Sends random commands to a store, and compares its replies with those of a [`Record`].
 //!
-//! To let leases expire, the test shifts the times in the store instead of sleeping. Leases are so long that real time does not matter.
+//! To let leases expire, the test shifts the times in the store instead of sleeping. Leases are so
+//! long that real time does not matter.
 
 mod bursts;
 mod generator;
@@ -66,7 +67,8 @@ pub struct TestedStore {
     pub engine: Box<dyn Engine>,
     /// Removes all rows.
     pub clear: Box<dyn FnMut() -> Result<(), Failure>>,
-    /// Simulates that this many seconds pass, by subtracting them from all times and fences in the store.
+    /// Simulates that this many seconds pass, by subtracting them from all times and fences in the
+    /// store.
     pub advance_time: Box<dyn FnMut(i64) -> Result<(), Failure>>,
     /// How the store differs from the reference.
     pub quirks: Quirks,
@@ -79,8 +81,9 @@ pub struct Quirks {
     pub forgets_expired: bool,
     /// The limit of a shared lock still applies for a while after the holder that set it has left.
     pub keeps_limits: bool,
-    /// The store has no clock. Time passes on the client, and only forwards. The age of a waiter counts only when it joins the queue.
-    /// Expired holders are forgotten as soon as the last other holder has left.
+    /// The store has no clock. Time passes on the client, and only forwards. The age of a waiter
+    /// counts only when it joins the queue. Expired holders are forgotten as soon as the last other
+    /// holder has left.
     pub has_no_clock: bool,
     /// In a batch, releases of shares go before the attempts of other requests that take no place
     /// in the queue. If releases in a row add the same request to the queue, only the first does.
@@ -90,7 +93,8 @@ pub struct Quirks {
 /// Runs a sequence for each seed, and compares the replies with those of the reference.
 ///
 /// # Errors
-/// If a reply differs. The error contains the seed and the shortest failing sequence that was found.
+/// If a reply differs. The error contains the seed and the shortest failing sequence that was
+/// found.
 pub fn compare(
     store: &mut TestedStore,
     seeds: impl IntoIterator<Item = u64>,
@@ -222,10 +226,12 @@ fn shrink(
     (steps, difference)
 }
 
-/// Computes the expected replies. Apart from explicit steps, its clock advances by one microsecond per access.
+/// Computes the expected replies. Apart from explicit steps, its clock advances by one microsecond
+/// per access.
 struct Reference {
     now: i64,
-    /// The simulated time that has passed, in microseconds. The fences in the store are lower by this amount.
+    /// The simulated time that has passed, in microseconds. The fences in the store are lower by
+    /// this amount.
     passed: i64,
     records: BTreeMap<Bytes, Record>,
     quirks: Quirks,
@@ -450,7 +456,8 @@ impl fmt::Display for Step {
     }
 }
 
-// `Debug` hides keys and tokens. In this test they are not secret, and two responses may differ only in them.
+// `Debug` hides keys and tokens. In this test they are not secret, and two responses may differ
+// only in them.
 impl fmt::Display for Response {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut hidden: Vec<&Bytes> = Vec::new();

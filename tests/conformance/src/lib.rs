@@ -1,11 +1,13 @@
 //! Scenarios that every runtime and every store must pass.
 //!
-//! A [`Scenario`] is an `async fn` that takes a [`TestContext`]. It opens clients, sleeps, reads keys and injects faults, without knowing
-//! the runtime or the store. A [`TestRuntime`](runtime::TestRuntime) provides clients and time. A [`Backend`](backend::Backend) provides
-//! the store and its faults.
+//! A [`Scenario`] is an `async fn` that takes a [`TestContext`]. It opens clients, sleeps, reads
+//! keys and injects faults, without knowing the runtime or the store. A
+//! [`TestRuntime`](runtime::TestRuntime) provides clients and time. A [`Backend`](backend::Backend)
+//! provides the store and its faults.
 //!
-//! There is no list of scenarios to skip. A scenario declares its [needs](Need), and runs on each store that
-//! [meets](matrix::Combination::can) them. `tests/conformance/README.md` shows the result.
+//! There is no list of scenarios to skip. A scenario declares its [needs](Need), and runs on each
+//! store that [meets](matrix::Combination::can) them. `tests/conformance/README.md` shows the
+//! result.
 //!
 //! To add a runtime, see [`runtimes`].
 

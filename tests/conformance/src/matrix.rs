@@ -70,14 +70,16 @@ pub fn all() -> Vec<Combination> {
     for runtime in runtimes::REAL {
         combinations.extend(SERVERS.map(|server| Combination::Server(runtime, server)));
         if runtime.name == runtimes::REAL[0].name {
-            // One runtime is enough for this version, because it differs only in the commands that it supports.
+            // One runtime is enough for this version, because it differs only in the commands that
+            // it supports.
             combinations.push(Combination::Server(runtime, ServerVersion::Valkey81));
         }
         combinations
             .extend(DEPLOYMENTS.map(|(how, kind)| Combination::Deployed(runtime, how, kind)));
         combinations.push(Combination::Memory(runtime));
         combinations.push(Combination::File(runtime));
-        // A shared server runs while scenarios use it, so its leases and its session locks follow each other.
+        // A shared server runs while scenarios use it, so its leases and its session locks follow
+        // each other.
         for server in SessionServer::ALL {
             if let SessionServer::In(database) = server {
                 combinations.push(Combination::Database(runtime, database));
@@ -147,7 +149,8 @@ impl Combination {
     /// Returns the part of `cargo xtask verify` that runs this, or `None` for `cargo xtask test`.
     #[must_use]
     pub fn group(&self) -> Option<&'static str> {
-        // CI runs `stores` for every commit. There, each store has one runtime, and all of them occur.
+        // CI runs `stores` for every commit. There, each store has one runtime, and all of them
+        // occur.
         let runtime_in_stores = match *self {
             Combination::Simulated(_) | Combination::Model => return None,
             Combination::Server(..) | Combination::Memory(_) | Combination::File(_) => {
@@ -169,7 +172,8 @@ impl Combination {
         }
     }
 
-    /// Returns `false` if the kind of server is not selected for this test run, or if its store is not built.
+    /// Returns `false` if the kind of server is not selected for this test run, or if its store is
+    /// not built.
     #[must_use]
     pub fn is_selected(&self) -> bool {
         match self {
@@ -251,7 +255,8 @@ impl Combination {
         } = *scenario;
         static RUNS: AtomicU32 = AtomicU32::new(0);
         let scope = match self {
-            // Scenarios share a server. The scope is short, because a store hashes long names, and most users have short ones.
+            // Scenarios share a server. The scope is short, because a store hashes long names, and
+            // most users have short ones.
             Combination::Sessions(..)
             | Combination::Deployed(..)
             | Combination::Etcd(_)

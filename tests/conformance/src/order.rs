@@ -30,7 +30,8 @@ impl Order {
         }
     }
 
-    /// Waits until request `number - 1` has started. Then acquires the lock, records the grant, and releases it.
+    /// Waits until request `number - 1` has started. Then acquires the lock, records the grant, and
+    /// releases it.
     pub(crate) async fn acquire_in_turn(
         &self,
         test: &TestContext,
@@ -47,7 +48,8 @@ impl Order {
 
     /// Waits until `count` requests have started, and gives the last one time to enter the queue.
     pub(crate) async fn wait_until_started(&self, test: &TestContext, count: usize) {
-        // Sleeps alone cannot order the requests: on a busy machine, sleeps of different lengths may end together.
+        // Sleeps alone cannot order the requests: on a busy machine, sleeps of different lengths
+        // may end together.
         while self.started.load(Ordering::SeqCst) < count {
             test.sleep(Duration::from_millis(1)).await;
         }

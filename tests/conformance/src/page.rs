@@ -1,4 +1,5 @@
-//! Generates `tests/conformance/README.md`: the runtimes, the stores, and which scenario runs where.
+//! Generates `tests/conformance/README.md`: the runtimes, the stores, and which scenario runs
+//! where.
 
 use std::fmt::Write as _;
 

@@ -63,7 +63,8 @@ impl Store {
             Store::Redis => url("redis", "")?,
             Store::Leases(database) => url(scheme(database), "")?,
             Store::Sessions(SessionServer::In(database)) => url(scheme(database), "?mode=session")?,
-            // This keeps the pages the same in every build. `cargo xtask verify` checks them with all features.
+            // This keeps the pages the same in every build. `cargo xtask verify` checks them with
+            // all features.
             Store::Sessions(server) if !server.is_built() => url("postgres", "?mode=session")?,
             Store::Sessions(SessionServer::SqlServer) => url("sqlserver", "")?,
             Store::Sessions(SessionServer::Oracle) => url("oracle", "")?,

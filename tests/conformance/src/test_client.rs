@@ -114,7 +114,8 @@ impl TestClient {
         self.api.locks()
     }
 
-    /// Drops the client handle, but returns its link. The connection works until the link is dropped.
+    /// Drops the client handle, but returns its link. The connection works until the link is
+    /// dropped.
     #[must_use = "dropping the link ends the connection"]
     pub fn into_link(self) -> Box<dyn Link> {
         self.link

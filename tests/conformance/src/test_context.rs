@@ -55,7 +55,8 @@ impl TestContext {
         self.open(label, settings, |_| ())
     }
 
-    /// Like [`client_with`](Self::client_with), with a fault that begins before the first connection.
+    /// Like [`client_with`](Self::client_with), with a fault that begins before the first
+    /// connection.
     ///
     /// # Errors
     /// If the settings are refused.
@@ -166,7 +167,8 @@ impl TestContext {
         self.combination.can(need)
     }
 
-    /// Checks the label of a lock that another client holds. A session lock has no label: the server describes the session instead.
+    /// Checks the label of a lock that another client holds. A session lock has no label: the
+    /// server describes the session instead.
     ///
     /// # Panics
     /// If the label is wrong.

@@ -1,4 +1,5 @@
-//! Tests that every store gives the same replies to random commands. Set `TENURE_SEEDS=1000..9000` to run other sequences.
+//! Tests that every store gives the same replies to random commands. Set `TENURE_SEEDS=1000..9000`
+//! to run other sequences.
 
 use std::env;
 use std::ops::Range;

@@ -1,7 +1,7 @@
 //! Defines one test for each scenario, runtime and store.
 //!
-//! `cargo xtask test` covers the default runtimes. The other tests are marked as ignored, and `cargo xtask verify stores runtimes databases`
-//! runs them.
+//! `cargo xtask test` covers the default runtimes. The other tests are marked as ignored, and
+//! `cargo xtask verify stores runtimes databases` runs them.
 
 use std::process::ExitCode;
 
@@ -11,7 +11,8 @@ use tenure_support::retry::verdict;
 
 fn main() -> ExitCode {
     let (arguments, mut trials) = (Arguments::from_args(), Vec::new());
-    // nextest starts one process for each test. Defining all the others would take longer than most tests do.
+    // nextest starts one process for each test. Defining all the others would take longer than most
+    // tests do.
     let only = arguments.filter.as_ref().filter(|_| arguments.exact);
     for combination in matrix::all() {
         let is_needed = only.is_none_or(|name| name.starts_with(&combination.name()));

@@ -219,7 +219,8 @@ fn clients_can_create_the_tables_at_the_same_time() {
     });
 }
 
-/// Connects through a proxy. The client does not check its locks in the background, so it sends only the commands of the test.
+/// Connects through a proxy. The client does not check its locks in the background, so it sends
+/// only the commands of the test.
 fn connect_through_proxy(database: &InDatabase) -> (Proxy, BlockingLocks) {
     let (proxy, url) = start_proxy(&database.url());
     let locks = connect_with(&url, |config| config.polling_only().reply_timeout(LONG));
@@ -257,8 +258,8 @@ fn acquire_renewal_and_release_take_one_round_trip_each() {
     });
 }
 
-/// If an idle connection turns out to be closed, the store repeats the attempt. Here the server executes the first copy and refuses the
-/// second.
+/// If an idle connection turns out to be closed, the store repeats the attempt. Here the server
+/// executes the first copy and refuses the second.
 #[test]
 fn rule_s5_mysql_attempt_is_cleaned_up_if_only_its_second_copy_fails() {
     let database = InDatabase::on_own_server(Database::MariaDb).unwrap();

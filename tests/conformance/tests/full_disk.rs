@@ -1,4 +1,5 @@
-//! Tests with a full disk, for SQLite and for database servers. Held locks are still renewed and released, and errors mention the disk.
+//! Tests with a full disk, for SQLite and for database servers. Held locks are still renewed and
+//! released, and errors mention the disk.
 
 #![cfg(target_os = "linux")]
 
@@ -23,18 +24,20 @@ const DISK: &str = "TENURE_TEST_DISK";
 fn locks_are_renewed_while_the_disk_is_full() {
     let this = "locks_are_renewed_while_the_disk_is_full";
     on_small_disk(this, "8m", |disk| {
-        // Reserve most of the disk now. Otherwise the log could take all of it, and deleting this file later would free nothing.
+        // Reserve most of the disk now. Otherwise the log could take all of it, and deleting this
+        // file later would free nothing.
         fs::write(disk.join("fill"), vec![1; 7 << 20]).unwrap();
         let locks = connect(disk);
         let held: Vec<BlockingLock> = (0..20).map(|n| acquire(&locks, n).unwrap()).collect();
-        // On a slow machine, the log of the renewals fills the disk before all readers have the lock.
+        // On a slow machine, the log of the renewals fills the disk before all readers have the
+        // lock.
         let request = || locks.lock("catalogue").shared().lease(LEASE).wait(LEASE);
         let readers: Vec<BlockingLock> = (0..100).map_while(|_| request().acquire().ok()).collect();
         fill(disk);
         assert_eq!(held[0].lost_timeout(2 * LEASE), None);
         assert!(readers.iter().all(|reader| reader.is_held()));
-        // Locks that still fit into the file are granted. The first refusal must not affect the held locks, so the write-ahead log has to
-        // keep its disk space.
+        // Locks that still fit into the file are granted. The first refusal must not affect the
+        // held locks, so the write-ahead log has to keep its disk space.
         let log = || fs::metadata(disk.join("locks.db-wal")).unwrap().ino();
         let before = log();
         let mut more = Vec::new();

@@ -1,6 +1,8 @@
-//! Readers, writers and semaphore users race for one lock, on every store. A witness checks the holders.
+//! Readers, writers and semaphore users race for one lock, on every store. A witness checks the
+//! holders.
 //!
-//! The contenders are child processes that run this same program. For the store in memory, they are threads.
+//! The contenders are child processes that run this same program. For the store in memory, they are
+//! threads.
 
 #[path = "race/once.rs"]
 mod once;

@@ -1,6 +1,8 @@
-//! Tests that a client leaves no task, thread, file, key or connection when it ends, on every runtime.
+//! Tests that a client leaves no task, thread, file, key or connection when it ends, on every
+//! runtime.
 //!
-//! Resources are counted for the whole process, so each runtime is tested in a child process that runs this same program.
+//! Resources are counted for the whole process, so each runtime is tested in a child process that
+//! runs this same program.
 
 use std::future::Future;
 use std::ops::DerefMut;
@@ -23,7 +25,8 @@ const RUN_ON: &str = "run-on";
 /// The timeout for anything that the test expects to happen.
 const LONG: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(3);
-/// The counts must be equal this many times in a row, because executors start their threads at unpredictable times.
+/// The counts must be equal this many times in a row, because executors start their threads at
+/// unpredictable times.
 const STEADY_POLLS: usize = 20;
 /// How often each way to end is repeated, so that leaks add up.
 const ROUNDS: usize = 5;
@@ -97,7 +100,8 @@ struct Resources {
 }
 
 impl Resources {
-    /// Returns whether no resources of a client are left. Files are ignored, because they may belong to the executor.
+    /// Returns whether no resources of a client are left. Files are ignored, because they may
+    /// belong to the executor.
     fn is_idle(&self, fresh: &Resources) -> bool {
         let ours = |name: &String| name.starts_with("tenure");
         !self.threads.iter().any(ours)
@@ -108,7 +112,8 @@ impl Resources {
 
 impl Fixture {
     async fn check_all_ends(&mut self) -> Outcome {
-        // Warm up first, because executors and the reactor create their threads and files on first use.
+        // Warm up first, because executors and the reactor create their threads and files on first
+        // use.
         let fresh = self.count()?;
         for end in End::ALL {
             self.run_clients(end, None).await?;
@@ -123,7 +128,8 @@ impl Fixture {
         Ok(())
     }
 
-    /// Runs several clients that acquire, release, wait and cancel requests. Then ends them in the given way.
+    /// Runs several clients that acquire, release, wait and cancel requests. Then ends them in the
+    /// given way.
     async fn run_clients(&mut self, end: End, before: Option<&Resources>) -> Outcome {
         let clients = [
             self.runtime.open(&self.config)?,

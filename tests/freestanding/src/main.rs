@@ -1,7 +1,9 @@
-//! A lease lives through acquire, renewal, loss and release in a program that has no standard library, no C library, and -
-//! without the feature `alloc` - no allocator. It exits with 0, or with the number of the step that went wrong.
+//! A lease lives through acquire, renewal, loss and release in a program that has no standard
+//! library, no C library, and - without the feature `alloc` - no allocator. It exits with 0, or
+//! with the number of the step that went wrong.
 //!
-//! Linux on x86-64, since even an exit needs one system call; the core itself is compiled for anything.
+//! Linux on x86-64, since even an exit needs one system call; the core itself is compiled for
+//! anything.
 
 #![no_std]
 #![no_main]

@@ -1,5 +1,5 @@
-//! What a hosted program gets from elsewhere: an entry point, an exit, the functions that compilers call, and an allocator
-//! if one is wanted.
+//! What a hosted program gets from elsewhere: an entry point, an exit, the functions that compilers
+//! call, and an allocator if one is wanted.
 
 use core::arch::{asm, naked_asm};
 

@@ -1,13 +1,15 @@
 //! Checks a history against the rules in `docs/safety.md`.
 //!
-//! The checker does not look inside the client. It sees what users see: futures, guards and the events of the observer. It also sees each
-//! command when a client sends it, and when the server executes it.
+//! The checker does not look inside the client. It sees what users see: futures, guards and the
+//! events of the observer. It also sees each command when a client sends it, and when the server
+//! executes it.
 //!
-//! The caller chooses the [`Assumptions`]. If a fault breaks an assumption that is not in this set, the checker excuses the violations that
-//! this fault can cause. If the assumption is in the set, the checker reports these violations.
+//! The caller chooses the [`Assumptions`]. If a fault breaks an assumption that is not in this set,
+//! the checker excuses the violations that this fault can cause. If the assumption is in the set,
+//! the checker reports these violations.
 //!
-//! Every request must be registered with [`Checker::register`], which gives it a unique lease length. The checker uses this length to
-//! recognise the commands of the request.
+//! Every request must be registered with [`Checker::register`], which gives it a unique lease
+//! length. The checker uses this length to recognise the commands of the request.
 
 mod fair;
 mod fences;
@@ -55,7 +57,8 @@ pub enum Assumption {
     A3,
     /// The client's clock also runs while the process is paused.
     A4,
-    /// No second copy of the process runs. Only [`core_level`](crate::core_level) can clone a process.
+    /// No second copy of the process runs. Only [`core_level`](crate::core_level) can clone a
+    /// process.
     A5,
     /// No other program writes the key.
     A6,
@@ -97,7 +100,8 @@ pub enum Scope<'a> {
 /// The options of a request.
 #[derive(Clone, Copy, Debug)]
 pub struct RequestSpec {
-    /// The lease length. The checker rounds it down to milliseconds, and then increases it until it is unique.
+    /// The lease length. The checker rounds it down to milliseconds, and then increases it until it
+    /// is unique.
     pub lease: Duration,
     /// How long to wait. With [`Wait::Now`], the request makes only one attempt.
     pub wait: Wait,
@@ -178,7 +182,8 @@ struct CheckerState {
 #[derive(Default)]
 struct EventCounts {
     started: u64,
-    /// Requests that failed with `Closed` or `Misconfigured`, and calls of `once`. The observer may get no event for them.
+    /// Requests that failed with `Closed` or `Misconfigured`, and calls of `once`. The observer may
+    /// get no event for them.
     maybe_unreported: u64,
     ended: u64,
     holds: i64,
@@ -212,14 +217,16 @@ impl Checker {
         }
     }
 
-    /// Adds another server that can have locks, or a sentinel. The clock of a server with locks must equal that of the first server.
+    /// Adds another server that can have locks, or a sentinel. The clock of a server with locks
+    /// must equal that of the first server.
     pub(crate) fn add_server(&self, server: &ServerHandle) {
         let mut state = self.lock();
         state.servers.push(server.clone());
         state.ledger.traffic.has_router = true;
     }
 
-    /// Records that two servers accept writes for `duration`. Each one lacks the writes of the other, which breaks A3.
+    /// Records that two servers accept writes for `duration`. Each one lacks the writes of the
+    /// other, which breaks A3.
     pub(crate) fn allow_second_primary(&self, duration: Duration) {
         self.process_tap();
         let until = self.world.true_time() + duration;
@@ -239,8 +246,8 @@ impl Checker {
         })
     }
 
-    /// Registers a request. Make the request with the [`options`](CheckedRequest::options) of the returned value, and report the outcome to
-    /// that value.
+    /// Registers a request. Make the request with the [`options`](CheckedRequest::options) of the
+    /// returned value, and report the outcome to that value.
     pub fn register(&self, client: &Client, name: &str, spec: RequestSpec) -> CheckedRequest {
         let (id, ..) = self.lock().ledger.register(client.id(), name, spec);
         CheckedRequest {
@@ -287,7 +294,8 @@ impl Checker {
         self.process_tap();
         let mut guard = self.lock();
         let state = &mut *guard;
-        // Dropping a `Held` can call the observer, which locks the state. So these values are dropped after the mutex guard.
+        // Dropping a `Held` can call the observer, which locks the state. So these values are
+        // dropped after the mutex guard.
         let ended_locks = holds::probe(state, &self.world);
         notifications::check(state, self.world.true_time());
         drop(guard);
@@ -347,8 +355,8 @@ impl Checker {
         self.lock().ledger.confirmed_and_unconfirmed()
     }
 
-    /// Checks that every request and every lock has ended exactly once, and drops the checker's handles to the locks. Call this after all
-    /// tasks have ended and all guards were dropped.
+    /// Checks that every request and every lock has ended exactly once, and drops the checker's
+    /// handles to the locks. Call this after all tasks have ended and all guards were dropped.
     pub fn finish(&self) {
         self.probe();
         let mut state = self.lock();

@@ -41,7 +41,8 @@ impl MachineClock {
         self.drift_ppm
     }
 
-    /// Returns the true time at which the clock will show `local`, or `now` if that time has passed.
+    /// Returns the true time at which the clock will show `local`, or `now` if that time has
+    /// passed.
     pub(crate) fn when(&self, now: Tick, local: u64) -> Tick {
         let ahead = local.saturating_sub(self.read(now));
         let rate = (1_000_000 + self.drift_ppm).max(1) as u64;

@@ -1,4 +1,5 @@
-//! Cluster mode: slots with owners, redirects and migrations. This module shares no logic with the client's router.
+//! Cluster mode: slots with owners, redirects and migrations. This module shares no logic with the
+//! client's router.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -29,7 +30,8 @@ pub(crate) struct ClusterNode {
     open_slots: BTreeMap<usize, usize>,
     /// The connections whose last command was `ASKING`.
     asking: BTreeSet<usize>,
-    /// Creates the error for every command with a key, from the slot of the key. A boxed mutex keeps the auto traits of a server.
+    /// Creates the error for every command with a key, from the slot of the key. A boxed mutex
+    /// keeps the auto traits of a server.
     refusal: Option<Box<Mutex<Refusal>>>,
 }
 
@@ -37,7 +39,8 @@ type Refusal = Box<dyn FnMut(usize) -> String + Send>;
 
 /// A simulated Redis Cluster. Cheap to clone.
 ///
-/// A change of owners is known at once to the two nodes that it concerns. The others keep their old map until [`gossip`](Cluster::gossip).
+/// A change of owners is known at once to the two nodes that it concerns. The others keep their old
+/// map until [`gossip`](Cluster::gossip).
 #[derive(Clone)]
 pub struct Cluster(Arc<Mutex<ClusterState>>);
 
@@ -50,7 +53,8 @@ struct ClusterState {
 }
 
 impl World {
-    /// Adds a cluster of `count` primaries with equal ranges of slots. Their host names are `name` and a number, starting at 0.
+    /// Adds a cluster of `count` primaries with equal ranges of slots. Their host names are `name`
+    /// and a number, starting at 0.
     pub fn cluster(&self, name: &str, server_model: ServerModel, count: usize) -> Cluster {
         Cluster::of(&self.server(&format!("{name}0"), server_model), name, count)
     }
@@ -89,7 +93,8 @@ impl Cluster {
         node
     }
 
-    /// Makes a server a node of this cluster, without slots. It leaves any other cluster, which must not change afterwards.
+    /// Makes a server a node of this cluster, without slots. It leaves any other cluster, which
+    /// must not change afterwards.
     pub fn adopt(&self, server: &ServerHandle) {
         self.lock().join(server.clone());
         self.gossip();
@@ -107,7 +112,8 @@ impl Cluster {
         (0..state.nodes.len()).for_each(|index| state.tell(index));
     }
 
-    /// Deals out the slots in turn, so that each slot is a range of its own, and lists `replicas` for each range. This moves no keys.
+    /// Deals out the slots in turn, so that each slot is a range of its own, and lists `replicas`
+    /// for each range. This moves no keys.
     pub fn fragment(&self, replicas: usize) {
         let mut state = self.lock();
         let map = Arc::make_mut(&mut state.map);
@@ -117,7 +123,8 @@ impl Cluster {
         self.gossip();
     }
 
-    /// Begins to move the slot of `key` to `target`, key by key. Does nothing if the slot is already open.
+    /// Begins to move the slot of `key` to `target`, key by key. Does nothing if the slot is
+    /// already open.
     pub fn open_slot(&self, key: &str, target: &ServerHandle) {
         let mut state = self.lock();
         let slot = slot_of(key.as_bytes());
@@ -138,7 +145,8 @@ impl Cluster {
         }
     }
 
-    /// Gives the slot of `key` and its keys to `target` in one step. If the slot is open, that migration is completed first.
+    /// Gives the slot of `key` and its keys to `target` in one step. If the slot is open, that
+    /// migration is completed first.
     pub fn move_slot(&self, key: &str, target: &ServerHandle) {
         let mut state = self.lock();
         let slot = slot_of(key.as_bytes());
@@ -148,7 +156,8 @@ impl Cluster {
         state.hand_over(source, target, |it| it == slot);
     }
 
-    /// Completes all migrations, and replaces `old` with a new node that has all its slots and keys. If `old` runs, it redirects.
+    /// Completes all migrations, and replaces `old` with a new node that has all its slots and
+    /// keys. If `old` runs, it redirects.
     pub fn fail_over(&self, old: &ServerHandle) -> ServerHandle {
         let new = self.add_node();
         let mut state = self.lock();
@@ -161,7 +170,8 @@ impl Cluster {
         new
     }
 
-    /// Makes `node` refuse every command that has a key. `error` creates the reply from the slot of the key.
+    /// Makes `node` refuse every command that has a key. `error` creates the reply from the slot of
+    /// the key.
     pub fn refuse_keys(
         &self,
         node: &ServerHandle,
@@ -251,7 +261,8 @@ fn with_node(server: &ServerHandle, change: impl FnOnce(&mut ClusterNode)) {
 }
 
 impl Server {
-    /// Answers a command of cluster mode, or redirects a command. Returns `None` if the server should execute it as usual.
+    /// Answers a command of cluster mode, or redirects a command. Returns `None` if the server
+    /// should execute it as usual.
     pub(crate) fn route(
         &mut self,
         connection: usize,

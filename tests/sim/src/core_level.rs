@@ -1,8 +1,10 @@
-//! Random histories that test `RedisClient` directly against a simulated server, without futures, tasks or a network.
+//! Random histories that test `RedisClient` directly against a simulated server, without futures,
+//! tasks or a network.
 //!
-//! These histories run about ten times as fast as those of complete clients, and reach more edge cases. Bytes are sent and received in
-//! chunks of any size and at any time, and the state machine is polled late. The commands are checked against the same rules. Only this
-//! level can clone a process with its memory.
+//! These histories run about ten times as fast as those of complete clients, and reach more edge
+//! cases. Bytes are sent and received in chunks of any size and at any time, and the state machine
+//! is polled late. The commands are checked against the same rules. Only this level can clone a
+//! process with its memory.
 
 mod faults;
 mod machine;
@@ -263,7 +265,8 @@ impl History {
         self.flush(node, flush);
     }
 
-    /// Handles the outputs of the state machine. If timeouts were just handled, checks that an idle machine has no overdue deadline.
+    /// Handles the outputs of the state machine. If timeouts were just handled, checks that an idle
+    /// machine has no overdue deadline.
     fn flush(&mut self, node: usize, flush: Flush) {
         let now = self.local(node);
         let part = 1 + self.below(100) as usize;
@@ -438,7 +441,8 @@ impl History {
         }
     }
 
-    /// Sends pending notifications. Before that, the server may remove expired keys, overflow its tracking table, or lose this table.
+    /// Sends pending notifications. Before that, the server may remove expired keys, overflow its
+    /// tracking table, or lose this table.
     fn send_notifications(&mut self) {
         if self.server.keys.tracking.is_idle() {
             return;
@@ -631,7 +635,8 @@ impl History {
         }
     }
 
-    /// S1: a name has no more holders than allowed, and the server keeps their tokens until the validity ends.
+    /// S1: a name has no more holders than allowed, and the server keeps their tokens until the
+    /// validity ends.
     fn check(&mut self) {
         let mut held = Vec::new();
         let mut rotated = BTreeMap::new();
@@ -705,7 +710,8 @@ impl History {
             .and_then(|lease| lease.own_token_attempt_numbers().next());
         let token = own.and_then(|own| leases.tokens(id).map(|tokens| tokens.token(own)));
 
-        // Only a token from a rotation counts. Both clones may have written a token with the original secret.
+        // Only a token from a rotation counts. Both clones may have written a token with the
+        // original secret.
         let acquired = leases.tokens(id).map(|tokens| tokens.token(1));
         let secret = |token: &Token| secret(token.as_bytes()).to_vec();
         token.is_some_and(|token| {
@@ -714,7 +720,8 @@ impl History {
         })
     }
 
-    /// Ends all faults and drops all requests. Checks that every state machine finishes and that no lock stays on the server.
+    /// Ends all faults and drops all requests. Checks that every state machine finishes and that no
+    /// lock stays on the server.
     fn shut_down(&mut self) {
         self.log(|| "all faults end, and all requests are dropped".to_owned());
         self.heal();
@@ -731,7 +738,8 @@ impl History {
             this.machine.close(now);
         }
 
-        // Run for longer than any lease, in steps that are small enough to handle deadlines on time.
+        // Run for longer than any lease, in steps that are small enough to handle deadlines on
+        // time.
         for _ in 0..1_500 {
             for node in 0..self.nodes.len() {
                 self.drive(node);
@@ -754,10 +762,12 @@ impl History {
             }
         }
 
-        // Wait for the longest minimum hold time. The ledger may have added 1 ms per request to make a lease unique.
+        // Wait for the longest minimum hold time. The ledger may have added 1 ms per request to
+        // make a lease unique.
         self.advance(Duration::from_millis(LEASE_RANGE_MS.1 + self.report.requests) * 3 / 2);
         if self.has_shared_locks {
-            // A dead waiter keeps its place for one waiter lease. If the lock is handed over to it, the key stays for another one.
+            // A dead waiter keeps its place for one waiter lease. If the lock is handed over to it,
+            // the key stays for another one.
             self.advance(2 * DEFAULT_WAITER_LEASE);
         }
 

@@ -84,7 +84,8 @@ fn encode_resp3(reply: &ServerReply) -> Vec<u8> {
             attributes: None,
         },
         ServerReply::Hello(pairs) => {
-            // Encoded by hand, because the maps of `redis-protocol` are unordered and a seed must always produce the same bytes.
+            // Encoded by hand, because the maps of `redis-protocol` are unordered and a seed must
+            // always produce the same bytes.
             let mut out = String::with_capacity(128);
             let _ = write!(out, "%{}\r\n", pairs.len());
             for (key, value) in pairs.iter() {

@@ -1,4 +1,5 @@
-//! The scripts for fair locks, translated from Lua. This module shares no logic with the client, because tests compare the two.
+//! The scripts for fair locks, translated from Lua. This module shares no logic with the client,
+//! because tests compare the two.
 
 use tenure_core::time::Tick;
 
@@ -14,7 +15,8 @@ pub(crate) struct ScriptRun<'a> {
     pub(crate) server: &'a mut Server,
     pub(crate) keys: &'a [Vec<u8>],
     now_us: u64,
-    /// The script has written something. From then on, it may continue even if the server is out of memory.
+    /// The script has written something. From then on, it may continue even if the server is out of
+    /// memory.
     pub(crate) wrote: bool,
 }
 
@@ -244,7 +246,8 @@ impl<'a> ScriptRun<'a> {
         Ok(ServerReply::Array(reply))
     }
 
-    /// Removes the tokens of `earlier` attempts from a shared lock, and returns its remaining holders.
+    /// Removes the tokens of `earlier` attempts from a shared lock, and returns its remaining
+    /// holders.
     fn holders_without(&mut self, earlier: &[Vec<u8>]) -> ScriptResult<Option<Holders>> {
         if let Some(KeyValue::Sorted(_)) = self.server.keys.stored(&self.keys[0]) {
             for token in earlier {
@@ -420,7 +423,8 @@ impl<'a> ScriptRun<'a> {
         }
     }
 
-    /// If the server is out of memory, it refuses a write that adds data, unless the script has already written something.
+    /// If the server is out of memory, it refuses a write that adds data, unless the script has
+    /// already written something.
     pub(crate) fn check_memory(&mut self) -> ScriptResult<()> {
         if self.server.server_mode == ServerMode::OutOfMemory && !self.wrote {
             return Err(ServerReply::Error(OUT_OF_MEMORY.to_owned()));

@@ -11,9 +11,11 @@ use crate::keys::ServerModel;
 use crate::server::{Server, ServerMode};
 use crate::tracking::Push;
 
-/// A standalone simulated server. It executes commands and returns the bytes that each connection would receive.
+/// A standalone simulated server. It executes commands and returns the bytes that each connection
+/// would receive.
 ///
-/// A [`World`](crate::World) uses the same server. A test can send the same commands to a real server, and compare the replies.
+/// A [`World`](crate::World) uses the same server. A test can send the same commands to a real
+/// server, and compare the replies.
 ///
 /// ```
 /// use std::time::Duration;
@@ -73,13 +75,14 @@ impl FakeServer {
         self.server.clock = MachineClock::new(self.now, unix, 0);
     }
 
-    /// Advances the time. The server sends the notification for an expired key only when a command accesses the key, or in
-    /// [`find_expired`](FakeServer::find_expired).
+    /// Advances the time. The server sends the notification for an expired key only when a command
+    /// accesses the key, or in [`find_expired`](FakeServer::find_expired).
     pub fn advance(&mut self, time: Duration) {
         self.now = self.now + time;
     }
 
-    /// Executes a command on connection 0. Returns the encoded reply, together with any pushes for this connection.
+    /// Executes a command on connection 0. Returns the encoded reply, together with any pushes for
+    /// this connection.
     pub fn execute<A: AsRef<[u8]>>(&mut self, words: &[A]) -> Vec<u8> {
         self.send(0, words);
         self.received(0)
@@ -112,7 +115,8 @@ impl FakeServer {
         self.server.keys.tracking.turn_off(connection);
     }
 
-    /// Removes expired keys and sends their notifications. Real servers do this ten times per second.
+    /// Removes expired keys and sends their notifications. Real servers do this ten times per
+    /// second.
     pub fn find_expired(&mut self) {
         let now_ms = self.server.now_ms(self.now);
         self.server.keys.sweep(now_ms);

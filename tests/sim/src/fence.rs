@@ -1,4 +1,5 @@
-//! The script `ACQUIRE_FENCED`, translated from Lua. This module shares no logic with the client, because tests compare the two.
+//! The script `ACQUIRE_FENCED`, translated from Lua. This module shares no logic with the client,
+//! because tests compare the two.
 
 use tenure_core::time::Tick;
 

@@ -1,6 +1,7 @@
 //! Random histories: clients make random calls, while other tasks inject random faults.
 //!
-//! The seed determines the server, the clients, the faults and the actions of every task. So the seed is enough to reproduce a violation.
+//! The seed determines the server, the clients, the faults and the actions of every task. So the
+//! seed is enough to reproduce a violation.
 
 mod clients;
 mod faults;
@@ -35,7 +36,8 @@ pub const MIN_EVENTS: u64 = 200;
 pub const MIN_CLIENTS: usize = 2;
 /// One in this many histories is long.
 const LONG_ONE_IN: u64 = 50;
-/// One in this many histories is of [`HistoryKind::Outages`], and one is of [`HistoryKind::Notifications`].
+/// One in this many histories is of [`HistoryKind::Outages`], and one is of
+/// [`HistoryKind::Notifications`].
 const TIMING_CHECKS_ONE_IN: u64 = 12;
 /// One in this many histories has one replica, and one has two replicas.
 const REPLICATED_ONE_IN: u64 = 6;
@@ -83,7 +85,8 @@ pub struct Report {
 }
 
 impl Report {
-    /// Returns a message if the history found no violation, but had too few clients, events or faults to be a useful test.
+    /// Returns a message if the history found no violation, but had too few clients, events or
+    /// faults to be a useful test.
     pub fn too_small(&self) -> Option<String> {
         let small = self.clients < MIN_CLIENTS || self.events < MIN_EVENTS;
         ((small || self.faults.is_empty()) && self.violations.is_empty()).then(|| {
@@ -129,7 +132,8 @@ enum HistoryKind {
     Any,
     /// Only outages, so that the checker can test which of them a lock survives.
     Outages,
-    /// Only the faults in `NOTIFICATION_FAULTS`, so that the checker can test how fast clients react.
+    /// Only the faults in `NOTIFICATION_FAULTS`, so that the checker can test how fast clients
+    /// react.
     Notifications,
 }
 
@@ -143,8 +147,8 @@ struct TimeScale {
 }
 
 impl TimeScale {
-    /// Chooses a random scale. Most histories are short, because a few leases in a row reveal most defects. The rare long histories find
-    /// defects that need more time.
+    /// Chooses a random scale. Most histories are short, because a few leases in a row reveal most
+    /// defects. The rare long histories find defects that need more time.
     fn draw(below: &mut impl FnMut(u64) -> u64) -> TimeScale {
         let long = below(LONG_ONE_IN) == 0;
         let percent = if long { 100 } else { 10 + below(31) as u32 };
@@ -351,7 +355,8 @@ fn run_history(sim: &mut Sim, seed: u64) -> Report {
         spawn_probes(&history);
         history.all_done().await;
         while history.events() < MIN_EVENTS {
-            // Too little has happened, for example because the network was silent or all clients closed early.
+            // Too little has happened, for example because the network was silent or all clients
+            // closed early.
             history.extend();
             clients::start(&history);
             history.all_done().await;
@@ -412,7 +417,8 @@ fn spawn_probes(history: &SharedHistory) {
     });
 }
 
-/// Checks that no lock stays on the server, and that a new client can use every name. Runs after all tasks and faults have ended.
+/// Checks that no lock stays on the server, and that a new client can use every name. Runs after
+/// all tasks and faults have ended.
 async fn check_recovery(history: &SharedHistory) {
     let world = &history.world;
     world.log(|| "all faults have ended".to_owned());
@@ -422,7 +428,8 @@ async fn check_recovery(history: &SharedHistory) {
     let clocks = [Assumption::A1, Assumption::A2, Assumption::A3];
     if history.checker.assumes(&clocks) && can_clean_up_everything(history) {
         for (key, token, ends) in remaining_tokens(history) {
-            // A former waiter for a shared lock may still be in the queue. The server hands the lock over to it as if it was still waiting.
+            // A former waiter for a shared lock may still be in the queue. The server hands the
+            // lock over to it as if it was still waiting.
             let was_handed_over = history.has_shared_locks && token.starts_with("tn1:w:");
             if history.checker.may_stay_taken(&token) || was_handed_over {
                 continue;
@@ -445,7 +452,8 @@ async fn check_recovery(history: &SharedHistory) {
     let lease = Duration::from_secs(1);
     let mut longest = history.scale.longest_lease() + history.scale.ms(faults::MAX_COMMAND_DELAY);
     if history.has_shared_locks {
-        // A dead waiter keeps its place for one waiter lease. If the lock is handed over to it, the key stays for another one.
+        // A dead waiter keeps its place for one waiter lease. If the lock is handed over to it, the
+        // key stays for another one.
         longest += 2 * DEFAULT_WAITER_LEASE;
     }
 
@@ -514,7 +522,8 @@ fn remaining_tokens(
     })
 }
 
-/// Returns whether clients can clean up every token: no command arrived late, no lock was abandoned, and no process was killed.
+/// Returns whether clients can clean up every token: no command arrived late, no lock was
+/// abandoned, and no process was killed.
 fn can_clean_up_everything(history: &SharedHistory) -> bool {
     history.world.counts().late_commands == 0
         && history.checker.abandoned() == 0
@@ -552,7 +561,8 @@ impl SharedHistory {
         *lock(&self.until) = self.world.now() + self.scale.until;
     }
 
-    /// Returns the number of events without those of the checker. Each probe causes two events: a wake-up and a poll.
+    /// Returns the number of events without those of the checker. Each probe causes two events: a
+    /// wake-up and a poll.
     fn events(&self) -> u64 {
         let probes = self.probes.load(Ordering::Relaxed);
         self.world.event_count().saturating_sub(2 * probes)

@@ -126,7 +126,8 @@ pub(crate) enum RemovalCause {
 }
 
 impl Keys {
-    /// Removes expired keys. Their readers are notified later: when a command accesses the key, or in [`sweep`](Keys::sweep).
+    /// Removes expired keys. Their readers are notified later: when a command accesses the key, or
+    /// in [`sweep`](Keys::sweep).
     pub(crate) fn expire(&mut self, now_ms: u64) {
         let tracking = &mut self.tracking;
         let removals = &mut self.removals;
@@ -182,7 +183,8 @@ impl Keys {
         ServerReply::Int(deleted as i64)
     }
 
-    /// Deletes all keys and notifies all tracking connections. `before_the_reply` says when the current connection gets its notification.
+    /// Deletes all keys and notifies all tracking connections. `before_the_reply` says when the
+    /// current connection gets its notification.
     pub(crate) fn flush(&mut self, before_the_reply: bool) {
         for (key, old) in std::mem::take(&mut self.entries) {
             record_removal(&mut self.removals, &key, &old.stored, RemovalCause::Deleted);
@@ -238,7 +240,8 @@ impl Keys {
         }
     }
 
-    /// `GETRANGE key start end`. Both ends are inclusive, and negative positions count from the end.
+    /// `GETRANGE key start end`. Both ends are inclusive, and negative positions count from the
+    /// end.
     pub(crate) fn get_range(&mut self, key: &[u8], start: &[u8], end: &[u8]) -> ServerReply {
         let (Some(start), Some(end)) = (number(start), number(end)) else {
             return ServerReply::Error(NOT_A_NUMBER.to_owned());
@@ -429,7 +432,8 @@ impl SetOptions {
         // Real servers check the syntax of all options before they parse the TTL.
         while let Some(word) = words.next() {
             match word.to_ascii_uppercase().as_slice() {
-                // Redis rejects `IFEQ` after `NX`, but accepts `NX` after `IFEQ`. Then both conditions must be true.
+                // Redis rejects `IFEQ` after `NX`, but accepts `NX` after `IFEQ`. Then both
+                // conditions must be true.
                 b"NX" if options.only_if_equal.is_none() || server_model == ServerModel::Redis8 => {
                     options.only_if_absent = true;
                 }

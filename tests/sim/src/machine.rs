@@ -22,7 +22,8 @@ pub struct Client {
     pub(crate) id: usize,
 }
 
-/// A handle to a simulated server. A test can freeze or restart the server, change its keys and set its clock.
+/// A handle to a simulated server. A test can freeze or restart the server, change its keys and set
+/// its clock.
 #[derive(Clone)]
 pub struct ServerHandle {
     pub(crate) world: World,
@@ -97,7 +98,8 @@ impl Client {
         self.world.client_now(self.id)
     }
 
-    /// Sets this client's wall clock to a Unix time. Leases do not use the wall clock, but the periods of `once` do.
+    /// Sets this client's wall clock to a Unix time. Leases do not use the wall clock, but the
+    /// periods of `once` do.
     pub fn set_wall_clock(&self, unix: Duration) {
         let offset_ms = unix.as_millis() as i64 - (self.now().as_micros() / 1_000) as i64;
         self.world.lock().clients[self.id].wall_clock_offset_ms = offset_ms;
@@ -138,12 +140,14 @@ impl Client {
         traffic
     }
 
-    /// Pauses the process while its clock keeps running, like a stopped process or a suspended machine.
+    /// Pauses the process while its clock keeps running, like a stopped process or a suspended
+    /// machine.
     pub fn pause(&self) {
         self.world.lock().pause(self.id, true);
     }
 
-    /// Pauses the process and its clock, like a paused virtual machine. The process cannot detect this pause.
+    /// Pauses the process and its clock, like a paused virtual machine. The process cannot detect
+    /// this pause.
     pub fn pause_machine(&self) {
         let mut inner = self.world.lock();
         let now = inner.now;
@@ -180,7 +184,8 @@ impl Client {
         self.world.lock().change_link(self.id, server.id, change);
     }
 
-    /// Cuts all connections of this client to `server`. Both ends notice this after the latency of the link.
+    /// Cuts all connections of this client to `server`. Both ends notice this after the latency of
+    /// the link.
     pub fn cut(&self, server: &ServerHandle) {
         let mut inner = self.world.lock();
         for id in 0..inner.connections.len() {
@@ -266,18 +271,20 @@ impl ServerHandle {
         self.with(|server, _| server.forget_scripts());
     }
 
-    /// Silently turns off tracking for all connections, as if a proxy had reconnected to the server. A client gets no notifications until
-    /// it enables tracking again.
+    /// Silently turns off tracking for all connections, as if a proxy had reconnected to the
+    /// server. A client gets no notifications until it enables tracking again.
     pub fn lose_tracking(&self) {
         self.with(|server, _| server.keys.tracking.lose());
     }
 
-    /// Sets whether the server refuses `CLIENT TRACKING`, as an ACL or a proxy can. Connections that already use tracking keep it.
+    /// Sets whether the server refuses `CLIENT TRACKING`, as an ACL or a proxy can. Connections
+    /// that already use tracking keep it.
     pub fn refuse_tracking(&self, refused: bool) {
         self.with(|server, _| server.keys.tracking.refused = refused);
     }
 
-    /// Sends a notification for every tracked key, although no key has changed. Real servers do this when their tracking table is full.
+    /// Sends a notification for every tracked key, although no key has changed. Real servers do
+    /// this when their tracking table is full.
     pub fn overflow_tracking(&self) {
         self.with(|server, _| server.keys.tracking.overflow());
     }
@@ -294,7 +301,9 @@ impl ServerHandle {
         self.with(|server, _| server.keys.remove(key.as_bytes()))
     }
 
-    /// Releases a lock by force, like [`Locks::force_release`](tenure_client::Locks::force_release). `by` is the label of the operator.
+    /// Releases a lock by force, like
+    /// [`Locks::force_release`](tenure_client::Locks::force_release). `by` is the label of the
+    /// operator.
     pub fn force_release(&self, key: &str, by: &str) {
         let helper = format!("lock:{{{key}}}:forced");
         let words = ["EVAL", commands::FORCE_RELEASE.text, "2", key, &helper, by];
@@ -331,17 +340,20 @@ impl ServerHandle {
         self.with(|server, _| server.script_fails = true);
     }
 
-    /// Executes the next command twice and sends only the second reply, as if a proxy had retried the command.
+    /// Executes the next command twice and sends only the second reply, as if a proxy had retried
+    /// the command.
     pub fn repeat_next_command(&self) {
         self.repeat_commands(1);
     }
 
-    /// Like [`repeat_next_command`](ServerHandle::repeat_next_command), for the next `count` commands.
+    /// Like [`repeat_next_command`](ServerHandle::repeat_next_command), for the next `count`
+    /// commands.
     pub fn repeat_commands(&self, count: u32) {
         self.with(|server, _| server.repeats = count);
     }
 
-    /// Simulates a failover. The server restarts with the keys of `snapshot`, and its clock jumps by `skew_millis`.
+    /// Simulates a failover. The server restarts with the keys of `snapshot`, and its clock jumps
+    /// by `skew_millis`.
     pub fn fail_over(&self, snapshot: Snapshot, skew_millis: i64) {
         self.stop();
         self.with(|server, now| {
@@ -354,8 +366,8 @@ impl ServerHandle {
         self.start(true);
     }
 
-    /// Cancels pending script failures and repeats, removes the password, and accepts connections and tracking again. This does not end a
-    /// freeze or reset the [`ServerMode`].
+    /// Cancels pending script failures and repeats, removes the password, and accepts connections
+    /// and tracking again. This does not end a freeze or reset the [`ServerMode`].
     pub fn heal(&self) {
         self.with(|server, _| {
             server.down = false;

@@ -1,4 +1,5 @@
-//! The script `RELEASE_WITH_MIN_HOLD`, translated from Lua. It releases a lock before its minimum hold time has ended.
+//! The script `RELEASE_WITH_MIN_HOLD`, translated from Lua. It releases a lock before its minimum
+//! hold time has ended.
 
 use tenure_core::time::Tick;
 

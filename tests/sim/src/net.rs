@@ -11,20 +11,23 @@ use crate::world::EventId;
 /// The behaviour of the network between one client and one server.
 #[derive(Clone, Debug)]
 pub struct Link {
-    /// The minimum and maximum latency in each direction. Each chunk gets a random latency. Default: 200 to 800 µs.
+    /// The minimum and maximum latency in each direction. Each chunk gets a random latency.
+    /// Default: 200 to 800 µs.
     pub latency: (Duration, Duration),
     /// The maximum number of bytes that arrive together. Default: no limit.
     pub max_chunk: usize,
-    /// The number of bytes that a client can have in flight before its socket blocks. Default: 64 KiB.
+    /// The number of bytes that a client can have in flight before its socket blocks. Default: 64
+    /// KiB.
     pub window: usize,
-    /// Hold back all bytes in both directions. They are delivered when this is `false` again. Default: `false`.
+    /// Hold back all bytes in both directions. They are delivered when this is `false` again.
+    /// Default: `false`.
     pub silent: bool,
     /// Like `silent`, but only from the server to the client. Default: `false`.
     pub holds_replies: bool,
     /// Refuse new connections. Default: `false`.
     pub refuses: bool,
-    /// If the client aborts a connection, deliver its bytes in flight after this delay, as a kernel or a proxy can. Default: `None`, which
-    /// discards these bytes.
+    /// If the client aborts a connection, deliver its bytes in flight after this delay, as a kernel
+    /// or a proxy can. Default: `None`, which discards these bytes.
     pub late_commands: Option<Duration>,
 }
 
@@ -73,7 +76,8 @@ pub(crate) struct Pipe {
 }
 
 impl Pipe {
-    /// Reads delivered bytes and returns their number, or 0 at the end of the stream. Returns `None` if the read would block.
+    /// Reads delivered bytes and returns their number, or 0 at the end of the stream. Returns
+    /// `None` if the read would block.
     pub(crate) fn read(&mut self, bytes: &mut [u8]) -> Option<usize> {
         if self.inbox.is_empty() {
             return self.closed.then_some(0);

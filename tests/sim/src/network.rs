@@ -14,8 +14,8 @@ use crate::tap::{SendTime, SentCommand, TapEvent};
 use crate::tracking::Push;
 use crate::world::{EventId, ScheduledEvent, WorldState};
 
-/// The longest time that a server needs to find an expired key. Real servers search ten times per second. On a busy server, 130 ms were
-/// measured.
+/// The longest time that a server needs to find an expired key. Real servers search ten times per
+/// second. On a busy server, 130 ms were measured.
 const MAX_SWEEP_DELAY: Duration = Duration::from_millis(130);
 
 impl WorldState {
@@ -25,7 +25,8 @@ impl WorldState {
         (at, self.sequence)
     }
 
-    /// Removes a scheduled event. Timers call this at every poll, so each timer has at most one event.
+    /// Removes a scheduled event. Timers call this at every poll, so each timer has at most one
+    /// event.
     pub(crate) fn cancel(&mut self, event_id: &mut Option<EventId>) {
         if let Some(event_id) = event_id.take() {
             self.events.remove(&event_id);
@@ -161,7 +162,8 @@ impl WorldState {
         );
     }
 
-    /// Resets a connection from the client's side. Its bytes in flight are discarded, unless [`Link::late_commands`] is set.
+    /// Resets a connection from the client's side. Its bytes in flight are discarded, unless
+    /// [`Link::late_commands`] is set.
     pub(crate) fn abort(&mut self, id: usize) {
         if std::mem::replace(&mut self.connections[id].aborted, true) {
             return;

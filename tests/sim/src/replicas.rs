@@ -19,7 +19,8 @@ pub(crate) struct Replica {
     pub(crate) frozen: bool,
     /// The number of the last change that the replica has received, and the keys after this change.
     pub(crate) received: (u64, Entries),
-    /// The changes in flight, with their arrival times. Nothing arrives while the replica is frozen.
+    /// The changes in flight, with their arrival times. Nothing arrives while the replica is
+    /// frozen.
     stream: VecDeque<(Tick, u64, Entries)>,
 }
 
@@ -27,7 +28,8 @@ pub(crate) struct Replica {
 #[derive(Debug)]
 pub(crate) struct ReplicaWait {
     pub(crate) command: Arc<SentCommand>,
-    /// The number of the last change made on this connection. If this is 0, every replica counts as up to date.
+    /// The number of the last change made on this connection. If this is 0, every replica counts as
+    /// up to date.
     last_change: u64,
     count: usize,
     on_disk: bool,
@@ -57,7 +59,8 @@ impl ReplicaWait {
 }
 
 impl Server {
-    /// Starts `WAIT n ms` or `WAITAOF 0|1 n ms`. Returns `None` for other commands, or if the server does not know `WAITAOF`.
+    /// Starts `WAIT n ms` or `WAITAOF 0|1 n ms`. Returns `None` for other commands, or if the
+    /// server does not know `WAITAOF`.
     pub(crate) fn wait(
         &self,
         now: Tick,
@@ -191,7 +194,8 @@ impl WorldState {
         }
     }
 
-    /// Applies the changes that have arrived at the replicas, and replies to each `WAIT` that has completed.
+    /// Applies the changes that have arrived at the replicas, and replies to each `WAIT` that has
+    /// completed.
     pub(crate) fn replicated(&mut self, server: usize) {
         let now = self.now;
         for replica in &mut self.servers[server].1.replicas {
@@ -207,7 +211,8 @@ impl WorldState {
 }
 
 impl ServerHandle {
-    /// Adds an up-to-date replica, which receives and confirms each write after `lag`. Returns its index, starting at 0.
+    /// Adds an up-to-date replica, which receives and confirms each write after `lag`. Returns its
+    /// index, starting at 0.
     pub fn add_replica(&self, lag: Duration) -> usize {
         self.with(|server, _| server.add_replica(lag))
     }
@@ -250,8 +255,9 @@ impl ServerHandle {
             .for_each(|replica| self.thaw_replica(replica));
     }
 
-    /// Removes a replica and returns its keys. To promote the replica, pass them to [`fail_over`](ServerHandle::fail_over) of this server
-    /// or of another one. The indexes of later replicas decrease by one.
+    /// Removes a replica and returns its keys. To promote the replica, pass them to
+    /// [`fail_over`](ServerHandle::fail_over) of this server or of another one. The indexes of
+    /// later replicas decrease by one.
     pub fn take_replica(&self, replica: usize) -> Snapshot {
         self.with(|server, _| Snapshot::of(server.replicas.remove(replica).received.1))
     }

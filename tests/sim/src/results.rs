@@ -1,4 +1,5 @@
-//! The script `CHANGE_RESULT`, translated from Lua. It writes or removes the stored result of a lock.
+//! The script `CHANGE_RESULT`, translated from Lua. It writes or removes the stored result of a
+//! lock.
 
 use crate::keys::ServerReply;
 use crate::server::Server;

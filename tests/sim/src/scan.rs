@@ -5,8 +5,9 @@ use crate::keys::{KeyValue, Keys, NOT_A_NUMBER, SYNTAX, ServerModel, ServerReply
 impl Keys {
     /// `SCAN cursor [MATCH pattern] [COUNT n] [TYPE type]`
     ///
-    /// The cursor is a position in the order of the key hashes. So a scan returns every key that exists from its start to its end. `COUNT`
-    /// applies before the filters, so a page can be empty although more pages follow.
+    /// The cursor is a position in the order of the key hashes. So a scan returns every key that
+    /// exists from its start to its end. `COUNT` applies before the filters, so a page can be empty
+    /// although more pages follow.
     pub(crate) fn scan(
         &mut self,
         server_model: ServerModel,
@@ -91,7 +92,8 @@ fn hash(key: &[u8]) -> u64 {
     u64::from(hash) + 1
 }
 
-/// Returns whether `text` matches a glob pattern. Supports `*`, `?`, `[a-c]`, `[^x]`, and `\` as the escape character.
+/// Returns whether `text` matches a glob pattern. Supports `*`, `?`, `[a-c]`, `[^x]`, and `\` as
+/// the escape character.
 pub(crate) fn matches(pattern: &[u8], text: &[u8]) -> bool {
     match (pattern, text) {
         ([], text) => text.is_empty(),
@@ -108,7 +110,8 @@ pub(crate) fn matches(pattern: &[u8], text: &[u8]) -> bool {
     }
 }
 
-/// Returns whether `byte` is in a character class, and the pattern after the class. A class without `]` extends to the end.
+/// Returns whether `byte` is in a character class, and the pattern after the class. A class without
+/// `]` extends to the end.
 fn class(pattern: &[u8], byte: u8) -> (bool, &[u8]) {
     let (is_negated, mut pattern) = match pattern {
         [b'^', rest @ ..] => (true, rest),

@@ -156,7 +156,8 @@ impl Server {
         reply
     }
 
-    /// `FORCE_RELEASE`: releases a lock by force. If the key had a token of Tenure, writes the label of the operator to the helper key.
+    /// `FORCE_RELEASE`: releases a lock by force. If the key had a token of Tenure, writes the
+    /// label of the operator to the helper key.
     fn force_release(
         &mut self,
         key: &[u8],

@@ -23,8 +23,9 @@ pub(crate) struct SentinelState {
 
 /// A handle to a simulated sentinel.
 ///
-/// For a failover, pass a [`snapshot`](ServerHandle::snapshot) of the old primary to [`fail_over`](ServerHandle::fail_over) of another
-/// server, and tell the sentinels. The old primary accepts writes until you [`demote`](ServerHandle::demote) it.
+/// For a failover, pass a [`snapshot`](ServerHandle::snapshot) of the old primary to
+/// [`fail_over`](ServerHandle::fail_over) of another server, and tell the sentinels. The old
+/// primary accepts writes until you [`demote`](ServerHandle::demote) it.
 #[derive(Clone)]
 pub struct Sentinel(ServerHandle);
 
@@ -104,7 +105,8 @@ impl Sentinel {
 }
 
 impl ServerHandle {
-    /// Makes the server a replica until its next [`fail_over`](ServerHandle::fail_over). It closes its connections and forgets its keys.
+    /// Makes the server a replica until its next [`fail_over`](ServerHandle::fail_over). It closes
+    /// its connections and forgets its keys.
     pub fn demote(&self) {
         self.stop();
         self.with(|server, _| server.role = Role::Replica);
@@ -113,7 +115,8 @@ impl ServerHandle {
 }
 
 impl Server {
-    /// Answers a command as a sentinel. Returns `None` for the handshake, and if the server is no sentinel.
+    /// Answers a command as a sentinel. Returns `None` for the handshake, and if the server is no
+    /// sentinel.
     pub(crate) fn answer_as_sentinel(
         &mut self,
         connection: usize,

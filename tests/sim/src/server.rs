@@ -1,4 +1,5 @@
-//! A simulated server, which parses and executes commands. Its parsers share no code with the client.
+//! A simulated server, which parses and executes commands. Its parsers share no code with the
+//! client.
 
 use std::sync::Arc;
 
@@ -36,7 +37,8 @@ pub(crate) struct Server {
     /// The commands that were executed or refused, with their true times and replies.
     pub(crate) executed: Vec<(Tick, Arc<SentCommand>, ServerReply)>,
     pub(crate) settings: ServerSettings,
-    /// The expiry time for which a sweep is scheduled, and the event of this sweep. Sweeps are scheduled only for tracked keys.
+    /// The expiry time for which a sweep is scheduled, and the event of this sweep. Sweeps are
+    /// scheduled only for tracked keys.
     pub(crate) next_sweep: Option<(u64, EventId)>,
     /// The index of the server in its world.
     pub(crate) number: u64,
@@ -138,7 +140,8 @@ impl Server {
         self.scripts.clear();
     }
 
-    /// Parses the first command in `bytes`, if it is complete. Returns its words and its length in bytes.
+    /// Parses the first command in `bytes`, if it is complete. Returns its words and its length in
+    /// bytes.
     pub(crate) fn parse(bytes: &[u8]) -> Option<(Vec<Vec<u8>>, usize)> {
         // Without this fast path, parsing takes most of the time of a history.
         parse_fast(bytes).or_else(|| Server::parse_any(bytes))
@@ -305,7 +308,8 @@ impl Server {
 
     fn refusal(&self, name: &[u8]) -> Option<&'static str> {
         let is_handshake = matches!(name, b"HELLO" | b"AUTH" | b"SELECT" | b"CLIENT" | b"RESET");
-        // These commands work while the data is unavailable, but not while a script blocks the server.
+        // These commands work while the data is unavailable, but not while a script blocks the
+        // server.
         let is_info = matches!(name, b"INFO" | b"CONFIG" | b"TIME");
         let is_read = matches!(
             name,

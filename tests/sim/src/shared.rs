@@ -1,4 +1,5 @@
-//! The scripts for shared locks, translated from Lua. A shared lock is a sorted set of tokens, with markers for its limits and its fence.
+//! The scripts for shared locks, translated from Lua. A shared lock is a sorted set of tokens, with
+//! markers for its limits and its fence.
 
 use tenure_core::time::Tick;
 
@@ -6,7 +7,8 @@ use crate::fair::{ScriptResult, ScriptRun};
 use crate::keys::{KeyValue, Keys, Scores, ServerReply, number};
 use crate::server::Server;
 
-/// The score of the fence marker. With this score, the marker stays as long as the lock has holders.
+/// The score of the fence marker. With this score, the marker stays as long as the lock has
+/// holders.
 const FENCE_SCORE: i64 = -(1 << 53);
 /// The maximum number of waiters that one command admits.
 const MAX_ADMITTED: usize = 100;
@@ -45,7 +47,8 @@ fn parse_unsigned(limit: &[u8]) -> Option<u64> {
 }
 
 impl ScriptRun<'_> {
-    /// Removes expired holders and markers, and returns the remaining holders. Deletes the key if no holder is left.
+    /// Removes expired holders and markers, and returns the remaining holders. Deletes the key if
+    /// no holder is left.
     pub(crate) fn holders(&mut self) -> ScriptResult<Option<Holders>> {
         let key = &self.keys[0];
         match self.server.keys.stored(key) {
@@ -192,7 +195,8 @@ impl Server {
             Some(KeyValue::Sorted(_)) => {}
         }
         let mut run = ScriptRun::begin(self, now, keys);
-        // The first write of the script is a removal, so the script also works if the server is out of memory.
+        // The first write of the script is a removal, so the script also works if the server is out
+        // of memory.
         run.wrote = true;
         let ms = parse_unsigned(ms).unwrap_or_default();
         let renewed = (|| {
@@ -220,7 +224,8 @@ impl Keys {
         }
     }
 
-    /// `ZRANGEBYSCORE key (0 +inf LIMIT 0 count WITHSCORES`, or with `-inf (0` if `sign` is -1. The reply always has the flat form of RESP2.
+    /// `ZRANGEBYSCORE key (0 +inf LIMIT 0 count WITHSCORES`, or with `-inf (0` if `sign` is -1. The
+    /// reply always has the flat form of RESP2.
     pub(crate) fn members_with_sign(&mut self, key: &[u8], sign: i64, count: &[u8]) -> ServerReply {
         self.track_read(key);
         let count = parse_unsigned(count).and_then(|count| usize::try_from(count).ok());

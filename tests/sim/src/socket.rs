@@ -27,8 +27,9 @@ impl World {
             return if link.refuses || server.down || inner.connections[id].dropped {
                 Poll::Ready(Err(io::ErrorKind::ConnectionRefused.into()))
             } else if link.silent {
-                // Try again later, like a retransmitted SYN. Keep only one such event: if a task dials two connections and every poll
-                // added an event, their number would double with each retry.
+                // Try again later, like a retransmitted SYN. Keep only one such event: if a task
+                // dials two connections and every poll added an event, their number would double
+                // with each retry.
                 let mut retry = inner.connections[id].dial_retry.take();
                 inner.cancel(&mut retry);
                 let wake = ScheduledEvent::Wake(cx.waker().clone());

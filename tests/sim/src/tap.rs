@@ -56,7 +56,8 @@ pub(crate) struct SendTime {
     pub(crate) client_time: Tick,
 }
 
-/// The commands that a client has written to one connection, and the number of bytes that have arrived.
+/// The commands that a client has written to one connection, and the number of bytes that have
+/// arrived.
 #[derive(Debug, Default)]
 pub(crate) struct CommandStream {
     /// The bytes of an incomplete command.
@@ -70,7 +71,8 @@ pub(crate) struct CommandStream {
 }
 
 impl CommandStream {
-    /// Appends bytes that a client has written, and calls `on_command` for each command that they complete.
+    /// Appends bytes that a client has written, and calls `on_command` for each command that they
+    /// complete.
     pub(crate) fn write(
         &mut self,
         (client, connection): (usize, usize),

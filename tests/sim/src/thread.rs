@@ -1,7 +1,7 @@
 //! Simulates the threads of `tenure-blocking` with tasks.
 //!
-//! If a caller has the only command in flight, it reads the reply from the connection itself. In this time, the driver does not watch the
-//! connection.
+//! If a caller has the only command in flight, it reads the reply from the connection itself. In
+//! this time, the driver does not watch the connection.
 
 use std::future::Future;
 use std::pin::{Pin, pin};
@@ -23,12 +23,14 @@ const MAX_READ_PAUSE: Duration = Duration::from_millis(50);
 pub struct Threads {
     runtime: SimRuntime,
     blocking_reader: BlockingReader,
-    /// The chance per mille that a thread is scheduled late after its reply has arrived, and the maximum delay.
+    /// The chance per mille that a thread is scheduled late after its reply has arrived, and the
+    /// maximum delay.
     delay: (u64, Duration),
 }
 
 impl Threads {
-    /// Creates a client whose callers are threads. Its driver runs as a task of `client`, and connects in the background.
+    /// Creates a client whose callers are threads. Its driver runs as a task of `client`, and
+    /// connects in the background.
     ///
     /// # Errors
     /// Fails if `config` is invalid.
@@ -65,8 +67,9 @@ impl Threads {
         }
     }
 
-    /// Runs `future` as a blocking call would. If this is the only caller, it reads from the connection itself. Otherwise it waits for the
-    /// driver. The thread is sometimes scheduled late: see [`without_delays`](Threads::without_delays).
+    /// Runs `future` as a blocking call would. If this is the only caller, it reads from the
+    /// connection itself. Otherwise it waits for the driver. The thread is sometimes scheduled
+    /// late: see [`without_delays`](Threads::without_delays).
     pub async fn call<F: Future>(&self, future: F) -> F::Output {
         let mut future = pin!(future);
         let mut reader = CallerReader {

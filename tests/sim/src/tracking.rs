@@ -1,6 +1,8 @@
-//! `CLIENT TRACKING`: records which connections have read a key, and notifies them when the key changes.
+//! `CLIENT TRACKING`: records which connections have read a key, and notifies them when the key
+//! changes.
 //!
-//! As in real servers, the table is indexed by key. If a connection closes or turns tracking off, its entries stay until their keys change.
+//! As in real servers, the table is indexed by key. If a connection closes or turns tracking off,
+//! its entries stay until their keys change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
@@ -59,7 +61,8 @@ impl TrackingTable {
         self.sessions.is_empty() && self.before_reply.is_empty() && self.after_reply.is_empty()
     }
 
-    /// `CLIENT TRACKING ON`. A second call changes the options. Keys that were read before an `OFF` are tracked again.
+    /// `CLIENT TRACKING ON`. A second call changes the options. Keys that were read before an `OFF`
+    /// are tracked again.
     pub(crate) fn turn_on(&mut self, connection: usize, no_loop: bool, opt_in: bool) {
         let before = self.sessions.get(&connection);
         let session = TrackingSession {
@@ -85,7 +88,8 @@ impl TrackingTable {
         self.sessions.remove(&connection);
     }
 
-    /// Starts a command. Notifications that are left from the previous command now come before the reply.
+    /// Starts a command. Notifications that are left from the previous command now come before the
+    /// reply.
     pub(crate) fn begin(&mut self, connection: usize, command: &[u8]) {
         self.current = Some(connection);
         // Other `CLIENT` commands do not use up `CLIENT CACHING YES`.
@@ -119,7 +123,8 @@ impl TrackingTable {
         }
     }
 
-    /// Notifies the readers of a key that was written or deleted. They must read the key again to get another notification.
+    /// Notifies the readers of a key that was written or deleted. They must read the key again to
+    /// get another notification.
     pub(crate) fn changed(&mut self, key: &[u8]) {
         if self.readers.is_empty() {
             return;
@@ -141,7 +146,8 @@ impl TrackingTable {
         }
     }
 
-    /// Records that a key has expired. Its readers are not notified until the server accesses the key.
+    /// Records that a key has expired. Its readers are not notified until the server accesses the
+    /// key.
     pub(crate) fn mark_expired(&mut self, key: &[u8], at: u64) {
         if self.readers.contains_key(key) {
             self.expired.insert(key.to_vec(), at);
@@ -162,8 +168,8 @@ impl TrackingTable {
         keys.iter().for_each(|key| self.changed(key));
     }
 
-    /// Notifies all tracking connections of a flush, even those that have read no key or use `NOLOOP`. `before_the_reply` says when the
-    /// current connection gets its notification.
+    /// Notifies all tracking connections of a flush, even those that have read no key or use
+    /// `NOLOOP`. `before_the_reply` says when the current connection gets its notification.
     pub(crate) fn flushed(&mut self, before_the_reply: bool) {
         self.readers.clear();
         self.expired.clear();
@@ -177,7 +183,8 @@ impl TrackingTable {
         }
     }
 
-    /// Notifies all readers as if their keys had changed. Real servers do this when their table is full.
+    /// Notifies all readers as if their keys had changed. Real servers do this when their table is
+    /// full.
     pub(crate) fn overflow(&mut self) {
         let keys: Vec<_> = self.readers.keys().cloned().collect();
         keys.iter().for_each(|key| self.changed(key));

@@ -198,7 +198,8 @@ impl Sim {
     /// Runs the world until `future` completes, without waiting in real time.
     ///
     /// # Panics
-    /// Panics if the future is pending although no task can run and no event is scheduled. This indicates a missed wake-up.
+    /// Panics if the future is pending although no task can run and no event is scheduled. This
+    /// indicates a missed wake-up.
     ///
     /// Panics with a [report](Sim::report) at the [time limit](Sim::time_limit), or in a deadlock.
     /// In a deadlock, a request waits for a lock that is being renewed, and no wait or hold has a
@@ -247,7 +248,8 @@ impl Sim {
         self.block_on(async move { world.sleep(duration).await });
     }
 
-    /// Polls one ready task, or handles the next event if no task is ready. Returns `false` if there is nothing left to do.
+    /// Polls one ready task, or handles the next event if no task is ready. Returns `false` if
+    /// there is nothing left to do.
     fn step(&mut self) -> bool {
         let mut inner = self.world.lock();
         for (owner, task) in inner.spawned.drain(..) {

@@ -47,8 +47,8 @@ impl FrameCounter {
                 None => self.open.push(2 * count + 1),
             },
             b'$' | b'=' | b'!' if !text.starts_with('-') => self.body = count + 2,
-            // The rest of an HTTP connection is skipped. Reading every byte makes a relay too slow for etcd, whose leader
-            // repeats large messages to a member that rejoins.
+            // The rest of an HTTP connection is skipped. Reading every byte makes a relay too slow
+            // for etcd, whose leader repeats large messages to a member that rejoins.
             b'A'..=b'Z' if text.contains("TTP/1.") => self.body = u64::MAX,
             _ => self.end_element(),
         }

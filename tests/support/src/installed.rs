@@ -11,14 +11,16 @@ use std::process::{Command, Stdio};
 
 use serde::{Deserialize, Serialize};
 
-/// The environment variable with the folder of the servers and their manifest. Default: a folder in the user's cache.
+/// The environment variable with the folder of the servers and their manifest. Default: a folder in
+/// the user's cache.
 pub const FOLDER_VARIABLE: &str = "TENURE_SERVERS";
 
-/// The environment variable with the kinds of servers on which tests run, separated by commas. Default: all. `cargo xtask test` and
-/// `verify` set it.
+/// The environment variable with the kinds of servers on which tests run, separated by commas.
+/// Default: all. `cargo xtask test` and `verify` set it.
 pub const KINDS_VARIABLE: &str = "TENURE_TEST_ON";
 
-/// A range of server versions that support the same commands for locks. Most tests run on every kind of Redis and Valkey.
+/// A range of server versions that support the same commands for locks. Most tests run on every
+/// kind of Redis and Valkey.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ServerVersion {
     /// Redis 7.0: scripts only, no compare commands.
@@ -137,7 +139,8 @@ impl fmt::Display for ServerVersion {
     }
 }
 
-/// The list of servers that were found, with the commands that start them. The file can also be written by hand.
+/// The list of servers that were found, with the commands that start them. The file can also be
+/// written by hand.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
     /// One entry per kind.
@@ -213,7 +216,8 @@ impl Manifest {
 }
 
 impl InstalledServer {
-    /// Runs a program with `--version`, and returns an entry for it if its version belongs to this kind.
+    /// Runs a program with `--version`, and returns an entry for it if its version belongs to this
+    /// kind.
     #[must_use]
     pub fn probe(kind: ServerVersion, argv: &[String]) -> Option<Self> {
         let (program, arguments) = argv.split_first()?;
@@ -233,7 +237,8 @@ impl InstalledServer {
     }
 }
 
-/// Returns the folder of the servers: `TENURE_SERVERS`, or `tenure-servers` in the user's cache folder.
+/// Returns the folder of the servers: `TENURE_SERVERS`, or `tenure-servers` in the user's cache
+/// folder.
 ///
 /// # Errors
 /// If the environment has neither `TENURE_SERVERS` nor a home or cache folder.
@@ -249,7 +254,8 @@ pub fn folder() -> io::Result<PathBuf> {
         .ok_or_else(|| io::Error::other(format!("neither {FOLDER_VARIABLE} nor HOME is set")))
 }
 
-/// Returns the programs with this name on the PATH, and in `/usr/sbin`, where distributions put servers.
+/// Returns the programs with this name on the PATH, and in `/usr/sbin`, where distributions put
+/// servers.
 pub fn programs(name: &str) -> impl Iterator<Item = PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
     let folders: Vec<PathBuf> = env::split_paths(&path).collect();
@@ -258,7 +264,8 @@ pub fn programs(name: &str) -> impl Iterator<Item = PathBuf> {
     programs.filter(|program| program.is_file())
 }
 
-/// Returns the folder with the programs of PostgreSQL: that of `initdb` on the PATH, or that of the newest Debian package.
+/// Returns the folder with the programs of PostgreSQL: that of `initdb` on the PATH, or that of the
+/// newest Debian package.
 #[must_use]
 pub fn postgres_folder() -> Option<PathBuf> {
     let packaged = || {
@@ -270,7 +277,8 @@ pub fn postgres_folder() -> Option<PathBuf> {
     Some(fs::canonicalize(initdb).ok()?.parent()?.to_owned())
 }
 
-/// Returns the program `etcd` or `etcdctl`: the one on the PATH, or the one that `cargo xtask servers sql` has unpacked.
+/// Returns the program `etcd` or `etcdctl`: the one on the PATH, or the one that
+/// `cargo xtask servers sql` has unpacked.
 #[must_use]
 pub fn etcd_program(name: &str) -> Option<PathBuf> {
     let unpacked = || Some(folder().ok()?.join("etcd").join(name)).filter(|path| path.is_file());
@@ -297,16 +305,19 @@ pub fn galera_library() -> Option<PathBuf> {
         .find(|path| path.is_file())
 }
 
-/// Returns `kube-apiserver`, `kube-scheduler` or `kubectl`: the one that `cargo xtask servers sql` has fetched, or the one on the PATH.
+/// Returns `kube-apiserver`, `kube-scheduler` or `kubectl`: the one that `cargo xtask servers sql`
+/// has fetched, or the one on the PATH.
 #[must_use]
 pub fn kubernetes_program(name: &str) -> Option<PathBuf> {
     let fetched = folder().ok().map(|it| it.join("kubernetes").join(name));
     (fetched.filter(|path| path.is_file())).or_else(|| programs(name).next())
 }
 
-/// Parses the output of `--version`, such as `Redis server v=7.0.15 sha=..` or `mysqld  Ver 9.7.4 for Linux ..`.
+/// Parses the output of `--version`, such as `Redis server v=7.0.15 sha=..` or
+/// `mysqld  Ver 9.7.4 for Linux ..`.
 ///
-/// Returns `None` if it is from another product. For example, a program with the name `mysqld` can be a link to MariaDB.
+/// Returns `None` if it is from another product. For example, a program with the name `mysqld` can
+/// be a link to MariaDB.
 fn parse_version(kind: ServerVersion, text: &str) -> Option<String> {
     if ServerVersion::SQL.contains(&kind) {
         let (_, version) = text.split_once("Ver ")?;

@@ -2,7 +2,8 @@
 //!
 //! The checks share no code with the library, which is used only through its public API.
 //!
-//! Tests can run in parallel: there are no fixed ports and no shared folders. Everything that a test starts ends with the test.
+//! Tests can run in parallel: there are no fixed ports and no shared folders. Everything that a
+//! test starts ends with the test.
 
 #![forbid(unsafe_code)]
 

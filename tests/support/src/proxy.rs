@@ -15,7 +15,8 @@ use crate::locked;
 
 /// Forwards every connection to one address.
 ///
-/// Faults can be changed at any time, and apply to existing and new connections. Dropping the proxy joins all of its threads.
+/// Faults can be changed at any time, and apply to existing and new connections. Dropping the proxy
+/// joins all of its threads.
 pub struct Proxy {
     shared: Arc<Shared>,
     address: SocketAddr,
@@ -145,7 +146,8 @@ impl Proxy {
 
     /// Sets whether the bytes in one direction are forwarded one at a time.
     ///
-    /// This applies only to the last 32 bytes of each chunk. Otherwise a long reply would take seconds on a busy machine.
+    /// This applies only to the last 32 bytes of each chunk. Otherwise a long reply would take
+    /// seconds on a busy machine.
     pub fn trickle(&self, side: Side, on: bool) {
         self.control(side, |control| control.trickle = on);
     }
@@ -193,7 +195,8 @@ impl Proxy {
         self.shared.lock().refuse = on;
     }
 
-    /// Resets the existing and the new connections that come from these addresses. Each call replaces the addresses.
+    /// Resets the existing and the new connections that come from these addresses. Each call
+    /// replaces the addresses.
     pub fn shut_out(&self, sources: &[IpAddr]) {
         let mut state = self.shared.lock();
         state.shut_out = sources.to_vec();
@@ -208,7 +211,8 @@ impl Proxy {
         self.shared.changed.notify_all();
     }
 
-    /// Ends every connection on both sides, and waits until they are closed. Bytes in flight are lost.
+    /// Ends every connection on both sides, and waits until they are closed. Bytes in flight are
+    /// lost.
     pub fn cut(&self, how: Cut) {
         let mut state = self.shared.lock();
         let links = std::mem::take(&mut state.links);
@@ -217,7 +221,8 @@ impl Proxy {
             kill(&link.server, how);
         }
         self.shared.changed.notify_all();
-        // Wait until the threads of these connections have ended. Connections made in the meantime are not affected.
+        // Wait until the threads of these connections have ended. Connections made in the meantime
+        // are not affected.
         let until = Instant::now() + Duration::from_secs(2);
         while links.iter().any(Link::is_open) && Instant::now() < until {
             state = self.shared.wait(state, Some(Duration::from_millis(50)));
@@ -319,7 +324,8 @@ struct Link {
     server: Weak<End>,
 }
 
-/// One socket. A reset is sent only when the socket is closed. So it is never duplicated, and only its reader and writer threads own it.
+/// One socket. A reset is sent only when the socket is closed. So it is never duplicated, and only
+/// its reader and writer threads own it.
 #[derive(Debug)]
 struct End {
     stream: TcpStream,
@@ -554,7 +560,8 @@ impl End {
             Cut::Fin => self.stream.shutdown(Shutdown::Both).ok(),
             Cut::Reset => {
                 set_socket_linger(&self.stream, Some(Duration::ZERO)).ok();
-                // This sends nothing to the peer, but wakes the reader thread. Closing the socket then sends the reset.
+                // This sends nothing to the peer, but wakes the reader thread. Closing the socket
+                // then sends the reset.
                 self.stream.shutdown(Shutdown::Read).ok()
             }
         };

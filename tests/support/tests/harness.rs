@@ -1,4 +1,5 @@
-//! Tests of the harness itself. If its tools did nothing, other tests could pass for the wrong reason.
+//! Tests of the harness itself. If its tools did nothing, other tests could pass for the wrong
+//! reason.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -148,7 +149,8 @@ fn dropped_server_leaves_no_process_and_no_files() -> Outcome {
     Ok(())
 }
 
-/// The next test runs this one in a child process, and kills it. In a normal test run, it does nothing.
+/// The next test runs this one in a child process, and kills it. In a normal test run, it does
+/// nothing.
 #[test]
 fn sacrifice() -> Outcome {
     if std::env::var_os("TENURE_SACRIFICE").is_some() {

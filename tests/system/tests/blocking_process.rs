@@ -1,6 +1,7 @@
 //! Tests that need the whole process, because they count its threads and files, or fork it.
 //!
-//! They run one at a time on the main thread, because a forked process has only the thread that called `fork`.
+//! They run one at a time on the main thread, because a forked process has only the thread that
+//! called `fork`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -145,8 +146,8 @@ fn callers_read_their_own_replies() -> Outcome {
         let before = driver_switches()?;
         acquire_and_release(&locks, 3_000)?;
         let woken = driver_switches()? - before;
-        // The driver wakes up periodically, so the count is higher on a busy machine. If it read every reply, it would wake about 6,000
-        // times.
+        // The driver wakes up periodically, so the count is higher on a busy machine. If it read
+        // every reply, it would wake about 6,000 times.
         assert_in_time!(woken <= 4_000, "{woken} times");
         locks.close();
         drop(locks);

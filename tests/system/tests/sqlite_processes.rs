@@ -79,7 +79,8 @@ fn connect(dir: &Path) -> Result<BlockingLocks, Error> {
     Ok(locks)
 }
 
-/// Starts this program as a child. Its input is a pipe, so a child that waits for input ends with this process.
+/// Starts this program as a child. Its input is a pipe, so a child that waits for input ends with
+/// this process.
 fn start(mode: &str, dir: &Path, argument: &str) -> io::Result<Child> {
     Command::new(std::env::current_exe()?)
         .args([mode.as_ref(), dir.as_os_str(), argument.as_ref()])
@@ -195,7 +196,8 @@ fn end(dir: &Path, name: &str) -> Outcome {
     Ok(())
 }
 
-/// Drops the guard at the end of the main future, as with `#[tokio::main]`, or `after` the runtime has ended.
+/// Drops the guard at the end of the main future, as with `#[tokio::main]`, or `after` the runtime
+/// has ended.
 fn end_of_tasks(dir: &Path, name: &str, after: bool) -> Outcome {
     let runtime = Builder::new_multi_thread()
         .worker_threads(2)

@@ -19,7 +19,8 @@ pub(super) struct Edit {
 pub(super) type Changes = BTreeMap<String, String>;
 
 impl Edit {
-    /// Adds this edit to `changes`. `sources` has the path and the original text of each file of the crate.
+    /// Adds this edit to `changes`. `sources` has the path and the original text of each file of
+    /// the crate.
     ///
     /// # Errors
     /// Unless the old text occurs exactly once.
@@ -48,7 +49,8 @@ impl Edit {
 
 /// Returns each place where `wanted` occurs in `text`. White space is ignored in both.
 fn find(text: &str, wanted: &str) -> Vec<Range<usize>> {
-    // Looking for the longest word first rules out nearly all files quickly. Formatting never breaks a word.
+    // Looking for the longest word first rules out nearly all files quickly. Formatting never
+    // breaks a word.
     let words = wanted.split(|c: char| !c.is_alphanumeric() && c != '_');
     let longest = words.max_by_key(|word| word.len()).unwrap_or_default();
     if wanted.trim().is_empty() || !text.contains(longest) {

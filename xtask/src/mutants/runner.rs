@@ -15,7 +15,8 @@ use super::{Mutant, Test};
 use crate::builds;
 use crate::workspace::Workspace;
 
-/// A test that takes longer than this is stuck. Without a mutant, the slowest takes about two minutes.
+/// A test that takes longer than this is stuck. Without a mutant, the slowest takes about two
+/// minutes.
 const TEST_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// How a test ended.
@@ -106,19 +107,21 @@ pub(super) fn run(workspace: &Workspace, mutants: &[&Mutant]) -> Result<(), Stri
     }
 }
 
-/// The folders in which mutants are built: a copy of the sources, and a separate target folder. So a mutated program never replaces a good
-/// one.
+/// The folders in which mutants are built: a copy of the sources, and a separate target folder. So
+/// a mutated program never replaces a good one.
 struct BuildFolders<'a> {
     workspace: &'a Workspace,
     tree: PathBuf,
     build: PathBuf,
 }
 
-/// Creates hard links to the files of a folder in another one. Cargo rebuilds what cannot be linked.
+/// Creates hard links to the files of a folder in another one. Cargo rebuilds what cannot be
+/// linked.
 fn link_files(from: &Path, to: &Path) {
     let _ = fs::create_dir_all(to);
     for entry in fs::read_dir(from).into_iter().flatten().flatten() {
-        // Cargo rewrites the fingerprints of our own packages in place, which would outdate the original build.
+        // Cargo rewrites the fingerprints of our own packages in place, which would outdate the
+        // original build.
         if entry.file_name().to_string_lossy().starts_with("tenure") {
             continue;
         }
@@ -131,7 +134,8 @@ fn link_files(from: &Path, to: &Path) {
 }
 
 impl BuildFolders<'_> {
-    /// Makes the copy equal to the sources with these changes. Unchanged files keep their modification time, so that cargo rebuilds little.
+    /// Makes the copy equal to the sources with these changes. Unchanged files keep their
+    /// modification time, so that cargo rebuilds little.
     fn refresh(&self, changes: &Changes) -> Result<(), String> {
         let say = |error: std::io::Error| format!("copying the sources: {error}");
         let Workspace {
@@ -163,7 +167,8 @@ impl BuildFolders<'_> {
         let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
         cargo.args(["test", "--no-run", "--locked"]);
         cargo.arg("--message-format=json-render-diagnostics");
-        // With the same packages, dependencies have the same features as in the other commands, so that their builds can be reused.
+        // With the same packages, dependencies have the same features as in the other commands, so
+        // that their builds can be reused.
         match test.target.as_str() {
             "lib" => cargo.args(["-p", &test.package, "--all-features", "--lib"]),
             target => cargo.args(builds::FULL.split(' ')).args(["--test", target]),

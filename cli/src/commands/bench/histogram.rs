@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use super::format_ms;
 
-/// Counts durations in buckets. Each range from 2^n to 2^(n+1) nanoseconds is split into eight buckets. So a reported percentile is at most
-/// 12.5 % above the exact value.
+/// Counts durations in buckets. Each range from 2^n to 2^(n+1) nanoseconds is split into eight
+/// buckets. So a reported percentile is at most 12.5 % above the exact value.
 #[derive(Clone, Debug)]
 pub(super) struct Histogram {
     buckets: Vec<u64>,
@@ -49,7 +49,8 @@ impl Histogram {
         self.count
     }
 
-    /// Returns a percentile. For example, a `share` of 0.9 gives the 90th percentile. Returns zero if nothing was recorded.
+    /// Returns a percentile. For example, a `share` of 0.9 gives the 90th percentile. Returns zero
+    /// if nothing was recorded.
     pub(super) fn percentile(&self, share: f64) -> Duration {
         let wanted_count = (self.count as f64 * share).ceil() as u64;
         let mut seen_count = 0;
@@ -62,8 +63,8 @@ impl Histogram {
         Duration::ZERO
     }
 
-    /// Formats the histogram with one row for each power of two. Each row shows the upper bound of its range, the percentage of durations
-    /// in that range, and optionally a bar.
+    /// Formats the histogram with one row for each power of two. Each row shows the upper bound of
+    /// its range, the percentage of durations in that range, and optionally a bar.
     pub(super) fn rows(&self, with_bars: bool) -> String {
         let powers_of_two = self.buckets.chunks(8);
         let mut row_counts: Vec<u64> = powers_of_two.map(|buckets| buckets.iter().sum()).collect();

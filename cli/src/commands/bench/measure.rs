@@ -1,4 +1,5 @@
-//! Measures how long lock operations take. The measured locks have names that no other program uses.
+//! Measures how long lock operations take. The measured locks have names that no other program
+//! uses.
 
 use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -13,7 +14,8 @@ use super::histogram::Histogram;
 use crate::exit::ExitError;
 use crate::store::SelectedStore;
 
-/// How long the first client in [`hand_over`] keeps the lock. The second client needs this time to start waiting for the lock.
+/// How long the first client in [`hand_over`] keeps the lock. The second client needs this time to
+/// start waiting for the lock.
 const HOLD_TIME: Duration = Duration::from_millis(5);
 /// The maximum time to wait for a lock. This limit is reached only if something is wrong.
 const MAX_WAIT: Duration = Duration::from_secs(10);
@@ -124,8 +126,9 @@ pub(super) fn hand_over(
     })
 }
 
-/// Measures scheduling delays by reading the clock in a busy loop. A long gap between two readings means that the operating system has
-/// paused this process. Such pauses also slow down lock operations.
+/// Measures scheduling delays by reading the clock in a busy loop. A long gap between two readings
+/// means that the operating system has paused this process. Such pauses also slow down lock
+/// operations.
 pub(super) fn scheduling_delays(max_duration: Duration, stop: &AtomicBool) -> Measurement {
     let bench_start = Instant::now();
     let mut durations = Histogram::default();

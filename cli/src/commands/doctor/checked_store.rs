@@ -22,7 +22,8 @@ pub(super) struct Examination {
     pub(super) times: (SystemTime, SystemTime),
 }
 
-/// Collects the client's connection events. They are delivered asynchronously, so an event can arrive shortly after `connect` has returned.
+/// Collects the client's connection events. They are delivered asynchronously, so an event can
+/// arrive shortly after `connect` has returned.
 #[derive(Default)]
 pub(super) struct ConnectionObserver {
     reported: Mutex<ConnectionDetails>,
@@ -53,7 +54,8 @@ impl CheckedStore {
     }
 
     pub(super) fn server(&self) -> ServerInfo {
-        // Only a connection to Redis or Valkey reports a server version, so do not wait for the version of other stores.
+        // Only a connection to Redis or Valkey reports a server version, so do not wait for the
+        // version of other stores.
         match self.config.endpoint() {
             Some(_) => self.reports.server(),
             None => ServerInfo::default(),
@@ -77,13 +79,15 @@ impl ConnectionObserver {
         self.wait(|reported| reported.server).unwrap_or_default()
     }
 
-    /// Returns why notifications do not work, or `None` if the client has reported no problem so far.
+    /// Returns why notifications do not work, or `None` if the client has reported no problem so
+    /// far.
     pub(super) fn notification_problem(&self) -> Option<String> {
         let reported = self.reported.lock().unwrap_or_else(PoisonError::into_inner);
         reported.notification_problem.clone()
     }
 
-    /// Waits until the client reports why notifications do not work. Returns `None` if no report arrives in time.
+    /// Waits until the client reports why notifications do not work. Returns `None` if no report
+    /// arrives in time.
     pub(super) fn wait_for_notification_problem(&self) -> Option<String> {
         self.wait(|reported| reported.notification_problem.clone())
     }

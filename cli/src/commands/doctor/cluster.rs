@@ -174,7 +174,8 @@ fn check_slots(covered: u64, open_lists: &[&str]) -> Check {
     }
 }
 
-/// Joins the checks that have the same result. A problem names its nodes, unless all `node_count` nodes have it.
+/// Joins the checks that have the same result. A problem names its nodes, unless all `node_count`
+/// nodes have it.
 fn sum_up(checks: Vec<(&str, Check)>, node_count: usize, noun: &str) -> Vec<Check> {
     let mut groups: Vec<Group<'_>> = Vec::new();
     for (address, check) in checks {

@@ -10,8 +10,8 @@ use tenure_client::internal::{HOST_IS_SECOND_PRIMARY, HOST_IS_UNREACHABLE, TlsMo
 use super::Check;
 use super::facts::{split_address, with_prefix};
 
-/// Checks that the connection is encrypted, and the server's certificate checked, if the server is on another machine. Returns `None` for
-/// a file, and for a database that has not answered.
+/// Checks that the connection is encrypted, and the server's certificate checked, if the server is
+/// on another machine. Returns `None` for a file, and for a database that has not answered.
 pub(super) fn check_encryption(config: &Config, info: Option<&StoreInfo>) -> Option<Check> {
     let mode = TlsMode::named(config.tls_mode())?;
     let Transport {

@@ -5,7 +5,8 @@ use tenure::StoreInfo;
 use super::Check;
 use super::facts::number;
 
-/// `tenure doctor` warns if a database accepts fewer new connections than this, or less than a tenth of its limit.
+/// `tenure doctor` warns if a database accepts fewer new connections than this, or less than a
+/// tenth of its limit.
 const MIN_FREE_CONNECTIONS: u64 = 10;
 
 /// Checks what a database reports about itself.
@@ -130,7 +131,8 @@ fn check_connections(info: &StoreInfo) -> Option<Check> {
     Some(Check::ok("connections", text))
 }
 
-/// Checks whether PostgreSQL publishes the tables for logical replication. Fails if it would publish tables that do not exist yet.
+/// Checks whether PostgreSQL publishes the tables for logical replication. Fails if it would
+/// publish tables that do not exist yet.
 pub(super) fn check_publication(info: &StoreInfo) -> Option<Check> {
     let names = info.fact("publications")?;
     let cause = "a subscriber that lacks them stops at the first lock";

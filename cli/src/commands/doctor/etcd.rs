@@ -4,7 +4,8 @@ use tenure::StoreInfo;
 
 use super::Check;
 
-/// The quota of etcd, unless `--quota-backend-bytes` sets another one. Only etcd 3.6 and later report it.
+/// The quota of etcd, unless `--quota-backend-bytes` sets another one. Only etcd 3.6 and later
+/// report it.
 const DEFAULT_QUOTA: u64 = 2 << 30;
 const MAKE_ROOM: &str =
     "run etcdctl compact, defrag and alarm disarm, or raise --quota-backend-bytes";

@@ -66,8 +66,8 @@ fn check_time(setting: &str, timeout_ms: u64, further_ms: u64) -> Check {
     Check::warn("failover", text, fix)
 }
 
-/// Checks that a primary has a replica, and stops granting locks when it is cut off. The URL asks for
-/// the confirmation of `confirming` replicas.
+/// Checks that a primary has a replica, and stops granting locks when it is cut off. The URL asks
+/// for the confirmation of `confirming` replicas.
 pub(super) fn check_primary(info: &StoreInfo, confirming: u64) -> Vec<Check> {
     let Some(replicas) = number(info, "connected_slaves") else {
         return Vec::new();

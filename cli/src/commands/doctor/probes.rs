@@ -1,4 +1,5 @@
-//! The part of `tenure doctor` that acquires and releases locks. These locks have names that no other program uses.
+//! The part of `tenure doctor` that acquires and releases locks. These locks have names that no
+//! other program uses.
 
 use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 use std::sync::Arc;
@@ -28,15 +29,16 @@ pub(super) struct Probe<'a> {
 
 /// The names of all locks in this module begin with this prefix.
 const NAME_PREFIX: &str = "tenure-doctor";
-/// The lease of all locks in this module. If this process is killed, its locks expire after this time.
+/// The lease of all locks in this module. If this process is killed, its locks expire after this
+/// time.
 const LEASE: Duration = Duration::from_secs(5);
 const NOT_SUPPORTED: &str = "not supported by session locks";
 /// The number of measured round trips.
 const ROUND_TRIP_COUNT: usize = 50;
 /// On a slow store, the measurement ends after this time, to leave time for the other checks.
 const MAX_MEASURING_TIME: Duration = Duration::from_secs(5);
-/// With a lease of 1 s, a client reconnects if a renewal gets no reply within this time. `tenure doctor` warns if the 99th
-/// percentile of the measured round trips is longer than this.
+/// With a lease of 1 s, a client reconnects if a renewal gets no reply within this time.
+/// `tenure doctor` warns if the 99th percentile of the measured round trips is longer than this.
 const SHORT_LEASE_REPLY_TIMEOUT: Duration = Duration::from_millis(93);
 /// How long to wait until the server reports that a lock was released.
 const NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -59,10 +61,11 @@ impl<'a> Probe<'a> {
         request.lease(LEASE).try_acquire().is_ok()
     }
 
-    /// Measures how long the store takes to reply to `inspect`. An error reply also counts as a round trip.
+    /// Measures how long the store takes to reply to `inspect`. An error reply also counts as a
+    /// round trip.
     ///
-    /// Returns `None` if a file-based store or an SQL database reports an error. After such an error, the client may have to reconnect,
-    /// which would distort the measurement.
+    /// Returns `None` if a file-based store or an SQL database reports an error. After such an
+    /// error, the client may have to reconnect, which would distort the measurement.
     pub(super) fn measure_round_trips(&self) -> Option<Check> {
         let mut durations = Vec::with_capacity(ROUND_TRIP_COUNT);
         while durations.len() < ROUND_TRIP_COUNT
@@ -93,8 +96,8 @@ impl<'a> Probe<'a> {
 
     /// Checks which operations this user is allowed to execute on the store.
     ///
-    /// Normally, this method stops if it cannot acquire the test lock. After a permission error from Redis or Valkey it continues, because
-    /// these servers may still allow other commands.
+    /// Normally, this method stops if it cannot acquire the test lock. After a permission error
+    /// from Redis or Valkey it continues, because these servers may still allow other commands.
     pub(super) fn check_operations(&self, config: &Config, checks: &Report) {
         match self.request().acquire() {
             Ok(lock) => {
@@ -108,8 +111,9 @@ impl<'a> Probe<'a> {
             Err(error) => {
                 let fix = advice_for(&error, self.required_acl_permissions());
                 checks.push(Check::fail("acquire", message(&error), fix).caused_by(&error));
-                // Skip the remaining checks, unless this is a permission error from Redis or Valkey. A database would refuse those checks
-                // too, because it requires the same permissions for all operations.
+                // Skip the remaining checks, unless this is a permission error from Redis or
+                // Valkey. A database would refuse those checks too, because it requires the same
+                // permissions for all operations.
                 if !matches!(error, Error::Denied(_)) || message_and_advice(&error).is_some() {
                     return;
                 }
@@ -118,7 +122,8 @@ impl<'a> Probe<'a> {
         let wake_ups = check_notifications(config, self);
         let [inspect, fences, at_least, list, force_release] = self.check_optional_features();
         let once = self.check_once(config);
-        // These run last. If a database refuses them, it also refuses their repeated clean-ups, which fail the client's other requests.
+        // These run last. If a database refuses them, it also refuses their repeated clean-ups,
+        // which fail the client's other requests.
         let [fair, shared] = self.check_queues();
         checks.extend([inspect, fences, fair, shared, at_least]);
         checks.extend([list, force_release, once, wake_ups]);
@@ -186,21 +191,23 @@ impl<'a> Probe<'a> {
         vec![renew_check, release_check]
     }
 
-    /// Checks the optional features. The ACL permissions that are listed below must match `docs/permissions.md`.
+    /// Checks the optional features. The ACL permissions that are listed below must match
+    /// `docs/permissions.md`.
     fn check_optional_features(&self) -> [Check; 5] {
         let name = &self.name;
         [
             self.check_feature("inspect", "+getrange +pttl", || {
                 self.locks.inspect(name).map(|_| true)
             }),
-            // The server keeps a fence counter for each lock name for one day. Use a fixed name, so that all runs of `tenure doctor` share
-            // one counter.
+            // The server keeps a fence counter for each lock name for one day. Use a fixed name, so
+            // that all runs of `tenure doctor` share one counter.
             self.check_feature("fences", "+eval +evalsha +get +time +set", || {
                 let request = self.locks.lock(NAME_PREFIX).lease(LEASE).fenced();
                 release(request.wait(LEASE).acquire()?)
             }),
             self.check_feature("at-least", "+eval +evalsha +get +set", || {
-                // Release the lock before its minimum hold time ends. Only such an early release tests all the permissions listed above.
+                // Release the lock before its minimum hold time ends. Only such an early release
+                // tests all the permissions listed above.
                 let options = LockOptions::new().min_hold(LEASE).lease(LEASE);
                 let request = self.locks.lock(format!("{name}:at-least"));
                 release(request.options(options).wait(LEASE).acquire()?)
@@ -274,7 +281,8 @@ impl<'a> Probe<'a> {
         }
     }
 
-    /// Checks an optional feature. `operation` uses the feature once, and returns `true` if the server confirms success.
+    /// Checks an optional feature. `operation` uses the feature once, and returns `true` if the
+    /// server confirms success.
     fn check_feature(
         &self,
         name: &'static str,
@@ -307,7 +315,8 @@ impl<'a> Probe<'a> {
         self.locks.lock(&self.name).lease(LEASE).wait(LEASE)
     }
 
-    /// Returns the ACL permissions that are needed to acquire, renew and release a lock on this server.
+    /// Returns the ACL permissions that are needed to acquire, renew and release a lock on this
+    /// server.
     fn required_acl_permissions(&self) -> &'static str {
         let has_version = |minimum| {
             self.server
@@ -323,8 +332,8 @@ impl<'a> Probe<'a> {
     }
 }
 
-/// Checks that the server notifies waiting clients when a lock is released. The waiting client of this check does not poll, so it acquires
-/// the lock only after a notification.
+/// Checks that the server notifies waiting clients when a lock is released. The waiting client of
+/// this check does not poll, so it acquires the lock only after a notification.
 fn check_notifications(config: &Config, probe: &Probe<'_>) -> Check {
     let reports = Arc::<ConnectionObserver>::default();
     let config = config.clone().max_poll_interval(Duration::MAX);
@@ -400,7 +409,8 @@ fn release(lock: BlockingLock) -> Result<bool, Error> {
     lock.release().map(|released| released.confirmed)
 }
 
-/// Returns the message of an error. If the server has denied access, the result is `refused: ` followed by the server's own text.
+/// Returns the message of an error. If the server has denied access, the result is `refused: `
+/// followed by the server's own text.
 fn message(error: &Error) -> String {
     if let Some((message, _)) = message_and_advice(error) {
         return match error {
@@ -417,7 +427,8 @@ fn message(error: &Error) -> String {
     }
 }
 
-/// Returns advice for an error. If the server has denied access, the advice says which commands or keys to allow for this user.
+/// Returns advice for an error. If the server has denied access, the advice says which commands or
+/// keys to allow for this user.
 fn advice_for(error: &Error, permissions: &str) -> String {
     if let Some((_, advice)) = message_and_advice(error) {
         return advice.to_owned();

@@ -14,8 +14,9 @@ const MIN_REDIS_VERSION: (u16, u16) = (6, 2);
 /// Before this patch of 6.2, scripts ignore `min-replicas-to-write`.
 const MIN_REDIS_PATCH: u16 = 7;
 
-/// Checks what a Redis or Valkey server reports about itself. `request_and_reply_times` says when `info` was requested and when it arrived.
-/// The URL asks for the confirmation of `confirming` replicas.
+/// Checks what a Redis or Valkey server reports about itself. `request_and_reply_times` says when
+/// `info` was requested and when it arrived. The URL asks for the confirmation of `confirming`
+/// replicas.
 pub(super) fn check_server(
     info: &StoreInfo,
     server: &ServerInfo,
@@ -41,7 +42,8 @@ pub(super) fn check_server(
     checks
 }
 
-/// Checks that a failover keeps the locks of a primary with replicas. The text begins with `subject`.
+/// Checks that a failover keeps the locks of a primary with replicas. The text begins with
+/// `subject`.
 pub(super) fn check_confirmations(subject: &str, replicas: u64, confirming: u64) -> Check {
     let enough = enough_confirmations(replicas);
     if confirming >= enough {
@@ -93,7 +95,8 @@ fn check_version(info: &StoreInfo, server: &ServerInfo) -> Check {
     }
 }
 
-/// Reports which commands the client uses to renew and release locks on this server. `docs/wire.md` lists the same commands.
+/// Reports which commands the client uses to renew and release locks on this server. `docs/wire.md`
+/// lists the same commands.
 fn check_lock_commands(server: &ServerInfo) -> Check {
     let has_version = |minimum| server.version.is_some_and(|version| version >= minimum);
     let (renewal, release) = match server.server_kind {
@@ -115,8 +118,8 @@ fn check_clock(info: &StoreInfo, (query_start, query_end): (SystemTime, SystemTi
             "allow +time for this user; fencing tokens need it",
         );
     };
-    // The server read its clock at an unknown moment between `query_start` and `query_end`. Only a time outside that range shows that the
-    // clocks differ.
+    // The server read its clock at an unknown moment between `query_start` and `query_end`. Only a
+    // time outside that range shows that the clocks differ.
     let behind = query_start.duration_since(clock).unwrap_or_default();
     let ahead = clock.duration_since(query_end).unwrap_or_default();
     let (difference, relation) = if behind > ahead {
@@ -213,7 +216,8 @@ fn check_persistence(info: &StoreInfo) -> Option<Check> {
     })
 }
 
-/// Returns the error message for the first query that the server refused. Skips `TIME`, which [`check_clock`] reports separately.
+/// Returns the error message for the first query that the server refused. Skips `TIME`, which
+/// [`check_clock`] reports separately.
 fn first_error_message(info: &StoreInfo) -> String {
     let refused = info.refused.iter();
     let refused = refused.filter(|(fact, _)| &**fact != "TIME");
@@ -246,7 +250,8 @@ mod tests {
             check_clock(&info, request_and_reply_times).status
         };
         assert_eq!(status(5_000, (at(4_000), at(6_000))), CheckStatus::Ok);
-        // By the local clock, this query starts at 4 s and ends at 60 s. The server's time (5 s) is in that range, so the check passes.
+        // By the local clock, this query starts at 4 s and ends at 60 s. The server's time (5 s) is
+        // in that range, so the check passes.
         assert_eq!(status(5_000, (at(4_000), at(60_000))), CheckStatus::Ok);
         assert_eq!(status(7_100, (at(4_000), at(6_000))), CheckStatus::Warn);
         assert_eq!(status(2_900, (at(4_000), at(6_000))), CheckStatus::Warn);

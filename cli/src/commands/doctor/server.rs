@@ -19,7 +19,8 @@ use crate::store::SelectedStore;
 const PATIENCE: Duration = Duration::from_secs(2);
 const PAUSE_BETWEEN_ATTEMPTS: Duration = Duration::from_millis(250);
 
-/// Connects to the store, and runs all checks. Creates no tables that PostgreSQL would publish, because that can stop its subscribers.
+/// Connects to the store, and runs all checks. Creates no tables that PostgreSQL would publish,
+/// because that can stop its subscribers.
 pub(super) fn check(store: &SelectedStore, report: &Report) -> Result<(), Error> {
     let config = store.config().clone();
     let has_tables = config
@@ -45,7 +46,8 @@ pub(super) fn check(store: &SelectedStore, report: &Report) -> Result<(), Error>
 }
 
 impl CheckedStore {
-    /// Asks again if that can help: a cluster then uses another node, and a slow sentinel has had time to answer.
+    /// Asks again if that can help: a cluster then uses another node, and a slow sentinel has had
+    /// time to answer.
     fn examine_patiently(&self) -> Result<Examination, Error> {
         let started_at = Instant::now();
         loop {
@@ -84,7 +86,8 @@ impl CheckedStore {
             }
             Ok(found) => checks.extend(self.check_facts(found)),
         }
-        // The test locks could be in the part of a cluster that does not work, and each would wait for its timeout.
+        // The test locks could be in the part of a cluster that does not work, and each would wait
+        // for its timeout.
         if checks.has_failed(&["seeds", "nodes", "slots"]) {
             return;
         }
@@ -133,7 +136,8 @@ impl CheckedStore {
         Check::ok("locks", self.config.describe())
     }
 
-    /// Describes the connection. This check always succeeds, because the process is already connected.
+    /// Describes the connection. This check always succeeds, because the process is already
+    /// connected.
     fn check_connection(&self) -> Check {
         let ms = self.connect_time.as_millis();
         if let Some(path) = self.config.file() {

@@ -7,11 +7,12 @@ use tenure::StoreInfo;
 use super::Check;
 use crate::output::format_duration;
 
-/// `tenure doctor` warns if the free disk space is below this limit. The SQLite file is small, but its journal can temporarily grow.
+/// `tenure doctor` warns if the free disk space is below this limit. The SQLite file is small, but
+/// its journal can temporarily grow.
 const MIN_FREE_BYTES: u64 = 16 << 20;
 
-/// Checks the SQLite file that contains the locks. The file is always on a local disk, because Tenure refuses to open a file on a network
-/// file system.
+/// Checks the SQLite file that contains the locks. The file is always on a local disk, because
+/// Tenure refuses to open a file on a network file system.
 pub(super) fn check_sqlite_file(info: &StoreInfo) -> Vec<Check> {
     let version = info.fact("sqlite_version").unwrap_or_default();
     let mode = info.fact("file_mode").unwrap_or_default();

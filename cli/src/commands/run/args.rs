@@ -49,7 +49,8 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "N", value_parser = parse_holder_limit)]
     pub(crate) limit: Option<u32>,
 
-    /// Whether the subcommand is `tenure lead`. After losing the lock, `tenure lead` waits for it again and restarts the command.
+    /// Whether the subcommand is `tenure lead`. After losing the lock, `tenure lead` waits for it
+    /// again and restarts the command.
     #[arg(skip)]
     pub(crate) is_leader_mode: bool,
 
@@ -116,8 +117,9 @@ pub(crate) struct RunArgs {
 
     /// Skip if done in this 1h, 1d, 1mo or cron period
     ///
-    /// After a success, runs are skipped until the next period of the calendar begins. Days begin at midnight, and weeks on Monday.
-    /// With a cron expression, such as '30 2 * * *' or @daily, a period lasts from one scheduled time to the next. See also --once.
+    /// After a success, runs are skipped until the next period of the calendar begins. Days begin
+    /// at midnight, and weeks on Monday. With a cron expression, such as '30 2 * * *' or @daily, a
+    /// period lasts from one scheduled time to the next. See also --once.
     #[arg(long, value_name = "PERIOD", conflicts_with = "once", value_parser = parse_period)]
     pub(crate) once_per: Option<Period>,
 
@@ -153,7 +155,8 @@ pub(crate) struct RunArgs {
 
     /// At TERM, let the command finish within --grace
     ///
-    /// If it then still runs, it gets TERM, and KILL within 5 s. A command that had to be signalled is no success.
+    /// If it then still runs, it gets TERM, and KILL within 5 s. A command that had to be signalled
+    /// is no success.
     #[arg(hide_short_help = true, long)]
     pub(crate) drain: bool,
 
@@ -303,7 +306,8 @@ impl RunArgs {
         }
     }
 
-    /// Returns the program to run, and its arguments. As in `flock`, the variable `SHELL` selects the shell for `-c`.
+    /// Returns the program to run, and its arguments. As in `flock`, the variable `SHELL` selects
+    /// the shell for `-c`.
     pub(crate) fn program_and_arguments(&self) -> Vec<OsString> {
         let Some(line) = &self.shell_line else {
             return self.command.clone();
@@ -330,12 +334,14 @@ impl RunArgs {
         }
     }
 
-    /// Returns how many clients may hold each lock at the same time. This process counts as one of these clients.
+    /// Returns how many clients may hold each lock at the same time. This process counts as one of
+    /// these clients.
     pub(crate) fn holder_limit(&self) -> u32 {
         self.limit.unwrap_or(if self.shared { u32::MAX } else { 1 })
     }
 
-    /// Returns the names of all requested locks, sorted. Every `tenure run` acquires its locks in this order, which prevents deadlocks.
+    /// Returns the names of all requested locks, sorted. Every `tenure run` acquires its locks in
+    /// this order, which prevents deadlocks.
     pub(crate) fn sorted_names(&self) -> BTreeSet<&OsStr> {
         let names = self.also.iter().chain([&self.name]);
         names.map(OsString::as_os_str).collect()
@@ -366,7 +372,8 @@ fn parse_period(text: &str) -> Result<Period, String> {
     })
 }
 
-/// Returns an error message if the user gave `tenure lead` an option that only `tenure run` supports.
+/// Returns an error message if the user gave `tenure lead` an option that only `tenure run`
+/// supports.
 pub(crate) fn error_for_unsupported_lead_option(matches: &ArgMatches) -> Option<&'static str> {
     let (_, lead_matches) = matches
         .subcommand()
@@ -383,7 +390,8 @@ pub(crate) fn error_for_unsupported_lead_option(matches: &ArgMatches) -> Option<
     }
 }
 
-/// Returns an error message if `--once`, `--once-per` or one of their options does not fit the rest of the command line.
+/// Returns an error message if `--once`, `--once-per` or one of their options does not fit the rest
+/// of the command line.
 pub(crate) fn error_for_once_options(matches: &ArgMatches) -> Option<&'static str> {
     let (subcommand @ ("run" | "lead" | "schedule"), matches) = matches.subcommand()? else {
         return None;

@@ -47,7 +47,8 @@ pub(super) fn spawn(
         .env("TENURE_LEASE_MS", args.lease.as_millis().to_string());
     match lock.fence() {
         Some(fence) => command.env("TENURE_FENCE", fence.to_string()),
-        // Remove the variable, so that the command does not inherit the fencing token of an outer `tenure run`.
+        // Remove the variable, so that the command does not inherit the fencing token of an outer
+        // `tenure run`.
         None => command.env_remove("TENURE_FENCE"),
     };
     for (variable, time) in [
@@ -92,7 +93,8 @@ pub(super) fn peek_at_end(command: Pid) -> Option<WaitIdStatus> {
 
 /// Returns the next change in the state of the command, or `None` if nothing has changed.
 ///
-/// If `tenure` has PID 1, as in a container, this function also reaps orphaned processes and returns their state changes.
+/// If `tenure` has PID 1, as in a container, this function also reaps orphaned processes and
+/// returns their state changes.
 pub(super) fn next_change(command: Pid) -> Option<ProcessChange> {
     let options = WaitOptions::NOHANG | WaitOptions::UNTRACED;
     loop {

@@ -13,7 +13,8 @@ use crate::exit::{CANNOT_WRITE, ExitError};
 use crate::output::{JsonObject, LineWriter, Timestamp};
 use crate::text::escape_unprintable;
 
-/// Writes the events of a run. The first event is `acquired`, `refused` or `skipped`, unless the run fails earlier. The last event is `exit`.
+/// Writes the events of a run. The first event is `acquired`, `refused` or `skipped`, unless the
+/// run fails earlier. The last event is `exit`.
 ///
 /// The format is stable: later versions only add fields.
 pub(super) struct EventLog {
@@ -57,7 +58,8 @@ impl EventLog {
         writer.write_line(fields(object).finish());
     }
 
-    /// Fails if an earlier event could not be written. Ignores a timeout, which only means that the reader of the events is slow.
+    /// Fails if an earlier event could not be written. Ignores a timeout, which only means that the
+    /// reader of the events is slow.
     pub(super) fn check_for_write_errors(&self) -> Result<(), ExitError> {
         match self.flush() {
             Err(error) if error.kind() != io::ErrorKind::TimedOut => {
@@ -86,15 +88,17 @@ impl EventLog {
     }
 }
 
-/// Duplicates the file descriptor from `--events-fd`. Closes the original, unless it is a standard stream.
+/// Duplicates the file descriptor from `--events-fd`. Closes the original, unless it is a standard
+/// stream.
 ///
-/// Unlike the original descriptor, the duplicate is not inherited by the command. This prevents the command from keeping the event pipe
-/// open after `tenure` has exited.
+/// Unlike the original descriptor, the duplicate is not inherited by the command. This prevents the
+/// command from keeping the event pipe open after `tenure` has exited.
 fn file_from_inherited_descriptor(number: i32) -> io::Result<File> {
     let file = match copy_descriptor(number) {
         Ok(duplicate) => duplicate,
         Err(Errno::BADF) => return Err(Errno::BADF.into()),
-        // Some systems and sandboxes do not allow `copy_descriptor`. Open `/dev/fd/N` instead, which works for everything except sockets.
+        // Some systems and sandboxes do not allow `copy_descriptor`. Open `/dev/fd/N` instead,
+        // which works for everything except sockets.
         Err(_) => OpenOptions::new()
             .append(true)
             .open(format!("/dev/fd/{number}"))?,

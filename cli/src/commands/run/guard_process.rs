@@ -1,12 +1,12 @@
 //! The guard process, which kills the command if `tenure` itself is killed.
 //!
-//! The guard process creates a process group, which the command joins later. This lets `tenure` move the group to the foreground of the
-//! terminal before the command starts. The command can then read input at once. While the guard process lives, the system cannot reuse the
-//! group's ID.
+//! The guard process creates a process group, which the command joins later. This lets `tenure`
+//! move the group to the foreground of the terminal before the command starts. The command can then
+//! read input at once. While the guard process lives, the system cannot reuse the group's ID.
 //!
-//! The guard process reads from a pipe. Only `tenure` has the other end of this pipe, so the pipe closes when `tenure` dies for any reason.
-//! The guard process then kills the command's descendants and its own group, including itself.
-//! After a normal run, `tenure` kills the guard process.
+//! The guard process reads from a pipe. Only `tenure` has the other end of this pipe, so the pipe
+//! closes when `tenure` dies for any reason. The guard process then kills the command's descendants
+//! and its own group, including itself. After a normal run, `tenure` kills the guard process.
 //!
 //! The first line in the pipe has the command's ID. Each further line lists the descendants that
 //! `tenure` has found outside the group, and replaces the line before it. With `--foreground`,
@@ -34,12 +34,14 @@ const GUARD_PROCESS_NAME: &str = "tenure-guard";
 /// A handle to the guard process.
 pub(super) struct GuardProcess {
     child: Child,
-    /// Whether the guard process has ended and was reaped. After that, the system may reuse its process ID.
+    /// Whether the guard process has ended and was reaped. After that, the system may reuse its
+    /// process ID.
     is_reaped: bool,
 }
 
 impl GuardProcess {
-    /// Starts the guard process in a new process group. Waits until the guard process has set itself up to ignore signals.
+    /// Starts the guard process in a new process group. Waits until the guard process has set
+    /// itself up to ignore signals.
     pub(super) fn start() -> io::Result<GuardProcess> {
         let mut child = Command::new(executable_path()?)
             .arg0(GUARD_PROCESS_NAME)
@@ -70,7 +72,8 @@ impl GuardProcess {
         Pid::from_child(&self.child)
     }
 
-    /// Tells the guard process to kill `process` when `tenure` dies, even if `process` is not in the guard's process group.
+    /// Tells the guard process to kill `process` when `tenure` dies, even if `process` is not in
+    /// the guard's process group.
     pub(super) fn register_process_to_kill(&mut self, process: Pid) -> io::Result<()> {
         let pipe = self.child.stdin.as_mut();
         let pipe = pipe.ok_or(io::ErrorKind::BrokenPipe)?;
@@ -120,7 +123,8 @@ fn executable_path() -> io::Result<PathBuf> {
     env::current_exe()
 }
 
-/// If this process was started as the guard process, calls [`guard_process_main`] and exits. Otherwise returns at once.
+/// If this process was started as the guard process, calls [`guard_process_main`] and exits.
+/// Otherwise returns at once.
 pub(crate) fn run_if_guard_process() {
     let mut arguments = env::args_os();
     if arguments
@@ -171,10 +175,11 @@ fn guard_process_main() {
     let _ = kill_current_process_group(Signal::KILL);
 }
 
-/// A handle to the process of the user's command. If `tenure` dies, this handle is used to kill the command, even if the command has left
-/// its process group.
+/// A handle to the process of the user's command. If `tenure` dies, this handle is used to kill the
+/// command, even if the command has left its process group.
 ///
-/// On Linux, this type stores a pidfd instead of a process ID, because the system can reuse a process ID for another process.
+/// On Linux, this type stores a pidfd instead of a process ID, because the system can reuse a
+/// process ID for another process.
 #[cfg(target_os = "linux")]
 struct WatchedProcess(Option<std::os::fd::OwnedFd>);
 
@@ -216,8 +221,8 @@ impl WatchedProcess {
     }
 }
 
-/// Closes all inherited file descriptors except the standard streams. Otherwise the guard process could keep a pipe open, and the program
-/// that reads from the pipe would not see end-of-file.
+/// Closes all inherited file descriptors except the standard streams. Otherwise the guard process
+/// could keep a pipe open, and the program that reads from the pipe would not see end-of-file.
 fn close_inherited_files() {
     let Ok(entries) = fs::read_dir("/dev/fd") else {
         return;
@@ -225,13 +230,14 @@ fn close_inherited_files() {
     let descriptors = entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
     let descriptors: Vec<i32> = descriptors.filter(|descriptor| *descriptor > 2).collect();
     for descriptor in descriptors {
-        // Ignore errors: the list includes the descriptor that `read_dir` used, which is already closed.
+        // Ignore errors: the list includes the descriptor that `read_dir` used, which is already
+        // closed.
         let _ = nix::unistd::close(descriptor);
     }
 }
 
-/// Ignores all signals that a process can ignore. `tenure` sends signals to the command's whole process group, and the guard process must
-/// survive them.
+/// Ignores all signals that a process can ignore. `tenure` sends signals to the command's whole
+/// process group, and the guard process must survive them.
 fn ignore_signals() {
     for signal in 1..32 {
         if !signal_hook::consts::FORBIDDEN.contains(&signal) {

@@ -7,10 +7,12 @@ use super::args::RunArgs;
 use crate::exit::ExitError;
 use crate::output::LineWriter;
 
-/// Prints messages. By default, a successful run is silent unless standard error is a terminal, because cron emails any output of a job.
+/// Prints messages. By default, a successful run is silent unless standard error is a terminal,
+/// because cron emails any output of a job.
 #[derive(Clone)]
 pub(super) struct Messages {
-    /// `None` if the writer thread could not be started. In that case, the calling thread prints the messages.
+    /// `None` if the writer thread could not be started. In that case, the calling thread prints
+    /// the messages.
     writer: Option<LineWriter>,
     is_quiet: bool,
     is_verbose: bool,
@@ -30,7 +32,8 @@ impl Messages {
         self.is_verbose
     }
 
-    /// Prints a message if `--verbose` is set or standard error is a terminal. Prints nothing if `--quiet` is set.
+    /// Prints a message if `--verbose` is set or standard error is a terminal. Prints nothing if
+    /// `--quiet` is set.
     pub(super) fn print_verbose(&self, text: &str) {
         if self.is_verbose {
             self.print_even_if_quiet(text);
@@ -58,7 +61,8 @@ impl Messages {
 
     pub(super) fn flush(&self) {
         if let Some(writer) = &self.writer {
-            // If writing to standard error fails, there is nowhere to report the failure, so ignore it.
+            // If writing to standard error fails, there is nowhere to report the failure, so ignore
+            // it.
             let _ = writer.flush(FLUSH_TIMEOUT);
         }
     }

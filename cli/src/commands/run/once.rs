@@ -1,4 +1,5 @@
-//! `--once` and `--once-per`: takes the steps of a [`Plan`] on the main thread, which keeps watching for signals.
+//! `--once` and `--once-per`: takes the steps of a [`Plan`] on the main thread, which keeps
+//! watching for signals.
 
 use std::os::unix::ffi::OsStrExt as _;
 use std::pin::pin;
@@ -241,8 +242,8 @@ pub(super) fn report_skip(
 }
 
 impl MainThread<'_> {
-    /// Runs a step, which the timeouts of the client limit. Returns the signal if one arrives and the step does not end soon after. All
-    /// events go back into the channel.
+    /// Runs a step, which the timeouts of the client limit. Returns the signal if one arrives and
+    /// the step does not end soon after. All events go back into the channel.
     fn wait_for<T>(&self, mut patience: Patience, step: impl Future<Output = T>) -> Result<T, i32> {
         let MainThread(sender, inbox) = self;
         let waker = Waker::from(Arc::new(ChannelWaker(Sender::clone(sender))));

@@ -149,7 +149,8 @@ impl Refusal {
     }
 }
 
-/// Reports a nested run: this process was started by another `tenure run` that already holds the same lock.
+/// Reports a nested run: this process was started by another `tenure run` that already holds the
+/// same lock.
 pub(super) fn report_nested_run(
     args: &RunArgs,
     name: &OsStr,

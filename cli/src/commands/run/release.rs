@@ -16,7 +16,8 @@ use super::{CleanupResult, RunEvent};
 use crate::output::format_duration;
 use crate::text::escape_unprintable;
 
-/// Releases all locks at the same time, so that no release waits for the reply to another one. Sends each result as an event.
+/// Releases all locks at the same time, so that no release waits for the reply to another one.
+/// Sends each result as an event.
 pub(super) fn release_all(
     lock: BlockingLock,
     extra_locks: Vec<BlockingLock>,
@@ -29,7 +30,8 @@ pub(super) fn release_all(
     thread::scope(|scope| {
         for lock in extra_locks {
             let thread = thread::Builder::new().name("tenure-release".to_owned());
-            // If the thread cannot be started, `lock` is dropped. This still releases the lock, but sends no `Released` event.
+            // If the thread cannot be started, `lock` is dropped. This still releases the lock, but
+            // sends no `Released` event.
             let _ = thread.spawn_scoped(scope, move || release(lock));
         }
         release(lock);
@@ -44,7 +46,8 @@ pub(super) fn release_all_without_min_hold(lock: BlockingLock, extra_locks: Vec<
         .for_each(BlockingLock::release_unused);
 }
 
-/// Returns for how long the store still keeps a lock. A time limit ends the lock only for its holder.
+/// Returns for how long the store still keeps a lock. A time limit ends the lock only for its
+/// holder.
 pub(super) fn rest_of_lease(lock: &BlockingLock) -> Duration {
     match lock.check() {
         Err(Error::Lost(lost)) if is_time_limit(&lost) => lock.stop_window(&lost),
@@ -52,7 +55,8 @@ pub(super) fn rest_of_lease(lock: &BlockingLock) -> Duration {
     }
 }
 
-/// Corrects the results of slow releases. `is_within_lease` says whether the client has closed before any lease ended.
+/// Corrects the results of slow releases. `is_within_lease` says whether the client has closed
+/// before any lease ended.
 pub(super) fn account_for_late_replies(
     cleanup: &mut CleanupResult,
     was_held_to_the_end: bool,

@@ -79,7 +79,8 @@ impl<'a> ScheduledJob<'a> {
         Ok(())
     }
 
-    /// Reports each period that ends while a run is waiting or working, until the result is dropped.
+    /// Reports each period that ends while a run is waiting or working, until the result is
+    /// dropped.
     pub(super) fn watch_period(&self) -> Sender<()> {
         let period = self.period.clone();
         let name = self.name.clone();

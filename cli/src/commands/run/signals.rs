@@ -15,7 +15,8 @@ use signal_hook::iterator::Signals;
 use super::RunEvent;
 use crate::interrupt::with_signals_blocked;
 
-/// The signals that `tenure` forwards to the command. If no command is running, these signals end or suspend `tenure` itself.
+/// The signals that `tenure` forwards to the command. If no command is running, these signals end
+/// or suspend `tenure` itself.
 const FORWARDED_SIGNALS: [i32; 7] = [SIGTERM, SIGINT, SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2, SIGTSTP];
 
 static SHUTDOWN: OnceLock<i32> = OnceLock::new();
@@ -27,8 +28,8 @@ pub(super) fn received_shutdown() -> Option<i32> {
 
 /// Starts a thread that sends an event for every signal.
 ///
-/// A parent process such as `nohup` can start `tenure` with some of the [`FORWARDED_SIGNALS`] ignored. On Linux, these signals stay
-/// ignored, both in `tenure` and in the command.
+/// A parent process such as `nohup` can start `tenure` with some of the [`FORWARDED_SIGNALS`]
+/// ignored. On Linux, these signals stay ignored, both in `tenure` and in the command.
 pub(super) fn spawn_signal_thread(sender: Arc<Mutex<Sender<RunEvent>>>) -> io::Result<()> {
     let ignored = ignored_signals();
     let handled = FORWARDED_SIGNALS
@@ -36,8 +37,8 @@ pub(super) fn spawn_signal_thread(sender: Arc<Mutex<Sender<RunEvent>>>) -> io::R
         .filter(|signal| !ignored.contains(signal));
     let handled: Vec<i32> = handled.chain([SIGCHLD, SIGCONT]).collect();
     let mut signals = with_signals_blocked(|| Signals::new(&handled))?;
-    // `tenure` inherits its parent's signal mask, so unblock the signals that it handles. For example, if SIGCHLD stayed blocked, `tenure`
-    // would never notice that the command has ended.
+    // `tenure` inherits its parent's signal mask, so unblock the signals that it handles. For
+    // example, if SIGCHLD stayed blocked, `tenure` would never notice that the command has ended.
     let to_unblock = handled
         .into_iter()
         .filter_map(|signal| NixSignal::try_from(signal).ok());
@@ -66,7 +67,8 @@ pub(super) fn short_name(signal: i32) -> String {
     }
 }
 
-/// Returns the signals in [`FORWARDED_SIGNALS`] that this process ignores. Returns an empty list on a system without `/proc`.
+/// Returns the signals in [`FORWARDED_SIGNALS`] that this process ignores. Returns an empty list on
+/// a system without `/proc`.
 fn ignored_signals() -> Vec<i32> {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));

@@ -68,7 +68,8 @@ struct FinishedCommand {
     lost_lock_names: Vec<OsString>,
     /// Whether one of these locks has only reached `--time-limit`.
     reached_time_limit: bool,
-    /// Whether `tenure` received TERM or INT, or the user ended the command with a key such as Ctrl-C.
+    /// Whether `tenure` received TERM or INT, or the user ended the command with a key such as
+    /// Ctrl-C.
     shutdown_requested: bool,
     /// Whether the command has ended by itself during `--drain`.
     has_drained: bool,
@@ -80,7 +81,8 @@ impl Supervisor<'_> {
     /// Runs the command, releases the locks and closes the client.
     ///
     /// # Errors
-    /// Fails if the command cannot be started. After an error, the locks are already released, but the caller must still close the client.
+    /// Fails if the command cannot be started. After an error, the locks are already released, but
+    /// the caller must still close the client.
     pub(super) fn run(self, store: &SelectedStore) -> Result<RunResult, ExitError> {
         if let Some(once) = &self.once {
             once.announce(&self.lock);
@@ -88,7 +90,8 @@ impl Supervisor<'_> {
 
         let finished = self.run_with_guard_process(store);
 
-        // During an outage, writing the record can use up the lease. That does not concern the command.
+        // During an outage, writing the record can use up the lease. That does not concern the
+        // command.
         let was_held_to_the_end =
             self.lock.is_held() && self.extra_locks.iter().all(|lock| lock.is_held());
         self.record_outcome(finished.as_ref().ok());
@@ -111,7 +114,8 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Tells the store how a run with `--once` or `--once-per` has ended. An interrupted run leaves the record as it is.
+    /// Tells the store how a run with `--once` or `--once-per` has ended. An interrupted run leaves
+    /// the record as it is.
     fn record_outcome(&self, finished: Option<&FinishedCommand>) {
         let Some(once) = &self.once else {
             return;

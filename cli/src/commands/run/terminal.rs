@@ -1,5 +1,5 @@
-//! Moves the command to the foreground of the terminal, and later returns `tenure` to the foreground. Only the foreground process group can
-//! read from a terminal.
+//! Moves the command to the foreground of the terminal, and later returns `tenure` to the
+//! foreground. Only the foreground process group can read from a terminal.
 
 use std::fs::File;
 use std::io::{IsTerminal as _, stdin, stdout};
@@ -29,15 +29,18 @@ impl Terminal {
         })
     }
 
-    /// Returns whether both standard input and standard output are terminals, which suggests that the command is interactive.
+    /// Returns whether both standard input and standard output are terminals, which suggests that
+    /// the command is interactive.
     ///
-    /// `tenure` moves an interactive command to the foreground at once. A command in a pipeline stays in the background until it uses the
-    /// terminal, because another program in the pipeline, such as `less`, may need the terminal.
+    /// `tenure` moves an interactive command to the foreground at once. A command in a pipeline
+    /// stays in the background until it uses the terminal, because another program in the pipeline,
+    /// such as `less`, may need the terminal.
     pub(super) fn has_terminal_input_and_output() -> bool {
         stdin().is_terminal() && stdout().is_terminal()
     }
 
-    /// Makes `group` the foreground process group of the terminal. Does nothing if `tenure` itself is in the background.
+    /// Makes `group` the foreground process group of the terminal. Does nothing if `tenure` itself
+    /// is in the background.
     pub(super) fn give_to_command(&mut self, group: Pid) {
         if !self.is_given_to_command && self.is_tenure_in_foreground() {
             self.is_given_to_command = tcsetpgrp(&self.device, group).is_ok();
@@ -53,13 +56,15 @@ impl Terminal {
         tcgetpgrp(&self.device).is_ok_and(|group| group == getpgrp())
     }
 
-    /// Moves `tenure` back to the foreground of the terminal. Does nothing unless `tenure` has given the terminal to the command.
+    /// Moves `tenure` back to the foreground of the terminal. Does nothing unless `tenure` has
+    /// given the terminal to the command.
     pub(super) fn take_back_from_command(&mut self) {
         if !self.is_given_to_command {
             return;
         }
         self.is_given_to_command = false;
-        // `tenure` is in the background now, so `tcsetpgrp` would suspend it with SIGTTOU. Block that signal during the call.
+        // `tenure` is in the background now, so `tcsetpgrp` would suspend it with SIGTTOU. Block
+        // that signal during the call.
         let mask = SigSet::from(NixSignal::SIGTTOU);
         let _ = mask.thread_block();
         let _ = tcsetpgrp(&self.device, getpgrp());
@@ -73,8 +78,9 @@ impl Drop for Terminal {
     }
 }
 
-/// Returns whether a shell could resume this process if it were suspended. This is assumed to be true if the session leader, usually a
-/// shell, is alive and in a different process group than this process.
+/// Returns whether a shell could resume this process if it were suspended. This is assumed to be
+/// true if the session leader, usually a shell, is alive and in a different process group than this
+/// process.
 pub(super) fn shell_can_resume_this_process() -> bool {
     getsid(None).is_ok_and(|shell| shell != getpgrp() && getpgid(Some(shell)).is_ok())
 }

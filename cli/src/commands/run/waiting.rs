@@ -46,7 +46,8 @@ pub(super) enum WaitResult {
     /// `tenure schedule` does not run the command now.
     NotDue,
     Failed(Error),
-    /// This process was started by another `tenure run` that holds the same lock, so waiting would deadlock.
+    /// This process was started by another `tenure run` that holds the same lock, so waiting would
+    /// deadlock.
     HeldByParentProcess(OsString),
     /// `tenure` has received this signal.
     Interrupted(i32),
@@ -56,8 +57,9 @@ pub(super) enum WaitResult {
 const WAITING_MESSAGE_DELAY: Duration = Duration::from_millis(50);
 /// The delay before `tenure schedule` says why a run is held back.
 const HELD_BACK_DELAY: Duration = Duration::from_secs(10);
-/// The suffix for the name of a probe lock. If a request keeps waiting although its lock is free, the store may be refusing all writes.
-/// `tenure` then tries to acquire `NAME:probe`, to get the store's error message.
+/// The suffix for the name of a probe lock. If a request keeps waiting although its lock is free,
+/// the store may be refusing all writes. `tenure` then tries to acquire `NAME:probe`, to get the
+/// store's error message.
 const PROBE_LOCK_SUFFIX: &[u8] = b":probe";
 /// The lease of the probe lock.
 const PROBE_LOCK_LEASE: Duration = Duration::from_secs(5);
@@ -169,7 +171,8 @@ pub(super) fn acquire_all(
     Ok(WaitResult::Granted(lock, std::mem::take(&mut acquired.0)))
 }
 
-/// Locks that were acquired for a command that has not started yet. Dropping this value releases them at once, even with `--at-least`.
+/// Locks that were acquired for a command that has not started yet. Dropping this value releases
+/// them at once, even with `--at-least`.
 #[derive(Default)]
 pub(super) struct UnusedLocks(Vec<BlockingLock>);
 
@@ -191,7 +194,8 @@ fn spawn_attempts(request: BlockingRequestAll, sender: Sender<RunEvent>) -> Resu
         .map_err(|error| process_or_thread_error(&error))
 }
 
-/// Waits for the result of [`spawn_attempts`], and adds its locks to `acquired`. Returns the holder of the first lock that is taken.
+/// Waits for the result of [`spawn_attempts`], and adds its locks to `acquired`. Returns the holder
+/// of the first lock that is taken.
 fn wait_for_attempts(
     inbox: &Receiver<RunEvent>,
     acquired: &mut UnusedLocks,

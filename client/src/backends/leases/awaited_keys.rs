@@ -7,9 +7,11 @@ use tenure_core::leases::LeaseTable;
 use super::engine_trait::{Bytes, Engine};
 use super::queue::{CallQueue, Urgency};
 
-/// With up to this many keys, the store learns of each change at once. With more, it learns of them with its next poll.
+/// With up to this many keys, the store learns of each change at once. With more, it learns of them
+/// with its next poll.
 const FEW_KEYS: usize = 16;
-/// How many requests for one key count for the end of its wait. If others wait longer, the store starts another wait.
+/// How many requests for one key count for the end of its wait. If others wait longer, the store
+/// starts another wait.
 const MAX_REQUESTS: usize = 256;
 
 /// The keys that the store regards as awaited.

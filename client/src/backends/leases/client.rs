@@ -1,5 +1,5 @@
-//! The client for stores that implement `Engine`, such as files and databases. It passes commands from the `LeaseTable` to the store, and
-//! passes the replies back.
+//! The client for stores that implement `Engine`, such as files and databases. It passes commands
+//! from the `LeaseTable` to the store, and passes the replies back.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
@@ -42,7 +42,8 @@ use crate::types::store_error::StoreError;
 /// Creates a client whose locks are stored by `engine`. The caller must run the returned driver.
 ///
 /// # Errors
-/// Returns [`Error::Misconfigured`] if the prefix, the label, a timeout or a default option is invalid.
+/// Returns [`Error::Misconfigured`] if the prefix, the label, a timeout or a default option is
+/// invalid.
 pub fn open_with<R: Runtime, E: Engine>(
     runtime: R,
     config: &Config,
@@ -138,7 +139,8 @@ struct Settings {
     notifications: bool,
 }
 
-/// The state of a client of a file or a database: its locks, its requests and its queued calls to the store.
+/// The state of a client of a file or a database: its locks, its requests and its queued calls to
+/// the store.
 pub(super) struct EngineClient<E: Engine> {
     leases: LeaseTable,
     queries: Queries,
@@ -147,17 +149,20 @@ pub(super) struct EngineClient<E: Engine> {
     calls: Arc<CallQueue<E>>,
     runner: Arc<dyn CallRunner>,
     policy: Policy,
-    /// An error that has ended two connections in a row, such as that of a read-only server. A new login does not show that it is over.
+    /// An error that has ended two connections in a row, such as that of a read-only server. A new
+    /// login does not show that it is over.
     lasting_error: Option<(Failure, String)>,
     settings: Settings,
     /// Results and events that have not been reported yet.
     unreported_events: VecDeque<BackendEvent>,
     /// The latest result of [`Engine::polling_settings`].
     polling_settings: PollingSettings,
-    /// The requests that are waiting because their lock was taken. The client uses this set only if the store cannot report exactly which
-    /// keys have changed. Whenever another client changes any key, all these requests try again.
+    /// The requests that are waiting because their lock was taken. The client uses this set only if
+    /// the store cannot report exactly which keys have changed. Whenever another client changes any
+    /// key, all these requests try again.
     waiters_in_backoff: HashSet<LeaseId>,
-    /// When the client last checked for changes by other clients. `None` while a [`Call::CheckForChanges`] is queued or running.
+    /// When the client last checked for changes by other clients. `None` while a
+    /// [`Call::CheckForChanges`] is queued or running.
     last_checked_at: Option<Tick>,
     clock_comparison: ClockComparison,
     capabilities: Capabilities,
@@ -286,7 +291,8 @@ impl<E: Engine> EngineClient<E> {
         }
     }
 
-    /// Removes cancelled operations from the queue of calls to the store. Calls that have already started are not affected.
+    /// Removes cancelled operations from the queue of calls to the store. Calls that have already
+    /// started are not affected.
     fn remove_cancelled_calls(&mut self, now: Tick) {
         while let Some(op) = self.leases.poll_cancelled_op() {
             let is_cancelled = |call: &Call| matches!(call, Call::Execute(queued, ..) if queued.id == op.id && queued.seq == op.seq);
@@ -525,7 +531,8 @@ impl<E: Engine> EngineClient<E> {
         if let (QueryStep::ForceRelease(release), QueryReply::ForceRelease(Some(_))) =
             (step, &reply)
         {
-            // This client may itself be holding or waiting for the lock. Notify its requests that the key has changed.
+            // This client may itself be holding or waiting for the lock. Notify its requests that
+            // the key has changed.
             self.leases.handle_key_changed(now, &release.key);
         }
         self.queries.handle_reply(now, id, reply);
@@ -616,8 +623,8 @@ impl<E: Engine> EngineClient<E> {
         if !keeps_connection(error.fault) && !is_denied_for_one {
             self.handle_broken_connection(now, error);
         } else if error.fault.is_temporary() || is_denied_for_one {
-            // The store is open, but unusable for now. Treat this like a lost connection, so that the client stops retrying a failed
-            // release once the lock has expired.
+            // The store is open, but unusable for now. Treat this like a lost connection, so that
+            // the client stops retrying a failed release once the lock has expired.
             self.leases.handle_connection_down(now);
         }
     }
@@ -683,7 +690,8 @@ fn is_attempt(op: &Op) -> bool {
     matches!(op.kind, OpKind::Acquire { .. })
 }
 
-/// Removes the pending step of a query from the queue `calls`. Returns `false` if that step has already started to run.
+/// Removes the pending step of a query from the queue `calls`. Returns `false` if that step has
+/// already started to run.
 fn withdraw_query<E: Engine>(calls: &CallQueue<E>, id: QueryId) -> bool {
     let is_call_of_query = |call: &Call| matches!(call, Call::Query(queued, _) | Call::Result(queued, ..) if *queued == id);
     calls.withdraw(is_call_of_query)

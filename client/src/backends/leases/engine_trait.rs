@@ -1,4 +1,5 @@
-//! The [`Engine`] trait and related types. Every store with a blocking interface implements this trait.
+//! The [`Engine`] trait and related types. Every store with a blocking interface implements this
+//! trait.
 
 use std::fmt;
 use std::sync::Arc;
@@ -18,31 +19,37 @@ pub use tenure_core::store::Bytes;
 
 /// A blocking interface to a store that keeps locks, such as a database.
 ///
-/// All clients of a store must use the same clock. The store reads this clock each time it executes a command. When a lease has expired,
-/// another client can acquire the lock. Until another client does so, the holder can still renew its lease. This lets a holder keep its
-/// lock when the clock jumps forward.
+/// All clients of a store must use the same clock. The store reads this clock each time it executes
+/// a command. When a lease has expired, another client can acquire the lock. Until another client
+/// does so, the holder can still renew its lease. This lets a holder keep its lock when the clock
+/// jumps forward.
 ///
 /// Each command must be atomic: other clients see either all of its changes or none of them.
 ///
-/// The parameter `timeout` says how long a call may take. While a call runs, the client cannot renew its locks.
+/// The parameter `timeout` says how long a call may take. While a call runs, the client cannot
+/// renew its locks.
 pub trait Engine: Send + 'static {
-    /// Opens the store. After some errors, such as [`StoreFault::Io`], the client calls this method again. The store must then close its
-    /// old connection or file before it opens a new one.
+    /// Opens the store. After some errors, such as [`StoreFault::Io`], the client calls this method
+    /// again. The store must then close its old connection or file before it opens a new one.
     ///
     /// # Errors
-    /// Returns an error if the store cannot be opened. The error message should tell the user what to do.
+    /// Returns an error if the store cannot be opened. The error message should tell the user what
+    /// to do.
     fn open(&mut self, timeout: Duration) -> Result<(), StoreError>;
 
-    /// Returns the maximum number of commands that the client passes to one call of [`execute`](Engine::execute). If it is higher than 1,
-    /// the client also combines several reads in one call of [`inspect`](Engine::inspect). Default: 1.
+    /// Returns the maximum number of commands that the client passes to one call of
+    /// [`execute`](Engine::execute). If it is higher than 1, the client also combines several reads
+    /// in one call of [`inspect`](Engine::inspect). Default: 1.
     fn max_batch_size(&self) -> usize {
         1
     }
 
-    /// Executes the commands in the given order, each as one atomic step. Returns one result for each command. `timeout` is the approximate
-    /// timeout for all of them. Several commands can have the same key.
+    /// Executes the commands in the given order, each as one atomic step. Returns one result for
+    /// each command. `timeout` is the approximate timeout for all of them. Several commands can
+    /// have the same key.
     ///
-    /// An error means that the command was not executed, unless [`maybe_executed`](StoreError::maybe_executed) is set.
+    /// An error means that the command was not executed, unless
+    /// [`maybe_executed`](StoreError::maybe_executed) is set.
     fn execute(
         &mut self,
         commands: &[Command<'_>],
@@ -68,8 +75,9 @@ pub trait Engine: Send + 'static {
     /// Returns an error if the store cannot be read.
     fn inspect(&mut self, keys: &[Bytes], timeout: Duration) -> Result<Vec<KeyInfo>, StoreError>;
 
-    /// Returns the waiters and the limit of each key, in the order of `keys`. The client calls this after [`inspect`](Engine::inspect),
-    /// for locks that are held. By default, the store reports no waiters and no limit.
+    /// Returns the waiters and the limit of each key, in the order of `keys`. The client calls this
+    /// after [`inspect`](Engine::inspect), for locks that are held. By default, the store reports
+    /// no waiters and no limit.
     ///
     /// # Errors
     /// Returns an error if the store cannot be read.
@@ -87,17 +95,19 @@ pub trait Engine: Send + 'static {
     /// Returns an error if the store cannot be read.
     fn list(&mut self, start: &[u8], timeout: Duration) -> Result<Vec<Bytes>, StoreError>;
 
-    /// Releases a lock by force, and returns the token that was removed. If `expected_token` is set, the store removes a holder's token
-    /// only if that token equals `expected_token`.
+    /// Releases a lock by force, and returns the token that was removed. If `expected_token` is
+    /// set, the store removes a holder's token only if that token equals `expected_token`.
     ///
-    /// The store must also save a marker with the text `{released_by}.{token}`. The marker tells the former holder who released its lock.
-    /// When the former holder sends another command for this key, return the marker in
-    /// [`KeyState::force_release_marker`](tenure_core::store::KeyState::force_release_marker). Keep the marker for the remaining lease time
-    /// or for one minute, whichever is longer.
+    /// The store must also save a marker with the text `{released_by}.{token}`. The marker tells
+    /// the former holder who released its lock. When the former holder sends another command for
+    /// this key, return the marker in
+    /// [`KeyState::force_release_marker`](tenure_core::store::KeyState::force_release_marker). Keep
+    /// the marker for the remaining lease time or for one minute, whichever is longer.
     ///
     /// # Errors
-    /// Returns an error if the removal failed. If the error has [`maybe_executed`](StoreError::maybe_executed) set, the store may have
-    /// removed the token anyway. Otherwise, the token still exists.
+    /// Returns an error if the removal failed. If the error has
+    /// [`maybe_executed`](StoreError::maybe_executed) set, the store may have removed the token
+    /// anyway. Otherwise, the token still exists.
     fn force_release(
         &mut self,
         key: &[u8],
@@ -106,8 +116,8 @@ pub trait Engine: Send + 'static {
         timeout: Duration,
     ) -> Result<Option<Bytes>, StoreError>;
 
-    /// Returns the stored result of each key, in the order of `keys`. An expired result counts as none. The client calls this only if the
-    /// store [supports `once`](Capabilities::once).
+    /// Returns the stored result of each key, in the order of `keys`. An expired result counts as
+    /// none. The client calls this only if the store [supports `once`](Capabilities::once).
     ///
     /// A read must see every change that was made before the lock's last grant. Default: fails.
     ///
@@ -121,14 +131,16 @@ pub trait Engine: Send + 'static {
         Err(no_results())
     }
 
-    /// Changes the stored results of these keys, in the given order, and returns the reply to each change. Results are apart from locks:
-    /// they outlive a release, and no other method shows them. The store deletes expired ones in time. Default: fails.
+    /// Changes the stored results of these keys, in the given order, and returns the reply to each
+    /// change. Results are apart from locks: they outlive a release, and no other method shows
+    /// them. The store deletes expired ones in time. Default: fails.
     ///
     /// Wait only briefly for a locked row. After [`StoreFault::Busy`], [`StoreFault::Full`] or
     /// [`StoreFault::Unsupported`], the client splits the batch to find the change that fails.
     ///
     /// # Errors
-    /// Returns an error if a change failed. The client may then repeat all changes that have a token.
+    /// Returns an error if a change failed. The client may then repeat all changes that have a
+    /// token.
     fn change_results(
         &mut self,
         _changes: &[(Bytes, ResultChange)],
@@ -137,7 +149,8 @@ pub trait Engine: Send + 'static {
         Err(no_results())
     }
 
-    /// Returns facts about the store and its settings, as pairs of a name and a value. Default: none.
+    /// Returns facts about the store and its settings, as pairs of a name and a value. Default:
+    /// none.
     ///
     /// # Errors
     /// Returns an error if the store cannot be read.
@@ -150,14 +163,16 @@ pub trait Engine: Send + 'static {
         None
     }
 
-    /// Returns the keys that other clients have changed since the last call, or since the store was opened. Returns `None` if it is certain
-    /// that nothing has changed. Default: always `None`.
+    /// Returns the keys that other clients have changed since the last call, or since the store was
+    /// opened. Returns `None` if it is certain that nothing has changed. Default: always `None`.
     ///
     /// The returned list must always include the key of every lock that was released by force. If
-    /// [`PollingSettings::reports_all_changed_keys`] is `true`, the list must also include every other key that has changed.
+    /// [`PollingSettings::reports_all_changed_keys`] is `true`, the list must also include every
+    /// other key that has changed.
     ///
-    /// This method should be fast: by default, the client calls it 40 times per second while a request waits.
-    /// [`polling_settings`](Engine::polling_settings) sets the time between two calls.
+    /// This method should be fast: by default, the client calls it 40 times per second while a
+    /// request waits. [`polling_settings`](Engine::polling_settings) sets the time between two
+    /// calls.
     ///
     /// # Errors
     /// Returns an error if the store cannot be read.
@@ -165,31 +180,36 @@ pub trait Engine: Send + 'static {
         Ok(None)
     }
 
-    /// Lets the store start a statement that waits in the server until a lock is released. The client calls this after
-    /// [`changes`](Engine::changes) has returned `None` while a request waits. Default: does nothing.
+    /// Lets the store start a statement that waits in the server until a lock is released. The
+    /// client calls this after [`changes`](Engine::changes) has returned `None` while a request
+    /// waits. Default: does nothing.
     ///
-    /// This method must not block: call the [`ChangeNotifier`] when the statement ends. The client has no command scheduled for `idle_time`,
-    /// but the program can make a new request at any time.
+    /// This method must not block: call the [`ChangeNotifier`] when the statement ends. The client
+    /// has no command scheduled for `idle_time`, but the program can make a new request at any
+    /// time.
     fn start_waiting(&mut self, _idle_time: Duration) {}
 
-    /// Tells a store [with session locks](Engine::has_session_locks) how long requests of this client may still wait for a key. `None` if
-    /// none waits. The client calls this after each refused attempt, and when the last request has ended. A call of
-    /// [`changes`](Engine::changes) follows soon if a request waits or has stopped waiting. Default: does nothing.
+    /// Tells a store [with session locks](Engine::has_session_locks) how long requests of this
+    /// client may still wait for a key. `None` if none waits. The client calls this after each
+    /// refused attempt, and when the last request has ended. A call of [`changes`](Engine::changes)
+    /// follows soon if a request waits or has stopped waiting. Default: does nothing.
     #[doc(hidden)]
     fn set_awaited(&mut self, _key: &[u8], _time_left: Option<Duration>) {}
 
-    /// Returns how often the client should call [`changes`](Engine::changes). The client calls this method after each use of the store, so
-    /// a store can return different settings each time.
+    /// Returns how often the client should call [`changes`](Engine::changes). The client calls this
+    /// method after each use of the store, so a store can return different settings each time.
     fn polling_settings(&self) -> PollingSettings {
         PollingSettings::default()
     }
 
-    /// Returns whether the locks belong to a [database session](crate::engine::SessionLocks). Default: `false`.
+    /// Returns whether the locks belong to a [database session](crate::engine::SessionLocks).
+    /// Default: `false`.
     fn has_session_locks(&self) -> bool {
         false
     }
 
-    /// Returns whether a timeout only limits the wait for other users of a file, and breaks nothing.
+    /// Returns whether a timeout only limits the wait for other users of a file, and breaks
+    /// nothing.
     #[doc(hidden)]
     fn is_file(&self) -> bool {
         false
@@ -219,13 +239,15 @@ pub trait Engine: Send + 'static {
         }
     }
 
-    /// Gives the store a [`ChangeNotifier`], so that it can report changes without waiting to be polled. The client calls this once, before
-    /// it opens the store. The default implementation ignores the notifier.
+    /// Gives the store a [`ChangeNotifier`], so that it can report changes without waiting to be
+    /// polled. The client calls this once, before it opens the store. The default implementation
+    /// ignores the notifier.
     fn set_change_notifier(&mut self, change_notifier: ChangeNotifier) {
         drop(change_notifier);
     }
 
-    /// Returns the time of the store's clock, as Unix time in microseconds. Default: the clock of this machine.
+    /// Returns the time of the store's clock, as Unix time in microseconds. Default: the clock of
+    /// this machine.
     fn unix_time_us(&self) -> u64 {
         let since = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
         u64::try_from(since.as_micros()).unwrap_or(u64::MAX)
@@ -236,23 +258,26 @@ fn no_results() -> StoreError {
     StoreError::new(StoreFault::Unsupported, "this store cannot keep results")
 }
 
-/// Tells the client how often to call [`Engine::changes`], and whether that method reports every changed key.
+/// Tells the client how often to call [`Engine::changes`], and whether that method reports every
+/// changed key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PollingSettings {
-    /// The delay between two calls of [`Engine::changes`] while a request waits. The [`ChangeNotifier`] can cause additional calls.
-    /// Default: 25 ms.
+    /// The delay between two calls of [`Engine::changes`] while a request waits. The
+    /// [`ChangeNotifier`] can cause additional calls. Default: 25 ms.
     pub interval_while_waiting: Duration,
-    /// Whether the result of [`Engine::changes`] contains every key that has changed. If `false`, every waiting request makes another
-    /// attempt after each change. Default: `false`.
+    /// Whether the result of [`Engine::changes`] contains every key that has changed. If `false`,
+    /// every waiting request makes another attempt after each change. Default: `false`.
     pub reports_all_changed_keys: bool,
-    /// The delay between two calls of [`Engine::changes`] while the client holds locks but is not waiting for any. The actual delay is
-    /// never shorter than `interval_while_waiting`. Default: 500 ms.
+    /// The delay between two calls of [`Engine::changes`] while the client holds locks but is not
+    /// waiting for any. The actual delay is never shorter than `interval_while_waiting`. Default:
+    /// 500 ms.
     ///
-    /// A holder can take this long to notice that its lock was released by force. To make the holder notice sooner, the store can call the
-    /// [`ChangeNotifier`].
+    /// A holder can take this long to notice that its lock was released by force. To make the
+    /// holder notice sooner, the store can call the [`ChangeNotifier`].
     pub interval_while_held: Duration,
-    /// Whether the client calls [`Engine::changes`] even when it is not holding or waiting for any lock. Set this to `true` if your
-    /// implementation of `changes` also releases expired locks. Default: `false`.
+    /// Whether the client calls [`Engine::changes`] even when it is not holding or waiting for any
+    /// lock. Set this to `true` if your implementation of `changes` also releases expired locks.
+    /// Default: `false`.
     pub poll_while_idle: bool,
 }
 
@@ -267,8 +292,8 @@ impl Default for PollingSettings {
     }
 }
 
-/// Makes the client call [`Engine::changes`] at once. This is useful for stores whose server sends change notifications. You can use a
-/// `ChangeNotifier` from any thread.
+/// Makes the client call [`Engine::changes`] at once. This is useful for stores whose server sends
+/// change notifications. You can use a `ChangeNotifier` from any thread.
 #[derive(Clone)]
 pub struct ChangeNotifier(Arc<dyn Fn() + Send + Sync>);
 
@@ -278,8 +303,8 @@ impl ChangeNotifier {
         ChangeNotifier(Arc::new(notify))
     }
 
-    /// Tells the client that something has changed, without blocking. Several notifications in a row can result in a single call of
-    /// [`Engine::changes`].
+    /// Tells the client that something has changed, without blocking. Several notifications in a
+    /// row can result in a single call of [`Engine::changes`].
     pub fn notify(&self) {
         (self.0)();
     }

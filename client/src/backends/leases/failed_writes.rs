@@ -1,8 +1,8 @@
 //! Keeps the writes of results that the store has refused from harming other work.
 //!
 //! The writes of a batch fail together. So the client repeats each half, until a write succeeds or
-//! fails alone. When its caller then tries again, that write goes alone. Each success lets
-//! one more go together, so a backlog is stored in batches once the store works. Such calls run one at a
+//! fails alone. When its caller then tries again, that write goes alone. Each success lets one more
+//! go together, so a backlog is stored in batches once the store works. Such calls run one at a
 //! time, and after each failure the connection is left to other work for as long as the call took.
 //!
 //! This module performs no I/O and reads no clock.

@@ -1,8 +1,9 @@
 //! The order in which queued calls run, and which of them share a batch.
 //!
 //! Renewals go first, so a renewal waits for at most one batch of other calls. All other commands
-//! keep their order, with session locks only for each key. A command can overtake a query. A step of a
-//! result overtakes the commands for other keys, and other queries only a [postponed](super::postponed) command.
+//! keep their order, with session locks only for each key. A command can overtake a query. A step
+//! of a result overtakes the commands for other keys, and other queries only a
+//! [postponed](super::postponed) command.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::mem;
@@ -18,8 +19,9 @@ use crate::types::outcome::MAX_RESULT_SIZE;
 
 /// The largest batch of other calls than renewals. This limits how long a renewal has to wait.
 const MAX_OTHER_CALLS: usize = 256;
-/// With a short timeout, such a batch has one call for each `TIME_PER_CALL`, but at least this many.
-/// A batch that a busy server cannot finish in time costs the connection, and then forms again.
+/// With a short timeout, such a batch has one call for each `TIME_PER_CALL`, but at least this
+/// many. A batch that a busy server cannot finish in time costs the connection, and then forms
+/// again.
 const MIN_OTHER_CALLS: usize = 48;
 const TIME_PER_CALL: Duration = Duration::from_millis(19);
 /// A batch of results ends at this size. Stores copy them several times, often as hexadecimal text.
@@ -111,7 +113,8 @@ impl Call {
             (Call::Result(.., first), Call::Result(.., next)) if first != next => false,
             (Call::Result(_, first, _), Call::Result(_, next, _)) => {
                 match (&first.change, &next.change) {
-                    // Changes fail together, and a removal that fails must not cost a holder its result.
+                    // Changes fail together, and a removal that fails must not cost a holder its
+                    // result.
                     (Some(first), Some(next)) => first.token.is_some() && next.token.is_some(),
                     (first, next) => first.is_none() && next.is_none(),
                 }
@@ -128,8 +131,8 @@ pub(super) struct PendingCalls {
     others: VecDeque<(Call, Duration)>,
     /// The commands that the store has postponed, and the later ones for their keys.
     postponed: VecDeque<(Call, Duration)>,
-    /// Whether the last batch contained all renewals that were due. With many locks, the next one is due before the reply arrives, so the
-    /// other calls need a turn.
+    /// Whether the last batch contained all renewals that were due. With many locks, the next one
+    /// is due before the reply arrives, so the other calls need a turn.
     is_turn_of_others: bool,
     /// The size of the results that `others` write.
     written_bytes: usize,
@@ -217,11 +220,13 @@ impl PendingCalls {
         requests.into_iter().map(|(call, _)| call).collect()
     }
 
-    /// Removes the calls of the next batch: up to `max_size` commands or reads, or one other call. Returns them with the longest
-    /// of their timeouts, so that one with a short timeout cannot make the others fail.
+    /// Removes the calls of the next batch: up to `max_size` commands or reads, or one other call.
+    /// Returns them with the longest of their timeouts, so that one with a short timeout cannot
+    /// make the others fail.
     ///
     /// A session needs one round trip for releases, and another for attempts. With
-    /// `has_session_locks` they get separate calls, so that neither waits for the reply to the other.
+    /// `has_session_locks` they get separate calls, so that neither waits for the reply to the
+    /// other.
     pub(super) fn next_batch(
         &mut self,
         max_size: usize,

@@ -1,5 +1,5 @@
-//! A queue of blocking calls to a store, such as a database. A worker thread executes the calls. A thread that uses the
-//! blocking API can also execute calls while it waits for its reply.
+//! A queue of blocking calls to a store, such as a database. A worker thread executes the calls. A
+//! thread that uses the blocking API can also execute calls while it waits for its reply.
 //!
 //! The calls to the store run one at a time. [`PendingCalls`] decides their order.
 
@@ -61,10 +61,11 @@ impl CallResult {
 /// The result of a call to the store, and the clock readings that were taken just before the call.
 pub(super) struct FinishedCall {
     pub(super) result: CallResult,
-    /// Three clock readings, taken just before the call to the store. In order: the runtime's clock, the store's clock, and the runtime's
-    /// clock again.
+    /// Three clock readings, taken just before the call to the store. In order: the runtime's
+    /// clock, the store's clock, and the runtime's clock again.
     pub(super) clock_readings: (Tick, u64, Tick),
-    /// How often to check the store for changes. This is what [`Engine::polling_settings`] returned after the call.
+    /// How often to check the store for changes. This is what [`Engine::polling_settings`] returned
+    /// after the call.
     pub(super) polling_settings: PollingSettings,
 }
 
@@ -81,14 +82,16 @@ pub(super) struct CallQueue<E> {
     /// The store. `None` once the queue has stopped and its last call has finished.
     engine: Mutex<Option<E>>,
     state: Arc<Mutex<QueueState>>,
-    /// Wakes the worker thread when a call to the store is waiting in the queue, or when the queue is stopped.
+    /// Wakes the worker thread when a call to the store is waiting in the queue, or when the queue
+    /// is stopped.
     worker_condvar: Condvar,
     names: Names,
     clock: ClockFn,
     owner_process: OwnerProcess,
 }
 
-/// The state of the queue. A thread locks this state only for a short time, and never keeps it locked during a call to the store.
+/// The state of the queue. A thread locks this state only for a short time, and never keeps it
+/// locked during a call to the store.
 #[derive(Default)]
 struct QueueState {
     calls: PendingCalls,
@@ -96,7 +99,8 @@ struct QueueState {
     waits_until: Option<Tick>,
     /// The timeout for a check that a notification causes.
     call_timeout: Duration,
-    /// The calls of [`Engine::set_awaited`] that precede the next call, each with the end of the wait.
+    /// The calls of [`Engine::set_awaited`] that precede the next call, each with the end of the
+    /// wait.
     awaited: Vec<(Bytes, Option<Tick>)>,
     finished: VecDeque<FinishedCall>,
     driver_waker: Option<Waker>,
@@ -107,7 +111,8 @@ struct QueueState {
 }
 
 impl QueueState {
-    /// Queues a check for changes, unless one is queued for an earlier notification. Returns whether it has.
+    /// Queues a check for changes, unless one is queued for an earlier notification. Returns
+    /// whether it has.
     fn queue_check(&mut self) -> bool {
         let is_new = !mem::replace(&mut self.was_notified, true);
         if is_new {
@@ -143,7 +148,8 @@ impl<E: Engine> CallQueue<E> {
         lock(&self.state).calls.push(call, timeout);
     }
 
-    /// Removes the first call for which `matches` returns `true`, unless it has started. Returns whether there was one.
+    /// Removes the first call for which `matches` returns `true`, unless it has started. Returns
+    /// whether there was one.
     pub(super) fn withdraw(&self, matches: impl Fn(&Call) -> bool) -> bool {
         lock(&self.state).calls.withdraw(matches)
     }
@@ -178,14 +184,16 @@ impl<E: Engine> CallQueue<E> {
         lock(&self.state).finished.pop_front()
     }
 
-    /// Stores the driver's waker. The queue wakes the driver when the next call to the store has finished.
+    /// Stores the driver's waker. The queue wakes the driver when the next call to the store has
+    /// finished.
     pub(super) fn register_driver_waker(&self, cx: &mut Context<'_>) {
         let old_waker = watchers::replace_waker(&mut lock(&self.state).driver_waker, cx);
         drop(old_waker);
     }
 
-    /// Stops the queue. The queued calls to the store still run, and then the queue drops its `Engine`. Does nothing in a forked process,
-    /// because those calls could release the locks of the parent process.
+    /// Stops the queue. The queued calls to the store still run, and then the queue drops its
+    /// `Engine`. Does nothing in a forked process, because those calls could release the locks of
+    /// the parent process.
     pub(super) fn stop(&self) {
         if !self.owner_process.is_current() {
             return;
@@ -205,7 +213,8 @@ impl<E: Engine> CallQueue<E> {
         drop(lock(&self.engine).take());
     }
 
-    /// The main loop of the worker thread. Executes the queued calls to the store until the queue is stopped.
+    /// The main loop of the worker thread. Executes the queued calls to the store until the queue
+    /// is stopped.
     fn run_worker(&self) {
         loop {
             while let Some(linger) = self.run_next_call(true, |call| self.finish(call)) {
@@ -386,7 +395,8 @@ impl<E: Engine> CallRunner for CallQueue<E> {
         let queue = Arc::clone(&self);
         let thread_builder = thread::Builder::new().name("tenure-store".to_owned());
         if thread_builder.spawn(move || queue.run_worker()).is_err() {
-            // The worker thread could not be started, so the current thread executes the queued store calls.
+            // The worker thread could not be started, so the current thread executes the queued
+            // store calls.
             lock(&self.state).has_worker = false;
             while self.run_one_call(true) {}
             wake_driver(lock(&self.state));
@@ -412,8 +422,8 @@ impl<E: Engine> CallRunner for CallQueue<E> {
 
 impl<E> Drop for CallQueue<E> {
     fn drop(&mut self) {
-        // In a forked process, leak `self.engine`. It may own a database connection that the parent process still uses, and dropping it
-        // could close that connection.
+        // In a forked process, leak `self.engine`. It may own a database connection that the parent
+        // process still uses, and dropping it could close that connection.
         if !self.owner_process.is_current() {
             let engine = self.engine.get_mut();
             let engine = engine.unwrap_or_else(PoisonError::into_inner);
@@ -422,8 +432,9 @@ impl<E> Drop for CallQueue<E> {
     }
 }
 
-/// Creates the [`ChangeNotifier`] of a store. When the store reports a change, the notifier queues a [`Call::CheckForChanges`], which asks
-/// the store what has changed. The notifier also wakes the driver, which makes sure that the queued call runs.
+/// Creates the [`ChangeNotifier`] of a store. When the store reports a change, the notifier queues
+/// a [`Call::CheckForChanges`], which asks the store what has changed. The notifier also wakes the
+/// driver, which makes sure that the queued call runs.
 fn create_change_notifier(state: Arc<Mutex<QueueState>>) -> ChangeNotifier {
     ChangeNotifier::new(move || {
         let mut state = lock(&state);
@@ -600,14 +611,15 @@ fn execute_query_step(
     })
 }
 
-/// Runs a call to the store, and returns an error if the call panics. The error does not contain the panic message, because Rust has
-/// already printed that message.
+/// Runs a call to the store, and returns an error if the call panics. The error does not contain
+/// the panic message, because Rust has already printed that message.
 fn catch_panic<T>(call: impl FnOnce() -> Result<T, StoreError>) -> Result<T, StoreError> {
     catch_unwind(AssertUnwindSafe(call))
         .unwrap_or_else(|_| Err(engine_bug_error("it has panicked")))
 }
 
-/// Creates the error for a call to the store that panicked or returned too few replies. The call may still have taken effect.
+/// Creates the error for a call to the store that panicked or returned too few replies. The call
+/// may still have taken effect.
 fn engine_bug_error(what: &str) -> StoreError {
     let text = format!("{what}, which is a bug of the store");
     StoreError {

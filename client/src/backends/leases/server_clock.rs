@@ -4,8 +4,9 @@ use std::cell::Cell;
 
 use crate::os::system::Clock;
 
-/// Estimates the clock of a database server, for [`Engine::unix_time_us`](crate::engine::Engine::unix_time_us). When you open the store, query the
-/// server's time and pass it to [`handle_reply`](ServerClock::handle_reply).
+/// Estimates the clock of a database server, for
+/// [`Engine::unix_time_us`](crate::engine::Engine::unix_time_us). When you open the store, query
+/// the server's time and pass it to [`handle_reply`](ServerClock::handle_reply).
 #[derive(Debug, Default)]
 pub struct ServerClock {
     /// The local clock, which keeps counting while this machine is suspended.
@@ -17,12 +18,14 @@ pub struct ServerClock {
 
 /// How far the server's clock is ahead of the local clock, in microseconds.
 ///
-/// A measurement gives only a range of possible offsets: after a round trip of 50 ms, the range is 50 ms wide. `estimate` changes only if
-/// the range of a new measurement does not overlap `bounds`. This way, a slow reply is not mistaken for a jump of the server's clock.
+/// A measurement gives only a range of possible offsets: after a round trip of 50 ms, the range is
+/// 50 ms wide. `estimate` changes only if the range of a new measurement does not overlap `bounds`.
+/// This way, a slow reply is not mistaken for a jump of the server's clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct ClockOffset {
     estimate: i64,
-    /// The lower and upper bound of the offset between the two clocks. `None` until the server's first reply arrives.
+    /// The lower and upper bound of the offset between the two clocks. `None` until the server's
+    /// first reply arrives.
     bounds: Option<(i64, i64)>,
 }
 
@@ -32,8 +35,8 @@ impl ServerClock {
         self.last_sent_at_us.set(self.local_time_us());
     }
 
-    /// Updates the estimate with the timestamp from a reply. Pass only a timestamp that the server took after your last call to
-    /// [`record_send_time`](ServerClock::record_send_time).
+    /// Updates the estimate with the timestamp from a reply. Pass only a timestamp that the server
+    /// took after your last call to [`record_send_time`](ServerClock::record_send_time).
     pub fn handle_reply(&self, server_us: i64) {
         let least = server_us - self.local_time_us();
         let most = server_us - self.last_sent_at_us.get();

@@ -1,6 +1,8 @@
-//! The connections of a router: one for each node of a cluster that is in use, or for each sentinel and the primary.
+//! The connections of a router: one for each node of a cluster that is in use, or for each sentinel
+//! and the primary.
 //!
-//! Each connection has a waker of its own. So the driver reads only from those that have data, however many there are.
+//! Each connection has a waker of its own. So the driver reads only from those that have data,
+//! however many there are.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind::{Interrupted, WouldBlock};

@@ -14,15 +14,16 @@ use super::session::{Owner, Session};
 use crate::backends::leases::engine_trait::{Bytes, KeyInfo};
 use crate::types::store_error::StoreError;
 
-/// When a session ends, its locks are lost. [`OneSession::check`] keeps returning their keys for this long. The client checks each returned
-/// key, finds that the lock is lost, and notifies the holder.
+/// When a session ends, its locks are lost. [`OneSession::check`] keeps returning their keys for
+/// this long. The client checks each returned key, finds that the lock is lost, and notifies the
+/// holder.
 const LOST_KEY_RETENTION: Duration = Duration::from_secs(5);
 
 /// A [`Session`] and its locks.
 ///
-/// On a database server, session locks are reentrant: a session can acquire a lock that it already holds. Two requests of the same client
-/// could then hold the lock at the same time. To prevent this, `OneSession` records each locked name with its token, and never locks a
-/// name twice.
+/// On a database server, session locks are reentrant: a session can acquire a lock that it already
+/// holds. Two requests of the same client could then hold the lock at the same time. To prevent
+/// this, `OneSession` records each locked name with its token, and never locks a name twice.
 #[derive(Debug)]
 pub(super) struct OneSession<S: Session> {
     pub(super) session: S,
@@ -34,7 +35,8 @@ pub(super) struct OneSession<S: Session> {
     locked: HashMap<S::Name, LockedName>,
     /// The idle timeout of the session. No lease in `locked` is longer.
     longest_lease: Option<Duration>,
-    /// Whether a name was unlocked since the last check. The session may apply its new idle timeout only with that check.
+    /// Whether a name was unlocked since the last check. The session may apply its new idle timeout
+    /// only with that check.
     has_unlocked: bool,
     /// Counts the checks, which ask about the held locks in turn.
     check_count: usize,
@@ -43,8 +45,9 @@ pub(super) struct OneSession<S: Session> {
     /// Until then, the last reply to a command counts as proof that the session is alive. On a slow
     /// link, a check would otherwise follow each batch, and delay the next one by a round trip.
     proven_until: Tick,
-    /// The keys whose locks were lost when the session ended. [`check`](OneSession::check) reports these keys until `lost_keys_expire_at`.
-    /// A key is removed from this set once a reply has told the client about the loss.
+    /// The keys whose locks were lost when the session ended. [`check`](OneSession::check) reports
+    /// these keys until `lost_keys_expire_at`. A key is removed from this set once a reply has told
+    /// the client about the loss.
     lost_keys: HashSet<Bytes>,
     lost_keys_expire_at: Tick,
 }
@@ -56,8 +59,9 @@ struct LockedName {
     /// `None` if a wait was granted, and no request has claimed the lock yet.
     token: Option<Bytes>,
     lease: Duration,
-    /// The end of the lease. After this time, the client releases the lock on the server. This field starts as a time in the past, so the
-    /// lock counts as expired until the server confirms it.
+    /// The end of the lease. After this time, the client releases the lock on the server. This
+    /// field starts as a time in the past, so the lock counts as expired until the server confirms
+    /// it.
     held_until: Tick,
 }
 
@@ -291,8 +295,9 @@ impl<S: Session> OneSession<S> {
         }
     }
 
-    /// Returns whether one of `attempts` may have acquired the command's lock. This is the case if the lock's entry in `self.locked` has
-    /// the token of such an attempt. This method does not ask the server.
+    /// Returns whether one of `attempts` may have acquired the command's lock. This is the case if
+    /// the lock's entry in `self.locked` has the token of such an attempt. This method does not ask
+    /// the server.
     fn may_hold_lock(&self, named: &NamedCommand<'_, S>, attempts: &[u32]) -> bool {
         let factory = named.command.tokens;
         let mut tokens = attempts.iter().map(|attempt| factory.token(*attempt));
@@ -390,8 +395,8 @@ impl<S: Session> OneSession<S> {
         granted.into_iter().map(reply).map(Ok).collect()
     }
 
-    /// Tries to acquire the lock for each name. If the session has ended and held no locks (`had_no_locks`), this method opens a new
-    /// session and tries again.
+    /// Tries to acquire the lock for each name. If the session has ended and held no locks
+    /// (`had_no_locks`), this method opens a new session and tries again.
     fn lock(
         &mut self,
         names: &[S::Name],
@@ -467,8 +472,9 @@ impl<S: Session> OneSession<S> {
         Ok(())
     }
 
-    /// Handles a failed statement, and returns a reply for each of its commands. If the session is now closed, each reply says that the
-    /// lock is no longer held. Otherwise, each command fails with the error.
+    /// Handles a failed statement, and returns a reply for each of its commands. If the session is
+    /// now closed, each reply says that the lock is no longer held. Otherwise, each command fails
+    /// with the error.
     fn handle_failed_statement(
         &mut self,
         commands: &[NamedCommand<'_, S>],
@@ -484,10 +490,12 @@ impl<S: Session> OneSession<S> {
         commands.iter().map(reply).collect()
     }
 
-    /// Decides whether to keep the session after an error. Returns the error that the store should report.
+    /// Decides whether to keep the session after an error. Returns the error that the store should
+    /// report.
     ///
-    /// Keeps the session if it is alive and holds at least one lock. Otherwise closes the session. The server then releases all locks of
-    /// the session, even those that the client does not know about because a reply was lost.
+    /// Keeps the session if it is alive and holds at least one lock. Otherwise closes the session.
+    /// The server then releases all locks of the session, even those that the client does not know
+    /// about because a reply was lost.
     fn handle_error(&mut self, mut error: StoreError) -> StoreError {
         let now = self.session.now();
         let is_in_use = self.locked.values().any(|locked| locked.held_until > now);
@@ -509,14 +517,16 @@ impl<S: Session> OneSession<S> {
             error.fault = StoreFault::Io;
         }
         self.session_error = Some(StoreError::new(error.fault, &error.text));
-        // `check_session` always fails here. It reports `Busy` until the lost locks have been reported.
+        // `check_session` always fails here. It reports `Busy` until the lost locks have been
+        // reported.
         self.check_session().err().unwrap_or(error)
     }
 
     /// If the session is closed, returns the reason as an error.
     ///
-    /// The client should not open a new session until it knows which locks ended with the old one. So this method returns a `Busy` error
-    /// until all lost locks are reported or `lost_keys_expire_at` has passed. On `Busy`, the client waits instead of reconnecting.
+    /// The client should not open a new session until it knows which locks ended with the old one.
+    /// So this method returns a `Busy` error until all lost locks are reported or
+    /// `lost_keys_expire_at` has passed. On `Busy`, the client waits instead of reconnecting.
     fn check_session(&self) -> Result<(), StoreError> {
         let Some(mut error) = self.session_error.clone() else {
             return Ok(());
@@ -527,11 +537,12 @@ impl<S: Session> OneSession<S> {
         Err(error)
     }
 
-    /// Sets the session's idle timeout to the longest lease among its locks. If the client freezes, the server ends the idle session, so
-    /// the locks become free soon after their leases end.
+    /// Sets the session's idle timeout to the longest lease among its locks. If the client freezes,
+    /// the server ends the idle session, so the locks become free soon after their leases end.
     ///
-    /// All leases end before the idle timeout closes the session. This is because a lease starts when the client sends a statement, but the
-    /// server's idle timer starts only after that statement has arrived.
+    /// All leases end before the idle timeout closes the session. This is because a lease starts
+    /// when the client sends a statement, but the server's idle timer starts only after that
+    /// statement has arrived.
     fn set_idle_timeout(&mut self) {
         let leases = self.locked.values().map(|locked| locked.lease);
         // Most locks have the same lease, so this search usually ends at once.
@@ -544,9 +555,10 @@ impl<S: Session> OneSession<S> {
         self.session.set_idle_timeout(self.longest_lease);
     }
 
-    /// Releases the locks whose leases have ended, and those that were granted to a wait for a key that is no longer awaited. Checks that
-    /// the session is alive. Returns the keys in `polled` that are free, and the keys whose locks the session has lost.
-    /// After a reply, the session counts as alive for `pause`.
+    /// Releases the locks whose leases have ended, and those that were granted to a wait for a key
+    /// that is no longer awaited. Checks that the session is alive. Returns the keys in `polled`
+    /// that are free, and the keys whose locks the session has lost. After a reply, the session
+    /// counts as alive for `pause`.
     pub(super) fn check(
         &mut self,
         polled: &[Bytes],
@@ -666,7 +678,8 @@ impl<S: Session> OneSession<S> {
     }
 }
 
-/// Answers a command for a lock that the client does not hold. Returns `None` if the command has to go to the server.
+/// Answers a command for a lock that the client does not hold. Returns `None` if the command has to
+/// go to the server.
 pub(super) fn reply_without_lock(command: &Command<'_>) -> Option<Reply> {
     match command.action {
         Action::Acquire { .. } => None,
@@ -691,7 +704,8 @@ fn new_token(command: &Command<'_>) -> Bytes {
     command.tokens.token(attempt).as_bytes().into()
 }
 
-/// Creates a dummy token that contains `label`, the description of another session. It is used only to display the holder.
+/// Creates a dummy token that contains `label`, the description of another session. It is used only
+/// to display the holder.
 fn token_for_display(label: &str) -> Bytes {
     let label = escape(label.as_bytes(), usize::MAX);
     Token::new(&label, 0, &[0; 16], 0).as_bytes().into()

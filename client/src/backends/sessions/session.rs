@@ -12,22 +12,26 @@ use crate::types::store_error::StoreError;
 
 /// A database session that can lock and unlock names.
 ///
-/// An error does not always end the session. Tenure calls [`has_ended`](Session::has_ended) to check whether the session is still usable.
+/// An error does not always end the session. Tenure calls [`has_ended`](Session::has_ended) to
+/// check whether the session is still usable.
 pub trait Session: Send + 'static {
     /// Identifies a lock on the server.
     type Name: Clone + Eq + Hash + Send;
 
-    /// While the client holds locks, it checks at this interval that the session is still alive. Default: 500 ms. If your implementation
-    /// cannot call the [`ChangeNotifier`] when the connection closes, set a shorter interval to detect lost locks sooner.
+    /// While the client holds locks, it checks at this interval that the session is still alive.
+    /// Default: 500 ms. If your implementation cannot call the [`ChangeNotifier`] when the
+    /// connection closes, set a shorter interval to detect lost locks sooner.
     const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-    /// Whether each of these checks also asks for the owner of one held lock, in turn. Default: `false`, so only renewals do that.
+    /// Whether each of these checks also asks for the owner of one held lock, in turn. Default:
+    /// `false`, so only renewals do that.
     const CHECKS_A_LOCK: bool = false;
 
     /// Opens a session. Tenure calls this only when no session is open.
     ///
     /// # Errors
-    /// Returns an error if the session cannot be opened. The error message should tell the user what to do.
+    /// Returns an error if the session cannot be opened. The error message should tell the user
+    /// what to do.
     fn open(&mut self, timeout: Duration) -> Result<(), StoreError>;
 
     /// Closes the session, if one is open, without waiting for the server.
@@ -36,25 +40,30 @@ pub trait Session: Send + 'static {
     /// Returns whether the session is known to have ended. Does not contact the server.
     fn has_ended(&self) -> bool;
 
-    /// Converts a key to the name that the server uses for the lock. Tenure calls this only after it has opened a session.
+    /// Converts a key to the name that the server uses for the lock. Tenure calls this only after
+    /// it has opened a session.
     fn name(&self, key: &[u8]) -> Self::Name;
 
-    /// Sets how long the session can be idle before the server ends it. The new limit takes effect with the next statement, except that
-    /// [`unlock`](Session::unlock) may leave this to the call of [`owners`](Session::owners) that follows it. `None` removes the limit.
+    /// Sets how long the session can be idle before the server ends it. The new limit takes effect
+    /// with the next statement, except that [`unlock`](Session::unlock) may leave this to the call
+    /// of [`owners`](Session::owners) that follows it. `None` removes the limit.
     fn set_idle_timeout(&mut self, timeout: Option<Duration>);
 
-    /// Tries to lock each name, without waiting. Returns one value per name: `true` if this call has locked it.
+    /// Tries to lock each name, without waiting. Returns one value per name: `true` if this call
+    /// has locked it.
     ///
     /// # Errors
-    /// Returns an error if a statement failed. The server may have locked some of the names in spite of the error.
+    /// Returns an error if a statement failed. The server may have locked some of the names in
+    /// spite of the error.
     fn try_lock(
         &mut self,
         names: &[Self::Name],
         timeout: Duration,
     ) -> Result<Vec<bool>, StoreError>;
 
-    /// Returns another session for the same server, which is not open yet. A store that returns one must implement
-    /// [`wait_for_lock`](Session::wait_for_lock). Default: `None`, so waiting requests poll.
+    /// Returns another session for the same server, which is not open yet. A store that returns one
+    /// must implement [`wait_for_lock`](Session::wait_for_lock). Default: `None`, so waiting
+    /// requests poll.
     fn duplicate(&self) -> Option<Self>
     where
         Self: Sized,
@@ -68,14 +77,17 @@ pub trait Session: Send + 'static {
         Duration::from_secs(15)
     }
 
-    /// Waits in the server's queue for a name. Returns `true` if this call has locked it, and `false` if it certainly has not. The wait
-    /// ends after `limit`, and the server may take `timeout` longer to reply. The idle timeout must be in effect when the lock is granted.
+    /// Waits in the server's queue for a name. Returns `true` if this call has locked it, and
+    /// `false` if it certainly has not. The wait ends after `limit`, and the server may take
+    /// `timeout` longer to reply. The idle timeout must be in effect when the lock is granted.
     ///
-    /// Tenure calls this on a thread of its own, and only on a session that holds no lock. When `cancelled` is ready, the session should
-    /// leave the queue, and then return. If it cannot, it keeps waiting. Tenure unlocks a name that is granted too late.
+    /// Tenure calls this on a thread of its own, and only on a session that holds no lock. When
+    /// `cancelled` is ready, the session should leave the queue, and then return. If it cannot, it
+    /// keeps waiting. Tenure unlocks a name that is granted too late.
     ///
     /// # Errors
-    /// Returns an error if the statement failed, or if it is not known whether the name was locked. Tenure then closes the session.
+    /// Returns an error if the statement failed, or if it is not known whether the name was locked.
+    /// Tenure then closes the session.
     fn wait_for_lock(
         &mut self,
         name: &Self::Name,
@@ -97,8 +109,9 @@ pub trait Session: Send + 'static {
     /// For each lock in `names`, returns the database session that holds it, if any.
     ///
     /// # Errors
-    /// Returns an error if the server did not reply. If the session has ended, this method must fail even if `names` is empty. The client
-    /// calls this method with no names to check that the session is alive.
+    /// Returns an error if the server did not reply. If the session has ended, this method must
+    /// fail even if `names` is empty. The client calls this method with no names to check that the
+    /// session is alive.
     fn owners(&mut self, names: &[Self::Name], timeout: Duration)
     -> Result<Vec<Owner>, StoreError>;
 
@@ -113,8 +126,8 @@ pub trait Session: Send + 'static {
         None
     }
 
-    /// Gives the session its [`ChangeNotifier`]. The session should call the notifier when the server closes the connection. Default: the
-    /// session ignores the notifier.
+    /// Gives the session its [`ChangeNotifier`]. The session should call the notifier when the
+    /// server closes the connection. Default: the session ignores the notifier.
     fn set_change_notifier(&mut self, change_notifier: ChangeNotifier) {
         drop(change_notifier);
     }

@@ -1,4 +1,5 @@
-//! The engine for session locks. A session lock belongs to a database session, and the server releases the lock when the session ends.
+//! The engine for session locks. A session lock belongs to a database session, and the server
+//! releases the lock when the session ends.
 
 use std::collections::HashMap;
 use std::fmt::{self, Debug};
@@ -25,7 +26,8 @@ use crate::types::store_error::StoreError;
 
 /// The largest number of names in one statement.
 const MAX_NAMES_PER_STATEMENT: usize = 1_000;
-/// How many sessions a client can have besides its first one. This is also the largest number of waits, so one session is left for commands.
+/// How many sessions a client can have besides its first one. This is also the largest number of
+/// waits, so one session is left for commands.
 const MAX_EXTRA_SESSIONS: usize = 4;
 /// An extra session is closed after this time without work.
 const MAX_IDLE_TIME: Duration = Duration::from_secs(10);
@@ -35,21 +37,25 @@ const TIME_TO_CANCEL: Duration = Duration::from_millis(250);
 const TIME_TO_CANCEL_WITH_LOCKS: Duration = Duration::from_millis(10);
 /// After a wait has had to give up its connection, the client polls for this long.
 const PAUSE_AT_CONNECTION_LIMIT: Duration = Duration::from_secs(60);
-/// How long a server can take to notice that a waiting session was closed, and how often the client tries to connect in that time.
+/// How long a server can take to notice that a waiting session was closed, and how often the client
+/// tries to connect in that time.
 const TIME_TO_FREE_CONNECTION: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// An [`Engine`] whose locks belong to a [`Session`].
 ///
-/// A request that waits stands in the server's queue, if the session can [`duplicate`](Session::duplicate) itself. It waits on a session
-/// that holds no lock, and the lock then stays in that session. A client has at most five sessions. Further requests poll.
+/// A request that waits stands in the server's queue, if the session can
+/// [`duplicate`](Session::duplicate) itself. It waits on a session that holds no lock, and the lock
+/// then stays in that session. A client has at most five sessions. Further requests poll.
 ///
-/// When a database session ends, all its locks are lost. `SessionLocks` does not reacquire them automatically.
+/// When a database session ends, all its locks are lost. `SessionLocks` does not reacquire them
+/// automatically.
 pub struct SessionLocks<S: Session> {
     /// The sessions that are not waiting.
     sessions: Vec<OneSession<S>>,
     waits: Vec<SessionWait<S>>,
-    /// The source of further sessions, and of the time. It is never opened. Without it, there is always exactly one session.
+    /// The source of further sessions, and of the time. It is never opened. Without it, there is
+    /// always exactly one session.
     template: Option<S>,
     /// The keys whose last attempt was refused, unless it is known that no request waits for them.
     awaited: HashMap<Bytes, Awaited>,
@@ -74,7 +80,8 @@ struct Awaited {
 }
 
 impl<S: Session> SessionLocks<S> {
-    /// Creates a lock store that holds its locks in the database session `session`. The client opens the session later.
+    /// Creates a lock store that holds its locks in the database session `session`. The client
+    /// opens the session later.
     pub fn new(session: S) -> SessionLocks<S> {
         SessionLocks::with_config(session, &Config::in_memory())
     }
@@ -126,7 +133,8 @@ impl<S: Session> SessionLocks<S> {
         self.waits.iter().any(|wait| *wait.key == *key)
     }
 
-    /// Returns the position of the session for work that any session can do. If all are waiting, opens another one.
+    /// Returns the position of the session for work that any session can do. If all are waiting,
+    /// opens another one.
     fn main_session(&mut self, timeout: Duration) -> Result<usize, StoreError> {
         if self.sessions.is_empty() {
             self.finish_waits(timeout, |_| true);
@@ -305,7 +313,8 @@ impl<S: Session> SessionLocks<S> {
             .collect()
     }
 
-    /// Answers a command for a key that is in the server's queue. As long as the wait runs, the lock is taken.
+    /// Answers a command for a key that is in the server's queue. As long as the wait runs, the
+    /// lock is taken.
     fn reply_while_in_queue(&self, command: &Command<'_>) -> Reply {
         reply_without_lock(command).unwrap_or_else(|| {
             let holder = self.awaited.get(command.key).map(|awaited| &awaited.holder);
@@ -387,7 +396,8 @@ impl<S: Session> SessionLocks<S> {
 
 impl<S: Session> Engine for SessionLocks<S> {
     fn open(&mut self, timeout: Duration) -> Result<(), StoreError> {
-        // After this call, the client renews all locks. So it learns of those that have ended with a session.
+        // After this call, the client renews all locks. So it learns of those that have ended with
+        // a session.
         self.sessions.sort_by_key(|one| !one.is_open());
         let open = self.sessions.partition_point(OneSession::is_open);
         self.sessions.truncate(open.max(1));
@@ -489,7 +499,8 @@ impl<S: Session> Engine for SessionLocks<S> {
 
     fn changes(&mut self, timeout: Duration) -> Result<Option<Vec<Bytes>>, StoreError> {
         self.finish_waits(timeout, |_| false);
-        // A granted wait is reported before anything is sent. The checks are then left to the next call.
+        // A granted wait is reported before anything is sent. The checks are then left to the next
+        // call.
         self.must_check = !(self.must_check || self.changed.is_empty());
         if !self.must_check {
             self.start_waits();

@@ -13,7 +13,8 @@ use crate::backends::leases::engine_trait::{Bytes, ChangeNotifier};
 use crate::config::session_timing::SessionTiming;
 use crate::types::store_error::StoreError;
 
-/// A wait that ends within this time is not cancelled. That saves a connection when a request times out.
+/// A wait that ends within this time is not cancelled. That saves a connection when a request times
+/// out.
 const ENDS_SOON: Duration = Duration::from_millis(50);
 
 /// The session of a wait that has ended, and whether it has got the lock.
@@ -83,9 +84,11 @@ impl<S: Session> SessionWait<S> {
         self.cancelled_at.is_some()
     }
 
-    /// Returns the result. If the wait was cancelled, blocks until `grace` has passed since then. Some servers cannot cancel.
+    /// Returns the result. If the wait was cancelled, blocks until `grace` has passed since then.
+    /// Some servers cannot cancel.
     ///
-    /// Fails with `Timeout` while the wait runs, and with `Disconnected` if its thread has ended without a result.
+    /// Fails with `Timeout` while the wait runs, and with `Disconnected` if its thread has ended
+    /// without a result.
     pub(super) fn finish(&mut self, grace: Duration) -> Result<Finished<S>, RecvTimeoutError> {
         let time = self
             .cancelled_at

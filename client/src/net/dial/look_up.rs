@@ -1,8 +1,9 @@
-//! Looks up the name of a host on a thread. The look-up outlives the attempt to connect that began it.
+//! Looks up the name of a host on a thread. The look-up outlives the attempt to connect that began
+//! it.
 //!
 //! If the first name server is silent, an answer takes as long as the connect timeout. So it serves
-//! the next attempt. All clients of the process share the look-ups, so silent name servers cause one
-//! thread for each name.
+//! the next attempt. All clients of the process share the look-ups, so silent name servers cause
+//! one thread for each name.
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -16,7 +17,8 @@ use crate::os::process::OwnerProcess;
 use crate::types::store_error::StoreError;
 use crate::types::texts::NO_CONNECTION_THREAD;
 
-/// An answer lasts four times as long as it has taken, up to this time. So a quick one is not reused.
+/// An answer lasts four times as long as it has taken, up to this time. So a quick one is not
+/// reused.
 const MAX_LIFETIME: Duration = Duration::from_secs(10);
 /// A look-up that has taken less is not the cause of a timeout.
 const SLOW_AFTER: Duration = Duration::from_millis(100);
@@ -78,7 +80,8 @@ pub fn explain_error(error: &io::Error) -> Option<StoreError> {
     Some(StoreError::new(StoreFault::Io, text))
 }
 
-/// Returns the error of a store whose attempt to connect has timed out, if that is due to the look-up.
+/// Returns the error of a store whose attempt to connect has timed out, if that is due to the
+/// look-up.
 pub fn explain_timeout(host: &str) -> Option<StoreError> {
     explain_error(&overdue_look_up(host)?)
 }

@@ -104,7 +104,8 @@ fn explain_certificate_error(error: &CertificateError, name: &str) -> String {
     const SET_SERVER_NAME: &str = "set server_name to a name in the certificate";
     let wrong_name = |hint: &str| format!("the certificate is not valid for {name}; {hint}");
     let what = match error {
-        // `BadSignature` usually means that the certificate authority was recreated with the same name but a new key.
+        // `BadSignature` usually means that the certificate authority was recreated with the same
+        // name but a new key.
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
             "is not signed by a trusted authority; set ca to the certificate of its authority (in psql: sslrootcert), or add tls=encrypt-only to skip the check"
         }

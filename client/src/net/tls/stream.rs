@@ -1,4 +1,5 @@
-//! The TLS stream. Rustls does no I/O itself, so this stream moves the bytes between rustls and the runtime's stream.
+//! The TLS stream. Rustls does no I/O itself, so this stream moves the bytes between rustls and the
+//! runtime's stream.
 
 use std::future::poll_fn;
 use std::io::{self, ErrorKind, IoSlice, Read, Write};
@@ -10,24 +11,28 @@ use rustls::pki_types::ServerName;
 use super::explain::{explain_error, temporary_error};
 use crate::os::runtime::Stream;
 
-/// An open TLS connection. It wraps the runtime's stream (the inner stream), which carries the encrypted data.
+/// An open TLS connection. It wraps the runtime's stream (the inner stream), which carries the
+/// encrypted data.
 ///
-/// If the inner stream cannot take all encrypted data, this stream buffers the rest, and the write still succeeds. Until the buffer is
-/// empty, [`Stream::is_flushed`] returns `false`, and this stream accepts no more data. The buffer therefore holds the data of only one
-/// write (at most 64 KiB).
+/// If the inner stream cannot take all encrypted data, this stream buffers the rest, and the write
+/// still succeeds. Until the buffer is empty, [`Stream::is_flushed`] returns `false`, and this
+/// stream accepts no more data. The buffer therefore holds the data of only one write (at most 64
+/// KiB).
 ///
-/// The client closes the connection without sending `close_notify`, the TLS alert that protects against truncated data. Truncation is
-/// harmless here, because the server ignores incomplete commands.
+/// The client closes the connection without sending `close_notify`, the TLS alert that protects
+/// against truncated data. Truncation is harmless here, because the server ignores incomplete
+/// commands.
 pub(crate) struct TlsStream<S> {
     stream: S,
     tls: ClientConnection,
-    /// An error that could not be returned when it occurred. Reads first return all received data, and then this error.
+    /// An error that could not be returned when it occurred. Reads first return all received data,
+    /// and then this error.
     pending_error: Option<io::Error>,
 }
 
 impl<S: Stream> TlsStream<S> {
-    /// Performs the TLS handshake on an open stream. Returns when the client has accepted the server's certificate and sent its last
-    /// handshake message.
+    /// Performs the TLS handshake on an open stream. Returns when the client has accepted the
+    /// server's certificate and sent its last handshake message.
     pub(super) async fn open(
         stream: S,
         tls: ClientConnection,
@@ -48,8 +53,9 @@ impl<S: Stream> TlsStream<S> {
         name: &ServerName<'_>,
     ) -> Poll<io::Result<()>> {
         loop {
-            // A write can fail because the server has rejected the client and closed the connection. Keep reading after a failed write, to
-            // receive the TLS alert that gives the reason.
+            // A write can fail because the server has rejected the client and closed the
+            // connection. Keep reading after a failed write, to receive the TLS alert that gives
+            // the reason.
             if self.pending_error.is_none() {
                 self.pending_error = ready!(self.poll_flush(cx)).err();
             }
@@ -63,14 +69,16 @@ impl<S: Stream> TlsStream<S> {
                 return Poll::Ready(Err(error.unwrap_or_else(|| temporary_error(closed))));
             }
             if let Err(error) = self.tls.process_new_packets() {
-                // Try to send the alert that tells the server why the handshake failed. Do not wait if the write would block.
+                // Try to send the alert that tells the server why the handshake failed. Do not wait
+                // if the write would block.
                 let _ = self.flush();
                 return Poll::Ready(Err(explain_error(&error, Some(name))));
             }
         }
     }
 
-    /// Waits until both this stream and the inner stream are flushed. Returns an error if the inner stream fails.
+    /// Waits until both this stream and the inner stream are flushed. Returns an error if the inner
+    /// stream fails.
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut has_waited = false;
         loop {
@@ -82,7 +90,8 @@ impl<S: Stream> TlsStream<S> {
         }
     }
 
-    /// Writes encrypted data until the buffer is empty or the inner stream accepts no more data. Returns whether the buffer is empty.
+    /// Writes encrypted data until the buffer is empty or the inner stream accepts no more data.
+    /// Returns whether the buffer is empty.
     fn flush(&mut self) -> io::Result<bool> {
         while self.tls.wants_write() {
             match self.tls.write_tls(&mut StreamWriter(&mut self.stream)) {
@@ -96,15 +105,17 @@ impl<S: Stream> TlsStream<S> {
         Ok(true)
     }
 
-    /// Calls [`flush`](TlsStream::flush). If flushing fails, saves the error for the next read to return.
+    /// Calls [`flush`](TlsStream::flush). If flushing fails, saves the error for the next read to
+    /// return.
     fn flush_or_save_error(&mut self) {
         if let Err(error) = self.flush() {
             self.pending_error.get_or_insert(error);
         }
     }
 
-    /// Reads all available data into `bytes`. Decrypted data must not stay behind in rustls, because the runtime wakes the caller only for
-    /// new data on the socket. If an error occurs after some data was read, the next read returns the error.
+    /// Reads all available data into `bytes`. Decrypted data must not stay behind in rustls,
+    /// because the runtime wakes the caller only for new data on the socket. If an error occurs
+    /// after some data was read, the next read returns the error.
     fn read_all_available(
         &mut self,
         bytes: &mut [u8],
@@ -120,7 +131,8 @@ impl<S: Stream> TlsStream<S> {
                     continue;
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
-                // The server closed the connection without `close_notify`. Return the data read so far. The next read returns the error.
+                // The server closed the connection without `close_notify`. Return the data read so
+                // far. The next read returns the error.
                 Err(_) if filled > 0 => return Poll::Ready(Ok(filled)),
                 Err(error) => return Poll::Ready(Err(error)),
             }
@@ -159,8 +171,8 @@ impl<S: Stream> TlsStream<S> {
     fn receive(&mut self, cx: OptionalContext<'_, '_>) -> Poll<io::Result<()>> {
         ready!(self.read_tls(cx))?;
         let processed = self.tls.process_new_packets();
-        // Send the replies that the TLS protocol requires. If the inner stream does not accept these replies now, the driver sends them
-        // later.
+        // Send the replies that the TLS protocol requires. If the inner stream does not accept
+        // these replies now, the driver sends them later.
         self.flush_or_save_error();
         processed.map_err(|error| explain_error(&error, None))?;
         Poll::Ready(Ok(()))
@@ -188,13 +200,15 @@ impl<S: Stream> Stream for TlsStream<S> {
             return Err(ErrorKind::WouldBlock.into());
         }
         let written = self.tls.writer().write(bytes)?;
-        // Report success even if the flush fails. Some bytes may already have been sent, and an error would tell the caller that none were.
+        // Report success even if the flush fails. Some bytes may already have been sent, and an
+        // error would tell the caller that none were.
         self.flush_or_save_error();
         Ok(written)
     }
 
     fn is_flushed(&self) -> bool {
-        // Return `false` while an error is pending, so that the driver runs again and gets the error from its next read.
+        // Return `false` while an error is pending, so that the driver runs again and gets the
+        // error from its next read.
         !self.tls.wants_write() && self.pending_error.is_none() && self.stream.is_flushed()
     }
 
@@ -217,8 +231,8 @@ type OptionalContext<'a, 'b> = Option<&'a mut Context<'b>>;
 struct StreamReader<'a, 'b, S> {
     stream: &'a mut S,
     cx: OptionalContext<'a, 'b>,
-    /// Whether the last read found no data. Rustls sees only a `WouldBlock` error, so this flag is needed to tell "no data yet" from a
-    /// failure of the inner stream.
+    /// Whether the last read found no data. Rustls sees only a `WouldBlock` error, so this flag is
+    /// needed to tell "no data yet" from a failure of the inner stream.
     pending: bool,
 }
 

@@ -12,8 +12,8 @@ use rustls::{DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 use super::explain::{IS_AUTHORITY, OLD_VERSION, has_cause};
 use crate::url::tls_mode::TlsMode;
 
-/// The checks for one connection. In every mode, the server must prove that it has the key of its certificate, because PostgreSQL's
-/// channel binding relies on that.
+/// The checks for one connection. In every mode, the server must prove that it has the key of its
+/// certificate, because PostgreSQL's channel binding relies on that.
 #[derive(Debug)]
 pub(super) struct Verifier {
     pub(super) mode: TlsMode,
@@ -44,7 +44,8 @@ impl ServerCertVerifier for Verifier {
                 now,
                 all,
             ) {
-                // `openssl req -x509` marks a self-signed certificate as an authority. Its dates have been checked before this error.
+                // `openssl req -x509` marks a self-signed certificate as an authority. Its dates
+                // have been checked before this error.
                 Err(error)
                     if has_cause(&error, IS_AUTHORITY) && self.trusted.contains(certificate) => {}
                 result => result?,
@@ -91,7 +92,8 @@ impl ServerCertVerifier for Verifier {
     }
 }
 
-/// Returns the public key in a certificate of X.509 version 1. Rustls reads such a certificate only as an authority.
+/// Returns the public key in a certificate of X.509 version 1. Rustls reads such a certificate only
+/// as an authority.
 fn public_key(certificate: &CertificateDer<'_>) -> Option<Vec<u8>> {
     let mut store = RootCertStore::empty();
     store.add(certificate.clone()).ok()?;

@@ -1,4 +1,5 @@
-//! Connect descriptors, such as `(DESCRIPTION=(ADDRESS=(HOST=db1)(PORT=1521))(CONNECT_DATA=(SERVICE_NAME=shop)))`.
+//! Connect descriptors, such as
+//! `(DESCRIPTION=(ADDRESS=(HOST=db1)(PORT=1521))(CONNECT_DATA=(SERVICE_NAME=shop)))`.
 
 use super::{ORACLE_ONLY, add, add_hosts};
 use crate::url::database::Host;

@@ -1,4 +1,5 @@
-//! Looks up an alias in `tnsnames.ora`. The driver could do that, but it would ignore the keys that it does not know.
+//! Looks up an alias in `tnsnames.ora`. The driver could do that, but it would ignore the keys that
+//! it does not know.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,7 +10,8 @@ use crate::url::Environment;
 /// How deeply files can include each other with `IFILE`.
 const MAX_DEPTH: usize = 4;
 
-/// Returns what an alias stands for. The errors do not show the alias, which could be the end of a password.
+/// Returns what an alias stands for. The errors do not show the alias, which could be the end of a
+/// password.
 pub(super) fn find(
     alias: &str,
     folder: Option<&str>,

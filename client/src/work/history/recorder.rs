@@ -110,7 +110,8 @@ pub(crate) async fn attempts(job: &Request, terms: &Terms) -> Result<Attempts, E
     Ok(runs.attempts(terms.period_start_ms))
 }
 
-/// Keeps a job in the list of jobs. `listed` is its part of that list, as it was read without a lock.
+/// Keeps a job in the list of jobs. `listed` is its part of that list, as it was read without a
+/// lock.
 async fn list(
     handle: &Arc<Handle>,
     job: &[u8],

@@ -16,7 +16,8 @@ use crate::work::results::stored::{check_store, default_without_table};
 use crate::work::results::value::Value;
 
 impl Locks {
-    /// Runs `work` unless it has already succeeded under this name, and returns its result. See [`Request::once`].
+    /// Runs `work` unless it has already succeeded under this name, and returns its result. See
+    /// [`Request::once`].
     ///
     /// # Errors
     /// See [`Request::once`].
@@ -32,11 +33,12 @@ impl Locks {
         self.lock(name).once(keep, work).await
     }
 
-    /// Returns who last ran the work of [`once`](Request::once) under this name, and when, but not its result. Returns `None` if the store
-    /// has no record.
+    /// Returns who last ran the work of [`once`](Request::once) under this name, and when, but not
+    /// its result. Returns `None` if the store has no record.
     ///
     /// # Errors
-    /// Returns the errors of [`inspect`](Locks::inspect), and [`Error::Misconfigured`] if the store cannot keep results.
+    /// Returns the errors of [`inspect`](Locks::inspect), and [`Error::Misconfigured`] if the store
+    /// cannot keep results.
     pub async fn last_run(&self, name: impl AsRef<[u8]>) -> Result<Option<LastRun>, Error> {
         check_store(self.capabilities.once)?;
         let record = plan::read(&self.handle, name.as_ref()).await;
@@ -44,13 +46,16 @@ impl Locks {
         Ok(record.map(|record| record.run))
     }
 
-    /// Removes the record of [`once`](Request::once) under this name, so that the work runs again. Returns whether there was one. Work
-    /// that is running continues, but with [`at_most_once`](crate::LockOptions::at_most_once) it loses the record of its start.
+    /// Removes the record of [`once`](Request::once) under this name, so that the work runs again.
+    /// Returns whether there was one. Work that is running continues, but with
+    /// [`at_most_once`](crate::LockOptions::at_most_once) it loses the record of its start.
     ///
-    /// Without `at_most_once`, a process that is cut off with a result can still store it when it is back, for up to 15 minutes.
+    /// Without `at_most_once`, a process that is cut off with a result can still store it when it
+    /// is back, for up to 15 minutes.
     ///
     /// # Errors
-    /// Returns the errors of [`force_release`](Locks::force_release), and [`Error::Misconfigured`] if the store cannot keep results.
+    /// Returns the errors of [`force_release`](Locks::force_release), and [`Error::Misconfigured`]
+    /// if the store cannot keep results.
     pub async fn forget(&self, name: impl AsRef<[u8]>) -> Result<bool, Error> {
         check_store(self.capabilities.once)?;
         let answer = QueryFuture::result(&self.handle, name.as_ref(), Some(ResultChange::forget()));
@@ -60,21 +65,24 @@ impl Locks {
 }
 
 impl Request {
-    /// Runs `work` under this lock, unless it has already succeeded. Stores its result for `keep`, and returns it to every caller.
+    /// Runs `work` under this lock, unless it has already succeeded. Stores its result for `keep`,
+    /// and returns it to every caller.
     ///
-    /// A stored result takes one round trip. While the work runs, other callers wait for its result, for as long as
-    /// [`wait`](Request::wait) allows. If the work returns an error, is cancelled or dies with its process, nothing is stored, and one
-    /// waiter runs it [again](crate::once). To remember a refusal, return it inside `Ok`.
+    /// A stored result takes one round trip. While the work runs, other callers wait for its
+    /// result, for as long as [`wait`](Request::wait) allows. If the work returns an error, is
+    /// cancelled or dies with its process, nothing is stored, and one waiter runs it
+    /// [again](crate::once). To remember a refusal, return it inside `Ok`.
     ///
-    /// Choose `keep` longer than any client or queue may retry. For a job that runs every day or hour, pass a `Period` (feature
-    /// `calendar`).
+    /// Choose `keep` longer than any client or queue may retry. For a job that runs every day or
+    /// hour, pass a `Period` (feature `calendar`).
     ///
-    /// The work holds the lock of this name, as in [`run`](Request::run), so it must not request that lock itself. A stored result does
-    /// not keep the lock taken.
+    /// The work holds the lock of this name, as in [`run`](Request::run), so it must not request
+    /// that lock itself. A stored result does not keep the lock taken.
     ///
     /// # Errors
-    /// Returns the error of the work, the errors of [`acquire`](Request::acquire), [`Error::Lost`] if the work was cancelled, and
-    /// [`Error::NoResult`]. Returns [`Error::Misconfigured`] on session locks, and with `shared`, `limit` or `rotate_token`.
+    /// Returns the error of the work, the errors of [`acquire`](Request::acquire), [`Error::Lost`]
+    /// if the work was cancelled, and [`Error::NoResult`]. Returns [`Error::Misconfigured`] on
+    /// session locks, and with `shared`, `limit` or `rotate_token`.
     ///
     /// # Cancellation
     /// Dropping the future drops the work and releases the lock, so the work runs again. A web

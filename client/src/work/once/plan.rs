@@ -1,7 +1,8 @@
-//! The steps of one call of `once`: read the record, acquire the lock, read again, and after the work write the record under the lock.
+//! The steps of one call of `once`: read the record, acquire the lock, read again, and after the
+//! work write the record under the lock.
 //!
-//! Only the holder of the lock can write. So a caller that holds the lock and finds no record knows that no earlier holder can still
-//! write one.
+//! Only the holder of the lock can write. So a caller that holds the lock and finds no record knows
+//! that no earlier holder can still write one.
 
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
@@ -38,24 +39,28 @@ use crate::work::results::stored::{check_store, read_bytes};
 use crate::work::results::value::Value;
 use crate::work::results::write::{Purpose, Write, Writing};
 
-/// The first read only saves work. If it takes longer, the request for the lock decides how long to wait for the store.
+/// The first read only saves work. If it takes longer, the request for the lock decides how long to
+/// wait for the store.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(1);
-/// Waiters get the lock one after another, and each then finds the record. So that the last of many does not wait long, they also read it
-/// at intervals, which double within this range.
+/// Waiters get the lock one after another, and each then finds the record. So that the last of many
+/// does not wait long, they also read it at intervals, which double within this range.
 const READ_INTERVALS: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(1)];
 /// How long a caller waits for a write. The client goes on writing afterwards.
 const WAIT_FOR_WRITE: Duration = Duration::from_secs(10);
 /// The same for a write to the history.
 const WAIT_FOR_HISTORY: Duration = Duration::from_secs(5);
 
-/// One call of `once`. Runtimes, the HTTP layer and the command use it to run the work in their own way.
+/// One call of `once`. Runtimes, the HTTP layer and the command use it to run the work in their own
+/// way.
 ///
 /// All of them take its steps in this order:
 ///
-/// 1. [`claim`](Plan::claim) finds the record, or acquires the lock and calls [`begin`](Plan::begin). A caller that acquires the lock
-///    itself calls `begin` under it. A record ends the call, through `internal::replay`.
+/// 1. [`claim`](Plan::claim) finds the record, or acquires the lock and calls
+///    [`begin`](Plan::begin). A caller that acquires the lock itself calls `begin` under it. A
+///    record ends the call, through `internal::replay`.
 /// 2. [`announce`](Plan::announce), and then the work.
-/// 3. [`succeed`](Plan::succeed) or [`fail`](Plan::fail), or [`withdraw`](Plan::withdraw) if the work never began.
+/// 3. [`succeed`](Plan::succeed) or [`fail`](Plan::fail), or [`withdraw`](Plan::withdraw) if the
+///    work never began.
 /// 4. [`announce_end`](Plan::announce_end), the release, and [`report`](Plan::report).
 ///
 /// [`conclude`](Plan::conclude) takes steps 3 and 4.
@@ -158,7 +163,8 @@ impl Plan {
         .await
     }
 
-    /// The first half of [`claim`](Plan::claim): waits for the record of a success, or for the lock.
+    /// The first half of [`claim`](Plan::claim): waits for the record of a success, or for the
+    /// lock.
     pub(crate) async fn wait_for_turn(&mut self) -> Result<Claim, Error> {
         let found = match self.find_or_acquire().await {
             // The holder may be a waiter that only reads the record.
@@ -250,7 +256,8 @@ impl Plan {
         }
     }
 
-    /// Call this under the lock, before the work. Returns the record that keeps the work from running, if there is one.
+    /// Call this under the lock, before the work. Returns the record that keeps the work from
+    /// running, if there is one.
     ///
     /// # Errors
     /// If the store fails or the lock is lost. The work must not run then.

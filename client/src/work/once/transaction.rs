@@ -1,4 +1,5 @@
-//! What `once` in a database transaction has in common on all databases. It has no client, so it uses the default prefix and label.
+//! What `once` in a database transaction has in common on all databases. It has no client, so it
+//! uses the default prefix and label.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::UNIX_EPOCH;
@@ -18,7 +19,8 @@ use crate::work::results::value::Value;
 pub struct InTransaction {
     /// The key of the record.
     pub key: Vec<u8>,
-    /// A name for the savepoint before the work. It is unique, because the work may call `once` too.
+    /// A name for the savepoint before the work. It is unique, because the work may call `once`
+    /// too.
     pub savepoint: String,
     terms: Terms,
 }

@@ -13,11 +13,13 @@ use crate::types::error::Error;
 
 const MAX_LENGTH: i64 = 366 * DAY;
 
-/// A period of the calendar, for work that runs [once](crate::Request::once) in each. Needs the feature `calendar`.
+/// A period of the calendar, for work that runs [once](crate::Request::once) in each. Needs the
+/// feature `calendar`.
 ///
-/// Days begin at midnight, and weeks on Monday. They follow the clock on the wall, so a day has 23 or 25 hours when summer time begins or
-/// ends. Periods of up to an hour always have their full length. Several units count from the start of 1970: `6h` begins at 0, 6, 12 and 18
-/// o'clock. The default time zone is UTC.
+/// Days begin at midnight, and weeks on Monday. They follow the clock on the wall, so a day has 23
+/// or 25 hours when summer time begins or ends. Periods of up to an hour always have their full
+/// length. Several units count from the start of 1970: `6h` begins at 0, 6, 12 and 18 o'clock. The
+/// default time zone is UTC.
 ///
 /// A call belongs to the period in which it begins, by the clock of its host. Clocks that differ
 /// by up to an hour cause no second run. If a job or its retries start near the boundary, give its
@@ -71,11 +73,13 @@ impl Period {
     }
 
     /// Returns a period that lasts from one time of a cron expression to the next. The expression
-    /// has the five fields of a crontab, such as `30 2 * * *`, or is a name such as `@daily`. `@every 5m` is a length.
+    /// has the five fields of a crontab, such as `30 2 * * *`, or is a name such as `@daily`.
+    /// `@every 5m` is a length.
     ///
     /// A time that summer time skips counts when the clocks change, and a repeated time counts only
-    /// the first time. But if the hour is `*`, the periods follow real time. A call up to 30 s before a scheduled time belongs to the period that begins
-    /// then. This allowance is at most a sixth of the period that ends.
+    /// the first time. But if the hour is `*`, the periods follow real time. A call up to 30 s
+    /// before a scheduled time belongs to the period that begins then. This allowance is at most a
+    /// sixth of the period that ends.
     ///
     /// # Errors
     /// [`Error::Misconfigured`] with the name of the field, if the expression is wrong or never
@@ -95,7 +99,8 @@ impl Period {
         }
     }
 
-    /// Sets the time zone by its name, such as `Europe/Berlin`. The name `local` is the time zone of this host.
+    /// Sets the time zone by its name, such as `Europe/Berlin`. The name `local` is the time zone
+    /// of this host.
     ///
     /// # Errors
     /// [`Error::Misconfigured`] if the system does not know the time zone.

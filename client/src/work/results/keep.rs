@@ -7,7 +7,8 @@ use std::time::SystemTime;
 #[cfg(feature = "calendar")]
 use crate::work::periods::period::Period;
 
-/// How long a run counts: a [`Duration`] from the end of the work, or the rest of a `Period` of the calendar.
+/// How long a run counts: a [`Duration`] from the end of the work, or the rest of a `Period` of the
+/// calendar.
 #[derive(Clone, Debug)]
 pub struct Keep(pub(crate) KeepKind);
 

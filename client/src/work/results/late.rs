@@ -1,7 +1,7 @@
 //! Finishes a write after the lease of its run has run out.
 //!
-//! It takes the lock again, and writes only if the record is as the run has left it. So still only the
-//! holder of the lock writes, and no store needs to know about late writes.
+//! It takes the lock again, and writes only if the record is as the run has left it. So still only
+//! the holder of the lock writes, and no store needs to know about late writes.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;

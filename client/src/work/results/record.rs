@@ -1,4 +1,5 @@
-//! What the store keeps of a run: `tr1:STATE:TIME:EXPIRY:PERIOD:LABEL`, a line feed, and the result. `docs/wire.md` describes the fields.
+//! What the store keeps of a run: `tr1:STATE:TIME:EXPIRY:PERIOD:LABEL`, a line feed, and the
+//! result. `docs/wire.md` describes the fields.
 
 use std::fmt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -18,16 +19,18 @@ use crate::work::periods::span::{Span, StoredTimes};
 /// A longer time counts as this one, so that no store overflows.
 const MAX_KEEP: Duration = Duration::from_secs(100 * 365 * 86_400);
 
-/// Who last ran the work of [`once`](crate::Request::once), and when. Returned by [`Locks::last_run`](crate::Locks::last_run).
+/// Who last ran the work of [`once`](crate::Request::once), and when. Returned by
+/// [`Locks::last_run`](crate::Locks::last_run).
 ///
-/// The times are by the clock of the host that ran it. They are `None`, like the label, if the record has an unknown format.
+/// The times are by the clock of the host that ran it. They are `None`, like the label, if the
+/// record has an unknown format.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LastRun {
     /// The [label](crate::Config::label) of the client that ran the work.
     pub label: Option<Box<str>>,
-    /// Whether the work has succeeded. If `false`, work with [`at_most_once`](crate::LockOptions::at_most_once) is running, or was
-    /// interrupted.
+    /// Whether the work has succeeded. If `false`, work with
+    /// [`at_most_once`](crate::LockOptions::at_most_once) is running, or was interrupted.
     pub succeeded: bool,
     /// When the work succeeded, or else when it began.
     pub at: Option<SystemTime>,
@@ -51,7 +54,8 @@ pub struct Record {
 }
 
 impl Record {
-    /// Reads a record. One of an unknown format counts as a success, so that its work never runs again.
+    /// Reads a record. One of an unknown format counts as a success, so that its work never runs
+    /// again.
     pub(crate) fn parse(bytes: Bytes) -> Record {
         let unknown = LastRun {
             succeeded: true,
@@ -179,7 +183,8 @@ impl Terms {
         span.mismatch(&stored_times(&record.run)?, (now_ms / 1_000) as i64)
     }
 
-    /// Returns whether this record keeps the work from running. A run for a later period does too: the clock of this host is behind.
+    /// Returns whether this record keeps the work from running. A run for a later period does too:
+    /// the clock of this host is behind.
     pub(crate) fn is_met_by(&self, record: &Record) -> bool {
         #[cfg(feature = "calendar")]
         if let (Some(span), Some(run)) = (&self.span, stored_times(&record.run)) {

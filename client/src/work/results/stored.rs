@@ -25,7 +25,8 @@ pub(crate) async fn read_bytes(handle: &Arc<Handle>, name: &[u8]) -> Result<Opti
     })
 }
 
-/// Makes one attempt. With `needs_confirmation`, the record gets that of the replicas if its lock does.
+/// Makes one attempt. With `needs_confirmation`, the record gets that of the replicas if its lock
+/// does.
 pub(crate) async fn change_record(
     held: &Held,
     change: &ResultChange,

@@ -2,18 +2,19 @@
 
 use std::borrow::Cow;
 
-/// A result that [`once`](crate::Request::once) can store. With the feature `serde`, `Json` makes any type one.
+/// A result that [`once`](crate::Request::once) can store. With the feature `serde`, `Json` makes
+/// any type one.
 ///
-/// A result outlives a deployment, so a new version of your program has to read what the old one has stored.
-/// **Give a new type a new name.** The bytes do not say their type, so another type can read them as a wrong value: `Err("declined")`
-/// is the `String` `"-declined"`.
+/// A result outlives a deployment, so a new version of your program has to read what the old one
+/// has stored. **Give a new type a new name.** The bytes do not say their type, so another type can
+/// read them as a wrong value: `Err("declined")` is the `String` `"-declined"`.
 #[diagnostic::on_unimplemented(
     message = "`once` cannot store a `{Self}`",
     note = "wrap it in `tenure::once::Json` (feature `serde`), or implement `tenure::once::Value`"
 )]
 pub trait Value: Sized {
-    /// Returns the bytes to store. With `None`, the store keeps only that the work is done, and later callers get
-    /// [`NoResult::NotKept`](crate::once::NoResult::NotKept).
+    /// Returns the bytes to store. With `None`, the store keeps only that the work is done, and
+    /// later callers get [`NoResult::NotKept`](crate::once::NoResult::NotKept).
     fn to_bytes(&self) -> Option<Cow<'_, [u8]>>;
 
     /// Restores a value. Returns `None` if the bytes do not fit.
@@ -58,7 +59,8 @@ macro_rules! as_text {
 
 as_text! { String bool char f32 f64 i8 i16 i32 i64 i128 isize u8 u16 u32 u64 u128 usize }
 
-/// Stores a refusal too: `Ok(Err(reason))` is remembered, while `Err(error)` lets the work run again.
+/// Stores a refusal too: `Ok(Err(reason))` is remembered, while `Err(error)` lets the work run
+/// again.
 impl<T: Value, R: Value> Value for Result<T, R> {
     fn to_bytes(&self) -> Option<Cow<'_, [u8]>> {
         let (tag, bytes) = match self {

@@ -79,7 +79,8 @@ impl Write {
             outlives_caller: self.purpose != Purpose::Start,
             attempts: Some(Box::pin(async move {
                 let mut result = self.repeat(&refusal, &mut unstored).await;
-                // After a forced release, a deleted key or `max_hold`, somebody wants the run to end.
+                // After a forced release, a deleted key or `max_hold`, somebody wants the run to
+                // end.
                 let cause = self.held.loss().map(|lost| lost.cause);
                 match (&result, cause, &self.late) {
                     (Err(_), Some(Cause::Expired { .. }), Some(late)) => {

@@ -46,8 +46,8 @@ impl Schedule {
     /// Sets the pause after the first failure in a period. Default: 30 s.
     ///
     /// Further pauses double until they reach an hour. No pause takes more than half of the rest of
-    /// its period, or less than a second. The replica that has failed waits half as long again, up to
-    /// a minute more, so that a healthy one gets the next attempt.
+    /// its period, or less than a second. The replica that has failed waits half as long again, up
+    /// to a minute more, so that a healthy one gets the next attempt.
     pub fn retry_after(mut self, pause: Duration) -> Schedule {
         self.retry_after = pause;
         self

@@ -18,9 +18,9 @@ use crate::work::results::keep::Keep;
 use crate::work::results::record::Record;
 
 impl Request {
-    /// Runs `work` on a schedule, until the client [drains](crate::Locks::drain). Call this in every
-    /// replica: each period has one success, as with [`once`](Request::once). Needs the feature
-    /// `calendar`.
+    /// Runs `work` on a schedule, until the client [drains](crate::Locks::drain). Call this in
+    /// every replica: each period has one success, as with [`once`](Request::once). Needs the
+    /// feature `calendar`.
     ///
     /// - If `work` returns an error, loses its lock or dies with its process, some replica runs it
     ///   again within the period. The [`Schedule`] has the pauses and the limit. The error is
@@ -32,7 +32,8 @@ impl Request {
     ///   set, or that the host was suspended.
     /// - A drain lets running work finish.
     ///
-    /// The lock's name is also its [metric name](Request::metric_name), as in [`lead`](Request::lead).
+    /// The lock's name is also its [metric name](Request::metric_name), as in
+    /// [`lead`](Request::lead).
     ///
     /// ```no_run
     /// # use tenure_client as tenure;

@@ -25,7 +25,8 @@ pub(super) struct ReplyReader<'a> {
     pub(super) capabilities: &'a mut Capabilities,
 }
 
-/// One operation can consist of several commands. This type collects details from their replies. The result is stored separately.
+/// One operation can consist of several commands. This type collects details from their replies.
+/// The result is stored separately.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ReplyDetails {
     /// The number of release commands that the server has answered so far.
@@ -33,17 +34,19 @@ pub(super) struct ReplyDetails {
     /// Whether the request still held the lock when it was released.
     was_held: bool,
     error: Option<ServerError>,
-    /// Whether `CLIENT CACHING YES` failed. If so, the next read does not subscribe the client to changes of the key.
+    /// Whether `CLIENT CACHING YES` failed. If so, the next read does not subscribe the client to
+    /// changes of the key.
     subscription_failed: bool,
-    /// Whether the client has subscribed to changes of the key. It subscribes with the `GET` that follows the write.
+    /// Whether the client has subscribed to changes of the key. It subscribes with the `GET` that
+    /// follows the write.
     is_subscribed: bool,
     /// Whether the key changed between the write and the `GET` that follows it.
     key_changed_after_write: bool,
 }
 
 impl ReplyReader<'_> {
-    /// Handles a reply, and returns the commands to send next. Returns `None` if the operation is complete, or is still waiting for more
-    /// replies.
+    /// Handles a reply, and returns the commands to send next. Returns `None` if the operation is
+    /// complete, or is still waiting for more replies.
     #[inline(never)] // Inlining would slow down the fast path in `Exchange::handle_reply`.
     pub(super) fn next_command_form(
         mut self,
@@ -58,11 +61,13 @@ impl ReplyReader<'_> {
         let value = &value;
         let confirmation_replies = u8::from(exchange.replicas.is_some());
 
-        // Recognize the reply to `CLIENT CACHING YES` by its position: that command is followed by exactly one read and an optional `WAIT`.
+        // Recognize the reply to `CLIENT CACHING YES` by its position: that command is followed by
+        // exactly one read and an optional `WAIT`.
         if exchange.subscribes && remaining_replies == 1 + confirmation_replies {
             match value.error().map(ServerError::of) {
                 None => {}
-                // The server is busy or is still loading its data. The next attempt tries to subscribe again.
+                // The server is busy or is still loading its data. The next attempt tries to
+                // subscribe again.
                 Some(error) if error.is_temporary() => details.subscription_failed = true,
                 Some(_) => self.capabilities.set_tracking(false),
             }
@@ -73,8 +78,8 @@ impl ReplyReader<'_> {
         let earlier_reply = partial_reply.parsed_reply.take().map(|(reply, _)| reply);
         let parsed_reply = match earlier_reply {
             Some(parsed_reply) if !reads_ttl => {
-                // An earlier reply contained the result of the operation. The current reply belongs to a later command: either `WAIT`, or the
-                // `GET` that subscribes to the key.
+                // An earlier reply contained the result of the operation. The current reply belongs
+                // to a later command: either `WAIT`, or the `GET` that subscribes to the key.
                 if exchange.subscribes && remaining_replies == confirmation_replies {
                     self.handle_subscription_reply(value, &parsed_reply, details);
                 }
@@ -99,7 +104,8 @@ impl ReplyReader<'_> {
             return self.apply_reply(sent_at, parsed_reply, details);
         }
 
-        // If this reply shows that the lock is lost, report the loss now. Do not wait for the operation's remaining replies.
+        // If this reply shows that the lock is lost, report the loss now. Do not wait for the
+        // operation's remaining replies.
         if let ParsedReply::Reply(reply) = &parsed_reply {
             if let Some(loss) = self.key_loss(reply) {
                 self.leases.handle_key_loss(self.now, id, loss);
@@ -109,8 +115,9 @@ impl ReplyReader<'_> {
         None
     }
 
-    /// Returns `Some` if the server's reply says that the lock was acquired or renewed. The inner value is the fence, if one was requested.
-    /// If the reply comes from a script, also records that the server has cached the script.
+    /// Returns `Some` if the server's reply says that the lock was acquired or renewed. The inner
+    /// value is the fence, if one was requested. If the reply comes from a script, also records
+    /// that the server has cached the script.
     #[cfg_attr(not(target_os = "none"), inline(always))]
     pub(super) fn parse_grant(&mut self, value: &Value<'_>) -> Option<Option<u64>> {
         let op = &self.exchange.op;
@@ -126,8 +133,9 @@ impl ReplyReader<'_> {
         }
     }
 
-    /// Passes a grant to the lease table, and schedules a read of the key. Reading the key subscribes the holder to notifications about
-    /// changes. Holders of a shared lock do not subscribe, because every renewal by another holder would cause a notification.
+    /// Passes a grant to the lease table, and schedules a read of the key. Reading the key
+    /// subscribes the holder to notifications about changes. Holders of a shared lock do not
+    /// subscribe, because every renewal by another holder would cause a notification.
     #[cfg_attr(not(target_os = "none"), inline(always))]
     pub(super) fn handle_grant(&mut self, sent_at: Tick, fence: Option<u64>) {
         let Exchange { op, subscribes, .. } = *self.exchange;
@@ -136,7 +144,8 @@ impl ReplyReader<'_> {
             .handle_grant(self.now, op.id, op.seq, sent_at, fence, reads_key);
     }
 
-    /// Works out the result of the operation from this reply. Returns `None` if the result depends on a later reply.
+    /// Works out the result of the operation from this reply. Returns `None` if the result depends
+    /// on a later reply.
     fn parse_reply(
         &mut self,
         value: Value<'_>,
@@ -153,7 +162,8 @@ impl ReplyReader<'_> {
                 .scripts
                 .handle_reply(Script::of(&op), error);
         }
-        // This reply comes from the helper key that records a forced release, not from the lock's key.
+        // This reply comes from the helper key that records a forced release, not from the lock's
+        // key.
         if matches!(form, CommandForm::ReadForceReleaseMarker(_))
             || form == CheckForLoss && remaining_replies == 1
         {
@@ -188,7 +198,8 @@ impl ReplyReader<'_> {
                 return Resend(ReadToken);
             }
             (Set, Value::Null) if is_acquire => {
-                // This user is not allowed to read the key, so the server will send no notifications about it.
+                // This user is not allowed to read the key, so the server will send no
+                // notifications about it.
                 self.capabilities.set_tracking(false);
                 KeyHolder::Unknown
             }
@@ -198,13 +209,14 @@ impl ReplyReader<'_> {
             }
 
             (ReadKeyType, Value::Simple(b"none")) => KeyHolder::Nobody,
-            // A sorted set means that the lock is shared. Join the queue, because otherwise a steady stream of new shared holders could
-            // keep this request waiting forever.
+            // A sorted set means that the lock is shared. Join the queue, because otherwise a
+            // steady stream of new shared holders could keep this request waiting forever.
             (ReadKeyType, Value::Simple(b"zset")) if op.waits && !op.fair => {
                 self.leases.make_fair(op.id);
                 return Resend(self.capabilities.form(&Op { fair: true, ..op }));
             }
-            // The key has a type that locks use: a string or a sorted set. Assume that an unknown client holds the lock.
+            // The key has a type that locks use: a string or a sorted set. Assume that an unknown
+            // client holds the lock.
             (ReadKeyType, Value::Simple(b"zset" | b"string")) => KeyHolder::Unknown,
             (ReadKeyType, _) => {
                 return failure_reply(Failure::Server(ServerError::WrongType), false);
@@ -213,10 +225,12 @@ impl ReplyReader<'_> {
             // Reads with which a holder checks that it still has the lock.
             (CheckSharedHolder, Value::Int(_)) => expected_holder,
             (ReadAndSubscribe, Value::Bulk(token)) if self.expects_token(token) => expected_holder,
-            // The key no longer contains this request's token. Read the key again, and also check for a forced release.
+            // The key no longer contains this request's token. Read the key again, and also check
+            // for a forced release.
             (ReadAndSubscribe, _) => return Resend(CheckForLoss),
-            // The key still contains this request's token, so subscribe to changes of the key now. The client checks the token first to
-            // avoid subscribing to a deleted key. The server would keep such a subscription until somebody writes the key again.
+            // The key still contains this request's token, so subscribe to changes of the key now.
+            // The client checks the token first to avoid subscribing to a deleted key. The server
+            // would keep such a subscription until somebody writes the key again.
             (CheckForLoss, Value::Bulk(token)) if self.expects_token(token) => {
                 if self.capabilities.is_tracking() {
                     return Resend(ReadAndSubscribe);
@@ -224,7 +238,8 @@ impl ReplyReader<'_> {
                 expected_holder
             }
 
-            // An acquire script returns 0 if the key has the wrong Redis data type. Ask the server which type the key has.
+            // An acquire script returns 0 if the key has the wrong Redis data type. Ask the server
+            // which type the key has.
             (_, Value::Int(0)) if is_script && is_acquire => return Resend(ReadKeyType),
             (_, Value::Int(0)) if is_script => KeyHolder::Unknown,
             (_, Value::Int(code @ -3..=-1)) if is_script => {
@@ -251,14 +266,16 @@ impl ReplyReader<'_> {
                 Value::Bulk(token),
             ) => self.identify_holder(token),
             _ if is_null && (!is_acquire || form == ReadToken) => KeyHolder::Nobody,
-            // The reply has an unexpected type, so the client cannot tell whether the server executed the command.
+            // The reply has an unexpected type, so the client cannot tell whether the server
+            // executed the command.
             _ => return unexpected(self.exchange.writes()),
         })
     }
 
-    /// Handles a reply to a release. A request can have several tokens to remove, one for each attempt. The client sends either one script
-    /// for all tokens, or one command per token. With separate commands, the tokens that the request wrote as the holder come first. If the
-    /// server deletes one of those tokens, the request still held the lock.
+    /// Handles a reply to a release. A request can have several tokens to remove, one for each
+    /// attempt. The client sends either one script for all tokens, or one command per token. With
+    /// separate commands, the tokens that the request wrote as the holder come first. If the server
+    /// deletes one of those tokens, the request still held the lock.
     fn parse_release(
         &mut self,
         value: Value<'_>,
@@ -269,7 +286,8 @@ impl ReplyReader<'_> {
         if let Value::Int(count) = value {
             let attempts = self.leases.lease(op.id).map(Lease::attempts_to_clean_up);
             let holder_token_count = attempts.map_or(0, |list| list.holder_token_attempts().len());
-            // If a single script releases all tokens, `count > 0` always means that the request held the lock until the release.
+            // If a single script releases all tokens, `count > 0` always means that the request
+            // held the lock until the release.
             let is_token_of_held_lock = self.exchange.uses_single_release_script()
                 || usize::from(details.answered_release_count) < holder_token_count;
             details.was_held |= count > 0 && is_token_of_held_lock;
@@ -282,13 +300,15 @@ impl ReplyReader<'_> {
         let was_held = details.was_held;
         (remaining_replies == 0).then(|| match details.error {
             None => ParsedReply::Reply(Reply::released(was_held)),
-            // One command failed, but another one may have released the lock. In that case, `was_held` is `true`. Report it along with the
-            // error. Otherwise the client would retry the release, find no key, and wrongly conclude that the lock was lost.
+            // One command failed, but another one may have released the lock. In that case,
+            // `was_held` is `true`. Report it along with the error. Otherwise the client would
+            // retry the release, find no key, and wrongly conclude that the lock was lost.
             Some(error) => self.capabilities.handle_error(form, &op, error, was_held),
         })
     }
 
-    /// Handles the reply to `PTTL`. If `earlier_reply` is a refusal, stores the key's remaining TTL in that refusal.
+    /// Handles the reply to `PTTL`. If `earlier_reply` is a refusal, stores the key's remaining TTL
+    /// in that refusal.
     fn handle_ttl(
         &mut self,
         earlier_reply: Option<ParsedReply>,
@@ -308,7 +328,8 @@ impl ReplyReader<'_> {
                 key_state.remaining = Some(Duration::ZERO);
             }
             ParsedReply::Reply(Reply::Refused(key_state)) => {
-                // This `PTTL` also subscribes the client to changes of the key. If `PTTL` failed, the client cannot rely on notifications.
+                // This `PTTL` also subscribes the client to changes of the key. If `PTTL` failed,
+                // the client cannot rely on notifications.
                 key_state.will_notify = self.has_subscribed(details) && error.is_none();
                 key_state.remaining = parse_ttl(ttl);
             }
@@ -317,14 +338,15 @@ impl ReplyReader<'_> {
         parsed_reply
     }
 
-    /// Returns whether a successful read in this exchange subscribes the client to changes of the key.
+    /// Returns whether a successful read in this exchange subscribes the client to changes of the
+    /// key.
     fn has_subscribed(&self, details: &ReplyDetails) -> bool {
         let is_tracking = self.capabilities.tracking == Tracking::On;
         self.exchange.subscribes && is_tracking && !details.subscription_failed
     }
 
-    /// Handles the reply to the `GET` that follows an attempt to acquire a fair lock. The client sends this `GET` so that the server
-    /// notifies it when the key changes.
+    /// Handles the reply to the `GET` that follows an attempt to acquire a fair lock. The client
+    /// sends this `GET` so that the server notifies it when the key changes.
     fn handle_subscription_reply(
         &mut self,
         value: &Value<'_>,
@@ -337,24 +359,26 @@ impl ReplyReader<'_> {
         };
 
         let error = value.error().map(ServerError::of);
-        // The token ends at the first space. After a shared lock is handed over to a waiter, the key contains `<token> <limit>`.
+        // The token ends at the first space. After a shared lock is handed over to a waiter, the
+        // key contains `<token> <limit>`.
         let token = value.as_bytes();
         let token = token.and_then(|token| token.split(|byte| *byte == b' ').next());
         if error == Some(ServerError::NoPerm) {
-            // This user is not allowed to read the key, so the server will send no notifications about it.
+            // This user is not allowed to read the key, so the server will send no notifications
+            // about it.
             self.capabilities.set_tracking(false);
         } else if matches!(error, None | Some(ServerError::WrongType)) {
             details.is_subscribed = self.has_subscribed(details);
-            // For a shared lock, `GET` fails with `WRONGTYPE`, because the key is a sorted set. This error does not mean that the key
-            // has changed.
+            // For a shared lock, `GET` fails with `WRONGTYPE`, because the key is a sorted set.
+            // This error does not mean that the key has changed.
             let has_other_token = token != Some(tokens.token(attempt).as_bytes());
             details.key_changed_after_write = has_other_token && error.is_none();
         }
 
         let mut outcome = None;
         if let ParsedReply::Reply(Reply::Refused(key_state)) = parsed_reply {
-            // The key may have changed between the refused attempt and this `GET`. The waiter needs to react only if the key is now gone
-            // or contains one of the waiter's own tokens.
+            // The key may have changed between the refused attempt and this `GET`. The waiter needs
+            // to react only if the key is now gone or contains one of the waiter's own tokens.
             let is_own_token = token == Some(tokens.waiter_token().as_bytes())
                 || token.is_some_and(|token| tokens.own_attempt_number(token).is_some());
             details.key_changed_after_write &= is_own_token || value.is_null();
@@ -369,8 +393,9 @@ impl ReplyReader<'_> {
         }
 
         if self.exchange.replicas.is_some() {
-            // Discard the notifications received so far, because `GET` has just read the current value. A later notification means that the
-            // key has changed again while the client was waiting for the replicas.
+            // Discard the notifications received so far, because `GET` has just read the current
+            // value. A later notification means that the key has changed again while the client was
+            // waiting for the replicas.
             self.leases.mark_notification_handled(self.now, id, outcome);
         }
     }
@@ -411,16 +436,18 @@ impl ReplyReader<'_> {
         expected.is_some_and(|(tokens, attempt)| tokens.token(attempt).as_bytes() == token)
     }
 
-    /// Uses the key's token to identify the holder. If the token belongs to another request, this method passes the token to the lease
-    /// table right away. It cannot do so later, because `token` points into the receive buffer, which will be overwritten.
+    /// Uses the key's token to identify the holder. If the token belongs to another request, this
+    /// method passes the token to the lease table right away. It cannot do so later, because
+    /// `token` points into the receive buffer, which will be overwritten.
     fn identify_holder(&mut self, token: &[u8]) -> KeyHolder {
         KeyHolder::KnownToken(self.leases.identify_holder(self.exchange.op.id, token))
     }
 
-    /// Guesses who holds the lock when the server reports a token mismatch without returning the actual token.
+    /// Guesses who holds the lock when the server reports a token mismatch without returning the
+    /// actual token.
     ///
-    /// If an earlier renewal tried to write a new token and got no reply, this method assumes that the key contains the new token.
-    /// Otherwise, it assumes that nobody holds the lock.
+    /// If an earlier renewal tried to write a new token and got no reply, this method assumes that
+    /// the key contains the new token. Otherwise, it assumes that nobody holds the lock.
     fn guess_holder_after_mismatch(&self) -> KeyHolder {
         let lease = self.leases.lease(self.exchange.op.id);
         match lease.and_then(Lease::oldest_unanswered_token_rotation) {
@@ -429,7 +456,8 @@ impl ReplyReader<'_> {
         }
     }
 
-    /// If the reply to a renewal or a release shows that a held lock is lost, returns how it was lost. Otherwise returns `None`.
+    /// If the reply to a renewal or a release shows that a held lock is lost, returns how it was
+    /// lost. Otherwise returns `None`.
     fn key_loss(&self, reply: &Reply) -> Option<KeyLoss> {
         let loss = match reply {
             Reply::Refused(key_state) => match key_state.holder {
@@ -446,7 +474,8 @@ impl ReplyReader<'_> {
             .then_some(loss)
     }
 
-    /// Passes the result of the operation to the lease table. If the operation is not complete yet, returns which commands to send next.
+    /// Passes the result of the operation to the lease table. If the operation is not complete yet,
+    /// returns which commands to send next.
     fn apply_reply(
         &mut self,
         sent_at: Tick,
@@ -466,7 +495,8 @@ impl ReplyReader<'_> {
         let mut is_free = false;
         if let Reply::Refused(key_state) = &mut reply {
             let is_own = matches!(key_state.holder, KeyHolder::KnownToken(Some(_)));
-            // If another request holds the lock, read the key's TTL to find out when the holder's lease ends.
+            // If another request holds the lock, read the key's TTL to find out when the holder's
+            // lease ends.
             let lacks_ttl =
                 op.kind.requests_lock() && !is_follow_up && !exchange.may_join_fair_queue();
             if key_state.holder == KeyHolder::KnownToken(None) && lacks_ttl {
@@ -476,7 +506,8 @@ impl ReplyReader<'_> {
             is_free = key_state.remaining == Some(Duration::ZERO) && !is_own;
         }
 
-        // If the reply shows that the lock is lost, send another command to find out whether somebody released the lock by force.
+        // If the reply shows that the lock is lost, send another command to find out whether
+        // somebody released the lock by force.
         if !is_follow_up && self.capabilities.can_read_keys {
             if let Some(loss) = self.key_loss(&reply) {
                 self.leases.handle_key_loss(now, op.id, loss);
@@ -485,11 +516,12 @@ impl ReplyReader<'_> {
         }
 
         let may_have_changed = match &reply {
-            // The lock became free before the client subscribed to the lock's key, so the server will not send a notification. Treat the
-            // key as changed anyway.
+            // The lock became free before the client subscribed to the lock's key, so the server
+            // will not send a notification. Treat the key as changed anyway.
             Reply::Refused(_) if is_free => exchange.subscribes,
             Reply::Granted { .. } | Reply::Refused(_) => {
-                // The client read the key first, and then waited for the replicas. The key may have changed during that wait.
+                // The client read the key first, and then waited for the replicas. The key may have
+                // changed during that wait.
                 let was_notified = exchange.subscribes
                     && exchange.replicas.is_some()
                     && self.leases.has_pending_notification(op.id);
@@ -513,7 +545,8 @@ fn is_renewal(kind: OpKind) -> bool {
     matches!(kind, OpKind::Renew { .. } | OpKind::RotateToken { .. })
 }
 
-/// If the operation expects the key to contain a specific token, returns the attempt number of that token.
+/// If the operation expects the key to contain a specific token, returns the attempt number of that
+/// token.
 fn attempt_of_expected_token(kind: OpKind) -> Option<u32> {
     match kind {
         OpKind::ReplaceOldToken { old, .. } | OpKind::RotateToken { old, .. } => Some(old),
@@ -522,8 +555,9 @@ fn attempt_of_expected_token(kind: OpKind) -> Option<u32> {
     }
 }
 
-/// Parses the reply to `PTTL`, which is the remaining time in milliseconds. The reply is -2 if the key does not exist, and -1 if it never
-/// expires. Returns `None` if the key never expires, or if the reply is an error.
+/// Parses the reply to `PTTL`, which is the remaining time in milliseconds. The reply is -2 if the
+/// key does not exist, and -1 if it never expires. Returns `None` if the key never expires, or if
+/// the reply is an error.
 fn parse_ttl(reply: &Value<'_>) -> Option<Duration> {
     match reply.as_int()? {
         -2 => Some(Duration::ZERO),

@@ -54,7 +54,8 @@ impl TestDriver {
         }
     }
 
-    /// Answers the commands of the only pending operation, with one item of `values` for each. Returns the names of those commands.
+    /// Answers the commands of the only pending operation, with one item of `values` for each.
+    /// Returns the names of those commands.
     fn reply_with(&mut self, values: &[Value<'_>]) -> Vec<Vec<u8>> {
         let exchange = self.operations_awaiting_reply.pop().expect("an exchange");
         assert!(self.operations_awaiting_reply.is_empty());

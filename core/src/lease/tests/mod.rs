@@ -1,4 +1,5 @@
-//! Tests of a single lease: its safety rules, all its state transitions, and the generated state diagram.
+//! Tests of a single lease: its safety rules, all its state transitions, and the generated state
+//! diagram.
 
 mod diagram;
 mod random;

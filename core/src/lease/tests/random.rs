@@ -1,5 +1,5 @@
-//! These tests call the methods of `Lease` at random, and check the safety rules after each call. They also check that every transition in
-//! the state table occurs.
+//! These tests call the methods of `Lease` at random, and check the safety rules after each call.
+//! They also check that every transition in the state table occurs.
 
 use core::time::Duration;
 
@@ -15,7 +15,8 @@ use crate::time::{Deadline, Tick};
 
 const MS: Duration = Duration::from_millis(1);
 
-/// The `Lease` state machine under test, and a record of the events and operations that it has produced.
+/// The `Lease` state machine under test, and a record of the events and operations that it has
+/// produced.
 struct LeaseUnderTest {
     lease: Lease,
     now: Tick,
@@ -33,7 +34,8 @@ struct LeaseUnderTest {
     is_lost: bool,
     /// Whether the caller has dropped the guard or the future.
     guard_dropped: bool,
-    /// Whether the request or lock is ending. If `true`, the only operation that the `Lease` may still start is `OpKind::Release`.
+    /// Whether the request or lock is ending. If `true`, the only operation that the `Lease` may
+    /// still start is `OpKind::Release`.
     allows_only_cleanup: bool,
     cleaned_up_attempts: Vec<u32>,
     newest_attempt: u32,
@@ -324,7 +326,8 @@ proptest! {
         for (kind, arg) in steps {
             tested.random_step(kind >> 8, arg >> 8);
         }
-        // The caller drops its guard, and the client never reconnects. The `Lease` must reach `State::Done` anyway.
+        // The caller drops its guard, and the client never reconnects. The `Lease` must reach
+        // `State::Done` anyway.
         tested.lease.drop_guard(tested.now);
         (tested.guard_dropped, tested.allows_only_cleanup) = (true, true);
         tested.lease.handle_connection_down(tested.now);

@@ -61,7 +61,8 @@ fn assumption_a5_token_rotation_resumes_after_many_lost_replies() {
     assert!(matches!(kind, OpKind::RotateToken { .. }), "{kind:?}");
 }
 
-/// For a shared lock, the store does not return the token, so the client guesses that its unanswered renewal has succeeded.
+/// For a shared lock, the store does not return the token, so the client guesses that its
+/// unanswered renewal has succeeded.
 #[test]
 fn rule_s8_holder_reads_the_key_again_after_it_has_guessed_its_token() {
     let mut lease = held_lease().with_token_rotation(true);
@@ -198,7 +199,8 @@ fn rule_s5_attempt_numbers_are_unique_and_unsent_attempts_need_no_cleanup() {
 
 #[test]
 fn rule_s5_request_tries_to_reclaim_the_lock_if_it_finds_its_own_token() {
-    // A proxy sends a command twice. The first copy acquires the lock, so the server refuses the second copy.
+    // A proxy sends a command twice. The first copy acquires the lock, so the server refuses the
+    // second copy.
     let mut lease = lease_before_first_attempt(Wait::Now);
     let first_op = next_op(&mut lease);
     lease.handle_outcome(
@@ -215,14 +217,16 @@ fn rule_s5_request_tries_to_reclaim_the_lock_if_it_finds_its_own_token() {
         replace_op.kind,
         OpKind::ReplaceOldToken { attempt: 2, old: 1 }
     );
-    // Report that the operation was never sent. `Lease` then retries the operation with a new attempt number.
+    // Report that the operation was never sent. `Lease` then retries the operation with a new
+    // attempt number.
     lease.handle_outcome(START, replace_op.seq, no_reply(false));
     let replace_op = next_op(&mut lease);
     assert_eq!(
         replace_op.kind,
         OpKind::ReplaceOldToken { attempt: 3, old: 1 }
     );
-    // The client cannot connect, so the request fails. The first attempt left its token on the server, so `Lease` schedules a release.
+    // The client cannot connect, so the request fails. The first attempt left its token on the
+    // server, so `Lease` schedules a release.
     lease.handle_outcome(START, replace_op.seq, no_reply(false));
     lease.handle_connection_failed(START, Failure::Connection(ConnectionFault::ConnectFailed));
     assert_eq!(
@@ -255,7 +259,8 @@ fn rule_s5_request_fails_and_cleans_up_after_too_many_unanswered_attempts() {
 
 #[test]
 fn rule_s5_request_fails_and_cleans_up_if_every_command_is_duplicated() {
-    // A proxy sends each command twice. The server executes the original and refuses the duplicate. The client sees only the refusal.
+    // A proxy sends each command twice. The server executes the original and refuses the duplicate.
+    // The client sees only the refusal.
     let mut lease = lease_before_first_attempt(Wait::Forever);
     for attempt in 1..=7 {
         assert_eq!(lease.poll_event(), None, "{attempt}");
@@ -302,8 +307,8 @@ fn rule_s6_cancelled_unsent_attempt_needs_no_cleanup() {
     let first_op = next_op(&mut lease);
     lease.drop_guard(START);
     assert_eq!(lease.poll_cancelled_op(), Some(first_op));
-    // The attempt to acquire the lock may have written a token, so `drop_guard` queued a release. When the driver reports that it never
-    // sent the attempt, the `Lease` cancels this release.
+    // The attempt to acquire the lock may have written a token, so `drop_guard` queued a release.
+    // When the driver reports that it never sent the attempt, the `Lease` cancels this release.
     let release_op = next_op(&mut lease);
     lease.handle_unsent_op(START, first_op.kind);
     assert_eq!(lease.state(), State::Done);
@@ -336,8 +341,8 @@ fn rule_s6_cleanup_starts_at_once_if_a_request_is_dropped_between_attempts() {
     };
     lease.handle_outcome(START, second_op.seq, refused);
     assert_eq!(lease.state(), State::Backoff);
-    // Attempt 1 may have left a token on the server. The client deletes that token at once, because the process may exit right after
-    // it drops the request.
+    // Attempt 1 may have left a token on the server. The client deletes that token at once, because
+    // the process may exit right after it drops the request.
     lease.drop_guard(START);
     assert_eq!(next_op(&mut lease).kind, OpKind::Release);
     assert_eq!(lease.attempts_to_clean_up().as_slice(), [1]);
@@ -365,7 +370,8 @@ fn rule_s6_no_cleanup_is_sent_for_an_attempt_that_has_expired() {
     let op = next_op(&mut lease);
     lease.handle_outcome(START, op.seq, no_reply(true));
     lease.handle_connection_down(START);
-    // The client was disconnected for longer than the lease plus the safety margin, so the key has expired.
+    // The client was disconnected for longer than the lease plus the safety margin, so the key has
+    // expired.
     lease.drop_guard(START + MS * 1_102);
     assert_eq!(lease.state(), State::Done);
 }
@@ -418,8 +424,9 @@ fn rule_s8_release_without_a_reply_is_reported_once_and_stays_pending() {
     assert_eq!((lease.poll_event(), lease.state()), (None, State::Done));
 }
 
-/// Before the client reports a lost lock, it sends a command to look up the cause. That command can get stuck in the transmit buffer, where
-/// it never times out. So `Lease` needs a separate deadline for reporting the loss.
+/// Before the client reports a lost lock, it sends a command to look up the cause. That command can
+/// get stuck in the transmit buffer, where it never times out. So `Lease` needs a separate deadline
+/// for reporting the loss.
 #[test]
 fn rule_s8_loss_is_reported_even_if_the_lookup_of_its_cause_gets_no_reply() {
     let mut lease = held_lease();
@@ -560,8 +567,8 @@ fn rule_s9_last_attempt_is_made_four_round_trips_before_the_timeout() {
             break;
         }
     }
-    // The last attempt is due four round trips (8 ms) before the timeout. It can start up to 2 ms late, because the reply to the previous
-    // attempt has to arrive first.
+    // The last attempt is due four round trips (8 ms) before the timeout. It can start up to 2 ms
+    // late, because the reply to the previous attempt has to arrive first.
     assert!(
         last_attempt_at >= START + MS * 92 && last_attempt_at <= START + MS * 94,
         "{last_attempt_at:?}"
@@ -573,7 +580,8 @@ fn rule_s9_last_attempt_is_made_four_round_trips_before_the_timeout() {
 fn rule_s9_late_refusal_is_followed_by_one_last_attempt() {
     let mut lease = lease_before_first_attempt(Wait::For(MS * 100));
     let first_op = next_op(&mut lease);
-    // The last attempt is due at 95 ms, but the reply to the first attempt does not arrive until 96 ms.
+    // The last attempt is due at 95 ms, but the reply to the first attempt does not arrive until 96
+    // ms.
     let refused_at = START + MS * 96;
     let refused = Outcome::Refused {
         own_attempt: None,
@@ -581,7 +589,8 @@ fn rule_s9_late_refusal_is_followed_by_one_last_attempt() {
         will_notify: false,
     };
     lease.handle_outcome(refused_at, first_op.seq, refused);
-    // The last attempt is overdue, so the lease schedules it for the earliest possible time, just after `refused_at`.
+    // The last attempt is overdue, so the lease schedules it for the earliest possible time, just
+    // after `refused_at`.
     let last_attempt_at = lease.deadline().at(refused_at).unwrap();
     assert!(last_attempt_at > refused_at && last_attempt_at < START + MS * 97);
     lease.handle_timeout(last_attempt_at);
@@ -631,7 +640,8 @@ fn rule_s9_waiter_retries_shortly_after_the_current_lease_expires() {
         let expires_at = now + MS * 10;
         now = lease.deadline().at(now).unwrap();
         assert!(now <= expires_at + MS * 4);
-        // The server rounds the key's TTL down, so the request waits a little longer than the reported TTL.
+        // The server rounds the key's TTL down, so the request waits a little longer than the
+        // reported TTL.
         attempts_after_expiry += u32::from(now >= expires_at + MS * 2);
         lease.handle_timeout(now);
     }

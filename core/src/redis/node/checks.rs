@@ -12,7 +12,8 @@ use crate::resp::{Arg, encode_to};
 use crate::time::Tick;
 
 impl Node {
-    /// Starts the checks that a server must pass before the client uses it. Returns `info` if there are none.
+    /// Starts the checks that a server must pass before the client uses it. Returns `info` if there
+    /// are none.
     ///
     /// # Errors
     /// Fails if the server is a replica, and a lock is needed.
@@ -26,7 +27,8 @@ impl Node {
         self.login.answer = Some(Ok(()));
         match self.connection.accepted_mode() {
             ServerMode::Sentinel => return Ok(Some(info)),
-            // With `replica-read-only no`, a replica would grant locks that its primary does not know.
+            // With `replica-read-only no`, a replica would grant locks that its primary does not
+            // know.
             ServerMode::Standalone if info.is_replica && !tables.leases.is_empty() => {
                 return Err(ConnectionFault::Handshake(ServerError::ReadOnly));
             }
@@ -53,7 +55,8 @@ impl Node {
         uptime: Duration,
         tables: &Tables,
     ) -> Option<ServerInfo> {
-        // The server subtracts two times in whole seconds, so its figure can be almost a second too high.
+        // The server subtracts two times in whole seconds, so its figure can be almost a second too
+        // high.
         let min_uptime = tables
             .wait_after_restart?
             .saturating_add(Duration::from_secs(1));
@@ -61,7 +64,8 @@ impl Node {
         self.check_eviction(tables)
     }
 
-    /// Starts the check of the eviction policy. Returns the server's information if that check is not required.
+    /// Starts the check of the eviction policy. Returns the server's information if that check is
+    /// not required.
     fn check_eviction(&mut self, tables: &Tables) -> Option<ServerInfo> {
         if !tables.config.refuse_server_that_may_evict_keys {
             return self.server_checks.server_being_checked.take();

@@ -18,7 +18,8 @@ pub(super) struct Cluster {
     pub(super) seeds: Vec<NodeAddress>,
     /// Further addresses for the first map, from another client of this cluster.
     pub(super) hints: Vec<NodeAddress>,
-    /// Whether a node has replied `CLUSTERDOWN` since the last round. It may be cut off, and then its map never changes.
+    /// Whether a node has replied `CLUSTERDOWN` since the last round. It may be cut off, and then
+    /// its map never changes.
     pub(super) was_down: bool,
     /// The primaries and the replicas.
     pub(super) nodes: Vec<NodeAddress>,
@@ -72,7 +73,8 @@ impl Cluster {
         seeds
     }
 
-    /// Returns whether a map describes this cluster. The address of a seed can lead to a new node, or to one of another cluster.
+    /// Returns whether a map describes this cluster. The address of a seed can lead to a new node,
+    /// or to one of another cluster.
     pub(super) fn accepts(&self, map: &ClusterMap, sender: NodeId, members: &Members) -> bool {
         let is_known = |address: &NodeAddress| self.nodes.binary_search(address).is_ok();
         let mut others = members.iter().filter(|(id, _)| *id != sender);

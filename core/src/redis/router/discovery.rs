@@ -1,4 +1,5 @@
-//! Keeps the map of the slots up to date: decides when to ask where the keys are, and handles the answers.
+//! Keeps the map of the slots up to date: decides when to ask where the keys are, and handles the
+//! answers.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
@@ -26,9 +27,11 @@ use crate::redis::{ConnectionEvent, NodeAddress, NodeId};
 use crate::resp::encode_to;
 use crate::time::Tick;
 
-/// The shortest time between two rounds of questions to a cluster. While a node that is needed fails, the rounds follow at this interval.
+/// The shortest time between two rounds of questions to a cluster. While a node that is needed
+/// fails, the rounds follow at this interval.
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
-/// How often the client asks the sentinels without a reason. It can miss the announcement of a failover.
+/// How often the client asks the sentinels without a reason. It can miss the announcement of a
+/// failover.
 const SENTINEL_INTERVAL: Duration = Duration::from_secs(2);
 /// How many suggested nodes the client asks besides its seeds.
 const MAX_HINTS: usize = 3;
@@ -72,7 +75,8 @@ pub(super) struct Discovery {
     next_check_at: Option<Tick>,
     /// Whether something suggests that the map is out of date.
     has_doubts: bool,
-    /// While no owner is known: the nodes that were asked, each with its failure once it has failed.
+    /// While no owner is known: the nodes that were asked, each with its failure once it has
+    /// failed.
     first_sources: BTreeMap<NodeId, Option<Outage>>,
     first_maps: FirstMaps,
     /// When the last map has arrived.
@@ -298,7 +302,8 @@ impl Router {
                 &[&["SUBSCRIBE", "+switch-master"]],
             );
         }
-        // During a failover, the first reply can have the new epoch with the old address. The second one has the new address by then.
+        // During a failover, the first reply can have the new epoch with the old address. The
+        // second one has the new address by then.
         let commands =
             ["MASTER", "GET-MASTER-ADDR-BY-NAME"].map(|command| ["SENTINEL", command, name]);
         submit(
@@ -412,7 +417,8 @@ impl Router {
         self.handle_new_owners(now, tables);
     }
 
-    /// Handles the failure of a node to say where the keys are. If no owner is known and all sources have failed, requests fail.
+    /// Handles the failure of a node to say where the keys are. If no owner is known and all
+    /// sources have failed, requests fail.
     pub(super) fn handle_source_failure(
         &mut self,
         now: Tick,
@@ -481,7 +487,8 @@ impl Router {
     /// A new owner counts as a new connection: holders renew at once, and waiters subscribe again.
     fn tell_moved_leases(&mut self, now: Tick, tables: &mut Tables) {
         if let Some(has_moved) = self.slots.take_moved() {
-            // If the new owner cannot be reached, a release must still end when its token has expired.
+            // If the new owner cannot be reached, a release must still end when its token has
+            // expired.
             tables
                 .leases
                 .update_leases_of(now, &has_moved, Lease::handle_connection_down);
@@ -494,7 +501,8 @@ impl Router {
     /// Closes the connections to nodes that have no slot and no work.
     fn remove_unused_nodes(&mut self, now: Tick, tables: &mut Tables) {
         let mut used = BTreeSet::from_iter(self.slots.owners());
-        // An idle client stays connected to one node, so that it knows whether the cluster is there.
+        // An idle client stays connected to one node, so that it knows whether the cluster is
+        // there.
         let mut owners = used.iter().filter_map(|id| self.members.get(*id));
         if !owners.any(|member| member.node.is_up()) {
             used.extend(self.discovery.answered_by);

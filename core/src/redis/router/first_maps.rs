@@ -1,4 +1,5 @@
-//! Compares the first maps of the seeds. One may be cut off, or its address may lead to another cluster.
+//! Compares the first maps of the seeds. One may be cut off, or its address may lead to another
+//! cluster.
 
 use alloc::collections::BTreeMap;
 use alloc::format;

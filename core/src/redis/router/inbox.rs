@@ -96,7 +96,8 @@ impl Inbox {
         self.current = CurrentRequest::default();
     }
 
-    /// Submits an operation for a slot that the node is importing. `ASKING` and a subscription cancel each other, so waiters poll.
+    /// Submits an operation for a slot that the node is importing. `ASKING` and a subscription
+    /// cancel each other, so waiters poll.
     pub(super) fn submit_asking(
         &mut self,
         node: &mut Node,
@@ -185,7 +186,8 @@ impl Inbox {
         // Four commands read a key: its token, its shared holders, its fence and its TTL.
         match reply.remaining_replies % 4 {
             1 if is_read => {}
-            // The commands that read the queue come first, and its keys may be missing, like that of the fence.
+            // The commands that read the queue come first, and its keys may be missing, like that
+            // of the fence.
             _ if is_read && reply.remaining_replies >= 4 && !tables.queries.is_list(id) => {}
             // A list skips a key that has left the node.
             position if tables.queries.is_list(id) && is_read => {

@@ -1,4 +1,5 @@
-//! The nodes of a router. An operation touches only its own node, so the work for one lock does not grow with their number.
+//! The nodes of a router. An operation touches only its own node, so the work for one lock does not
+//! grow with their number.
 
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -183,7 +184,8 @@ impl Members {
         }
     }
 
-    /// Makes sure that the timer of a node fires by `at`. A timer that is too early only causes a check.
+    /// Makes sure that the timer of a node fires by `at`. A timer that is too early only causes a
+    /// check.
     pub(super) fn set_timer(&mut self, id: NodeId, at: Tick) {
         let member = self.by_id.get_mut(&id);
         if let Some(member) = member.filter(|member| member.timer.is_none_or(|timer| at < timer)) {

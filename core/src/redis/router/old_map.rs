@@ -71,7 +71,8 @@ impl Router {
     }
 
     /// Asks for the map on each idle connection. Whatever has silenced one connection, such as a
-    /// firewall, may have silenced these too, and a single attempt should not have to find that out.
+    /// firewall, may have silenced these too, and a single attempt should not have to find that
+    /// out.
     pub(super) fn check_idle_connections(&mut self, now: Tick, tables: &Tables) {
         // The silence has lasted for a reply timeout. A node that has spoken since is not affected.
         let timeout = (tables.config.reply_timeout).min(tables.leases.shortest_reply_timeout());

@@ -15,7 +15,8 @@ use crate::resp::Value;
 /// The longest name of a host in the DNS.
 const MAX_HOST_LENGTH: usize = 253;
 
-/// A reply which says that the node has not executed a command, and that another attempt can succeed.
+/// A reply which says that the node has not executed a command, and that another attempt can
+/// succeed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Redirect {
     /// The slot belongs to this node.

@@ -14,7 +14,8 @@ const REDIRECTS_WITHOUT_PAUSE: u32 = 2;
 const PAUSES: [Duration; 2] = [Duration::from_millis(2), Duration::from_millis(100)];
 /// After this time, an operation fails. The lease then repeats it as after any temporary error.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(1);
-/// How long an `ASK` is true. Later, the slot may be on its way back, and an attempt on the target could grant a lock that is held.
+/// How long an `ASK` is true. Later, the slot may be on its way back, and an attempt on the target
+/// could grant a lock that is held.
 const ASK_LIFETIME: Duration = Duration::from_millis(100);
 /// An entry is deleted after this time without a redirect.
 const ENTRY_LIFETIME: Duration = Duration::from_secs(5);
@@ -87,7 +88,8 @@ impl Retries {
         true
     }
 
-    /// Returns whether a request must pause. If so, [`take_due`](Retries::take_due) returns it later.
+    /// Returns whether a request must pause. If so, [`take_due`](Retries::take_due) returns it
+    /// later.
     pub(super) fn pauses(&mut self, now: Tick, work: Work) -> bool {
         let resumes_at = self.entries.get(&work).map(|retry| retry.resumes_at);
         let resumes_at = resumes_at.filter(|at| now < *at);
@@ -104,7 +106,8 @@ impl Retries {
         retry.target
     }
 
-    /// Forgets an `ASK`, because it has been followed. The next operation starts at the owner of its slot.
+    /// Forgets an `ASK`, because it has been followed. The next operation starts at the owner of
+    /// its slot.
     pub(super) fn clear_target(&mut self, work: Work) {
         if let Some(retry) = self.entries.get_mut(&work) {
             retry.target = None;

@@ -1,4 +1,5 @@
-//! Decides which server is the primary, from the answers of the sentinels. Some of them can be out of date.
+//! Decides which server is the primary, from the answers of the sentinels. Some of them can be out
+//! of date.
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -12,7 +13,8 @@ use crate::redis::tables::Outage;
 use crate::redis::{NodeAddress, NodeId};
 use crate::time::Tick;
 
-/// After the first answer, the client waits this long for those of the other sentinels. The first one may name an old primary.
+/// After the first answer, the client waits this long for those of the other sentinels. The first
+/// one may name an old primary.
 const TIME_FOR_OTHERS: Duration = Duration::from_millis(200);
 /// The client follows a lower epoch after a majority has named its primary for this long.
 ///
@@ -62,8 +64,8 @@ impl Sentinels {
         }
     }
 
-    /// Returns whether the other side of a partition may be replacing `primary`. Its writes then count
-    /// only if a replica confirms them (rule S23).
+    /// Returns whether the other side of a partition may be replacing `primary`. Its writes then
+    /// count only if a replica confirms them (rule S23).
     pub(super) fn doubt(&self, now: Tick, members: &Members, primary: &Member) -> bool {
         let is_old = |at: Option<Tick>| at.is_none_or(|at| now >= at + MAX_SILENCE);
         let sentinels = self.ids.iter().filter_map(|id| members.get(*id));

@@ -23,7 +23,8 @@ static CRC_TABLE: [u16; 256] = {
     table
 };
 
-/// Returns the slot of a key in a cluster. If the key has a text in braces, only the first such text counts.
+/// Returns the slot of a key in a cluster. If the key has a text in braces, only the first such
+/// text counts.
 ///
 /// ```
 /// use tenure_core::redis::key_slot;
@@ -48,7 +49,8 @@ pub(super) struct SlotMap {
     owners: Vec<Option<NodeId>>,
     /// Each owner with the number of its slots, sorted.
     pub(super) counts: Vec<(NodeId, usize)>,
-    /// For each slot, whether it has left an owner since [`take_moved`](SlotMap::take_moved). Empty if none has.
+    /// For each slot, whether it has left an owner since [`take_moved`](SlotMap::take_moved). Empty
+    /// if none has.
     moved: Vec<bool>,
 }
 
@@ -98,7 +100,8 @@ impl SlotMap {
         }
     }
 
-    /// Returns a function that says whether a key has got another owner since the last call. `None` if none has.
+    /// Returns a function that says whether a key has got another owner since the last call. `None`
+    /// if none has.
     pub(super) fn take_moved(&mut self) -> Option<impl Fn(&[u8]) -> bool + use<>> {
         let moved = Some(core::mem::take(&mut self.moved)).filter(|moved| !moved.is_empty())?;
         Some(move |key: &[u8]| moved[usize::from(key_slot(key))])

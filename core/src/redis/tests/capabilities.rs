@@ -1,4 +1,5 @@
-//! Tests of the commands that the client sends to each kind of server, and of the fallbacks for unsupported commands.
+//! Tests of the commands that the client sends to each kind of server, and of the fallbacks for
+//! unsupported commands.
 
 use std::format;
 use std::string::{String, ToString};
@@ -45,7 +46,8 @@ fn command_names(world: &World, first_index: usize) -> Vec<String> {
         .collect()
 }
 
-/// Acquires, renews and releases a lock. Returns the names of the commands sent to acquire it, to renew it and to release it.
+/// Acquires, renews and releases a lock. Returns the names of the commands sent to acquire it, to
+/// renew it and to release it.
 fn acquire_renew_release(server: Server) -> (Vec<String>, Vec<String>, Vec<String>, World) {
     let mut world = World::new(server);
     world.run(ms(10));
@@ -153,7 +155,8 @@ fn release_falls_back_to_a_script_if_a_proxy_reports_the_wrong_version() {
         hello_reply: Some(("other", "1.0.0")),
         ..Server::valkey()
     });
-    // The kind of server is unknown, so the client releases the lock with a script, which every server supports.
+    // The kind of server is unknown, so the client releases the lock with a script, which every
+    // server supports.
     assert_eq!(release, ["EVAL"]);
 }
 
@@ -186,8 +189,8 @@ fn client_omits_the_get_option_if_the_user_has_no_read_permission() {
     assert_eq!(acquire, ["SET NX GET", "SET NX"]);
     assert_eq!(renew, ["SET IFEQ"]);
     assert_eq!(release, ["DELIFEQ"]);
-    // The user has no permission to read tokens, so the client does not know who holds a lock. For the same reason, it reports a replaced
-    // token as `Cause::Gone`, not as `Cause::Replaced`.
+    // The user has no permission to read tokens, so the client does not know who holds a lock. For
+    // the same reason, it reports a replaced token as `Cause::Gone`, not as `Cause::Replaced`.
     world.server.put("lock:b", b"other", None);
     let log_len = world.server.log.len();
     let id = world.acquire("b", timing(ms(3_000)), Wait::Now);
@@ -275,7 +278,8 @@ fn rule_s5_key_is_deleted_if_a_script_fails_after_writing_it() {
     world.run(ms(10));
     world.loses_replies = false;
     world.disconnect();
-    // The client uses a script to replace the token of its first attempt. The script writes the key and then fails.
+    // The client uses a script to replace the token of its first attempt. The script writes the key
+    // and then fails.
     world.server.next_script_error = Some("ERR out of time, after a write");
     world.run(ms(100));
     let EventKind::Failed(report) = world.last_event(id).1 else {
@@ -283,7 +287,8 @@ fn rule_s5_key_is_deleted_if_a_script_fails_after_writing_it() {
     };
     assert_eq!(report.failure, Failure::Server(ServerError::Other));
     assert!(world.server.next_script_error.is_none(), "it ran");
-    // The client deletes the key, because it does not know whether the failed script has written it.
+    // The client deletes the key, because it does not know whether the failed script has written
+    // it.
     assert_eq!(world.stored_token("a"), None, "{:?}", world.server.log);
     assert!(world.client.leases().is_empty());
 }
@@ -303,7 +308,8 @@ fn key_of_another_type_is_never_changed() {
         };
         assert_eq!(report.failure, Failure::Server(ServerError::WrongType));
 
-        // Another client replaces the key with a list while the lock is held. The next renewal detects the loss.
+        // Another client replaces the key with a list while the lock is held. The next renewal
+        // detects the loss.
         let mut world = World::new(server.clone());
         let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
         world
@@ -315,8 +321,8 @@ fn key_of_another_type_is_never_changed() {
             matches!(world.last_event(id).1, EventKind::Lost { lost, by: None } if lost.cause == Cause::Replaced)
         );
 
-        // Another client replaces the key with a list, and the holder releases the lock before its next renewal. The release detects the
-        // loss.
+        // Another client replaces the key with a list, and the holder releases the lock before its
+        // next renewal. The release detects the loss.
         let mut world = World::new(server);
         let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
         world
@@ -383,8 +389,9 @@ fn retry_after_noscript_survives_a_connection_failure() {
 
 #[test]
 fn first_release_sends_the_full_script_text() {
-    // The first release sends the full script, not its SHA. Sending the SHA could fail with `NOSCRIPT` and require a retry. If the process
-    // exited before that retry, the lock would not be released.
+    // The first release sends the full script, not its SHA. Sending the SHA could fail with
+    // `NOSCRIPT` and require a retry. If the process exited before that retry, the lock would not
+    // be released.
     let mut world = World::new(Server::old_redis());
     world.run(ms(30));
     let id = world.acquire_and_assert_held("a", timing(ms(30_000)));
@@ -466,8 +473,9 @@ fn server_that_is_out_of_memory_allows_renewal_but_not_token_replacement() {
         meaning_of_error(OpKind::Renew { attempt: 1 }),
         ParsedReply::Resend(CommandForm::Script(ScriptForm::Text))
     );
-    // `ReplaceOldToken` replaces the token of an earlier attempt with a new token. A server that is out of memory refuses this write even
-    // in a script. So the operation fails, and the client knows that the new token was not written.
+    // `ReplaceOldToken` replaces the token of an earlier attempt with a new token. A server that is
+    // out of memory refuses this write even in a script. So the operation fails, and the client
+    // knows that the new token was not written.
     assert_eq!(
         meaning_of_error(OpKind::ReplaceOldToken { attempt: 2, old: 1 }),
         ParsedReply::Reply(Reply::Failed {

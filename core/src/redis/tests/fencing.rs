@@ -104,7 +104,8 @@ fn rule_s14_fenced_and_unfenced_holders_exclude_each_other() {
         for second in [None, Some(0)] {
             let held_lock = world.acquire_with_fence(first, "a", timing(ms(3_000)), Wait::Forever);
             world.run(ms(50));
-            // Copy the token of lock "a" to the key of lock "b", so that "b" appears to be held by another process.
+            // Copy the token of lock "a" to the key of lock "b", so that "b" appears to be held by
+            // another process.
             let token = world.stored_token("a").unwrap();
             world.server.put("lock:b", token.as_bytes(), Some(1 << 40));
             let single_attempt =
@@ -131,7 +132,8 @@ fn rule_s14_fence_still_grows_after_the_server_clock_steps_back() {
     world.server.set_clock_back(HOUR_US);
     let fence_after = acquire_and_release(&mut world, 0);
     assert!(fence_after > fence_before && world.server.start_time_us < fence_before);
-    // The fence counter has a TTL of more than a day. Even after the counter has expired, the next fence is larger than the last one.
+    // The fence counter has a TTL of more than a day. Even after the counter has expired, the next
+    // fence is larger than the last one.
     let now = world.now.as_micros();
     let counter_lifetime_us = world.server.keys[FENCE_COUNTER_KEY.as_bytes()].1.unwrap() - now;
     assert!(counter_lifetime_us > DAY_US + HOUR_US - 60_000_000);
@@ -148,8 +150,8 @@ fn rule_s14_fence_continues_from_the_server_clock_after_data_loss() {
     world.run(ms(50));
     let fence_after = acquire_and_release(&mut world, 0);
     assert!(fence_after > fence_before);
-    // If the server loses its data and its clock is set back, the next fence can be smaller. To prevent this, the caller can request a
-    // fence above the last one.
+    // If the server loses its data and its clock is set back, the next fence can be smaller. To
+    // prevent this, the caller can request a fence above the last one.
     world.server.set_clock_back(HOUR_US);
     world.server.flush();
     assert!(acquire_and_release(&mut world, 0) < fence_after);
@@ -230,7 +232,8 @@ fn rule_s14_request_gets_a_new_fence_when_it_replaces_its_old_token() {
     world.disconnect();
     world.run(ms(100));
     assert!(world.is_held(id));
-    // The server refused attempt 2, because the key had the token of attempt 1. Attempt 3 then replaced this token.
+    // The server refused attempt 2, because the key had the token of attempt 1. Attempt 3 then
+    // replaced this token.
     assert_eq!(
         world.stored_token("a").unwrap().rsplit('.').next(),
         Some("3")
@@ -247,7 +250,8 @@ fn rule_s14_fence_stays_the_same_when_a_late_grant_is_renewed() {
     let mut world = World::new(Server::valkey());
     world.run(ms(30));
     let id = world.acquire_with_fence(Some(0), "a", timing(ms(1_000)), Wait::Forever);
-    // The lock is valid for 900 ms (the lease minus the margin). After this pause, only 300 ms remain.
+    // The lock is valid for 900 ms (the lease minus the margin). After this pause, only 300 ms
+    // remain.
     world.pause(ms(600));
     world.drive();
     assert!(world.events_of(id).is_empty());
@@ -270,8 +274,8 @@ fn rule_s14_token_and_fence_are_discarded_after_a_script_error() {
     let unused_fence =
         String::from_utf8(world.server.get(now, FENCE_COUNTER_KEY).unwrap()).unwrap();
     assert!(acquire_and_release(&mut world, 0) > unused_fence.parse().unwrap());
-    // Now the server refuses the acquire script without executing it. The error does not tell the client whether its token was written, so
-    // the client tries to delete the token anyway.
+    // Now the server refuses the acquire script without executing it. The error does not tell the
+    // client whether its token was written, so the client tries to delete the token anyway.
     let mut world = World::new(Server::redis());
     world.server.can_read_keys = false;
     let id = acquire(&mut world, 0);

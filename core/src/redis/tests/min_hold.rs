@@ -1,5 +1,5 @@
-//! Tests of the minimum hold time (rule S6). During this time, nobody else can acquire the lock, even if its holder has already released
-//! it.
+//! Tests of the minimum hold time (rule S6). During this time, nobody else can acquire the lock,
+//! even if its holder has already released it.
 
 use core::time::Duration;
 
@@ -55,7 +55,8 @@ fn rule_s6_released_lock_stays_taken_until_minimum_hold_time_ends() {
             EventKind::Released { confirmed: true }
         );
         assert!(has_min_hold_placeholder(&mut world) && world.client.leases().is_empty());
-        // The minimum hold time is 60 s, counted from the grant. Just over 10 s have passed, so just under 50 s remain.
+        // The minimum hold time is 60 s, counted from the grant. Just over 10 s have passed, so
+        // just under 50 s remain.
         let remaining_ttl = remaining_ttl(&world);
         assert!(
             remaining_ttl > ms(49_900) && remaining_ttl < ms(50_000),

@@ -1,4 +1,5 @@
-//! Tests of how the server notifies waiters and holders, and of how the client polls without notifications.
+//! Tests of how the server notifies waiters and holders, and of how the client polls without
+//! notifications.
 
 use core::time::Duration;
 use std::format;
@@ -26,7 +27,8 @@ fn give_lock_to_other_client(server: &mut Server, expires_at: Tick) {
     server.put(KEY, &other_token(), Some(expires_at.as_micros()));
 }
 
-/// Returns a simulation in which another client holds the lock. One request waits for a notification and does not poll.
+/// Returns a simulation in which another client holds the lock. One request waits for a
+/// notification and does not poll.
 fn world_with_waiter() -> (World, LeaseId) {
     let mut config = RedisConfig::new(Names::new("lock:", "me").unwrap());
     config.max_poll_interval = Duration::MAX;
@@ -120,7 +122,8 @@ fn rule_s9_waiter_on_an_old_server_notices_a_release_that_happens_just_before_it
 fn rule_s9_waiter_is_notified_again_after_another_client_takes_the_lock_first() {
     let (mut world, id) = world_with_waiter();
     for _ in 0..5 {
-        // The key is deleted, and another client takes the lock before the waiter's attempt arrives.
+        // The key is deleted, and another client takes the lock before the waiter's attempt
+        // arrives.
         world.server.remove(KEY);
         world.run(world.latency * 3 / 2);
         let expires_at = world.now + LEASE * 100;
@@ -267,7 +270,8 @@ fn rule_s9_all_waiters_try_again_when_the_client_switches_to_polling() {
         ids.push(world.acquire(&key["lock:".len()..], timing(LEASE), Wait::Forever));
     }
     world.run(ms(1_000));
-    // A server with a full tracking table drops subscriptions. With `NOLOOP`, it does not tell the client whose command caused this.
+    // A server with a full tracking table drops subscriptions. With `NOLOOP`, it does not tell the
+    // client whose command caused this.
     world.server.subscribed_keys.clear();
     for key in &keys {
         world.server.remove(key);
@@ -429,12 +433,14 @@ fn holder_subscribes_again_shortly_after_its_last_renewal() {
         world.client.leases_mut().renew_now(world.now, id);
         world.run(ms(10));
     }
-    // During a quick series of renewals, the client does not subscribe to the key. It subscribes once, shortly after the last renewal.
+    // During a quick series of renewals, the client does not subscribe to the key. It subscribes
+    // once, shortly after the last renewal.
     assert_eq!(world.server.count_commands_containing("CACHING"), 0);
     world.run(ms(100));
     assert_eq!(world.server.count_commands_containing("CACHING"), 1);
     assert!(world.server.subscribed_keys.contains(KEY.as_bytes()));
-    // Only the client's own renewals changed the key, so the client has no reason to check for a force release.
+    // Only the client's own renewals changed the key, so the client has no reason to check for a
+    // force release.
     assert_eq!(world.server.count_commands_containing("forced"), 0);
     world.server.remove(KEY);
     world.run(ms(10));
@@ -571,8 +577,8 @@ fn renewals_and_releases_also_detect_a_force_release() {
             }
             let (at, cause, by) = reported_loss(&world, id);
             assert_eq!((cause, by), (Cause::Forced, Some("admin")));
-            // As soon as the client learns that the key is gone, the lock no longer counts as held. The client reports the loss later, when
-            // it knows the cause.
+            // As soon as the client learns that the key is gone, the lock no longer counts as held.
+            // The client reports the loss later, when it knows the cause.
             assert!(not_held_since.unwrap() < at);
         }
     }
@@ -597,7 +603,8 @@ fn loss_is_reported_even_if_its_cause_cannot_be_read() {
     let id = world.acquire_and_assert_held("a", timing(LEASE));
     world.server.remove(KEY);
     world.client.leases_mut().renew_now(world.now, id);
-    // Close the connection after the client has seen that the key is gone, but before it has found out why.
+    // Close the connection after the client has seen that the key is gone, but before it has found
+    // out why.
     world.run(world.latency * 5 / 2);
     assert!(!world.is_held(id) && world.events_of(id).len() == 1);
     world.disconnect();
@@ -639,7 +646,8 @@ fn reply_to_an_unsent_command_does_not_extend_the_lease() {
     // Block the transport. The client queues two commands to read the key, but cannot send them.
     world.max_bytes_per_write = 0;
     world.run(ms(200));
-    // A reply arrives although no command was sent. The client must not mistake it for the reply to a queued command.
+    // A reply arrives although no command was sent. The client must not mistake it for the reply to
+    // a queued command.
     let reply = b"+OK\r\n";
     world.client.receive_buffer()[..reply.len()].copy_from_slice(reply);
     world.client.received(world.now, reply.len());
@@ -679,8 +687,9 @@ fn rule_s7_reconnect_delay_grows_even_if_the_replica_answers_reads() {
         let mut config = RedisConfig::new(Names::new("lock:", "me").unwrap());
         (config.notifications, config.check_server_settings) = (notifications, check);
         let mut world = World::with_config(config, Server::valkey(), 1);
-        // Below, the client requests "c" as a fair lock. Each attempt to acquire it sends both a write and a read. The server acts as a
-        // replica, so it refuses the write but answers the read.
+        // Below, the client requests "c" as a fair lock. Each attempt to acquire it sends both a
+        // write and a read. The server acts as a replica, so it refuses the write but answers the
+        // read.
         world.acquire_and_assert_held("a", timing(LEASE));
         world.acquire("b", timing(LEASE), Wait::Forever);
         let fair_options = Options {
@@ -793,8 +802,8 @@ fn rule_s9_zero_max_poll_interval_does_not_cause_a_busy_loop() {
 
 #[test]
 fn rule_s9_client_polls_if_the_tracking_table_of_the_server_is_full() {
-    // The server can track only one key. When the client subscribes to a second key, the server drops the first subscription and reports
-    // the first key as changed.
+    // The server can track only one key. When the client subscribes to a second key, the server
+    // drops the first subscription and reports the first key as changed.
     for is_holder in [false, true] {
         let mut world = World::with_notifications(Server::redis(), 1);
         world.latency = Duration::from_micros(50);
@@ -867,8 +876,9 @@ fn rule_s9_expected_notifications_are_not_mistaken_for_a_full_tracking_table() {
         .map(|name| world.acquire(name, timing(LEASE), Wait::Forever))
         .collect();
     world.run(ms(5));
-    // Redis sometimes keeps an expired key until a command accesses it. An attempt to acquire a lock can therefore delete the previous
-    // holder's key, which causes a notification. Simulate this notification for every lock.
+    // Redis sometimes keeps an expired key until a command accesses it. An attempt to acquire a
+    // lock can therefore delete the previous holder's key, which causes a notification. Simulate
+    // this notification for every lock.
     for name in &names {
         let notification = format!(">2\r\n$10\r\ninvalidate\r\n*1\r\n+lock:{name}\r\n");
         world
@@ -878,7 +888,8 @@ fn rule_s9_expected_notifications_are_not_mistaken_for_a_full_tracking_table() {
     }
     world.release(ids[0]);
     world.run(ms(2_000));
-    // Somebody flushes a database that contains none of the locks. The server still notifies all clients.
+    // Somebody flushes a database that contains none of the locks. The server still notifies all
+    // clients.
     world
         .server
         .unsent_notifications
@@ -887,8 +898,9 @@ fn rule_s9_expected_notifications_are_not_mistaken_for_a_full_tracking_table() {
     world.run(ms(2_000));
     assert!(ids[2..].iter().all(|id| world.is_held(*id)));
     assert!(reasons_for_polling(&world).is_empty());
-    // Now change only the TTLs of the keys. The client gets notifications, but finds the same tokens. No key has expired and there was no
-    // flush, so the client concludes that the server has no room to track more keys. It starts to poll.
+    // Now change only the TTLs of the keys. The client gets notifications, but finds the same
+    // tokens. No key has expired and there was no flush, so the client concludes that the server
+    // has no room to track more keys. It starts to poll.
     world.server.change_keys_and_notify(|server| {
         for (_, expires_at) in server.keys.values_mut() {
             *expires_at = expires_at.map(|expires_at| expires_at + 1);
@@ -970,7 +982,8 @@ fn foreign_value_of_any_size_counts_as_another_holder() {
 
 const KEY_C: &str = "lock:c";
 
-/// The key of a shared lock is a sorted set. The client cannot read this key as a string, so it does not know the holder.
+/// The key of a shared lock is a sorted set. The client cannot read this key as a string, so it
+/// does not know the holder.
 #[test]
 fn exclusive_request_treats_a_shared_lock_as_held() {
     for is_fenced in [false, true] {

@@ -1,5 +1,6 @@
-//! Tests for the rules S7 and S12. A held lock survives an outage that lasts a third of its lease. The lock is lost if the outage lasts
-//! more than two thirds of the lease. The tests for S12 check what happens when the local clock jumps.
+//! Tests for the rules S7 and S12. A held lock survives an outage that lasts a third of its lease.
+//! The lock is lost if the outage lasts more than two thirds of the lease. The tests for S12 check
+//! what happens when the local clock jumps.
 
 use core::time::Duration;
 
@@ -7,8 +8,8 @@ use super::server::Server;
 use super::world::{ConnectResult, World, ms, timing};
 use crate::leases::EventKind;
 
-/// Acquires a lock, simulates an outage, and returns whether the lock was lost. `renewal_phase` sets when the outage starts: from 0 (the
-/// start of a renewal interval) to 16 (its end).
+/// Acquires a lock, simulates an outage, and returns whether the lock was lost. `renewal_phase`
+/// sets when the outage starts: from 0 (the start of a renewal interval) to 16 (its end).
 fn outage_causes_lock_loss(
     lease: Duration,
     renewal_phase: u32,
@@ -65,9 +66,10 @@ fn rule_s7_lock_survives_an_outage_that_lasts_a_third_of_the_lease() {
 fn rule_s7_lock_survives_a_reconnect_that_takes_a_fifth_of_the_lease() {
     for lease in [ms(500), ms(5_000), ms(30_000)] {
         for renewal_phase in 0..=16 {
-            // Connecting takes longer than the reply timeout, but less than the connect timeout. The connection closes at most 1/5 of a
-            // lease after the last renewal, and reconnecting takes at most another 1/5. That is early enough, because the client gives
-            // up the lock only after 2/3 of a lease.
+            // Connecting takes longer than the reply timeout, but less than the connect timeout.
+            // The connection closes at most 1/5 of a lease after the last renewal, and reconnecting
+            // takes at most another 1/5. That is early enough, because the client gives up the lock
+            // only after 2/3 of a lease.
             let slow_connect = ConnectResult::SucceedsAfter((lease / 5).min(ms(4_000)));
             let is_lost = outage_causes_lock_loss(
                 lease,

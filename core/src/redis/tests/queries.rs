@@ -1,5 +1,5 @@
-//! Tests of queries, which inspect, list or release locks, or read information about the server. In some tests, the connection closes
-//! during a query.
+//! Tests of queries, which inspect, list or release locks, or read information about the server. In
+//! some tests, the connection closes during a query.
 
 use core::time::Duration;
 use std::borrow::ToOwned;
@@ -243,8 +243,8 @@ fn force_release_returns_the_holder_and_records_who_did_it() {
     assert!(
         expires_at.is_some_and(|expires_at| expires_at >= (world.now + ms(29_000)).as_micros())
     );
-    // After the first force release, the client sends only the SHA of the script. If the server does not know the script, the client sends
-    // the full text.
+    // After the first force release, the client sends only the SHA of the script. If the server
+    // does not know the script, the client sends the full text.
     world.server.cached_scripts.clear();
     put(&mut world, "lock:a", b"theirs", None);
     assert_eq!(

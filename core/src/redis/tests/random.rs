@@ -38,7 +38,8 @@ const REPLIES: &[&[u8]] = &[
     b"HTTP/1.1 200\r\n",
 ];
 
-/// Checks the events of a request: the request has at most one result, and its lock ends at most once.
+/// Checks the events of a request: the request has at most one result, and its lock ends at most
+/// once.
 fn check_events(events: &[(LeaseId, EventKind)], id: LeaseId) {
     let request_events = events.iter().filter(|(event_id, _)| *event_id == id);
     let (mut request_ends, mut hold_ends) = (0, 0);
@@ -66,8 +67,8 @@ fn check_events(events: &[(LeaseId, EventKind)], id: LeaseId) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 600, ..ProptestConfig::default() })]
 
-    /// The client never panics on random method calls, timestamps or replies. Each request has at most one result, and each lock ends at
-    /// most once.
+    /// The client never panics on random method calls, timestamps or replies. Each request has at
+    /// most one result, and each lock ends at most once.
     #[test]
     fn random_calls_and_replies_cause_no_panic(steps in prop::collection::vec((0u8..22, any::<u32>()), 0..200), check: bool, refuse_server_that_may_evict_keys: bool) {
         let mut config = RedisConfig::new(Names::new("", "me").unwrap());
@@ -149,7 +150,8 @@ proptest! {
     }
 }
 
-/// Simulates a few locks on an unreliable network. Returns all events, and the final state of the simulation.
+/// Simulates a few locks on an unreliable network. Returns all events, and the final state of the
+/// simulation.
 fn simulate(seed: u64, driver_mode: DriverMode) -> (Vec<(Tick, LeaseId, EventKind)>, World) {
     let mut world = World::with_seed(Server::redis(), seed);
     world.driver_mode = driver_mode;
@@ -184,7 +186,8 @@ fn simulate(seed: u64, driver_mode: DriverMode) -> (Vec<(Tick, LeaseId, EventKin
             _ => {}
         }
         world.run(ms(10 + step_rng.next_u64() % 250));
-        // A lock can have two holders only if the server has lost its data. The test simulates data loss only in `DelayedOutput` mode.
+        // A lock can have two holders only if the server has lost its data. The test simulates data
+        // loss only in `DelayedOutput` mode.
         for name in ["lock:a", "lock:b", "lock:c"] {
             let holders = ids.iter().filter(|id| {
                 world.is_held(**id) && world.client.leases().key(**id) == name.as_bytes()
@@ -232,7 +235,8 @@ fn simulate(seed: u64, driver_mode: DriverMode) -> (Vec<(Tick, LeaseId, EventKin
 fn unnecessary_calls_by_the_driver_have_no_effect() {
     for seed in 1..30 {
         let (events, world) = simulate(seed, DriverMode::MakesOnlyNecessaryCalls);
-        // Even if the driver makes unnecessary calls, the client must send the same commands and report the same events at the same times.
+        // Even if the driver makes unnecessary calls, the client must send the same commands and
+        // report the same events at the same times.
         let (events_again, world_again) = simulate(seed, DriverMode::MakesUnnecessaryCalls);
         assert_eq!(events, events_again, "seed {seed}");
         assert_eq!(world.server.log, world_again.server.log, "seed {seed}");

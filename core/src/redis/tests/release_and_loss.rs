@@ -63,14 +63,16 @@ fn rule_s8_release_that_finds_no_key_reports_a_loss() {
 fn rule_s8_release_reports_a_loss_if_a_delayed_attempt_recreated_the_key() {
     let mut world = World::new(Server::redis());
     world.run(ms(30));
-    // The connection closes while attempt 1 is on its way. The attempt reaches the server three seconds later.
+    // The connection closes while attempt 1 is on its way. The attempt reaches the server three
+    // seconds later.
     world.delivery_delay_after_disconnect = Some(ms(3_000));
     world.latency = ms(2);
     let id = world.acquire("a", timing(ms(30_000)), Wait::Forever);
     world.disconnect();
     world.run(ms(50));
     assert!(world.is_held(id));
-    // Delete the key. The first attempt arrives late and recreates it. The lock was free in between, so the release must report a loss.
+    // Delete the key. The first attempt arrives late and recreates it. The lock was free in
+    // between, so the release must report a loss.
     world.server.keys.clear();
     world.run(ms(3_000));
     assert_eq!(
@@ -123,8 +125,8 @@ fn rule_s8_release_after_expiry_is_reported_as_a_loss_and_cleaned_up() {
     world.client.leases_mut().release(world.now, id);
     world.run(ms(50));
     assert!(matches!(world.last_event(id).1, EventKind::Lost { .. }));
-    // Although the lock is lost, the release still removes the token from the server. This completes the cleanup, so the lease table is
-    // empty.
+    // Although the lock is lost, the release still removes the token from the server. This
+    // completes the cleanup, so the lease table is empty.
     assert!(world.client.leases().is_empty());
 }
 
@@ -148,7 +150,8 @@ fn rule_s8_lock_is_reported_as_expired_if_its_release_arrives_too_late() {
     let config = LeaseConfig::new(ms(3_000)).no_renew();
     let id = world.acquire_and_assert_held("a", config.build().unwrap());
     world.run(ms(1_800));
-    // Delay the release command by 1.5 s, so that it reaches the server after the lease has expired. Do not delay the reply.
+    // Delay the release command by 1.5 s, so that it reaches the server after the lease has
+    // expired. Do not delay the reply.
     world.latency = ms(1_500);
     world.release(id);
     world.latency = ms(1);
@@ -197,7 +200,8 @@ fn rule_s9_max_hold_applies_even_if_the_last_renewal_waited_for_a_connection() {
     let id = world.acquire("a", timing, Wait::Forever);
     world.run(ms(30));
     let granted_at = world.events[0].0;
-    // A renewal is due at 7.2 s. `max_hold` allows renewals only until 7.3 s, but the client has no connection until 7.5 s.
+    // A renewal is due at 7.2 s. `max_hold` allows renewals only until 7.3 s, but the client has no
+    // connection until 7.5 s.
     world.run_until(granted_at + ms(6_900));
     world.connect_result = ConnectResult::Refused;
     world.disconnect();

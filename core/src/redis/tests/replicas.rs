@@ -98,7 +98,8 @@ fn rule_s16_client_waits_for_replicas_after_writes_but_not_after_reads() {
         for (index, line) in log.iter().enumerate() {
             let is_cleanup = line.starts_with("DEL") || line.contains("'DEL'");
             let is_write = line.starts_with("SET") || (line.starts_with("EVAL") && !is_cleanup);
-            // Between the write and `WAIT`, the client may read the key to subscribe to notifications.
+            // Between the write and `WAIT`, the client may read the key to subscribe to
+            // notifications.
             if is_write {
                 let subscribes = log[index + 1].starts_with("CLIENT CACHING");
                 let wait_index = index + 1 + if subscribes { 2 } else { 0 };
@@ -143,7 +144,8 @@ fn rule_s16_unconfirmed_try_acquire_fails_and_is_cleaned_up() {
 fn rule_s16_waiter_gets_the_lock_with_a_new_token_when_replicas_recover() {
     let mut world = World::new(server_with_replicas(0));
     let id = acquire(&mut world, Wait::Forever);
-    // The client makes many attempts. Each attempt overwrites the previous token, so only the last token has to be deleted at the end.
+    // The client makes many attempts. Each attempt overwrites the previous token, so only the last
+    // token has to be deleted at the end.
     world.run(ms(60_000));
     assert!(world.events_of(id).is_empty(), "{:?}", world.events_of(id));
     let unconfirmed_token = world.stored_token("a").expect("an attempt");
@@ -184,7 +186,8 @@ fn rule_s16_lock_is_lost_if_replicas_do_not_confirm_renewals() {
         .iter()
         .filter(|(_, _, kind)| matches!(kind, EventKind::RenewalFailed(fault) if fault.failure == UNCONFIRMED));
     assert!(failed.count() >= 3);
-    // The server executes the renewals, but no replica confirms them. Unconfirmed renewals do not extend `valid_until`.
+    // The server executes the renewals, but no replica confirms them. Unconfirmed renewals do not
+    // extend `valid_until`.
     assert!(world.is_held(id) && valid_until_now(&world) == valid_until);
     world.run_until(requested_at + ms(20_001));
     let (lost_at, EventKind::Lost { lost, .. }) = world.last_event(id) else {
@@ -214,14 +217,16 @@ fn rule_s16_write_is_unconfirmed_if_the_connection_fails_before_confirmation() {
     let mut world = World::new(server_with_replicas(0));
     world.run(ms(30));
     let id = acquire(&mut world, Wait::Forever);
-    // The server replies to the client's write, but keeps waiting for the replicas to confirm that write.
+    // The server replies to the client's write, but keeps waiting for the replicas to confirm that
+    // write.
     world.run(ms(100));
     let first_token = world.stored_token("a").expect("the write");
     let log_len = world.server.log.len();
     world.disconnect();
     world.run(ms(700));
-    // On the next connection, the client finds its own token in the key. `WAIT` confirms only writes made on the same connection, so the
-    // client has to write the key again before it sends `WAIT`.
+    // On the next connection, the client finds its own token in the key. `WAIT` confirms only
+    // writes made on the same connection, so the client has to write the key again before it sends
+    // `WAIT`.
     assert!(world.events_of(id).is_empty());
     let commands = sent_commands(&world, log_len);
     let count_waits =
@@ -275,7 +280,8 @@ fn rule_s16_replica_confirmation_is_ignored_if_the_write_was_refused() {
 
 #[test]
 fn rule_s16_connection_stays_open_while_the_server_waits_for_replicas() {
-    // The client must keep the connection open, even though `WAIT` takes longer than the usual reply timeout.
+    // The client must keep the connection open, even though `WAIT` takes longer than the usual
+    // reply timeout.
     let mut world = World::new(server_with_replicas(0));
     let replicas = Replicas {
         within_ms: 2_000,
@@ -325,7 +331,8 @@ fn rule_s16_client_retries_after_a_replica_error_only_if_it_is_temporary() {
             panic!()
         };
         assert_eq!(fault.text.as_deref(), Some(text));
-        // The server wrote the key before `WAIT` failed. Check that the client has deleted the key again.
+        // The server wrote the key before `WAIT` failed. Check that the client has deleted the key
+        // again.
         assert_eq!(world.stored_token("a"), None);
     }
     let mut world = World::new(Server {

@@ -1,4 +1,5 @@
-//! Tests of token rotation (assumption A5). If a process is copied while it holds a lock, only one of the copies keeps the lock.
+//! Tests of token rotation (assumption A5). If a process is copied while it holds a lock, only one
+//! of the copies keeps the lock.
 
 use core::time::Duration;
 use std::string::String;
@@ -34,7 +35,8 @@ fn stored_token(world: &mut World) -> String {
     world.stored_token("a").expect("a value")
 }
 
-/// Runs the simulation for `span` and drops all replies during that time. Then closes the connection.
+/// Runs the simulation for `span` and drops all replies during that time. Then closes the
+/// connection.
 fn lose_replies_then_disconnect(world: &mut World, span: Duration) {
     world.loses_replies = true;
     world.run(span);
@@ -77,7 +79,8 @@ fn assumption_a5_every_renewal_writes_a_new_token_on_every_server() {
             seen_tokens.push(token);
             renew(&mut world, id);
         }
-        // Each token must have a new random part, so that a copy of the process cannot predict the next token.
+        // Each token must have a new random part, so that a copy of the process cannot predict the
+        // next token.
         let secret = |token: &String| token.rsplit('.').nth(1).map(String::from);
         assert_ne!(secret(&seen_tokens[1]), secret(&seen_tokens[2]));
         assert!(world.is_held(id));
@@ -121,7 +124,8 @@ fn assumption_a5_if_a_process_is_cloned_only_one_copy_keeps_the_lock_after_a_ren
         assert_eq!(loss_cause(loser, id), Cause::Replaced);
         let is_after_grant = |kind: &&EventKind| !matches!(kind, EventKind::Acquired { .. });
         assert_eq!(winner.events_of(id).into_iter().find(is_after_grant), None);
-        // The process that has lost the lock drops its guard. This must not delete the key of the other process.
+        // The process that has lost the lock drops its guard. This must not delete the key of the
+        // other process.
         let copy_has_lost = original.is_held(id);
         match copy_has_lost {
             true => copy.client.leases_mut().drop_guard(copy.now, id),
@@ -142,8 +146,9 @@ fn assumption_a5_cloned_processes_do_not_accept_each_others_tokens() {
     for server in [Server::redis(), Server::valkey(), Server::old_redis()] {
         let mut original = World::new(server);
         let id = acquire(&mut original);
-        // The server executes a renewal that writes a new token, but the reply is lost. Then the test clones the process. The next tokens
-        // of the two processes have the same attempt number, and differ only in their random part.
+        // The server executes a renewal that writes a new token, but the reply is lost. Then the
+        // test clones the process. The next tokens of the two processes have the same attempt
+        // number, and differ only in their random part.
         original.loses_replies = true;
         original.client.leases_mut().renew_now(original.now, id);
         original.run(ms(5));
@@ -206,8 +211,8 @@ fn rule_s3_outdated_token_of_the_same_lock_counts_as_another_holder() {
     let mut world = World::new(Server::redis());
     let id = acquire(&mut world);
     renew(&mut world, id);
-    // After a renewal, put the previous token back into the key. In production, only a copy of the process, such as one in a cloned
-    // virtual machine, could write this token.
+    // After a renewal, put the previous token back into the key. In production, only a copy of the
+    // process, such as one in a cloned virtual machine, could write this token.
     let old_token = stored_token(&mut world);
     renew(&mut world, id);
     world
@@ -236,7 +241,8 @@ fn rule_s6_release_deletes_the_key_at_any_stage_of_a_token_rotation() {
                     world.loses_replies = false;
                     world.client.handle_disconnected(world.now);
                 }
-                // The client sent several renewals that write a new token, and got no reply to any of them.
+                // The client sent several renewals that write a new token, and got no reply to any
+                // of them.
                 2 => {
                     lose_replies_then_disconnect(&mut world, ms(900));
                     world.loses_replies = true;

@@ -26,7 +26,8 @@ fn rule_s1_validity_starts_when_the_command_is_sent() {
             fence: None,
         }]
     );
-    // The key expires 1.05 s after `valid_until`: 1 s of safety margin, plus 50 ms for the command to reach the server.
+    // The key expires 1.05 s after `valid_until`: 1 s of safety margin, plus 50 ms for the command
+    // to reach the server.
     assert_eq!(
         world.server.keys.values().next().unwrap().1,
         Some((requested_at + ms(10_050)).as_micros())
@@ -70,7 +71,8 @@ fn rule_s1_loss_is_reported_before_the_key_expires() {
     world.loses_all_bytes = true;
     world.run(ms(5_000));
     let (lost_at, kind) = world.last_event(id);
-    // The client reports the loss after two thirds of the lease. The holder then has until `stop_by` to stop its work.
+    // The client reports the loss after two thirds of the lease. The holder then has until
+    // `stop_by` to stop its work.
     assert_eq!(lost_at, sent_at + ms(2_000));
     let EventKind::Lost { lost, by: None } = kind else {
         panic!("{kind:?}")
@@ -89,7 +91,8 @@ fn rule_s1_loss_is_reported_before_the_key_expires() {
 fn rule_s2_buffered_reply_does_not_revive_an_expired_lock() {
     let mut world = World::new(Server::valkey());
     let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
-    // While the process is paused, the server executes a renewal. The pause is longer than the lease.
+    // While the process is paused, the server executes a renewal. The pause is longer than the
+    // lease.
     world.run(ms(560));
     let renewal_count = world.server.count_commands_containing("IFEQ");
     while world.server.count_commands_containing("IFEQ") == renewal_count {
@@ -108,8 +111,8 @@ fn rule_s2_buffered_reply_does_not_revive_an_expired_lock() {
 fn rule_s7_key_that_expired_during_a_pause_is_reported_as_expired() {
     let mut world = World::new(Server::valkey());
     let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
-    // The process sends a renewal and is then paused. The lease expires before the renewal reaches the server. The reply arrives while the
-    // process is still paused.
+    // The process sends a renewal and is then paused. The lease expires before the renewal reaches
+    // the server. The reply arrives while the process is still paused.
     world.latency = ms(4_000);
     world.run(ms(700));
     world.pause(ms(9_000));
@@ -131,8 +134,9 @@ fn rule_s2_buffered_replies_are_read_before_a_lock_is_given_up() {
     while world.server.count_commands_containing("IFEQ") == renewal_count {
         world.run(Duration::from_micros(100));
     }
-    // The reply to a renewal arrives while the client is paused. Without that reply, the client would give up the lock at 2.0 s. The client
-    // resumes between 2.0 s and `valid_until` (2.7 s). It must read the reply first, and keep the lock.
+    // The reply to a renewal arrives while the client is paused. Without that reply, the client
+    // would give up the lock at 2.0 s. The client resumes between 2.0 s and `valid_until` (2.7 s).
+    // It must read the reply first, and keep the lock.
     world.pause(ms(1_700));
     world.drive();
     assert!(world.is_held(id), "{:?}", world.events_of(id));
@@ -192,8 +196,8 @@ fn rule_s4_release_cancels_an_unsent_renewal() {
 
 #[test]
 fn rule_s4_unsent_renewal_is_not_sent_after_release_drop_or_abandon() {
-    // Each iteration ends the lock in a different way: release, drop or abandon. The test then calls `poll_output` itself, to see which
-    // bytes the client would send next.
+    // Each iteration ends the lock in a different way: release, drop or abandon. The test then
+    // calls `poll_output` itself, to see which bytes the client would send next.
     for ending in 0..3 {
         let mut world = World::new(Server::valkey());
         let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
@@ -229,7 +233,8 @@ fn rule_s4_renew_now_on_an_expired_lock_cancels_an_earlier_unsent_renewal() {
     world.max_bytes_per_write = 0;
     world.client.leases_mut().renew_now(world.now, id);
     world.drive();
-    // Simulate a pause that lasts beyond `valid_until`. Then request a renewal before the driver handles the timeout.
+    // Simulate a pause that lasts beyond `valid_until`. Then request a renewal before the driver
+    // handles the timeout.
     world.now = world.now + ms(2_800);
     world.client.leases_mut().renew_now(world.now, id);
     let mut is_lost = false;
@@ -257,8 +262,8 @@ fn rule_s4_partly_sent_renewal_is_completed_before_the_release() {
     let _ = world.client.poll_output(world.now);
     world.client.handle_transmitted(world.now, 1);
     world.max_bytes_per_write = usize::MAX;
-    // The simulated server never received the first byte of the renewal, so it cannot parse the renewal. Check the client's output directly
-    // instead.
+    // The simulated server never received the first byte of the renewal, so it cannot parse the
+    // renewal. Check the client's output directly instead.
     world.client.leases_mut().release(world.now, id);
     let crate::redis::Output::Transmit(bytes) = world.client.poll_output(world.now) else {
         panic!()
@@ -280,7 +285,8 @@ fn rule_s4_key_of_a_lost_lock_is_not_deleted_before_the_guard_is_dropped() {
     world.loses_replies = false;
     let log_len = world.server.log.len();
     world.run(ms(400));
-    // The client has reconnected, but must not delete the key yet. The caller still has its guard, so its work may still be running.
+    // The client has reconnected, but must not delete the key yet. The caller still has its guard,
+    // so its work may still be running.
     assert!(
         world.server.log[log_len..]
             .iter()
@@ -310,7 +316,8 @@ fn rule_s5_validity_restarts_when_the_token_of_an_unanswered_attempt_is_replaced
     world.disconnect();
     world.run(ms(100));
     assert!(world.is_held(id));
-    // The server refused attempt 2, because the key had the token of attempt 1. Attempt 3 then wrote its own token and restarted the TTL.
+    // The server refused attempt 2, because the key had the token of attempt 1. Attempt 3 then
+    // wrote its own token and restarted the TTL.
     assert_eq!(
         world.stored_token("a").unwrap().rsplit('.').next(),
         Some("3")
@@ -342,7 +349,8 @@ fn rule_s5_validity_restarts_when_the_token_of_an_unanswered_attempt_is_replaced
 fn rule_s5_request_does_not_mistake_the_token_of_another_request_for_its_own() {
     let mut world = World::new(Server::redis());
     world.acquire_and_assert_held("a", timing(ms(30_000)));
-    // Copy the token of lock "a" to the key of lock "b". A request for "b" must not mistake this token for its own.
+    // Copy the token of lock "a" to the key of lock "b". A request for "b" must not mistake this
+    // token for its own.
     let token = world.stored_token("a").unwrap();
     world.server.put("lock:b", token.as_bytes(), None);
     let id = world.acquire("b", timing(ms(30_000)), Wait::Now);
@@ -358,7 +366,8 @@ fn rule_s5_request_does_not_mistake_the_token_of_another_request_for_its_own() {
 fn rule_s5_late_release_from_a_dead_connection_does_not_delete_a_new_lock() {
     let mut world = World::new(Server::redis());
     let first = world.acquire_and_assert_held("a", timing(ms(30_000)));
-    // The client sends a release, and the connection closes. The release reaches the server four seconds later.
+    // The client sends a release, and the connection closes. The release reaches the server four
+    // seconds later.
     world.delivery_delay_after_disconnect = Some(ms(4_000));
     world.latency = ms(2);
     world.release(first);
@@ -406,7 +415,8 @@ fn rule_s5_released_token_is_never_written_again() {
 fn rule_s5_late_attempt_from_a_dead_connection_does_not_hide_a_loss() {
     let mut world = World::new(Server::redis());
     world.run(ms(30));
-    // The connection closes while attempt 1 is on its way. The attempt reaches the server three seconds later.
+    // The connection closes while attempt 1 is on its way. The attempt reaches the server three
+    // seconds later.
     world.delivery_delay_after_disconnect = Some(ms(3_000));
     world.latency = ms(2);
     let id = world.acquire("a", timing(ms(30_000)), Wait::Forever);
@@ -431,7 +441,8 @@ fn rule_s5_late_attempt_from_a_dead_connection_does_not_hide_a_loss() {
         matches!(kind, EventKind::Lost { lost, by: None } if lost.cause == Cause::Replaced),
         "{kind:?}"
     );
-    // Rule S6: attempt 2 acquired the lock, but the key has the token of attempt 1. Dropping the guard must still delete the key.
+    // Rule S6: attempt 2 acquired the lock, but the key has the token of attempt 1. Dropping the
+    // guard must still delete the key.
     world.drop_guard(id);
     world.run(ms(10));
     assert_eq!(world.stored_token("a"), None);
@@ -542,8 +553,9 @@ fn rule_s6_disconnected_client_gives_up_cleanup_after_the_key_expires() {
     world.run(ms(200));
     world.release(id);
     assert!(!world.is_held(id));
-    // After the connection fails, the client waits for one lease plus the safety margin, and then assumes that the key has expired. The
-    // margin is needed because the server's clock can run slower than the local clock.
+    // After the connection fails, the client waits for one lease plus the safety margin, and then
+    // assumes that the key has expired. The margin is needed because the server's clock can run
+    // slower than the local clock.
     world.run_until(disconnected_at + ms(3_300));
     assert!(!world.client.leases().is_empty());
     world.run(ms(2));

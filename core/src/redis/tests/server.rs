@@ -1,4 +1,5 @@
-//! A simulated server with its own clock. It supports the commands of Redis and Valkey that a lock needs.
+//! A simulated server with its own clock. It supports the commands of Redis and Valkey that a lock
+//! needs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::format;
@@ -20,9 +21,11 @@ pub(super) enum StoredValue {
 /// A simulated server: its data, its supported commands, and the faults that a test has injected.
 #[derive(Clone, Debug)]
 pub(super) struct Server {
-    /// The keys, each with its value and its expiry time. Times are in microseconds of simulated time.
+    /// The keys, each with its value and its expiry time. Times are in microseconds of simulated
+    /// time.
     pub(super) keys: BTreeMap<Vec<u8>, (StoredValue, Option<u64>)>,
-    /// The name and the version in the reply to `HELLO`. `None` if the server does not support `HELLO`.
+    /// The name and the version in the reply to `HELLO`. `None` if the server does not support
+    /// `HELLO`.
     pub(super) hello_reply: Option<(&'static str, &'static str)>,
     /// Whether `SET` supports `NX` together with `GET`.
     pub(super) supports_nx_get: bool,
@@ -31,7 +34,8 @@ pub(super) struct Server {
     pub(super) supports_delifeq: bool,
     /// Whether the user has the permission to read keys.
     pub(super) can_read_keys: bool,
-    /// Whether the memory is full. If so, the server refuses `SET`, and scripts cannot store a new token or fence.
+    /// Whether the memory is full. If so, the server refuses `SET`, and scripts cannot store a new
+    /// token or fence.
     pub(super) is_out_of_memory: bool,
     pub(super) is_read_only: bool,
     pub(super) denies_pttl_command: bool,
@@ -43,36 +47,44 @@ pub(super) struct Server {
     pub(super) next_script_error: Option<&'static str>,
     /// If set, the server executes the next command, but a proxy replies with this error.
     pub(super) next_reply_error: Option<&'static str>,
-    /// The error reply to the script that extends the counter of a fence. This server cannot execute that script.
+    /// The error reply to the script that extends the counter of a fence. This server cannot
+    /// execute that script.
     pub(super) extension_error: &'static str,
     pub(super) cached_scripts: BTreeSet<String>,
     /// The Unix time on the server at the start of the simulation, in microseconds.
     pub(super) start_time_us: u64,
-    /// The error reply to `CLIENT TRACKING` and `CLIENT CACHING`. `None` if the server supports them.
+    /// The error reply to `CLIENT TRACKING` and `CLIENT CACHING`. `None` if the server supports
+    /// them.
     pub(super) tracking_error: Option<&'static str>,
     /// Whether the client has turned on notifications with `CLIENT TRACKING`.
     pub(super) is_tracking: bool,
-    /// Set by `CLIENT CACHING`. Makes the server subscribe the client to the key that the next command reads.
+    /// Set by `CLIENT CACHING`. Makes the server subscribe the client to the key that the next
+    /// command reads.
     pub(super) next_read_subscribes_client: bool,
-    /// The keys that the client has subscribed to. When one of them changes, the server sends a notification and ends that subscription.
+    /// The keys that the client has subscribed to. When one of them changes, the server sends a
+    /// notification and ends that subscription.
     pub(super) subscribed_keys: BTreeSet<Vec<u8>>,
     /// Encoded notifications that the server has not sent yet.
     pub(super) unsent_notifications: Vec<u8>,
-    /// The replies to `INFO memory` and `INFO persistence`. A text that begins with `-` is an error reply.
+    /// The replies to `INFO memory` and `INFO persistence`. A text that begins with `-` is an error
+    /// reply.
     pub(super) memory_info: &'static str,
     pub(super) persistence_info: &'static str,
-    /// A pair `(command, key)`. The server deletes `key` right after the next execution of `command`.
+    /// A pair `(command, key)`. The server deletes `key` right after the next execution of
+    /// `command`.
     pub(super) delete_key_after_command: Option<(&'static str, &'static str)>,
     /// The number of replicas that confirm a write.
     pub(super) replicas: u8,
     /// The error reply to `WAIT` and `WAITAOF`, if there is one.
     pub(super) wait_command_error: Option<&'static str>,
-    /// Whether the client has sent a write on this connection. Until the first write, `WAIT` succeeds at once and reports 9 replicas (an
-    /// arbitrary high number).
+    /// Whether the client has sent a write on this connection. Until the first write, `WAIT`
+    /// succeeds at once and reports 9 replicas (an arbitrary high number).
     pub(super) was_write_sent_on_connection: bool,
-    /// How long the last command blocks this connection, in microseconds. The server sends the reply after this time.
+    /// How long the last command blocks this connection, in microseconds. The server sends the
+    /// reply after this time.
     pub(super) block_duration_us: u64,
-    /// All executed commands, and the times of their execution. Spaces separate the arguments of a command.
+    /// All executed commands, and the times of their execution. Spaces separate the arguments of a
+    /// command.
     pub(super) log: Vec<(u64, String)>,
 }
 
@@ -155,7 +167,8 @@ impl Server {
             .count()
     }
 
-    /// Sets the server's clock back. Expiry times are absolute, so every key lives `duration_us` longer.
+    /// Sets the server's clock back. Expiry times are absolute, so every key lives `duration_us`
+    /// longer.
     pub(super) fn set_clock_back(&mut self, duration_us: u64) {
         self.start_time_us -= duration_us;
         for (_, expires_at) in self.keys.values_mut() {
@@ -163,7 +176,8 @@ impl Server {
         }
     }
 
-    /// Changes keys, as another client would. The client under test is notified of changes to its subscribed keys.
+    /// Changes keys, as another client would. The client under test is notified of changes to its
+    /// subscribed keys.
     pub(super) fn change_keys_and_notify(&mut self, change: impl FnOnce(&mut Server)) {
         let keys_before = self.keys.clone();
         change(self);
@@ -206,7 +220,8 @@ impl Server {
         });
     }
 
-    /// Executes a command of the client. Returns the bytes that the server sends: earlier notifications, the reply, and new notifications.
+    /// Executes a command of the client. Returns the bytes that the server sends: earlier
+    /// notifications, the reply, and new notifications.
     pub(super) fn execute_and_notify(&mut self, now: u64, args: &[Vec<u8>]) -> Vec<u8> {
         self.delete_expired_keys(now);
         // Send the pending notifications before the reply.
@@ -214,7 +229,8 @@ impl Server {
         let next_read_subscribes_client = core::mem::take(&mut self.next_read_subscribes_client);
         let keys_before = self.keys.clone();
         bytes.extend(self.execute(now, args));
-        // If the client itself writes a key, its subscription to this key ends without a notification (`NOLOOP`).
+        // If the client itself writes a key, its subscription to this key ends without a
+        // notification (`NOLOOP`).
         let keys = &self.keys;
         self.subscribed_keys
             .retain(|key| keys_before.get(key) == keys.get(key));
@@ -437,7 +453,8 @@ impl Server {
         }
     }
 
-    /// Executes `SCAN`. As on a real server, the keys have no particular order, and some keys appear twice.
+    /// Executes `SCAN`. As on a real server, the keys have no particular order, and some keys
+    /// appear twice.
     fn run_scan(&self, cursor: &str, pattern: &[u8], count: &str) -> Vec<u8> {
         let (from, count): (usize, usize) = (cursor.parse().unwrap(), count.parse().unwrap());
         let mut keys: Vec<&Vec<u8>> = self.keys.keys().collect();
@@ -645,7 +662,8 @@ impl Server {
     }
 }
 
-/// Returns whether a key matches a pattern. In the pattern, `\` escapes the next character, and a `*` is allowed only at the end.
+/// Returns whether a key matches a pattern. In the pattern, `\` escapes the next character, and a
+/// `*` is allowed only at the end.
 fn matches_pattern(key: &[u8], pattern: &[u8]) -> bool {
     let mut prefix = Vec::new();
     let mut remaining = pattern.iter();
@@ -677,7 +695,8 @@ fn error_reply(text: &str) -> Vec<u8> {
     format!("-{text}\r\n").into_bytes()
 }
 
-/// Removes the first command from the received bytes and returns its arguments. Returns `None` if the command is incomplete.
+/// Removes the first command from the received bytes and returns its arguments. Returns `None` if
+/// the command is incomplete.
 pub(super) fn take_command(received: &mut Vec<u8>) -> Option<Vec<Vec<u8>>> {
     let read_number = |from: usize| {
         let end = received[from..]

@@ -1,5 +1,5 @@
-//! Tests of how the client reports server settings that endanger locks. A strict client (one with `refuse_server_that_may_evict_keys`)
-//! refuses a server that can evict keys.
+//! Tests of how the client reports server settings that endanger locks. A strict client (one with
+//! `refuse_server_that_may_evict_keys`) refuses a server that can evict keys.
 
 use std::vec::Vec;
 
@@ -51,7 +51,8 @@ fn server_risk_is_reported_once_per_change() {
         world.disconnect();
     }
     assert_eq!(risks(&world), [&eviction_risk(), &Risk::NotPersistent]);
-    // The client reports a risk again when the policy changes, or when the risk disappears and comes back.
+    // The client reports a risk again when the policy changes, or when the risk disappears and
+    // comes back.
     for memory in [
         "maxmemory:1\r\nmaxmemory_policy:volatile-ttl\r\n",
         "maxmemory:0\r\nmaxmemory_policy:volatile-ttl\r\n",
@@ -88,7 +89,8 @@ fn server_check_does_not_delay_the_first_lock_request() {
         .map(|(_, line)| line.split(' ').next().unwrap())
         .collect();
     assert_eq!(command_names, ["HELLO", "CLIENT", "SET", "INFO", "INFO"]);
-    // The client sends the lock request together with the server checks, so the checks do not delay the request.
+    // The client sends the lock request together with the server checks, so the checks do not delay
+    // the request.
     assert_eq!(world.server.log[2].0, world.server.log[4].0);
 }
 
@@ -122,7 +124,8 @@ fn strict_client_takes_no_lock_on_a_server_that_evicts_keys() {
         assert_eq!(error.failure, Failure::Connection(fault));
         assert_eq!(world.server.count_commands_containing("SET"), 0);
         assert_eq!(world.server.count_commands_containing("CLIENT"), 0);
-        // The client reconnects at growing intervals. It requests locks only when the server's settings are safe.
+        // The client reconnects at growing intervals. It requests locks only when the server's
+        // settings are safe.
         world.run(ms(10_000));
         assert!(world.connect_attempts < 40, "{}", world.connect_attempts);
         world.server.memory_info = "maxmemory:0\r\nmaxmemory_policy:allkeys-lru\r\n";

@@ -1,5 +1,6 @@
-//! Tests for the end of a wait. If somebody else still holds the lock when the wait ends, the result is `TimedOut`. If the server has a
-//! problem, the result is `Failed`, and all local waiters for the lock report the same failure.
+//! Tests for the end of a wait. If somebody else still holds the lock when the wait ends, the
+//! result is `TimedOut`. If the server has a problem, the result is `Failed`, and all local waiters
+//! for the lock report the same failure.
 
 use core::time::Duration;
 
@@ -27,8 +28,8 @@ fn rule_s10_simultaneous_timeouts_all_report_the_holder() {
     let timed_out = EventKind::TimedOut(Holder::labelled("you", None));
     for seed in 0..50 {
         let mut world = world_with_other_holder(seed);
-        // The second and the third request reach the front of the queue shortly before their timeouts. The remaining time is too short for
-        // another attempt.
+        // The second and the third request reach the front of the queue shortly before their
+        // timeouts. The remaining time is too short for another attempt.
         let ids = [0, 300, 600].map(|delay_us| {
             let id = acquire(&mut world, None, ms(1_000));
             world.run(Duration::from_micros(delay_us));

@@ -192,7 +192,8 @@ fn rule_s9_lock_is_released_if_it_is_granted_after_the_timeout() {
     world.run(ms(21));
     assert!(world.stored_token("a").is_some());
     world.run(ms(50));
-    // No reply arrived before the timeout, so the client does not know whether the lock was taken. It reports `Failed`, not `TimedOut`.
+    // No reply arrived before the timeout, so the client does not know whether the lock was taken.
+    // It reports `Failed`, not `TimedOut`.
     let fault = ErrorReport {
         failure: Failure::NoReply,
         text: None,
@@ -210,7 +211,8 @@ fn rule_s9_late_grant_is_renewed_before_the_caller_gets_it() {
     let mut world = World::new(Server::redis());
     world.run(ms(30));
     let id = world.acquire("a", timing(ms(1_000)), Wait::Forever);
-    // The lock is valid for 900 ms, so only 300 ms remain when the client reads the reply after this pause.
+    // The lock is valid for 900 ms, so only 300 ms remain when the client reads the reply after
+    // this pause.
     world.pause(ms(600));
     world.drive();
     assert!(world.events_of(id).is_empty() && !world.is_held(id));
@@ -232,8 +234,9 @@ fn rule_s9_renewal_after_a_late_grant_has_a_longer_reply_timeout() {
     let timing = timing(ms(3_000));
     let id = world.acquire("a", timing, Wait::Forever);
     world.pause(ms(1_600));
-    // The grant arrives late, so the client renews the lock before the caller gets it. At this latency, a normal renewal would time out.
-    // This renewal has a longer timeout, because the caller is not using the lock yet.
+    // The grant arrives late, so the client renews the lock before the caller gets it. At this
+    // latency, a normal renewal would time out. This renewal has a longer timeout, because the
+    // caller is not using the lock yet.
     world.latency = ms(200);
     assert!(world.latency * 2 > timing.reply_timeout());
     let resumed_at = world.now;
@@ -392,8 +395,8 @@ fn lock_acquired_after_a_loss_is_renewed_on_schedule() {
         for _ in 0..100 {
             world.run(ms(100));
             let (_, expires_at) = &world.server.keys[&b"lock:a"[..]];
-            // The client renews the lock at least every 600 ms, which is a fifth of the lease. A renewal needs half a millisecond to reach
-            // the server.
+            // The client renews the lock at least every 600 ms, which is a fifth of the lease. A
+            // renewal needs half a millisecond to reach the server.
             assert!(expires_at.unwrap() + 601_000 >= world.now.as_micros() + 3_000_000);
         }
         assert!(world.is_held(next_lock) && !world.is_held(lost_lock));
@@ -446,8 +449,8 @@ fn successful_try_acquire_overtakes_the_local_queue() {
     let first = world.acquire("a", timing(ms(30_000)), Wait::Forever);
     let second = world.acquire("a", timing(ms(30_000)), Wait::Forever);
     world.run(ms(2_000));
-    // The key is deleted while the first request waits for its next attempt. A `try_acquire` gets the lock before the waiting request tries
-    // again.
+    // The key is deleted while the first request waits for its next attempt. A `try_acquire` gets
+    // the lock before the waiting request tries again.
     world.server.keys.clear();
     let single_attempt = world.acquire("a", timing(ms(30_000)), Wait::Now);
     world.run(ms(3));
@@ -639,7 +642,8 @@ fn close_ends_all_requests_and_locks_within_one_lease() {
         &EventKind::Released { confirmed: true }
     );
     assert!(!world.client.is_finished());
-    // The caller never drops the guard of the lost lock. The client still finishes closing when the lease expires.
+    // The caller never drops the guard of the lost lock. The client still finishes closing when the
+    // lease expires.
     world.run(ms(3_000));
     assert!(world.client.is_finished());
     world.disconnect();

@@ -53,9 +53,11 @@ struct Connection {
     to_client: VecDeque<(Tick, Vec<u8>)>,
     /// Commands that the server has received but not executed yet, in encoded form.
     pending_command_bytes: Vec<u8>,
-    /// The time until which a command blocks this connection. `None` if the connection is not blocked.
+    /// The time until which a command blocks this connection. `None` if the connection is not
+    /// blocked.
     blocked_until: Option<Tick>,
-    /// Whether the connection has lost bytes in an outage. A broken connection never delivers bytes again.
+    /// Whether the connection has lost bytes in an outage. A broken connection never delivers bytes
+    /// again.
     is_broken: bool,
 }
 
@@ -109,15 +111,18 @@ pub(super) struct World {
     /// The one-way delay of the network.
     pub(super) latency: Duration,
     pub(super) connect_result: ConnectResult,
-    /// Whether the network drops all bytes in both directions. Once a connection has lost any bytes, it never works again.
+    /// Whether the network drops all bytes in both directions. Once a connection has lost any
+    /// bytes, it never works again.
     pub(super) loses_all_bytes: bool,
-    /// Whether the replies to all commands except `HELLO` are lost. The server still executes the commands.
+    /// Whether the replies to all commands except `HELLO` are lost. The server still executes the
+    /// commands.
     pub(super) loses_replies: bool,
     /// Whether the client receives each reply in a separate read.
     pub(super) sends_replies_separately: bool,
     /// The maximum number of bytes that the transport accepts in one write.
     pub(super) max_bytes_per_write: usize,
-    /// If set, commands in transit survive a disconnect and reach the server after this delay. If `None`, they are lost.
+    /// If set, commands in transit survive a disconnect and reach the server after this delay. If
+    /// `None`, they are lost.
     pub(super) delivery_delay_after_disconnect: Option<Duration>,
     pub(super) events: Vec<(Tick, LeaseId, EventKind)>,
     pub(super) query_results: Vec<(Tick, QueryResult)>,
@@ -125,12 +130,14 @@ pub(super) struct World {
     pub(super) connect_attempts: u32,
     pub(super) driver_mode: DriverMode,
     rng: Rng,
-    /// The source of random bytes for new tokens. `None` simulates a system that cannot provide random bytes.
+    /// The source of random bytes for new tokens. `None` simulates a system that cannot provide
+    /// random bytes.
     pub(super) entropy: Option<Rng>,
     /// Whether the driver still has to process some output of the client.
     is_output_delayed: bool,
     connection: Option<Connection>,
-    /// Commands that are still in transit after their connection has closed, with their arrival times.
+    /// Commands that are still in transit after their connection has closed, with their arrival
+    /// times.
     late_commands: VecDeque<(Tick, Vec<u8>)>,
     /// The time at which the attempt to connect ends, and whether it succeeds.
     connect_attempt: Option<(Tick, bool)>,
@@ -246,7 +253,8 @@ impl World {
         id
     }
 
-    /// Returns the result of a query, and the time at which the result arrived. Panics unless there is exactly one result.
+    /// Returns the result of a query, and the time at which the result arrived. Panics unless there
+    /// is exactly one result.
     pub(super) fn query_result(&self, id: QueryId) -> (Tick, &Result<Answer, ErrorReport>) {
         let mut results = self
             .query_results
@@ -298,7 +306,8 @@ impl World {
             .collect()
     }
 
-    /// Returns the last event of request `id`, and the time of that event. Ignores `Renewed`, `RenewalFailed` and `NoLongerHeld`.
+    /// Returns the last event of request `id`, and the time of that event. Ignores `Renewed`,
+    /// `RenewalFailed` and `NoLongerHeld`.
     pub(super) fn last_event(&self, id: LeaseId) -> (Tick, &EventKind) {
         let mut events = self.events.iter().filter(|(_, event_id, kind)| {
             *event_id == id
@@ -320,8 +329,8 @@ impl World {
         Some(String::from_utf8_lossy(&value).into_owned())
     }
 
-    /// Closes the connection. All replies in transit are lost. Commands in transit are lost too, unless `delivery_delay_after_disconnect`
-    /// is set.
+    /// Closes the connection. All replies in transit are lost. Commands in transit are lost too,
+    /// unless `delivery_delay_after_disconnect` is set.
     pub(super) fn disconnect(&mut self) {
         if let Some(connection) = &mut self.connection {
             connection.to_client.clear();
@@ -364,8 +373,8 @@ impl World {
         self.drive();
     }
 
-    /// Pauses the client's process. The server continues, but the client reads nothing, and its timers do not fire. The next call of
-    /// `drive` processes everything that has arrived.
+    /// Pauses the client's process. The server continues, but the client reads nothing, and its
+    /// timers do not fire. The next call of `drive` processes everything that has arrived.
     pub(super) fn pause(&mut self, span: Duration) {
         let end = self.now + span;
         while let Some(next_arrival) = self
@@ -461,7 +470,8 @@ impl World {
         }
     }
 
-    /// Does what a driver does at the current time: connects, reads, writes, and fires the timers that are due.
+    /// Does what a driver does at the current time: connects, reads, writes, and fires the timers
+    /// that are due.
     pub(super) fn drive(&mut self) {
         self.run_server();
         if let Some((tick, succeeds)) = self.connect_attempt {
@@ -543,7 +553,8 @@ impl World {
                 }
                 Output::Idle => {
                     let deadline = self.client.deadline();
-                    // The driver has handled all timers and output, so the next deadline must be in the future.
+                    // The driver has handled all timers and output, so the next deadline must be in
+                    // the future.
                     assert!(!deadline.is_due(self.now), "{deadline:?} at {:?}", self.now);
                     assert_eq!(deadline, self.client.deadline());
                     assert_ne!(deadline, Deadline::Now);

@@ -13,7 +13,8 @@ const HIGH_LIMITS: Limits = Limits {
     line: 1 << 30,
 };
 
-/// Scans `bytes` as if they arrived in pieces of `piece_len` bytes. Returns the result, and how many bytes the scanner has searched.
+/// Scans `bytes` as if they arrived in pieces of `piece_len` bytes. Returns the result, and how
+/// many bytes the scanner has searched.
 fn scan_in_pieces(
     bytes: &[u8],
     piece_len: usize,
@@ -132,7 +133,8 @@ fn unterminated_line_is_scanned_only_once_and_only_up_to_the_limit() {
     assert_eq!((result, bytes_read), (Ok(None), line.len() - 1));
 }
 
-/// The input is ten megabytes of nested arrays. The scanner stops at the depth limit, and does not allocate memory for each level.
+/// The input is ten megabytes of nested arrays. The scanner stops at the depth limit, and does not
+/// allocate memory for each level.
 #[test]
 fn deep_nesting_is_refused_after_a_few_bytes() {
     let nested: Vec<u8> = b"*1\r\n".iter().copied().cycle().take(10 << 20).collect();

@@ -1,4 +1,5 @@
-//! The known differences between redis-protocol and this crate. Any other difference is a bug in one of the two libraries.
+//! The known differences between redis-protocol and this crate. Any other difference is a bug in
+//! one of the two libraries.
 
 use tenure_core::resp::{Limits, ProtocolError, Scanner, read};
 
@@ -59,7 +60,8 @@ impl Comparison {
                 .is_err_and(|&error| condition(error))
     }
 
-    /// Returns true if only redis-protocol refuses the bytes, and if `condition` is true for one of the nodes in them.
+    /// Returns true if only redis-protocol refuses the bytes, and if `condition` is true for one of
+    /// the nodes in them.
     fn only_reference_refuses(&self, condition: impl Fn(&Node) -> bool) -> bool {
         self.tenure_result.is_ok()
             && self.reference_result.is_err()
@@ -262,8 +264,8 @@ pub(crate) const DIFFERENCE_CLASSES: &[DifferenceClass] = &[
     },
 ];
 
-/// Returns whether redis-protocol treats two keys of this map or set as equal. It never does so for strings, because it compares their
-/// positions in the input instead of their bytes.
+/// Returns whether redis-protocol treats two keys of this map or set as equal. It never does so for
+/// strings, because it compares their positions in the input instead of their bytes.
 fn has_equal_keys(node: &Node) -> bool {
     let keys: Vec<String> = node
         .hash_keys()

@@ -1,4 +1,5 @@
-//! Parses RESP into nodes without validating it. The tests use the nodes to find out why the two parsers disagree.
+//! Parses RESP into nodes without validating it. The tests use the nodes to find out why the two
+//! parsers disagree.
 
 /// A value, with the values inside it.
 pub(crate) struct Node {
@@ -37,7 +38,8 @@ impl Node {
         b"*~>%".contains(&self.without_attributes().type_byte)
     }
 
-    /// Returns the items that a hash table would store as keys: the keys of a map, or the members of a set.
+    /// Returns the items that a hash table would store as keys: the keys of a map, or the members
+    /// of a set.
     pub(crate) fn hash_keys(&self) -> Vec<&Self> {
         match self.type_byte {
             b'~' => self.children.iter().collect(),

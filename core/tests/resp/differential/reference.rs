@@ -1,5 +1,5 @@
-//! Reads and writes RESP with redis-protocol 6.0.0. The inputs must be short, because its parser has no depth limit, so deep nesting would
-//! overflow the stack.
+//! Reads and writes RESP with redis-protocol 6.0.0. The inputs must be short, because its parser
+//! has no depth limit, so deep nesting would overflow the stack.
 
 use redis_protocol::resp2;
 use redis_protocol::resp3::{self, types::Resp3Frame as _};
@@ -12,7 +12,8 @@ pub(crate) enum Version {
     Resp3,
 }
 
-/// Parses the bytes with two functions of redis-protocol, `decode` and `decode_range`. Returns an error if one of them returns an error.
+/// Parses the bytes with two functions of redis-protocol, `decode` and `decode_range`. Returns an
+/// error if one of them returns an error.
 pub(crate) fn decode(version: Version, bytes: &[u8]) -> Result<Option<(usize, Tree)>, String> {
     assert!(
         bytes.len() < 100 * 4,
@@ -50,7 +51,8 @@ pub(crate) fn encode_resp2(tree: &Tree) -> Vec<u8> {
     out
 }
 
-/// Encodes a tree in RESP3. Also returns the tree without duplicates in maps and sets, because redis-protocol removes them.
+/// Encodes a tree in RESP3. Also returns the tree without duplicates in maps and sets, because
+/// redis-protocol removes them.
 pub(crate) fn encode_resp3(tree: &Tree) -> (Vec<u8>, Tree) {
     let frame = to_resp3(tree);
     let mut out = vec![0; frame.encode_len(false) + 64];
@@ -65,8 +67,8 @@ pub(crate) fn resp2_frame(tree: &Tree) -> resp2::types::BytesFrame {
     to_resp2(tree).into_bytes_frame()
 }
 
-/// Converts a tree into the RESP3 frame that the Tokio codec of redis-protocol returns. Also returns the tree without duplicates in maps
-/// and sets.
+/// Converts a tree into the RESP3 frame that the Tokio codec of redis-protocol returns. Also
+/// returns the tree without duplicates in maps and sets.
 #[cfg(feature = "redis-protocol")]
 pub(crate) fn resp3_frame(tree: &Tree) -> (resp3::types::BytesFrame, Tree) {
     let frame = to_resp3(tree);

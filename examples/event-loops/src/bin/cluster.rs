@@ -1,7 +1,8 @@
 //! Holds thirty leases on a Redis Cluster, with one thread and `mio`.
 //!
-//! The router in the client says which nodes to connect to, and what to send to each of them. The loop only moves bytes. It never waits
-//! for one socket, so a node that fails delays no lease on another node. Read `thousand.rs` first.
+//! The router in the client says which nodes to connect to, and what to send to each of them. The
+//! loop only moves bytes. It never waits for one socket, so a node that fails delays no lease on
+//! another node. Read `thousand.rs` first.
 //!
 //! `cargo run -p tenure-event-loops --bin cluster -- 127.0.0.1:7000` ends after sixty renewals.
 
@@ -28,7 +29,8 @@ use tenure_event_loops::{abort, arguments, secret, unix_ms};
 const LEASES: usize = 30;
 const RENEWALS: usize = 2 * LEASES;
 const LEASE: Duration = Duration::from_secs(3);
-/// The maximum time between two readings of the clock. Timeouts do not count the time for which the machine is suspended.
+/// The maximum time between two readings of the clock. Timeouts do not count the time for which the
+/// machine is suspended.
 const CLOCK_CHECK: Duration = Duration::from_secs(1);
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -151,7 +153,8 @@ impl Cluster {
                         continue;
                     };
                     match written {
-                        // Go on with the other nodes. `mio` reports when this one is writable again.
+                        // Go on with the other nodes. `mio` reports when this one is writable
+                        // again.
                         Err(error) if error.kind() == ErrorKind::WouldBlock => {}
                         Err(error) if error.kind() == ErrorKind::Interrupted => {
                             node.handle_writable();
@@ -171,7 +174,8 @@ impl Cluster {
 
     fn start_connect(&mut self, id: NodeId, address: &NodeAddress) -> io::Result<()> {
         self.disconnect(id);
-        // This blocks if the nodes announce host names. A real program resolves those on another thread.
+        // This blocks if the nodes announce host names. A real program resolves those on another
+        // thread.
         let mut addresses = (&*address.host, address.port).to_socket_addrs()?;
         let mut stream = TcpStream::connect(addresses.next().ok_or(ErrorKind::NotFound)?)?;
         stream.set_nodelay(true)?;

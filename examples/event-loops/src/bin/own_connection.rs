@@ -1,10 +1,13 @@
-//! Holds a lease over a connection of the `redis` crate, which the application also uses for its own commands.
+//! Holds a lease over a connection of the `redis` crate, which the application also uses for its
+//! own commands.
 //!
-//! This example uses the core without its `Connection`. The `LeaseTable` returns the operations that are due. An `Exchange` builds their
-//! commands and interprets the replies. This works with any client that can send arbitrary commands.
+//! This example uses the core without its `Connection`. The `LeaseTable` returns the operations
+//! that are due. An `Exchange` builds their commands and interprets the replies. This works with
+//! any client that can send arbitrary commands.
 //!
-//! `cargo run -p tenure-event-loops --bin own_connection -- redis://127.0.0.1:6379/ NAME` appends the lines of its input to the list
-//! `journal` while it holds the lock. It exits when its input ends.
+//! `cargo run -p tenure-event-loops --bin own_connection -- redis://127.0.0.1:6379/ NAME` appends
+//! the lines of its input to the list `journal` while it holds the lock. It exits when its input
+//! ends.
 
 #![forbid(unsafe_code)]
 
@@ -27,8 +30,8 @@ use tenure_core::time::Tick;
 use tenure_event_loops::{arguments, secret, unix_ms};
 
 const LEASE: Duration = Duration::from_secs(3);
-/// The maximum time between two readings of the clock while a lock is held. Timeouts do not count the time for which the machine is
-/// suspended.
+/// The maximum time between two readings of the clock while a lock is held. Timeouts do not count
+/// the time for which the machine is suspended.
 const CLOCK_CHECK: Duration = Duration::from_secs(1);
 /// The time between two connection attempts.
 const RECONNECT_DELAY: Duration = Duration::from_millis(50);
@@ -152,7 +155,8 @@ impl App {
         }
     }
 
-    /// Sends all exchanges in one pipeline and handles their replies. Returns the exchanges to send next.
+    /// Sends all exchanges in one pipeline and handles their replies. Returns the exchanges to send
+    /// next.
     fn send(&mut self, exchanges: Vec<Exchange>) -> Vec<Exchange> {
         let mut pipeline = redis::pipe();
         let mut sent = Vec::new();
@@ -174,7 +178,8 @@ impl App {
             pipeline.ignore_errors().query(connection)
         });
         let Some(Ok(redis::Value::Array(values))) = result else {
-            // It is unknown which commands were executed. Drop the connection, because late replies could be matched to the wrong commands.
+            // It is unknown which commands were executed. Drop the connection, because late replies
+            // could be matched to the wrong commands.
             let now = self.clock.now();
             let failure = Failure::Connection(ConnectionFault::Closed);
             for (exchange, _) in sent {
@@ -257,7 +262,8 @@ impl App {
         self.leases.close(now);
     }
 
-    /// Returns how long I/O may block: at most the reply timeout, and not past the next deadline. A lock may have to be given up then.
+    /// Returns how long I/O may block: at most the reply timeout, and not past the next deadline. A
+    /// lock may have to be given up then.
     fn io_timeout(&self) -> Duration {
         let now = self.clock.now();
         let reply_timeout = self.timing.reply_timeout();
@@ -269,7 +275,8 @@ impl App {
 
     fn sleep_time(&self) -> Duration {
         let now = self.clock.now();
-        // Without a connection, operations stay pending and `deadline` returns `Now`. So use `timer` instead.
+        // Without a connection, operations stay pending and `deadline` returns `Now`. So use
+        // `timer` instead.
         let due = self.leases.timer().at(now).unwrap_or(now + CLOCK_CHECK);
         let due = due.min(now + CLOCK_CHECK);
         let due = match self.connection {
@@ -288,7 +295,8 @@ fn command(args: &[Arg<'_>]) -> redis::Cmd {
     command
 }
 
-/// Converts a value of the `redis` crate to a value of the core. If the value is an error, `error` is its text.
+/// Converts a value of the `redis` crate to a value of the core. If the value is an error, `error`
+/// is its text.
 fn value<'a>(redis_value: &'a redis::Value, error: &'a str) -> Value<'a> {
     match redis_value {
         redis::Value::Nil => Value::Null,

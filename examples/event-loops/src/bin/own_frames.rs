@@ -1,8 +1,11 @@
-//! Holds a lease over the application's own client. Like `fred`, this client is built on the crate `redis-protocol`.
+//! Holds a lease over the application's own client. Like `fred`, this client is built on the crate
+//! `redis-protocol`.
 //!
-//! Commands are sent as frames of that crate. `read_frame` converts the replies to the values that an `Exchange` accepts.
+//! Commands are sent as frames of that crate. `read_frame` converts the replies to the values that
+//! an `Exchange` accepts.
 //!
-//! `cargo run -p tenure-event-loops --bin own_frames -- 127.0.0.1:6379 NAME` holds the lock until its input ends.
+//! `cargo run -p tenure-event-loops --bin own_frames -- 127.0.0.1:6379 NAME` holds the lock until
+//! its input ends.
 
 #![forbid(unsafe_code)]
 
@@ -146,7 +149,8 @@ impl FrameClient {
         })
     }
 
-    /// Sends the commands of an exchange and handles the replies. Returns the exchange to send next.
+    /// Sends the commands of an exchange and handles the replies. Returns the exchange to send
+    /// next.
     fn execute(
         &mut self,
         exchange: Exchange,

@@ -1,4 +1,5 @@
-//! Runs replicas of the service on real servers. Triggers in the database are the witness: see `witness.sql`.
+//! Runs replicas of the service on real servers. Triggers in the database are the witness: see
+//! `witness.sql`.
 
 mod backups;
 mod blocked_worker;
@@ -52,7 +53,8 @@ fn shipments_and_leaders_never_overlap_and_no_restart_cuts_off_a_shipment() {
     for (number, replica) in (1..).zip(old) {
         wait_for_shipments();
 
-        // The signal always meets the hardest case: a shipment has begun, its client has left, and it has no permit yet.
+        // The signal always meets the hardest case: a shipment has begun, its client has left, and
+        // it has no permit yet.
         let order = -number;
         witness.run(&format!("SELECT pg_advisory_lock({order})"));
         let ship = || {
@@ -126,7 +128,8 @@ fn health_and_metrics_show_that_the_lock_server_is_gone() {
     wait_until("the gauge is 1", || has_connections(" 1"));
 
     redis.kill();
-    // The very first answer is right. Only its speed gets more tries, because the machine may stall.
+    // The very first answer is right. Only its speed gets more tries, because the machine may
+    // stall.
     wait_until("an answer takes less than a second", || {
         let asked = Instant::now();
         assert_eq!(replica.health(), Some(503));

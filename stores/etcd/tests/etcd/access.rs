@@ -42,7 +42,8 @@ fn error_of(url: &str) -> Error {
 
 /// Lets all logins expire, runs `step`, and checks that etcd has refused a token in it.
 ///
-/// The pause cannot wait for a condition: etcd does not report the end of a token, and each use extends it.
+/// The pause cannot wait for a condition: etcd does not report the end of a token, and each use
+/// extends it.
 #[track_caller]
 fn after_long_pause<T>(server: &Server, step: impl FnOnce() -> T) -> T {
     let refusals = || server.log().matches("invalid auth token").count();

@@ -11,7 +11,8 @@ use tenure_support::{Cut, Proxy, Side};
 
 use crate::{ENDLESS, LONG, SHORT, Waiter, connect, crash, hold, is_refused, wait_until, watching};
 
-/// A frozen leader stands in for one whose disk is stuck. Both wake up as the leader, and find that leases have run out.
+/// A frozen leader stands in for one whose disk is stuck. Both wake up as the leader, and find that
+/// leases have run out.
 #[test]
 fn lock_is_kept_while_the_etcd_leader_stalls_for_longer_than_the_lease() {
     const LEASE: Duration = Duration::from_secs(15);

@@ -416,7 +416,8 @@ fn attempt_is_repeated_if_its_connection_ends_before_the_commit() {
     });
 }
 
-/// Here the client gives up before the server does. This also happens to attempts that share a batch with the renewal of a short lease.
+/// Here the client gives up before the server does. This also happens to attempts that share a
+/// batch with the renewal of a short lease.
 #[test]
 fn attempts_do_not_wait_for_one_locked_row_after_another() {
     on_shared(|server| {

@@ -1,5 +1,5 @@
-//! Tests of session locks, which use `GET_LOCK` and are shared with other programs. The conformance scenarios test what all session
-//! locks have in common.
+//! Tests of session locks, which use `GET_LOCK` and are shared with other programs. The conformance
+//! scenarios test what all session locks have in common.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -54,7 +54,8 @@ fn lock_is_released_when_its_transaction_ends() {
                 };
                 let (locked, ()) = tokio::join!(waiting, end);
                 locked.unwrap();
-                // The second transaction sees the previous holder's write, although it began before the commit.
+                // The second transaction sees the previous holder's write, although it began before
+                // the commit.
                 let total: Option<i32> =
                     second.query_first("select value from total").await.unwrap();
                 assert_eq!(total, Some(1));

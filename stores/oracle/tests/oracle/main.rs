@@ -1,4 +1,5 @@
-//! Tests the store with the real driver. The tests that call [`Oracle::start`] can also run on a real server.
+//! Tests the store with the real driver. The tests that call [`Oracle::start`] can also run on a
+//! real server.
 
 mod faults;
 mod settings;

@@ -1,4 +1,5 @@
-//! The statements of [`once`](crate::transaction::once) in a transaction of the user. The row of the result is also its lock.
+//! The statements of [`once`](crate::transaction::once) in a transaction of the user. The row of
+//! the result is also its lock.
 
 use tenure_client::once::{InTransaction, Value};
 
@@ -24,7 +25,8 @@ pub(crate) fn record_sql(call: &InTransaction) -> String {
     )
 }
 
-/// Writes the record. With `repeatable read`, an update would also find a row that was deleted since the transaction began, and fail.
+/// Writes the record. With `repeatable read`, an update would also find a row that was deleted
+/// since the transaction began, and fail.
 pub(crate) fn store_sql(call: &InTransaction, value: &impl Value) -> String {
     let (record, keep_us) = call.success(value);
     let savepoint = &call.savepoint;

@@ -1,7 +1,7 @@
 //! The same functions for every other driver, such as diesel or sqlx 0.8.
 //!
-//! Implement [`Statements`] for a wrapper around your connection, and call these functions inside a transaction. Outside one, they
-//! fail. With sqlx 0.8:
+//! Implement [`Statements`] for a wrapper around your connection, and call these functions inside a
+//! transaction. Outside one, they fail. With sqlx 0.8:
 //!
 //! ```ignore
 //! use sqlx::{Executor, Postgres, Transaction};
@@ -27,7 +27,8 @@
 //! db.0.commit().await?;
 //! ```
 //!
-//! The futures wait only for your driver. If that blocks, as diesel does, run them with any `block_on`.
+//! The futures wait only for your driver. If that blocks, as diesel does, run them with any
+//! `block_on`.
 
 use std::fmt::Display;
 
@@ -45,18 +46,21 @@ const STORE: &str = "postgres_transaction";
 const CHECK_TRANSACTION: &str =
     "savepoint tenure_open_transaction; release savepoint tenure_open_transaction";
 
-/// Runs SQL in a transaction of your driver. The statements have no parameters, and contain names and results only as digits.
+/// Runs SQL in a transaction of your driver. The statements have no parameters, and contain names
+/// and results only as digits.
 pub trait Statements {
     /// The error of the driver.
     type Error: Display;
 
-    /// Whether [`query`](Statements::query) accepts several statements, of which one returns a row. That saves round trips.
+    /// Whether [`query`](Statements::query) accepts several statements, of which one returns a row.
+    /// That saves round trips.
     const QUERY_TAKES_SEVERAL: bool = false;
 
     /// Runs statements that are separated by `;`, without preparing them.
     fn execute(&mut self, sql: &str) -> impl Future<Output = Result<(), Self::Error>>;
 
-    /// Runs a `select` of one column of the type `text`. Returns the value in its row, or `None` if it has no row.
+    /// Runs a `select` of one column of the type `text`. Returns the value in its row, or `None` if
+    /// it has no row.
     fn query(&mut self, sql: &str) -> impl Future<Output = Result<Option<String>, Self::Error>>;
 }
 

@@ -266,7 +266,8 @@ fn sweep_deletes_old_rows_of_a_large_table_in_small_steps() {
     assert_eq!(count("until_us > 0"), 20_000);
 }
 
-/// Returns the key of a name of 1,024 bytes after a random prefix of 256 bytes. `is_escaped` says which bytes are `%`, `{` or `}`.
+/// Returns the key of a name of 1,024 bytes after a random prefix of 256 bytes. `is_escaped` says
+/// which bytes are `%`, `{` or `}`.
 fn long_key(mut is_escaped: impl FnMut(usize, u64) -> bool) -> Vec<u8> {
     let mut state = 1_u64;
     let mut random = || {

@@ -165,7 +165,8 @@ fn rule_s10_row_locked_by_another_program_does_not_delay_other_locks() {
     }
     let error = stuck.renew_now().unwrap_err();
     assert_error(&error, true, "end the transaction");
-    // A renewal of `b` is due in this time. It must succeed even in one batch with the blocked lock.
+    // A renewal of `b` is due in this time. It must succeed even in one batch with the blocked
+    // lock.
     assert_eq!(held.lost_timeout(Duration::from_secs(4)), None);
     let waiting = spawn_waiter(&locks, "a");
     program.run("commit");
@@ -277,7 +278,8 @@ fn rule_s10_error_for_a_wrong_address_says_what_to_check() {
     assert_error(&error, true, "check the host and the port");
 }
 
-/// A runtime may drop the driver while the server is unreachable. The driver then connects once more to release its locks.
+/// A runtime may drop the driver while the server is unreachable. The driver then connects once
+/// more to release its locks.
 #[test]
 fn failed_connection_attempt_is_safe_inside_a_tokio_runtime() {
     let config = Config::from_url("postgres://me@127.0.0.1:1/there").unwrap();

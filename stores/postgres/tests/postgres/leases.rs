@@ -156,7 +156,8 @@ fn rule_s19_dead_waiter_does_not_block_the_queue() {
     let (ours, theirs) = (database.connect(), database.connect());
     let admin = database.session();
     let held = ours.lock("a").fair().lease(LEASE).acquire().unwrap();
-    // Insert a dead waiter at the front of the queue. Its entry, or a lock that is handed over to it, expires after 100 ms.
+    // Insert a dead waiter at the front of the queue. Its entry, or a lock that is handed over to
+    // it, expires after 100 ms.
     admin.run(
         "insert into tenure_queue select key, 'dead', 1, (extract(epoch from now()) * 1000000)::bigint + 100000, 100000
          from tenure_locks",

@@ -1,4 +1,5 @@
-//! Tests through PgBouncer in transaction mode. Each statement may use a different session, and notifications do not work.
+//! Tests through PgBouncer in transaction mode. Each statement may use a different session, and
+//! notifications do not work.
 
 use std::fs;
 use std::thread;
@@ -219,7 +220,8 @@ fn no_statement_scans_tables_that_have_grown_since_it_was_planned() {
             insert into tenure_queue select ('other' || n)::bytea, 't', 0, 9e15, 1 from generate_series(1, {ROWS}) n"
         ));
         use_every_statement();
-        // If the statistics say that the table is empty, the server may read all holders of one lock until it is analyzed again.
+        // If the statistics say that the table is empty, the server may read all holders of one
+        // lock until it is analyzed again.
         for locks in clients.iter().filter(|_| !is_analyzed) {
             let lock = locks.lock("crowded").shared().acquire().unwrap();
             lock.renew_now().unwrap();

@@ -1,5 +1,5 @@
-//! Tests of session locks, which use advisory locks and are shared with other programs. The conformance scenarios test what all session
-//! locks have in common.
+//! Tests of session locks, which use advisory locks and are shared with other programs. The
+//! conformance scenarios test what all session locks have in common.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::pin::pin;
@@ -133,7 +133,8 @@ fn cancelled_acquire_leaves_no_session_lock_behind() {
     // No lease ends during the test, so only the clean-up after a cancellation can free a lock.
     const HOUR: Duration = Duration::from_secs(3_600);
     let database = Server::shared().database();
-    // On a busy machine, a cancellation rarely arrives right after the grant. This function makes that happen for one attempt in ten.
+    // On a busy machine, a cancellation rarely arrives right after the grant. This function makes
+    // that happen for one attempt in ten.
     database.session().run(&format!(
         "alter database {} set search_path = public, pg_catalog;
         create function public.pg_try_advisory_lock(id bigint) returns boolean language plpgsql as $$
@@ -154,7 +155,8 @@ fn cancelled_acquire_leaves_no_session_lock_behind() {
     let cancel_requests = || {
         let _context = runtime.enter();
         for _ in 0..200 {
-            // Each request has its own name, so that no later release frees a lock that was left behind.
+            // Each request has its own name, so that no later release frees a lock that was left
+            // behind.
             let random = RandomState::new().hash_one(());
             let request = pin!(acquire(&random.to_string()));
             let first_poll = request.poll(&mut Context::from_waker(Waker::noop()));

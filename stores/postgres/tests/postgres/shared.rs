@@ -25,7 +25,8 @@ fn rule_s20_number_of_permits_never_exceeds_the_limit() {
     let server = Server::start(&[]);
     let database = server.database();
     let clients: Vec<BlockingLocks> = (0..8).map(|_| database.connect()).collect();
-    // In a race, most requests wait in the queue. Only by chance does one find all permits taken and nobody waiting.
+    // In a race, most requests wait in the queue. Only by chance does one find all permits taken
+    // and nobody waiting.
     let permit = |locks: &BlockingLocks| locks.lock("a").lease(LEASE).limit(3).try_acquire();
     let permits = clients.iter().map(|locks| permit(locks).unwrap());
     let held = Vec::from_iter(permits.filter_map(|permit| permit.acquired()));

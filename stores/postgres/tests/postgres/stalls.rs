@@ -8,7 +8,8 @@ use tenure_support::servers::postgres::{Server, connect};
 use tenure_support::wait::LONG;
 use tenure_support::wait_until;
 
-/// A trigger function. Its first call waits until the test releases the advisory lock 1, even if the client cancels it.
+/// A trigger function. Its first call waits until the test releases the advisory lock 1, even if
+/// the client cancels it.
 const STALL_ONCE: &str = "create sequence calls; select pg_advisory_lock(1);
     create function stall_once() returns trigger language plpgsql set lock_timeout = 0 as $$ begin
       if nextval('calls') = 1 then
@@ -21,7 +22,8 @@ const BLOCKED_COUNT: &str = "select count(*) from pg_stat_activity where datname
 
 #[test]
 fn rule_s1_stalled_renewal_does_not_shorten_a_later_one() {
-    // A single plain renewal only replaces a row that has not changed. All other renewals lock the row first.
+    // A single plain renewal only replaces a row that has not changed. All other renewals lock the
+    // row first.
     for is_shared in [false, true] {
         let database = Server::shared().database();
         let locks = connect(&database.url(), "reply_timeout=1s").unwrap();
@@ -102,7 +104,8 @@ fn rule_s7_many_locked_rows_do_not_cost_an_unrelated_lock() {
     unrelated.renew_now().unwrap();
 }
 
-/// Renewals wait behind these attempts. With one second for each row, unrelated locks would be lost.
+/// Renewals wait behind these attempts. With one second for each row, unrelated locks would be
+/// lost.
 #[test]
 fn attempts_do_not_wait_for_one_locked_row_after_another() {
     let database = Server::shared().database();

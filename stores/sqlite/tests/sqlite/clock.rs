@@ -12,7 +12,8 @@ use tenure_support::assert_in_time;
 const LEASE: Duration = Duration::from_secs(30);
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// The wall clock that all clients share. It stores its offset from the simulated time, in microseconds.
+/// The wall clock that all clients share. It stores its offset from the simulated time, in
+/// microseconds.
 #[derive(Clone, Default)]
 struct WallClock(Arc<AtomicI64>);
 
@@ -272,7 +273,8 @@ fn expired_rows_are_deleted_after_a_day() {
                     .unwrap()
             })
         };
-        // A new client keeps rows that expired less than a day ago, because the clock may just be wrong.
+        // A new client keeps rows that expired less than a day ago, because the clock may just be
+        // wrong.
         fixture.world.sleep(HOUR).await;
         fixture.client().await;
         assert_eq!(rows(&fixture), [20, 20]);

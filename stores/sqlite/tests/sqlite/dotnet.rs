@@ -1,4 +1,5 @@
-//! Tests of a table that is shared with the .NET library. The tests send the exact statements of that library.
+//! Tests of a table that is shared with the .NET library. The tests send the exact statements of
+//! that library.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -162,7 +163,8 @@ fn older_dotnet_table_is_upgraded_and_rows_without_expiry_are_kept() {
     let tenure = fixture.tenure();
     assert!(is_refused(&tenure, "old"));
     assert_eq!(tenure.inspect("old").unwrap().unwrap().remaining, None);
-    // As in the .NET library, such a row stays until it is deleted. Both of the library's insert statements still work.
+    // As in the .NET library, such a row stays until it is deleted. Both of the library's insert
+    // statements still work.
     assert!(dotnet.acquire("a", 60) && is_refused(&tenure, "a"));
     let named = named_params! { "@ResourceId": "b", "@OwnerId": dotnet.owner };
     dotnet

@@ -1,5 +1,5 @@
-//! Tests of a file that is shared with an earlier version, which has only exclusive locks. The tests send the exact statements of that
-//! version.
+//! Tests of a file that is shared with an earlier version, which has only exclusive locks. The
+//! tests send the exact statements of that version.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};

@@ -1,4 +1,5 @@
-//! Tests that the client waits out temporary problems with the file, and reports permanent ones with advice on what to do.
+//! Tests that the client waits out temporary problems with the file, and reports permanent ones
+//! with advice on what to do.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -138,7 +139,8 @@ fn rule_s7_renewal_is_retried_while_the_file_is_locked() {
     let locks = connect(&path).unwrap();
     let lock = locks.lock("a").lease(LEASE).acquire().unwrap();
     let other = lock_file(&path);
-    // The first renewal is due in this time. It finds the file locked, and waits until its reply timeout.
+    // The first renewal is due in this time. It finds the file locked, and waits until its reply
+    // timeout.
     assert_eq!(lock.lost_timeout(LEASE / 2), None);
     unlock(&other);
     assert_eq!(lock.lost_timeout(LEASE), None);

@@ -26,7 +26,8 @@ fn select(session: &mut SqlServerSession, name: &String, statement: &str) -> i32
     rows.unwrap()[0].get(0).unwrap()
 }
 
-/// A shared lock, which shows whether an exclusive request stands in the queue. Another shared request could not overtake that one.
+/// A shared lock, which shows whether an exclusive request stands in the queue. Another shared
+/// request could not overtake that one.
 struct Obstacle {
     name: String,
     holder: SqlServerSession,

@@ -146,7 +146,8 @@ fn port_of_a_named_instance_comes_from_the_browser() {
     assert!(error.contains("name of the instance"), "{error}");
 }
 
-/// This program contains ring and aws-lc-rs, so rustls cannot choose a provider. Each order needs a process that has not installed one.
+/// This program contains ring and aws-lc-rs, so rustls cannot choose a provider. Each order needs a
+/// process that has not installed one.
 #[test]
 fn tls_works_beside_that_of_mysql() {
     const VARIABLE: &str = "TENURE_TLS_URLS";

@@ -1,4 +1,5 @@
-//! Tests of the store with the real driver. The conformance scenarios test what all stores have in common.
+//! Tests of the store with the real driver. The conformance scenarios test what all stores have in
+//! common.
 
 mod connecting;
 mod faults;

@@ -1,4 +1,5 @@
-//! Random histories: the real lease machine runs on the engine, while clocks drift and are wrong, and processes pause and die.
+//! Random histories: the real lease machine runs on the engine, while clocks drift and are wrong,
+//! and processes pause and die.
 //!
 //! `TENURE_SEEDS=1000..9000` runs other histories.
 

@@ -259,7 +259,8 @@ fn rule_s27_waiter_applies_neither_its_own_lease_nor_its_wall_clock() {
     });
 }
 
-/// After the conflict, the holder assumes a whole lease for the entry that it has just read. Its renewal ends at the same time.
+/// After the conflict, the holder assumes a whole lease for the entry that it has just read. Its
+/// renewal ends at the same time.
 #[test]
 fn rule_s27_renewal_restarts_the_lease_even_if_the_client_has_just_read_it() {
     simulate(|world, server| async move {
@@ -491,7 +492,8 @@ fn rule_s25_only_the_holder_stores_a_result_and_the_result_expires() {
         world.sleep(secs(99)).await;
         let result = other.run(Operation::ReadResult).await;
         assert_eq!(result, Ok(Output::Bytes(Some("right".into()))));
-        // This write keeps the record for longer, because `other` does not know the age of the result.
+        // This write keeps the record for longer, because `other` does not know the age of the
+        // result.
         assert!(other.acquires().await);
         world.sleep(secs(22)).await;
         let result = Process::new(&server).run(Operation::ReadResult).await;

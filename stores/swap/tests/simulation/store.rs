@@ -1,4 +1,5 @@
-//! A simulated store, and its connections. Its timers and its cleanup are as late, and its estimates as wrong, as the trait allows.
+//! A simulated store, and its connections. Its timers and its cleanup are as late, and its
+//! estimates as wrong, as the trait allows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::{pending, poll_fn};
@@ -53,7 +54,8 @@ struct Row {
 pub(crate) struct Link {
     pub(crate) watched: BTreeSet<Vec<u8>>,
     changes: Vec<Change<u64>>,
-    /// The chance per mille of each fault: a lost request, a lost reply, a late write, a lost change.
+    /// The chance per mille of each fault: a lost request, a lost reply, a late write, a lost
+    /// change.
     pub(crate) faults: u64,
     pub(crate) loses_next_reply: bool,
     pub(crate) next_write_delay: Option<Duration>,

@@ -1,4 +1,5 @@
-//! Installs Tenure as a user would, from its packages, a git URL and a clone: `cargo xtask verify packages`.
+//! Installs Tenure as a user would, from its packages, a git URL and a clone:
+//! `cargo xtask verify packages`.
 
 mod applications;
 
@@ -31,7 +32,8 @@ const CONTENTS: [&str; 7] = [
     "src",
 ];
 
-/// The packages whose contents are checked, but which the program leaves out. Building their drivers again would take minutes.
+/// The packages whose contents are checked, but which the program leaves out. Building their
+/// drivers again would take minutes.
 const NOT_BUILT: [&str; 4] = [
     "tenure-etcd",
     "tenure-kubernetes",
@@ -85,7 +87,8 @@ fn program_and_command_from_the_packages_take_a_lock() {
     fs::write(outside.path().join(".cargo/config.toml"), settings).unwrap();
     check_program(outside.path(), &dependencies);
 
-    // The packaged lock file expects a registry. `cargo fetch` removes from the workspace's file what the command does not need.
+    // The packaged lock file expects a registry. `cargo fetch` removes from the workspace's file
+    // what the command does not need.
     let cli = outside.path().join("tenure-cli");
     fs::copy(repository().join("Cargo.lock"), cli.join("Cargo.lock")).unwrap();
     output(cargo().arg("fetch").current_dir(&cli));

@@ -1,6 +1,7 @@
 //! Compares the public API of each published crate with that of the newest release.
 //!
-//! cargo-semver-checks finds removed items, and additions that break users. It does not compare types, so the signatures are compared too.
+//! cargo-semver-checks finds removed items, and additions that break users. It does not compare
+//! types, so the signatures are compared too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -19,7 +20,8 @@ use tenure_compatibility::{
 
 const SEMVER_CHECKS: &str = "0.51.0";
 
-/// Makes the stable rustdoc write JSON. Hidden items count, because macros and other crates use them.
+/// Makes the stable rustdoc write JSON. Hidden items count, because macros and other crates use
+/// them.
 ///
 /// If Cargo itself saw `RUSTC_BOOTSTRAP`, it would build many dependencies again.
 const RUSTDOC: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/rustdoc-json");
@@ -245,12 +247,14 @@ fn real_names(description: &Path) -> BTreeMap<String, String> {
         .collect()
 }
 
-/// Returns the declaration of an item, without what can change freely: the modules in which types are defined, and an added `const`.
+/// Returns the declaration of an item, without what can change freely: the modules in which types
+/// are defined, and an added `const`.
 fn signature(item: &PublicItem, real_names: &BTreeMap<String, String>) -> String {
     let tokens: Vec<&Token> = item.tokens().collect();
     let is_separator = |at: usize| tokens.get(at).is_some_and(|token| token.text() == "::");
     let is_module = |at: usize| matches!(tokens[at], Token::Identifier(_)) && is_separator(at + 1);
-    // The first path is that of the item, and its modules count. But a member of a type is listed under just one path of that type.
+    // The first path is that of the item, and its modules count. But a member of a type is listed
+    // under just one path of that type.
     let start = (0..tokens.len()).find(|at| is_module(*at)).unwrap_or(0);
     let end = (start..).step_by(2).find(|at| !is_module(*at)).unwrap_or(0);
     let is_impl = tokens[..start].iter().any(|token| token.text() == "impl");

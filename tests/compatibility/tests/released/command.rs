@@ -1,4 +1,5 @@
-//! Runs the same scripts with each released command and with this one, and compares what a script can rely on.
+//! Runs the same scripts with each released command and with this one, and compares what a script
+//! can rely on.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -16,7 +17,8 @@ use crate::shell::{self, CURRENT};
 /// A script, and its exit status.
 type Script = (&'static str, i32);
 
-/// The scripts that work since each of the [`RELEASES`]. A nested command sees the lock of the outer one, so that no script has to wait.
+/// The scripts that work since each of the [`RELEASES`]. A nested command sees the lock of the
+/// outer one, so that no script has to wait.
 const SCRIPTS: [&[Script]; RELEASES.len()] = [
     &[
         // Exit statuses, with their events.

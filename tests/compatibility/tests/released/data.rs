@@ -1,4 +1,5 @@
-//! Lets each released command write locks, and checks that this command finds all of them and can go on from there.
+//! Lets each released command write locks, and checks that this command finds all of them and can
+//! go on from there.
 
 use serde_json::Value;
 use tenure_compatibility::{FORMATS, NEWEST, RELEASES, writers_since};
@@ -8,7 +9,8 @@ use tenure_support::{Server, ServerVersion};
 use crate::rights;
 use crate::shell::{self, CURRENT};
 
-/// Writes what format 1 has: the lock of a killed holder with its fence, a minimum hold time, and a waiter in a queue.
+/// Writes what format 1 has: the lock of a killed holder with its fence, a minimum hold time, and a
+/// waiter in a queue.
 const WRITE_FORMAT_1: &str = r#"
     exits() { wanted=$1 status=0; shift; "$@" || status=$?; test $status = $wanted; }
     exits 137 old run held --lease 1h --fenced --label old -- sh -c 'echo $TENURE_TOKEN $TENURE_FENCE >held; kill -9 $PPID'

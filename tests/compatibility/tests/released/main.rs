@@ -1,4 +1,5 @@
-//! Checks that what was written against a release keeps working: `cargo xtask verify compatibility`.
+//! Checks that what was written against a release keeps working:
+//! `cargo xtask verify compatibility`.
 
 mod api;
 mod command;

@@ -1,4 +1,5 @@
-//! Builds the programs that the released commits offered against the crates of this commit, and runs them.
+//! Builds the programs that the released commits offered against the crates of this commit, and
+//! runs them.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -52,7 +53,8 @@ fn programs_of_the_first_release_run() {
         &old.join("runtime-tokio/tests/kit_paused.rs"),
     );
 
-    // These two programs need one step each from the changelog, because the second release changed a type that they use.
+    // These two programs need one step each from the changelog, because the second release changed
+    // a type that they use.
     let upgraded = edited(
         &old.join("sim/tests/kit_plain.rs"),
         "        .await\n}",
@@ -243,8 +245,9 @@ struct Package {
 }
 
 impl Package {
-    /// Starts a package that depends on the crates in `workspace`. `deprecated` is the level of that lint. `crates` has the dependencies
-    /// whose folder or features differ between the commits.
+    /// Starts a package that depends on the crates in `workspace`. `deprecated` is the level of
+    /// that lint. `crates` has the dependencies whose folder or features differ between the
+    /// commits.
     fn new(name: &'static str, deprecated: &str, workspace: &Path, crates: &[String]) -> Package {
         let folder = work_folder().join("programs").join(name);
         fs::create_dir_all(&folder).unwrap();
@@ -269,7 +272,8 @@ impl Package {
         }
     }
 
-    /// Starts a package that depends on the crates of this commit. Its library is that of the event loops in the folder `loops`.
+    /// Starts a package that depends on the crates of this commit. Its library is that of the event
+    /// loops in the folder `loops`.
     fn on_this_commit(name: &'static str, deprecated: &str, loops: &Path) -> Package {
         let root = repository();
         let crates = [
@@ -301,7 +305,8 @@ impl Package {
         }
         let paused = test_file(old, "runtime-tokio", "kit_paused");
         self.add("test", "kit_paused", &paused);
-        // The examples are only compiled. The shop and the dashboard are left out, because each needs a web server's dependencies.
+        // The examples are only compiled. The shop and the dashboard are left out, because each
+        // needs a web server's dependencies.
         for entry in fs::read_dir(old.join("examples")).unwrap() {
             let path = entry.unwrap().path();
             let name = path.file_stem().unwrap().to_str().unwrap();

@@ -1,5 +1,5 @@
-//! Checks that the commands of the releases before `once` keep working on a store that contains results, and
-//! that the newest release shares jobs and payments with this checkout.
+//! Checks that the commands of the releases before `once` keep working on a store that contains
+//! results, and that the newest release shares jobs and payments with this checkout.
 
 use std::sync::Barrier;
 use std::thread;

@@ -17,8 +17,9 @@ use crate::shell::{self, CURRENT};
 const HOUR: Duration = Duration::from_secs(3_600);
 const ALL: usize = RELEASES.len();
 
-/// The rights for plain locks on Redis 8.4 and newer. For the first release, the last four were optional. It
-/// renewed with a command that can crash Redis 8.6, so the changelog tells its users to add them.
+/// The rights for plain locks on Redis 8.4 and newer. For the first release, the last four were
+/// optional. It renewed with a command that can crash Redis 8.6, so the changelog tells its users
+/// to add them.
 const REDIS_LOCKS: &str = "+set +delex +eval +evalsha +get +pexpire";
 const REDIS_FAIR: &str = "+eval +evalsha +get +set +del +time +pttl +zrange +zrangebyscore +zscore +zadd +zrem +pexpireat";
 
@@ -36,7 +37,8 @@ struct Feature {
     calls: fn(&BlockingLocks, &BlockingLocks, &str) -> Result<(), Error>,
 }
 
-/// `status` and `release` may warn of the runs that they cannot read, so their messages are dropped.
+/// `status` and `release` may warn of the runs that they cannot read, so their messages are
+/// dropped.
 static FEATURES: [Feature; 10] = [
     Feature {
         releases: 0..ALL,
@@ -219,7 +221,8 @@ fn features(release: usize) -> impl Iterator<Item = &'static Feature> {
         .filter(move |it| it.releases.contains(&release))
 }
 
-/// Returns the statements that the released `tenure schema` prints, and then the grants in its comments.
+/// Returns the statements that the released `tenure schema` prints, and then the grants in its
+/// comments.
 fn schema(release: usize, scheme: &str) -> String {
     let script = format!("tenure schema --store {scheme}://");
     let ended = shell::run(&script, &[("tenure", RELEASES[release])], &[]);

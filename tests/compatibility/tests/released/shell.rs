@@ -32,8 +32,8 @@ pub(crate) fn program(commit: &'static str) -> PathBuf {
     })
 }
 
-/// Runs a script in an empty folder, which is also its home and has its settings. `programs` gives the names by which the script calls the
-/// commands of these commits.
+/// Runs a script in an empty folder, which is also its home and has its settings. `programs` gives
+/// the names by which the script calls the commands of these commits.
 pub(crate) fn run(
     script: &str,
     programs: &[(&str, &'static str)],

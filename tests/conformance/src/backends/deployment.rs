@@ -1,4 +1,5 @@
-//! A real cluster, or real servers behind sentinels. The scenarios of a process share them, so none can inject a fault of a server.
+//! A real cluster, or real servers behind sentinels. The scenarios of a process share them, so none
+//! can inject a fault of a server.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -46,7 +47,8 @@ pub enum Deployed {
 }
 
 impl Deployed {
-    /// Returns the servers that the scenarios of this process share. They end with the last of them.
+    /// Returns the servers that the scenarios of this process share. They end with the last of
+    /// them.
     ///
     /// # Errors
     /// If the servers do not start.
@@ -58,7 +60,8 @@ impl Deployed {
         if let Some(servers) = known.find_map(|(_, servers)| servers.upgrade()) {
             return Ok(servers);
         }
-        // The nodes announce only their ports, so a client looks for all of them on the host of its URL.
+        // The nodes announce only their ports, so a client looks for all of them on the host of its
+        // URL.
         let cluster = Cluster::setup(kind)
             .arguments(&["--cluster-preferred-endpoint-type", "unknown-endpoint"]);
         let servers = Arc::new(match deployment {

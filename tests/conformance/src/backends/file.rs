@@ -62,7 +62,8 @@ impl Backend for InFile {
                 Ok((row.get(0)?, row.get::<_, i64>(1)?, row.get::<_, i64>(2)?))
             });
         Ok(found.optional()?.map(|(value, until, left)| {
-            // The store rounds the end of a lease up to a whole millisecond, so the current time has to be rounded up too.
+            // The store rounds the end of a lease up to a whole millisecond, so the current time
+            // has to be rounded up too.
             let left = Duration::from_millis(u64::try_from(left - 1).unwrap_or(0));
             (value, (until != i64::MAX).then_some(left))
         }))

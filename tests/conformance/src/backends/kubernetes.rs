@@ -15,7 +15,8 @@ use crate::Boxed;
 use crate::backend::{Backend, Connected, Impostor, Key, Link, ServerEvent};
 use crate::runtime::TestRuntime;
 
-/// How many scenarios run at once. On two processors, more of them would slow the server down until their short leases end.
+/// How many scenarios run at once. On two processors, more of them would slow the server down until
+/// their short leases end.
 const MAX_SCENARIOS: u32 = 5;
 
 /// The namespace of one scenario.
@@ -25,7 +26,8 @@ pub struct InKubernetes {
 }
 
 impl InKubernetes {
-    /// Waits for a turn on the server that the scenarios of this process share. A scenario that needs its own server runs alone.
+    /// Waits for a turn on the server that the scenarios of this process share. A scenario that
+    /// needs its own server runs alone.
     #[must_use]
     pub fn new(needs_own_server: bool) -> InKubernetes {
         static SHARED: Mutex<Weak<Namespace>> = Mutex::new(Weak::new());
@@ -60,8 +62,8 @@ impl Backend for InKubernetes {
         Ok((runtime.open(&config)?, Box::new(proxy)))
     }
 
-    /// The name of the holder takes the place of the token. Kubernetes lets nothing expire, so a Lease counts as gone once a sweep
-    /// may delete it.
+    /// The name of the holder takes the place of the token. Kubernetes lets nothing expire, so a
+    /// Lease counts as gone once a sweep may delete it.
     fn read_key(&self, key: &str) -> Result<Option<Key>, Failure> {
         let now = UNIX_EPOCH.elapsed()?.as_secs();
         let format = "-ojsonpath={.spec.holderIdentity}|{.metadata.annotations.tenure/holder}|{.metadata.labels.tenure/keep-until}";

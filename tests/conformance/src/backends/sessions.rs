@@ -1,6 +1,7 @@
 //! Session locks in a database behind a proxy.
 //!
-//! A server has no table of these locks that a scenario could change. So one more client, which bypasses the proxy, plays the other program.
+//! A server has no table of these locks that a scenario could change. So one more client, which
+//! bypasses the proxy, plays the other program.
 
 mod server;
 
@@ -23,7 +24,8 @@ use crate::backend::{Backend, Connected, Impostor, Key, Link, ServerEvent};
 use crate::runtime::{TestRuntime, open};
 use crate::test_context::LONG;
 
-/// The session locks of one scenario. All sessions of a server see the same names, so each scenario must use names of its own.
+/// The session locks of one scenario. All sessions of a server see the same names, so each scenario
+/// must use names of its own.
 pub struct InSessions {
     kind: SessionServer,
     server: Arc<dyn Server>,
@@ -39,7 +41,8 @@ struct Outsider {
 }
 
 impl InSessions {
-    /// Uses the server that all scenarios of this process share, or a new one, which can be restarted.
+    /// Uses the server that all scenarios of this process share, or a new one, which can be
+    /// restarted.
     ///
     /// # Errors
     /// If there is no port for the server.
@@ -100,7 +103,8 @@ impl Backend for InSessions {
         Ok(found.map(|found| (found.label.unwrap_or_default().as_bytes().to_vec(), None)))
     }
 
-    /// Only the end of its session takes a lock from a client. So this ends the sessions of all clients, unless the other program holds it.
+    /// Only the end of its session takes a lock from a client. So this ends the sessions of all
+    /// clients, unless the other program holds it.
     fn delete(&self, key: &str) -> Result<bool, Failure> {
         let release = |outsider: &mut Outsider, name: &str| {
             let lock = outsider.held.remove(name);

@@ -28,7 +28,8 @@ pub(super) fn keys() -> Vec<Bytes> {
 pub(super) struct Generator {
     random: Rng,
     names: Names,
-    /// The sharing mode of each request. The shared requests of a key have the same limit, unless `mixes_limits` is set.
+    /// The sharing mode of each request. The shared requests of a key have the same limit, unless
+    /// `mixes_limits` is set.
     limits: [[Sharing; REQUESTS]; KEYS.len()],
     /// The newest attempt of each request.
     attempts: [[u32; REQUESTS]; KEYS.len()],

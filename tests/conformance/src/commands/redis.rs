@@ -1,6 +1,8 @@
-//! Wraps Redis and Valkey in an [`Engine`], to compare their scripts and commands with the reference.
+//! Wraps Redis and Valkey in an [`Engine`], to compare their scripts and commands with the
+//! reference.
 //!
-//! An [`Exchange`] builds the commands, as in the real client. They are executed one at a time, without a lease table.
+//! An [`Exchange`] builds the commands, as in the real client. They are executed one at a time,
+//! without a lease table.
 
 use std::time::Duration;
 
@@ -22,7 +24,8 @@ use super::{Quirks, TestedStore, generator, names};
 
 /// Subtracts `ARGV[1]` seconds from all times on the server.
 ///
-/// Times are stored in TTLs, in fences, and in the scores of sorted sets. The markers of a shared lock have negated times as scores.
+/// Times are stored in TTLs, in fences, and in the scores of sorted sets. The markers of a shared
+/// lock have negated times as scores.
 const SHIFT_TIMES: &str = "local ms,us=ARGV[1]*1000,ARGV[1]*1000000
 local function number(n) return string.format('%.0f',n) end
 for _,k in ipairs(redis.call('KEYS','*')) do
@@ -175,7 +178,8 @@ impl Redis {
             RedisReply::Int(0) | RedisReply::Error(_) => {
                 self.refused(command, KeyHolder::SharedHolders)?
             }
-            // `SET .. IFEQ .. GET` returns the old token, which was replaced if it is the right one.
+            // `SET .. IFEQ .. GET` returns the old token, which was replaced if it is the right
+            // one.
             RedisReply::Bulk(token)
                 if let Action::Swap {
                     old_attempt: old, ..

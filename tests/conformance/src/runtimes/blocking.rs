@@ -92,7 +92,8 @@ impl ClientApi for Blocking {
         let scenario = self.scenario.clone();
         call(move || {
             request.run(|held| {
-                // A thread cannot be cancelled, so the work itself has to stop when the lock is lost.
+                // A thread cannot be cancelled, so the work itself has to stop when the lock is
+                // lost.
                 let held = held.into_async();
                 scenario.block_on(async {
                     tokio::select! { biased;

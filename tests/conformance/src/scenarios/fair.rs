@@ -29,8 +29,9 @@ fn fair(test: &TestContext) -> LockOptions {
 
 /// Makes a request with a short wait for a taken lock, and returns its error.
 ///
-/// On a busy machine, the wait can end before the first reply, above all if the client must open a connection. The client then does not
-/// know that the lock is taken, and reports that the store is unavailable. Such a request is repeated.
+/// On a busy machine, the wait can end before the first reply, above all if the client must open a
+/// connection. The client then does not know that the lock is taken, and reports that the store is
+/// unavailable. Such a request is repeated.
 async fn wait_briefly(
     test: &TestContext,
     client: &TestClient,
@@ -134,7 +135,8 @@ async fn rule_s19_fair_waiter_that_gives_up_does_not_delay_the_others(
         "{left:?}"
     );
     assert_in_time!(stayed?.confirmed && released?.confirmed);
-    // The waiter that timed out was behind the one that stayed, so it could delay only a later request.
+    // The waiter that timed out was behind the one that stayed, so it could delay only a later
+    // request.
     assert_in_time!(a.acquire(&name, options).await?.release().await?.confirmed);
     Ok(())
 }
@@ -170,7 +172,8 @@ async fn rule_s19_fair_full_queue_refuses_another_waiter(test: TestContext) -> O
             assert!(matches!(refused, Err(Error::QueueFull)));
         }
         assert_in_time!(test.now() - began < LONG);
-        // A try reports the holder instead. Requests with a higher limit or without a limit can still join.
+        // A try reports the holder instead. Requests with a higher limit or without a limit can
+        // still join.
         assert!(matches!(
             c.try_acquire(&name, one()).await?,
             TestAttempt::Held(_)

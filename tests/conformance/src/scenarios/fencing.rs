@@ -180,7 +180,8 @@ async fn rule_s14_retry_after_a_lost_reply_gets_a_new_fence(test: TestContext) -
     let (taken, first_fence) = tokio::join!(acquiring, cutting);
     let (_guard, fence) = taken?;
     let first_fence: u64 = String::from_utf8(first_fence?)?.parse()?;
-    // In the simulation, the reply may already be in flight. Then the first attempt succeeds with its own fence.
+    // In the simulation, the reply may already be in flight. Then the first attempt succeeds with
+    // its own fence.
     let (token, _) = test.read_key(&name)?.ok_or("no key")?;
     match token.ends_with(b".1") {
         true => assert_eq!(fence, first_fence),

@@ -21,7 +21,8 @@ scenarios! {
     renew_now_reports_a_lost_lock: [Outsider];
 }
 
-/// Checks that the loss of the lock `n` is reported once, with the expected cause and label. Using or releasing the lock must then fail.
+/// Checks that the loss of the lock `n` is reported once, with the expected cause and label. Using
+/// or releasing the lock must then fail.
 async fn assert_lost(
     test: &TestContext,
     client: &TestClient,
@@ -85,7 +86,8 @@ async fn key_that_becomes_a_list_is_reported_to_the_holder(test: TestContext) ->
 }
 
 async fn rule_s8_loss_names_the_client_that_took_the_lock(test: TestContext) -> Outcome {
-    // With notifications, the holder could notice the deletion before the other client takes the lock.
+    // With notifications, the holder could notice the deletion before the other client takes the
+    // lock.
     let a = test.client_with("a", |config| config.polling_only())?;
     let b = test.client("b").await?;
     let name = test.name("n");

@@ -74,7 +74,8 @@ async fn rule_s7_all_locks_are_renewed_immediately_after_a_reconnect(test: TestC
 
 async fn rule_s5_acquire_succeeds_after_its_first_reply_is_lost(test: TestContext) -> Outcome {
     for number in 0..4 {
-        // A client that has just released a lock may be checking its session. The attempt would then wait for that reply.
+        // A client that has just released a lock may be checking its session. The attempt would
+        // then wait for that reply.
         let client = test.client("a").await?;
         let name = test.name(&number.to_string());
         // The attempt is executed, but its reply is lost.
@@ -96,8 +97,8 @@ async fn rule_s5_acquire_succeeds_after_its_first_reply_is_lost(test: TestContex
     Ok(())
 }
 
-/// Connects a client that does not check for changes. On a store that executes one command at a time, such a check would block the tested
-/// command.
+/// Connects a client that does not check for changes. On a store that executes one command at a
+/// time, such a check would block the tested command.
 async fn polling_client(test: &TestContext) -> Result<TestClient, Failure> {
     let client = test.client_with("a", |config| config.polling_only())?;
     client.ready().await?;
@@ -175,7 +176,8 @@ async fn rule_s5_force_release_with_a_lost_reply_reports_an_unknown_outcome(
     };
     let (removed, cut) = tokio::join!(operator.force_release(&name), cutting);
     cut?;
-    // A repeated command would return `Ok(None)`. In the simulation, the first reply may still arrive.
+    // A repeated command would return `Ok(None)`. In the simulation, the first reply may still
+    // arrive.
     let is_reported = matches!(removed, Err(Error::OutcomeUnknown(_)) | Ok(Some(_)));
     assert!(is_reported, "{removed:?}");
     assert_eq!(test.lost(&guard).await?.cause, Cause::Forced);
@@ -247,7 +249,8 @@ async fn rule_s1_holder_learns_of_a_long_outage_before_its_key_expires(
         }
         client.inject_fault(NetworkFault::Silent(false))?;
         if outlasts_the_key {
-            // A database may still apply the renewal that was in flight. No further renewal is sent.
+            // A database may still apply the renewal that was in flight. No further renewal is
+            // sent.
             test.sleep(LEASE / 2).await;
             test.wait_until_free(&name).await?;
         }
@@ -316,7 +319,8 @@ async fn rule_s9_no_lock_is_granted_when_replies_take_longer_than_the_lease(
 ) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    // A reply arrives when four fifths of the lease have passed, and so does the reply to its renewal.
+    // A reply arrives when four fifths of the lease have passed, and so does the reply to its
+    // renewal.
     client.inject_fault(NetworkFault::Slow(LEASE * 2 / 5))?;
     let tried = client.try_acquire(&name, test.options()).await.map(drop);
     let waited = client.acquire(&name, test.options()).await.map(drop);
@@ -441,7 +445,8 @@ async fn rule_s10_server_that_goes_silent_is_reported_as_unavailable(test: TestC
     Ok(())
 }
 
-/// Checks that `acquire` fails with the expected fault after its whole wait, and that `try_acquire` fails with it too.
+/// Checks that `acquire` fails with the expected fault after its whole wait, and that `try_acquire`
+/// fails with it too.
 async fn assert_unavailable(
     test: &TestContext,
     client: &TestClient,

@@ -37,7 +37,8 @@ async fn inspect_shows_the_holder_the_start_and_the_remaining_time(test: TestCon
     let found = b.inspect(&name).await?.ok_or("no holder")?;
     test.assert_label(found.label.as_deref(), "a");
     assert_eq!(found.warnings, []);
-    // The server knows only which session holds a session lock. The holder's own client knows the rest.
+    // The server knows only which session holds a session lock. The holder's own client knows the
+    // rest.
     let found = match test.can(Need::Session) {
         true => {
             assert_eq!((found.since, found.remaining), (None, None));

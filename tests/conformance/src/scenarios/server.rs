@@ -116,7 +116,8 @@ async fn waiter_gets_the_lock_after_the_server_was_frozen(test: TestContext) -> 
     let waiting = b.acquire(&other, test.options().wait(SOON * 4));
     let (waited, frozen) = tokio::join!(waiting, freezing);
     frozen?;
-    // The last reply named the holder, so this request reports `TimedOut`. The next one gets no reply at all, and reports `Unavailable`.
+    // The last reply named the holder, so this request reports `TimedOut`. The next one gets no
+    // reply at all, and reports `Unavailable`.
     match waited {
         Err(Error::TimedOut { holder }) => assert_eq!(holder.label.as_deref(), Some("a")),
         other => return Err(format!("{other:?}").into()),

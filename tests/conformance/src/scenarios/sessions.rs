@@ -113,7 +113,8 @@ async fn rule_s1_session_lock_is_lost_in_time_on_a_frozen_server(test: TestConte
     assert_lost_in_time(&test, &client, freeze).await
 }
 
-/// Checks that an outage ends a lock within its lease, and that every client can acquire the lock afterwards.
+/// Checks that an outage ends a lock within its lease, and that every client can acquire the lock
+/// afterwards.
 async fn assert_lost_in_time<F: Future<Output = Outcome>>(
     test: &TestContext,
     client: &crate::TestClient,

@@ -1,4 +1,5 @@
-//! Tests of requests that wait for a session lock in the server's queue, beside programs that use the server's functions directly.
+//! Tests of requests that wait for a session lock in the server's queue, beside programs that use
+//! the server's functions directly.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;

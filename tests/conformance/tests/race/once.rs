@@ -257,7 +257,8 @@ impl Child {
         Ok(())
     }
 
-    /// Returns a few random names for which nobody has got a result. `None` if all have one. Callers often choose the same name.
+    /// Returns a few random names for which nobody has got a result. `None` if all have one.
+    /// Callers often choose the same name.
     fn open_names(&self) -> Option<Vec<String>> {
         assert!(Instant::now() < self.until, "results are missing");
         let log = self.witness.log();

@@ -195,7 +195,8 @@ fn torture(options: &TortureOptions) -> ExitCode {
     ExitCode::from(u8::from(!totals.failed_seeds.is_empty() || incomplete))
 }
 
-/// Prints the lines that lead to the first violation, or to the end of the trace. With `all`, prints every line.
+/// Prints the lines that lead to the first violation, or to the end of the trace. With `all`,
+/// prints every line.
 fn print_trace(trace: &str, all: bool) {
     let lines: Vec<&str> = trace.lines().collect();
     let end = lines.iter().position(|line| line.contains("VIOLATION"));
@@ -283,12 +284,15 @@ impl Totals {
     }
 }
 
-/// Transitions that complete clients are not expected to make. With `--level core`, they occur every few thousand histories.
+/// Transitions that complete clients are not expected to make. With `--level core`, they occur
+/// every few thousand histories.
 ///
-/// A lock that is being released has no guard that could be dropped. If the caller drops the future of the release, the release continues.
+/// A lock that is being released has no guard that could be dropped. If the caller drops the future
+/// of the release, the release continues.
 ///
-/// The other transitions occur at most a few times in 100,000 histories. They need a token replacement, a confirmation or a check in
-/// flight, which lasts less than a millisecond. In this time, one of these things must happen:
+/// The other transitions occur at most a few times in 100,000 histories. They need a token
+/// replacement, a confirmation or a check in flight, which lasts less than a millisecond. In this
+/// time, one of these things must happen:
 ///
 /// - Another client writes the key right after a repeated command.
 /// - A connection is cut while its socket is full.
@@ -303,8 +307,8 @@ const CORE_LEVEL_ONLY: &[(State, Input)] = &[
     (State::Checking, Input::Unsent),
 ];
 
-/// Prints how many transitions occurred, and the counts of the rarest ones. Returns two lists of missing transitions: those that are not
-/// expected at this level, and all others.
+/// Prints how many transitions occurred, and the counts of the rarest ones. Returns two lists of
+/// missing transitions: those that are not expected at this level, and all others.
 #[cfg(feature = "cells")]
 fn transitions(core: bool) -> (Vec<String>, Vec<String>) {
     let reached =

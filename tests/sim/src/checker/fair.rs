@@ -1,7 +1,9 @@
-//! Checks fair locks: a waiter is not overtaken by a later fair request, or by a fair request that does not wait.
+//! Checks fair locks: a waiter is not overtaken by a later fair request, or by a fair request that
+//! does not wait.
 //!
-//! The check uses the true times at which the server executed commands, not the tickets that the server assigns. A waiter comes first if it
-//! was in the queue before the other request started, and has sent its heartbeats in time.
+//! The check uses the true times at which the server executed commands, not the tickets that the
+//! server assigns. A waiter comes first if it was in the queue before the other request started,
+//! and has sent its heartbeats in time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -43,8 +45,8 @@ struct QueuedWaiter {
     until: Tick,
     /// The request is for a shared lock.
     is_shared: bool,
-    /// A later request for the shared lock that was granted first. The server must have admitted this waiter too, so its next attempt must
-    /// succeed.
+    /// A later request for the shared lock that was granted first. The server must have admitted
+    /// this waiter too, so its next attempt must succeed.
     overtaken_by: Option<u64>,
 }
 
@@ -68,7 +70,8 @@ impl Queues {
             ..
         } = parsed
         {
-            // If a command was sent late, the waiting time in it is out of date. So the earliest result counts.
+            // If a command was sent late, the waiting time in it is out of date. So the earliest
+            // result counts.
             let waited_us = Duration::from_micros(waited_us);
             let requested_at = command.at - waited_us - (waited_us / DRIFT_DIVISOR + TOLERANCE);
             let earliest = self
@@ -78,7 +81,8 @@ impl Queues {
             *earliest = requested_at.min(*earliest);
         }
 
-        // While its slot migrates, a script can remove the first waiter from the queue, and then fail to hand the lock over to it.
+        // While its slot migrates, a script can remove the first waiter from the queue, and then
+        // fail to hand the lock over to it.
         if let LockCommand::AcquireFair { key, .. } | LockCommand::HandOver { key, .. } = parsed
             && matches!(reply, ServerReply::Error(text) if text.contains("non local key"))
         {
@@ -97,7 +101,8 @@ impl Queues {
                 // The lock is granted.
                 ServerReply::Int(1..) => {
                     self.waiting.remove(&ms);
-                    // If a command for a shared lock is executed twice, it succeeds both times. The second success is not a new grant.
+                    // If a command for a shared lock is executed twice, it succeeds both times. The
+                    // second success is not a new grant.
                     if !limit.is_empty() && !self.shared_tokens.insert(token.to_vec()) {
                         return Ok(());
                     }
@@ -109,7 +114,8 @@ impl Queues {
                     };
                     self.check_order((key, !limit.is_empty()), ms, requested_at, at)
                 }
-                // A script that fails after its writes may have granted the lock, which removes the waiter from the queue.
+                // A script that fails after its writes may have granted the lock, which removes the
+                // waiter from the queue.
                 ServerReply::Error(text) if text.ends_with("after the write") => {
                     self.waiting.remove(&ms);
                     Ok(())
@@ -162,7 +168,8 @@ impl Queues {
         }
     }
 
-    /// Forgets all waiters, because the server has lost data or its clock was set. Each waiter is added again at its next heartbeat.
+    /// Forgets all waiters, because the server has lost data or its clock was set. Each waiter is
+    /// added again at its next heartbeat.
     pub(super) fn handle_data_loss(&mut self) {
         self.waiting.clear();
     }

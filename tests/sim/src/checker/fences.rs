@@ -1,4 +1,5 @@
-//! S14: fences increase in the order of the grants, and each holder gets a fence that the server has issued for its request.
+//! S14: fences increase in the order of the grants, and each holder gets a fence that the server
+//! has issued for its request.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,11 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) struct Fences {
     /// The last fence of each key, and whether the server may have lost the counter since then.
     last: BTreeMap<Vec<u8>, (u64, bool)>,
-    /// Keys whose last fence belongs to the holders of a shared lock. A holder that joins them gets the same fence.
+    /// Keys whose last fence belongs to the holders of a shared lock. A holder that joins them gets
+    /// the same fence.
     shared: BTreeSet<Vec<u8>>,
-    /// The fences that shared locks have had, and whether the server may have returned to older data since then.
+    /// The fences that shared locks have had, and whether the server may have returned to older
+    /// data since then.
     common: BTreeMap<(Vec<u8>, u64), bool>,
-    /// The last fence of each key that came from the server's clock. Further fences in the same microsecond count up from this one.
+    /// The last fence of each key that came from the server's clock. Further fences in the same
+    /// microsecond count up from this one.
     from_clock: BTreeMap<Vec<u8>, u64>,
     /// The fences of each request, one for each successful write.
     by_request: BTreeMap<u64, Vec<u64>>,
@@ -27,7 +31,8 @@ impl Fences {
         }
     }
 
-    /// Checks a fence that the server has returned. This is a new fence, or the common fence of a shared lock.
+    /// Checks a fence that the server has returned. This is a new fence, or the common fence of a
+    /// shared lock.
     pub(super) fn check_issued(
         &mut self,
         request: u64,
@@ -37,7 +42,8 @@ impl Fences {
     ) -> Result<(), String> {
         self.by_request.entry(request).or_default().push(fence);
         let joins = is_shared && !self.shared.insert(key.to_vec());
-        // Older data can contain a shared lock that had ended. A holder that joins this lock gets its old fence.
+        // Older data can contain a shared lock that had ended. A holder that joins this lock gets
+        // its old fence.
         if is_shared && *self.common.entry((key.to_vec(), fence)).or_default() {
             return Ok(());
         }
@@ -49,7 +55,8 @@ impl Fences {
         match previous {
             // Without the counter, the server can only use its clock.
             Some((_, true)) if self.clock_was_set => Ok(()),
-            // In the simulation, a server can lose its data and issue the next fence in the same microsecond.
+            // In the simulation, a server can lose its data and issue the next fence in the same
+            // microsecond.
             Some((last, true)) if fence == last || fence == *from_clock => Ok(()),
             Some((last, _)) if fence == last && joins => Ok(()),
             Some((last, _)) if fence <= last => Err(format!(

@@ -26,7 +26,8 @@ pub(super) struct GrantedLock {
     pub(super) guard_ended: bool,
     /// `is_held` has returned `false`.
     seen_not_held: bool,
-    /// True time at which the client first knew that the key was gone, but had not reported the loss.
+    /// True time at which the client first knew that the key was gone, but had not reported the
+    /// loss.
     key_gone_at: Option<Tick>,
     /// True time at which the command that starts the validity was sent.
     confirmed: Option<Tick>,
@@ -64,7 +65,8 @@ impl GrantedLock {
         !self.loss_reported && !self.guard_ended && !self.seen_not_held
     }
 
-    /// Ends the checks of this lock. Returns its handles, which the caller must drop after it has unlocked the state.
+    /// Ends the checks of this lock. Returns its handles, which the caller must drop after it has
+    /// unlocked the state.
     pub(super) fn stop_checking(&mut self) -> (Option<Held>, Option<WaitLost>) {
         self.guard_ended = true;
         (self.held.take(), self.lost.take())
@@ -76,7 +78,8 @@ impl GrantedLock {
     }
 }
 
-/// Checks every lock. Returns the handles of the locks that have ended. The caller must unlock the state before it drops them.
+/// Checks every lock. Returns the handles of the locks that have ended. The caller must unlock the
+/// state before it drops them.
 pub(super) fn probe(state: &mut CheckerState, world: &World) -> Vec<Held> {
     let mut holds = std::mem::take(&mut state.holds);
     let now = world.true_time();
@@ -213,8 +216,9 @@ fn poll_lost(hold: &mut GrantedLock, report_violation: &mut impl FnMut(String)) 
     }
 }
 
-/// S1: the client reports a loss when the stop window begins, unless its process is paused. If the key is gone, the client reports the loss
-/// as soon as it knows the cause, or fails to find the cause.
+/// S1: the client reports a loss when the stop window begins, unless its process is paused. If the
+/// key is gone, the client reports the loss as soon as it knows the cause, or fails to find the
+/// cause.
 fn check_reported_in_time(
     state: &CheckerState,
     now: Tick,
@@ -231,7 +235,8 @@ fn check_reported_in_time(
     let stop_window = timing.validity() - timing.give_up_after();
     if matches!(view.check(), Err(Error::Lost(lost)) if lost.cause == Cause::Gone) {
         let known_for = now.saturating_since(*hold.key_gone_at.get_or_insert(now));
-        // Replicas that do not confirm delay all commands on the connection, including those of other locks.
+        // Replicas that do not confirm delay all commands on the connection, including those of
+        // other locks.
         let max = if state.ledger.is_replicated(hold.request) {
             timing.lease()
         } else {

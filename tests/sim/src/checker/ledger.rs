@@ -1,4 +1,5 @@
-//! The record of requests and their commands. Histories of complete clients and core-level histories both use it.
+//! The record of requests and their commands. Histories of complete clients and core-level
+//! histories both use it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -35,7 +36,8 @@ pub(crate) struct Ledger {
     pub(super) fair: Queues,
     pub(super) min_hold: KeptTaken,
     pub(super) calls: Calls,
-    /// When a fault last broke an assumption that is not in `assumed`, by key and client. `None` stands for all keys or all clients.
+    /// When a fault last broke an assumption that is not in `assumed`, by key and client. `None`
+    /// stands for all keys or all clients.
     broken_at: BTreeMap<(Option<String>, Option<usize>), Tick>,
     /// When a replica was last promoted.
     promoted: Option<Tick>,
@@ -99,8 +101,9 @@ impl Ledger {
         }
     }
 
-    /// Registers a request and makes its lease length unique. This length in milliseconds is the ID of the request, and identifies its
-    /// commands. Returns the ID, and the options and timing that the request must use.
+    /// Registers a request and makes its lease length unique. This length in milliseconds is the ID
+    /// of the request, and identifies its commands. Returns the ID, and the options and timing that
+    /// the request must use.
     pub(crate) fn register(
         &mut self,
         client: usize,
@@ -146,7 +149,8 @@ impl Ledger {
         (id, spec, timing)
     }
 
-    /// Records that a request ended without a grant. After `stamp`, the client must send its clean-up, and nothing else for this request.
+    /// Records that a request ended without a grant. After `stamp`, the client must send its
+    /// clean-up, and nothing else for this request.
     pub(crate) fn end(&mut self, id: u64, stamp: u64, now: Tick) {
         if let Some(request) = self.requests.get_mut(&id) {
             request.ended_stamp = Some(stamp);
@@ -169,8 +173,8 @@ impl Ledger {
         }
     }
 
-    /// S7: the client does not give up a lock before its stop window begins. Only a deleted or replaced key ends a lock earlier. An error
-    /// reply does not.
+    /// S7: the client does not give up a lock before its stop window begins. Only a deleted or
+    /// replaced key ends a lock earlier. An error reply does not.
     pub(crate) fn check_give_up(&self, id: u64, left: Duration) -> Result<(), String> {
         let timing = &self.requests[&id].timing;
         let window = timing.validity() - timing.give_up_after();
@@ -194,8 +198,8 @@ impl Ledger {
         self.expect_clean_up(id, now);
     }
 
-    /// Records that an assumption was just broken for one name, one client, or everything. This excuses violations only if the assumption
-    /// is not in `assumed`.
+    /// Records that an assumption was just broken for one name, one client, or everything. This
+    /// excuses violations only if the assumption is not in `assumed`.
     pub(crate) fn assumption_broken(
         &mut self,
         assumption: Assumption,
@@ -216,7 +220,8 @@ impl Ledger {
         }
     }
 
-    /// Records that a replica was just promoted. Writes that did not wait for replicas may be lost, including those to helper keys.
+    /// Records that a replica was just promoted. Writes that did not wait for replicas may be lost,
+    /// including those to helper keys.
     pub(super) fn promoted(&mut self, now: Tick) {
         self.fair.handle_data_loss();
         self.fences.handle_data_loss();
@@ -297,19 +302,22 @@ impl Ledger {
         self.traffic.confirmed_and_unconfirmed
     }
 
-    /// Records that the server's clock was set forward to undo earlier steps back. Everything that expires may end early.
+    /// Records that the server's clock was set forward to undo earlier steps back. Everything that
+    /// expires may end early.
     pub(crate) fn clock_restored(&mut self) {
         self.calls.clock_restored();
         self.fair.handle_data_loss();
         self.min_hold = KeptTaken::default();
     }
 
-    /// Records that sockets may accept only a part of a write. Commands of one batch may then have different send times.
+    /// Records that sockets may accept only a part of a write. Commands of one batch may then have
+    /// different send times.
     pub(crate) fn allow_partial_writes(&mut self) {
         self.traffic.has_partial_writes = true;
     }
 
-    /// Finds the write at which the validity of a lock starts. `valid_until` is a time on the client's clock.
+    /// Finds the write at which the validity of a lock starts. `valid_until` is a time on the
+    /// client's clock.
     pub(crate) fn find_validity_start(
         &mut self,
         id: u64,
@@ -361,8 +369,8 @@ impl Ledger {
         Ok(confirmed)
     }
 
-    /// S1: the server keeps the token of a lock until the validity ends. `on_server` has the tokens in the key and their expiry times. Call
-    /// this only if no fault excuses the loss of the token.
+    /// S1: the server keeps the token of a lock until the validity ends. `on_server` has the tokens
+    /// in the key and their expiry times. Call this only if no fault excuses the loss of the token.
     pub(crate) fn check_token_on_server(
         &self,
         id: u64,
@@ -404,9 +412,11 @@ impl Ledger {
         ))
     }
 
-    /// S1 and S20: a key has no more holders than their lowest limit allows. S14: all its holders with a fence have the same fence.
+    /// S1 and S20: a key has no more holders than their lowest limit allows. S14: all its holders
+    /// with a fence have the same fence.
     ///
-    /// For each held lock, `held` has the key, whether no fault excuses a second holder, and the request ID.
+    /// For each held lock, `held` has the key, whether no fault excuses a second holder, and the
+    /// request ID.
     pub(crate) fn check_holders<K: Ord + AsRef<[u8]>>(
         &self,
         held: &mut [(K, bool, u64)],

@@ -117,7 +117,8 @@ fn check_release(
         ledger.min_hold.0.insert(key.to_vec(), kept);
     }
 
-    // If the server has lost the last token, it may have the token of an earlier attempt of the same request.
+    // If the server has lost the last token, it may have the token of an earlier attempt of the
+    // same request.
     let forgotten = last.token != token
         && (ledger.promoted_since(last.at) || ledger.broken_since(&request.key, client, last.at));
     let excused = cloned || forgotten || ledger.broken_since_for(client, granted);

@@ -1,9 +1,10 @@
 //! S9: checks that waiters and holders react to notifications, in histories with a healthy network.
 //!
-//! - When a name becomes free, each process that waits for it makes an attempt within a few round trips, or sees that the name is taken
-//!   again. After a reconnect, the process always makes an attempt.
-//! - If a key is deleted or replaced, its holder learns of the loss equally fast. This applies from 100 ms after the grant or the last
-//!   renewal.
+//! - When a name becomes free, each process that waits for it makes an attempt within a few round
+//!   trips, or sees that the name is taken again. After a reconnect, the process always makes an
+//!   attempt.
+//! - If a key is deleted or replaced, its holder learns of the loss equally fast. This applies from
+//!   100 ms after the grant or the last renewal.
 //! - No client reports `Event::NoNotifications`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,10 +19,12 @@ use crate::keys::{Removal, RemovalCause, ServerReply};
 use crate::machine::Client;
 use crate::tap::SentCommand;
 
-/// Eight round trips on a healthy link. They cover the notification, the check of the key, the read of the force-release marker, and the
-/// attempt of the next waiter. They also allow for a reply that is already in flight.
+/// Eight round trips on a healthy link. They cover the notification, the check of the key, the read
+/// of the force-release marker, and the attempt of the next waiter. They also allow for a reply
+/// that is already in flight.
 const REACTION_TIME: Duration = Duration::from_micros(12_800);
-/// The extra delay if callers are threads. A thread may be scheduled late, and the driver may have paused reading.
+/// The extra delay if callers are threads. A thread may be scheduled late, and the driver may have
+/// paused reading.
 const THREAD_DELAY: Duration = Duration::from_millis(75);
 /// The time after a grant or renewal at which a holder subscribes to changes of its key.
 const SUBSCRIBE_DELAY: Duration = Duration::from_millis(100);
@@ -66,9 +69,11 @@ struct ExpectedAttempt {
 }
 
 impl Checker {
-    /// Enables the check of notifications. No request may keep waiting for a free name, and holders must learn of a loss quickly.
+    /// Enables the check of notifications. No request may keep waiting for a free name, and holders
+    /// must learn of a loss quickly.
     ///
-    /// The network and the server must be healthy, except for cuts that are recorded with [`before_cut`](Checker::before_cut).
+    /// The network and the server must be healthy, except for cuts that are recorded with
+    /// [`before_cut`](Checker::before_cut).
     pub fn check_notifications(&self) {
         self.world.tap_keys();
         self.lock().notifications = Some(Notifications::default());
@@ -163,7 +168,8 @@ impl Notifications {
             LockCommand::Acquire { key, .. }
             | LockCommand::AcquireFair { key, .. }
             | LockCommand::Swap { key, .. } => key,
-            // A read that finds the name taken again counts as an attempt. The client then waits for the new holder.
+            // A read that finds the name taken again counts as an attempt. The client then waits
+            // for the new holder.
             LockCommand::Harmless if !matches!(reply, ServerReply::Null | ServerReply::Int(-2)) => {
                 match command.words.as_slice() {
                     [verb, key] if verb == b"GET" || verb == b"PTTL" => key,

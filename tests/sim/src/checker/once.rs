@@ -1,4 +1,5 @@
-//! S25 and S26: work that has succeeded, or that has begun with `at_most_once`, does not run again while its record is kept.
+//! S25 and S26: work that has succeeded, or that has begun with `at_most_once`, does not run again
+//! while its record is kept.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -53,15 +54,16 @@ struct Written {
     is_relied_on: bool,
 }
 
-/// Stops checking a lock when its work ends. The client keeps the lock until it has written the record.
+/// Stops checking a lock when its work ends. The client keeps the lock until it has written the
+/// record.
 struct Watch<'a> {
     checker: &'a Checker,
     hold: usize,
 }
 
 impl CheckedRequest {
-    /// Calls `once` with this request, and checks the call. The output of `work` says whether the work has succeeded. If not, the error is
-    /// `None`.
+    /// Calls `once` with this request, and checks the call. The output of `work` says whether the
+    /// work has succeeded. If not, the error is `None`.
     pub(crate) async fn once(
         self,
         locks: &Locks,
@@ -76,7 +78,8 @@ impl CheckedRequest {
         self.started(true);
         self.may_be_unreported();
 
-        // The checker knows a request by its lease, so it could not follow a second one for a late write.
+        // The checker knows a request by its lease, so it could not follow a second one for a late
+        // write.
         let options = tenure_client::internal::without_late_writes(self.options());
         let began = checker.world.true_time();
         let name = checker
@@ -194,7 +197,8 @@ impl Ledger {
         self.check_no_record(id, now, "runs")
     }
 
-    /// Checks that the server need not have the record of another call, which would forbid call `id` to run or to write.
+    /// Checks that the server need not have the record of another call, which would forbid call
+    /// `id` to run or to write.
     fn check_no_record(&self, id: u64, now: Tick, action: &str) -> Result<(), String> {
         let own = &self.calls.0[&id];
         // This call may have lost its lock without knowing it.

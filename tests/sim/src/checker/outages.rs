@@ -9,7 +9,8 @@ use super::holds::GrantedLock;
 use super::{Checker, CheckerState};
 use crate::machine::Client;
 
-/// Shorter leases are not checked. They leave too little time to reconnect, even with normal latency.
+/// Shorter leases are not checked. They leave too little time to reconnect, even with normal
+/// latency.
 const MIN_LEASE: Duration = Duration::from_millis(600);
 /// The tolerance for times that are measured outside the client.
 const TOLERANCE: Duration = Duration::from_millis(2);
@@ -25,15 +26,17 @@ struct Outage {
 }
 
 impl Checker {
-    /// Enables the check of outages. A lock must survive an outage of up to a third of its lease. It must be lost in an outage of more than
-    /// two thirds.
+    /// Enables the check of outages. A lock must survive an outage of up to a third of its lease.
+    /// It must be lost in an outage of more than two thirds.
     ///
-    /// The history must have no other faults. It must record every outage, and outages must not overlap.
+    /// The history must have no other faults. It must record every outage, and outages must not
+    /// overlap.
     pub fn check_outages(&self) {
         self.lock().outages = Some(Outages::default());
     }
 
-    /// Records that `client` can no longer reach the server or get replies. `None` stands for all clients.
+    /// Records that `client` can no longer reach the server or get replies. `None` stands for all
+    /// clients.
     pub fn outage_begins(&self, client: Option<&Client>) {
         let began = self.world.true_time();
         if let Some(outages) = &mut self.lock().outages {

@@ -21,7 +21,8 @@ pub struct Guard {
     marker: HoldMarker,
 }
 
-/// Represents a lock for which the caller has only a [`Held`]. If this value is dropped, the lock counts as released.
+/// Represents a lock for which the caller has only a [`Held`]. If this value is dropped, the lock
+/// counts as released.
 pub struct HoldMarker {
     checker: Checker,
     hold: usize,
@@ -63,8 +64,8 @@ impl CheckedRequest {
         }
     }
 
-    /// Records that the future of the request is about to be polled for the first time. Set `polls_late` if the caller may not poll the
-    /// future at once after a wake-up.
+    /// Records that the future of the request is about to be polled for the first time. Set
+    /// `polls_late` if the caller may not poll the future at once after a wake-up.
     pub fn started(&self, polls_late: bool) {
         let mut guard = self.checker.lock();
         let state = &mut *guard;
@@ -93,7 +94,8 @@ impl CheckedRequest {
         }
     }
 
-    /// Records that the lock was granted. Use this if other code owns the guard, as in `Request::run`.
+    /// Records that the lock was granted. Use this if other code owns the guard, as in
+    /// `Request::run`.
     pub fn held(mut self, held: &Held) -> HoldMarker {
         self.check_wait_time();
         self.has_ended = true;
@@ -170,8 +172,9 @@ impl CheckedRequest {
         let is_unexpected = match error {
             Error::Protocol(_) => true,
             Error::Denied(_) => !self.checker.lock().denied_is_allowed,
-            // This error is expected if another program has written a key of another type. It is also expected if a script fails midway,
-            // which can happen during a token replacement on an old server.
+            // This error is expected if another program has written a key of another type. It is
+            // also expected if a script fails midway, which can happen during a token replacement
+            // on an old server.
             Error::Misconfigured(reason) => {
                 self.checker.assumes(&[Assumption::A6])
                     && !reason.to_string().contains("running script")
@@ -199,7 +202,8 @@ impl CheckedRequest {
         }
     }
 
-    /// S9: a request ends within its wait time, unless the process was paused or the caller polled late.
+    /// S9: a request ends within its wait time, unless the process was paused or the caller polled
+    /// late.
     fn check_wait_time(&self) {
         let late = {
             let guard = self.checker.lock();
@@ -275,8 +279,8 @@ impl Drop for Guard {
 }
 
 impl HoldMarker {
-    /// Records that the guard is about to end. From now on, the client may send only clean-ups for this lock. If the lock is abandoned, the
-    /// client may send nothing for it.
+    /// Records that the guard is about to end. From now on, the client may send only clean-ups for
+    /// this lock. If the lock is abandoned, the client may send nothing for it.
     fn guard_ended(&self, abandoned: bool) {
         self.checker.process_tap();
         let stamp = self.checker.world.stamp();

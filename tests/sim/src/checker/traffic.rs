@@ -16,9 +16,11 @@ use crate::tap::SentCommand;
 pub(super) struct Traffic {
     /// The requests that have ended and need a clean-up, by client.
     pub(super) clean_ups: BTreeMap<usize, Vec<PendingCleanUp>>,
-    /// A socket has accepted only a part of a write, so commands of one batch may have different send times.
+    /// A socket has accepted only a part of a write, so commands of one batch may have different
+    /// send times.
     pub(super) has_partial_writes: bool,
-    /// Clients have several connections, and repeat redirected commands. So the commands for different locks are in no order.
+    /// Clients have several connections, and repeat redirected commands. So the commands for
+    /// different locks are in no order.
     pub(super) has_router: bool,
     /// The tokens that clients have sent.
     tokens: BTreeMap<Vec<u8>, SentToken>,
@@ -30,7 +32,8 @@ pub(super) struct Traffic {
     randoms: BTreeMap<Vec<u8>, u64>,
     /// The writes that clients have sent, by request ID.
     pub(super) writes: BTreeMap<u64, Vec<Write>>,
-    /// The request ID and stamp of the last write on each connection, if it succeeded. The next `WAIT` refers to this write.
+    /// The request ID and stamp of the last write on each connection, if it succeeded. The next
+    /// `WAIT` refers to this write.
     last_write: BTreeMap<usize, (u64, u64)>,
     /// How many writes the required replicas have confirmed, and how many they have not.
     pub(super) confirmed_and_unconfirmed: (u64, u64),
@@ -58,7 +61,8 @@ pub(super) struct Write {
     pub(super) at: Tick,
     pub(super) token: Vec<u8>,
     pub(super) succeeded: bool,
-    /// The server has refused the write for lack of memory. If this was the second of two executions, the client cannot know of the first.
+    /// The server has refused the write for lack of memory. If this was the second of two
+    /// executions, the client cannot know of the first.
     lacked_memory: bool,
     /// The required number of replicas has confirmed the write.
     pub(super) confirmed: bool,
@@ -70,13 +74,15 @@ impl Traffic {
         self.tokens.get(token).map(|known| known.request)
     }
 
-    /// Finds the request of a token or queue entry by its secret. Returns `None` if the request has not sent a complete write.
+    /// Finds the request of a token or queue entry by its secret. Returns `None` if the request has
+    /// not sent a complete write.
     fn request_by_secret(&self, token: &[u8]) -> Option<u64> {
         let request = self.randoms.get(random(secret(token))).copied();
         request.or_else(|| self.request_of(token))
     }
 
-    /// Forgets an attempt that had no effect. The client sends the same attempt again with another command.
+    /// Forgets an attempt that had no effect. The client sends the same attempt again with another
+    /// command.
     fn forget_attempt(&mut self, request: u64, stamp: u64, token: &[u8]) {
         let writes = self.writes.entry(request).or_default();
         let before = writes.len();
@@ -122,7 +128,8 @@ pub(super) fn executed(ledger: &mut Ledger, command: &SentCommand, reply: &Serve
     {
         ledger.traffic.forget_attempt(ms, command.stamp, token);
     }
-    // A first attempt that has met a replica is repeated, because a new connection may lead to the primary.
+    // A first attempt that has met a replica is repeated, because a new connection may lead to the
+    // primary.
     if let LockCommand::Acquire { token, .. } | LockCommand::AcquireFair { token, .. } = parsed
         && token.ends_with(b".1")
         && matches!(reply, ServerReply::Error(text) if text.starts_with("READONLY"))
@@ -181,8 +188,8 @@ fn handle_wait(ledger: &mut Ledger, command: &SentCommand, reply: &ServerReply, 
     }
 }
 
-/// Returns whether the client has to send the same attempt again with another command. This happens if the server does not know the script,
-/// or if the key is the sorted set of a shared lock.
+/// Returns whether the client has to send the same attempt again with another command. This happens
+/// if the server does not know the script, or if the key is the sorted set of a shared lock.
 fn needs_resend(parsed: &LockCommand<'_>, reply: &ServerReply) -> bool {
     match (parsed, reply) {
         (_, ServerReply::Error(text)) => {
@@ -198,7 +205,8 @@ fn needs_resend(parsed: &LockCommand<'_>, reply: &ServerReply) -> bool {
     }
 }
 
-/// S20: a command has the limit of its request. S3: it removes only earlier attempts of the same request.
+/// S20: a command has the limit of its request. S3: it removes only earlier attempts of the same
+/// request.
 fn check_sharing(ledger: &Ledger, parsed: LockCommand<'_>) -> Result<(), String> {
     let (LockCommand::AcquireFair { ms, limit, .. } | LockCommand::Swap { ms, limit, .. }) = parsed
     else {
@@ -255,8 +263,9 @@ fn check_sent(ledger: &mut Ledger, command: &SentCommand) -> Result<(), String> 
         LockCommand::Swap {
             key, old, new, ms, ..
         } => {
-            // If a shared lock does not find its token, it tries the tokens of its unanswered rotations. The checker does not know such a
-            // token if only a part of the rotation was sent.
+            // If a shared lock does not find its token, it tries the tokens of its unanswered
+            // rotations. The checker does not know such a token if only a part of the rotation was
+            // sent.
             let rotates_shared =
                 |request: &LedgerRequest| request.spec.rotate_token && request.is_shared();
             let may_be_partly_sent = ledger.traffic.has_partial_writes
@@ -434,7 +443,8 @@ fn check_released_token(
     Ok(())
 }
 
-/// S6: if a client sends any command after a request has ended, it must send the clean-up of this request in the same batch or earlier.
+/// S6: if a client sends any command after a request has ended, it must send the clean-up of this
+/// request in the same batch or earlier.
 ///
 /// One simulated machine can run several clients. Their labels distinguish them.
 fn check_clean_ups(ledger: &mut Ledger, command: &SentCommand) -> Result<(), String> {
@@ -500,7 +510,8 @@ fn check_clean_ups(ledger: &mut Ledger, command: &SentCommand) -> Result<(), Str
     })
 }
 
-/// Returns the request ID and a token that this request has certainly left on the server, if there is one.
+/// Returns the request ID and a token that this request has certainly left on the server, if there
+/// is one.
 fn token_left_on_server(ledger: &Ledger, ms: u64, now: Tick) -> Option<(u64, Vec<u8>)> {
     let request = &ledger.requests[&ms];
     if request.cloned {

@@ -15,7 +15,8 @@ pub(super) enum LockCommand<'a> {
         ms: u64,
         is_fenced: bool,
     },
-    /// Writes `new` if the key has `old`. This is a renewal, a rotation or a token replacement. `limit` is empty unless the lock is shared.
+    /// Writes `new` if the key has `old`. This is a renewal, a rotation or a token replacement.
+    /// `limit` is empty unless the lock is shared.
     Swap {
         key: &'a [u8],
         old: &'a [u8],
@@ -26,8 +27,9 @@ pub(super) enum LockCommand<'a> {
     },
     /// Deletes the key if it has `token`.
     Release { key: &'a [u8], token: &'a Vec<u8> },
-    /// Like `Acquire`, but earlier waiters get the lock first. A refused request joins the queue with `entry`. `limit` is empty unless the
-    /// lock is shared. The tokens of `earlier` attempts are removed from a shared lock.
+    /// Like `Acquire`, but earlier waiters get the lock first. A refused request joins the queue
+    /// with `entry`. `limit` is empty unless the lock is shared. The tokens of `earlier` attempts
+    /// are removed from a shared lock.
     AcquireFair {
         key: &'a [u8],
         token: &'a [u8],
@@ -38,8 +40,8 @@ pub(super) enum LockCommand<'a> {
         limit: &'a [u8],
         earlier: &'a [Vec<u8>],
     },
-    /// Removes `entry` from the queue, and adds `next`, the next waiter of the same process. Hands the lock over if the key has one of
-    /// `tokens`.
+    /// Removes `entry` from the queue, and adds `next`, the next waiter of the same process. Hands
+    /// the lock over if the key has one of `tokens`.
     HandOver {
         key: &'a [u8],
         entry: &'a [u8],
@@ -47,14 +49,15 @@ pub(super) enum LockCommand<'a> {
         waited_us: u64,
         tokens: &'a [Vec<u8>],
     },
-    /// Releases the lock if the key has one of `tokens`. The first tokens belong to the held lock, and are replaced with a placeholder for
-    /// `ms`. The other tokens are deleted.
+    /// Releases the lock if the key has one of `tokens`. The first tokens belong to the held lock,
+    /// and are replaced with a placeholder for `ms`. The other tokens are deleted.
     KeepLocked {
         key: &'a [u8],
         ms: u64,
         tokens: &'a [Vec<u8>],
     },
-    /// Writes a `record` of `once` with its TTL in milliseconds, or removes the record, if the key has `token`.
+    /// Writes a `record` of `once` with its TTL in milliseconds, or removes the record, if the key
+    /// has `token`.
     ChangeResult {
         key: &'a [u8],
         token: &'a [u8],
@@ -308,7 +311,8 @@ fn is_helper(helper: &[u8], key: &[u8], suffix: &str) -> bool {
     [b"lock:{", key, b"}:", suffix.as_bytes()].concat() == helper
 }
 
-/// Returns the label and the random part of a token. They are the same for all attempts of a request.
+/// Returns the label and the random part of a token. They are the same for all attempts of a
+/// request.
 pub(crate) fn secret(token: &[u8]) -> &[u8] {
     let token = token
         .splitn(4, |byte| *byte == b':')
@@ -318,7 +322,8 @@ pub(crate) fn secret(token: &[u8]) -> &[u8] {
     &token[..end.unwrap_or(token.len())]
 }
 
-/// Returns the random part of a [`secret`]. The queue entry of the request has the same random part.
+/// Returns the random part of a [`secret`]. The queue entry of the request has the same random
+/// part.
 pub(super) fn random(secret: &[u8]) -> &[u8] {
     secret.rsplit(|byte| *byte == b'.').next().unwrap_or(secret)
 }

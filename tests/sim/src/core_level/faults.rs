@@ -10,7 +10,8 @@ use crate::history::Fault;
 use crate::keys::{Entries, KeyValue};
 use crate::server::ServerMode;
 
-/// The faults that this level injects. Split and delayed bytes occur all the time, and are not counted as faults.
+/// The faults that this level injects. Split and delayed bytes occur all the time, and are not
+/// counted as faults.
 pub const FAULTS: &[Fault] = &[
     Fault::Cut,
     Fault::Refuse,
@@ -45,7 +46,8 @@ pub const FAULTS: &[Fault] = &[
 /// The maximum number of nodes, including clones.
 const MAX_NODES: usize = 5;
 
-/// Chooses the assumptions of a history. At least half of the histories keep all except A7, so that no violation is excused.
+/// Chooses the assumptions of a history. At least half of the histories keep all except A7, so that
+/// no violation is excused.
 pub(super) fn draw_assumptions(rng: &mut Rng) -> Assumptions {
     let mut assumed = Assumptions::ALL.without(Assumption::A7);
     let bits = rng.next_u64();
@@ -244,7 +246,8 @@ impl History {
         }
     }
 
-    /// Clones the process of a node, as if a snapshot was restored while the original keeps running. The clone loses its connection.
+    /// Clones the process of a node, as if a snapshot was restored while the original keeps
+    /// running. The clone loses its connection.
     fn clone_process(&mut self, node: usize) {
         let now = self.local(node);
         let original = &self.nodes[node];

@@ -22,7 +22,8 @@ pub(super) fn name(number: usize) -> String {
 
 /// Creates a client machine and starts its process.
 pub(super) fn start(history: &SharedHistory) {
-    // Together with the drift of the server, this is either within the margin, or can be far beyond it.
+    // Together with the drift of the server, this is either within the margin, or can be far beyond
+    // it.
     let max: u64 = if history.checker.assumes(&[Assumption::A2]) {
         40_000
     } else {
@@ -41,13 +42,15 @@ pub(super) fn start(history: &SharedHistory) {
     });
 }
 
-/// Creates a `Locks` with random settings and starts its driver. Its callers are either tasks or threads.
+/// Creates a `Locks` with random settings and starts its driver. Its callers are either tasks or
+/// threads.
 pub(super) async fn connect(
     history: &SharedHistory,
     client: &Client,
 ) -> Result<(Locks, Callers), Error> {
     let mut config = Config::from_url(history.topology.url())?
-        // The label is unique, because a closed client may still be cleaning up when the next one starts on the same machine.
+        // The label is unique, because a closed client may still be cleaning up when the next one
+        // starts on the same machine.
         .label(format!("c{}-{}", client.id(), history.next_id()))
         .observe(history.checker.observer(client));
     config = match history.world.below(10) {
@@ -84,7 +87,8 @@ impl Callers {
     }
 }
 
-/// Connects, spawns tasks that make requests, and waits for these tasks. Sometimes closes the client while they are running.
+/// Connects, spawns tasks that make requests, and waits for these tasks. Sometimes closes the
+/// client while they are running.
 async fn run_client(history: &SharedHistory, client: &Client) {
     let Ok((locks, callers)) = connect(history, client).await else {
         return;
@@ -138,7 +142,8 @@ async fn run_client(history: &SharedHistory, client: &Client) {
     }
 }
 
-/// Makes one random request, and uses the lock if it is granted. Fails only if the client was closed.
+/// Makes one random request, and uses the lock if it is granted. Fails only if the client was
+/// closed.
 async fn random_request(
     history: &SharedHistory,
     client: &Client,
@@ -169,7 +174,8 @@ async fn random_request(
         },
         renew: !world.chance(100),
         max_hold: world.chance(100).then(|| world.up_to(max)),
-        // These options are derived from the lease. Drawing more random numbers would change the history of every seed.
+        // These options are derived from the lease. Drawing more random numbers would change the
+        // history of every seed.
         fenced: lease.as_micros().is_multiple_of(3),
         fair: fair(lease).or_else(|| sharing.is_shared().then_some(waiter_lease(lease))),
         rotate_token: lease.as_micros() % 4 == 1 && !is_once,

@@ -51,7 +51,8 @@ faults! {
     PauseProcess,
     /// A machine is paused together with its clock. Breaks A4.
     PauseMachine,
-    /// A process is cloned with all its memory. Breaks A5. Occurs only in [`core_level`](crate::core_level).
+    /// A process is cloned with all its memory. Breaks A5. Occurs only in
+    /// [`core_level`](crate::core_level).
     Clone,
     /// Clocks drift by more than the margin during the whole history. Breaks A2.
     Drift,
@@ -119,7 +120,8 @@ faults! {
     SecondPrimary,
 }
 
-/// The faults of histories that check notifications. None of them drops a notification without the client noticing.
+/// The faults of histories that check notifications. None of them drops a notification without the
+/// client noticing.
 pub(super) const NOTIFICATION_FAULTS: &[Fault] = &[
     Fault::Cut,
     Fault::Cut,
@@ -197,7 +199,8 @@ pub(super) fn start(
     let busy = history.task_guard("the fault injector");
     let history = history.clone();
     let fault_counts = Arc::clone(fault_counts);
-    // Without a gap, faults that take no time would follow each other forever, and the clock would stand still.
+    // Without a gap, faults that take no time would follow each other forever, and the clock would
+    // stand still.
     let max_gap = history.up_to(1_500).max(Duration::from_millis(1));
     history.world.clone().spawn(async move {
         let _busy = busy;
@@ -217,7 +220,8 @@ pub(super) fn start(
     });
 }
 
-/// Spawns a task that causes one outage after another. An outage lasts at most as long as the longest lease.
+/// Spawns a task that causes one outage after another. An outage lasts at most as long as the
+/// longest lease.
 pub(super) fn start_outages(
     history: &SharedHistory,
     fault_counts: &Arc<Mutex<BTreeMap<Fault, u64>>>,
@@ -431,7 +435,8 @@ async fn inject(history: &SharedHistory, fault: Fault) {
         }
         Fault::OverflowTracking => server.overflow_tracking(),
 
-        // Complete clients cannot be cloned, and the drift of a clock is chosen when the clock is created.
+        // Complete clients cannot be cloned, and the drift of a clock is chosen when the clock is
+        // created.
         Fault::Clone | Fault::Drift => {}
         Fault::MoveKeys | Fault::MoveSlot | Fault::PlannedFailOver | Fault::SecondPrimary => {
             topology::inject(history, fault).await;
@@ -518,7 +523,8 @@ fn record_clock_step(history: &SharedHistory, millis: i64) {
     *lock(&history.clock_behind_ms) += (-millis).max(0);
 }
 
-/// Returns a random client that was not killed. If all were killed, waits until one has started again.
+/// Returns a random client that was not killed. If all were killed, waits until one has started
+/// again.
 async fn random_client(history: &SharedHistory) -> Client {
     loop {
         let mut alive = history.clients();

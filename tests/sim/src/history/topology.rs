@@ -97,7 +97,8 @@ pub(super) async fn inject(history: &SharedHistory, fault: Fault) {
         Topology::Cluster(cluster) => {
             match fault {
                 Fault::MoveKeys => {
-                    // A new node has no delayed commands from an earlier migration, which A9 excludes.
+                    // A new node has no delayed commands from an earlier migration, which A9
+                    // excludes.
                     let target = cluster.add_node();
                     checker.add_server(&target);
                     cluster.open_slot(&key, &target);

@@ -10,7 +10,8 @@ impl TokioSim {
     /// Restarts the server without its data. It closes its connections, and empties its replica.
     /// Its uptime starts again, so `wait_after_restart` applies.
     ///
-    /// A holder notices the loss when it reconnects. To delay that, [cut it off](super::Replica::cut_off).
+    /// A holder notices the loss when it reconnects. To delay that,
+    /// [cut it off](super::Replica::cut_off).
     pub fn restart_server_without_data(&self) {
         self.log_server_fault("restarts without its data");
         self.change_server(|fake| fake.server.restart(fake.now, Entries::new()));
@@ -42,9 +43,11 @@ impl TokioSim {
     }
 
     /// Replaces the server with its replica, and closes all connections. The writes since
-    /// [`stop_replication`](TokioSim::stop_replication) are lost. The new server has a replica at once.
+    /// [`stop_replication`](TokioSim::stop_replication) are lost. The new server has a replica at
+    /// once.
     ///
-    /// The replica has run since the start of the simulation, so `wait_after_restart` does not help.
+    /// The replica has run since the start of the simulation, so `wait_after_restart` does not
+    /// help.
     pub fn fail_over(&self) {
         self.log_server_fault("fails over to its replica");
         self.change_server(|fake| {

@@ -127,8 +127,9 @@ impl Replica {
 
     /// Stops the process until [`resume`](Replica::resume). Its clock keeps running.
     ///
-    /// The pause begins at the worst moment: right after `run`, `once`, `lead` or an HTTP layer has checked its
-    /// lock. So the work continues until its next `await` that blocks, even if the lock is lost.
+    /// The pause begins at the worst moment: right after `run`, `once`, `lead` or an HTTP layer has
+    /// checked its lock. So the work continues until its next `await` that blocks, even if the lock
+    /// is lost.
     pub fn pause(&self) {
         self.log_fault("is paused");
         self.faults().timers_until_pause = None;

@@ -1,7 +1,8 @@
-//! Random histories in which writers, readers, permits, lock sets and leaders compete for the same names.
+//! Random histories in which writers, readers, permits, lock sets and leaders compete for the same
+//! names.
 //!
-//! The checker of the other histories follows single requests, but `acquire_all` and `lead` make several. So here a witness compares each
-//! new holder with all others.
+//! The checker of the other histories follows single requests, but `acquire_all` and `lead` make
+//! several. So here a witness compares each new holder with all others.
 
 use std::future::pending;
 use std::sync::{Arc, Mutex};

@@ -1,4 +1,5 @@
-//! Tests that no caller delays another one, even if its futures run concurrently, are dropped, or are not polled for a while.
+//! Tests that no caller delays another one, even if its futures run concurrently, are dropped, or
+//! are not polled for a while.
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::{Pin, pin};
@@ -311,7 +312,8 @@ impl tenure_client::Observer for NoNotifications {
     }
 }
 
-/// A lock is lost because of `max_hold`. Its guard is dropped a little later, while another request of the process waits.
+/// A lock is lost because of `max_hold`. Its guard is dropped a little later, while another request
+/// of the process waits.
 #[test]
 fn rule_s9_release_by_the_same_process_is_not_counted_as_a_missed_notification() {
     let mut found = Vec::new();
@@ -401,7 +403,8 @@ struct CallLog {
     late: Vec<(&'static str, Duration)>,
 }
 
-/// Awaits `future`, but sometimes polls it without a wake-up, and sometimes drops it before it completes.
+/// Awaits `future`, but sometimes polls it without a wake-up, and sometimes drops it before it
+/// completes.
 async fn call_impatiently<F: Future>(
     world: &World,
     log: &Mutex<CallLog>,

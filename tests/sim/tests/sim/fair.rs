@@ -265,10 +265,12 @@ fn rule_s19_try_acquire_does_not_overtake_waiters() {
     });
 }
 
-/// The attempt and the read that starts notifications arrive separately. The lock is released between them.
+/// The attempt and the read that starts notifications arrive separately. The lock is released
+/// between them.
 #[test]
 fn rule_s19_lock_handed_over_while_notifications_start_is_not_missed() {
-    // One of these windows ends between the script and the `GET` that subscribes. The range is wide, so that the script can change.
+    // One of these windows ends between the script and the `GET` that subscribes. The range is
+    // wide, so that the script can change.
     for window in (1_000..10_000).step_by(32) {
         simulate(1, move |test| async move {
             let processes: [Process; 2] = test.processes().await;
@@ -320,7 +322,8 @@ fn rule_s19_dead_waiters_delay_the_queue_by_at_most_twice_their_lease() {
         }
         let last = processes[5].wait(ms(500), ms(5));
         test.world.sleep(ms(700)).await;
-        // Four waiters die just before the release. The lock is handed over to the first one, and the others are skipped.
+        // Four waiters die just before the release. The lock is handed over to the first one, and
+        // the others are skipped.
         processes[1..5].iter().for_each(|one| one.machine.kill());
         let released = test.world.now();
         held.release().await.unwrap();
@@ -331,7 +334,8 @@ fn rule_s19_dead_waiters_delay_the_queue_by_at_most_twice_their_lease() {
     });
 }
 
-/// Runs 400 turns while processes die, pause, lose their connections and cancel requests. The checker reports any waiter that is overtaken.
+/// Runs 400 turns while processes die, pause, lose their connections and cancel requests. The
+/// checker reports any waiter that is overtaken.
 #[test]
 fn rule_s19_nobody_is_overtaken_in_hundreds_of_turns() {
     simulate(2, |test| async move {
@@ -385,7 +389,8 @@ fn rule_s19_nobody_is_overtaken_in_hundreds_of_turns() {
 }
 
 impl Process {
-    /// Acquires and releases the lock in a loop, until the process is killed. Some requests are cancelled.
+    /// Acquires and releases the lock in a loop, until the process is killed. Some requests are
+    /// cancelled.
     fn spawn_contender(self, hold_time: Duration, waiter_lease: Duration, turns: &Arc<AtomicU64>) {
         let turns = Arc::clone(turns);
         self.machine.clone().spawn(async move {
@@ -441,7 +446,8 @@ fn rule_s19_waiter_refused_by_a_full_queue_leaves_no_trace() {
             assert!(matches!(refused, Err(Error::QueueFull)), "{refused:?}");
             assert!(test.world.now() - began < 2 * TRIP);
         }
-        // In the holder's process, one request may wait. The second one is refused without a command.
+        // In the holder's process, one request may wait. The second one is refused without a
+        // command.
         let mut own = Box::pin(processes[0].wait_alone());
         let pending = std::future::poll_fn(|cx| Poll::Ready(own.as_mut().poll(cx).is_pending()));
         assert!(pending.await);
@@ -459,7 +465,8 @@ fn rule_s19_waiter_refused_by_a_full_queue_leaves_no_trace() {
     });
 }
 
-/// A request that is refused at once frees its slot in the table, and the next request reuses the slot.
+/// A request that is refused at once frees its slot in the table, and the next request reuses the
+/// slot.
 #[test]
 fn rule_s8_refused_request_is_answered_even_if_its_table_slot_is_reused() {
     simulate(1, |test| async move {

@@ -60,7 +60,8 @@ fn fences_never_decrease_when_the_clock_is_set_back_an_hour() {
         test.server.step_clock(-HOUR);
         let second = test.fence().await;
         assert_eq!(second, first + 1);
-        // The counter's TTL is an hour longer, so it does not expire before the clock has passed the fence.
+        // The counter's TTL is an hour longer, so it does not expire before the clock has passed
+        // the fence.
         let left = test.counter().unwrap();
         assert!(left > DAY + Duration::from_secs(3_590), "{left:?}");
         test.world.sleep(DAY + Duration::from_secs(1)).await;
@@ -118,7 +119,8 @@ fn a_script_that_fails_after_it_has_written_leaves_no_key() {
         test.server.fail_next_script();
         let failed = test.fence_above(0).await;
         assert!(matches!(failed, Err(Error::Misconfigured(_))), "{failed:?}");
-        // The key is deleted long before its lease ends. The fence that the script created is never used.
+        // The key is deleted long before its lease ends. The fence that the script created is never
+        // used.
         test.world.sleep(Duration::from_secs(1)).await;
         assert!(test.server.text("lock:n").is_none());
         assert!(test.fence().await > first + 1);

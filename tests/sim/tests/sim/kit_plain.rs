@@ -1,6 +1,7 @@
 //! Examples of how to test your own code in simulated time, with losses, outages and contention.
 //!
-//! Use them as templates. The code under test takes a `Locks`, as in production, and gets it from a simulated client.
+//! Use them as templates. The code under test takes a `Locks`, as in production, and gets it from a
+//! simulated client.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -29,7 +30,8 @@ async fn print_report(locks: Locks, world: World, pages: Arc<AtomicU32>) -> Resu
     Ok(printed)
 }
 
-/// Runs the code under test with one server and one client, concurrently with `meanwhile`. Returns the result and the number of pages.
+/// Runs the code under test with one server and one client, concurrently with `meanwhile`. Returns
+/// the result and the number of pages.
 fn with_report<F: Future<Output = ()> + Send + 'static>(
     meanwhile: impl FnOnce(World, ServerHandle, Client) -> F + Send + 'static,
 ) -> (Result<u32, Error>, u32) {
@@ -74,7 +76,8 @@ fn long_outage_stops_the_work_before_the_lease_ends() {
         panic!("{result:?}")
     };
     assert!(matches!(lost.cause, Cause::Expired { .. }));
-    // The last confirmed renewal was sent after 6 s or 12 s. The client gave up two thirds of a lease later.
+    // The last confirmed renewal was sent after 6 s or 12 s. The client gave up two thirds of a
+    // lease later.
     assert!((2..=3).contains(&pages), "{pages} pages");
 }
 

@@ -1,4 +1,5 @@
-//! An example of how to test leader election: a service with three replicas goes through a series of faults.
+//! An example of how to test leader election: a service with three replicas goes through a series
+//! of faults.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -79,7 +80,8 @@ fn one_process_leads_at_a_time_and_a_new_leader_always_follows() {
         server.start(true);
         world.sleep(10 * SECOND).await;
     });
-    // Writes resume within 5 s after each fault. Writes of different leaders are more than 100 ms apart.
+    // Writes resume within 5 s after each fault. Writes of different leaders are more than 100 ms
+    // apart.
     let journal = journal.lock().unwrap();
     for pair in journal.windows(2) {
         let ((before, leader), (after, next_leader)) = (pair[0], pair[1]);

@@ -16,7 +16,8 @@ const MS: Duration = Duration::from_millis(1);
 const TRIP: Duration = Duration::from_micros(1_600);
 /// The time for a push, an attempt and its reply.
 const WAKE_UP_TIME: Duration = Duration::from_micros(2_400);
-/// The time for a wake-up if the push arrives while an attempt is in flight. This adds its reply, a read of the TTL, and jitter.
+/// The time for a wake-up if the push arrives while an attempt is in flight. This adds its reply, a
+/// read of the TTL, and jitter.
 const SOON: Duration = Duration::from_micros(10_000);
 /// Long enough that no lock is renewed or expires during a test.
 const LONG_LEASE: Duration = Duration::from_secs(3_000);
@@ -174,7 +175,8 @@ fn rule_s9_release_at_any_moment_of_the_first_attempt_wakes_the_waiter() {
             test.world.sleep(20 * MS).await;
             let requested_at = test.world.now();
             let waiter = test.wait(&client, "a");
-            // The delays cover the time that the waiter needs to start notifications and to read the TTL.
+            // The delays cover the time that the waiter needs to start notifications and to read
+            // the TTL.
             test.world.sleep(at * 100 * MS / 1_000).await;
             let freed = test.world.now();
             holder.release(lock).await;
@@ -227,7 +229,8 @@ fn rule_s9_waiter_gets_the_lock_of_a_dead_holder_when_its_lease_ends() {
     });
 }
 
-/// A renewal ends the subscription of its own connection, even if the lock is abandoned before the reply arrives.
+/// A renewal ends the subscription of its own connection, even if the lock is abandoned before the
+/// reply arrives.
 #[test]
 fn rule_s9_waiter_subscribes_again_after_the_renewal_of_an_abandoned_shared_lock() {
     simulate(6, |test| async move {
@@ -236,7 +239,8 @@ fn rule_s9_waiter_subscribes_again_after_the_renewal_of_an_abandoned_shared_lock
         let reader = client.call(request.acquire()).await.unwrap();
         let waiter = test.wait(&client, "a");
         test.world.sleep(50 * MS).await;
-        // The reply to the first renewal causes an attempt of the waiter. The second renewal is sent right after this attempt.
+        // The reply to the first renewal causes an attempt of the waiter. The second renewal is
+        // sent right after this attempt.
         client.call(reader.renew_now()).await.unwrap();
         let held = reader.held();
         client.machine.spawn(async move {
@@ -253,7 +257,8 @@ fn rule_s9_waiter_subscribes_again_after_the_renewal_of_an_abandoned_shared_lock
     });
 }
 
-/// The server deletes an expired key when a command reads it, and does not notify the client that has sent this command.
+/// The server deletes an expired key when a command reads it, and does not notify the client that
+/// has sent this command.
 #[test]
 fn rule_s9_waiter_gets_an_expired_shared_lock_that_its_own_process_has_read() {
     for query in ["inspect", "force_release", "list", "cancelled inspect"] {
@@ -282,7 +287,8 @@ fn rule_s9_waiter_gets_an_expired_shared_lock_that_its_own_process_has_read() {
     }
 }
 
-/// A refused attempt reads the type of the key next. If the key expires between the two commands, this read deletes it.
+/// A refused attempt reads the type of the key next. If the key expires between the two commands,
+/// this read deletes it.
 #[test]
 fn rule_s9_waiter_gets_a_shared_lock_that_expires_during_an_attempt_of_its_own_process() {
     for step in 0..20 {
@@ -307,7 +313,8 @@ fn rule_s9_waiter_gets_a_shared_lock_that_expires_during_an_attempt_of_its_own_p
 fn rule_s9_waiter_is_woken_although_its_connection_was_cut() {
     simulate(6, |test| async move {
         let (holder, client) = (test.client().await, test.client().await);
-        // The lock is released first while the connection is down, and then after the client has reconnected.
+        // The lock is released first while the connection is down, and then after the client has
+        // reconnected.
         for later in [Duration::ZERO, 100 * MS] {
             let lock = holder.acquire("a").await;
             let waiter = test.wait(&client, "a");
@@ -317,7 +324,8 @@ fn rule_s9_waiter_is_woken_although_its_connection_was_cut() {
             let freed = test.world.now();
             holder.release(lock).await;
             test.world.sleep(200 * MS).await;
-            // The client reconnects within 20 ms after it notices the cut. The handshake takes two round trips.
+            // The client reconnects within 20 ms after it notices the cut. The handshake takes two
+            // round trips.
             let reconnect_time = if later.is_zero() {
                 20 * MS
             } else {
@@ -496,7 +504,8 @@ fn holder_learns_of_a_changed_key_immediately_even_during_a_renewal() {
         for replaced in [false, true] {
             let lock = Arc::new(client.acquire_for("a", LONG_LEASE).await);
             let mut written = test.world.now();
-            // Sometimes a renewal is in flight. It ends the notifications for the key, and the client restarts them 100 ms later.
+            // Sometimes a renewal is in flight. It ends the notifications for the key, and the
+            // client restarts them 100 ms later.
             test.world.sleep(test.world.up_to(500 * MS)).await;
             if test.world.chance(500) {
                 let (renewing, lock) = (client.clone(), Arc::clone(&lock));
@@ -519,8 +528,8 @@ fn holder_learns_of_a_changed_key_immediately_even_during_a_renewal() {
                 Cause::Gone
             };
             assert_eq!(cause, expected);
-            // If a renewal finds the loss, reading the cause takes another round trip. A blocking client may pause reading an idle
-            // connection.
+            // If a renewal finds the loss, reading the cause takes another round trip. A blocking
+            // client may pause reading an idle connection.
             let read_pause = if test.threads {
                 50 * MS
             } else {
@@ -541,7 +550,8 @@ fn holder_learns_of_a_changed_key_immediately_even_during_a_renewal() {
 fn unrenewed_holder_learns_of_a_deleted_key_after_a_reconnect() {
     simulate(6, |test| async move {
         let client = test.client().await;
-        // The key is deleted first while the connection is down, and then after the client has reconnected.
+        // The key is deleted first while the connection is down, and then after the client has
+        // reconnected.
         for later in [Duration::ZERO, 200 * MS] {
             let options = LockOptions::new().lease(LONG_LEASE).no_renew();
             let request = client.locks.lock("a").options(options);
@@ -611,7 +621,8 @@ fn rule_s9_waiting_thread_is_woken_while_other_threads_read_the_connection() {
                                 .await;
                                 parked.push(caller);
                             }
-                            // The reply to a release arrives in one piece. After it, no command is in flight.
+                            // The reply to a release arrives in one piece. After it, no command is
+                            // in flight.
                             OtherCallers::Prompt => {
                                 let lock = client.acquire(&name).await;
                                 client.release(lock).await;

@@ -47,7 +47,8 @@ impl Host {
         Ok((once.value, once.origin))
     }
 
-    /// Makes the call in a task of this host. The returned function gives its outcome, once there is one.
+    /// Makes the call in a task of this host. The returned function gives its outcome, once there
+    /// is one.
     fn spawn<F: Future<Output = Result<u64, Error>> + Send + 'static>(
         &self,
         options: LockOptions,
@@ -242,7 +243,8 @@ fn rule_s26_work_runs_again_after_its_own_error() {
     });
 }
 
-/// The record of the start is sent twice, and the first copy arrives late. It can replace the result until the lock is released.
+/// The record of the start is sent twice, and the first copy arrives late. It can replace the
+/// result until the lock is released.
 #[test]
 fn assumption_a7_late_record_of_a_start_allows_no_second_run() {
     let outcomes = (0..12).map(|step| {
@@ -288,7 +290,8 @@ enum Ending {
     Crash,
 }
 
-/// The runs of the daily job: when each was triggered by the clock of its host, and how it has ended.
+/// The runs of the daily job: when each was triggered by the clock of its host, and how it has
+/// ended.
 type Runs = Arc<Mutex<Vec<(u64, Ending)>>>;
 
 /// Starts a process as cron does, on a host whose clock shows `time`.
@@ -334,7 +337,8 @@ fn rule_s25_daily_job_on_three_hosts_succeeds_once_on_each_day_of_a_year() {
         Period::days(1).in_time_zone("Europe/Berlin").unwrap(),
         Runs::default(),
     );
-    // Midnight is at 23:00 of winter time in the summer. Each host has a trigger at both midnights, and shortly before them.
+    // Midnight is at 23:00 of winter time in the summer. Each host has a trigger at both midnights,
+    // and shortly before them.
     let times = [0, 23 * HOUR - 30, 23 * HOUR, DAY - 30];
     for behind in [0, 60, 120] {
         let (world, server, day, runs) = (

@@ -1,4 +1,5 @@
-//! A caller reads the connection only while its command is the only one in flight. So a slow or suspended caller delays only itself.
+//! A caller reads the connection only while its command is the only one in flight. So a slow or
+//! suspended caller delays only itself.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -35,7 +36,8 @@ fn simulate<F: Future<Output = ()> + Send + 'static>(
     }
 }
 
-/// Acquires and releases an uncontended lock in a loop. Each call must complete within a round trip.
+/// Acquires and releases an uncontended lock in a loop. Each call must complete within a round
+/// trip.
 async fn prompt_caller(world: World, locks: Locks, threads: Threads, name: u64) {
     let threads = threads.without_delays();
     for _ in 0..60 {
@@ -111,7 +113,8 @@ fn lock_is_renewed_on_time_while_a_suspended_caller_reads_the_connection() {
             })
             .await;
             world.sleep(world.up_to(60 * MS)).await;
-            // A renewal is due after a fifth of the lease, with up to 10 % jitter. Its reply takes one round trip.
+            // A renewal is due after a fifth of the lease, with up to 10 % jitter. Its reply takes
+            // one round trip.
             let min_remaining = LEASE * 9 / 10 - LEASE / 5 - LEASE / 50 - TRIP;
             let remaining = held.remaining();
             assert!(

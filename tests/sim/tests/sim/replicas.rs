@@ -1,4 +1,5 @@
-//! Tests of rule S16 with the whole client: how a failover affects locks with and without confirmation by replicas.
+//! Tests of rule S16 with the whole client: how a failover affects locks with and without
+//! confirmation by replicas.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -105,7 +106,8 @@ fn rule_s16_confirmed_lock_survives_a_failover() {
     });
 }
 
-/// The primary has a new token that the replica never receives. After the failover, the key contains the previous token again.
+/// The primary has a new token that the replica never receives. After the failover, the key
+/// contains the previous token again.
 #[test]
 fn rule_s16_lock_survives_a_failover_that_undoes_a_token_rotation() {
     for (options, is_shared) in [(options(), false), (options().shared(), true)] {
@@ -123,7 +125,8 @@ fn rule_s16_lock_survives_a_failover_that_undoes_a_token_rotation() {
                 test.server.add_replica(ms(3));
                 test.world.sleep(2 * LEASE).await;
                 assert!(lock.is_held());
-                // The renewals write new tokens again. `tokens` does not show those of a shared lock.
+                // The renewals write new tokens again. `tokens` does not show those of a shared
+                // lock.
                 let before = test.tokens();
                 lock.renew_now().await.unwrap();
                 assert!(is_shared || test.tokens() != before);
@@ -146,7 +149,8 @@ fn rule_s9_key_deleted_while_replicas_confirm_a_renewal_is_noticed_soon() {
             client.spawn(async move { drop(renewed.renew_now().await) });
             test.world.sleep(after).await;
             assert!(test.server.delete("lock:n"));
-            // The next renewal is due in 2 s. The client reads the key 100 ms after the replica has confirmed this renewal.
+            // The next renewal is due in 2 s. The client reads the key 100 ms after the replica has
+            // confirmed this renewal.
             test.world.sleep(ms(250)).await;
             assert!(!lock.is_held());
         });
@@ -338,7 +342,8 @@ fn rule_s16_unconfirmed_waiter_keeps_its_turn_until_it_gives_up() {
         let (_, others) = test.client(&test.server).await;
         let fair = others.lock("n").lease(LEASE).fair().try_acquire();
         assert!(fair.await.unwrap().holder().is_some());
-        // The first waiter is cancelled. The next one gets the key, and is confirmed when the replica resumes.
+        // The first waiter is cancelled. The next one gets the key, and is confirmed when the
+        // replica resumes.
         let (gone, acquiring) = waiting.remove(0);
         drop((gone, acquiring));
         test.world.sleep(ms(500)).await;

@@ -228,7 +228,8 @@ fn single_server_at_the_address_of_a_node_gets_no_attempt() {
     });
 }
 
-/// Two runs with one seed are like two clones of a virtual machine. Their random bytes differ only after the renewal has begun to wait.
+/// Two runs with one seed are like two clones of a virtual machine. Their random bytes differ only
+/// after the renewal has begun to wait.
 #[test]
 fn rotation_that_waits_for_its_node_gets_new_random_bytes() {
     let [original, clone] = [false, true].map(|is_clone| {

@@ -1,5 +1,5 @@
-//! Regression tests for difficult sequences of events, with the whole client. Prefixes such as `c1` and `m3` number the findings of a
-//! design review.
+//! Regression tests for difficult sequences of events, with the whole client. Prefixes such as `c1`
+//! and `m3` number the findings of a design review.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -22,7 +22,8 @@ const fn ms(n: u64) -> Duration {
     Duration::from_millis(n)
 }
 
-/// One server and a checker. The checker allows late commands from dead connections, and writes by other programs.
+/// One server and a checker. The checker allows late commands from dead connections, and writes by
+/// other programs.
 #[derive(Clone)]
 struct TestContext {
     world: World,
@@ -38,7 +39,8 @@ struct Process {
     test: TestContext,
 }
 
-/// Runs a test on each server model. Checks the guarantees at least every 5 ms, and checks that no key is left at the end.
+/// Runs a test on each server model. Checks the guarantees at least every 5 ms, and checks that no
+/// key is left at the end.
 fn simulate<F: Future<Output = ()> + Send + 'static>(test: impl Fn(TestContext) -> F) {
     for (seed, server_model) in (1..).zip(SERVER_MODELS) {
         let mut sim = Sim::new(seed);
@@ -102,7 +104,8 @@ impl TestContext {
         }
     }
 
-    /// Returns the time, arguments and reply of each executed command that has an argument ending in `word`.
+    /// Returns the time, arguments and reply of each executed command that has an argument ending
+    /// in `word`.
     fn executed(&self, word: &str) -> Vec<(Duration, Vec<String>, String)> {
         let start = tenure_client::runtime::Tick::ZERO;
         let text = |words: &[Vec<u8>]| -> Vec<String> {
@@ -151,7 +154,8 @@ impl Process {
         self.machine.link(&self.test.server, change);
     }
 
-    /// Loses the reply to the next command. The outage is long enough for the client to give up the connection.
+    /// Loses the reply to the next command. The outage is long enough for the client to give up the
+    /// connection.
     fn lose_the_reply(&self) {
         let (process, world) = (self.clone(), self.test.world.clone());
         self.test.world.spawn(async move {
@@ -201,7 +205,8 @@ fn late_clean_up_does_not_delete_a_newer_lock() {
             link.late_commands = Some(ms(400));
         });
         drop(guard);
-        // The first clean-up times out at 100 ms and arrives at 500 ms. A second one is sent in between.
+        // The first clean-up times out at 100 ms and arrives at 500 ms. A second one is sent in
+        // between.
         let repair = async {
             test.world.sleep(ms(150)).await;
             a.link(|link| link.silent = false);
@@ -294,8 +299,9 @@ fn rule_s2_received_reply_is_processed_before_the_lock_is_given_up() {
         while test.server.executed_count() == before {
             test.world.sleep(Duration::from_micros(100)).await;
         }
-        // The renewal at about 600 ms was executed, and its reply arrives while the process is paused. The process resumes after the time
-        // to give up (2 s), but before the validity ends (2.7 s).
+        // The renewal at about 600 ms was executed, and its reply arrives while the process is
+        // paused. The process resumes after the time to give up (2 s), but before the validity ends
+        // (2.7 s).
         a.machine.pause();
         test.world.sleep(ms(1_700)).await;
         a.machine.resume();
@@ -316,7 +322,8 @@ fn rule_s5_command_stuck_in_a_dead_connection_is_never_delivered() {
         let error = request.acquire().await.unwrap_err();
         assert!(matches!(error, Error::Unavailable(_)), "{error:?}");
         checked.failed(&error);
-        // The client wrote the attempt, and gave up the connection at 100 ms. Now the network delivers any bytes that it still has.
+        // The client wrote the attempt, and gave up the connection at 100 ms. Now the network
+        // delivers any bytes that it still has.
         a.link(|link| link.silent = false);
         test.world.sleep(ms(500)).await;
         let attempts = test.executed("NX");
@@ -335,7 +342,8 @@ fn rule_s5_late_renewal_does_not_shorten_the_lease() {
             link.silent = true;
             link.late_commands = Some(ms(700));
         });
-        // A renewal is delayed and times out. It is executed after the renewals of the next connection.
+        // A renewal is delayed and times out. It is executed after the renewals of the next
+        // connection.
         test.world.sleep(ms(400)).await;
         a.link(|link| link.silent = false);
         test.world.sleep(ms(3_000)).await;
@@ -394,7 +402,8 @@ fn release_is_retried_until_the_key_must_have_expired() {
             async move { world.sleep(at.saturating_sub(world.now())).await }
         };
         until(150).await;
-        // The renewal at about 200 ms is executed, but its reply is lost. So the key lives longer than the client knows.
+        // The renewal at about 200 ms is executed, but its reply is lost. So the key lives longer
+        // than the client knows.
         a.link(|link| link.holds_replies = true);
         guard.lost().await;
         drop(guard);
@@ -530,7 +539,8 @@ fn rule_s2_buffered_reply_does_not_revive_an_expired_lock() {
     simulate(|test| async move {
         let a = test.process().await;
         let guard = a.acquire(ms(1_000)).await;
-        // A renewal is due from 180 ms on. Its reply is slow, and arrives while the process is paused.
+        // A renewal is due from 180 ms on. Its reply is slow, and arrives while the process is
+        // paused.
         a.link(|link| link.latency = (ms(30), ms(30)));
         let renewed = |test: &TestContext| test.executed("1000").len() > 1;
         while !renewed(&test) {

@@ -49,7 +49,8 @@ impl TestContext {
         Process { machine, locks }
     }
 
-    /// Loses the reply to the next command of a process. The outage is long enough for the client to give up the connection.
+    /// Loses the reply to the next command of a process. The outage is long enough for the client
+    /// to give up the connection.
     fn lose_the_reply(&self, process: &Process) {
         let (machine, server) = (process.machine.clone(), self.server.clone());
         let world = self.world.clone();
@@ -128,7 +129,8 @@ fn rule_s7_shared_lock_survives_a_repeated_or_unanswered_token_rotation() {
     });
 }
 
-/// After a process has written a key, it gets no notifications for the key until it reads the key again.
+/// After a process has written a key, it gets no notifications for the key until it reads the key
+/// again.
 #[test]
 fn rule_s9_waiter_is_woken_after_its_own_process_renewed_a_permit() {
     simulate(|test| async move {

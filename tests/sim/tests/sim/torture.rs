@@ -129,8 +129,8 @@ fn checker_accepts_two_holders_after_expected_data_loss() {
     assert!(violations.is_empty(), "{violations:?}");
 }
 
-/// Acquires a lock with `actual` replicas, while the checker expects `declared`. Then promotes a replica, which does not have the lock if
-/// it `lags`. Returns the violations.
+/// Acquires a lock with `actual` replicas, while the checker expects `declared`. Then promotes a
+/// replica, which does not have the lock if it `lags`. Returns the violations.
 fn promoted(declared: Option<u8>, actual: u8, lags: bool) -> Vec<String> {
     let mut sim = Sim::new(7);
     let world = sim.world();
@@ -188,7 +188,8 @@ fn rule_s16_checker_reports_a_grant_with_too_few_confirmations() {
     );
 }
 
-/// A client with a very slow clock still relies on an expired lock, which another client has acquired. Returns the violations.
+/// A client with a very slow clock still relies on an expired lock, which another client has
+/// acquired. Returns the violations.
 fn slow_clock(assumed: Assumptions) -> Vec<String> {
     let mut sim = Sim::new(4);
     let world = sim.world();
@@ -229,7 +230,8 @@ fn checker_accepts_a_slow_clock_only_without_the_clock_assumption() {
     assert!(violations.is_empty(), "{violations:?}");
 }
 
-/// Holds a lock during an outage of length `actual`, while the checker expects one of length `declared`. Returns the violations.
+/// Holds a lock during an outage of length `actual`, while the checker expects one of length
+/// `declared`. Returns the violations.
 fn outage(actual: Duration, declared: Duration) -> Vec<String> {
     let mut sim = Sim::new(5);
     let world = sim.world();
@@ -275,7 +277,8 @@ fn rule_s7_checker_reports_a_loss_that_does_not_match_the_outage() {
     );
 }
 
-/// Deletes the key of a client that `holds` the lock, or releases the lock for which it waits. Returns the violations.
+/// Deletes the key of a client that `holds` the lock, or releases the lock for which it waits.
+/// Returns the violations.
 fn change_key(holds: bool, has_notifications: bool) -> Vec<String> {
     let mut sim = Sim::new(6);
     let world = sim.world();

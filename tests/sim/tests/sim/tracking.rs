@@ -1,5 +1,5 @@
-//! Tests of client tracking on the simulated server. Like replies, pushes can be delayed, split or lost. The server notices an expired key
-//! only after a delay.
+//! Tests of client tracking on the simulated server. Like replies, pushes can be delayed, split or
+//! lost. The server notices an expired key only after a delay.
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;
@@ -132,7 +132,8 @@ fn pushes_stay_in_order_with_replies_and_can_be_split() {
             all.push_str(&piece);
             pieces += 1;
         }
-        // The key was read, written, read again and deleted. Splitting the bytes does not change this order.
+        // The key was read, written, read again and deleted. Splitting the bytes does not change
+        // this order.
         assert_eq!(all, format!("{PUSH}:1\r\n{PUSH}_\r\n"));
         assert!(pieces > 10);
     });

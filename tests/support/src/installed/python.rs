@@ -1,4 +1,5 @@
-//! The Python packages that speak the protocols of SQL Server and Oracle. Tests use them in place of these servers.
+//! The Python packages that speak the protocols of SQL Server and Oracle. Tests use them in place
+//! of these servers.
 
 use std::fs::{self, File};
 use std::io;
@@ -23,7 +24,8 @@ pub const STAND_INS: Packages = Packages {
 };
 
 impl Packages {
-    /// Installs the packages in the folder of the servers, unless they are there. Returns their folder.
+    /// Installs the packages in the folder of the servers, unless they are there. Returns their
+    /// folder.
     ///
     /// # Errors
     /// If pip fails.

@@ -1,6 +1,7 @@
 //! Processes that race for locks.
 //!
-//! Some processes are killed while they hold a lock. Such a lock must become free soon after its lease ends, and not earlier.
+//! Some processes are killed while they hold a lock. Such a lock must become free soon after its
+//! lease ends, and not earlier.
 
 use std::os::unix::process::ExitStatusExt as _;
 use std::thread;
@@ -16,17 +17,20 @@ use crate::witness::{Log, Witness, now, random};
 const LEASE: Duration = Duration::from_millis(500);
 /// Much longer than a waiter needs to acquire an expired lock.
 const SOON: Duration = Duration::from_secs(3);
-/// The longest wait of a request after the end of a race. It is less than [`SOON`], so a slow connection does not count as a late take-over.
+/// The longest wait of a request after the end of a race. It is less than [`SOON`], so a slow
+/// connection does not count as a late take-over.
 const MAX_LATE_WAIT: Duration = Duration::from_secs(2);
 const NEVER: Duration = Duration::from_micros(u64::MAX);
-/// The lease of session locks. It does not end during a race, so only the end of a session frees the lock of a killed process.
+/// The lease of session locks. It does not end during a race, so only the end of a session frees
+/// the lock of a killed process.
 const SESSION_LEASE: Duration = Duration::from_secs(600);
 /// How long after the end of a race a process may still wait for a lock that it must get.
 const MAX_OVERTIME: Duration = Duration::from_secs(120);
 
 /// The settings of a race.
 pub struct Race<'a> {
-    /// The name of the calling test. Each child process runs only this test, which must call [`compete`].
+    /// The name of the calling test. Each child process runs only this test, which must call
+    /// [`compete`].
     pub test: &'static str,
     /// One URL for each process.
     pub urls: &'a [String],
@@ -40,8 +44,8 @@ impl Race<'_> {
     /// Runs the processes. All but one are killed, one after another, and started again.
     ///
     /// # Panics
-    /// If a lock had two holders, or a fence did not increase. Also if a lock of a killed process became free too early, or most of them
-    /// too late.
+    /// If a lock had two holders, or a fence did not increase. Also if a lock of a killed process
+    /// became free too early, or most of them too late.
     pub fn run(&self) {
         let witness = Witness::start();
         let start = now();
@@ -110,9 +114,11 @@ pub fn compete(connect: impl Fn(&str) -> BlockingLocks) -> bool {
             overtime < MAX_OVERTIME,
             "no lock is granted: {last_error:?}"
         );
-        // The wait also limits the time to connect, and a slow machine may need more than a lease for that.
+        // The wait also limits the time to connect, and a slow machine may need more than a lease
+        // for that.
         let wait = left.max(overtime.clamp(LEASE, MAX_LATE_WAIT));
-        // Each process begins with lock 0 and dies with it. So a take-over follows every kill, even on a slow machine.
+        // Each process begins with lock 0 and dies with it. So a take-over follows every kill, even
+        // on a slow machine.
         let name = if has_held && requested_at < dies_at {
             random() % names
         } else {

@@ -44,7 +44,8 @@ impl Server {
         Server::start_member(etcd, peer, &[peer], 0, flags)
     }
 
-    /// Starts the member with this index. `peers` has the addresses at which the members reach each other.
+    /// Starts the member with this index. `peers` has the addresses at which the members reach each
+    /// other.
     fn start_member(
         etcd: PathBuf,
         peer: SocketAddr,
@@ -118,7 +119,8 @@ impl Server {
         self.restart();
     }
 
-    /// Returns the value of a metric, such as `etcd_server_is_leader`, or `None` if the server does not report it.
+    /// Returns the value of a metric, such as `etcd_server_is_leader`, or `None` if the server does
+    /// not report it.
     pub fn metric(&self, name: &str) -> Option<f64> {
         let read = || -> io::Result<String> {
             let mut stream = TcpStream::connect(self.metrics)?;

@@ -1,6 +1,8 @@
-//! Starts an API server of Kubernetes on the loopback interface, with an etcd of its own. There are no nodes and no controllers.
+//! Starts an API server of Kubernetes on the loopback interface, with an etcd of its own. There are
+//! no nodes and no controllers.
 //!
-//! Every program gets an empty environment and its own kubeconfig, so that it cannot find a real cluster.
+//! Every program gets an empty environment and its own kubeconfig, so that it cannot find a real
+//! cluster.
 
 use std::fs;
 use std::io::Write as _;
@@ -39,7 +41,8 @@ pub struct Namespace {
     pub name: String,
 }
 
-/// A running kube-scheduler, which is an elector of client-go. It is killed when this value is dropped.
+/// A running kube-scheduler, which is an elector of client-go. It is killed when this value is
+/// dropped.
 pub struct Scheduler(Process);
 
 impl Server {
@@ -239,7 +242,8 @@ impl Namespace {
         self.server.kubectl(&[&["-n", &self.name], args].concat())
     }
 
-    /// Returns a field of a Lease, such as `.spec.holderIdentity`. It is empty if the Lease does not exist.
+    /// Returns a field of a Lease, such as `.spec.holderIdentity`. It is empty if the Lease does
+    /// not exist.
     pub fn field(&self, lease: &str, path: &str) -> String {
         let format = format!("-ojsonpath={{{path}}}");
         self.kubectl(&["get", "lease", lease, "--ignore-not-found", &format])

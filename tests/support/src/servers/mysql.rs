@@ -197,7 +197,8 @@ fn program(kind: ServerVersion, data: &Path) -> Command {
         .arg(format!("--basedir={}", base(&entry).display()))
         .arg(format!("--lc-messages-dir={}", share(&entry).display()))
         .arg(format!("--datadir={}", data.display()))
-        // When a server starts, it deletes all temporary tables in this folder, including those of other servers.
+        // When a server starts, it deletes all temporary tables in this folder, including those of
+        // other servers.
         .arg(format!("--tmpdir={}", data.parent().unwrap().display()))
         .args(["--user=root", "--innodb-buffer-pool-size=32M"])
         // MariaDB queues only 80 connections by default, and a full Unix socket refuses more.

@@ -10,7 +10,8 @@ use crate::process::Process;
 use crate::wait::LONG;
 use crate::{eventually, free_address};
 
-/// Holds a URL of the form `oracle://user:password@host:port/service`. The user needs the right to execute `DBMS_LOCK`.
+/// Holds a URL of the form `oracle://user:password@host:port/service`. The user needs the right to
+/// execute `DBMS_LOCK`.
 const VARIABLE: &str = "TENURE_TEST_ORACLE";
 
 /// A server. The methods that cause faults or look inside panic on a real one.
@@ -22,8 +23,8 @@ pub struct Oracle {
 }
 
 impl Oracle {
-    /// Returns the real server if the environment names one, and otherwise starts a stand-in. All tests share the real server, so each
-    /// needs names of its own.
+    /// Returns the real server if the environment names one, and otherwise starts a stand-in. All
+    /// tests share the real server, so each needs names of its own.
     pub fn start() -> Oracle {
         match env::var(VARIABLE) {
             Ok(url) if !url.is_empty() => Oracle {
@@ -90,7 +91,8 @@ impl Oracle {
         self.ask("end_sessions");
     }
 
-    /// Returns the number of `sessions` or `waiters`, or of all `allocations`, `requests` or implicit `commits` so far.
+    /// Returns the number of `sessions` or `waiters`, or of all `allocations`, `requests` or
+    /// implicit `commits` so far.
     pub fn count(&self, what: &str) -> usize {
         self.ask(&format!("count {what}")).parse().unwrap()
     }

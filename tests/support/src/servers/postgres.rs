@@ -232,7 +232,8 @@ impl Session {
     }
 }
 
-/// Returns a template data folder for new servers to copy. It is created only once, because `initdb` takes seconds.
+/// Returns a template data folder for new servers to copy. It is created only once, because
+/// `initdb` takes seconds.
 fn new_cluster() -> PathBuf {
     // For example "initdb (PostgreSQL) 15.18 (Debian 15.18-0+deb12u1)".
     let version = program("initdb").arg("--version").output().unwrap().stdout;

@@ -54,7 +54,8 @@ impl Server {
         Self::setup(kind).arguments(arguments).start()
     }
 
-    /// Starts a server that keeps every acknowledged write when it is killed, for [`Self::restart_with_data`].
+    /// Starts a server that keeps every acknowledged write when it is killed, for
+    /// [`Self::restart_with_data`].
     ///
     /// # Errors
     /// If the server is not installed or does not start.
@@ -169,8 +170,8 @@ impl Server {
         self.run(&[], has_loaded)
     }
 
-    /// Kills the server and restarts it with additional arguments, on the same port and with the same files. Returns at its first reply,
-    /// even if that is an error.
+    /// Kills the server and restarts it with additional arguments, on the same port and with the
+    /// same files. Returns at its first reply, even if that is an error.
     ///
     /// # Errors
     /// If the server does not start.
@@ -237,7 +238,8 @@ impl Setup {
         self.file("sentinel.conf", "")
     }
 
-    /// Makes the TCP port accept only TLS. The server presents `certificate` and trusts `authority`.
+    /// Makes the TCP port accept only TLS. The server presents `certificate` and trusts
+    /// `authority`.
     ///
     /// `client_auth` says whether clients need a certificate: `yes`, `no` or `optional`.
     #[must_use]
@@ -303,7 +305,8 @@ impl Setup {
                 ("--dir", text(folder.path().to_owned())),
                 ("--save", String::new()),
                 ("--appendonly", append.to_owned()),
-                // The server writes to the file before it replies, so a kill loses nothing. Without `fsync`, a busy disk causes no delay.
+                // The server writes to the file before it replies, so a kill loses nothing. Without
+                // `fsync`, a busy disk causes no delay.
                 ("--appendfsync", "no".to_owned()),
                 ("--enable-debug-command", "local".to_owned()),
             ]

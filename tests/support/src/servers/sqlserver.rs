@@ -1,7 +1,8 @@
 //! Starts a stand-in for SQL Server: `stand-ins/sql_server.py`.
 //!
-//! If the variable `TENURE_TEST_SQLSERVER` holds the URL of a real server, that program only relays to it. So tests can end sessions and
-//! freeze the server in both cases. All tests then share one database, so each should use names of its own.
+//! If the variable `TENURE_TEST_SQLSERVER` holds the URL of a real server, that program only relays
+//! to it. So tests can end sessions and freeze the server in both cases. All tests then share one
+//! database, so each should use names of its own.
 
 use std::env;
 use std::ops::Deref;
@@ -15,8 +16,8 @@ use crate::process::Process;
 
 /// A server on a free port of 127.0.0.1.
 ///
-/// The stand-in has the user `tenure` with the password `secret`, and the databases `tenure`, `other` and `secondary`. The last one is
-/// read-only.
+/// The stand-in has the user `tenure` with the password `secret`, and the databases `tenure`,
+/// `other` and `secondary`. The last one is read-only.
 pub struct SqlServer {
     process: Process,
     port: u16,
@@ -74,7 +75,8 @@ impl SqlServer {
         format!("sqlserver://{login}@127.0.0.1:{port}/{database}?tls=encrypt-only")
     }
 
-    /// Returns the PEM files with the stand-in's certificate and its key. The certificate is valid for `localhost` and 127.0.0.1.
+    /// Returns the PEM files with the stand-in's certificate and its key. The certificate is valid
+    /// for `localhost` and 127.0.0.1.
     pub fn certificate(&self) -> [PathBuf; 2] {
         ["certificate.pem", "key.pem"].map(|name| self.folder().join(name))
     }
@@ -94,7 +96,8 @@ impl SqlServer {
         self.ask(&format!("forget {name}"));
     }
 
-    /// Makes the stand-in's next `sp_getapplock` lock nothing, and return `status`. Before that, it raises `error`, if there is one.
+    /// Makes the stand-in's next `sp_getapplock` lock nothing, and return `status`. Before that, it
+    /// raises `error`, if there is one.
     pub fn fail_next_lock(&self, status: i32, error: Option<u32>) {
         self.ask(&format!("fail {status} {}", error.unwrap_or(0)));
     }

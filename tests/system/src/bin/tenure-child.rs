@@ -1,7 +1,8 @@
-//! A program that acquires a lock and then ends in a given way. The tests in `rows` run it when they need a whole process.
+//! A program that acquires a lock and then ends in a given way. The tests in `rows` run it when
+//! they need a whole process.
 //!
-//! Usage: `tenure-child MODE URL NAME`. It prints `held` when it has the lock. It continues when it reads a line, or when its input ends.
-//! The mode `contend` is described in `contention`.
+//! Usage: `tenure-child MODE URL NAME`. It prints `held` when it has the lock. It continues when it
+//! reads a line, or when its input ends. The mode `contend` is described in `contention`.
 
 use std::io::{self, BufRead as _, Write as _};
 use std::process::ExitCode;
@@ -141,7 +142,8 @@ impl Observer for EventPrinter {
     }
 }
 
-/// Holds a lock with a lease of 2 s. For each input line `check`, a second thread prints whether the lock is held.
+/// Holds a lock with a lease of 2 s. For each input line `check`, a second thread prints whether
+/// the lock is held.
 fn sleeps(runtime: &Runtime, url: &str, name: &str) {
     let options = LockOptions::new().lease(Duration::from_secs(2));
     let config = Config::from_url(url).expect("a URL");

@@ -123,7 +123,8 @@ fn survive(title: &str, mut servers: Servers, fault: Fault, elsewhere: &[String]
     }
     stalled.abort();
     if fault == Fault::CutOff {
-        // The old primary still grants locks that the new one will not know. `replicas` refuses them.
+        // The old primary still grants locks that the new one will not know. `replicas` refuses
+        // them.
         let unsafe_lock = acquire(&client, &fresh, defaults())?;
         assert!(has_lock(old, &fresh)? && !has_lock(new, &fresh)?);
         client.release(unsafe_lock)?;
@@ -153,7 +154,8 @@ fn survive(title: &str, mut servers: Servers, fault: Fault, elsewhere: &[String]
     Ok(())
 }
 
-/// Checks that a request fails for lack of a replica. It may first meet a connection that has not noticed the failover.
+/// Checks that a request fails for lack of a replica. It may first meet a connection that has not
+/// noticed the failover.
 fn assert_unconfirmed(client: &TestClient, name: &str, options: &LockOptions) -> Outcome {
     wait_until("a refusal for lack of replicas", || {
         match client.wait(

@@ -1,6 +1,8 @@
-//! Locks on real clusters and behind real sentinels. The conformance scenarios cover the times when nothing changes there.
+//! Locks on real clusters and behind real sentinels. The conformance scenarios cover the times when
+//! nothing changes there.
 //!
-//! A link in a comment leads to a fault that users of another client have reported, and that the test would find.
+//! A link in a comment leads to a fault that users of another client have reported, and that the
+//! test would find.
 
 mod credentials;
 mod failures;

@@ -7,8 +7,8 @@ use tenure_system::{Contenders, Contest, NAMES};
 
 use crate::{Outcome, acquire, has_lock, renewed_often, start_contenders};
 
-/// Lets three processes contend for every kind of lock during `disturb`. Checks that no caller got an error, and that only the counters
-/// of fences remain.
+/// Lets three processes contend for every kind of lock during `disturb`. Checks that no caller got
+/// an error, and that only the counters of fences remain.
 fn contend_during(
     kind: ServerVersion,
     disturb: impl Fn(&Cluster, &Contenders) -> Outcome,
@@ -50,7 +50,8 @@ fn move_back_and_forth(
 fn contend_while_keys_move(kind: ServerVersion) -> Outcome {
     contend_during(kind, |cluster, contenders| {
         move_back_and_forth(cluster, contenders, |slot, from, to| {
-            // A plain lock works in an open slot. Its holds give the other requests time to meet each stage.
+            // A plain lock works in an open slot. Its holds give the other requests time to meet
+            // each stage.
             cluster.open_slot(slot, from, to)?;
             contenders.wait_for_holds(&["replicated"]);
             cluster.move_keys(slot, from, to)?;

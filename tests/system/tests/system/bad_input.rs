@@ -1,4 +1,5 @@
-//! Tests that invalid input is refused before any command is sent. The error names the value and the allowed range.
+//! Tests that invalid input is refused before any command is sent. The error names the value and
+//! the allowed range.
 
 use std::time::Duration;
 
@@ -25,7 +26,8 @@ fn runtime() -> Result<Runtime, Failure> {
     Ok(Builder::new_current_thread().enable_all().build()?)
 }
 
-/// Checks that the error contains the expected texts, is not retryable, and does not show the password.
+/// Checks that the error contains the expected texts, is not retryable, and does not show the
+/// password.
 #[track_caller]
 fn assert_misconfigured(error: &Error, expected: &[&str]) {
     let text = error.to_string();

@@ -1,4 +1,5 @@
-//! Tests with servers that speak another protocol, and with replies that real servers cannot easily be made to send.
+//! Tests with servers that speak another protocol, and with replies that real servers cannot easily
+//! be made to send.
 
 use std::time::{Duration, Instant};
 
@@ -93,7 +94,8 @@ fn check_identified(protocol: OtherProtocol, fault: ConnectionFault, word: &str)
     Ok(())
 }
 
-/// Replaces the server with another service while a lock is held and requests wait. Then restores the server.
+/// Replaces the server with another service while a lock is held and requests wait. Then restores
+/// the server.
 fn check_identified_on_reconnect(
     protocol: OtherProtocol,
     fault: ConnectionFault,

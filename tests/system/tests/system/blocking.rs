@@ -109,7 +109,8 @@ fn host_names_are_resolved_and_every_address_is_tried() -> Outcome {
     Ok(())
 }
 
-/// The first caller reads the socket and gets the first reply. The other callers must get theirs on arrival, not at some later wake-up.
+/// The first caller reads the socket and gets the first reply. The other callers must get theirs on
+/// arrival, not at some later wake-up.
 #[test]
 fn concurrent_callers_all_get_their_replies() -> Outcome {
     let open = Arc::new(AtomicBool::new(false));
@@ -292,7 +293,8 @@ fn thread_that_waits_for_a_loss_learns_of_a_deleted_key() -> Outcome {
     Ok(())
 }
 
-/// A dropped guard does not wait for the reply to its release, so the driver has to read that reply.
+/// A dropped guard does not wait for the reply to its release, so the driver has to read that
+/// reply.
 #[test]
 fn dropped_lock_is_free_immediately() -> Outcome {
     let server = some_server()?;

@@ -1,9 +1,11 @@
-//! Tests that a future can be dropped at any time. One round trip later its key is deleted, and it is never renewed.
+//! Tests that a future can be dropped at any time. One round trip later its key is deleted, and it
+//! is never renewed.
 //!
-//! The drop times are spread over the whole request, and half of them are near the arrival of the reply. A proxy delays commands and
-//! replies to widen these windows.
+//! The drop times are spread over the whole request, and half of them are near the arrival of the
+//! reply. A proxy delays commands and replies to widen these windows.
 //!
-//! A future is polled either once or continuously. In the second case, a lock that was granted is dropped with it.
+//! A future is polled either once or continuously. In the second case, a lock that was granted is
+//! dropped with it.
 
 use std::future::{Future, poll_fn};
 use std::hint::spin_loop;
@@ -23,7 +25,8 @@ use tenure_support::{
 
 type Outcome = Result<(), Failure>;
 
-/// Long enough that no key expires within `SOON`. Short enough that a leaked lock is renewed before the test ends.
+/// Long enough that no key expires within `SOON`. Short enough that a leaked lock is renewed before
+/// the test ends.
 const LEASE: Duration = Duration::from_secs(10);
 /// The delay that the proxy adds to a round trip.
 const TRIP: Duration = Duration::from_millis(8);
@@ -137,7 +140,8 @@ impl TestContext {
 
 /// Returns the drop time for round `number` of `count`.
 ///
-/// Even rounds are spread over `whole`. Odd rounds are within half a round trip of the arrival of the reply.
+/// Even rounds are spread over `whole`. Odd rounds are within half a round trip of the arrival of
+/// the reply.
 fn drop_time(number: usize, count: usize, trip: Duration, whole: Duration) -> Duration {
     let at = |span: Duration| span.mul_f64(number as f64 / count as f64);
     match number.is_multiple_of(2) {
@@ -233,7 +237,8 @@ fn behind_remote_holder(kind: ServerVersion, instants: usize) -> Outcome {
     for number in 0..instants {
         test.delay_for_round(number / 2);
         let keep_polling = number / 2 % 2 == 0;
-        // The first attempt is refused after one round trip. The next one follows after up to 20 ms.
+        // The first attempt is refused after one round trip. The next one follows after up to 20
+        // ms.
         let span = drop_time(number, instants, test.trip * 2, test.trip * 6);
         let name = test.next_name();
         let key = key_of(&name);
@@ -320,7 +325,8 @@ fn cut(kind: ServerVersion, instants: usize) -> Outcome {
                 drop_after(acquiring, span, true);
                 test.proxy.cut(Cut::Reset);
             }
-            // Drop after the reset: the client knows of the unanswered attempt, and may have made another one.
+            // Drop after the reset: the client knows of the unanswered attempt, and may have made
+            // another one.
             1 => {
                 let proxy = &test.proxy;
                 let mut acquiring = Box::pin(acquiring);
@@ -364,7 +370,8 @@ fn cut(kind: ServerVersion, instants: usize) -> Outcome {
             events.wait_for(connections + 1, LONG, |event| *event == Observed::Connected)?;
         }
         test.assert_deleted(&name, &format!("cut after {span:?}, {number}"))?;
-        // A request that continued after the reset may have replaced the token of its unanswered attempt, and then renewed it.
+        // A request that continued after the reset may have replaced the token of its unanswered
+        // attempt, and then renewed it.
         let seen = test.command_log.commands_with_key(&key_of(&name))?;
         assert!(number % 3 != 0 || !seen.iter().any(is_renewal), "{seen:?}");
         test.command_log.clear()?;
@@ -373,7 +380,8 @@ fn cut(kind: ServerVersion, instants: usize) -> Outcome {
     test.assert_nothing_left()
 }
 
-/// Drops a request that was sent to a frozen server. The server resumes either before or after the client gives up the connection.
+/// Drops a request that was sent to a frozen server. The server resumes either before or after the
+/// client gives up the connection.
 fn frozen(kind: ServerVersion, instants: usize) -> Outcome {
     let mut test = TestContext::start(kind)?;
     for number in 0..instants {

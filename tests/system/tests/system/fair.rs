@@ -91,7 +91,8 @@ fn wait_for_queue_length(client: &mut Client, count: i64) -> Outcome {
     }
 }
 
-/// The order also holds for a mix of fenced and unfenced requests, and for several requests of one process.
+/// The order also holds for a mix of fenced and unfenced requests, and for several requests of one
+/// process.
 #[test]
 fn rule_s19_first_come_first_served() -> Outcome {
     on_each_server(4, |_, clients, client| {
@@ -105,7 +106,8 @@ fn rule_s19_first_come_first_served() -> Outcome {
                 _ => request,
             };
             waiters.push((tenure, start_waiter(tenure, request)?));
-            // Only the first waiter of each process is in the server's queue. The holder's process has no entry.
+            // Only the first waiter of each process is in the server's queue. The holder's process
+            // has no entry.
             wait_for_queue_length(client, (waiters.len() - 1).min(3) as i64)?;
         }
         for key in [QUEUE, ALIVE] {
@@ -169,7 +171,8 @@ fn rule_s19_try_acquire_leaves_a_free_lock_to_the_first_waiter() -> Outcome {
     })
 }
 
-/// A waiter that times out or is dropped leaves the queue at once, even if the lock was just handed over to it.
+/// A waiter that times out or is dropped leaves the queue at once, even if the lock was just handed
+/// over to it.
 #[test]
 fn rule_s19_waiter_that_gives_up_leaves_the_queue() -> Outcome {
     on_each_server(3, |_, clients, client| {
@@ -217,7 +220,8 @@ fn rule_s19_dead_waiters_delay_the_queue_by_at_most_twice_their_lease() -> Outco
         wait_for_queue_length(client, 1)?;
         let second = start_waiter(&clients[1], fair(&clients[1]).waiter_lease(lease))?;
         wait_for_queue_length(client, 2)?;
-        // The first waiter is cut off. Its entry has not expired yet, so the lock is handed over to it.
+        // The first waiter is cut off. Its entry has not expired yet, so the lock is handed over to
+        // it.
         proxy.black_hole(true);
         let (released, began) = (clients[0].spawn(held.release()), Instant::now());
         let lock = wait_for_grant(&clients[1], second)?;
@@ -253,7 +257,8 @@ fn rule_s19_waiters_keep_their_order_after_the_server_loses_its_data() -> Outcom
                 }
             }
             drop(held);
-            // The lock is free, so the first waiter that returns gets it. The others keep their original order.
+            // The lock is free, so the first waiter that returns gets it. The others keep their
+            // original order.
             assert!(eventually(LONG, || waiters
                 .iter()
                 .any(|(_, it)| it.is_finished())));
@@ -312,7 +317,8 @@ struct Turn {
     disturbed: bool,
 }
 
-/// Runs 300 turns while connections are cut or stalled, and requests are cancelled. Undisturbed requests must be granted in order.
+/// Runs 300 turns while connections are cut or stalled, and requests are cancelled. Undisturbed
+/// requests must be granted in order.
 #[test]
 fn rule_s19_hundreds_of_turns_are_in_order() -> Outcome {
     /// On a busy machine, requests that start within this time may arrive in any order.

@@ -1,11 +1,14 @@
 //! Sends the same commands to the simulated server and to real servers, and compares each reply.
 //!
-//! The comparison covers the type and the value of a reply, the first word of an error, and TTLs to within a second. It leaves out:
+//! The comparison covers the type and the value of a reply, the first word of an error, and TTLs to
+//! within a second. It leaves out:
 //!
 //! - The rest of an error message, because the client uses only the first word.
-//! - Commands that the client never sends, such as `SET .. XX`, `DELEX .. IFNE` and other scripts. The simulated server refuses them.
+//! - Commands that the client never sends, such as `SET .. XX`, `DELEX .. IFNE` and other scripts.
+//!   The simulated server refuses them.
 //! - The fields of `HELLO` and `INFO` that the client does not read.
-//! - Tracking modes that the client does not use: `BCAST`, `OPTOUT` and `REDIRECT`. The simulated server refuses them too.
+//! - Tracking modes that the client does not use: `BCAST`, `OPTOUT` and `REDIRECT`. The simulated
+//!   server refuses them too.
 
 mod inspection;
 mod tracking;
@@ -76,7 +79,8 @@ impl Reply {
         })
     }
 
-    /// Keeps only those fields of a reply to `HELLO` that are compared. The version is left out, because one model stands for many releases.
+    /// Keeps only those fields of a reply to `HELLO` that are compared. The version is left out,
+    /// because one model stands for many releases.
     fn reduce_hello(self) -> Reply {
         let Reply::Aggregate(kind, fields) = self else {
             return self;
@@ -88,7 +92,8 @@ impl Reply {
         Reply::Aggregate(kind, pairs.flatten().cloned().collect())
     }
 
-    /// Keeps only the members of a reply with scores, because the scores depend on the server's clock.
+    /// Keeps only the members of a reply with scores, because the scores depend on the server's
+    /// clock.
     fn without_scores(self) -> Reply {
         let Reply::Aggregate(kind, items) = self else {
             return self;
@@ -160,7 +165,8 @@ impl RealConnection {
         Ok(self.0.get_mut().write_all(&bytes)?)
     }
 
-    /// Sends `PING` and returns all frames before its reply. These include the pushes caused by earlier commands.
+    /// Sends `PING` and returns all frames before its reply. These include the pushes caused by
+    /// earlier commands.
     fn until_pong(&mut self) -> Result<Vec<Reply>, Failure> {
         self.send(&words(&["PING"]))?;
         let mut before = Vec::new();
@@ -361,7 +367,8 @@ impl Generator {
         command
     }
 
-    /// Returns a call of the script for a forced release. The script relies on a valid number of keys and arguments.
+    /// Returns a call of the script for a forced release. The script relies on a valid number of
+    /// keys and arguments.
     fn force_release(&mut self) -> Vec<Vec<u8>> {
         let script = match self.below(2) {
             0 => [
@@ -381,7 +388,8 @@ impl Generator {
         command
     }
 
-    /// Returns a call of the script that releases during the minimum hold time. The tokens of the held lock come first.
+    /// Returns a call of the script that releases during the minimum hold time. The tokens of the
+    /// held lock come first.
     fn minimum_hold(&mut self) -> Vec<Vec<u8>> {
         let script = match self.below(2) {
             0 => [
@@ -405,7 +413,8 @@ impl Generator {
         command
     }
 
-    /// Returns the key of a fence counter. Other commands avoid these keys, because their digits differ between the servers.
+    /// Returns the key of a fence counter. Other commands avoid these keys, because their digits
+    /// differ between the servers.
     fn counter(&mut self) -> Vec<u8> {
         self.pick(&["f", "f", "g"])
     }
@@ -511,7 +520,8 @@ impl Generator {
         command.into_iter().chain(rest).collect()
     }
 
-    /// Returns a command on a shared lock. Each holder has a different lease, so that both servers sort the holders in the same order.
+    /// Returns a command on a shared lock. Each holder has a different lease, so that both servers
+    /// sort the holders in the same order.
     fn shared(&mut self) -> Vec<Vec<u8>> {
         let (queue, alive) = (b"s".to_vec(), b"s+".to_vec());
         let key = match self.below(8) {
@@ -629,7 +639,8 @@ impl Generator {
             // Remove or add an argument.
             match self.below(2) {
                 0 if command.len() > 1 => drop(command.pop()),
-                // For these commands, an extra argument can give a valid form that the client never sends.
+                // For these commands, an extra argument can give a valid form that the client never
+                // sends.
                 _ if !["DEL", "EXISTS", "PING", "RPUSH", "HELLO", "SCRIPT"]
                     .iter()
                     .any(|name| command[0].eq_ignore_ascii_case(name.as_bytes())) =>
@@ -643,7 +654,8 @@ impl Generator {
     }
 }
 
-/// Runs a test on each selected kind of server, with its model. The test returns the number of commands that it has compared.
+/// Runs a test on each selected kind of server, with its model. The test returns the number of
+/// commands that it has compared.
 fn on_each_server(
     test: impl Fn(&Server, ServerModel) -> Result<usize, Failure>,
 ) -> Result<(), Failure> {

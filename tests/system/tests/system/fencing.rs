@@ -201,7 +201,8 @@ fn rule_s14_fenced_and_unfenced_holders_exclude_each_other() -> Outcome {
             assert_eq!(lock.fence().is_some(), second);
             other.release(lock)?;
         }
-        // If the current holder has no fence, `inspect` does not show the fence of an earlier holder.
+        // If the current holder has no fence, `inspect` does not show the fence of an earlier
+        // holder.
         let _lock = tenure.hold("a", MINUTE)?;
         let inspection = other
             .wait(other.locks().inspect("a"))??
@@ -276,7 +277,8 @@ fn fenced_write_succeeds_only_for_the_newest_holder() -> Outcome {
         let (first, old) = hold(tenure)?;
         assert_eq!(write(old, "of the first")?, Some(WriteResult::Done));
         tenure.release(first)?;
-        // The old fence is refused if the lock is free, held without a fence, or held with a newer fence.
+        // The old fence is refused if the lock is free, held without a fence, or held with a newer
+        // fence.
         assert_eq!(write(old, "too late")?, Some(WriteResult::NotHeld));
         let plain = tenure.hold("a", MINUTE)?;
         assert_eq!(write(old, "too late")?, Some(WriteResult::NotHeld));
@@ -287,7 +289,8 @@ fn fenced_write_succeeds_only_for_the_newest_holder() -> Outcome {
         assert_eq!(write(new, "of the second again")?, Some(WriteResult::Done));
         tenure.release(second)
     })?;
-    // The write is also refused if the data has a higher fence, for example because somebody has lowered the counter.
+    // The write is also refused if the data has a higher fence, for example because somebody has
+    // lowered the counter.
     on_each_server(|_, tenure, client| {
         let (lock, fence) = hold(tenure)?;
         let data = "data";

@@ -1,5 +1,5 @@
-//! Imitations of Kvrocks, Dragonfly and Redis 6.0. None of these servers runs here: a relay in front
-//! of a real Redis applies the rules that each test names.
+//! Imitations of Kvrocks, Dragonfly and Redis 6.0. None of these servers runs here: a relay in
+//! front of a real Redis applies the rules that each test names.
 
 use tenure_blocking::{BlockingLocks, Error};
 use tenure_support::servers::redis::client::Reply;

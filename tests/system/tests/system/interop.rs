@@ -1,7 +1,9 @@
-//! Tests that Tenure and two older lock systems exclude each other on one server, and never change each other's keys.
+//! Tests that Tenure and two older lock systems exclude each other on one server, and never change
+//! each other's keys.
 //!
-//! The first system writes 32 hexadecimal digits to `lock:NAME` with `SET NX`, and compares tokens in scripts. The second one writes a
-//! token to `PREFIX:NAME`, and uses `SET .. IFEQ` and `DELEX` if the server has them.
+//! The first system writes 32 hexadecimal digits to `lock:NAME` with `SET NX`, and compares tokens
+//! in scripts. The second one writes a token to `PREFIX:NAME`, and uses `SET .. IFEQ` and `DELEX`
+//! if the server has them.
 
 use std::time::{Duration, Instant};
 
@@ -215,7 +217,8 @@ fn older_systems_can_neither_take_nor_change_a_lock_of_tenure() -> Outcome {
 fn tenure_never_changes_keys_of_an_older_system() -> Outcome {
     on_each_server(|Case { older, .. }, _, tenure, client, key| {
         let half = Duration::from_secs(30);
-        // The older system takes over the key. Tenure's renewal, release and clean-up must not change it.
+        // The older system takes over the key. Tenure's renewal, release and clean-up must not
+        // change it.
         for renewed in [true, false] {
             let lock = tenure.hold(NAME, MINUTE)?;
             assert!(client.del(key)?);

@@ -130,7 +130,8 @@ fn run_candidate(url: &str, witness: &Witness) -> Outcome {
         let mut ends = stopped.clone();
         let request = locks.lock("leader").lease(LEASE);
         let led = request.lead(ends.wait_for(|ends| *ends), async |term| {
-            // After a loss, `lead` drops the result of the work. And a killed process has no exit code. So failures go to the witness.
+            // After a loss, `lead` drops the result of the work. And a killed process has no exit
+            // code. So failures go to the witness.
             if let Err(failure) = work(term, witness, stopped.clone()).await {
                 witness.note("failure", &failure.to_string());
             }
@@ -147,7 +148,8 @@ async fn work(term: Held, witness: &Witness, stop: watch::Receiver<bool>) -> Out
         return std::future::pending().await;
     };
     while !*stop.borrow() {
-        // A process that was frozen runs until its next `await`, even if its lock is lost. There, `lead` must cancel the work.
+        // A process that was frozen runs until its next `await`, even if its lock is lost. There,
+        // `lead` must cancel the work.
         let is_lost = !witness.confirm(&hold, &term);
         tokio::time::sleep(Duration::from_millis(1)).await;
         if is_lost {

@@ -1,4 +1,5 @@
-//! Tests of the minimum hold time on real servers: a lock that is released early stays taken until this time ends.
+//! Tests of the minimum hold time on real servers: a lock that is released early stays taken until
+//! this time ends.
 
 use std::time::Duration;
 

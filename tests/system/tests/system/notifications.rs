@@ -131,7 +131,8 @@ fn rule_s9_every_command_that_frees_the_lock_wakes_a_waiter() -> Outcome {
     Ok(())
 }
 
-/// The connection of a waiter is killed. The lock becomes free either before or after the client reconnects.
+/// The connection of a waiter is killed. The lock becomes free either before or after the client
+/// reconnects.
 #[test]
 fn rule_s9_no_notification_is_missed_during_a_reconnect() -> Outcome {
     for kind in ServerVersion::selected() {
@@ -183,8 +184,9 @@ fn holder_learns_of_a_deleted_or_replaced_key_without_a_renewal() -> Outcome {
             client.ok(command)?;
             let lost = tenure.lost(&lock.held(), LONG)?;
             assert_eq!(lost.cause, cause, "{command:?}");
-            // The client reads the key, the record of a forced release, and the key again. On a busy machine, the read that starts
-            // notifications may be counted too. A changed TTL causes one more read.
+            // The client reads the key, the record of a forced release, and the key again. On a
+            // busy machine, the read that starts notifications may be counted too. A changed TTL
+            // causes one more read.
             let max_reads = if command[0] == "PEXPIRE" { 5 } else { 4 };
             let sent = command_log.all()?;
             let reads = sent.iter().filter(|seen| seen.name() == "GET").count();
@@ -231,7 +233,8 @@ fn rule_s9_client_without_the_right_to_notifications_polls_and_reports_it_once()
     Ok(())
 }
 
-/// The lock is held and renewed for 10 s. The waiters use almost no commands and CPU time, and each one gets the lock afterwards.
+/// The lock is held and renewed for 10 s. The waiters use almost no commands and CPU time, and each
+/// one gets the lock afterwards.
 #[test]
 fn rule_s9_500_waiters_in_5_processes_send_almost_no_commands() -> Outcome {
     const HELD: Duration = Duration::from_secs(10);

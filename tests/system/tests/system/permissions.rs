@@ -1,4 +1,5 @@
-//! Tests the permission tables of `docs/permissions.md` on every server: the listed rights are sufficient, and each one is necessary.
+//! Tests the permission tables of `docs/permissions.md` on every server: the listed rights are
+//! sufficient, and each one is necessary.
 
 use std::path::Path;
 use std::time::Duration;
@@ -32,7 +33,8 @@ const fn row(kind: ServerVersion) -> (&'static str, &'static [&'static str]) {
     }
 }
 
-/// Starts a server and a proxy, and creates a user with exactly these rights. Also returns the user's URL.
+/// Starts a server and a proxy, and creates a user with exactly these rights. Also returns the
+/// user's URL.
 fn with_user(kind: ServerVersion, rights: &[String]) -> Result<(Server, Proxy, String), Failure> {
     let server = Server::start(kind, &[])?;
     let proxy = Proxy::start(server.addr())?;
@@ -48,7 +50,8 @@ fn rights(commands: &[&str]) -> Vec<String> {
     [KEYS.to_owned()].into_iter().chain(commands).collect()
 }
 
-/// Acquires, renews and releases a lock, and recovers from a lost reply. Fails if the user lacks a right.
+/// Acquires, renews and releases a lock, and recovers from a lost reply. Fails if the user lacks a
+/// right.
 fn use_all_lock_commands(
     server: &Server,
     proxy: &Proxy,
@@ -377,7 +380,8 @@ const FEATURES: [Feature; 9] = [
             }
             other.release(lock)?;
             let lock = tenure.wait(waiting)???;
-            // Long before a renewal is due, the client either notices the deletion or reports that it gets no notifications.
+            // Long before a renewal is due, the client either notices the deletion or reports that
+            // it gets no notifications.
             client.del(&key_of(NAME))?;
             if !eventually(SOON, || {
                 !lock.is_held() || tenure.events().count(is_no_notifications) > 0
@@ -405,7 +409,8 @@ fn allowed<T>(answer: Result<T, Error>) -> Result<Option<T>, Failure> {
     }
 }
 
-/// Returns the ACL rules that allow `commands`. The test of notifications also needs the basic lock commands.
+/// Returns the ACL rules that allow `commands`. The test of notifications also needs the basic lock
+/// commands.
 fn rights_for(kind: ServerVersion, feature: &Feature, commands: &[&'static str]) -> Vec<String> {
     let (_, locks) = row(kind);
     let locks = match feature.name {

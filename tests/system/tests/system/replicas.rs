@@ -1,4 +1,5 @@
-//! Tests of rule S16 on real servers: a grant or a renewal counts only after replicas have confirmed it.
+//! Tests of rule S16 on real servers: a grant or a renewal counts only after replicas have
+//! confirmed it.
 
 use std::time::Duration;
 
@@ -18,7 +19,8 @@ const LEASE: Duration = Duration::from_secs(3);
 const WITHIN: Duration = Duration::from_millis(200);
 const SOON: Duration = Duration::from_secs(15);
 
-/// Runs a test on each kind of server in parallel, with a primary, a replica, and a client of the primary.
+/// Runs a test on each kind of server in parallel, with a primary, a replica, and a client of the
+/// primary.
 fn on_each_server(
     test: impl Fn(&Server, &Server, &TestClient) -> Outcome + Copy + Send + 'static,
 ) -> Outcome {
@@ -122,7 +124,8 @@ fn rule_s16_lock_is_lost_when_no_replica_confirms_its_renewals() -> Outcome {
         assert!(matches!(lost.cause, Cause::Expired { .. }), "{lost}");
         let unconfirmed = |event: &Observed| matches!(event, Observed::RenewalFailed(_, Error::Unavailable(Reason::Failure { failure, .. })) if *failure == NONE_OF_ONE);
         assert!(tenure.events().count(unconfirmed) > 0);
-        // The primary has executed the renewals. The client does not delete the key while the guard exists.
+        // The primary has executed the renewals. The client does not delete the key while the guard
+        // exists.
         let mut client = server.client()?;
         assert!(client.exists(&key_of("a"))?);
         drop(lock);
@@ -168,7 +171,8 @@ fn rule_s16_lagging_replica_lacks_only_locks_that_were_never_granted() -> Outcom
         assert_in_time!(eventually(SOON, || client
             .exists(&key_of("a"))
             .unwrap_or(false)));
-        // The replica is promoted before the client has a confirmation, and grants the lock to another client.
+        // The replica is promoted before the client has a confirmation, and grants the lock to
+        // another client.
         server.freeze(true);
         replica.freeze(false);
         replica.promote()?;
@@ -206,7 +210,8 @@ fn rule_s16_unanswered_attempt_is_confirmed_only_after_a_new_write() -> Outcome 
         };
         assert!(changes(1));
         proxy.cut(Cut::Reset);
-        // The client replaces its token on the new connection. It then writes again, because that write is not confirmed either.
+        // The client replaces its token on the new connection. It then writes again, because that
+        // write is not confirmed either.
         assert!(changes(3));
         assert!(!waiting.is_finished());
         replica.freeze(false);
@@ -320,7 +325,8 @@ fn locks_that_wait_for_replicas_do_not_delay_other_locks() -> Outcome {
             .replicas(1, Duration::from_secs(14));
         let waiting = tenure.spawn(tenure.locks().lock("a").options(slow).acquire());
         let plain = tenure.locks().lock("b").lease(LEASE);
-        // If this request were queued behind the `WAIT`, its reply would arrive after the end of its lease.
+        // If this request were queued behind the `WAIT`, its reply would arrive after the end of
+        // its lease.
         let lock = tenure.wait(plain.acquire())??;
         tenure.wait(lock.renew_now())??;
         tenure.release(lock)?;

@@ -1,6 +1,7 @@
 //! Tests that no event, error or `Debug` output shows a password or the secret of a token.
 //!
-//! The tests collect all such output and search it for secrets. They use real servers, and servers that repeat commands in their errors.
+//! The tests collect all such output and search it for secrets. They use real servers, and servers
+//! that repeat commands in their errors.
 
 use std::error::Error as _;
 use std::fmt::{Debug, Write as _};
@@ -222,7 +223,8 @@ impl Secrets {
         Ok(())
     }
 
-    /// Checks that the output contains neither eight consecutive digits of a secret, nor a part of the password.
+    /// Checks that the output contains neither eight consecutive digits of a secret, nor a part of
+    /// the password.
     fn assert_not_in(&self, output: &CollectedOutput, min_count: usize) {
         let text = output.text();
         let mut found: Vec<&String> = self.0.iter().collect();
@@ -380,7 +382,8 @@ fn tls_shows_no_secret() -> Outcome {
         secrets.read(&mut server.client()?)?;
         me.release(lock);
         me.close();
-        // Cause errors: a missing certificate, an unknown authority, an unknown parameter, and a wrong password.
+        // Cause errors: a missing certificate, an unknown authority, an unknown parameter, and a
+        // wrong password.
         RecordingClient::start(&format!("{url}{ca}"), &output)?;
         RecordingClient::start(&format!("{url}?ca={other_ca}{client_parameters}"), &output)?;
         if let Err(error) = Config::from_url(&format!("{url}{ca}&{ESCAPED_PASSWORD}=1")) {
@@ -554,7 +557,8 @@ fn debug_output_of_the_state_machines_shows_no_secret() -> Outcome {
     let (name, token) = (NAME.as_bytes().into(), secret.as_slice().into());
     redis.start_query(now, &Query::ReleaseByToken { name, token })?;
     let mut sent = Vec::new();
-    // The commands are in the client's buffer. The transport accepts first half of the bytes, and then the rest.
+    // The commands are in the client's buffer. The transport accepts first half of the bytes, and
+    // then the rest.
     for half in [true, false, true, false, true, false] {
         loop {
             let next = redis.poll_output(now);

@@ -442,7 +442,8 @@ fn tls_works_over_a_custom_transport_on_smol() -> Outcome {
     Ok(())
 }
 
-/// A transport that accepts at most 50 bytes per write, and returns `Pending` for every second write.
+/// A transport that accepts at most 50 bytes per write, and returns `Pending` for every second
+/// write.
 struct ThrottledStream(smol::net::TcpStream, usize);
 
 impl AsyncRead for ThrottledStream {

@@ -1,4 +1,5 @@
-//! Tests that the client leaves no entries in the server's tracking table, and copes with a full table.
+//! Tests that the client leaves no entries in the server's tracking table, and copes with a full
+//! table.
 
 use std::time::Duration;
 
@@ -43,7 +44,8 @@ async fn use_name(locks: &Locks, number: usize) -> Result<(), Error> {
             let held = lock.acquire().await?;
             locks.force_release(&*name).await?;
             held.lost().await;
-            // The holder may have read the key after its deletion. The server then tracks the key until the next write.
+            // The holder may have read the key after its deletion. The server then tracks the key
+            // until the next write.
             release(locks.acquire(&*name).await?).await?;
         }
         // Hold the lock long enough for the client to watch its key.

@@ -51,7 +51,8 @@ pub(super) struct RunningCommand<'a> {
     tree: Option<ProcessTree>,
     /// The signals that `tenure` has sent to the group.
     sent_signals: Vec<i32>,
-    /// How the command itself ended, or `None` while the command runs. Other processes of its group can run longer.
+    /// How the command itself ended, or `None` while the command runs. Other processes of its group
+    /// can run longer.
     command_exit_status: Option<ProcessExit>,
     /// The locks that were already reported as lost.
     lost_lock_names: Vec<OsString>,
@@ -63,7 +64,8 @@ pub(super) struct RunningCommand<'a> {
     store_problem: Option<Error>,
     /// Whether `tenure` has suspended the command with STOP and has not resumed it yet.
     is_suspended: bool,
-    /// When to send KILL. If this field is set, `tenure` waits for the command's whole process group to end, not only for the command.
+    /// When to send KILL. If this field is set, `tenure` waits for the command's whole process
+    /// group to end, not only for the command.
     kill_at: Option<Instant>,
     /// With `--drain`: until when the command may finish without a signal.
     drains_until: Option<Instant>,
@@ -75,16 +77,18 @@ pub(super) struct RunningCommand<'a> {
 
 /// How often to check whether the processes of the group have ended.
 const GROUP_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// The longest delay between TERM and KILL on a system without `/proc`, where `tenure` cannot check whether the processes have ended.
+/// The longest delay between TERM and KILL on a system without `/proc`, where `tenure` cannot check
+/// whether the processes have ended.
 const MAX_GRACE_WITHOUT_PROCFS: Duration = Duration::from_secs(1);
 /// The time from TERM to KILL once the grace of `--drain` is used up, unless that was shorter.
 const GRACE_AFTER_DRAIN: Duration = Duration::from_secs(5);
-/// How long to wait for the processes to exit after KILL. It is safe to stop waiting for a process that is stuck in the kernel, because a
-/// killed process never runs its own code again.
+/// How long to wait for the processes to exit after KILL. It is safe to stop waiting for a process
+/// that is stuck in the kernel, because a killed process never runs its own code again.
 const KILL_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a process can take to exit after KILL on a busy machine. After a lock is lost, the command must end before another client can
-/// acquire the lock. `tenure` sends KILL at least this long before that deadline. If the deadline is less than 4 s away, `tenure` uses a
-/// quarter of the remaining time instead of this constant.
+/// How long a process can take to exit after KILL on a busy machine. After a lock is lost, the
+/// command must end before another client can acquire the lock. `tenure` sends KILL at least this
+/// long before that deadline. If the deadline is less than 4 s away, `tenure` uses a quarter of the
+/// remaining time instead of this constant.
 const TIME_RESERVED_FOR_KILL: Duration = Duration::from_secs(1);
 
 impl<'a> RunningCommand<'a> {
@@ -132,8 +136,8 @@ impl<'a> RunningCommand<'a> {
         }
     }
 
-    /// Handles events until the command has ended. If `tenure` is terminating the command's process group, this method also waits until the
-    /// other processes of the group have ended.
+    /// Handles events until the command has ended. If `tenure` is terminating the command's process
+    /// group, this method also waits until the other processes of the group have ended.
     fn supervise(&mut self) -> ProcessExit {
         loop {
             self.end_leftovers_if_settled();
@@ -180,7 +184,8 @@ impl<'a> RunningCommand<'a> {
         self.tree.take()
     }
 
-    /// Waits for the next event. Returns `Timeout` when it is time to send KILL, or to check whether the processes have ended.
+    /// Waits for the next event. Returns `Timeout` when it is time to send KILL, or to check
+    /// whether the processes have ended.
     fn next_event(&self) -> Result<RunEvent, RecvTimeoutError> {
         let inbox = self.supervisor.inbox;
         let must_poll = self.command_exit_status.is_some()
@@ -198,7 +203,8 @@ impl<'a> RunningCommand<'a> {
         }
     }
 
-    /// Returns whether `tenure` can stop waiting for the other processes of the group. Call this only after the command itself has ended.
+    /// Returns whether `tenure` can stop waiting for the other processes of the group. Call this
+    /// only after the command itself has ended.
     fn can_stop_waiting_for_process_group(&mut self) -> bool {
         if self.settles_until.is_some() {
             return false;
@@ -213,7 +219,8 @@ impl<'a> RunningCommand<'a> {
             return true;
         }
         match (have_all_ended, self.killed_at) {
-            // The group looks empty, but the scan of `/proc` can miss a process that was just forked. Send KILL to the group to be safe.
+            // The group looks empty, but the scan of `/proc` can miss a process that was just
+            // forked. Send KILL to the group to be safe.
             (Some(true), None) => {
                 self.send_signal(Signal::KILL);
                 true
@@ -308,12 +315,15 @@ impl<'a> RunningCommand<'a> {
         rest.max(grace.min(GRACE_AFTER_DRAIN))
     }
 
-    /// Decides how `tenure` exits. Normally, `tenure` ends with the same exit status or signal as the command (`process_exit`). There are
-    /// three exceptions:
+    /// Decides how `tenure` exits. Normally, `tenure` ends with the same exit status or signal as
+    /// the command (`process_exit`). There are three exceptions:
     ///
-    /// - If a signal from the keyboard (such as Ctrl-C) ended the command, `tenure` also sends that signal to `tenure`'s own process group.
-    /// - With `--drain`, a command that had to be signalled has not succeeded, so `tenure` terminates itself with TERM.
-    /// - If `tenure` sent INT to the command and later had to end the command with KILL, then `tenure` terminates itself with INT.
+    /// - If a signal from the keyboard (such as Ctrl-C) ended the command, `tenure` also sends that
+    ///   signal to `tenure`'s own process group.
+    /// - With `--drain`, a command that had to be signalled has not succeeded, so `tenure`
+    ///   terminates itself with TERM.
+    /// - If `tenure` sent INT to the command and later had to end the command with KILL, then
+    ///   `tenure` terminates itself with INT.
     fn choose_how_to_exit(&self, process_exit: ProcessExit) -> ProcessExit {
         let was_sent = |signal| self.sent_signals.contains(&signal);
         let terminal = self.terminal.as_ref();
@@ -422,7 +432,8 @@ impl<'a> RunningCommand<'a> {
         self.group.send_signal(command, signal);
     }
 
-    /// Forwards a signal to the command. If `tenure` is already stopping the command, TERM or INT makes `tenure` send KILL at once.
+    /// Forwards a signal to the command. If `tenure` is already stopping the command, TERM or INT
+    /// makes `tenure` send KILL at once.
     fn forward_signal(&mut self, signal: i32) {
         let name = signals::short_name(signal);
         let is_shutdown_signal = matches!(signal, SIGTERM | SIGINT);
@@ -453,8 +464,8 @@ impl<'a> RunningCommand<'a> {
             return self.kill_if_due();
         }
 
-        // With --foreground, `tenure` and the command share a process group, so both receive INT and QUIT from the terminal. Do not send
-        // the signal a second time.
+        // With --foreground, `tenure` and the command share a process group, so both receive INT
+        // and QUIT from the terminal. Do not send the signal a second time.
         let was_delivered_by_terminal = self.supervisor.args.foreground
             && matches!(signal, SIGINT | SIGQUIT)
             && self
@@ -482,7 +493,8 @@ impl<'a> RunningCommand<'a> {
 
     /// Stops the command as `--on-lost` says, and reports the loss.
     fn handle_loss(&mut self, name: &OsStr, lost: &Lost) {
-        // Both `resume` and the `on_lost` callback can report the same lost lock. Ignore the second report.
+        // Both `resume` and the `on_lost` callback can report the same lost lock. Ignore the second
+        // report.
         if self
             .lost_lock_names
             .iter()
@@ -508,7 +520,8 @@ impl<'a> RunningCommand<'a> {
             OnLost::Ignore => None,
         };
 
-        // KILL may already be scheduled, because of a signal or another lost lock. Do not move KILL to a later time.
+        // KILL may already be scheduled, because of a signal or another lost lock. Do not move KILL
+        // to a later time.
         let time_left = self.kill_at.map_or(Duration::MAX, |at| {
             at.saturating_duration_since(Instant::now())
         });

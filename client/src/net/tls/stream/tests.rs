@@ -127,7 +127,8 @@ struct TestServer {
 }
 
 impl TestServer {
-    /// Reads all data that has arrived and returns its plain text. Sends the replies that the TLS protocol requires.
+    /// Reads all data that has arrived and returns its plain text. Sends the replies that the TLS
+    /// protocol requires.
     fn receive(&mut self) -> Vec<u8> {
         let mut received: Vec<u8> = self.inner.wire().to_server.drain(..).collect();
         let mut rest = &received[..];

@@ -72,7 +72,8 @@ impl Server {
         Ok(server)
     }
 
-    /// Creates a database with the tables, and returns its name. On PostgreSQL, creates a user and a schema instead, which is much faster.
+    /// Creates a database with the tables, and returns its name. On PostgreSQL, creates a user and
+    /// a schema instead, which is much faster.
     pub(crate) fn create_database(&self) -> String {
         let count = self.databases.fetch_add(1, Ordering::Relaxed);
         let name = format!("test{count}");
@@ -146,7 +147,8 @@ impl Server {
                     "alter system set default_transaction_read_only = {on}"
                 ));
                 session("select pg_reload_conf()");
-                // When a new session has the setting, the server has signalled all existing sessions.
+                // When a new session has the setting, the server has signalled all existing
+                // sessions.
                 let expected = if on { "on" } else { "off" };
                 let current = || self.session("tenure")("show default_transaction_read_only");
                 while current() != [expected] {

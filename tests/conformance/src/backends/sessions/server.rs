@@ -14,7 +14,8 @@ use crate::backend::Impostor;
 use crate::backends::database::server::Server as DatabaseServer;
 use crate::backends::{Database, locked};
 
-/// A stand-in does one thing at a time. With more scenarios, one of them could delay the others for a whole lease.
+/// A stand-in does one thing at a time. With more scenarios, one of them could delay the others for
+/// a whole lease.
 const SCENARIOS_PER_STAND_IN: usize = 4;
 
 /// A kind of server that has session locks.

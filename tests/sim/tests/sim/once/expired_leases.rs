@@ -257,7 +257,8 @@ fn results_that_wait_are_bounded_in_bytes() {
     });
 }
 
-/// Callers retry while hosts are cut off, pause and come back. Every success must become the record.
+/// Callers retry while hosts are cut off, pause and come back. Every success must become the
+/// record.
 #[test]
 fn rule_s26_random_outages_neither_repeat_nor_lose_a_payment() {
     for seed in 0..60 {

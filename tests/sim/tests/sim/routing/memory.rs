@@ -1,4 +1,5 @@
-//! The router must forget queries that have ended, even during an outage. These tests drive the core, because the client hides its state.
+//! The router must forget queries that have ended, even during an outage. These tests drive the
+//! core, because the client hides its state.
 
 use redis_protocol::resp2::decode::decode;
 use redis_protocol::resp2::types::{OwnedFrame, Resp2Frame};
@@ -38,7 +39,8 @@ impl Driver {
         }
     }
 
-    /// Inspects each of these locks once per second. Returns the number of queries that the router mentions afterwards.
+    /// Inspects each of these locks once per second. Returns the number of queries that the router
+    /// mentions afterwards.
     fn inspect_for(&mut self, seconds: usize, names: &[&str]) -> usize {
         for _ in 0..seconds {
             for name in names {

@@ -82,7 +82,8 @@ impl Cluster {
         leaders[0]
     }
 
-    /// Holds back all traffic between this member and the others, or with `None`, lets it pass again. Clients still reach the member.
+    /// Holds back all traffic between this member and the others, or with `None`, lets it pass
+    /// again. Clients still reach the member.
     pub fn cut_off(&self, member: Option<usize>) {
         *self.network.cut_off.lock().unwrap() = member;
         self.network.changed.notify_all();
@@ -116,7 +117,8 @@ impl Network {
         })
     }
 
-    /// Returns the member that has sent a request. Each request with messages of Raft names its sender in a header.
+    /// Returns the member that has sent a request. Each request with messages of Raft names its
+    /// sender in a header.
     fn sender(&self, request: &[u8]) -> Option<usize> {
         let request = String::from_utf8_lossy(request).to_ascii_lowercase();
         let mut relays = self.relays.iter();

@@ -1,4 +1,5 @@
-//! A minimal blocking Redis client. Tests use it to inspect a server independently of the code under test.
+//! A minimal blocking Redis client. Tests use it to inspect a server independently of the code
+//! under test.
 
 use std::io::{self, BufRead as _, BufReader, Read, Write};
 use std::net::{Shutdown, TcpStream, ToSocketAddrs};
@@ -143,7 +144,8 @@ impl Client {
         }
     }
 
-    /// Returns the TTL of a key: `None` if the key does not exist, `Duration::MAX` if it does not expire.
+    /// Returns the TTL of a key: `None` if the key does not exist, `Duration::MAX` if it does not
+    /// expire.
     ///
     /// # Errors
     /// If the server replies with an error, or the connection fails.
@@ -225,7 +227,8 @@ impl Client {
             .map(|(_, value)| value.to_owned()))
     }
 
-    /// Returns how often the server has executed a command. The name is in lower case: `set`, `config|get`.
+    /// Returns how often the server has executed a command. The name is in lower case: `set`,
+    /// `config|get`.
     ///
     /// # Errors
     /// If the server replies with an error, or the connection fails.

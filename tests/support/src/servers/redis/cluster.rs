@@ -11,7 +11,8 @@ const SLOTS: usize = 16_384;
 
 /// The servers of a cluster. They are killed on drop.
 ///
-/// Nodes are named by their index. The first primaries come first, followed by the replicas of each of them in turn.
+/// Nodes are named by their index. The first primaries come first, followed by the replicas of each
+/// of them in turn.
 #[derive(Debug)]
 pub struct Cluster {
     nodes: Vec<Node>,
@@ -212,7 +213,8 @@ impl Cluster {
         }
     }
 
-    /// Moves the remaining keys of an open slot, and gives the slot to the target. Returns when all nodes know.
+    /// Moves the remaining keys of an open slot, and gives the slot to the target. Returns when all
+    /// nodes know.
     ///
     /// # Errors
     /// If a node refuses.
@@ -232,7 +234,8 @@ impl Cluster {
         self.close_slot(slot, from, to)
     }
 
-    /// Moves a slot with an atomic migration, which needs Redis 8.4 or Valkey 9. Returns when all nodes know.
+    /// Moves a slot with an atomic migration, which needs Redis 8.4 or Valkey 9. Returns when all
+    /// nodes know.
     ///
     /// # Errors
     /// If a node refuses.
@@ -258,7 +261,8 @@ impl Cluster {
         self.wait_for_owner(slot, to)
     }
 
-    /// Makes a replica the primary of its shard with a planned failover. Returns when the old primary is its replica.
+    /// Makes a replica the primary of its shard with a planned failover. Returns when the old
+    /// primary is its replica.
     ///
     /// # Errors
     /// If the node refuses, or the failover does not end.
@@ -272,7 +276,8 @@ impl Cluster {
         self.wait_until_settled()
     }
 
-    /// Waits until all running nodes serve requests and have the same map, and all replicas are in sync.
+    /// Waits until all running nodes serve requests and have the same map, and all replicas are in
+    /// sync.
     ///
     /// # Errors
     /// On timeout.
@@ -384,7 +389,8 @@ impl ClusterSetup {
         self.arguments(&["--cluster-node-timeout", &timeout.as_millis().to_string()])
     }
 
-    /// Makes every node announce the ports of proxies, for [`Cluster::proxy`] and [`Cluster::cut_off`].
+    /// Makes every node announce the ports of proxies, for [`Cluster::proxy`] and
+    /// [`Cluster::cut_off`].
     #[must_use]
     pub const fn with_proxies(mut self) -> Self {
         self.has_proxies = true;
@@ -454,13 +460,15 @@ impl ClusterSetup {
     }
 }
 
-/// The loopback address from which a server connects to others. A proxy tells the servers apart by it.
+/// The loopback address from which a server connects to others. A proxy tells the servers apart by
+/// it.
 pub(crate) fn source_address(index: usize) -> IpAddr {
     let last = u8::try_from(index + 2).unwrap_or(u8::MAX);
     Ipv4Addr::new(127, 0, 0, last).into()
 }
 
-/// Returns the first slot, the last slot and the IDs of the nodes of each range. The primary comes first.
+/// Returns the first slot, the last slot and the IDs of the nodes of each range. The primary comes
+/// first.
 fn ranges(client: &mut Client) -> Result<Vec<(i64, i64, Vec<String>)>, Failure> {
     let range = |reply: &Reply| match reply.parts() {
         [Reply::Int(first), Reply::Int(last), nodes @ ..] => {

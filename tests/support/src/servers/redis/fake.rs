@@ -11,7 +11,8 @@ use rustix::net::sockopt::set_socket_linger;
 use crate::Model;
 use crate::frames::take_command;
 
-/// A server on a free port that performs the given handshake, and calls a closure for every other reply.
+/// A server on a free port that performs the given handshake, and calls a closure for every other
+/// reply.
 ///
 /// It records all commands. Dropping it joins all of its threads.
 #[derive(Debug)]
@@ -47,7 +48,8 @@ pub enum ScriptedReply {
     Reset,
 }
 
-/// The settings for the replies to `HELLO`, `AUTH`, `CLIENT` and `SELECT`. These commands do not reach the closure.
+/// The settings for the replies to `HELLO`, `AUTH`, `CLIENT` and `SELECT`. These commands do not
+/// reach the closure.
 #[derive(Clone, Debug)]
 pub struct Handshake {
     /// The reaction to `HELLO`.
@@ -337,7 +339,8 @@ impl Handshake {
         }
     }
 
-    /// Returns the reply to a handshake command, or `NOAUTH` if a required password was not sent yet. Otherwise returns `None`.
+    /// Returns the reply to a handshake command, or `NOAUTH` if a required password was not sent
+    /// yet. Otherwise returns `None`.
     fn reply(
         &self,
         command: &mut ReceivedCommand,

@@ -15,9 +15,11 @@ use crate::{Client, Failure, Server, ServerVersion, eventually};
 pub enum ServerFault {
     /// Commands that need memory get `OOM`. The server is above `maxmemory` and cannot evict.
     OutOfMemory,
-    /// Writes get `READONLY`. The server is a replica of an unreachable primary, and serves stale data.
+    /// Writes get `READONLY`. The server is a replica of an unreachable primary, and serves stale
+    /// data.
     ReadOnly,
-    /// Most commands get `MASTERDOWN`. The server is a replica of an unreachable primary, and does not serve stale data.
+    /// Most commands get `MASTERDOWN`. The server is a replica of an unreachable primary, and does
+    /// not serve stale data.
     PrimaryDown,
     /// Writes get `NOREPLICAS`. The server requires one replica and has none.
     NoReplicas,
@@ -95,7 +97,8 @@ impl Drop for Busy {
     }
 }
 
-/// Restarts a server so that loading its data takes about `duration`. Returns while most commands get `LOADING`.
+/// Restarts a server so that loading its data takes about `duration`. Returns while most commands
+/// get `LOADING`.
 ///
 /// TTLs keep running, and expired keys are not loaded.
 ///
@@ -103,7 +106,8 @@ impl Drop for Busy {
 /// If the server does not reach this state.
 pub fn load_slowly(server: &mut Server, duration: Duration) -> Result<(), Failure> {
     let mut client = server.client()?;
-    // The loading server replies to clients once per 1,024 bytes. Without compression, each key is larger than that.
+    // The loading server replies to clients once per 1,024 bytes. Without compression, each key is
+    // larger than that.
     client.config_set("rdbcompression", "no")?;
     let keys = (duration.as_millis() / 2).max(10).to_string();
     client.ok(&["DEBUG", "POPULATE", &keys, "ballast", "1100"])?;
@@ -123,7 +127,8 @@ pub fn load_slowly(server: &mut Server, duration: Duration) -> Result<(), Failur
     }
 }
 
-/// Starts a cluster node that replies `MOVED` for every key. All slots belong to another node, which does not exist.
+/// Starts a cluster node that replies `MOVED` for every key. All slots belong to another node,
+/// which does not exist.
 ///
 /// `HELLO` is disabled, so a client does not see that the server belongs to a cluster.
 ///

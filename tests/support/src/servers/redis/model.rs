@@ -1,4 +1,5 @@
-//! A minimal Redis in memory. With it, a scripted server can reply wrongly to one command and correctly to all others.
+//! A minimal Redis in memory. With it, a scripted server can reply wrongly to one command and
+//! correctly to all others.
 
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
@@ -9,7 +10,8 @@ use crate::ServerVersion;
 
 /// Stores strings with a TTL, and executes the commands of one kind of server.
 ///
-/// It runs no scripts. `EVALSHA` gets `NOSCRIPT`, and the reply to `EVAL` must be set with [`Self::fault`].
+/// It runs no scripts. `EVALSHA` gets `NOSCRIPT`, and the reply to `EVAL` must be set with
+/// [`Self::fault`].
 pub struct Model {
     kind: ServerVersion,
     keys: HashMap<Vec<u8>, Entry>,
@@ -39,7 +41,8 @@ impl Model {
         }
     }
 
-    /// Replies with `answer` to the given occurrences of matching commands, instead of executing them. Occurrences are counted from 1.
+    /// Replies with `answer` to the given occurrences of matching commands, instead of executing
+    /// them. Occurrences are counted from 1.
     ///
     /// If several faults match a command, only the first one counts it.
     #[must_use]

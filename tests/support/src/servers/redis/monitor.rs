@@ -33,7 +33,8 @@ struct Shared {
 }
 
 impl Monitor {
-    /// Turns a connection into a monitor. It records all commands that are sent after this call returns.
+    /// Turns a connection into a monitor. It records all commands that are sent after this call
+    /// returns.
     ///
     /// # Errors
     /// If the server refuses.
@@ -145,8 +146,8 @@ impl Shared {
     }
 }
 
-/// Returns the quoted words of a line, unescaped. Valkey 8.1 does not escape quotes, so a quote ends a word only before a space or at the
-/// end of the line.
+/// Returns the quoted words of a line, unescaped. Valkey 8.1 does not escape quotes, so a quote
+/// ends a word only before a space or at the end of the line.
 fn unquote(line: &[u8]) -> Option<Vec<Vec<u8>>> {
     let mut words = Vec::new();
     let mut bytes = line.iter().copied().peekable();

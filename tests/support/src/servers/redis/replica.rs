@@ -7,7 +7,8 @@ use crate::{Failure, Server, eventually};
 const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Server {
-    /// Starts a replica of the same kind and with the same persistence. Returns when both servers report that it is in sync.
+    /// Starts a replica of the same kind and with the same persistence. Returns when both servers
+    /// report that it is in sync.
     ///
     /// # Errors
     /// If the replica does not start, or does not synchronise.

@@ -82,7 +82,8 @@ impl Sentinels {
         proxy.map_or_else(|| self.servers[server].port(), Proxy::port)
     }
 
-    /// Returns the proxy through which clients, replicas and sentinels reach a server. It needs [`SentinelsSetup::with_proxies`].
+    /// Returns the proxy through which clients, replicas and sentinels reach a server. It needs
+    /// [`SentinelsSetup::with_proxies`].
     #[must_use]
     pub fn proxy(&self, server: usize) -> &Proxy {
         &self.proxies[server]
@@ -106,7 +107,8 @@ impl Sentinels {
         self.watchers[sentinel].kill();
     }
 
-    /// Sets whether a primary is cut off from its replicas and the sentinels. Clients still reach it.
+    /// Sets whether a primary is cut off from its replicas and the sentinels. Clients still reach
+    /// it.
     pub fn cut_off(&self, server: usize, on: bool) {
         let sources = [source_address(0)];
         self.proxy(server).shut_out(if on { &sources } else { &[] });
@@ -125,7 +127,8 @@ impl Sentinels {
             .ok_or_else(|| format!("an unknown primary: {address}").into())
     }
 
-    /// Starts a manual failover, and returns the new primary. The old one accepts writes for about 10 s more.
+    /// Starts a manual failover, and returns the new primary. The old one accepts writes for about
+    /// 10 s more.
     ///
     /// # Errors
     /// If the failover does not happen.
@@ -151,7 +154,8 @@ impl Sentinels {
         self.primary()
     }
 
-    /// Waits until all running sentinels have ended their failover to this primary. Before that, they cannot handle another failure.
+    /// Waits until all running sentinels have ended their failover to this primary. Before that,
+    /// they cannot handle another failure.
     ///
     /// # Errors
     /// On timeout.

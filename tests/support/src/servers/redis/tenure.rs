@@ -302,7 +302,8 @@ impl Observed {
     }
 }
 
-/// Records the commands that clients send over TCP. It ignores the commands of scripts, and those that the test sends over the Unix socket.
+/// Records the commands that clients send over TCP. It ignores the commands of scripts, and those
+/// that the test sends over the Unix socket.
 #[derive(Debug)]
 pub struct CommandLog {
     monitor: Monitor,

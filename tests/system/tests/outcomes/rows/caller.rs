@@ -86,7 +86,8 @@ fn at_the_end_of_main(kind: ServerVersion) -> Result<(), Failure> {
     wait_until_deleted(&mut client, &key)
 }
 
-/// Acquires a lock on a new runtime, which is single-threaded in even rounds and multi-threaded in odd rounds.
+/// Acquires a lock on a new runtime, which is single-threaded in even rounds and multi-threaded in
+/// odd rounds.
 fn acquire_on_new_runtime(round: usize, url: &str) -> Result<(Runtime, Locks, Lock), Failure> {
     let mut builder = match round % 2 {
         0 => Builder::new_current_thread(),
@@ -187,7 +188,8 @@ fn slept_past_the_lease(kind: ServerVersion) -> Result<(), Failure> {
     runtime_is_blocked(kind)
 }
 
-/// The process is stopped until its key has expired. In the second round, another client then takes the lock.
+/// The process is stopped until its key has expired. In the second round, another client then takes
+/// the lock.
 fn process_is_stopped(kind: ServerVersion) -> Result<(), Failure> {
     let server = &Server::start(kind, &[])?;
     let mut client = server.client()?;
@@ -205,7 +207,8 @@ fn process_is_stopped(kind: ServerVersion) -> Result<(), Failure> {
         if taken {
             client.set(&key, "another's", Some(MINUTE))?;
         }
-        // The client should have given up at two thirds of the lease. Wait, so that `late_by` is at least 100 ms.
+        // The client should have given up at two thirds of the lease. Wait, so that `late_by` is at
+        // least 100 ms.
         thread::sleep(Duration::from_millis(100));
         command_log.clear()?;
         program.write_line("check")?;

@@ -1,6 +1,8 @@
-//! Tests of the rows of `outcomes.toml` that no scenario of `tenure-conformance` can show. They run on every version of Redis and Valkey.
+//! Tests of the rows of `outcomes.toml` that no scenario of `tenure-conformance` can show. They run
+//! on every version of Redis and Valkey.
 //!
-//! The table names these tests. `cargo xtask outcomes --check` reads their names from the lists `ALL`.
+//! The table names these tests. `cargo xtask outcomes --check` reads their names from the lists
+//! `ALL`.
 
 mod caller;
 mod permissions;

@@ -33,7 +33,8 @@ fn create_user(server: &Server, rights: &[&str]) -> Result<String, Failure> {
     Ok(format!("redis://app:{PASSWORD}@{}/", server.addr()))
 }
 
-/// Checks that `try_acquire` and an unlimited `acquire` both fail with `expected`. Returns the error of `acquire`.
+/// Checks that `try_acquire` and an unlimited `acquire` both fail with `expected`. Returns the
+/// error of `acquire`.
 fn assert_denied(
     tenure: &TestClient,
     expected: ClientFailure,
@@ -169,7 +170,8 @@ fn to_read(kind: ServerVersion) -> Result<(), Failure> {
     assert!(matches!(waited, Err(Error::TimedOut { .. })), "{waited:?}");
     assert_eq!(client.get(&key)?, token);
 
-    // Scripts need read permission. Without it, renewal and release work only where the server has a native command for them.
+    // Scripts need read permission. Without it, renewal and release work only where the server has
+    // a native command for them.
     let may_renew = matches!(kind, ServerVersion::Valkey81 | ServerVersion::Valkey91);
     let may_release = matches!(kind, ServerVersion::Redis86 | ServerVersion::Valkey91);
     client.ok(&["PEXPIRE", &key, "30000"])?;
@@ -240,7 +242,8 @@ fn hello_not_known(kind: ServerVersion) -> Result<(), Failure> {
     tenure.release(lock)?;
     let lock: Lock = other.wait(waiting)???;
     assert!(lock.is_held() && client.exists(&key)?);
-    // Replacing the token of an unanswered attempt also works over RESP2: lose the reply to an attempt.
+    // Replacing the token of an unanswered attempt also works over RESP2: lose the reply to an
+    // attempt.
     other.release(lock)?;
     proxy.hold(Side::ToClient);
     let sent = proxy.counts().to_server.frames;

@@ -24,7 +24,8 @@ const NAME: &str = "orders";
 /// Long enough for several attempts, and shorter than any of the refusals.
 const WAIT: Duration = Duration::from_millis(250);
 
-/// Checks that requests fail with this error. Also checks that a request with a longer wait gets the lock after the server recovers.
+/// Checks that requests fail with this error. Also checks that a request with a longer wait gets
+/// the lock after the server recovers.
 fn assert_fails_until_recovery(
     tenure: &TestClient,
     server: &Server,

@@ -223,7 +223,8 @@ fn compare_info_and_time(server: &Server, pair: &mut ServerPair) -> Result<(), F
         for (name, value) in fake {
             let real_value = real.get(&name).cloned();
             match name.as_str() {
-                // These values differ between any two servers, or between the releases that one model stands for.
+                // These values differ between any two servers, or between the releases that one
+                // model stands for.
                 "run_id" | "uptime_in_seconds" | "redis_version" | "valkey_version" => {
                     let real_value = real_value.unwrap_or_default();
                     assert_eq!(real_value.is_empty(), value.is_empty(), "{name}");

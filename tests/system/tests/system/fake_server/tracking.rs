@@ -1,7 +1,8 @@
-//! Compares client tracking. Each connection must get the same replies and pushes, in the same order, from the simulated and a real server.
+//! Compares client tracking. Each connection must get the same replies and pushes, in the same
+//! order, from the simulated and a real server.
 //!
-//! Active expiry is disabled on the real server, so that only an access deletes an expired key. This makes the result deterministic. One
-//! test covers active expiry separately.
+//! Active expiry is disabled on the real server, so that only an access deletes an expired key.
+//! This makes the result deterministic. One test covers active expiry separately.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -71,7 +72,8 @@ impl TrackingPair {
         let name = command[0].to_ascii_uppercase();
         self.real[connection].send(command)?;
         let mut real = vec![Vec::new(); CONNECTIONS];
-        // Read from the sender first. After its reply, the server has queued the pushes for the other connections.
+        // Read from the sender first. After its reply, the server has queued the pushes for the
+        // other connections.
         for to in (connection..CONNECTIONS).chain(0..connection) {
             real[to] = self.real[to].until_pong()?;
         }
@@ -326,7 +328,8 @@ fn simulated_server_pushes_the_same_while_a_client_waits_for_a_lock() -> Result<
         pair.compare_words(0, &["SET", "b", "one"])?;
         // After a push, a key is not tracked until it is read again.
         pair.compare_words(0, &["DEL", "a", "b"])?;
-        // A key stays tracked if tracking is turned off and on again. A RESP2 connection gets no push.
+        // A key stays tracked if tracking is turned off and on again. A RESP2 connection gets no
+        // push.
         pair.compare_words(1, &["GET", "a"])?;
         pair.compare_words(1, &["CLIENT", "TRACKING", "OFF"])?;
         pair.compare_words(1, &["CLIENT", "TRACKING", "ON"])?;

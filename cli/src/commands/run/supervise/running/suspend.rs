@@ -25,8 +25,8 @@ use crate::commands::run::group::SignalTarget;
 use crate::commands::run::terminal::{Terminal, shell_can_resume_this_process};
 
 impl RunningCommand<'_> {
-    /// Called when a signal such as TSTP has suspended the command. If `tenure` runs in a shell with job control, `tenure` suspends itself
-    /// too, so that the shell shows a stopped job.
+    /// Called when a signal such as TSTP has suspended the command. If `tenure` runs in a shell
+    /// with job control, `tenure` suspends itself too, so that the shell shows a stopped job.
     pub(super) fn handle_command_stop(&mut self, signal: i32) {
         // `tenure` has suspended the command itself.
         if self.is_suspended {
@@ -43,13 +43,15 @@ impl RunningCommand<'_> {
             && let SignalTarget::AllProcesses(group) = self.group
             && terminal.is_tenure_in_foreground()
         {
-            // The command was suspended because it tried to use the terminal from the background. Move the command to the foreground.
+            // The command was suspended because it tried to use the terminal from the background.
+            // Move the command to the foreground.
             terminal.give_to_command(group);
             return self.send_signal(Signal::CONT);
         }
 
         if !shell_can_resume_this_process() {
-            // If the terminal has suspended the command (as with Ctrl-Z), resume the command now. There is no shell that can do it later.
+            // If the terminal has suspended the command (as with Ctrl-Z), resume the command now.
+            // There is no shell that can do it later.
             if is_stopped_by_terminal {
                 self.send_signal(Signal::CONT);
             }
@@ -60,14 +62,15 @@ impl RunningCommand<'_> {
         // locks.
         terminal.take_back_from_command();
         self.suspend_command();
-        // Suspend the process group of `tenure` too, because a shell expects all processes of a job to stop together.
+        // Suspend the process group of `tenure` too, because a shell expects all processes of a job
+        // to stop together.
         let _ = kill_current_process_group(Signal::STOP);
     }
 
     /// Handles TSTP: suspends the command and `tenure`.
     pub(super) fn suspend_command_and_self(&mut self) {
-        // With --foreground, the terminal has also sent TSTP to the command. So do nothing here. Once the command is suspended,
-        // `handle_command_stop` will suspend `tenure` too.
+        // With --foreground, the terminal has also sent TSTP to the command. So do nothing here.
+        // Once the command is suspended, `handle_command_stop` will suspend `tenure` too.
         let waits_for_command_to_suspend =
             self.supervisor.args.foreground && self.terminal.is_some();
         if waits_for_command_to_suspend || !shell_can_resume_this_process() {
@@ -82,14 +85,16 @@ impl RunningCommand<'_> {
     }
 
     /// Suspends the command before KILL, or before `tenure` suspends itself and so cannot renew the
-    /// lock. The guard process keeps running, so that it can still kill the command if `tenure` dies.
+    /// lock. The guard process keeps running, so that it can still kill the command if `tenure`
+    /// dies.
     pub(super) fn suspend_command(&mut self) {
         self.is_suspended = true;
         self.send_signal(Signal::STOP);
         let _ = kill_process(self.guard_process.id(), Signal::CONT);
     }
 
-    /// Handles CONT: resumes the command. A shell sends CONT when the user resumes `tenure` or brings `tenure` to the foreground.
+    /// Handles CONT: resumes the command. A shell sends CONT when the user resumes `tenure` or
+    /// brings `tenure` to the foreground.
     pub(super) fn resume(&mut self) {
         // If a lease has expired while `tenure` was suspended, the command must not continue.
         let mut losses = Vec::new();
@@ -104,8 +109,9 @@ impl RunningCommand<'_> {
             }
         }
 
-        // Start with the lost lock that leaves the command the least time to stop, because that lock may require an immediate KILL. If
-        // another lock came first, `tenure` could send TERM and CONT, and the suspended command would run again.
+        // Start with the lost lock that leaves the command the least time to stop, because that
+        // lock may require an immediate KILL. If another lock came first, `tenure` could send TERM
+        // and CONT, and the suspended command would run again.
         losses.sort_by_cached_key(|(_, lost)| self.supervisor.lock.stop_window(lost));
         for (name, lost) in losses {
             self.handle_loss(name, &lost);
