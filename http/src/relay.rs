@@ -24,7 +24,9 @@ pub(crate) fn relay(size: Option<u64>) -> (Sender, Receiver) {
 pub(crate) struct Sender(mpsc::Sender<Next>);
 
 impl Sender {
-    /// Reads a body to its end, even without a receiver. Returns that end instead of sending it.
+    /// Reads a body to its end, even without a receiver. Returns that end instead of sending it:
+    /// the last frame, an error or `None`. The caller records the outcome and then calls `finish`,
+    /// so that the client sees no complete response before that.
     pub(crate) async fn forward<B>(&mut self, body: B) -> Next
     where
         B: Body<Data = Bytes, Error: Into<BoxError>>,

@@ -23,9 +23,12 @@ pub enum Origin {
     Stored,
     /// This call ran the work, but its result is not stored, so the work may run again.
     ///
-    /// If the lock was lost before the work ended, it is never stored. Otherwise the store has not
-    /// confirmed the record within 10 s. The client goes on writing, takes the lock again if its
-    /// lease has run out, and [reports](crate::Event::ResultDropped) if it gives up.
+    /// If the lock was lost before the work ended, it is never stored, because the work may have
+    /// stopped early. Reaching the time limit or closing the client is no such loss.
+    ///
+    /// Otherwise the store has not confirmed the record within 10 s. The client goes on writing,
+    /// takes the lock again if its lease has run out, and [reports](crate::Event::ResultDropped) if
+    /// it gives up.
     RanNotStored,
 }
 

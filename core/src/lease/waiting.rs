@@ -152,8 +152,9 @@ impl Lease {
         Some(wait.end().unwrap_or(Tick::MAX))
     }
 
-    /// If the time limit is up at `now`, moves it to `until`. A request that backs off has had its
-    /// answer, so it keeps its limit.
+    /// If the time limit is up at `now`, moves it to `until`. This is for a request whose command
+    /// the store has postponed: it is neither refused nor failed, so it waits for an answer. A
+    /// request that backs off has had its answer, so it keeps its limit.
     #[cfg(feature = "alloc")]
     pub(crate) fn extend_wait(&mut self, now: Tick, until: Tick) {
         if let LeasePhase::Waiting(wait) = &mut self.phase {

@@ -9,6 +9,7 @@ pub(super) enum RequestTag {
     Lease(Exchange),
     Query(QueryExchange),
     ServerCheck(InfoSection),
+    /// Reads how long the server has run. After a restart, old leases may have to end first.
     Uptime,
     /// `AUTH` on an open connection.
     Login,
@@ -21,8 +22,9 @@ pub(super) enum RequestTag {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Question {
     Slots,
+    /// Details of the cluster or the sentinels, for a query about the store.
     Facts,
     Subscribe,
-    /// The epoch of the primary, and then its address.
+    /// Two commands to a sentinel. The first reply has the primary's epoch, the second its address.
     Primary,
 }

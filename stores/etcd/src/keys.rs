@@ -10,6 +10,11 @@
 //! | `PREFIX%timer:overdue-timed:SECONDS:ID` | the revision from which a lease is timed |
 //! | `PREFIX%timer:overdue:TIME:ID` | nothing. It says when a long lease should be gone |
 //!
+//! A *timer* is a lease of etcd with one key (see `timers`). Each election restarts all leases, so
+//! a *sweep* ends the overdue ones (see `sweep`). It times them with the *stopwatch*, a count of
+//! seconds that all clients share. A *lap* is the lease that measures the time since that count was
+//! stored.
+//!
 //! In a name, `%` is always followed by two hexadecimal digits, so these keys cannot collide.
 
 use tenure_client::{Config, Error};
@@ -71,7 +76,9 @@ impl Keys {
         [self.all_timed(), format!("{seconds:016x}:{id:x}").into()].concat()
     }
 
-    /// Tells apart the prefixes with which one key can begin.
+    /// Clients with different prefixes can name the same lock, but keep their timers under
+    /// different keys. The prefix's length tells them apart, so none takes another's timer for
+    /// ended.
     pub(crate) fn scope(&self) -> u64 {
         self.prefix.len() as u64
     }

@@ -25,7 +25,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(5);
 /// The same as [`REPEAT_FOR`] for the changes of holders, who try again anyway.
 const REPEAT_FOR_HOLDERS: Duration = Duration::from_millis(20);
 
-/// Returns how many bytes a message needs at most for a read or a change.
+/// Returns how many bytes a message needs at most for a read or a change. A change contains the key
+/// up to five times, and each byte takes two hexadecimal digits.
 pub(crate) fn message_size(key: &[u8], change: Option<&ResultChange>) -> usize {
     let value = change.and_then(|change| change.value.as_ref());
     2_048 + 2 * (5 * key.len() + value.map_or(0, |(value, _)| value.len()))
@@ -61,6 +62,8 @@ pub(crate) fn change(
         .iter()
         .map(|(key, change)| statements(&stored(key), change));
     let keys = || held.iter().map(|key| &**key);
+    // In a cluster, row locks hold on one node only. The write of `claim` makes the transaction
+    // conflict with those of other nodes.
     let sql = BEGIN.to_owned()
         + &String::from_iter(keys().map(lock_rows))
         + &claim(table.connection.cluster, keys(), "true")
@@ -82,9 +85,9 @@ pub(crate) fn change(
     }
 }
 
-/// Returns the statements that lock the rows of a lock and of its result, or fail. The shortest
-/// wait would delay all other commands by a second. On MySQL, only the hint ends the wait for a
-/// table.
+/// Returns the statements that lock the rows of a lock and of its result, or fail. They use
+/// `nowait`, because the server's shortest lock timeout is a second, and all other commands would
+/// wait that long. On MySQL, only the hint ends the wait for a table.
 fn lock_rows(name: &[u8]) -> String {
     let lock = |table| {
         format!(

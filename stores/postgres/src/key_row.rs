@@ -58,8 +58,8 @@ impl PostgresKeyRow {
         token.is_some_and(|token| token.starts_with(ALL_HOLDERS))
     }
 
-    /// Returns how long the token remains valid. `None` if it has no end. Only other programs write
-    /// such a token.
+    /// Returns how long the token remains valid. `None` if the row shows no end: another program
+    /// wrote the token, or `plain::READ` found the caller among the holders of a shared lock.
     pub(crate) fn remaining(&self) -> Option<Duration> {
         let left = unsigned(self.until_us.saturating_sub(self.now_us));
         (self.until_us != i64::MAX).then(|| Duration::from_micros(left))

@@ -20,6 +20,10 @@ use crate::table::{day, durable, is_shared, micros, now, signed, write_time};
 /// replaced only if its row has not changed since the statement began. A row that was deleted
 /// meanwhile is not inserted again. Unlike an update, an upsert needs no join, for which the
 /// planner might read the whole index.
+///
+/// The setting `tenure.locked` has a bit for each key, and a key whose row was skipped is not
+/// changed. A renewal counts from the time of the write, so that a stalled one cannot shorten a
+/// later lease. A new fencing token is above the old one and the floor, and not below the clock.
 pub(crate) const REPLACE: &str = concat!(
     "with clock as materialized (
       select ", now!(), " as now_us, nullif(current_setting('tenure.locked', true), '')::varbit as locked),

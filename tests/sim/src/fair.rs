@@ -228,7 +228,8 @@ impl<'a> ScriptRun<'a> {
         }
 
         // The reply names a holder. For shared holders it has -1 in place of the TTL, because the
-        // key's TTL does not say when the next of them leaves.
+        // key's TTL does not say when the next of them leaves. If the queue is full, it names no
+        // shared holder, has the TTL, and ends with 1.
         let key = &self.keys[0];
         self.read(key);
         let ttl = self.server.keys.pttl(key, self.now_us / 1_000);

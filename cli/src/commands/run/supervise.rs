@@ -137,7 +137,7 @@ impl Supervisor<'_> {
         }
     }
 
-    /// With `--once` or `--once-per`, adds the end of the run to the history of its job.
+    /// With `--once-per`, adds the end of the run to the history of its job.
     fn announce_end(&self, finished: Result<&FinishedCommand, &ExitError>) {
         let status = match finished {
             Ok(finished) if finished.reached_time_limit => exit::TIME_LIMIT,

@@ -122,6 +122,8 @@ impl<S: Session> SessionLocks<S> {
         self.sessions.iter().position(|one| one.has_key(key))
     }
 
+    /// Returns whether a session waits for this key in the server's queue. Unlike `has_wait`, this
+    /// leaves out a session that is still being opened.
     fn is_in_queue(&self, key: &[u8]) -> bool {
         self.waits
             .iter()
@@ -499,8 +501,8 @@ impl<S: Session> Engine for SessionLocks<S> {
 
     fn changes(&mut self, timeout: Duration) -> Result<Option<Vec<Bytes>>, StoreError> {
         self.finish_waits(timeout, |_| false);
-        // A granted wait is reported before anything is sent. The checks are then left to the next
-        // call.
+        // If there are keys to report and no check is due, report them before anything is sent,
+        // and leave the checks to the next call. So the checks are never skipped twice in a row.
         self.must_check = !(self.must_check || self.changed.is_empty());
         if !self.must_check {
             self.start_waits();

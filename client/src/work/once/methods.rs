@@ -71,7 +71,8 @@ impl Request {
     /// A stored result takes one round trip. While the work runs, other callers wait for its
     /// result, for as long as [`wait`](Request::wait) allows. If the work returns an error, is
     /// cancelled or dies with its process, nothing is stored, and one waiter runs it
-    /// [again](crate::once). To remember a refusal, return it inside `Ok`.
+    /// [again](crate::once). To remember a refusal, return it inside `Ok`. With `at_most_once`, the
+    /// start is recorded too, and work that began but did not end is not run again.
     ///
     /// Choose `keep` longer than any client or queue may retry. For a job that runs every day or
     /// hour, pass a `Period` (feature `calendar`).

@@ -4,14 +4,16 @@
 //! [`suspend`] handles job control, such as Ctrl-Z.
 //!
 //! A stop has two steps. The command first gets a signal that it can handle, and `kill_at` is set.
-//! At that time, whatever still runs gets KILL. A stop has one of these causes:
+//! At that time, whatever still runs gets KILL. With `--on-lost kill`, or if no time is left, it
+//! gets KILL at once. A stop has one of these causes:
 //!
 //! - `tenure` receives TERM or INT, and passes it on. With `--drain`, the first TERM only sets
 //!   `drains_until`, and the stop begins if the command still runs at that time.
 //! - A lock reaches its time limit, or is lost without `--on-lost ignore`. The stop must be over
 //!   before another client can acquire the lock, so the command may get less time than `--grace`.
-//! - The command has ended, and its other processes must not go on without the lock. After the
-//!   crash of a leader, they first have until `settles_until` to end by themselves.
+//! - The command has ended with `--end-group`, by a signal from `tenure` or the keyboard, or as a
+//!   crashed leader. Its other processes must not go on without the lock. After the crash of a
+//!   leader, they first have until `settles_until` to end by themselves.
 //!
 //! A second cause can move `kill_at` to an earlier time, but never to a later one. Once a stop has
 //! begun, the loop also waits for the command's other processes (except with `--foreground`),
@@ -479,7 +481,8 @@ impl<'a> RunningCommand<'a> {
             .event_log
             .report("signal", |object| object.text("signal", &name));
 
-        // TERM and INT begin a stop. A suspended process cannot handle them until it is resumed.
+        // TERM and INT begin a stop, unless the terminal has delivered the signal. A suspended
+        // process cannot handle them until it is resumed.
         if is_shutdown_signal && !was_delivered_by_terminal {
             let grace = self.supervisor.args.grace;
             self.kill_at = Some(Instant::now() + grace);
