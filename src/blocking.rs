@@ -11,6 +11,8 @@
 //! # Ok(()) }
 //! ```
 
+// Otherwise the reference says that the methods of `Config` and other shared types need `blocking`.
+#[cfg_attr(docsrs, doc(auto_cfg = false))]
 pub use tenure_blocking::*;
 
 use crate::open::connect_with;

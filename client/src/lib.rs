@@ -51,6 +51,10 @@
 //! - [`runtime`] lets you run a client on another async runtime. [`system`] provides the clock and
 //!   the random bytes that a runtime needs.
 
+#![cfg_attr(docsrs, feature(doc_cfg))]
+// No user selects this feature: `tls` and `tls-aws-lc` enable it.
+#![cfg_attr(docsrs, doc(auto_cfg(hide(feature = "_tls"))))]
+
 // Each of these folders imports only from those before it: see `tests/client/layers.rs`.
 mod os;
 
@@ -94,6 +98,7 @@ pub use api::transaction::{HoldTimer, TransactionLockOptions};
 pub use config::Config;
 pub use credentials::value::Credentials;
 #[cfg(feature = "_tls")]
+#[cfg_attr(docsrs, doc(cfg(any(feature = "tls", feature = "tls-aws-lc"))))]
 pub use net::tls::Tls;
 pub use observers::clock_comparison::ClockStep;
 pub use observers::observer::{Event, LockContext, ObservedLock, Observer}; // Its path is the target of its logs, by which users filter.

@@ -121,6 +121,7 @@
 #![no_std]
 // Without `alloc`, about half of the linked items do not exist, so their links are broken.
 #![cfg_attr(not(feature = "alloc"), allow(rustdoc::broken_intra_doc_links))]
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 #[cfg(feature = "alloc")]
 extern crate alloc;

@@ -84,6 +84,7 @@
 //! cancelled. [`keep_for`](tenure_client::Held::keep_for) keeps the lock for a thread.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod acquire;
 mod body;

@@ -46,6 +46,8 @@
 //! Times come from the clock of the standard library, plus the time for which the machine was
 //! suspended. All runtimes of Tenure do this.
 
+#![cfg_attr(docsrs, feature(doc_cfg))]
+
 // Rustdoc lists methods in the order of their modules, so the main ones come first.
 mod locks;
 

@@ -10,6 +10,7 @@ use crate::locks::BlockingRequest;
 use crate::once::run_claimed;
 use crate::parker;
 
+#[cfg(feature = "calendar")] // repeated, so that the reference of `tenure` shows it
 impl BlockingRequest {
     /// Runs `work` on this thread on a schedule, until another thread
     /// [drains](crate::BlockingLocks::drain) the client. Call this in every replica: each period

@@ -6,6 +6,7 @@
 //!
 #![cfg_attr(feature = "net", doc = concat!("```\n", include_str!("example.rs"), "```"))]
 #![no_std]
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 extern crate alloc;
 

@@ -33,6 +33,7 @@
 //! which the machine was suspended, so [`SmolRuntime`] adds it.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod compat;
 mod over;

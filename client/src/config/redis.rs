@@ -51,6 +51,7 @@ impl Config {
     /// # Ok::<(), tenure::Error>(())
     /// ```
     #[cfg(feature = "_tls")]
+    #[cfg_attr(docsrs, doc(cfg(any(feature = "tls", feature = "tls-aws-lc"))))]
     pub fn tls(mut self, tls: Tls) -> Config {
         self.tls = Some(tls);
         self

@@ -22,6 +22,7 @@ use crate::observers::observer::{Event, LockContext, ObservedLock, Observer};
 /// # Ok::<(), tenure::Error>(())
 /// ```
 #[derive(Clone, Copy, Debug)]
+#[cfg(feature = "metrics")] // repeated, so that the reference of `tenure` shows it
 pub struct Metrics;
 
 impl Observer for Metrics {

@@ -23,6 +23,7 @@ use crate::observers::observer::{Event, LockContext, ObservedLock, Observer};
 /// # Ok::<(), tenure::Error>(())
 /// ```
 #[derive(Clone, Debug)]
+#[cfg(feature = "opentelemetry")] // repeated, so that the reference of `tenure` shows it
 pub struct OpenTelemetry {
     acquire_duration: Histogram<f64>,
     hold_duration: Histogram<f64>,

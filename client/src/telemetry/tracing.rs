@@ -30,6 +30,7 @@ use crate::types::error::Error;
 /// # Ok::<(), tenure::Error>(())
 /// ```
 #[derive(Clone, Copy, Debug)]
+#[cfg(feature = "tracing")] // repeated, so that the reference of `tenure` shows it
 pub struct Tracing;
 
 /// What this observer remembers about a request and its lock.

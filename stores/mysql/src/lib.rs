@@ -90,6 +90,7 @@
 //! write at the same time.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod address;
 mod batch;

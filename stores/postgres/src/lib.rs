@@ -76,6 +76,7 @@
 //! or `sslmode=require`. In psql, `require` checks nothing; here, that is `tls=encrypt-only`.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod address;
 mod batch;

@@ -41,6 +41,7 @@ const MAX_LENGTH: i64 = 366 * DAY;
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg(feature = "calendar")] // repeated, so that the reference of `tenure` shows it
 pub struct Period {
     pub(crate) rule: Rule,
     pub(crate) zone: TimeZone,

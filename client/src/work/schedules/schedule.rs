@@ -9,6 +9,7 @@ use crate::work::periods::period::Period;
 /// `calendar`. A [`Period`] converts to a schedule with the defaults.
 #[derive(Clone, Debug)]
 #[must_use]
+#[cfg(feature = "calendar")] // repeated, so that the reference of `tenure` shows it
 pub struct Schedule {
     pub(super) period: Period,
     pub(super) attempts: u32,
@@ -19,6 +20,7 @@ pub struct Schedule {
 /// What a job is told about its run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
+#[cfg(feature = "calendar")] // repeated, so that the reference of `tenure` shows it
 pub struct ScheduledRun {
     /// The period that the run is for, from its scheduled time to the next one.
     pub period: Range<SystemTime>,

@@ -17,6 +17,7 @@ use crate::work::once::plan::{Claim, Plan, may_have_stopped_at_loss, replay};
 use crate::work::results::keep::Keep;
 use crate::work::results::record::Record;
 
+#[cfg(feature = "calendar")] // repeated, so that the reference of `tenure` shows it
 impl Request {
     /// Runs `work` on a schedule, until the client [drains](crate::Locks::drain). Call this in
     /// every replica: each period has one success, as with [`once`](Request::once). Needs the
