@@ -8,7 +8,7 @@ use crate::leases::LeaseTable;
 /// of it, so that a fleet does not log in to a restarted server in step.
 ///
 /// It doubles from `first` to `max`. While the client holds locks, it is at most a quarter of their
-/// shortest reply timeout.
+/// shortest reply timeout, which leaves time to renew them. `failures` is 0 for the first pause.
 pub fn longest_reconnect_delay(
     first: Duration,
     failures: u32,

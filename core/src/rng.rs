@@ -1,4 +1,6 @@
 //! A small random number generator for delays. It is predictable, so do not use it for secrets.
+//! It also seeds the hash function of the lease table. If untrusted users can choose the names of
+//! locks, the seed must be random.
 //!
 //! ```
 //! use core::time::Duration;

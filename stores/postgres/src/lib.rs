@@ -49,9 +49,9 @@
 //!
 //! # Poolers
 //!
-//! PgBouncer works in every mode. The client detects them. Since they do not forward notifications,
-//! a waiting client checks for free locks 20 times a second, and a holder learns of a forced
-//! release at its next renewal.
+//! PgBouncer works in every mode. The client detects a pooler. Since that does not forward
+//! notifications, a waiting client checks for free locks 20 times a second, and a holder learns of
+//! a forced release at its next renewal.
 //!
 //! # Session locks
 //!

@@ -29,11 +29,14 @@ const RETRY_DELAY: Duration = Duration::from_millis(5);
 pub(crate) struct OpenFile {
     pub(crate) conn: Connection,
     /// Whether the file is mounted without its folder, which has the log and the shared memory.
+    /// Each container then has its own log, and all can get the same lock. The store reports
+    /// `Risk::MountedFile`, but still uses the file.
     pub(crate) is_mounted_alone: bool,
     /// The database file, its write-ahead log and its shared memory, as they were when this client
     /// first saw them.
     parts: Vec<(PathBuf, Cell<Option<Identity>>)>,
-    /// Declared after the connection, and therefore dropped after it.
+    /// Keeps a forked process from opening this file: see `forks`. It is declared after the
+    /// connection, and therefore dropped after it.
     _opened: Opened,
 }
 

@@ -1,5 +1,9 @@
 //! The scripts for shared locks, translated from Lua. A shared lock is a sorted set of tokens, with
 //! markers for its limits and its fence.
+//!
+//! The originals are in `core/src/commands/scripts.rs`. A holder's score is its expiry time in ms.
+//! A limit's score is the expiry time of its last lease, negated. The fence is the member `f`,
+//! followed by its number.
 
 use tenure_core::time::Tick;
 
@@ -33,7 +37,8 @@ impl Holders {
     }
 }
 
-/// Returns whether a sorted set is a shared lock.
+/// Returns whether a sorted set is a shared lock. Its last member is then a token, which starts
+/// with `tn1:`. Other sets belong to other programs.
 pub(crate) fn is_lock(scores: &Scores) -> bool {
     let last = scores
         .iter()
@@ -117,7 +122,8 @@ impl ScriptRun<'_> {
         Ok(existed)
     }
 
-    /// Admits waiters from the front of the queue, as long as they can share the lock.
+    /// Admits waiters from the front of the queue, as long as they can share the lock. The entry of
+    /// a shared request is `lease token limit`, and all that follows `lease` becomes its member.
     pub(crate) fn admit(&mut self) -> ScriptResult<()> {
         for _ in 0..MAX_ADMITTED {
             let (Some((head, _)), Some(holders)) = (self.first()?, self.holders()?) else {

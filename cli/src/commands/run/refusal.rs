@@ -25,6 +25,8 @@ pub(super) struct HolderInfo {
 }
 
 impl HolderInfo {
+    /// Returns whether the lease has run out, but Kubernetes cannot prove that yet. A client can
+    /// take such a lock one lease after it first saw it.
     fn is_overdue(&self) -> bool {
         self.remaining == Some(Duration::ZERO)
     }
@@ -45,6 +47,9 @@ pub(super) enum Refusal {
 
 impl Refusal {
     /// Reports who holds the lock, and since when.
+    ///
+    /// `reply` is from a query after the refusal. `Some(None)` means that the lock is free by now,
+    /// and `None` that the query has failed, timed out, or was ended by a signal.
     pub(super) fn report(
         &self,
         args: &RunArgs,

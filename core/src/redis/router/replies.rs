@@ -61,7 +61,8 @@ impl Redirect {
 pub(super) struct ClusterMap {
     /// The primaries and replicas, each with its ranges of slots.
     pub(super) nodes: BTreeMap<NodeAddress, Vec<RangeInclusive<usize>>>,
-    /// The ids that the nodes have in the cluster.
+    /// The ids that the nodes have in the cluster, even those without a usable address. Two maps
+    /// that have ids, but none in common, are of different clusters. Some proxies send no ids.
     pub(super) ids: BTreeSet<Box<[u8]>>,
 }
 

@@ -77,6 +77,7 @@ impl TokioSim {
     }
 
     pub(super) fn change_server<T>(&self, change: impl FnOnce(&mut FakeServer) -> T) -> T {
+        // Reading the time also moves the server's clock forward.
         self.now();
         let result = change(&mut self.state().server);
         self.server_changed.notify_waiters();
@@ -113,6 +114,7 @@ impl TokioSim {
                 self.add_to_trace(id, '>', input.drain(..length).as_slice());
                 self.change_server(|server| session.execute(server, words));
             }
+            // Listen before the write, so that no change during the write is missed.
             let changed = self.server_changed.notified();
             let output = self.state().server.received(id);
             if !output.is_empty() {
