@@ -153,7 +153,7 @@ fn run(arguments: &[String]) -> Result<(), String> {
         ["fuzz-replay"] => fuzz::replay(&root),
         ["freestanding"] => freestanding::check(&root),
         ["oldest-rust"] => oldest_rust::check(&root, oldest_rust::DEFAULT_FEATURES),
-        ["oldest-rust", "features"] => oldest_rust::check(&root, oldest_rust::ALL_FEATURES),
+        ["oldest-rust", "features"] => oldest_rust::check(&root, oldest_rust::OPTIONAL_FEATURES),
         ["platforms"] => platforms::check(&root),
         ["small"] => small::build(&root),
         _ => Err(format!("unknown: {}\n\n{HELP}", rest.join(" "))),

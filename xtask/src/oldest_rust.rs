@@ -15,8 +15,8 @@ const SUITE: &str = "trixie";
 
 /// The library as most people use it: the core, the client and tokio.
 pub(crate) const DEFAULT_FEATURES: &str = "-p tenure";
-/// Every feature that needs no newer Rust. This takes too long for CI.
-pub(crate) const ALL_FEATURES: &str = "-p tenure -p tenure-http --features tenure/smol,tenure/blocking,tenure/postgres,tenure/macros,tenure/tls,tenure/tracing,tenure/opentelemetry,tenure/metrics";
+/// The main optional features. They take too long for CI.
+pub(crate) const OPTIONAL_FEATURES: &str = "-p tenure -p tenure-http --features tenure/smol,tenure/blocking,tenure/postgres,tenure/macros,tenure/tls,tenure/tracing,tenure/opentelemetry,tenure/metrics";
 
 pub(crate) fn check(root: &Path, packages: &str) -> Result<(), String> {
     let compiler = compiler().map_err(|error| format!("Rust {VERSION}: {error}"))?;
