@@ -39,7 +39,11 @@ const WRITE_FORMAT_3: &str = r#"
 const WRITE_FORMAT_4: &str = r#"
     exits 3 old run job --once-per 52w --label old -- sh -c 'exit 3'
     old run job --once-per 52w --label old -- true
-    exits 137 old run killed --once-per 52w -- sh -c 'echo $TENURE_TOKEN >killed; kill -9 $PPID'
+    # The job is listed while it runs. Killed meanwhile, it would leave the list's lock taken.
+    exits 137 old run killed --once-per 52w --pass-store -- sh -c '
+        until old list --jobs | grep -q killed; do :; done
+        while old list tenure-jobs: --json | grep -q tenure-jobs:; do :; done
+        echo $TENURE_TOKEN >killed; kill -9 $PPID'
     old release killed --token-stdin <killed >&2
 "#;
 
