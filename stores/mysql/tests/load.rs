@@ -70,9 +70,11 @@ fn idle_waiter_needs_one_connection_and_few_statements() {
                 }
             }
             wait_until("all wait", || waiting_statements(server) == WAITERS);
-            let (before, started_at) = (status(server, "Questions"), Instant::now());
+            // A read begins with `do 0` in the same message, which gives the server no work.
+            let count = || status(server, "Questions") - status(server, "Com_do");
+            let (before, started_at) = (count(), Instant::now());
             assert_eq!(held.lost_timeout(Duration::from_secs(4)), None);
-            let statements = status(server, "Questions") - before;
+            let statements = count() - before;
             let rate = statements as f64 / started_at.elapsed().as_secs_f64() / WAITERS as f64;
             let connections = status(server, "Threads_connected") as usize;
             drop((held, fair));
