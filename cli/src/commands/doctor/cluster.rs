@@ -189,8 +189,7 @@ fn sum_up(checks: Vec<(&str, Check)>, node_count: usize, noun: &str) -> Vec<Chec
             .iter()
             .rposition(|group| group.check.name == check.name);
         let position = last.map_or(groups.len(), |last| last + 1);
-        let addresses = vec![address];
-        groups.insert(position, Group { check, addresses });
+        groups.insert(position, Group::new(address, check));
     }
 
     groups
@@ -202,10 +201,20 @@ fn sum_up(checks: Vec<(&str, Check)>, node_count: usize, noun: &str) -> Vec<Chec
 /// One line of the report: a result, and the nodes that have it.
 struct Group<'a> {
     check: Check,
+    /// The different details of the nodes.
+    details: Vec<String>,
     addresses: Vec<&'a str>,
 }
 
 impl<'a> Group<'a> {
+    fn new(address: &'a str, check: Check) -> Group<'a> {
+        Group {
+            details: vec![check.detail.clone()],
+            addresses: vec![address],
+            check,
+        }
+    }
+
     /// Returns whether `check` belongs in this line. Passed checks share a line even if their
     /// details differ, such as two versions. Different problems get a line each.
     fn has_result_of(&self, check: &Check) -> bool {
@@ -214,10 +223,10 @@ impl<'a> Group<'a> {
             && (check.status == CheckStatus::Ok || self.check.detail == check.detail)
     }
 
-    /// Adds a node, and its detail unless the line already contains that text.
+    /// Adds a node, and its detail unless another node has the same.
     fn add(&mut self, address: &'a str, check: &Check) {
-        if !self.check.detail.contains(&check.detail) {
-            self.check.detail += &format!("; {}", check.detail);
+        if !self.details.contains(&check.detail) {
+            self.details.push(check.detail.clone());
         }
         self.addresses.push(address);
     }
@@ -227,8 +236,11 @@ impl<'a> Group<'a> {
     fn into_check(self, node_count: usize, noun: &str) -> Check {
         let Group {
             mut check,
+            details,
             addresses,
         } = self;
+        check.detail = details.join("; ");
+
         let shown = addresses[..addresses.len().min(SHOWN_ADDRESSES)].join(", ");
         check.detail += &match addresses.len() {
             count if count == node_count => format!(" (all {noun})"),
@@ -267,6 +279,14 @@ mod tests {
                 "7; 8 (all nodes)"
             ]
         );
+    }
+
+    #[test]
+    fn version_that_is_part_of_another_is_shown() {
+        let versions = [("a", "7.2.10"), ("b", "7.2.1"), ("c", "7.2.10")];
+        let checks = versions.map(|(address, version)| (address, Check::ok("version", version)));
+        let lines = sum_up(checks.into(), versions.len(), "nodes");
+        assert_eq!(lines[0].detail, "7.2.10; 7.2.1 (all nodes)");
     }
 
     #[test]
