@@ -30,7 +30,7 @@ use crate::workspace::{self, Workspace};
 use edit::{Changes, Edit};
 
 const FOLDER: &str = "tests/mutants";
-/// The rules of `docs/safety.md`.
+/// The rules of `docs/internals/rules.md`.
 pub(crate) const RULES: [&str; 28] = [
     "S1", "S2", "S3", "S4", "S5", "S6", "S7", "S8", "S9", "S10", "S11", "S12", "S13", "S14", "S15",
     "S16", "S17", "S18", "S19", "S20", "S21", "S22", "S23", "S24", "S25", "S26", "S27", "S28",

@@ -15,14 +15,15 @@ const PAGE: &str = "docs/internals/rule-tests.md";
 const BEGIN: &str = "<!-- made by `cargo xtask pages` -->\n";
 const END: &str = "<!-- to here -->\n";
 /// The page that defines the rules.
-const RULES_PAGE: &str = "docs/safety.md";
+const RULES_PAGE: &str = "docs/internals/rules.md";
 /// The page that also names outcomes.
 const DEFECTS_PAGE: &str = "tests/known-defects.md";
 /// The pages on which every file and function must exist.
-const CHECKED_PAGES: [&str; 6] = [
+const CHECKED_PAGES: [&str; 7] = [
     PAGE,
     RULES_PAGE,
     DEFECTS_PAGE,
+    "docs/safety.md",
     "docs/internals/architecture.md",
     "docs/internals/lease-states.md",
     "docs/internals/verification.md",

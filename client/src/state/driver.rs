@@ -182,7 +182,7 @@ fn run_event_loop<M: Backend, R: Runtime>(
         if !received.may_have_more && state.backend.deadline(now) <= now {
             // A timeout is due. After a pause of the process, the socket can contain a reply that
             // the runtime has not reported yet. Read the socket directly, so that this reply is
-            // processed before the timeout (rule S2 in `docs/safety.md`).
+            // processed before the timeout (rule S2 in `docs/internals/rules.md`).
             let direct_read = state.backend.receive(None);
             if let Some(received_at) = direct_read.received_at {
                 received = direct_read;

@@ -44,7 +44,7 @@ const SCENARIOS: &str = "
 ## Scenarios
 
 Each cell shows how many runtimes run the scenario. `-` means that the store lacks a feature that the scenario needs. Some scenario names
-begin with the [safety rule](../../docs/safety.md#rules) that they test.
+begin with the [safety rule](../../docs/internals/rules.md) that they test.
 
 ";
 

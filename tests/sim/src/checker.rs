@@ -1,4 +1,4 @@
-//! Checks a history against the rules in `docs/safety.md`.
+//! Checks a history against the rules in `docs/internals/rules.md`.
 //!
 //! The checker does not look inside the client. It sees what users see: futures, guards and the
 //! events of the observer. It also sees each command when a client sends it, and when the server
