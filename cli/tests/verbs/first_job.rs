@@ -6,9 +6,12 @@ use std::io::{BufRead as _, BufReader};
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::sync::mpsc;
+use std::thread;
 use std::time::UNIX_EPOCH;
 
 use tenure_support::Folder;
+use tenure_support::wait::LONG;
 
 use crate::harness::open_terminal;
 
@@ -131,5 +134,7 @@ fn terminals_show_what_the_page_says() {
 
     assert_eq!(first.shell.wait().unwrap().signal(), Some(9));
     // These lines end only if the first job has ended too.
-    assert_eq!(first.lines().next(), None);
+    let (sender, next_line) = mpsc::channel();
+    thread::spawn(move || sender.send(first.lines().next()));
+    assert_eq!(next_line.recv_timeout(LONG), Ok(None));
 }
