@@ -206,7 +206,10 @@ fn cluster() {
         (third, 6380),
     ];
     let _servers = nodes.map(|(host, port)| {
-        let settings = "cluster-enabled yes\ncluster-node-timeout 5000\nrepl-diskless-sync-delay 0";
+        // Without the barrier, a replica can move to a primary that has none. After the failover,
+        // no replica would then be left to confirm a lock.
+        let settings = "cluster-enabled yes\ncluster-node-timeout 5000\nrepl-diskless-sync-delay 0
+            cluster-migration-barrier 2";
         start_redis(host, &format!("{settings}\nport {port}"), &[])
     });
     for (host, [from, to]) in hosts.0.iter().zip([["2", "16383"], ["0", "0"], ["1", "1"]]) {
