@@ -32,6 +32,8 @@ fn client_with_short_timeouts(url: &str) -> Result<(BlockingLocks, Arc<Recorder>
         .connect_timeout(TIMEOUT)
         .reply_timeout(TIMEOUT)
         .max_reconnect_delay(Duration::from_millis(20))
+        // An unanswered `INFO` would start the reply timeout before the command of the test.
+        .no_server_checks()
         .observe(Arc::<Recorder>::clone(&events));
     Ok((tenure_blocking::connect_lazily(&config)?, events))
 }
