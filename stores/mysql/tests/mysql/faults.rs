@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use tenure_blocking::{Attempt, BlockingLocks, Config, Error, open_with};
+use tenure_blocking::{Attempt, BlockingLocks, Config, Error, Failure, Reason, open_with};
 use tenure_support::assert_in_time;
 use tenure_support::clients::assert_denied_requests_fail_alone;
 use tenure_support::servers::mysql::{Server, on_both, on_shared};
@@ -114,7 +114,16 @@ fn read_only_server_grants_no_lock() {
         // The administrator's client must fail too, although the server would accept its writes.
         for locks in [&locks, &server.connect()] {
             let error = locks.lock("a").wait(Duration::from_millis(500)).acquire();
-            assert_contains(&error.unwrap_err(), "connect to the primary");
+            let error = error.unwrap_err();
+            let has_no_reply = matches!(
+                error,
+                Error::Unavailable(Reason::Failure {
+                    failure: Failure::NoReply,
+                    ..
+                })
+            );
+            assert_in_time!(!has_no_reply, "{error}");
+            assert_contains(&error, "connect to the primary");
         }
         server.sql("set global read_only = 0");
         assert_can_lock(&locks);
