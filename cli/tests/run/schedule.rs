@@ -26,9 +26,11 @@ fn wait_for_message(files: &MarkerFiles, log: &str, text: &str) {
 }
 
 /// Checks that the loop still runs, and ends it.
+#[track_caller]
 fn stop(replica: Run) {
     replica.signal(Signal::TERM);
-    assert_eq!(ending_signal(replica.wait_for_all()), Some(15));
+    let status = replica.wait_for_all();
+    assert_eq!(ending_signal(status), Some(15), "{status}");
 }
 
 on_redis_and_sqlite! {
@@ -170,7 +172,14 @@ fn drain_lets_a_run_finish_and_one_that_had_to_be_signalled_is_no_success() {
         files.wait_for(&format!("{log}.began"));
         run
     };
-    stop(start("a", "--drain --grace=100ms"));
+
+    // The grace also limits the job's handler, which KILL ends if the machine stalls.
+    let first = start("a", "--drain --grace=2s");
+    first.signal(Signal::TERM);
+    let status = first.wait_for_all();
+    assert_in_time!(status.code() != Some(137), "{status}");
+    assert_eq!(ending_signal(status), Some(15), "{status}");
+
     let second = start("b", "--drain");
     second.signal(Signal::TERM);
     wait_for_message(&files, "b", "to finish");
