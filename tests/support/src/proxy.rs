@@ -426,8 +426,11 @@ fn receive(shared: &Shared, side: Side, from: &End, queue: &Mutex<Queue>, filter
         flow.received += length as u64;
         flow.frames += seen - frames;
         frames = seen;
-        let chunk = (Instant::now(), buffer[..length].to_vec());
-        locked(queue).chunks.push_back(chunk);
+        // The thread that empties the queue may not run before the discarding ends.
+        if !state.controls[side as usize].discard {
+            let chunk = (Instant::now(), buffer[..length].to_vec());
+            locked(queue).chunks.push_back(chunk);
+        }
         drop(state);
         shared.changed.notify_all();
     }

@@ -414,6 +414,7 @@ fn proxy_discards_traffic() -> Outcome {
     client.send(&["SET", "k", "v"])?;
     client.set_reply_timeout(Some(Duration::from_millis(100)))?;
     assert!(client.receive().is_err());
+    assert_in_time!(proxy.wait_for(SOON, |counts| counts.to_server.frames == 1));
     proxy.black_hole(false);
     client.set_reply_timeout(Some(SOON))?;
     client.ok(&["PING"])?;
