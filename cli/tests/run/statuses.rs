@@ -52,6 +52,7 @@ on_redis_and_sqlite! {
         assert_eq!(output.status.code(), Some(0));
         assert!(stderr(&output).contains("`a` is held by "), "{}", stderr(&output));
         let output = Tenure::run(store, &["a", "-E", "9", "-w", "100ms", "true"]).output();
+        assert_in_time!(output.status.code() != Some(69), "{}", stderr(&output));
         assert_eq!(output.status.code(), Some(9));
         assert!(stderr(&output).contains("gave up waiting"));
         assert!(!stderr(&output).contains("waiting for"), "cron would send this message by mail");

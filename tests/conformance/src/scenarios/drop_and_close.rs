@@ -285,6 +285,7 @@ async fn rule_s6_request_that_timed_out_takes_no_lock_later(test: TestContext) -
     let name = test.name("n");
     test.put(&name, "somebody else's", Some(LEASE * 40))?;
     let waited = client.acquire(&name, test.options().wait(SOON)).await;
+    assert_in_time!(!matches!(waited, Err(Error::Unavailable(_))), "{waited:?}");
     assert!(matches!(waited, Err(Error::TimedOut { .. })), "{waited:?}");
     test.delete(&name)?;
     test.sleep(LEASE).await;

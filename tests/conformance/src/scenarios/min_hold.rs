@@ -107,6 +107,7 @@ async fn rule_s6_run_keeps_the_lock_taken_until_its_minimum_hold_time_ends(
     let work: Work = Box::new(|_| Box::pin(async { 2 }));
     match b.run(&name, options.wait(SOON), work).await {
         Err(RunError::NotStarted(Error::TimedOut { holder })) => assert!(holder.released_early),
+        Err(RunError::NotStarted(error)) => return Err(error.into()),
         other => return Err(format!("the second time: {other:?}").into()),
     }
     Ok(())

@@ -91,11 +91,13 @@ async fn rule_s15_locks_are_not_reentrant(test: TestContext) -> Outcome {
     let name = test.name("n");
     let guard = client.acquire_free(&name, test.options()).await?;
     let token = test.token(&name);
-    let tried = client.try_acquire(&name, test.options()).await?;
-    let waited = client.acquire(&name, test.options().wait(SOON)).await;
-    let (TestAttempt::Held(first), Err(Error::TimedOut { holder: second })) = (tried, waited)
-    else {
+    let TestAttempt::Held(first) = client.try_acquire(&name, test.options()).await? else {
         return Err("it was granted twice".into());
+    };
+    let waited = client.acquire(&name, test.options().wait(SOON)).await;
+    assert_in_time!(!matches!(waited, Err(Error::Unavailable(_))), "{waited:?}");
+    let Err(Error::TimedOut { holder: second }) = waited else {
+        return Err(format!("{waited:?}").into());
     };
     for holder in [first, second] {
         assert_eq!(holder.label.as_deref(), Some("a"));
@@ -152,6 +154,7 @@ async fn rule_s9_wait_times_out_on_time_and_names_the_holder(test: TestContext) 
     let wait = SOON * 2;
     let waited = b.acquire(&name, test.options().wait(wait)).await;
     let took = test.now() - began;
+    assert_in_time!(!matches!(waited, Err(Error::Unavailable(_))), "{waited:?}");
     let Err(Error::TimedOut { holder }) = waited else {
         return Err(format!("{waited:?}").into());
     };
@@ -189,6 +192,7 @@ async fn rule_s9_each_waiter_has_its_own_timeout(test: TestContext) -> Outcome {
         let (test, client, name) = (&test, &client, &name);
         async move {
             let waited = client.acquire(name, test.options().wait(wait)).await;
+            assert_in_time!(!matches!(waited, Err(Error::Unavailable(_))), "{waited:?}");
             assert!(matches!(waited, Err(Error::TimedOut { .. })), "{waited:?}");
             test.now() - began
         }
@@ -472,7 +476,9 @@ async fn key_written_by_another_program_is_left_unchanged(test: TestContext) -> 
     for token in ["s3cret", "tn1:p:12:s3cret"] {
         test.put(&name, token, Some(LEASE * 20))?;
         let tried = client.try_acquire(&name, test.options()).await?;
+        assert!(matches!(tried, TestAttempt::Held(_)), "{tried:?}");
         let waited = client.acquire(&name, test.options().wait(SOON)).await;
+        assert_in_time!(!matches!(waited, Err(Error::Unavailable(_))), "{waited:?}");
         let text = format!("{tried:?} {waited:?}");
         let (TestAttempt::Held(first), Err(error @ Error::TimedOut { .. })) = (tried, waited)
         else {
@@ -498,6 +504,7 @@ async fn key_without_an_expiry_is_left_unchanged(test: TestContext) -> Outcome {
     };
     assert_eq!(holder.remaining, None);
     let waited = client.acquire(&name, test.options().wait(SOON)).await;
+    assert_in_time!(!matches!(waited, Err(Error::Unavailable(_))), "{waited:?}");
     assert!(matches!(waited, Err(Error::TimedOut { .. })), "{waited:?}");
     assert_eq!(test.read_key(&name)?, Some((b"for ever".to_vec(), None)));
     test.delete(&name)

@@ -176,11 +176,15 @@ fn lock_of_an_older_system_excludes_tenure() -> Outcome {
 
         let wait = Wait::For(Duration::from_millis(500));
         let waited = tenure.wait(tenure.locks().lock(NAME).wait(wait).acquire())?;
+        assert_eq!(client.get(key)?.as_deref(), Some(TOKEN.as_bytes()));
+        tenure_support::assert_in_time!(
+            !matches!(waited, Err(Error::Unavailable(_))),
+            "{waited:?}"
+        );
         let error = waited.err().ok_or("granted a second time")?;
         assert!(matches!(&error, Error::TimedOut { holder } if holder.label.is_none()));
         assert_hides_token(&format!("{error:?} {error} {:?}", tenure.events().all()));
 
-        assert_eq!(client.get(key)?.as_deref(), Some(TOKEN.as_bytes()));
         assert!(client.pttl(key)? <= Some(Duration::from_secs(30)));
         assert!(client.del(key)?);
         Ok(())

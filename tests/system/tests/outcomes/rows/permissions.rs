@@ -167,8 +167,9 @@ fn to_read(kind: ServerVersion) -> Result<(), Failure> {
     assert_eq!(holder.label, None);
     let wait = Wait::For(Duration::from_millis(100));
     let waited = other.wait(other.locks().lock(NAME).wait(wait).acquire())?;
-    assert!(matches!(waited, Err(Error::TimedOut { .. })), "{waited:?}");
     assert_eq!(client.get(&key)?, token);
+    assert_in_time!(!matches!(waited, Err(Error::Unavailable(_))), "{waited:?}");
+    assert!(matches!(waited, Err(Error::TimedOut { .. })), "{waited:?}");
 
     // Scripts need read permission. Without it, renewal and release work only where the server has
     // a native command for them.
