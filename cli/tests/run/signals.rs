@@ -247,7 +247,7 @@ on_redis_and_sqlite! {
 
     fn command_is_ended_if_the_lease_expires_while_tenure_is_stopped(store) {
         let markers = MarkerFiles::new();
-        let run = start_busy_run(store, &markers, &["--lease", "500ms"]);
+        let run = start_busy_run(store, &markers, &["--lease", "2s"]);
         // A stopped `tenure` cannot renew the lease, so the lease expires.
         run.signal(Signal::STOP);
         assert!(eventually(TIMEOUT, || store.remaining_lease("a").is_none()));

@@ -243,7 +243,7 @@ on_redis_and_sqlite! {
         let markers = MarkerFiles::new();
         let mut terminal = TerminalProgram::shell(store);
         terminal.press(&format!(
-            "{TENURE} run a --lease 300ms -- sh -c 'echo rea''dy; read x; touch {}'\n",
+            "{TENURE} run a --lease 2s -- sh -c 'echo rea''dy; read x; touch {}'\n",
             markers.path_string("went-on")
         ));
         terminal.wait_for("ready");

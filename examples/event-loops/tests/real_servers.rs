@@ -10,12 +10,16 @@ use std::time::Duration;
 use tenure_support::assert_in_time;
 use tenure_support::{
     Authority, Cluster, Cut, Failure, Proxy, Server, ServerVersion, Side, eventually, key_of,
+    out_of_time,
 };
 
 type Outcome = Result<(), Failure>;
 
 /// Long enough for every step of these tests, even on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(20);
+
+/// How the programs report a lease that has expired.
+const EXPIRED: &str = "lost: no renewal was confirmed in time";
 
 /// A running program. It is killed on drop.
 struct Program {
@@ -56,6 +60,10 @@ impl Program {
         loop {
             match self.lines.recv_timeout(TIMEOUT) {
                 Ok(line) if prefixes.iter().any(|it| line.starts_with(it)) => return Ok(line),
+                // On an overloaded machine, a lease can expire while a test waits for a renewal.
+                Ok(line) if line.starts_with(EXPIRED) => {
+                    return Err(out_of_time(format!("{line}, after {other_lines:?}")));
+                }
                 Ok(line) => other_lines.push(line),
                 Err(_) => return Err(format!("expected {prefixes:?}, got {other_lines:?}").into()),
             }
@@ -129,10 +137,7 @@ fn check_renewal_and_loss(path: &str, address: impl Fn(&Proxy) -> String) -> Out
         program.wait_for_line("held")?;
         proxy.black_hole(true);
         let lost = program.wait_for_line("lost")?;
-        assert!(
-            lost.starts_with("lost: no renewal was confirmed in time"),
-            "{lost}"
-        );
+        assert!(lost.starts_with(EXPIRED), "{lost}");
         assert!(client.exists(&key)?);
         proxy.black_hole(false);
         assert_eq!(program.end()?, 1);

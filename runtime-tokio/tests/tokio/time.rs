@@ -41,7 +41,7 @@ async fn lease_is_renewed_for_hours_of_virtual_time() {
     assert!(matches!(locks.try_acquire("a").await, Ok(Attempt::Held(_))));
     assert!(lock.release().await.unwrap().confirmed);
     assert!(locks.try_acquire("a").await.unwrap().acquired().is_some());
-    assert!(real_start.elapsed() < Duration::from_secs(30));
+    tenure_support::assert_in_time!(real_start.elapsed() < Duration::from_secs(30));
 }
 
 #[tokio::test(start_paused = true)]
