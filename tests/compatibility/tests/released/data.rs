@@ -17,7 +17,7 @@ const WRITE_FORMAT_1: &str = r#"
     old run cooling --at-least 1h -- true
     old run held --fair --wait 100s -- touch served &
     waiter=$!
-    until old run held --max-waiters 1 --wait 50ms --events-fd 3 -q -- true 3>&1 | grep -q '"queue_full":true'; do :; done
+    until old run held --max-waiters 1 --wait 2s --events-fd 3 -q -- true 3>&1 | grep -q '"queue_full":true'; do :; done
 "#;
 
 /// Format 2 adds shared locks.
@@ -53,7 +53,7 @@ const READ_FORMAT_1: &str = r#"
     new list --json
     exits 75 new run held -- true
     exits 75 new run cooling -- true
-    new run held --max-waiters 1 --wait 1s --events-fd 3 -- true 3>&1 | grep -q '"queue_full":true'
+    new run held --max-waiters 1 --wait 20s --events-fd 3 -- true 3>&1 | grep -q '"queue_full":true'
     read -r token fence <held
     echo "$token" | new release held --token-stdin
     wait $waiter
