@@ -168,10 +168,9 @@ fn waiter_keeps_its_place_on_its_only_connection(setup: &Setup) {
     let (locks, holder) = (setup.only_client_with(KEEPS_PLACE), setup.hold(&["a"]));
     let connections = setup.connections();
     let timed_out = locks.lock("a").wait(Duration::from_millis(100)).acquire();
-    assert!(matches!(
-        setup.runtime.block_on(timed_out),
-        Err(Error::TimedOut { .. })
-    ));
+    let waited = setup.runtime.block_on(timed_out);
+    assert_in_time!(!matches!(waited, Err(Error::Unavailable(_))), "{waited:?}");
+    assert!(matches!(waited, Err(Error::TimedOut { .. })), "{waited:?}");
     setup.wait_for_waiters(0);
     let first = setup.start_waiting(&locks, "a");
     setup.wait_for_waiters(1);
