@@ -5,8 +5,8 @@ use std::fs::{self, File};
 use std::net::Ipv4Addr;
 use std::os::fd::AsFd as _;
 use std::process::Command;
-use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{LazyLock, Mutex, PoisonError};
 use std::thread;
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
@@ -158,14 +158,15 @@ impl Host {
     /// Puts this host behind a firewall that forgets a connection after so many quiet seconds.
     pub(crate) fn behind_firewall(&self, seconds: u32) -> Fault {
         let host = self.address;
-        let known =
-            format!("set known {{ type inet_service; flags dynamic; timeout {seconds}s; }}");
+        let known = format!("known{}", host.octets()[2]);
+        let sets =
+            format!("set {known} {{ type inet_service; flags dynamic; timeout {seconds}s; }}");
         let rules = format!(
-            "ip saddr {host} tcp flags == syn update @known {{ tcp sport }}
-            ip saddr {host} tcp sport != @known drop; ip saddr {host} update @known {{ tcp sport }}
-            ip daddr {host} tcp dport != @known drop; ip daddr {host} update @known {{ tcp dport }}"
+            "ip saddr {host} tcp flags == syn update @{known} {{ tcp sport }}
+            ip saddr {host} tcp sport != @{known} drop; ip saddr {host} update @{known} {{ tcp sport }}
+            ip daddr {host} tcp dport != @{known} drop; ip daddr {host} update @{known} {{ tcp dport }}"
         );
-        Fault::with_sets(&known, &rules)
+        Fault::with_sets(&sets, &rules)
     }
 }
 
@@ -188,18 +189,26 @@ impl Fault {
     fn with_sets(sets: &str, rules: &str) -> Fault {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-        let chain = format!("chain faults {{ type filter hook forward priority 0; {rules}; }}");
-        ROUTER.sh(&format!(
-            "echo 'table ip fault{number} {{\n{sets}\n{chain}\n}}' | nft -f -"
-        ));
+        let chain =
+            format!("chain fault{number} {{ type filter hook forward priority 0; {rules}; }}");
+        // All faults share a table, because each further one slows every run of `nft`.
+        change_rules(&format!("table ip faults {{\n{sets}\n{chain}\n}}"));
         Fault(number)
     }
 }
 
 impl Drop for Fault {
     fn drop(&mut self) {
-        ROUTER.sh(&format!("nft delete table ip fault{}", self.0));
+        change_rules(&format!("delete chain ip faults fault{}", self.0));
     }
+}
+
+/// Runs one `nft` at a time. It reads all tables again if another one changes them meanwhile, so
+/// dozens at once starve the servers, and make an outage last seconds longer than planned.
+fn change_rules(change: &str) {
+    static TURN: Mutex<()> = Mutex::new(());
+    let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
+    ROUTER.sh(&format!("echo '{change}' | nft -f -"));
 }
 
 fn set(items: &[impl ToString]) -> String {
