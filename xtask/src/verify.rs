@@ -371,15 +371,13 @@ fn cluster(steps: &mut Steps, _: Option<&[ServerVersion]>) {
 }
 
 /// Drops packets between hosts in network namespaces. The cases mostly sleep, so they run at once.
+///
+/// It runs alone, because starting all their servers and clients takes the whole machine.
 fn networks(steps: &mut Steps, _: Option<&[ServerVersion]>) {
     let has_tools = install(steps, "nft", "nftables") && install(steps, "ss", "iproute2");
     if has_tools && fetch(steps, NEWEST.id()) & databases(steps) && build(steps) {
         let line = &format!("cargo test {FULL} {OPTIMIZED} --test networks");
-        steps.defer(Step::new(
-            "partitions, name servers and firewalls",
-            &[],
-            line,
-        ));
+        steps.run("partitions, name servers and firewalls", &[], line);
     }
 }
 

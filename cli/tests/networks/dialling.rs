@@ -263,6 +263,8 @@ fn firewall_does_not_forget_an_idle_client(case: &Case) {
 
 /// A user timeout of TCP would end the session.
 fn outage_of_nine_seconds_costs_no_session_lock(case: &Case) {
+    // The other cases are starting their servers and clients.
+    pass(LEASE);
     let holder = case.holder();
     pass(8.0);
     let outage = case.host.cut_from(&[SERVERS.address]);
