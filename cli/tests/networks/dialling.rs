@@ -262,6 +262,8 @@ fn firewall_does_not_forget_an_idle_client(case: &Case) {
 }
 
 /// A user timeout of TCP would end the session.
+///
+/// On this fast link, the kernel resends after about 6 s and 13 s. The next resend is too late.
 fn outage_of_nine_seconds_costs_no_session_lock(case: &Case) {
     // The other cases are starting their servers and clients.
     pass(LEASE);

@@ -191,7 +191,7 @@ impl Fault {
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
         let chain =
             format!("chain fault{number} {{ type filter hook forward priority 0; {rules}; }}");
-        // All faults share a table, because each further one slows every run of `nft`.
+        // All faults share a table, because each further table slows every run of `nft`.
         change_rules(&format!("table ip faults {{\n{sets}\n{chain}\n}}"));
         Fault(number)
     }
