@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 const WIDTH: usize = 79;
 
 /// How many steps run side by side. With more, two processors cannot keep up with their servers.
-const SIDE_BY_SIDE: usize = 3;
+const SIDE_BY_SIDE: usize = 2;
 
 /// A command that runs in the root of the workspace.
 pub(crate) struct Step {
