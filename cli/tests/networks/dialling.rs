@@ -5,7 +5,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use libtest_mimic::Trial;
-use tenure_support::eventually;
+use tenure_support::{eventually, wait_until};
 
 use crate::client::{Client, tenure};
 use crate::network::{Host, NAME_SERVERS, SILENT, UNREACHABLE};
@@ -295,6 +295,10 @@ fn dead_sessions_end(case: &Case) {
     let clients = [(); 5].map(|()| case.client("&reply_timeout=1s"));
     let reconnect = |client: &Client| while client.ask("inspect other") != "free" {};
     let _cuts = [(); 5].map(|()| {
+        // A kernel delays its acknowledgements, and sends no keepalive while it waits for one.
+        wait_until("the connections are idle", || {
+            case.host.has_acknowledged(&SERVERS)
+        });
         let cut = case.host.silence_connections();
         thread::scope(|scope| _ = clients.each_ref().map(|it| scope.spawn(|| reconnect(it))));
         cut

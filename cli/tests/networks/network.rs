@@ -126,6 +126,12 @@ impl Host {
         table.unwrap().lines().filter_map(port).collect()
     }
 
+    /// Returns whether this host has acknowledged all that `sender` has sent to it.
+    pub(crate) fn has_acknowledged(&self, sender: &Host) -> bool {
+        let list = format!("ss -tni state established dst {}", self.address);
+        !sender.namespace.sh(&list).contains("unacked:")
+    }
+
     /// Drops all packets between this host and these addresses.
     pub(crate) fn cut_from(&self, others: &[Ipv4Addr]) -> Fault {
         Fault::partition(&[self.address], others)
