@@ -297,15 +297,16 @@ mod tests {
         for (name, line) in [
             ("reader", "timeout 60 cp pipe copy"),
             ("writer", "timeout 60 cp text pipe"),
-            ("broken", "false"),
+            // This fails at its start, so it is always reported before the next one.
             ("missing", "./missing"),
+            ("broken", "false"),
             ("last", "touch last"),
         ] {
             steps.defer(Step::new(name, &[], line));
         }
         assert!(steps.run("build", &[], "sh -c 'mkfifo pipe; echo built >text'"));
 
-        assert_eq!(steps.finish(), Err("failed: broken, missing".into()));
+        assert_eq!(steps.finish(), Err("failed: missing, broken".into()));
         assert_eq!(fs::read(root.path().join("copy")).unwrap(), b"built\n");
         assert!(root.path().join("last").exists());
     }
