@@ -14,6 +14,7 @@ pub mod clients;
 mod folder;
 pub mod frames;
 pub mod installed;
+mod machine;
 mod port;
 pub mod process;
 pub mod proxy;
@@ -22,6 +23,7 @@ pub mod race;
 #[cfg(feature = "redis")]
 pub mod refuser;
 pub mod retry;
+mod seeds;
 pub mod servers;
 mod snapshot;
 #[cfg(feature = "redis")]
@@ -36,8 +38,10 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 pub use certificates::{Authority, CertifiedKey};
 pub use folder::Folder;
 pub use installed::ServerVersion;
+pub use machine::{has_ipv6, leave_out};
 pub use port::free_address;
 pub use proxy::{Cut, Proxy, Side};
+pub use seeds::{ALL_SEEDS_VARIABLE, seeds};
 #[cfg(feature = "redis")]
 pub use servers::redis::{
     Server,

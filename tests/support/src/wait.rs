@@ -12,6 +12,14 @@ pub const OUT_OF_TIME: &str = "out of time: ";
 /// The timeout for anything that a test expects to happen.
 pub const LONG: Duration = Duration::from_secs(30);
 
+/// The limits for a request that must get a reply before its wait ends. A test tries the next one
+/// only if no reply came, so it is quick on an idle machine and passes on a busy one.
+pub const GROWING_WAITS: [Duration; 3] = [
+    Duration::from_millis(200),
+    Duration::from_secs(2),
+    Duration::from_secs(15),
+];
+
 /// Like `assert!`, for a condition that a busy machine can make false. The test may be repeated.
 ///
 /// Never use it to check holders, fences or results.

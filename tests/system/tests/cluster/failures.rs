@@ -105,7 +105,7 @@ fn survive(title: &str, mut servers: Servers, fault: Fault, elsewhere: &[String]
     let (kept, fresh, replicated) = (kept?, fresh?, replicated?);
     let urls = [servers.url(), servers.url(), servers.url_of_old_primary()];
     let contenders = start_contenders(&urls, Contest::Replicated(contended?, 1));
-    let client = TestClient::connect(&servers.url(), "me")?;
+    let client = connect(&servers.url())?;
     let defaults = LockOptions::new;
     let confirmed = || defaults().replicas(1, Duration::from_millis(200));
     let lock = acquire(&client, &kept, defaults())?;
@@ -218,7 +218,7 @@ fn first_attempt_of_an_idle_client_succeeds_after_a_failover() -> Outcome {
     let mut cluster = setup.start()?;
     let names = [cluster.name_on(0, "frozen")?, cluster.name_on(0, "dead")?];
     // Only the first client is connected to the primary that fails.
-    let clients = [0, 1].map(|seed| TestClient::connect(&cluster.url_of(seed), "me"));
+    let clients = [0, 1].map(|seed| connect(&cluster.url_of(seed)));
     cluster.node(0).freeze(true);
     for node in cluster.nodes().skip(1) {
         wait_until("the news of the promotion", || {
@@ -238,4 +238,9 @@ fn first_attempt_of_an_idle_client_succeeds_after_a_failover() -> Outcome {
         assert!(has_lock(cluster.node(3), &name)?);
     }
     Ok(())
+}
+
+/// Connects a client with the default timeouts, which decide when it tries another server.
+fn connect(url: &str) -> Result<TestClient, tenure_support::Failure> {
+    TestClient::connect(&format!("{url}?connect_timeout=5s&reply_timeout=5s"), "me")
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tenure_support::{Client, Failure, Server, ServerVersion, TestClient};
+use tenure_support::{Client, Failure, Server, ServerVersion, TestClient, has_ipv6};
 
 type Outcome = Result<(), Failure>;
 
@@ -33,14 +33,18 @@ fn check_url(server: &Server, url: &str, database: &str, key: &str) -> Result<Cl
 
 #[test]
 fn every_url_form_connects_to_the_right_server_and_database() -> Outcome {
+    let (arguments, host) = match has_ipv6() {
+        true => (&["--bind", "127.0.0.1", "::1"][..], "[::1]"),
+        false => (&[][..], "127.0.0.1"),
+    };
     for kind in ServerVersion::selected() {
-        let server = Server::start(kind, &["--bind", "127.0.0.1", "::1"])?;
+        let server = Server::start(kind, arguments)?;
         let (port, path) = (server.port(), server.socket_path());
         let path = path.display();
         for (url, database) in [
             (format!("redis://127.0.0.1:{port}"), "0"),
             (format!("valkey://localhost:{port}/"), "0"),
-            (format!("redis://[::1]:{port}/3"), "3"),
+            (format!("redis://{host}:{port}/3"), "3"),
             (format!("VALKEY://127.0.0.1:{port}?db=4"), "4"),
             (format!("redis+unix://{path}"), "0"),
             (format!("valkey+unix://{path}?db=5"), "5"),

@@ -19,6 +19,9 @@ use crate::{Client, ExecutedCommand, Failure, Monitor, Server};
 /// The timeout for anything that a test expects to happen.
 pub const LONG: Duration = Duration::from_secs(20);
 
+/// A timeout that does not fire on a busy machine.
+const PATIENT: Duration = Duration::from_secs(60);
+
 /// Returns the key of a lock. The name must not need escaping.
 #[must_use]
 pub fn key_of(name: &str) -> String {
@@ -48,11 +51,14 @@ impl TestClient {
 
     /// Starts a client with these settings. It connects in the background.
     ///
+    /// The server gets a minute to connect and to reply, unless the URL or `settings` set other
+    /// timeouts.
+    ///
     /// # Errors
     /// If the settings are refused.
     pub fn start(url: &str, settings: impl FnOnce(Config) -> Config) -> Result<Self, Failure> {
         let events = Arc::new(Recorder::default());
-        let config = settings(Config::from_url(url)?).observe(Arc::<Recorder>::clone(&events));
+        let config = settings(patient_config(url)?).observe(Arc::<Recorder>::clone(&events));
         let runtime = Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
@@ -146,6 +152,17 @@ impl TestClient {
             _ => Err(crate::out_of_time("the release is not confirmed")),
         }
     }
+}
+
+fn patient_config(url: &str) -> Result<Config, Error> {
+    let mut config = Config::from_url(url)?;
+    if !url.contains("connect_timeout=") {
+        config = config.connect_timeout(PATIENT);
+    }
+    if !url.contains("reply_timeout=") {
+        config = config.reply_timeout(PATIENT);
+    }
+    Ok(config)
 }
 
 /// An owned copy of an [`Event`].
