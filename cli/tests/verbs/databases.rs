@@ -209,10 +209,11 @@ fn run_with_many_locks_on_a_distant_database_leaves_none_taken() {
             let mut run = tenure_on(&distant, &["run", "a", "--wait", wait]);
             run.args(names.iter().flat_map(|name| ["--also", name]));
             let (status, _, err) = output_of(run.arg("true"));
+            // A run that has timed out must leave no lock either, and a retry would hide one.
+            let taken = database.run("select 1 from tenure_locks where until_us > 0");
+            assert_eq!(taken.unwrap().len(), 0, "{kind:?}, {wait}: {err}");
             tenure_support::assert_in_time!(status != 69, "{kind:?}, {wait}: {err}");
             assert_eq!((status, &*err), (0, ""), "{kind:?}, {wait}");
-            let taken = database.run("select 1 from tenure_locks where until_us > 0");
-            assert_eq!(taken.unwrap().len(), 0, "{kind:?}, {wait}");
         }
     }
 }
