@@ -16,11 +16,13 @@ use tenure_support::{Server, ServerVersion, key_of};
 
 /// The maximum time to wait for anything. A wait takes this long only if the test fails.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
-/// The time in which all processes of a run must end, even on a busy machine.
-pub(crate) const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time in which all processes of a run must end, even on a busy machine. A process that is
+/// left behind must live longer, as `sleep 100` does.
+pub(crate) const CLEANUP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A store, and the changes that another program could make to the store.
 pub(crate) trait Store {
+    /// Returns the URL, with timeouts that do not fire on a busy machine.
     fn url(&self) -> String;
     /// Returns the remaining lease time of the lock, or `None` if the lock is free.
     fn remaining_lease(&self, name: &str) -> Option<Duration>;
@@ -50,7 +52,8 @@ impl Redis {
 
 impl Store for Redis {
     fn url(&self) -> String {
-        format!("redis+unix://{}", self.0.socket_path().display())
+        let timeouts = "connect_timeout=1m&reply_timeout=1m";
+        format!("redis+unix://{}?{timeouts}", self.0.socket_path().display())
     }
 
     fn remaining_lease(&self, name: &str) -> Option<Duration> {
@@ -115,7 +118,7 @@ impl SqliteFile {
 
 impl Store for SqliteFile {
     fn url(&self) -> String {
-        format!("sqlite://{}", self.path().display())
+        format!("sqlite://{}?reply_timeout=1m", self.path().display())
     }
 
     fn remaining_lease(&self, name: &str) -> Option<Duration> {
@@ -160,6 +163,35 @@ impl Store for SqliteFile {
     fn thaw(&self) {
         // Dropping the connection rolls back its transaction, which unlocks the file.
         *self.blocking_connection.lock().unwrap() = None;
+    }
+}
+
+/// A store whose URL has no parameters, for tests that wait for a timeout or set their own.
+pub(crate) struct DefaultTimeouts<'a>(pub(crate) &'a dyn Store);
+
+impl Store for DefaultTimeouts<'_> {
+    fn url(&self) -> String {
+        self.0.url().split('?').next().unwrap().to_owned()
+    }
+
+    fn remaining_lease(&self, name: &str) -> Option<Duration> {
+        self.0.remaining_lease(name)
+    }
+
+    fn delete(&self, name: &str) {
+        self.0.delete(name);
+    }
+
+    fn replace_holder(&self, name: &str) {
+        self.0.replace_holder(name);
+    }
+
+    fn freeze(&self) {
+        self.0.freeze();
+    }
+
+    fn thaw(&self) {
+        self.0.thaw();
     }
 }
 

@@ -3,7 +3,8 @@
 use rustix::process::Signal;
 
 use crate::harness::{
-    MarkerFiles, Redis, TIMEOUT, Tenure, ending_signal, eventually, on_redis_and_sqlite,
+    DefaultTimeouts, MarkerFiles, Redis, Store as _, TIMEOUT, Tenure, ending_signal, eventually,
+    on_redis_and_sqlite,
 };
 
 /// Returns a script that appends its fencing token to the file `terms`, and then keeps running.
@@ -42,6 +43,7 @@ on_redis_and_sqlite! {
     }
 
     fn leader_exits_if_it_receives_sigterm_while_it_steps_down(store) {
+        let store = &DefaultTimeouts(store);
         let markers = MarkerFiles::new();
         // When the command receives TERM because of the loss, it sends TERM to `tenure`.
         let script = format!("trap 'kill $PPID' TERM; touch {}; while :; do sleep 100 & wait; done", markers.path_string("runs"));

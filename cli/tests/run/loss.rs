@@ -5,8 +5,8 @@ use std::time::Duration;
 use rustix::process::Signal;
 
 use crate::harness::{
-    MarkerFiles, Run, Store, TIMEOUT, Tenure, assert_unlocked_script, eventually, file_lock_script,
-    on_redis_and_sqlite,
+    DefaultTimeouts, MarkerFiles, Run, Store, TIMEOUT, Tenure, assert_unlocked_script, eventually,
+    file_lock_script, on_redis_and_sqlite,
 };
 
 /// Starts a run of this script, and waits until the script has created the file `runs`.
@@ -53,6 +53,7 @@ on_redis_and_sqlite! {
     }
 
     fn unresponsive_store_ends_the_command_before_the_lease_expires(store) {
+        let store = &DefaultTimeouts(store);
         for script in [file_lock_script as fn(&std::path::Path, &str) -> String, |lock, marker| {
             format!("trap '' TERM; {}", file_lock_script(lock, marker))
         }] {

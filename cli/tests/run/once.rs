@@ -8,7 +8,9 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tenure_support::key_of;
 
-use crate::harness::{MarkerFiles, Redis, Store, TIMEOUT, Tenure, eventually, on_redis_and_sqlite};
+use crate::harness::{
+    DefaultTimeouts, MarkerFiles, Redis, Store, TIMEOUT, Tenure, eventually, on_redis_and_sqlite,
+};
 use crate::statuses::start_holder;
 
 /// Runs `tenure` with these words, and then `-c` with the line, if there is one.
@@ -180,7 +182,7 @@ fn success_that_cannot_be_recorded_is_a_warning() {
 }
 
 /// Runs a job that succeeds after `fault`. Returns its exit status and its messages.
-fn succeed_after(store: &Redis, options: &str, fault: impl FnOnce()) -> (Option<i32>, String) {
+fn succeed_after(store: &dyn Store, options: &str, fault: impl FnOnce()) -> (Option<i32>, String) {
     let markers = MarkerFiles::new();
     let [runs, go] = ["runs", "go"].map(|name| markers.path_string(name));
     let line = format!("touch {runs}; until [ -e {go} ]; do sleep 0.01; done");
@@ -198,7 +200,8 @@ fn success_keeps_its_status_if_the_store_then_stays_away_beyond_the_lease() {
         for options in ["--once 1h --lease 4s", "--once-per 52w --lease 4s --also b"] {
             scope.spawn(move || {
                 let store = Redis::start();
-                let (status, err) = succeed_after(&store, options, || store.0.kill());
+                let (status, err) =
+                    succeed_after(&DefaultTimeouts(&store), options, || store.0.kill());
                 assert_eq!(status, Some(0), "{err}");
                 assert!(err.contains("did not confirm the record"), "{err}");
                 assert!(!err.contains("was lost"), "{err}");

@@ -9,7 +9,8 @@ use tenure_support::assert_in_time;
 use tenure_support::{Cut, Proxy, Side};
 
 use crate::harness::{
-    MarkerFiles, Redis, Run, Store as _, TIMEOUT, Tenure, eventually, on_redis_and_sqlite,
+    DefaultTimeouts, MarkerFiles, Redis, Run, Store as _, TIMEOUT, Tenure, eventually,
+    on_redis_and_sqlite,
 };
 
 #[test]
@@ -38,6 +39,7 @@ fn waiting_run_prints_why_it_waits_and_prints_again_when_that_changes() {
 
 on_redis_and_sqlite! {
     fn lost_event_contains_the_problem_with_the_store(store) {
+        let store = &DefaultTimeouts(store);
         let markers = MarkerFiles::new();
         let events = markers.path_string("events");
         let arguments = ["a", "--lease", "1s", "--events", &events, "sh", "-c"];
@@ -218,7 +220,7 @@ fn last_check_of_wait_may_take_as_long_as_the_url_allows() {
         .unwrap()
         .ok(&["CLIENT", "PAUSE", "3500"])
         .unwrap();
-    let url = format!("{}?connect_timeout=20s&reply_timeout=20s", store.url());
+    let url = DefaultTimeouts(&store).url() + "?connect_timeout=20s&reply_timeout=20s";
     let wait = Tenure::without_store(&["wait", "a", "--wait", "0", "--store", &url]);
     assert_eq!(wait.code(), Some(0));
 }

@@ -6,7 +6,8 @@ use std::os::unix::fs::{PermissionsExt as _, symlink};
 use rustix::process::Signal;
 
 use crate::harness::{
-    MarkerFiles, Redis, Run, Store as _, TIMEOUT, Tenure, ending_signal, eventually,
+    DefaultTimeouts, MarkerFiles, Redis, Run, Store as _, TIMEOUT, Tenure, ending_signal,
+    eventually,
 };
 
 /// A server with the user `app`, whose password is `s3cret0`.
@@ -35,7 +36,8 @@ impl Scene {
     }
 
     fn url(&self, login: &str) -> String {
-        self.redis.url().replace("://", &format!("://{login}@"))
+        let url = DefaultTimeouts(&self.redis).url();
+        url.replace("://", &format!("://{login}@"))
     }
 
     /// Replaces a file as Kubernetes does, through a link.

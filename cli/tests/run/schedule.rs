@@ -5,7 +5,9 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use rustix::process::Signal;
 use tenure_support::{Cluster, ServerVersion, assert_in_time, wait_until};
 
-use crate::harness::{MarkerFiles, Redis, Run, Store, Tenure, ending_signal, on_redis_and_sqlite};
+use crate::harness::{
+    DefaultTimeouts, MarkerFiles, Redis, Run, Store, Tenure, ending_signal, on_redis_and_sqlite,
+};
 
 /// Starts a replica of a daily job, in the middle of a period. Its messages go to the file `log`.
 fn replica(store: &dyn Store, files: &MarkerFiles, log: &str, options: &str, job: &str) -> Run {
@@ -146,8 +148,7 @@ fn loop_says_why_a_run_is_held_back() {
 #[test]
 fn loops_name_the_missing_replica_that_their_url_asks_for() {
     let (store, files) = (Redis::start(), MarkerFiles::new());
-    let separator = if store.url().contains('?') { '&' } else { '?' };
-    let url = format!("{}{separator}replicas=1", store.url());
+    let url = DefaultTimeouts(&store).url() + "?replicas=1";
     let loops = [
         &["lead", "a", "true"][..],
         &["schedule", "b", "--once-per=1d", "true"],
@@ -195,14 +196,16 @@ fn drain_lets_a_run_finish_and_one_that_had_to_be_signalled_is_no_success() {
 fn child_that_is_left_after_a_drain_gets_no_second_grace() {
     let (store, files) = (&Redis::start(), MarkerFiles::new());
     let grace = Duration::from_secs(12);
-    // The job takes most of its grace. Its child ignores TERM.
-    let job =
-        "trap '' TERM; sleep 100 & touch began; until test -e go; do sleep 0.05; done; sleep 6";
+    // The job's child ignores TERM.
+    let job = "trap '' TERM; sleep 100 & touch began; until test -e go; do sleep 0.05; done";
     let run = replica(store, &files, "a", "--drain --grace=12s", job);
     files.wait_for("began");
     let signalled_at = Instant::now();
     run.signal(Signal::TERM);
     wait_for_message(&files, "a", "to finish");
+    // The job takes half of its grace.
+    std::thread::sleep(grace / 2);
+    let finished_at = Instant::now();
     files.write("go", "");
 
     assert_eq!(run.wait_for_all().code(), Some(0));
@@ -211,7 +214,8 @@ fn child_that_is_left_after_a_drain_gets_no_second_grace() {
         time >= grace,
         "the child has lost the rest of the grace: {time:?}"
     );
-    assert_in_time!(time < grace + Duration::from_secs(4), "{time:?}");
+    // A second grace would begin at the end of the job.
+    assert_in_time!(finished_at.elapsed() < grace, "{time:?}");
 }
 
 #[test]
@@ -259,7 +263,7 @@ fn loops_go_on_after_the_only_node_of_their_url_has_died() {
 fn loop_waits_for_a_store_that_is_away() {
     let (store, files) = (&Redis::start(), MarkerFiles::new());
     store.freeze();
-    let waiting = replica(store, &files, "a", "--attempts=1", "");
+    let waiting = replica(&DefaultTimeouts(store), &files, "a", "--attempts=1", "");
     wait_for_message(&files, "a", "waiting for `a`: ");
     store.thaw();
     wait_for_message(&files, "a", "status 0");

@@ -7,8 +7,9 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 
 use crate::harness::{
-    CLEANUP_TIMEOUT, MarkerFiles, Run, Store, TIMEOUT, Tenure, assert_unlocked_script,
-    ending_signal, eventually, file_lock_script, on_redis_and_sqlite, processes, random,
+    CLEANUP_TIMEOUT, DefaultTimeouts, MarkerFiles, Run, Store, TIMEOUT, Tenure,
+    assert_unlocked_script, ending_signal, eventually, file_lock_script, on_redis_and_sqlite,
+    processes, random,
 };
 use crate::statuses::start_holder;
 
@@ -164,6 +165,7 @@ on_redis_and_sqlite! {
     }
 
     fn signal_ends_a_run_whose_release_gets_no_reply(store) {
+        let store = &DefaultTimeouts(store);
         let markers = MarkerFiles::new();
         let script = format!("touch {}; until [ -e {} ]; do sleep 0.01; done", markers.path_string("runs"), markers.path_string("go"));
         let run = Tenure::run(store, &["a", "--", "sh", "-c", &script]).start();

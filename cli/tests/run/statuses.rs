@@ -5,6 +5,7 @@ use std::process::Output;
 use std::time::{Duration, Instant};
 
 use tenure_support::assert_in_time;
+use tenure_support::wait::GROWING_WAITS;
 
 use crate::harness::{
     MarkerFiles, Redis, Run, SqliteFile, Store, TIMEOUT, Tenure, ending_signal, eventually,
@@ -51,8 +52,12 @@ on_redis_and_sqlite! {
         let output = Tenure::run(store, &["a", "-E", "0", "--verbose", "true"]).output();
         assert_eq!(output.status.code(), Some(0));
         assert!(stderr(&output).contains("`a` is held by "), "{}", stderr(&output));
-        let output = Tenure::run(store, &["a", "-E", "9", "-w", "100ms", "true"]).output();
-        assert_in_time!(output.status.code() != Some(69), "{}", stderr(&output));
+        let output = GROWING_WAITS
+            .iter()
+            .map(|wait| format!("--wait={}ms", wait.as_millis()))
+            .map(|wait| Tenure::run(store, &["a", "-E", "9", &wait, "true"]).output())
+            .find(|output| output.status.code() != Some(69))
+            .expect("a reply within the wait");
         assert_eq!(output.status.code(), Some(9));
         assert!(stderr(&output).contains("gave up waiting"));
         assert!(!stderr(&output).contains("waiting for"), "cron would send this message by mail");

@@ -2,8 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use tenure_support::assert_in_time;
-
 use crate::harness::{MarkerFiles, Redis, Run, Store as _, TIMEOUT, Tenure, eventually};
 
 /// A server with the user `app`, on which another program holds the lock `a`.
@@ -97,12 +95,10 @@ fn waiter_that_may_not_wait_for_replicas_fails_and_keeps_nobody_out() {
 #[test]
 fn damaged_fence_ends_a_wait_with_an_error_even_with_e_0() {
     let scene = Scene::new();
-    let waiter = scene.start_waiter("run a --fenced -E 0 --wait 12s");
+    let waiter = scene.start_waiter("run a --fenced -E 0 --wait 1h");
     scene.command("SET lock:{lock:a}:fence damaged");
-    let began = Instant::now();
     scene.command("DEL lock:a");
     assert_eq!(waiter.wait_for_all().code(), Some(69));
-    assert_in_time!(began.elapsed() < Duration::from_secs(8));
 }
 
 #[test]

@@ -6,20 +6,32 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 use tenure_support::eventually;
+use tenure_support::wait::GROWING_WAITS;
 
 use crate::harness::{json_output, on_each_server, output_of, server, tenure, tenure_on};
 
 #[test]
 fn bench_prints_three_measurements_and_leaves_no_keys_behind() {
     on_each_server(|server| {
-        let arguments = ["bench", "--seconds", "200ms", "--clients", "2"];
-        let (status, value) = json_output(&mut tenure_on(&server.url(), &arguments));
-        assert_eq!(status, 0);
+        let parts = ["acquire_release", "hand_over", "noise"];
+        let bench = |time: Duration| {
+            let seconds = format!("--seconds={}ms", time.as_millis());
+            let arguments = ["bench", &seconds, "--clients", "2"];
+            let (status, value) = json_output(&mut tenure_on(&server.url(), &arguments));
+            assert_eq!(status, 0);
+            value
+        };
+        // On a busy machine, a short measurement can end before its first round.
+        let value = GROWING_WAITS
+            .into_iter()
+            .map(bench)
+            .find(|value| parts.iter().all(|part| value[part]["count"] != 0))
+            .expect("a round of each measurement");
         assert_eq!(
             (&value["clients"], &value["interrupted"]),
             (&2.into(), &false.into())
         );
-        for part in ["acquire_release", "hand_over", "noise"] {
+        for part in parts {
             let number = |key: &str| value[part][key].as_f64().unwrap();
             assert!(number("count") >= 1.0, "{value}");
             let percentiles = ["p50_ms", "p90_ms", "p99_ms", "max_ms"].map(number);

@@ -9,8 +9,9 @@ use std::time::Duration;
 use axum::Router;
 use axum::routing::post as on_post;
 use common::{Events, Store, TIMEOUT, VERSIONS, Version, Work, post, serve, with_timeout};
-use tenure_client::Locks;
+use tenure_client::{Config, LockOptions, Locks};
 use tenure_http::{HeldLock, LockLayer};
+use tenure_support::wait::GROWING_WAITS;
 
 /// A service with one route, which runs `work` under the lock `order:{id}`.
 async fn start(
@@ -44,10 +45,6 @@ async fn taken_lock_returns_409_at_once_or_after_the_wait() {
         let work = Work::default();
         let first = start(&store.connect().await, &work, |lock| lock).await;
         let second = start(&store.connect().await, &work, |lock| lock).await;
-        let waiting_service = start(&store.connect().await, &work, |lock| {
-            lock.wait(Duration::from_millis(50))
-        })
-        .await;
         let running = tokio::spawn(post(version, first, PAY_PATH));
         work.started().await;
 
@@ -61,8 +58,17 @@ async fn taken_lock_returns_409_at_once_or_after_the_wait() {
         let remaining = refused.problem("lease_remaining_ms").as_u64().unwrap();
         assert!((1..=30_000).contains(&remaining), "{remaining}");
 
-        let refused = post(version, waiting_service, PAY_PATH).await;
-        tenure_support::assert_in_time!(refused.status != 503, "no reply within the wait");
+        let locks = store.connect().await;
+        let refused = 'waits: {
+            for wait in GROWING_WAITS {
+                let waiting_service = start(&locks, &work, |lock| lock.wait(wait)).await;
+                let refused = post(version, waiting_service, PAY_PATH).await;
+                if refused.status != 503 {
+                    break 'waits refused;
+                }
+            }
+            panic!("no reply within the wait");
+        };
         assert_eq!(refused.status, 409);
         assert!(refused.headers.contains_key("retry-after"));
         assert_eq!(refused.code(), "DistributedLock.Timeout");
@@ -122,8 +128,10 @@ async fn lost_lock_cancels_the_handler_and_returns_500() {
         let locks = store.connect().await;
         // Some servers do not notify clients of changes. The client then notices the loss at its
         // next renewal.
-        let lease = Duration::from_secs(5);
-        let address = start(&locks, &work, |lock| lock.lease(lease)).await;
+        let options = LockOptions::new()
+            .lease(10 * TIMEOUT)
+            .renew_every(Duration::from_millis(400));
+        let address = start(&locks, &work, |lock| lock.options(options.clone())).await;
         let running = tokio::spawn(post(version, address, PAY_PATH));
         work.started().await;
         let operator = store.connect().await;
@@ -142,7 +150,8 @@ async fn lost_lock_cancels_the_handler_and_returns_500() {
 async fn unreachable_store_returns_503_without_running_the_handler() {
     on_redis_and_sqlite(async |mut store, version| {
         let work = Work::default();
-        let address = start(&store.connect().await, &work, |lock| lock).await;
+        let impatient = |config: Config| config.reply_timeout(Duration::from_secs(1));
+        let address = start(&store.connect_with(impatient).await, &work, |lock| lock).await;
         let _failed = store.fail();
         let refused = post(version, address, PAY_PATH).await;
         assert_eq!(refused.status, 503);

@@ -70,10 +70,15 @@ impl Store {
     }
 
     pub(crate) async fn connect_observed(&self, events: &Events) -> Locks {
-        let configure = |config: Config| {
-            let config = config.reply_timeout(Duration::from_secs(1));
-            config.observe(events.clone())
-        };
+        self.connect_with(|config| config.observe(events.clone()))
+            .await
+    }
+
+    /// Connects a client whose timeouts do not fire, unless `settings` shortens them.
+    pub(crate) async fn connect_with(&self, settings: impl FnOnce(Config) -> Config) -> Locks {
+        let patient = 3 * TIMEOUT;
+        let configure =
+            |config: Config| settings(config.connect_timeout(patient).reply_timeout(patient));
         let locks = match self {
             Store::Redis(server) => {
                 let config = Config::from_url(&server.url()).unwrap();
