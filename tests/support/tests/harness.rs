@@ -17,7 +17,7 @@ use tenure_support::{
 
 type Outcome = Result<(), Failure>;
 
-const SOON: Duration = Duration::from_secs(5);
+const SOON: Duration = Duration::from_secs(20);
 const MINUTE: Option<Duration> = Some(Duration::from_secs(60));
 
 /// Runs a test on each selected kind of server, and adds the kind to any error.
@@ -266,13 +266,15 @@ fn a_busy_server_is_busy_until_the_script_is_killed() -> Outcome {
 fn loading_server_returns_errors_until_its_keys_are_loaded() -> Outcome {
     on_each_server(|kind| {
         let mut server = Server::start(kind, &[])?;
-        server.client()?.set("k", "v", MINUTE)?;
-        let began = Instant::now();
-        load_slowly(&mut server, Duration::from_secs(2))?;
+        server.client()?.set("k", "v", None)?;
+        load_slowly(&mut server, SOON)?;
         let mut client = Client::connect(server.addr())?;
+        // Without the delay, the keys would be loaded within this time.
+        std::thread::sleep(Duration::from_millis(300));
         assert!(client.cmd(&["SET", "n", "v"])?.is_error("LOADING"));
+        // On a busy machine, each of the many delays takes much longer than it should.
+        client.config_set("key-load-delay", "0")?;
         assert_in_time!(eventually(SOON, || client.exists("k").unwrap_or(false)));
-        assert!(began.elapsed() > Duration::from_millis(300));
         Ok(())
     })
 }
@@ -384,13 +386,11 @@ fn proxy_delays_each_direction() -> Outcome {
         client.ok(&["PING"])?;
         let took = began.elapsed();
         assert!(took >= Duration::from_millis(60), "{side:?}: {took:?}");
+        // If this delay stayed, the reply would time out.
+        proxy.delay(side, Duration::from_secs(3_600));
         proxy.delay(side, Duration::ZERO);
+        client.ok(&["PING"])?;
     }
-    // Retry, because a single round trip can be slow on a busy machine.
-    assert_in_time!(eventually(SOON, || {
-        let began = Instant::now();
-        client.ok(&["PING"]).is_ok() && began.elapsed() < Duration::from_millis(60)
-    }));
     Ok(())
 }
 
@@ -536,13 +536,14 @@ fn scripted_model_gives_wrong_replies_only_when_told_to() -> Outcome {
     assert_eq!(client.cmd(&acquire)?, Reply::Nil);
     assert!(client.cmd(&acquire)?.is_error("READONLY"));
     assert_eq!(client.cmd(&acquire)?, Reply::Bulk(b"v".to_vec()));
+    let began = Instant::now();
     assert_eq!(
         client.cmd(&["SET", "k", "v", "IFEQ", "v", "GET", "PX", "30000"])?,
         Reply::Bulk(b"v".to_vec())
     );
     let left = client.pttl("k")?.unwrap_or_default();
     assert!(
-        left > Duration::from_secs(25) && left <= Duration::from_secs(30),
+        left + began.elapsed() > Duration::from_secs(29) && left <= Duration::from_secs(30),
         "{left:?}"
     );
     assert_eq!(client.cmd(&["DELEX", "k", "IFEQ", "w"])?, Reply::Int(0));

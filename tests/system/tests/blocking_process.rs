@@ -31,6 +31,12 @@ const DRIVER: &str = "tenure-driver";
 const WATCHDOG: &str = "tenure-watchdog";
 /// The argument that makes this program run `end_of_main` instead of the tests.
 const END_OF_MAIN: &str = "end-of-main";
+/// The driver wakes up periodically, so these counts depend on the speed of the machine. Only
+/// `cargo xtask verify budgets` runs these tests.
+const MEASURE_SPEED: [&str; 2] = [
+    "callers_read_their_own_replies",
+    "driver_reads_replies_of_concurrent_requests",
+];
 
 fn main() -> ExitCode {
     let words: Vec<String> = std::env::args().collect();
@@ -86,9 +92,9 @@ fn main() -> ExitCode {
         ),
     ];
     let trials = tests.map(|(name, test)| {
-        Trial::test(name, move || verdict(test()))
-            // Counting threads needs `/proc`.
-            .with_ignored_flag(!cfg!(target_os = "linux"))
+        // Counting threads needs `/proc`.
+        let is_ignored = !cfg!(target_os = "linux") || MEASURE_SPEED.contains(&name);
+        Trial::test(name, move || verdict(test())).with_ignored_flag(is_ignored)
     });
     libtest_mimic::run(&arguments, trials.into()).exit_code()
 }

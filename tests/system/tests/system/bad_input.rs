@@ -132,6 +132,8 @@ const INVALID_OPTIONS: &[InvalidOption] = &[
 /// Connects a client that sends no commands of its own after the handshake.
 fn quiet_client(server: &ScriptedServer) -> Result<TestClient, Failure> {
     let tenure = TestClient::start(&server.url(), |config| {
+        // The server is silent, and the end of the client waits for its replies.
+        let config = config.reply_timeout(Duration::from_secs(5));
         config.polling_only().no_server_checks()
     })?;
     tenure.wait(tenure.locks().ready())??;

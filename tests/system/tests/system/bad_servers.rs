@@ -4,7 +4,8 @@
 use std::time::{Duration, Instant};
 
 use tenure_client::{
-    Cause, ConnectionFault, Error, Failure as Fault, ProtocolError, Reason, ServerError, Wait,
+    Cause, ConnectionFault, Error, Failure as Fault, Lock, LockOptions, ProtocolError, Reason,
+    ServerError, Wait,
 };
 use tenure_support::servers::redis::fake::OtherProtocol;
 use tenure_support::servers::redis::tenure::LONG;
@@ -26,14 +27,24 @@ const HTTP: ConnectionFault = ConnectionFault::Protocol(ProtocolError::HttpPeer)
 const SSH: ConnectionFault = ConnectionFault::Protocol(ProtocolError::UnknownType(b'S'));
 const TRYAGAIN: &str = "TRYAGAIN Multiple keys request during rehashing of slot";
 
-fn client_with_short_timeouts(url: &str) -> Result<TestClient, Failure> {
+fn start_client(url: &str) -> Result<TestClient, Failure> {
     TestClient::start(url, |config| {
-        config
-            .label("me")
-            .connect_timeout(TIMEOUT)
-            .reply_timeout(TIMEOUT)
-            .max_reconnect_delay(TIMEOUT / 2)
+        config.label("me").max_reconnect_delay(TIMEOUT / 2)
     })
+}
+
+/// Returns a URL with short timeouts, for a server that stays silent.
+fn with_short_timeouts(url: &str) -> String {
+    let ms = TIMEOUT.as_millis();
+    format!("{url}?connect_timeout={ms}ms&reply_timeout={ms}ms")
+}
+
+/// Acquires a lock that is renewed often, and that a stall of the machine does not end.
+fn hold_often_renewed(tenure: &TestClient) -> Result<Lock, Failure> {
+    let options = LockOptions::new()
+        .lease(Duration::from_secs(3_600))
+        .renew_every(Duration::from_millis(400));
+    Ok(tenure.wait(tenure.locks().lock(NAME).options(options).acquire())??)
 }
 
 fn model() -> Model {
@@ -50,7 +61,7 @@ fn serve(model: Model) -> Result<ScriptedServer, Failure> {
 }
 
 fn connect(url: &str) -> Result<TestClient, Failure> {
-    let tenure = client_with_short_timeouts(url)?;
+    let tenure = start_client(url)?;
     tenure.wait(tenure.locks().ready())??;
     Ok(tenure)
 }
@@ -81,7 +92,7 @@ fn disconnect_count(events: &Recorder) -> usize {
 /// Checks that every call fails with `fault` at once, even if it may wait.
 fn check_identified(protocol: OtherProtocol, fault: ConnectionFault, word: &str) -> Outcome {
     let server = ScriptedServer::other_protocol(protocol)?;
-    let tenure = client_with_short_timeouts(&server.url())?;
+    let tenure = start_client(&server.url())?;
     assert_protocol_error(tenure.wait(tenure.locks().ready())?, fault, word);
     let locks = tenure.locks();
     assert_protocol_error(tenure.wait(locks.try_acquire(NAME))?, fault, word);
@@ -167,7 +178,7 @@ fn silent_server_is_reported_as_unavailable_and_retried() -> Outcome {
     let silent = ScriptedServer::other_protocol(OtherProtocol::Silent)?;
     let server = serve(model())?;
     let proxy = Proxy::start(silent.addr())?;
-    let tenure = client_with_short_timeouts(&proxy.url())?;
+    let tenure = start_client(&with_short_timeouts(&proxy.url()))?;
     let timed_out = |outcome: Result<(), Error>| {
         let error = outcome.expect_err("a silent server granted it");
         let reason = Reason::Failure {
@@ -214,7 +225,7 @@ fn garbage_reply_to_a_renewal_ends_the_connection_but_not_the_lock() -> Outcome 
     let renewal = |command: &ReceivedCommand| command.is("SET") && command.has("IFEQ");
     let server = serve(model().fault(2..=2, renewal, "garbage\r\n"))?;
     let tenure = connect(&server.url())?;
-    let lock = tenure.hold(NAME, LEASE)?;
+    let lock = hold_often_renewed(&tenure)?;
     tenure.events().wait_for(3, LONG, is_renewal)?;
     assert_eq!(disconnect_count(tenure.events()), 1);
     assert!(lock.is_held());
@@ -225,7 +236,7 @@ fn garbage_reply_to_a_renewal_ends_the_connection_but_not_the_lock() -> Outcome 
 fn unexpected_reply_ends_the_connection_but_not_the_lock() -> Outcome {
     let server = serve(model())?;
     let tenure = connect(&server.url())?;
-    let lock = tenure.hold(NAME, LEASE)?;
+    let lock = hold_often_renewed(&tenure)?;
     tenure.events().wait_for(1, LONG, is_renewal)?;
     server.push(b"+OK\r\n");
     tenure.events().wait_for(1, LONG, |event| {
@@ -270,7 +281,7 @@ fn unanswered_attempts_are_reported_as_unavailable_not_as_taken() -> Outcome {
     // The reply is overdue once, more than once, or not yet when the wait ends.
     for wait in [TIMEOUT * 3 / 2, TIMEOUT * 7 / 2, TIMEOUT / 2] {
         let server = serve(model().fault(1..=usize::MAX, set, ScriptedReply::stall()))?;
-        let tenure = connect(&server.url())?;
+        let tenure = connect(&with_short_timeouts(&server.url()))?;
         let request = tenure.locks().lock(NAME).wait(Wait::For(wait));
         let error = tenure.wait(request.acquire())?.map(drop);
         assert!(
@@ -343,7 +354,7 @@ fn lock_survives_while_its_cluster_slot_is_being_moved() -> Outcome {
         );
     let server = ScriptedServer::model(Handshake::default(), model)?;
     let tenure = connect(&server.url())?;
-    let lock = tenure.hold(NAME, LEASE)?;
+    let lock = hold_often_renewed(&tenure)?;
     tenure.events().wait_for(2, LONG, is_renewal)?;
     let failed = tenure.events().count(|event| match event {
         Observed::RenewalFailed(_, Error::Unavailable(Reason::Failure { failure, .. })) => {

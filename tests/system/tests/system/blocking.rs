@@ -10,14 +10,14 @@ use tenure_blocking::{BlockingLock, BlockingLocks, Cause, Config, Error};
 use tenure_support::assert_in_time;
 use tenure_support::{
     Cut, Failure, Handshake, Model, Observed, Proxy, ReceivedCommand, Recorder, ScriptedReply,
-    ScriptedServer, Server, ServerVersion, Side, eventually, key_of,
+    ScriptedServer, Server, ServerVersion, Side, eventually, key_of, wait_until,
 };
 
 type Outcome = Result<(), Failure>;
 
 /// The timeout for anything that a test expects to happen.
 const LONG: Duration = Duration::from_secs(20);
-/// The connect timeout and reply timeout of the client.
+/// The reply timeout of a client whose server stays silent.
 const TIMEOUT: Duration = Duration::from_millis(500);
 
 fn some_server() -> Result<Server, Failure> {
@@ -26,11 +26,14 @@ fn some_server() -> Result<Server, Failure> {
 }
 
 /// Returns the client and its recorded events.
-fn client_with_short_timeouts(url: &str) -> Result<(BlockingLocks, Arc<Recorder>), Failure> {
+fn recorded_client(
+    url: &str,
+    reply_timeout: Duration,
+) -> Result<(BlockingLocks, Arc<Recorder>), Failure> {
     let events = Arc::new(Recorder::default());
     let config = Config::from_url(url)?
-        .connect_timeout(TIMEOUT)
-        .reply_timeout(TIMEOUT)
+        .connect_timeout(LONG * 3)
+        .reply_timeout(reply_timeout)
         .max_reconnect_delay(Duration::from_millis(20))
         // An unanswered `INFO` would start the reply timeout before the command of the test.
         .no_server_checks()
@@ -153,28 +156,41 @@ fn concurrent_callers_all_get_their_replies() -> Outcome {
     Ok(())
 }
 
+#[test]
+fn waiting_thread_does_not_block_other_threads() -> Outcome {
+    time_locks_beside_a_waiter().map(drop)
+}
+
 /// A waiter has no command in flight, so other threads still read their own replies.
 #[test]
+#[ignore = "measures speed: `cargo xtask verify budgets`"]
 fn waiting_thread_does_not_delay_other_threads() -> Outcome {
+    let took = time_locks_beside_a_waiter()?;
+    // If each call waited for the driver to resume reading, this would take much longer.
+    assert_in_time!(took < LONG / 4, "{took:?}");
+    Ok(())
+}
+
+/// Returns how long 500 locks take while another thread waits.
+fn time_locks_beside_a_waiter() -> Result<Duration, Failure> {
     let server = some_server()?;
-    server
-        .client()?
-        .set(&key_of("taken"), "somebody", Some(LONG))?;
+    let mut client = server.client()?;
+    client.set(&key_of("taken"), "somebody", Some(LONG * 15))?;
     let locks = tenure_blocking::connect(&server.url())?;
     let waiting = thread::spawn({
         let locks = locks.clone();
         move || locks.acquire("taken").map(drop)
     });
-    thread::sleep(Duration::from_millis(20));
+    wait_until("an attempt", || client.calls("set").map(|calls| calls >= 2));
     let began = Instant::now();
     for _ in 0..500 {
         locks.acquire("a")?.release()?;
     }
-    // If each call waited for the driver to resume reading, this would take much longer.
-    assert_in_time!(began.elapsed() < LONG / 4, "{:?}", began.elapsed());
-    server.client()?.del(&key_of("taken"))?;
+    let took = began.elapsed();
+    assert!(!waiting.is_finished());
+    client.del(&key_of("taken"))?;
     waiting.join().unwrap()?;
-    Ok(())
+    Ok(took)
 }
 
 /// The server does not reply, so the driver closes the connection.
@@ -190,7 +206,7 @@ fn an_overdue_reply_wakes_the_thread_that_waits_on_the_socket() -> Outcome {
             }
         },
     )?;
-    let (locks, events) = client_with_short_timeouts(&server.url())?;
+    let (locks, events) = recorded_client(&server.url(), TIMEOUT)?;
     locks.ready()?;
     let began = Instant::now();
     let lock = locks.lock("a").wait(LONG).acquire()?;
@@ -209,7 +225,7 @@ fn client_reconnects_while_a_thread_waits_on_the_lost_connection() -> Outcome {
     let server = some_server()?;
     let proxy = Proxy::start(server.addr())?;
     for how in [Cut::Reset, Cut::Fin] {
-        let (locks, events) = client_with_short_timeouts(&proxy.url())?;
+        let (locks, events) = recorded_client(&proxy.url(), LONG * 3)?;
         locks.ready()?;
         locks.acquire("warm")?.release()?;
         proxy.hold(Side::ToClient);
@@ -233,7 +249,7 @@ fn client_reconnects_while_a_thread_waits_on_the_lost_connection() -> Outcome {
 fn client_notices_the_end_of_an_idle_connection() -> Outcome {
     let server = some_server()?;
     let proxy = Proxy::start(server.addr())?;
-    let (locks, events) = client_with_short_timeouts(&proxy.url())?;
+    let (locks, events) = recorded_client(&proxy.url(), LONG * 3)?;
     locks.ready()?;
     for _ in 0..100 {
         locks.acquire("a")?.release()?;
@@ -295,10 +311,24 @@ fn thread_that_waits_for_a_loss_learns_of_a_deleted_key() -> Outcome {
     Ok(())
 }
 
+#[test]
+fn dropped_lock_is_free_immediately() -> Outcome {
+    let server = some_server()?;
+    let locks = tenure_blocking::connect(&server.url())?;
+    for _ in 0..200 {
+        // The wait is much shorter than the lease.
+        drop(locks.lock("a").lease(LONG * 15).wait(LONG).acquire()?);
+    }
+    locks.close();
+    assert!(server.client()?.keys()?.is_empty());
+    Ok(())
+}
+
 /// A dropped guard does not wait for the reply to its release, so the driver has to read that
 /// reply.
 #[test]
-fn dropped_lock_is_free_immediately() -> Outcome {
+#[ignore = "measures speed: `cargo xtask verify budgets`"]
+fn dropping_a_lock_is_about_as_fast_as_releasing_it() -> Outcome {
     let server = some_server()?;
     let locks = tenure_blocking::connect(&server.url())?;
     let time = |end: fn(BlockingLock) -> Outcome| -> Result<Duration, Failure> {
@@ -314,7 +344,5 @@ fn dropped_lock_is_free_immediately() -> Outcome {
         Ok(())
     })?;
     assert_in_time!(dropped < released * 10, "{dropped:?}, {released:?}");
-    locks.close();
-    assert!(server.client()?.keys()?.is_empty());
     Ok(())
 }

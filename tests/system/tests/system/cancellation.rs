@@ -15,7 +15,7 @@ use std::task::{Context, Poll, Waker};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use tenure_client::Held;
+use tenure_client::{Held, LockOptions};
 use tenure_support::assert_in_time;
 use tenure_support::servers::redis::tenure::LONG;
 use tenure_support::{
@@ -25,13 +25,14 @@ use tenure_support::{
 
 type Outcome = Result<(), Failure>;
 
-/// Long enough that no key expires within `SOON`. Short enough that a leaked lock is renewed before
-/// the test ends.
-const LEASE: Duration = Duration::from_secs(10);
+/// Long enough that no key expires within `SOON`.
+const LEASE: Duration = Duration::from_secs(300);
+/// Short enough that a leaked lock is renewed before the test ends.
+const RENEW_EVERY: Duration = Duration::from_secs(2);
 /// The delay that the proxy adds to a round trip.
 const TRIP: Duration = Duration::from_millis(8);
 /// Much longer than a clean-up, and shorter than the lease.
-const SOON: Duration = Duration::from_secs(5);
+const SOON: Duration = Duration::from_secs(20);
 /// The connect timeout and reply timeout of the client.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -53,6 +54,7 @@ impl TestContext {
         let tenure = TestClient::start(&proxy.url(), |config| {
             config
                 .label("me")
+                .defaults_for_locks(LockOptions::new().renew_every(RENEW_EVERY))
                 .max_reconnect_delay(TRIP * 2)
                 .connect_timeout(TIMEOUT)
                 .reply_timeout(TIMEOUT)
@@ -126,7 +128,7 @@ impl TestContext {
         assert!(renewals.is_empty(), "{:?}", command_lines(renewals));
         // Wait until a renewal of the last lock would be due.
         self.command_log.clear()?;
-        sleep(LEASE / 4);
+        sleep(RENEW_EVERY * 5 / 4);
         let seen = self.command_log.all()?;
         assert!(seen.is_empty(), "{:?}", command_lines(&seen));
         assert_eq!(self.client.keys()?, [""; 0]);

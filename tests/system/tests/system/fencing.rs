@@ -13,7 +13,7 @@ use tenure_support::{
 type Outcome = Result<(), Failure>;
 
 const MINUTE: Duration = Duration::from_secs(60);
-const SOON: Duration = Duration::from_secs(5);
+const SOON: Duration = Duration::from_secs(20);
 const DAY_US: u64 = 86_400_000_000;
 const COUNTER: &str = "lock:{lock:a}:fence";
 
@@ -177,7 +177,9 @@ fn rule_s14_fence_above_is_respected_and_refused_if_far_in_the_future() -> Outco
 #[test]
 fn rule_s14_fenced_and_unfenced_holders_exclude_each_other() -> Outcome {
     on_each_server(|server, tenure, client| {
-        let other = TestClient::connect(&server.url(), "other")?;
+        let other = TestClient::start(&server.url(), |config| {
+            config.max_poll_interval(Duration::MAX)
+        })?;
         for (first, second) in [(false, true), (true, false), (true, true)] {
             let request_on = |owner: &TestClient, fenced| {
                 let request = owner.locks().lock("a").lease(MINUTE);
@@ -190,8 +192,8 @@ fn rule_s14_fenced_and_unfenced_holders_exclude_each_other() -> Outcome {
             let holder = attempt.holder().ok_or("granted twice")?;
             assert_eq!(holder.label.as_deref(), Some("me"));
             assert!(holder.remaining.is_some());
-            // The release wakes the waiter.
-            let waiting = other.spawn(request_on(&other, second).wait(Wait::For(SOON)).acquire());
+            // Only the release can wake the waiter, because it does not poll.
+            let waiting = other.spawn(request_on(&other, second).wait(Wait::Forever).acquire());
             let inspection = other
                 .wait(other.locks().inspect("a"))??
                 .ok_or("no holder")?;

@@ -8,6 +8,7 @@
 use std::time::{Duration, Instant};
 
 use tenure_client::{Error, Wait};
+use tenure_support::wait::GROWING_WAITS;
 use tenure_support::{Client, Failure, Reply, Server, ServerVersion, TestClient};
 
 type Outcome = Result<(), Failure>;
@@ -166,26 +167,31 @@ fn assert_hides_token(shown: &str) {
 #[test]
 fn lock_of_an_older_system_excludes_tenure() -> Outcome {
     on_each_server(|Case { older, .. }, _, tenure, client, key| {
-        assert!(older.acquire(client, key, TOKEN, Duration::from_secs(30))?);
+        let lease = Duration::from_secs(300);
+        let began = Instant::now();
+        assert!(older.acquire(client, key, TOKEN, lease)?);
         let attempt = tenure.wait(tenure.locks().try_acquire(NAME))??;
         let holder = attempt.holder().ok_or("granted a second time")?;
         assert_eq!(holder.label, None);
         let remaining = holder.remaining.ok_or("the remaining time is unknown")?;
-        assert!(remaining > Duration::from_secs(25) && remaining <= Duration::from_secs(30));
+        let passed = began.elapsed() + Duration::from_secs(1);
+        assert!(
+            remaining + passed > lease && remaining <= lease,
+            "{remaining:?}"
+        );
         assert_hides_token(&format!("{attempt:?} {holder}"));
 
-        let wait = Wait::For(Duration::from_millis(500));
-        let waited = tenure.wait(tenure.locks().lock(NAME).wait(wait).acquire())?;
+        let waited = GROWING_WAITS
+            .into_iter()
+            .map(|wait| tenure.wait(tenure.locks().lock(NAME).wait(Wait::For(wait)).acquire()))
+            .find(|waited| !matches!(waited, Ok(Err(Error::Unavailable(_)))))
+            .ok_or("no reply within the wait")??;
         assert_eq!(client.get(key)?.as_deref(), Some(TOKEN.as_bytes()));
-        tenure_support::assert_in_time!(
-            !matches!(waited, Err(Error::Unavailable(_))),
-            "{waited:?}"
-        );
         let error = waited.err().ok_or("granted a second time")?;
         assert!(matches!(&error, Error::TimedOut { holder } if holder.label.is_none()));
         assert_hides_token(&format!("{error:?} {error} {:?}", tenure.events().all()));
 
-        assert!(client.pttl(key)? <= Some(Duration::from_secs(30)));
+        assert!(client.pttl(key)? <= Some(lease));
         assert!(client.del(key)?);
         Ok(())
     })

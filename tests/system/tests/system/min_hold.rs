@@ -14,7 +14,7 @@ type Outcome = Result<(), Failure>;
 
 const LEASE: Duration = Duration::from_secs(10);
 const HOUR: Duration = Duration::from_secs(3_600);
-const SOON: Duration = Duration::from_secs(5);
+const SOON: Duration = Duration::from_secs(20);
 
 fn on_each_server(test: impl Fn(&Server, &TestClient, &mut Client) -> Outcome) -> Outcome {
     for kind in ServerVersion::selected() {

@@ -254,9 +254,12 @@ fn rule_s9_500_waiters_in_5_processes_send_almost_no_commands() -> Outcome {
         Ok(processed.ok_or("no count")?.parse()?)
     };
     let spent = |waiters: &[Waiter]| waiters.iter().map(Waiter::processor_time).sum::<Duration>();
-    let (commands, time) = (count(&mut client)?, spent(&waiters));
+    let commands = count(&mut client)?;
     waiters.iter_mut().try_for_each(Waiter::start_waiting)?;
-    thread::sleep(HELD);
+    // The CPU time to start 500 tasks depends on the machine. The second half includes a renewal.
+    thread::sleep(HELD / 2);
+    let time = spent(&waiters);
+    thread::sleep(HELD / 2);
     let sent = count(&mut client)? - commands;
     let busy = spent(&waiters).saturating_sub(time);
     println!("{kind}: {sent} commands in {HELD:?}, {busy:?} of CPU time in all five processes");
@@ -264,8 +267,7 @@ fn rule_s9_500_waiters_in_5_processes_send_almost_no_commands() -> Outcome {
     // This includes the holder's renewals and the test's own `INFO`.
     assert_in_time!(sent <= 100, "{sent} commands");
     assert!(sent >= 10, "nobody waited");
-    // This includes the time to start 500 tasks.
-    assert_in_time!(busy < HELD / 10, "{busy:?}");
+    assert_in_time!(busy < HELD / 20, "{busy:?}");
     tenure.release(lock)?;
     for waiter in &mut waiters {
         assert_eq!(waiter.read_line()?, "done");

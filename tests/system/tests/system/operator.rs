@@ -1,11 +1,11 @@
 //! Tests of `inspect`, `list`, `force_release` and the server checks, on real servers.
 
-use std::time::Duration;
+use std::time::{Duration, Instant, SystemTime};
 
 use tenure_client::{
-    Cause, ConnectionFault, Error, Failure as ClientFailure, Reason, UnsuitableServer, Warning,
+    Cause, ConnectionFault, Error, Failure as ClientFailure, LockOptions, Reason, UnsuitableServer,
+    Warning,
 };
-use tenure_support::assert_in_time;
 use tenure_support::out_of_time;
 use tenure_support::{
     Client, Cut, Failure, Observed, Proxy, Server, ServerVersion, Side, TestClient, eventually,
@@ -15,7 +15,11 @@ use tenure_support::{
 type Outcome = Result<(), Failure>;
 
 const MINUTE: Duration = Duration::from_secs(60);
-const SOON: Duration = Duration::from_secs(5);
+/// A lock with this lease is not renewed within [`SOON`], so only a notification reports its loss.
+const HOUR: Duration = Duration::from_secs(3_600);
+/// More than the rounding of any time that a server reports.
+const SECOND: Duration = Duration::from_secs(1);
+const SOON: Duration = Duration::from_secs(20);
 
 fn on_each_server(test: impl Fn(&Server, &mut Client) -> Outcome) -> Outcome {
     for kind in ServerVersion::selected() {
@@ -35,13 +39,15 @@ fn inspect_describes_locks_and_foreign_keys() -> Outcome {
         );
         let inspect = |name: &str| other.wait(other.locks().inspect(name));
         assert_eq!(inspect("a")??, None);
+        let began = Instant::now();
         let lock = holder.hold("a", MINUTE)?;
         let found = inspect("a")??.ok_or("no holder")?;
         assert_eq!(found.label.as_deref(), Some("the%20holder%201"));
         let ago = found.since.ok_or("no time")?.elapsed()?;
-        assert_in_time!(ago < SOON, "{ago:?}");
+        let passed = began.elapsed() + SECOND;
+        assert!(ago < passed, "{ago:?}");
         let left = found.remaining.ok_or("no expiry")?;
-        assert!(left > MINUTE - SOON && left <= MINUTE, "{left:?}");
+        assert!(left + passed > MINUTE && left <= MINUTE, "{left:?}");
         assert_eq!(found.warnings, []);
         // A foreign key can have any size and any type.
         for (value, ttl) in [("", Some(MINUTE)), (&*"secret ".repeat(300_000), None)] {
@@ -122,10 +128,10 @@ fn list_finds_all_locks_among_thousands_of_keys() -> Outcome {
 #[test]
 fn rule_s8_force_release_wakes_a_waiter_and_notifies_the_holder() -> Outcome {
     on_each_server(|server, client| {
-        let (a, b) = (
-            TestClient::connect(&server.url(), "a")?,
-            TestClient::connect(&server.url(), "b")?,
-        );
+        let a = TestClient::connect(&server.url(), "a")?;
+        let b = TestClient::start(&server.url(), |config| {
+            config.max_poll_interval(Duration::MAX)
+        })?;
         let operator = TestClient::connect(&server.url(), "the operator")?;
         let lock = a.hold("n", MINUTE * 5)?;
         let waiting = b.spawn(b.locks().lock("n").lease(MINUTE * 5).acquire());
@@ -147,7 +153,7 @@ fn rule_s8_force_release_wakes_a_waiter_and_notifies_the_holder() -> Outcome {
             .ok_or("the forced release left no record")?;
         assert!(left > MINUTE * 4 && left <= MINUTE * 5, "{left:?}");
         // The operator frees its own lock. This second call of the script uses `EVALSHA`.
-        let mine = operator.hold("m", MINUTE)?;
+        let mine = operator.hold("m", HOUR)?;
         let removed = operator.wait(operator.locks().force_release("m"))??;
         assert_eq!(
             removed.ok_or("nothing was removed")?.label.as_deref(),
@@ -178,7 +184,8 @@ fn rule_s8_force_release_wakes_a_waiter_and_notifies_the_holder() -> Outcome {
 fn rule_s8_holder_learns_of_a_force_release_by_its_next_renewal() -> Outcome {
     on_each_server(|server, _| {
         let a = TestClient::start(&server.url(), |config| config.label("a").polling_only())?;
-        let lock = a.hold("n", Duration::from_secs(1))?;
+        let options = LockOptions::new().lease(HOUR).renew_every(SECOND / 5);
+        let lock = a.wait(a.locks().lock("n").options(options).acquire())??;
         let operator = TestClient::connect(&server.url(), "b")?;
         let removed = operator.wait(operator.locks().force_release("n"))??;
         assert!(removed.is_some());
@@ -192,7 +199,7 @@ fn rule_s8_holder_learns_of_a_force_release_by_its_next_renewal() -> Outcome {
 fn force_release_works_while_the_server_is_out_of_memory() -> Outcome {
     on_each_server(|server, client| {
         let tenure = TestClient::connect(&server.url(), "me")?;
-        let lock = tenure.hold("n", MINUTE)?;
+        let lock = tenure.hold("n", HOUR)?;
         client.config_set("maxmemory", "1")?;
         assert!(tenure.wait(tenure.locks().force_release("n"))??.is_some());
         assert_eq!(tenure.lost(&lock, SOON)?.cause, Cause::Forced);
@@ -206,7 +213,7 @@ fn rule_s5_unanswered_force_release_reports_an_unknown_outcome() -> Outcome {
         let proxy = Proxy::start(server.addr())?;
         let holder = TestClient::connect(&server.url(), "holder")?;
         let tenure = TestClient::connect(&proxy.url(), "me")?;
-        let lock = holder.hold("n", MINUTE)?;
+        let lock = holder.hold("n", HOUR)?;
         proxy.hold(Side::ToClient);
         let forcing = tenure.spawn(tenure.locks().force_release("n"));
         if !eventually(SOON, || !client.exists(&key_of("n")).unwrap_or(true)) {
@@ -263,7 +270,7 @@ fn operator_commands_work_over_resp2() -> Outcome {
         let tenure = TestClient::connect(&server.url(), "me")?;
         let evicts = |event: &Observed| matches!(event, Observed::Risk(text) if text.contains("volatile-ttl"));
         tenure.events().wait_for(1, SOON, evicts)?;
-        let lock = tenure.hold("n", MINUTE)?;
+        let lock = tenure.hold("n", HOUR)?;
         let found = tenure
             .wait(tenure.locks().inspect("n"))??
             .ok_or("no holder")?;
@@ -344,17 +351,17 @@ fn store_info_describes_the_server() -> Outcome {
             TestClient::start(&replica.url(), |config| config)?,
         );
         let store_info = || tenure.wait(tenure.locks().store_info());
+        let before = SystemTime::now();
         let info = store_info()??;
         assert_eq!(
             (&*info.refused, info.fact("role")),
             (&[][..], Some("master"))
         );
-        let clock_difference = info
-            .clock
-            .ok_or("no clock")?
-            .elapsed()
-            .unwrap_or_else(|error| error.duration());
-        assert_in_time!(clock_difference < SOON, "{clock_difference:?}");
+        let clock = info.clock.ok_or("no clock")?;
+        assert!(
+            before - SECOND < clock && clock < SystemTime::now() + SECOND,
+            "{clock:?}"
+        );
         for name in [
             "redis_version",
             "uptime_in_seconds",

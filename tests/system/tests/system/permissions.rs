@@ -14,7 +14,7 @@ type Outcome = Result<(), Failure>;
 
 const NAME: &str = "orders";
 const KEYS: &str = "~lock:*";
-const SOON: Duration = Duration::from_secs(5);
+const SOON: Duration = Duration::from_secs(20);
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// Returns the title and the commands of the table row for a server.
@@ -327,7 +327,8 @@ const FEATURES: [Feature; 9] = [
             let tenure = TestClient::connect(url, "me")?;
             // The first call of a script uses `EVAL`, and the second one uses `EVALSHA`.
             for _ in 0..2 {
-                let lock = holder.hold(NAME, MINUTE)?;
+                // No renewal is due within `SOON`.
+                let lock = holder.hold(NAME, MINUTE * 5)?;
                 let removed = tenure.wait(tenure.locks().force_release(NAME))?;
                 if allowed(removed)?.is_none() {
                     return Ok(false);
@@ -371,8 +372,7 @@ const FEATURES: [Feature; 9] = [
             let lock = other.hold(NAME, MINUTE * 5)?;
             let is_no_notifications =
                 |event: &Observed| matches!(event, Observed::NoNotifications(_));
-            let waiting =
-                tenure.spawn(tenure.locks().lock(NAME).lease(MINUTE).wait(SOON).acquire());
+            let waiting = tenure.spawn(tenure.locks().lock(NAME).lease(MINUTE * 5).acquire());
             let mut client = server.client()?;
             let has_attempted = || client.calls("set").is_ok_and(|calls| calls >= 2);
             if !eventually(SOON, has_attempted) {

@@ -15,7 +15,10 @@ use tenure_support::{
 
 type Outcome = Result<(), Failure>;
 
-const LEASE: Duration = Duration::from_secs(3);
+/// Longer than any test, so that a key is gone only if the client has deleted it.
+const LEASE: Duration = Duration::from_secs(3_600);
+/// A lease whose end a test waits for.
+const SHORT_LEASE: Duration = Duration::from_secs(3);
 const WITHIN: Duration = Duration::from_millis(200);
 const SOON: Duration = Duration::from_secs(15);
 
@@ -53,7 +56,11 @@ fn try_once(tenure: &TestClient, options: LockOptions) -> Result<Result<Attempt,
 }
 
 fn hold(tenure: &TestClient) -> Result<Lock, Failure> {
-    let request = tenure.locks().lock("a").options(options());
+    hold_for(tenure, LEASE)
+}
+
+fn hold_for(tenure: &TestClient, lease: Duration) -> Result<Lock, Failure> {
+    let request = tenure.locks().lock("a").options(options().lease(lease));
     Ok(tenure.wait(request.acquire())??)
 }
 
@@ -118,7 +125,11 @@ fn rule_s16_waiter_gets_the_lock_when_the_frozen_replica_resumes() -> Outcome {
 #[test]
 fn rule_s16_lock_is_lost_when_no_replica_confirms_its_renewals() -> Outcome {
     on_each_server(|server, replica, tenure| {
-        let lock = hold(tenure)?;
+        // The holder gives up long before its key expires.
+        let options = options()
+            .renew_every(SHORT_LEASE / 5)
+            .give_up_after(SHORT_LEASE);
+        let lock = tenure.wait(tenure.locks().lock("a").options(options).acquire())??;
         replica.freeze(true);
         let lost = tenure.lost(&lock.held(), SOON)?;
         assert!(matches!(lost.cause, Cause::Expired { .. }), "{lost}");
@@ -140,7 +151,7 @@ fn rule_s16_lock_is_lost_when_no_replica_confirms_its_renewals() -> Outcome {
 #[test]
 fn rule_s16_only_one_of_two_primaries_has_a_holder() -> Outcome {
     on_each_server(|server, replica, tenure| {
-        let lock = hold(tenure)?;
+        let lock = hold_for(tenure, SHORT_LEASE)?;
         // The old primary keeps executing renewals, but its replica no longer receives them.
         replica.promote()?;
         let other = TestClient::connect(&replica.url(), "the other")?;
@@ -166,7 +177,9 @@ fn rule_s16_only_one_of_two_primaries_has_a_holder() -> Outcome {
 fn rule_s16_lagging_replica_lacks_only_locks_that_were_never_granted() -> Outcome {
     on_each_server(|server, replica, tenure| {
         replica.freeze(true);
-        let waiting = tenure.spawn(tenure.locks().lock("a").options(options()).acquire());
+        // The key can still reach the replica. The other client then waits until it expires.
+        let options = options().lease(SHORT_LEASE);
+        let waiting = tenure.spawn(tenure.locks().lock("a").options(options).acquire());
         let mut client = server.client()?;
         assert_in_time!(eventually(SOON, || client
             .exists(&key_of("a"))
@@ -226,8 +239,9 @@ fn rule_s16_on_disk_requires_an_append_only_file() -> Outcome {
     for kind in ServerVersion::selected() {
         // A replica reports only once per second what it has written to disk.
         let options = || {
-            let (lease, within) = (Duration::from_secs(12), Duration::from_millis(2_500));
-            options().lease(lease).replicas(1, within).on_disk()
+            options()
+                .replicas(1, Duration::from_millis(2_500))
+                .on_disk()
         };
         let server = Server::start(kind, &[])?;
         let _replica = server.start_replica()?;
@@ -321,12 +335,11 @@ fn locks_that_wait_for_replicas_do_not_delay_other_locks() -> Outcome {
     on_each_server(|_, replica, tenure| {
         replica.freeze(true);
         let slow = LockOptions::new()
-            .lease(Duration::from_secs(60))
-            .replicas(1, Duration::from_secs(14));
+            .lease(LEASE)
+            .replicas(1, Duration::from_secs(60));
         let waiting = tenure.spawn(tenure.locks().lock("a").options(slow).acquire());
         let plain = tenure.locks().lock("b").lease(LEASE);
-        // If this request were queued behind the `WAIT`, its reply would arrive after the end of
-        // its lease.
+        // If this request were queued behind the `WAIT`, the test would time out.
         let lock = tenure.wait(plain.acquire())??;
         tenure.wait(lock.renew_now())??;
         tenure.release(lock)?;
@@ -368,7 +381,7 @@ fn rule_s16_replicated_lock_works_on_threads_and_on_smol() -> Outcome {
             tenure_blocking::BlockingLocks::from_async(on_smol),
         ] {
             // Use another thread, so that the test fails if the request hangs.
-            let request = locks.lock("a").options(options());
+            let request = locks.lock("a").options(options().renew_every(3 * WITHIN));
             let acquiring = std::thread::spawn(move || request.acquire());
             assert_in_time!(eventually(2 * SOON, || acquiring.is_finished()));
             let lock = acquiring.join().map_err(|_| "the request panicked")??;

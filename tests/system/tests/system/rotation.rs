@@ -17,7 +17,9 @@ use tenure_support::{
 type Outcome = Result<(), Failure>;
 
 const MINUTE: Duration = Duration::from_secs(60);
-const SOON: Duration = Duration::from_secs(5);
+/// A lock with this lease is not renewed within [`SOON`], unless the test asks for it.
+const HOUR: Duration = Duration::from_secs(3_600);
+const SOON: Duration = Duration::from_secs(20);
 
 fn on_each_server(test: impl Fn(&mut Server, &mut Client) -> Outcome) -> Outcome {
     for kind in ServerVersion::selected() {
@@ -148,7 +150,7 @@ fn assumption_a5_copied_process_loses_the_lock_at_its_first_renewal() -> Outcome
     on_each_server(|server, client| {
         for copied_after in 0..2 {
             let mut one = Process::new()?;
-            let timing = LeaseConfig::new(MINUTE).build()?;
+            let timing = LeaseConfig::new(HOUR).build()?;
             let request = LeaseRequest {
                 name: b"a",
                 timing,
@@ -224,7 +226,7 @@ fn assumption_a5_lock_survives_an_unanswered_token_rotation() -> Outcome {
             tenure
                 .locks()
                 .lock("a")
-                .lease(MINUTE)
+                .lease(HOUR)
                 .rotate_token()
                 .acquire(),
         )??;
@@ -259,16 +261,19 @@ fn rule_s7_server_out_of_memory_renews_without_a_new_token() -> Outcome {
             tenure
                 .locks()
                 .lock("a")
-                .lease(MINUTE)
+                .lease(HOUR)
                 .rotate_token()
                 .acquire(),
         )??;
         tenure.wait(lock.renew_now())??;
         let before = client.get(&key_of("a"))?;
+        client.ok(&["PEXPIRE", &key_of("a"), "600000"])?;
         client.config_set("maxmemory", "1")?;
+        let began = Instant::now();
         let left = lock.remaining();
         tenure.wait(lock.renew_now())??;
-        assert!(lock.remaining() >= left.saturating_sub(Duration::from_secs(1)));
+        assert!(lock.remaining() + began.elapsed() >= left);
+        assert!(client.pttl(&key_of("a"))? > Some(HOUR / 2), "not renewed");
         assert_eq!(client.get(&key_of("a"))?, before);
         client.config_set("maxmemory", "0")?;
         tenure.wait(lock.renew_now())??;

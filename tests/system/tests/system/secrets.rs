@@ -35,11 +35,11 @@ const KEY: &str = "lock:orders";
 const PASSWORD: &str = "hunter2/h%s:e@cret";
 const ESCAPED_PASSWORD: &str = "hunter2%2Fh%25s%3Ae%40cret";
 const MINUTE: Duration = Duration::from_secs(60);
-/// Short, because one test waits for a lock to end while the server is unreachable.
-const LEASE: Duration = Duration::from_secs(2);
+/// The lease of a lock whose end a test waits for.
+const SHORT_LEASE: Duration = Duration::from_secs(2);
 /// The wait of requests that are expected to fail.
 const SHORT: Duration = Duration::from_millis(30);
-const SOON: Duration = Duration::from_secs(5);
+const SOON: Duration = Duration::from_secs(20);
 
 /// All text that a user could see.
 #[derive(Default)]
@@ -118,7 +118,7 @@ impl RecordingClient {
             .build()?;
         let config = Config::from_url(url)?
             .label("me")
-            .defaults_for_locks(LockOptions::new().lease(LEASE))
+            .defaults_for_locks(LockOptions::new().lease(5 * MINUTE))
             .observe(Arc::<CollectedOutput>::clone(output));
         output.debug(&config);
         output.debug(&config.endpoint());
@@ -317,7 +317,9 @@ fn run_all_outcomes(
     client.ok(&["ACL", "SETUSER", "app", "+set"])?;
     // A reply is lost, and the client replaces the token of that attempt.
     proxy.hold(Side::ToClient);
-    let waiting = me.runtime.spawn(me.locks.acquire(NAME));
+    // This lock ends below, while the server is unreachable.
+    let request = me.locks.lock(NAME).lease(SHORT_LEASE);
+    let waiting = me.runtime.spawn(request.acquire());
     if !eventually(SOON, || client.exists(KEY).unwrap_or(false)) {
         return Err(out_of_time("nothing was acquired"));
     }

@@ -3,24 +3,24 @@
 use std::fs;
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use smol::io::{AsyncRead, AsyncWrite};
-use tenure_client::{Cause, Config, Error, Lost, Tls};
+use tenure_client::{Cause, Config, Error, LockOptions, Lost, Tls};
 use tenure_support::Folder;
 use tenure_support::assert_in_time;
 use tenure_support::{
-    Authority, CertifiedKey, Cut, Failure, Observed, Proxy, Server, ServerVersion, Side,
-    TestClient, eventually, key_of,
+    Authority, CertifiedKey, Cut, Failure, Observed, Proxy, Recorder, Server, ServerVersion, Side,
+    TestClient, eventually, has_ipv6, key_of,
 };
 
 type Outcome = Result<(), Failure>;
 
 const NAME: &str = "orders";
 const MINUTE: Duration = Duration::from_secs(60);
-/// A lock with this lease is renewed every 400 ms.
-const LEASE: Duration = Duration::from_secs(2);
+const HOUR: Duration = Duration::from_secs(3_600);
 const SOON: Duration = Duration::from_secs(20);
 const NAMES: &[&str] = &["127.0.0.1", "db.test"];
 
@@ -61,6 +61,17 @@ impl TlsSetup {
     }
 }
 
+/// The options of a lock that is renewed often, and that a stall of the machine does not end.
+fn often_renewed() -> LockOptions {
+    LockOptions::new()
+        .lease(HOUR)
+        .renew_every(Duration::from_millis(400))
+}
+
+fn wait_for_renewals(events: &Recorder) -> Outcome {
+    events.wait_for_more(3, SOON, |event| matches!(event, Observed::Renewed(_)))
+}
+
 fn connect_error(url: &str) -> Result<Error, Failure> {
     let tenure = TestClient::start(url, |config| config)?;
     match tenure.wait(tenure.locks().ready())? {
@@ -95,14 +106,12 @@ fn check_life_cycle(server: &Server, url: &str) -> Outcome {
     let mut client = server.client()?;
     let tenure = TestClient::connect(url, "me")?;
     let other = TestClient::connect(url, "another")?;
-    let lock = tenure.hold(NAME, LEASE)?;
-    tenure
-        .events()
-        .wait_for_more(6, SOON, |event| matches!(event, Observed::Renewed(_)))?;
+    let lock = tenure.wait(tenure.locks().lock(NAME).options(often_renewed()).acquire())??;
+    wait_for_renewals(tenure.events())?;
     let attempt = other.wait(other.locks().try_acquire(NAME))??;
     let holder = attempt.holder().ok_or("granted twice")?;
     assert_eq!(holder.label.as_deref(), Some("me"));
-    let waiting = other.spawn(other.locks().lock(NAME).lease(LEASE).acquire());
+    let waiting = other.spawn(other.locks().lock(NAME).options(often_renewed()).acquire());
     tenure.release(lock)?;
     let lock = other.wait(waiting)???;
     client.del(&key_of(NAME))?;
@@ -139,6 +148,9 @@ fn locks_work_over_tls() -> Outcome {
 
 #[test]
 fn tls_over_ipv6() -> Outcome {
+    if !has_ipv6() {
+        return Ok(());
+    }
     let tls = TlsSetup::new()?;
     let pair = tls.authority.server(&["::1"])?;
     for kind in ServerVersion::selected() {
@@ -337,20 +349,24 @@ fn tls_connections_recover_from_network_faults() -> Outcome {
         tenure.release(lock)?;
         proxy.trickle(Side::ToServer, false);
         proxy.trickle(Side::ToClient, false);
-        let lock = tenure.hold(NAME, LEASE)?;
+        let lock = tenure.wait(tenure.locks().lock(NAME).options(often_renewed()).acquire())??;
         let renewed = |event: &Observed| matches!(event, Observed::Renewed(_));
         for how in [Cut::Fin, Cut::Reset] {
             proxy.cut(how);
             tenure.events().wait_for_more(2, SOON, renewed)?;
         }
         assert!(lock.is_held());
+        tenure.release(lock)?;
+        // The holder gives up soon, and then has nearly an hour to stop its work.
+        let options = often_renewed().give_up_after(Duration::from_secs(2));
+        let lock = tenure.wait(tenure.locks().lock(NAME).options(options).acquire())??;
         // The connect timeout includes the TLS handshake.
         proxy.discard(Side::ToClient, true);
         let error = connect_error(&format!("{url}&connect_timeout=200ms"))?;
         assert!(matches!(error, Error::Unavailable(_)), "{error:?}");
         let lost = tenure.lost(&lock, SOON)?;
         assert!(matches!(lost.cause, Cause::Expired { .. }), "{lost:?}");
-        assert!(lock.stop_window(&lost) > Duration::ZERO);
+        assert!(lock.stop_window(&lost) > HOUR / 2);
         proxy.discard(Side::ToClient, false);
         proxy.cut(Cut::Reset);
         drop(lock);
@@ -395,7 +411,9 @@ fn tls_works_over_a_custom_transport() -> Outcome {
     let tls = TlsSetup::new()?;
     for kind in ServerVersion::selected() {
         let server = tls.valid_server(kind)?;
-        let config = Config::from_url(&tls.url(server.port()))?;
+        let events = Arc::new(Recorder::default());
+        let config =
+            Config::from_url(&tls.url(server.port()))?.observe(Arc::<Recorder>::clone(&events));
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
@@ -404,8 +422,8 @@ fn tls_works_over_a_custom_transport() -> Outcome {
                 tokio::net::TcpStream::connect(endpoint.to_string()).await
             })
             .await?;
-            let lock = locks.lock(NAME).lease(LEASE).acquire().await?;
-            tokio::time::sleep(LEASE * 3 / 2).await;
+            let lock = locks.lock(NAME).options(often_renewed()).acquire().await?;
+            tokio::task::spawn_blocking(move || wait_for_renewals(&events)).await??;
             assert_in_time!(lock.release().await?.confirmed);
             locks.close().await;
             Ok::<(), Failure>(())
@@ -419,7 +437,9 @@ fn tls_works_over_a_custom_transport_on_smol() -> Outcome {
     let tls = TlsSetup::new()?;
     for kind in ServerVersion::selected() {
         let server = tls.valid_server(kind)?;
-        let config = Config::from_url(&tls.url(server.port()))?;
+        let events = Arc::new(Recorder::default());
+        let config =
+            Config::from_url(&tls.url(server.port()))?.observe(Arc::<Recorder>::clone(&events));
         let address = server.addr();
         let client_runtime = tenure_smol::SmolRuntime::new().over(move |_| async move {
             Ok(ThrottledStream(
@@ -431,8 +451,8 @@ fn tls_works_over_a_custom_transport_on_smol() -> Outcome {
         let driving = smol::spawn(driver);
         smol::block_on(async {
             locks.ready().await?;
-            let lock = locks.lock(NAME).lease(LEASE).acquire().await?;
-            smol::Timer::after(LEASE * 3 / 2).await;
+            let lock = locks.lock(NAME).options(often_renewed()).acquire().await?;
+            smol::unblock(move || wait_for_renewals(&events)).await?;
             assert_in_time!(lock.release().await?.confirmed);
             locks.close().await;
             driving.await;
@@ -486,12 +506,15 @@ fn threads_hold_locks_over_tls() -> Outcome {
     for kind in ServerVersion::selected() {
         let server = tls.valid_server(kind)?;
         let mut client = server.client()?;
-        let config = Config::from_url(&tls.url(server.port()))?.label("threads");
+        let events = Arc::new(Recorder::default());
+        let config = Config::from_url(&tls.url(server.port()))?
+            .observe(Arc::<Recorder>::clone(&events))
+            .label("threads");
         let locks = tenure_blocking::connect_config(&config)?;
-        let lock = locks.lock(NAME).lease(LEASE).acquire()?;
-        // Hold the lock for longer than its lease.
+        let lock = locks.lock(NAME).options(often_renewed()).acquire()?;
         let token = client.get(&key_of(NAME))?;
-        assert!(!eventually(LEASE * 3 / 2, || !lock.is_held()));
+        wait_for_renewals(&events)?;
+        assert!(lock.is_held());
         assert_eq!(client.get(&key_of(NAME))?, token);
         assert_in_time!(lock.release()?.confirmed);
         // First one thread, which reads its own replies. Then many threads at once.
@@ -514,7 +537,7 @@ fn threads_hold_locks_over_tls() -> Outcome {
                 .into_iter()
                 .try_for_each(|thread| thread.join().expect("it does not panic"))
         })?;
-        let lock = locks.lock(NAME).lease(LEASE).acquire()?;
+        let lock = locks.lock(NAME).options(often_renewed()).acquire()?;
         client.del(&key_of(NAME))?;
         assert!(eventually(SOON, || !lock.is_held()));
         assert!(matches!(
@@ -536,16 +559,19 @@ fn smol_holds_locks_over_tls() -> Outcome {
     for kind in ServerVersion::selected() {
         let server = tls.valid_server(kind)?;
         let mut client = server.client()?;
-        let config = Config::from_url(&tls.url(server.port()))?.label("smol");
+        let events = Arc::new(Recorder::default());
+        let config = Config::from_url(&tls.url(server.port()))?
+            .observe(Arc::<Recorder>::clone(&events))
+            .label("smol");
         smol::block_on(async {
             let locks = tenure_smol::connect_config(&config).await?;
-            let lock = locks.lock(NAME).lease(LEASE).acquire().await?;
+            let lock = locks.lock(NAME).options(often_renewed()).acquire().await?;
             let token = client.get(&key_of(NAME))?;
-            smol::Timer::after(LEASE * 3 / 2).await;
+            smol::unblock(move || wait_for_renewals(&events)).await?;
             assert!(lock.is_held());
             assert_eq!(client.get(&key_of(NAME))?, token);
             assert_in_time!(lock.release().await?.confirmed);
-            let lock = locks.lock(NAME).lease(LEASE).acquire().await?;
+            let lock = locks.lock(NAME).options(often_renewed()).acquire().await?;
             client.del(&key_of(NAME))?;
             assert_eq!(lock.lost().await.cause, Cause::Gone);
             drop(lock);

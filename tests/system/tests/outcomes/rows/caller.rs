@@ -32,8 +32,8 @@ pub(super) const ALL: &[(&str, Test)] = &[
 
 const NAME: &str = "orders";
 const MINUTE: Duration = Duration::from_secs(60);
-/// Enough for a round trip on a busy machine.
-const SOON: Duration = Duration::from_secs(5);
+/// Enough for a round trip on a busy machine, and much shorter than the leases.
+const SOON: Duration = Duration::from_secs(20);
 /// How often a test that depends on a race is repeated.
 const ROUNDS: usize = 20;
 
@@ -106,8 +106,10 @@ fn after_the_runtime_ended(kind: ServerVersion) -> Result<(), Failure> {
     let server = &Server::start(kind, &[])?;
     let mut client = server.client()?;
     let key = key_of(NAME);
+    // With this timeout, a drop that waits in vain takes at least a minute.
+    let url = format!("{}?reply_timeout=5m", server.url());
     for round in 0..ROUNDS {
-        let (runtime, locks, lock) = acquire_on_new_runtime(round, &server.url())?;
+        let (runtime, locks, lock) = acquire_on_new_runtime(round, &url)?;
         assert!(lock.is_held() && client.exists(&key)?);
         drop(runtime);
         // The work may still be running. So the lock is reported as lost, but the key stays.

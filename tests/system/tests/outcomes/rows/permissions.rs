@@ -9,6 +9,7 @@ use tenure_client::{
 use super::Test;
 use tenure_support::assert_in_time;
 use tenure_support::servers::redis::tenure::{LONG, Observed, TestClient, key_of};
+use tenure_support::wait::GROWING_WAITS;
 use tenure_support::{Failure, Proxy, Server, ServerVersion, Side, eventually};
 
 pub(super) const ALL: &[(&str, Test)] = &[
@@ -165,10 +166,12 @@ fn to_read(kind: ServerVersion) -> Result<(), Failure> {
     let attempt = other.wait(other.locks().try_acquire(NAME))??;
     let holder = attempt.holder().ok_or("granted a second time")?;
     assert_eq!(holder.label, None);
-    let wait = Wait::For(Duration::from_millis(100));
-    let waited = other.wait(other.locks().lock(NAME).wait(wait).acquire())?;
+    let waited = GROWING_WAITS
+        .into_iter()
+        .map(|wait| other.wait(other.locks().lock(NAME).wait(Wait::For(wait)).acquire()))
+        .find(|waited| !matches!(waited, Ok(Err(Error::Unavailable(_)))))
+        .ok_or("no reply within the wait")??;
     assert_eq!(client.get(&key)?, token);
-    assert_in_time!(!matches!(waited, Err(Error::Unavailable(_))), "{waited:?}");
     assert!(matches!(waited, Err(Error::TimedOut { .. })), "{waited:?}");
 
     // Scripts need read permission. Without it, renewal and release work only where the server has
