@@ -140,10 +140,13 @@ impl fmt::Debug for SharedClient {
 mod tests {
     use std::io::{Read as _, Write as _};
     use std::net::TcpListener;
-    use std::{process, thread};
+    use std::process;
+    use std::thread::{self, JoinHandle};
+    use std::time::Duration;
 
     use fork::{Fork, fork, waitpid};
     use tenure_client::runtime::connect_with;
+    use tenure_support::wait_until;
 
     use super::*;
 
@@ -161,8 +164,8 @@ mod tests {
         }
     }
 
-    #[test]
-    fn rule_s18_forked_process_does_not_read_from_the_connection() {
+    /// Connects to a server that sends only its greeting. Its thread ends with the connection.
+    fn connect_to_silent_server() -> (tenure_client::Locks, Arc<SharedClient>, JoinHandle<()>) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("redis://{}/", listener.local_addr().unwrap());
         let serving = thread::spawn(move || {
@@ -173,8 +176,31 @@ mod tests {
         });
         let config = Config::from_url(&url).unwrap();
         let config = config.polling_only().no_server_checks();
+        let config = config.connect_timeout(Duration::from_secs(60));
         let (locks, client) = SharedClient::start(&config, connect_with).unwrap();
         parker::wait(locks.ready()).unwrap();
+        (locks, client, serving)
+    }
+
+    /// A thread may get the read permit for a request that the client answers without the server.
+    /// It must then return the permit to other threads.
+    #[test]
+    fn rule_s17_thread_that_needs_no_reply_returns_its_read_permit() {
+        let (locks, client, serving) = connect_to_silent_server();
+        // A thread gets no permit while the driver has the client's mutex locked. So try often.
+        for _ in 0..100 {
+            client.wait_for(async {});
+        }
+        // No data arrives, so the driver does not revoke a permit that was kept.
+        let reader = &client.reader.as_ref().unwrap().blocking_reader;
+        wait_until("a free permit", || reader.acquire_read_permit().is_some());
+        drop(locks);
+        serving.join().unwrap();
+    }
+
+    #[test]
+    fn rule_s18_forked_process_does_not_read_from_the_connection() {
+        let (locks, client, serving) = connect_to_silent_server();
         while !reads_by_itself(&client) {}
         // If the driver has the client's mutex locked during the fork, no thread of the copy can
         // get the read permit. So try several times.

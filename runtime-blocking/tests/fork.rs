@@ -14,7 +14,6 @@ use std::task::{Context, Poll, Waker};
 use fork::{Fork, fork, waitpid};
 use peer::Peer;
 use tenure_blocking::{BlockingLock, BlockingLocks, Error};
-use tenure_support::assert_in_time;
 
 #[test]
 fn rule_s18_forked_process_writes_nothing_to_the_connection() {
@@ -35,7 +34,7 @@ fn rule_s18_forked_process_writes_nothing_to_the_connection() {
     }
     // The server reads commands in order. If the forked process had written anything, the server
     // would have read it before this release.
-    assert_in_time!(lock.release().unwrap().confirmed);
+    assert!(lock.release().unwrap().confirmed);
     let sent = peer.sent();
     let new_commands: Vec<_> = sent[before.len()..].split('*').skip(1).collect();
     assert!(

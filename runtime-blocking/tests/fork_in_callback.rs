@@ -6,7 +6,6 @@
 mod peer;
 
 use std::sync::mpsc::channel;
-use std::thread;
 use std::time::Duration;
 
 use fork::{Fork, fork, waitpid};
@@ -18,10 +17,12 @@ fn rule_s18_process_forked_in_a_callback_does_not_run_the_driver() {
     let locks = tenure_blocking::connect_config(&peer.config()).unwrap();
     // The server does not reply correctly to renewals, so the client loses the lock at the first
     // one.
-    let request = locks.lock("a").lease(Duration::from_millis(500));
-    let lock = request.acquire().unwrap();
-    let request = locks.lock("b").lease(Duration::from_secs(5));
-    let _other = request.acquire().unwrap();
+    let acquire = |name, renew_every| {
+        let request = locks.lock(name).renew_every(renew_every);
+        request.reply_timeout(TIMEOUT).acquire().unwrap()
+    };
+    let other = acquire("b", Duration::from_secs(1));
+    let lock = acquire("a", Duration::from_millis(100));
     let (sender, forked) = channel();
     lock.on_lost(move |_| {
         if let Ok(Fork::Parent(child)) = fork() {
@@ -31,11 +32,11 @@ fn rule_s18_process_forked_in_a_callback_does_not_run_the_driver() {
     let child = forked.recv_timeout(TIMEOUT).unwrap();
     // The forked process has ended and has not renewed the other lock.
     assert_eq!(waitpid(child).unwrap(), 0);
-    thread::sleep(Duration::from_millis(1500));
+    other.lost_timeout(TIMEOUT).expect("the parent renews it");
     let sent = peer.sent();
-    let other: Vec<_> = sent
+    let commands: Vec<_> = sent
         .split('*')
         .filter(|words| words.contains("lock:b\r\n"))
         .collect();
-    assert_eq!(other.len(), 2, "the grant and one renewal: {other:?}");
+    assert_eq!(commands.len(), 2, "the grant and one renewal: {commands:?}");
 }

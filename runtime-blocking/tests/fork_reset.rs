@@ -23,14 +23,8 @@ fn rule_s5_abandoned_connection_is_reset_even_if_a_forked_process_shares_it() {
         if connection > 0 || command == 0 {
             return true;
         }
-        // Send no more replies, and wait until the client ends the connection.
-        let end = loop {
-            match stream.read(&mut [0; 64]) {
-                Ok(0) => break None,
-                Ok(_) => {}
-                Err(error) => break Some(error.kind()),
-            }
-        };
+        // Send no more replies.
+        let end = peer::wait_for_end(stream);
         sender.lock().unwrap().send(end).unwrap();
         false
     });

@@ -2,7 +2,7 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Barrier};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -11,9 +11,9 @@ use tenure_blocking::{
     Attempt, BlockingHeld, BlockingLock, BlockingLocks, BlockingRequest, Cause, Config, Error,
     LockOptions, Lost, RunError, Wait,
 };
-use tenure_support::assert_in_time;
 
 const LEASE: Duration = Duration::from_secs(30);
+const HOUR: Duration = Duration::from_secs(3600);
 /// A short lease. Without renewals, it soon expires.
 const SHORT: Duration = Duration::from_millis(250);
 /// Every wait ends after this time. Nothing takes this long unless it never happens.
@@ -52,17 +52,18 @@ fn blocking_client_supports_every_basic_operation() {
     let config = Config::in_memory().label("me");
     let locks = tenure_blocking::memory_config(&config).unwrap();
     locks.ready().unwrap();
+    let began = Instant::now();
     let lock = locks.acquire("a").unwrap();
     assert!(lock.is_held());
     assert_eq!(lock.name(), b"a");
-    assert_in_time!(lock.remaining() > LEASE / 2);
+    assert!(lock.remaining() + began.elapsed() > LEASE / 2);
     lock.check().unwrap();
     let attempt = locks.try_acquire("a").unwrap();
     assert_eq!(attempt.holder().unwrap().label.as_deref(), Some("me"));
     assert!(attempt.acquired().is_none());
     lock.renew_now().unwrap();
     let held = lock.held();
-    assert_in_time!(lock.release().unwrap().confirmed);
+    assert!(lock.release().unwrap().confirmed);
     assert!(!held.is_held());
     assert_eq!(held.renew_now(), Err(Error::NotHeld));
     assert_eq!(held.lost_timeout(Duration::ZERO), None);
@@ -121,7 +122,7 @@ fn threads_exclude_each_other() {
                     assert_eq!(inside.fetch_add(1, Ordering::SeqCst), 0);
                     thread::yield_now();
                     assert_eq!(inside.fetch_sub(1, Ordering::SeqCst), 1);
-                    assert_in_time!(lock.release().unwrap().confirmed);
+                    assert!(lock.release().unwrap().confirmed);
                     done.fetch_add(1, Ordering::SeqCst);
                 }
             });
@@ -151,8 +152,9 @@ fn run_releases_the_lock_and_returns_the_result() {
 #[test]
 fn run_returns_a_result_that_was_finished_after_the_loss() {
     let locks = tenure_blocking::memory();
-    let request = locks.lock("a").lease(SHORT).no_renew();
-    let ran = request.run(|held| {
+    // The holder gives up long before the key expires, so only a release can free the lock.
+    let request = locks.lock("a").lease(HOUR).no_renew();
+    let ran = request.give_up_after(SHORT).run(|held| {
         held.lost_timeout(TIMEOUT).unwrap();
         "done"
     });
@@ -210,8 +212,9 @@ fn lock_in_a_thread_local_is_released_when_the_thread_ends() {
 #[test]
 fn every_thread_that_waits_for_the_loss_is_notified() {
     let locks = tenure_blocking::memory();
+    let kept = locks.lock("b").lease(HOUR).acquire().unwrap();
+    assert_eq!(kept.lost_timeout(Duration::from_millis(1)), None);
     let lock = acquire_short(&locks);
-    assert_eq!(lock.lost_timeout(Duration::from_millis(1)), None);
     let held = lock.held();
     let waiting = thread::spawn(move || held.wait_lost().unwrap());
     let lost = lock.lost_timeout(TIMEOUT).unwrap();
@@ -244,7 +247,6 @@ fn loss_callbacks_run_once_on_the_driver_thread() {
 
 #[test]
 fn loss_callback_of_a_released_lock_is_never_called() {
-    let locks = tenure_blocking::memory();
     for end in [
         |lock: BlockingLock| lock.release().map(drop).unwrap(),
         |lock: BlockingLock| drop(lock),
@@ -252,11 +254,13 @@ fn loss_callback_of_a_released_lock_is_never_called() {
         |lock: BlockingLock| drop(lock.into_async()),
     ] {
         let (sender, losses) = loss_channel();
-        let lock = locks.lock("a").lease(SHORT).acquire().unwrap();
+        let locks = tenure_blocking::memory();
+        let lock = locks.lock("a").lease(HOUR).acquire().unwrap();
         lock.on_lost(send_loss(sender));
         end(lock);
         // The channel is closed, so the callback has been dropped.
-        losses.recv_timeout(TIMEOUT).unwrap_err();
+        let received = losses.recv_timeout(TIMEOUT);
+        assert_eq!(received, Err(RecvTimeoutError::Disconnected));
     }
 }
 
@@ -264,17 +268,14 @@ fn loss_callback_of_a_released_lock_is_never_called() {
 fn blocking_calls_in_a_loss_callback_fail_instead_of_waiting() {
     let locks = tenure_blocking::memory();
     let lock = acquire_short(&locks);
-    let other = locks.acquire("other").unwrap();
+    let other = locks.lock("other").lease(HOUR).acquire().unwrap();
     let held = other.held();
     let (sender, results) = channel();
     lock.on_lost({
         let locks = locks.clone();
         move |_| {
             assert!(other.is_held());
-            let began = Instant::now();
-            let lost = held.lost_timeout(TIMEOUT);
-            assert!(lost.is_none());
-            assert_in_time!(began.elapsed() < TIMEOUT / 2);
+            assert!(held.lost_timeout(HOUR).is_none());
             let acquired = locks.acquire("b").map(drop);
             let released = other.release().map(drop);
             sender.send((acquired, released)).unwrap();
@@ -348,7 +349,7 @@ fn async_client_can_be_converted_to_blocking_and_back() {
     let lock = runtime.block_on(inner.acquire("b")).unwrap();
     let lock = BlockingLock::from_async(lock);
     assert!(locks.try_acquire("b").unwrap().acquired().is_none());
-    assert_in_time!(lock.release().unwrap().confirmed);
+    assert!(lock.release().unwrap().confirmed);
 
     // A blocking client also works on the executor of a runtime.
     let locks = tenure_blocking::memory();

@@ -6,14 +6,22 @@ use std::task::{Context, Waker};
 use std::thread;
 use std::time::Duration;
 
-use tenure_blocking::{Config, Error, open_with};
+use tenure_blocking::{Config, Error, LockOptions, open_with};
 use tenure_client::engine::{
     Action, Bytes, Command, Engine, KeyInfo, Reply, StoreError, open_with as open_engine,
 };
-use tenure_support::assert_in_time;
 
 /// Every wait ends after this time. Nothing takes this long unless it never happens.
 const TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Returns settings with which no reply is late and no renewal is due during a test.
+fn config() -> Config {
+    let options = LockOptions::new().lease(Duration::from_secs(3600));
+    Config::in_memory()
+        .connect_timeout(TIMEOUT)
+        .reply_timeout(3 * TIMEOUT)
+        .defaults_for_locks(options)
+}
 
 /// Whether a store has released the lock `last`.
 static LAST_IS_RELEASED: AtomicBool = AtomicBool::new(false);
@@ -39,7 +47,7 @@ impl SlowStore {
             thread::sleep(Duration::from_millis(300));
         }
         if command.key.ends_with(b"stuck") {
-            let _ = self.let_continue.recv_timeout(TIMEOUT);
+            let _ = self.let_continue.recv_timeout(2 * TIMEOUT);
         }
         Reply::Granted { fence: None }
     }
@@ -82,7 +90,7 @@ fn slow_thread_leaves_jobs_of_other_threads_to_the_worker_thread() -> Result<(),
         slow_started,
         let_continue: may_continue,
     };
-    let locks = open_with(&Config::in_memory(), |runtime, config| {
+    let locks = open_with(&config(), |runtime, config| {
         open_engine(runtime, config, store)
     })?;
     let (done, is_done) = channel();
@@ -95,7 +103,7 @@ fn slow_thread_leaves_jobs_of_other_threads_to_the_worker_thread() -> Result<(),
         .expect("the store receives the request");
     let client = locks.clone();
     let stuck = thread::spawn(move || client.acquire("stuck").map(drop));
-    let answer = is_done.recv_timeout(TIMEOUT / 2);
+    let answer = is_done.recv_timeout(TIMEOUT);
     let_continue.send(()).unwrap();
     let lock = answer.expect("it does not wait for the other one")?;
     assert!(slow.join().unwrap().is_ok());
@@ -112,7 +120,7 @@ fn async_caller_is_not_blocked_by_the_store() -> Result<(), Error> {
         slow_started: channel().0,
         let_continue: may_continue,
     };
-    let locks = open_with(&Config::in_memory(), |runtime, config| {
+    let locks = open_with(&config(), |runtime, config| {
         open_engine(runtime, config, store)
     })?;
     locks.acquire("first")?.release()?;
@@ -130,7 +138,7 @@ fn dropping_the_last_handle_waits_for_the_worker_thread() -> Result<(), Error> {
         slow_started,
         let_continue: channel().1,
     };
-    let locks = open_with(&Config::in_memory(), |runtime, config| {
+    let locks = open_with(&config(), |runtime, config| {
         open_engine(runtime, config, store)
     })?;
     let lock = locks.acquire("last")?.into_async();
@@ -192,7 +200,7 @@ fn commands_of_a_lock_set_reach_the_store_in_batches() -> Result<(), Error> {
     }
 
     let (sender, batch_sizes) = channel();
-    let locks = open_with(&Config::in_memory(), |runtime, config| {
+    let locks = open_with(&config(), |runtime, config| {
         open_engine(runtime, config, DistantStore(sender))
     })?;
     // With batches of 10, a dropped set needs more jobs than one guard would execute.
@@ -200,7 +208,7 @@ fn commands_of_a_lock_set_reach_the_store_in_batches() -> Result<(), Error> {
     let expect_batches = || {
         let sizes = Vec::from_iter(batch_sizes.try_iter());
         assert!(sizes.iter().sum::<usize>() == 100, "{sizes:?}");
-        assert_in_time!(sizes.len() < 50, "{sizes:?}");
+        assert!(sizes.len() < 50, "{sizes:?}");
     };
     for is_dropped in [false, true] {
         let set = request.clone().try_acquire()?.acquired().unwrap();

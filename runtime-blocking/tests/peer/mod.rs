@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
-use tenure_blocking::Config;
+use tenure_blocking::{Config, LockOptions};
 
 /// Every wait ends after this time. Nothing takes this long unless it never happens.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
@@ -41,17 +41,40 @@ impl Peer {
         Peer { port, sent }
     }
 
+    /// Returns settings with which no reply is late and no renewal is due during a test.
     pub(crate) fn config(&self) -> Config {
+        let options = LockOptions::new().lease(Duration::from_secs(3600));
         Config::from_url(&format!("redis://127.0.0.1:{}/", self.port))
             .unwrap()
             .polling_only()
             .no_server_checks()
+            .connect_timeout(TIMEOUT)
+            .reply_timeout(TIMEOUT)
+            .defaults_for_locks(options)
     }
 
     /// Returns everything that clients have sent.
     #[allow(dead_code, reason = "only some tests use it")]
     pub(crate) fn sent(&self) -> String {
         String::from_utf8_lossy(&self.sent.lock().unwrap()).into_owned()
+    }
+}
+
+/// Waits until the client ends the connection. Returns the error that ended it, if any.
+#[allow(dead_code, reason = "only some tests use it")]
+pub(crate) fn wait_for_end(stream: &mut TcpStream) -> Option<io::ErrorKind> {
+    // This repeats an interrupted read too.
+    let end = stream.read_to_end(&mut Vec::new());
+    end.err().map(|error| error.kind())
+}
+
+/// Repeats an interrupted read. One with a timeout is interrupted when the process is paused.
+fn read(stream: &mut TcpStream, bytes: &mut [u8]) -> io::Result<usize> {
+    loop {
+        match stream.read(bytes) {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            result => return result,
+        }
     }
 }
 
@@ -63,7 +86,7 @@ fn serve(
     stream.set_read_timeout(Some(TIMEOUT))?;
     let (mut bytes, mut command) = ([0; 4096], 0);
     loop {
-        let n = stream.read(&mut bytes)?;
+        let n = read(&mut stream, &mut bytes)?;
         if n == 0 {
             return Ok(());
         }
