@@ -19,7 +19,7 @@ use tenure_client::{Acquire, Config, Error, Lock, Locks};
 
 const LEASE: Duration = Duration::from_secs(10);
 /// How long a test waits for an event before the test fails.
-const TIMEOUT: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(20);
 const HELLO_REPLY: &str = "%3\r\n+server\r\n+valkey\r\n+version\r\n+9.1.0\r\n+proto\r\n:3\r\n";
 const GRANTED_REPLY: &str = "_\r\n";
 

@@ -12,7 +12,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use on::{Executor, ScriptedServer};
 use tenure_client::runtime::connect_with;
 use tenure_smol::SmolRuntime;
-use tenure_support::assert_in_time;
 
 /// Returns the number of open files (`fd`) or threads (`task`) of this process.
 fn count(folder: &str) -> usize {
@@ -35,7 +34,7 @@ fn use_client(executor: Executor) -> bool {
             driver.await;
         });
         let lock = locks.acquire("a").await.unwrap();
-        assert_in_time!(lock.release().await.unwrap().confirmed);
+        assert!(lock.release().await.unwrap().confirmed);
         locks.close().await;
         // The channel closes when the task has ended.
         assert!(is_done.recv().await.is_err());

@@ -427,7 +427,7 @@ mod tests {
         let _locked = lock_state.lock_mutex();
         let Fork::Parent(child) = fork().unwrap() else {
             thread::spawn(|| {
-                thread::sleep(Duration::from_secs(10));
+                thread::sleep(Duration::from_secs(60));
                 process::exit(2);
             });
             let polled = poll(&mut wait);

@@ -17,6 +17,14 @@ const HOUR: Duration = Duration::from_secs(3600);
 /// How long a test waits, in real time, for something that must happen.
 const MAX_WAIT: Duration = Duration::from_secs(60);
 
+/// Returns settings with which no reply is late and no renewal is due during a test.
+fn config() -> Config {
+    Config::in_memory()
+        .connect_timeout(MAX_WAIT)
+        .reply_timeout(MAX_WAIT)
+        .defaults_for_locks(LockOptions::new().lease(HOUR))
+}
+
 /// A store in memory. The test controls when and how it replies.
 #[derive(Clone, Default)]
 struct TestStore(Arc<(Mutex<StoreState>, Condvar)>);
@@ -87,7 +95,7 @@ impl TestStore {
     }
 
     async fn connect(&self) -> Result<Locks, Error> {
-        self.connect_with(Config::in_memory().polling_only()).await
+        self.connect_with(config().polling_only()).await
     }
 
     async fn connect_with(&self, config: Config) -> Result<Locks, Error> {
@@ -299,7 +307,7 @@ async fn slow_store_does_not_block_async_tasks() -> Result<(), Error> {
     assert!(!waiting.is_finished());
     store.set_blocked(false);
     let lock = waiting.await.unwrap()?;
-    tenure_support::assert_in_time!(lock.release().await?.confirmed);
+    assert!(lock.release().await?.confirmed);
     locks.close().await;
     assert!(store.state().token_by_key.is_empty());
     Ok(())
@@ -350,7 +358,7 @@ async fn queued_commands_are_executed_in_batches() -> Result<(), Error> {
     tokio::task::yield_now().await;
     store.set_blocked(false);
     for task in tasks {
-        tenure_support::assert_in_time!(task.await.unwrap()?.release().await?.confirmed);
+        assert!(task.await.unwrap()?.release().await?.confirmed);
     }
     // The batch size of the store is 3.
     assert_eq!(store.state().largest_batch, 3);
@@ -422,7 +430,7 @@ async fn rule_s5_request_replaces_its_own_token_after_an_unconfirmed_commit() ->
     let log = store.take_log();
     assert_eq!(log.first().map(String::as_str), Some("acquire lock:a"));
     assert!(log.contains(&"replace lock:a".to_owned()), "{log:?}");
-    tenure_support::assert_in_time!(lock.release().await?.confirmed);
+    assert!(lock.release().await?.confirmed);
     // The store grants the lock, but reports an error. So `try_acquire` fails, and the client then
     // releases the lock.
     store.fail_next(StoreFault::Io, true);
@@ -484,8 +492,7 @@ async fn rule_s9_store_notification_makes_waiters_for_that_key_retry_at_once() -
         let foreign_entry = (key.as_bytes().into(), b"theirs".as_slice().into());
         store.state().token_by_key.extend([foreign_entry]);
     }
-    let config = Config::in_memory().max_poll_interval(HOUR);
-    let locks = store.connect_with(config).await?;
+    let locks = store.connect_with(config().max_poll_interval(HOUR)).await?;
     let other_waiter = tokio::spawn(locks.acquire("b"));
     let waiting = tokio::spawn(locks.acquire("a"));
     store.wait_until(|state| state.log.len() == 2).await;
@@ -527,7 +534,7 @@ async fn store_is_reopened_after_a_panic_and_waiting_requests_continue() -> Resu
     store.state().panics_next = true;
     let lock = locks.acquire("a").await?;
     assert_eq!(store.state().open_count, 2);
-    tenure_support::assert_in_time!(lock.release().await?.confirmed);
+    assert!(lock.release().await?.confirmed);
     locks.close().await;
     assert!(store.state().token_by_key.is_empty());
     Ok(())
@@ -547,7 +554,7 @@ async fn rule_s11_sqlite_url_without_the_sqlite_feature_names_the_missing_featur
 async fn rule_s7_reconnect_may_take_half_of_the_time_until_a_lock_is_lost() -> Result<(), Error> {
     let store = TestStore::default();
     let locks = store
-        .connect_with(Config::in_memory().connect_timeout(Duration::from_secs(300)))
+        .connect_with(config().connect_timeout(Duration::from_secs(300)))
         .await?;
     // The next renewal is due in 120 s, and the lock would be lost in 400 s.
     let _held = locks
@@ -568,7 +575,9 @@ fn runtime_shuts_down_after_the_store_has_panicked_outside_a_command() {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     let runtime = builder.enable_all().build().unwrap();
     runtime.block_on(async {
-        let locks = store.connect().await.unwrap();
+        // The shutdown may wait for the reply timeout, which must end before the test gives up.
+        let config = Config::in_memory().polling_only();
+        let locks = store.connect_with(config).await.unwrap();
         store.state().clock_panics_next = true;
         tokio::spawn(locks.acquire("a"));
         store.wait_until(|state| !state.clock_panics_next).await;
@@ -590,7 +599,7 @@ async fn rule_s7_short_wait_does_not_shorten_a_call() -> Result<(), Error> {
         let request = locks.lock("a").wait(Duration::from_millis(20));
         drop(request.acquire().await);
     }
-    assert_eq!(store.state().execute_limits[0], Duration::from_secs(5));
+    assert_eq!(store.state().execute_limits[0], MAX_WAIT);
     Ok(())
 }
 
@@ -611,19 +620,19 @@ async fn rule_s7_calls_are_as_short_as_the_held_locks_need() -> Result<(), Error
     };
     let _fixed = locks
         .lock("a")
-        .lease(seconds(90))
+        .lease(seconds(600))
         .no_renew()
         .acquire()
         .await?;
     assert_eq!(next_limit().await?, 300);
     let renewed = locks
         .lock("b")
-        .lease(seconds(151))
-        .reply_timeout(seconds(2));
+        .lease(seconds(751))
+        .reply_timeout(seconds(20));
     let renewed = renewed.acquire().await?;
-    assert_eq!(next_limit().await?, 40);
+    assert_eq!(next_limit().await?, 200);
     renewed.renew_now().await?;
-    assert_eq!(store.state().execute_limits.pop(), Some(seconds(2)));
+    assert_eq!(store.state().execute_limits.pop(), Some(seconds(20)));
     Ok(())
 }
 

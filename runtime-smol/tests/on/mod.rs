@@ -6,10 +6,22 @@ use std::net::{TcpListener, TcpStream};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use tenure_client::Config;
+use tenure_client::{Config, LockOptions};
 
 /// Every wait ends after this time. Nothing takes this long unless it never happens.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Returns settings with which no reply is late and no renewal is due during a test.
+pub(crate) fn config_of(url: &str) -> Config {
+    let options = LockOptions::new().lease(Duration::from_secs(3600));
+    Config::from_url(url)
+        .unwrap()
+        .polling_only()
+        .no_server_checks()
+        .connect_timeout(TIMEOUT)
+        .reply_timeout(TIMEOUT)
+        .defaults_for_locks(options)
+}
 
 /// The executor on which a test runs.
 #[derive(Clone, Copy, Debug)]
@@ -63,10 +75,7 @@ impl ScriptedServer {
     }
 
     pub(crate) fn config(&self) -> Config {
-        Config::from_url(&format!("redis://127.0.0.1:{}/", self.port))
-            .unwrap()
-            .polling_only()
-            .no_server_checks()
+        config_of(&format!("redis://127.0.0.1:{}/", self.port))
     }
 
     /// Waits until the connection has ended. Returns everything that the client has sent, and the
@@ -86,6 +95,8 @@ fn serve(mut stream: TcpStream, replies: &[&[u8]]) -> (Vec<u8>, Option<std::io::
         match stream.read(&mut bytes) {
             Ok(0) => return (sent, None),
             Ok(n) => sent.extend(&bytes[..n]),
+            // A read with a timeout is interrupted when the process is paused.
+            Err(error) if error.kind() == std::io::ErrorKind::Interrupted => continue,
             Err(error) => return (sent, Some(error.kind())),
         }
         if let Some(reply) = replies.next() {

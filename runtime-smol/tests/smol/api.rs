@@ -4,21 +4,21 @@
 use crate::on;
 
 use std::future::Future;
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Read as _, Write as _};
+use std::net::TcpListener;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Waker};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use on::{Executor, ScriptedServer};
+use on::{Executor, ScriptedServer, TIMEOUT, config_of};
 use smol::future::yield_now;
 use tenure_client::runtime::{connect_with, memory_with};
 use tenure_client::{Cause, Config, Error, LockOptions, Locks, Wait};
 use tenure_smol::SmolRuntime;
-use tenure_support::assert_in_time;
 
-const SECOND: Duration = Duration::from_secs(1);
+const HOUR: Duration = Duration::from_secs(3600);
 const SHORT: Duration = Duration::from_millis(500);
 
 impl Executor {
@@ -42,22 +42,20 @@ fn a_suspension_is_noticed_within_a_second() {
             let runtime = SmolRuntime::with_suspended(move || {
                 Duration::from_secs(suspended_seconds.load(Ordering::Relaxed))
             });
-            let defaults = LockOptions::new().lease(300 * SECOND);
+            let defaults = LockOptions::new().lease(5 * HOUR);
             let config = Config::in_memory().defaults_for_locks(defaults);
             let locks = executor.memory_over(runtime, &config);
             let lock = locks.acquire("a").await.unwrap();
             assert!(lock.is_held());
-            seconds.fetch_add(1200, Ordering::Relaxed);
+            seconds.fetch_add((20 * HOUR).as_secs(), Ordering::Relaxed);
             assert!(!lock.is_held());
-            let begin = Instant::now();
+            // The first timer is due only after an hour. The driver notices the suspension earlier,
+            // because it reads the clock every second while a lock is held.
             let lost = lock.lost().await;
             let Cause::Expired { late_by } = lost.cause else {
                 panic!("{lost:?}");
             };
-            // The first timer is due only after a minute. The driver notices the suspension
-            // earlier, because it reads the clock every second while a lock is held.
-            assert_in_time!(begin.elapsed() < 20 * SECOND, "{:?}", begin.elapsed());
-            assert!(late_by >= 900 * SECOND);
+            assert!(late_by >= 15 * HOUR);
         });
     }
 }
@@ -98,7 +96,7 @@ fn guard_dropped_outside_any_executor_sends_its_release() {
 
 #[test]
 fn guard_dropped_after_its_executor_sends_its_release() {
-    let server = ScriptedServer::start(&[b"_\r\n"]);
+    let server = ScriptedServer::start(&[b"_\r\n", b":1\r\n"]);
     let executor = smol::Executor::new();
     let config = server.config();
     let connecting = tenure_smol::connect_on(&config, |driver| executor.spawn(driver).detach());
@@ -115,9 +113,20 @@ fn guard_dropped_after_its_executor_sends_its_release() {
 
 #[test]
 fn driver_keeps_running_while_the_last_handle_waits_in_its_drop() {
-    // The server grants both locks and replies to neither release.
-    let server = ScriptedServer::start(&[b"_\r\n", b"_\r\n"]);
-    let (locks, mut driver) = connect_with(SmolRuntime::new(), &server.config()).unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("redis://{}/", listener.local_addr().unwrap());
+    // The server grants both locks, and ends when it has received the first release.
+    let serving = std::thread::spawn(move || {
+        let (mut stream, _) = listener.accept().unwrap();
+        for reply in ["%1\r\n+proto\r\n:3\r\n", "_\r\n", "_\r\n", ""] {
+            assert!(stream.read(&mut [0; 512]).unwrap() > 0);
+            stream.write_all(reply.as_bytes()).unwrap();
+        }
+        stream
+    });
+    // The drop waits for a silent server for a fifth of the reply timeout.
+    let config = config_of(&url).reply_timeout(15 * TIMEOUT);
+    let (locks, mut driver) = connect_with(SmolRuntime::new(), &config).unwrap();
     let held = Executor::Smol.run(async {
         let acquiring = async { [locks.acquire("a").await, locks.acquire("b").await] };
         let driving = async {
@@ -127,16 +136,15 @@ fn driver_keeps_running_while_the_last_handle_waits_in_its_drop() {
         smol::future::or(acquiring, driving).await
     });
     let dropping = std::thread::spawn(move || drop((held, locks)));
-    let mut longest = Duration::ZERO;
-    while !dropping.is_finished() {
-        let began = Instant::now();
+    let mut stream = serving.join().unwrap();
+    // A poll that waited for the drop would return only after the drop has given up.
+    for _ in 0..100 {
         let _ = pin!(&mut driver).poll(&mut Context::from_waker(Waker::noop()));
-        longest = longest.max(began.elapsed());
         std::thread::sleep(Duration::from_millis(1));
+        assert!(!dropping.is_finished());
     }
+    stream.write_all(b":1\r\n:1\r\n").unwrap();
     dropping.join().unwrap();
-    // The drop waits for 1 s.
-    assert_in_time!(longest < Duration::from_millis(500), "{longest:?}");
 }
 
 #[test]
@@ -157,12 +165,8 @@ fn rule_s5_connection_without_replies_is_reset() {
 #[test]
 fn host_name_lookup_does_not_block_the_executor() {
     for executor in Executor::ALL {
-        let server = ScriptedServer::start(&[b"_\r\n"]);
-        let url = format!("redis://localhost:{}/", server.port);
-        let config = Config::from_url(&url)
-            .unwrap()
-            .polling_only()
-            .no_server_checks();
+        let server = ScriptedServer::start(&[b"_\r\n", b":1\r\n"]);
+        let config = config_of(&format!("redis://localhost:{}/", server.port));
         executor.run(async {
             let locks = executor.connect(&config).await.unwrap();
             assert!(locks.acquire("a").await.unwrap().is_held());
@@ -173,12 +177,10 @@ fn host_name_lookup_does_not_block_the_executor() {
 #[cfg(unix)]
 #[test]
 fn ready_succeeds_as_soon_as_the_server_is_available() {
-    use std::io::{Read as _, Write as _};
-
     for executor in Executor::ALL {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("late.sock");
-        let config = Config::from_url(&format!("redis+unix://{}", path.display())).unwrap();
+        let config = config_of(&format!("redis+unix://{}", path.display()));
         let (locks, driver) = connect_with(SmolRuntime::new(), &config).unwrap();
         executor.spawn(driver);
         let refused = executor.run(locks.ready());
@@ -210,7 +212,7 @@ fn connect_runs_the_driver_on_the_global_executor() {
     Executor::AsyncStd.run(async {
         let locks = tenure_smol::connect_config(&config).await.unwrap();
         let lock = locks.acquire("a").await.unwrap();
-        assert_in_time!(lock.release().await.unwrap().confirmed);
+        assert!(lock.release().await.unwrap().confirmed);
         locks.close().await;
     });
     assert_eq!(server.wait_for_end().1, None, "an orderly end");

@@ -15,6 +15,20 @@ use tenure_client::{
 use tenure_tokio::{memory, memory_config};
 
 const SECOND: Duration = Duration::from_secs(1);
+/// The timeout in tests with a socket, which run in real time.
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Returns settings with which no reply is late and no renewal is due during a test in real time.
+fn config_of(url: &str) -> Config {
+    let options = LockOptions::new().lease(3600 * SECOND);
+    Config::from_url(url)
+        .unwrap()
+        .polling_only()
+        .no_server_checks()
+        .connect_timeout(TIMEOUT)
+        .reply_timeout(TIMEOUT)
+        .defaults_for_locks(options.reply_timeout(TIMEOUT))
+}
 
 /// Polls a future once. Returns its output if it is ready.
 async fn poll_once<F: Future>(future: std::pin::Pin<&mut F>) -> Option<F::Output> {
@@ -489,7 +503,7 @@ async fn memory_url_needs_no_server() {
 async fn ready_succeeds_as_soon_as_the_server_is_available() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("late.sock");
-    let config = Config::from_url(&format!("redis+unix://{}", path.display())).unwrap();
+    let config = config_of(&format!("redis+unix://{}", path.display()));
     let (locks, driver) =
         tenure_client::runtime::connect_with(tenure_tokio::TokioRuntime::new(), &config).unwrap();
     tokio::spawn(driver);
@@ -503,7 +517,7 @@ async fn ready_succeeds_as_soon_as_the_server_is_available() {
         stream.write_all(b"%1\r\n+proto\r\n:3\r\n").await.unwrap();
         let _ = stream.read(&mut bytes).await;
     });
-    tokio::time::timeout(5 * SECOND, async {
+    tokio::time::timeout(TIMEOUT, async {
         while locks.ready().await.is_err() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -540,10 +554,7 @@ fn release_is_unconfirmed_if_the_driver_ends_before_the_reply() {
         .unwrap();
     let lock = driver_runtime.block_on(async {
         start_silent_server(&path);
-        let config = Config::from_url(&url)
-            .unwrap()
-            .polling_only()
-            .no_server_checks();
+        let config = config_of(&url);
         let locks = tenure_tokio::connect_config(&config).await.unwrap();
         locks.acquire("a").await.unwrap()
     });
@@ -553,7 +564,7 @@ fn release_is_unconfirmed_if_the_driver_ends_before_the_reply() {
             .enable_all()
             .build()
             .unwrap();
-        other_runtime.block_on(async { tokio::time::timeout(10 * SECOND, lock.release()).await })
+        other_runtime.block_on(async { tokio::time::timeout(TIMEOUT, lock.release()).await })
     });
     while held.is_held() {
         std::thread::yield_now();
@@ -574,17 +585,15 @@ fn pending_renewal_fails_as_soon_as_the_guard_is_dropped() {
         .unwrap();
     runtime.block_on(async {
         start_silent_server(&path);
-        let config = Config::from_url(&url)
-            .unwrap()
-            .polling_only()
-            .no_server_checks();
+        let config = config_of(&url);
         let locks = tenure_tokio::connect_config(&config).await.unwrap();
         let lock = locks.acquire("a").await.unwrap();
         let held = lock.held();
         let renewing = tokio::spawn(async move { held.renew_now().await });
         tokio::task::yield_now().await;
         drop(lock);
-        let answer = tokio::time::timeout(10 * SECOND, renewing)
+        // The renewal must not wait for its reply timeout.
+        let answer = tokio::time::timeout(TIMEOUT / 2, renewing)
             .await
             .expect("an answer");
         assert_eq!(answer.unwrap(), Err(Error::NotHeld));
@@ -626,12 +635,10 @@ async fn rule_s5_connection_without_replies_is_reset() {
         }
     });
     let url = format!("redis://127.0.0.1:{port}");
-    let config = Config::from_url(&url)
-        .unwrap()
-        .reply_timeout(Duration::from_millis(50));
+    let config = config_of(&url).reply_timeout(Duration::from_millis(50));
     let locks = tenure_tokio::connect_config(&config).await.unwrap();
     let waiting = tokio::spawn(locks.acquire("a"));
-    let end = tokio::time::timeout(10 * SECOND, serving)
+    let end = tokio::time::timeout(TIMEOUT, serving)
         .await
         .expect("an end");
     waiting.abort();

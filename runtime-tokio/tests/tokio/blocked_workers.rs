@@ -49,6 +49,7 @@ fn program_whose_workers_are_all_blocked_loses_its_lock() {
 }
 
 #[test]
+#[ignore = "real time: `cargo xtask test`"]
 fn blocked_worker_keeps_a_short_lease_until_its_time_limit() {
     let runtime = two_workers();
     let locks = runtime.block_on(async { memory() });

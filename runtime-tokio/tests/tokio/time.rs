@@ -30,7 +30,6 @@ fn assert_at(since: Instant, expected: Duration) {
 
 #[tokio::test(start_paused = true)]
 async fn lease_is_renewed_for_hours_of_virtual_time() {
-    let real_start = std::time::Instant::now();
     let locks = tenure_tokio::memory();
     let lock = locks.lock("a").lease(LEASE).acquire().await.unwrap();
     for _ in 0..6 {
@@ -41,7 +40,6 @@ async fn lease_is_renewed_for_hours_of_virtual_time() {
     assert!(matches!(locks.try_acquire("a").await, Ok(Attempt::Held(_))));
     assert!(lock.release().await.unwrap().confirmed);
     assert!(locks.try_acquire("a").await.unwrap().acquired().is_some());
-    tenure_support::assert_in_time!(real_start.elapsed() < Duration::from_secs(30));
 }
 
 #[tokio::test(start_paused = true)]

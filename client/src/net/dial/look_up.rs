@@ -178,23 +178,26 @@ impl std::error::Error for Failed {}
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
     use super::*;
 
     #[tokio::test]
     async fn slow_look_up_is_named_and_serves_the_next_attempts() {
         static CALLS: AtomicUsize = AtomicUsize::new(0);
+        static WAS_ASKED_AGAIN: AtomicBool = AtomicBool::new(false);
         const HOST: &str = "slow.invalid";
         let answer_once_it_is_overdue = |host: &str| {
             CALLS.fetch_add(1, Ordering::Relaxed);
-            while explain_timeout(host).is_none() {
+            while explain_timeout(host).is_none() || !WAS_ASKED_AGAIN.load(Ordering::Relaxed) {
                 thread::yield_now();
             }
             Ok(vec![SocketAddr::from(([10, 0, 0, 1], 0))])
         };
         drop(ask(HOST, answer_once_it_is_overdue));
-        assert!(ask(HOST, answer_once_it_is_overdue).await.unwrap().is_ok());
+        let answer = ask(HOST, answer_once_it_is_overdue);
+        WAS_ASKED_AGAIN.store(true, Ordering::Relaxed);
+        assert!(answer.await.unwrap().is_ok());
         assert_eq!(CALLS.load(Ordering::Relaxed), 1);
         assert!(explain_timeout(HOST).is_none());
     }
