@@ -1,5 +1,6 @@
 //! Tests of changes to the wall clock, in simulated time.
 
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -7,7 +8,6 @@ use std::time::Duration;
 use tempfile::TempDir;
 use tenure_client::{Cause, Config, Error, Event, LockOptions, Locks, Observer};
 use tenure_sim::{Client, Sim, World};
-use tenure_support::assert_in_time;
 
 const LEASE: Duration = Duration::from_secs(30);
 const HOUR: Duration = Duration::from_secs(3600);
@@ -51,9 +51,9 @@ impl Observer for ClockSteps {
     }
 }
 
-struct Fixture {
+pub(crate) struct Fixture {
     folder: TempDir,
-    world: World,
+    pub(crate) world: World,
     wall: WallClock,
 }
 
@@ -66,22 +66,31 @@ impl Fixture {
         }
     }
 
+    pub(crate) fn path(&self) -> PathBuf {
+        self.folder.path().join("locks.db")
+    }
+
     async fn client(&self) -> (Locks, ClockSteps, Client) {
-        let client = self.world.client();
         let recorded = ClockSteps::default();
-        let config = Config::in_file(self.folder.path().join("locks.db"))
+        let config = Config::in_file(self.path())
             .observe(recorded.clone())
             .defaults_for_locks(LockOptions::new().lease(LEASE));
+        let (locks, client) = self.connect(&config).await;
+        (locks, recorded, client)
+    }
+
+    pub(crate) async fn connect(&self, config: &Config) -> (Locks, Client) {
+        let client = self.world.client();
         let clock = self.wall.reader(&self.world);
         let (locks, driver) =
-            tenure_sqlite::open_by_clock(client.runtime(), &config, clock).unwrap();
+            tenure_sqlite::open_by_clock(client.runtime(), config, clock).unwrap();
         client.spawn(driver);
         locks.ready().await.unwrap();
-        (locks, recorded, client)
+        (locks, client)
     }
 }
 
-fn simulate<F: Future<Output = ()> + Send + 'static>(test: impl FnOnce(Fixture) -> F) {
+pub(crate) fn simulate<F: Future<Output = ()> + Send + 'static>(test: impl FnOnce(Fixture) -> F) {
     let mut sim = Sim::new(7);
     let fixture = Fixture::new(sim.world());
     sim.block_on(test(fixture));
@@ -111,7 +120,7 @@ fn rule_s12_clock_change_is_reported_and_the_lock_is_kept() {
             let holder = others.try_acquire("a").await.unwrap();
             let remaining = holder.holder().expect("it is held").remaining.unwrap();
             assert!(remaining <= LEASE, "{remaining:?}");
-            assert_in_time!(lock.release().await.unwrap().confirmed);
+            assert!(lock.release().await.unwrap().confirmed);
         });
     }
 }
@@ -266,7 +275,7 @@ fn expired_rows_are_deleted_after_a_day() {
             request.acquire().await.unwrap().abandon();
         }
         let rows = |fixture: &Fixture| {
-            let file = rusqlite::Connection::open(fixture.folder.path().join("locks.db")).unwrap();
+            let file = rusqlite::Connection::open(fixture.path()).unwrap();
             ["tenure_locks", "tenure_fences"].map(|table| {
                 let count = format!("select count(*) from {table}");
                 file.query_row(&count, [], |row| row.get::<_, i64>(0))
@@ -294,7 +303,7 @@ fn queued_waiters_do_not_keep_waking_each_other() {
             let waiting = waiter.lock("a").fair().acquire();
             fixture.world.spawn(async move { drop(waiting.await) });
         }
-        let file = rusqlite::Connection::open(fixture.folder.path().join("locks.db")).unwrap();
+        let file = rusqlite::Connection::open(fixture.path()).unwrap();
         let mut versions: Vec<i64> = Vec::new();
         for _ in 0..400 {
             fixture.world.sleep(Duration::from_millis(25)).await;

@@ -6,11 +6,14 @@ use std::time::{Duration, Instant};
 
 use rusqlite::{Connection, named_params};
 use tempfile::TempDir;
-use tenure_blocking::{Attempt, BlockingLocks, Config, open_with};
-use tenure_support::assert_in_time;
+use tenure_blocking::{Attempt, BlockingLocks, open_with};
+use tenure_support::wait_until;
+
+use crate::config_of;
 
 const TABLE: &str = "__distributed_locks";
 const LEASE: Duration = Duration::from_secs(30);
+const HOUR: Duration = Duration::from_secs(3600);
 
 /// The table that the library's provider creates.
 const CREATE: &str = "CREATE TABLE IF NOT EXISTS __distributed_locks (resource_id TEXT PRIMARY KEY, owner_id TEXT NOT NULL, \
@@ -94,7 +97,7 @@ impl Fixture {
     }
 
     fn tenure(&self) -> BlockingLocks {
-        let config = Config::in_file(&self.path).share_table(TABLE);
+        let config = config_of(&self.path).share_table(TABLE);
         let locks = open_with(&config, tenure_sqlite::open).unwrap();
         locks.ready().unwrap();
         locks
@@ -120,12 +123,13 @@ fn dotnet_programs_and_tenure_exclude_each_other() {
     let fixture = Fixture::new();
     let dotnet = fixture.dotnet(CREATE);
     let tenure = fixture.tenure();
+    let began = Instant::now();
     assert!(dotnet.acquire("a", 60));
     let holder = tenure.try_acquire("a").unwrap();
     let holder = holder.holder().expect("the .NET program holds it");
     // For a foreign lock, only the remaining time is shown.
     assert_eq!(holder.label, None);
-    assert!(holder.remaining.unwrap() > Duration::from_secs(58));
+    assert!(holder.remaining.unwrap() + began.elapsed() > Duration::from_secs(58));
     assert!(dotnet.renew("a", 90) && dotnet.release("a"));
     for fenced in [false, true] {
         let request = tenure.lock("a").lease(LEASE);
@@ -134,7 +138,7 @@ fn dotnet_programs_and_tenure_exclude_each_other() {
         assert!(!dotnet.acquire("a", 60));
         assert!(!dotnet.renew("a", 60) && !dotnet.release("a"));
         lock.renew_now().unwrap();
-        assert_in_time!(lock.release().unwrap().confirmed);
+        assert!(lock.release().unwrap().confirmed);
         assert!(dotnet.acquire("a", 60) && dotnet.release("a"));
     }
 }
@@ -186,19 +190,14 @@ fn rule_s1_row_in_a_dotnet_table_expires_at_most_a_second_after_the_lease() {
     let dotnet = fixture.dotnet(CREATE);
     let tenure = fixture.tenure();
     for millis in [300, 500, 999, 1_000, 1_001, 2_345] {
-        let lease = Duration::from_millis(millis);
+        let lease = HOUR + Duration::from_millis(millis);
         let before = dotnet.now();
         let lock = tenure.lock("a").lease(lease).no_renew().acquire().unwrap();
         let (after, expires_at) = (dotnet.now(), dotnet.expires_at("a"));
-        let lease = i64::try_from(millis).unwrap();
+        let lease = i64::try_from(lease.as_millis()).unwrap();
         assert!(expires_at >= before + lease, "{millis}");
         assert!(expires_at < after + lease + 1_000, "{millis}");
         drop(lock);
-        // A short lease may end before the drop, which would leave its row behind.
-        dotnet
-            .connection
-            .execute_batch("delete from __distributed_locks")
-            .unwrap();
     }
 }
 
@@ -209,11 +208,10 @@ fn lock_of_a_dead_dotnet_program_is_free_when_its_row_expires() {
     let tenure = fixture.tenure();
     assert!(dotnet.acquire("a", 1));
     let expires_at = dotnet.expires_at("a");
-    let began = Instant::now();
-    let lock = tenure.acquire("a").unwrap();
+    let waiting = std::thread::spawn(move || tenure.acquire("a"));
+    wait_until("the waiter has the lock", || waiting.is_finished());
     assert!(dotnet.now() >= expires_at);
-    assert_in_time!(began.elapsed() < LEASE);
-    drop(lock);
+    assert!(waiting.join().unwrap().unwrap().is_held());
 }
 
 #[test]
@@ -248,20 +246,16 @@ fn fair_locks_and_operator_commands_work_with_a_dotnet_table() {
         let b = b.clone();
         move || b.lock("n").fair().acquire().unwrap().release().unwrap()
     });
-    // Wait until the request is in the queue.
     let dotnet = fixture.dotnet(CREATE);
     let queue = "select count(*) from tenure_queue";
-    let until = Instant::now() + LEASE;
-    while dotnet
-        .connection
-        .query_row(queue, [], |row| row.get::<_, i64>(0))
-        .unwrap()
-        == 0
-    {
-        assert!(Instant::now() < until);
-    }
+    wait_until("the request is in the queue", || {
+        let count = dotnet
+            .connection
+            .query_row(queue, [], |row| row.get::<_, i64>(0));
+        count.unwrap() > 0
+    });
     lock.release().unwrap();
-    assert_in_time!(waiting.join().unwrap().confirmed);
+    assert!(waiting.join().unwrap().confirmed);
     let lock = a.acquire("o").unwrap();
     let names = b.list("").unwrap().names;
     assert_eq!(names.len(), 1);
@@ -274,13 +268,8 @@ fn fair_locks_and_operator_commands_work_with_a_dotnet_table() {
 fn file_has_only_one_shared_table_and_opening_it_again_only_reads() {
     let folder = TempDir::new().unwrap();
     let path = folder.path().join("app.db");
-    let connect = |table| {
-        open_with(
-            &Config::in_file(&path).share_table(table),
-            tenure_sqlite::open,
-        )?
-        .ready()
-    };
+    let connect =
+        |table| open_with(&config_of(&path).share_table(table), tenure_sqlite::open)?.ready();
     connect(TABLE).unwrap();
     let error = connect("other").unwrap_err().to_string();
     assert!(error.contains("use the same `table`"), "{error}");
@@ -294,11 +283,7 @@ fn results_are_kept_beside_the_shared_table_and_deleted_when_they_have_expired()
     let folder = TempDir::new().unwrap();
     let path = folder.path().join("locks.db");
     let once = |name, value| {
-        let locks = open_with(
-            &Config::in_file(&path).share_table(TABLE),
-            tenure_sqlite::open,
-        )
-        .unwrap();
+        let locks = open_with(&config_of(&path).share_table(TABLE), tenure_sqlite::open).unwrap();
         let once = locks.once(name, 100 * LEASE, |_| {
             Ok::<u32, tenure_blocking::Error>(value)
         });

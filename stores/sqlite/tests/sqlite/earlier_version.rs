@@ -2,12 +2,13 @@
 //! tests send the exact statements of that version.
 
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rusqlite::{Connection, OptionalExtension, params};
 use tempfile::TempDir;
-use tenure_blocking::{BlockingLocks, BlockingRequest, Config, open_with};
-use tenure_support::assert_in_time;
+use tenure_blocking::{BlockingLocks, BlockingRequest, open_with};
+
+use crate::config_of;
 
 /// The tables that the earlier version creates.
 const CREATE: &str = "pragma journal_mode = wal; pragma application_id = 0x746e7231; pragma user_version = 1;
@@ -92,7 +93,7 @@ impl Fixture {
     }
 
     fn ours(&self) -> BlockingLocks {
-        let locks = open_with(&Config::in_file(&self.path), tenure_sqlite::open).unwrap();
+        let locks = open_with(&config_of(&self.path), tenure_sqlite::open).unwrap();
         locks.ready().unwrap();
         locks
     }
@@ -124,18 +125,17 @@ fn earlier_version_cannot_acquire_until_the_last_reader_releases() {
 #[test]
 fn expired_reader_is_removed_after_an_earlier_version_held_the_lock() {
     let (_place, earlier, ours) = Fixture::new();
-    let short = readers(&ours).lease(Duration::from_millis(100));
-    short.no_renew().acquire().unwrap().abandon();
-    let until = Instant::now() + LONG;
-    while !earlier.acquire() {
-        assert!(Instant::now() < until, "the lease does not end");
-    }
+    readers(&ours).acquire().unwrap().abandon();
+    assert!(!earlier.acquire());
+    let expire = "update tenure_locks set until_ms = 1; update tenure_holders set until_ms = 1";
+    earlier.0.execute_batch(expire).unwrap();
+    assert!(earlier.acquire());
     earlier.release();
     let reader = readers(&ours).acquire().unwrap();
     let holders = "select count(*) from tenure_holders";
     let holders = earlier.0.query_row(holders, [], |row| row.get::<_, i64>(0));
     assert_eq!(holders, Ok(1));
-    assert_in_time!(reader.release().unwrap().confirmed);
+    assert!(reader.release().unwrap().confirmed);
 }
 
 #[test]

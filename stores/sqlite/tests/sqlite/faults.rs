@@ -9,15 +9,17 @@ use std::time::{Duration, Instant};
 use rusqlite::Connection;
 use tempfile::TempDir;
 use tenure_blocking::{BlockingLocks, Cause, Config, Error, open_with};
-use tenure_support::assert_in_time;
-use tenure_support::wait_until;
+use tenure_support::{assert_in_time, wait_until};
+
+use crate::clock::simulate;
+use crate::config_of;
 
 const LEASE: Duration = Duration::from_secs(3);
 /// The timeout for anything that a test expects to happen.
 const LONG: Duration = Duration::from_secs(20);
 
 fn connect(path: &Path) -> Result<BlockingLocks, Error> {
-    let locks = open_with(&Config::in_file(path), tenure_sqlite::open)?;
+    let locks = open_with(&config_of(path), tenure_sqlite::open)?;
     locks.ready()?;
     Ok(locks)
 }
@@ -45,6 +47,13 @@ fn lock_file(path: &Path) -> Connection {
 
 fn unlock(other: &Connection) {
     other.execute_batch("commit").unwrap();
+}
+
+#[cfg(unix)]
+#[track_caller]
+fn assert_is_gone(check: Result<(), Error>) {
+    let is_gone = matches!(&check, Err(Error::Lost(lost)) if lost.cause == Cause::Gone);
+    assert!(is_gone, "{check:?}");
 }
 
 #[test]
@@ -98,7 +107,7 @@ fn database_file_and_directory_are_private_to_their_owner() {
 #[test]
 fn rule_s10_try_acquire_reports_a_locked_file_as_unavailable() {
     let (_folder, path) = folder();
-    let config = Config::in_file(&path).reply_timeout(Duration::from_millis(100));
+    let config = config_of(&path).reply_timeout(Duration::from_millis(100));
     let locks = open_with(&config, tenure_sqlite::open).unwrap();
     locks.ready().unwrap();
     let other = lock_file(&path);
@@ -116,7 +125,7 @@ fn rule_s10_try_acquire_reports_a_locked_file_as_unavailable() {
 #[test]
 fn rule_s9_waiter_gets_the_lock_when_the_file_is_unlocked() {
     let (_folder, path) = folder();
-    let config = Config::in_file(&path).reply_timeout(Duration::from_millis(20));
+    let config = config_of(&path).reply_timeout(Duration::from_millis(20));
     let locks = open_with(&config, tenure_sqlite::open).unwrap();
     locks.ready().unwrap();
     let other = lock_file(&path);
@@ -135,17 +144,20 @@ fn rule_s9_waiter_gets_the_lock_when_the_file_is_unlocked() {
 
 #[test]
 fn rule_s7_renewal_is_retried_while_the_file_is_locked() {
-    let (_folder, path) = folder();
-    let locks = connect(&path).unwrap();
-    let lock = locks.lock("a").lease(LEASE).acquire().unwrap();
-    let other = lock_file(&path);
-    // The first renewal is due in this time. It finds the file locked, and waits until its reply
-    // timeout.
-    assert_eq!(lock.lost_timeout(LEASE / 2), None);
-    unlock(&other);
-    assert_eq!(lock.lost_timeout(LEASE), None);
-    lock.check().unwrap();
-    assert_in_time!(lock.release().unwrap().confirmed);
+    simulate(|fixture| async move {
+        // SQLite waits for the file in real time, so keep that wait short.
+        let config = Config::in_file(fixture.path()).reply_timeout(Duration::from_millis(10));
+        let (locks, _) = fixture.connect(&config).await;
+        let lock = locks.lock("a").lease(LEASE).acquire().await.unwrap();
+        let other = lock_file(&fixture.path());
+        // The first renewal is due in this time, and finds the file locked.
+        fixture.world.sleep(LEASE / 2).await;
+        assert!(lock.is_held() && lock.remaining() < LEASE / 2);
+        unlock(&other);
+        fixture.world.sleep(LEASE).await;
+        lock.check().unwrap();
+        assert!(lock.release().await.unwrap().confirmed);
+    });
 }
 
 #[test]
@@ -167,7 +179,8 @@ fn rule_s1_loss_is_reported_on_time_while_the_file_is_locked() {
 fn rule_s6_lock_released_while_the_file_is_locked_is_free_afterwards() {
     let (_folder, path) = folder();
     let (locks, others) = (connect(&path).unwrap(), connect(&path).unwrap());
-    let lock = locks.acquire("a").unwrap();
+    // The lease must not free the lock while the test waits.
+    let lock = locks.lock("a").lease(30 * LONG).acquire().unwrap();
     let other = lock_file(&path);
     let dropping = std::thread::spawn(move || drop(lock));
     // A refusal needs no write, so it works while the file is locked.
@@ -180,18 +193,20 @@ fn rule_s6_lock_released_while_the_file_is_locked_is_free_afterwards() {
 #[cfg(unix)]
 #[test]
 fn assumption_a3_deleting_the_file_ends_its_locks_and_a_new_file_is_created() {
-    let (_folder, path) = folder();
-    let locks = connect(&path).unwrap();
-    let lock = locks.lock("a").lease(LEASE).acquire().unwrap();
-    for end in ["", "-wal", "-shm"] {
-        fs::remove_file(format!("{}{end}", path.display())).unwrap();
-    }
-    let lost = lock.lost_timeout(LONG).expect("it is gone");
-    assert_eq!(lost.cause, Cause::Gone);
-    let others = connect(&path).unwrap();
-    let lock = others.acquire("a").unwrap();
-    assert!(locks.try_acquire("a").unwrap().holder().is_some());
-    drop(lock);
+    simulate(|fixture| async move {
+        let config = Config::in_file(fixture.path());
+        let (locks, _) = fixture.connect(&config).await;
+        let lock = locks.lock("a").lease(LEASE).acquire().await.unwrap();
+        for end in ["", "-wal", "-shm"] {
+            fs::remove_file(format!("{}{end}", fixture.path().display())).unwrap();
+        }
+        fixture.world.sleep(LEASE).await;
+        assert_is_gone(lock.check());
+        let (others, _) = fixture.connect(&config).await;
+        let lock = others.acquire("a").await.unwrap();
+        assert!(locks.try_acquire("a").await.unwrap().holder().is_some());
+        drop(lock);
+    });
 }
 
 #[test]
@@ -302,30 +317,30 @@ fn rule_s9_wait_times_out_while_the_file_is_locked() {
 #[cfg(unix)]
 #[test]
 fn rule_s8_holder_notices_that_the_write_ahead_log_was_deleted() {
-    let (_folder, path) = folder();
-    let locks = connect(&path).unwrap();
-    let lock = locks.acquire("a").unwrap();
-    for extension in ["db-wal", "db-shm"] {
-        fs::remove_file(path.with_extension(extension)).unwrap();
-    }
-    assert_eq!(lock.lost_timeout(LONG).unwrap().cause, Cause::Gone);
-    assert_in_time!(locks.acquire("b").unwrap().release().unwrap().confirmed);
+    simulate(|fixture| async move {
+        let (locks, _) = fixture.connect(&Config::in_file(fixture.path())).await;
+        let lock = locks.acquire("a").await.unwrap();
+        for extension in ["db-wal", "db-shm"] {
+            fs::remove_file(fixture.path().with_extension(extension)).unwrap();
+        }
+        fixture.world.sleep(LONG).await;
+        assert_is_gone(lock.check());
+        let next = locks.acquire("b").await.unwrap();
+        assert!(next.release().await.unwrap().confirmed);
+    });
 }
 
 #[test]
 fn shared_table_is_refused_in_a_file_that_has_the_default_tables() {
     let (_folder, path) = folder();
     let _default_client = connect(&path).unwrap();
-    let locks = open_with(
-        &Config::in_file(&path).share_table("t"),
-        tenure_sqlite::open,
-    )
-    .unwrap();
+    let locks = open_with(&config_of(&path).share_table("t"), tenure_sqlite::open).unwrap();
     let error = locks.ready().unwrap_err().to_string();
     assert!(error.contains("remove `table`"), "{error}");
 }
 
 #[test]
+#[ignore = "real time: `cargo xtask test`"]
 fn program_with_a_thousand_locks_releases_them_or_gives_up_within_five_seconds() {
     for is_busy in [false, true] {
         let (_folder, path) = folder();

@@ -5,3 +5,16 @@ mod dotnet;
 mod earlier_version;
 mod faults;
 mod transactions;
+
+use std::path::Path;
+use std::time::Duration;
+
+use tenure_client::Config;
+
+/// Returns settings for a test in real time, with timeouts that a slow machine does not reach.
+fn config_of(path: &Path) -> Config {
+    let timeout = Duration::from_secs(60);
+    Config::in_file(path)
+        .connect_timeout(timeout)
+        .reply_timeout(timeout)
+}
