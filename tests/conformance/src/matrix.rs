@@ -276,6 +276,7 @@ impl Combination {
                 combination,
                 runtime,
                 backend,
+                has_long_timeouts: !combination.is_simulated(),
             })
         };
         let (kind, backend): (_, Arc<dyn Backend>) = match *self {

@@ -16,6 +16,9 @@ The scenarios in `src/scenarios` test that leases and session locks behave in th
 written once, and runs on every runtime and on every store that has the features it needs. Transaction locks have their own tests, in
 `stores/*/tests`.
 
+In the simulation, the default lease of a scenario is 2 s. In real time it is 5 minutes, so that a busy machine loses no lock. A scenario
+whose lock must expire or outlive its lease asks for the short one.
+
 | command | runs the scenarios |
 |---|---|
 | `cargo xtask test` | in the simulation, and with tokio and threads in memory, on SQLite and on one Redis |

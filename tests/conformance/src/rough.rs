@@ -150,6 +150,8 @@ async fn run(context: TestContext) -> Outcome {
         case::run(
             TestContext {
                 scope,
+                // The conditions test how a client recovers with its defaults.
+                has_long_timeouts: false,
                 ..context.clone()
             },
             *conditions,

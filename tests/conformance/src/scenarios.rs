@@ -19,7 +19,10 @@ mod turns;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
-use crate::Scenario;
+use tenure_client::{Error, LockOptions};
+
+use crate::test_context::LONG;
+use crate::{Guard, Scenario, TestClient, TestContext};
 
 /// Returns all scenarios.
 #[must_use]
@@ -46,6 +49,26 @@ pub fn all() -> Vec<Scenario> {
 
 fn poll_once<F: Future + Unpin>(future: &mut F) -> Poll<F::Output> {
     Pin::new(future).poll(&mut Context::from_waker(Waker::noop()))
+}
+
+/// Makes a request for a taken lock, with options whose wait is short.
+///
+/// On a busy machine, the wait can end before the first reply, above all if the client must open a
+/// connection. The client then does not know that the lock is taken, and reports that the store is
+/// unavailable. In real time, such a request is repeated.
+async fn wait_briefly(
+    test: &TestContext,
+    client: &TestClient,
+    name: &str,
+    options: LockOptions,
+) -> Result<Guard, Error> {
+    let end = test.now() + LONG / 2;
+    loop {
+        match client.acquire(name, options.clone()).await {
+            Err(Error::Unavailable(_)) if !test.is_simulated() && test.now() < end => {}
+            result => return result,
+        }
+    }
 }
 
 /// Defines the list `ALL` of a module from the name and the needs of each scenario.

@@ -11,11 +11,14 @@ use crate::runtime::TestRuntime;
 use crate::test_client::{Guard, Recorder, TestClient};
 use crate::{Failure, Need};
 
-/// The default lease. It is short, because tests on real servers wait for it to end.
+/// A lease that is short enough to wait for its end. It is the default in virtual time.
 pub const LEASE: Duration = Duration::from_secs(2);
+/// The default lease in real time. Even its first renewal is due only after three times [`LONG`],
+/// so neither a renewal nor an expiry can explain what a scenario has waited for.
+pub const LONG_LEASE: Duration = Duration::from_secs(300);
 /// The timeout for anything that a scenario expects to happen.
 pub const LONG: Duration = Duration::from_secs(20);
-/// Much shorter than a lease, but enough for a command on a busy machine.
+/// Much shorter than [`LEASE`], but enough for a command on a busy machine.
 pub const SOON: Duration = Duration::from_millis(350);
 
 /// The runtime, the store and the lock names of a scenario.
@@ -26,6 +29,8 @@ pub struct TestContext {
     pub(crate) combination: Combination,
     pub(crate) runtime: Arc<dyn TestRuntime>,
     pub(crate) backend: Arc<dyn Backend>,
+    /// Whether clients get [`with_long_timeouts`]. Their own settings take precedence.
+    pub(crate) has_long_timeouts: bool,
 }
 
 impl TestContext {
@@ -78,8 +83,13 @@ impl TestContext {
         prepare: impl Fn(&dyn Link),
     ) -> Result<TestClient, Error> {
         let events = Arc::new(Recorder::default());
-        let settings =
-            |config: Config| settings(config.label(label).observe(Arc::<Recorder>::clone(&events)));
+        let settings = |config: Config| {
+            let config = match self.has_long_timeouts {
+                true => with_long_timeouts(config),
+                false => config,
+            };
+            settings(config.label(label).observe(Arc::<Recorder>::clone(&events)))
+        };
         let (api, link) = self.backend.open(&*self.runtime, &settings, &prepare)?;
         Ok(TestClient { api, link, events })
     }
@@ -90,9 +100,45 @@ impl TestContext {
         format!("{}/{name}", self.scope)
     }
 
+    /// Returns whether time is virtual. Only then is an upper bound on a duration exact.
+    #[must_use]
+    pub const fn is_simulated(&self) -> bool {
+        self.combination.is_simulated()
+    }
+
+    /// Returns the default lease. In real time it is long, so that no stall can end a lock.
+    #[must_use]
+    pub const fn lease(&self) -> Duration {
+        match self.is_simulated() {
+            true => LEASE,
+            false => LONG_LEASE,
+        }
+    }
+
     /// Returns options with the default lease and a wait of [`LONG`].
     pub fn options(&self) -> LockOptions {
-        LockOptions::new().lease(LEASE).wait(LONG)
+        LockOptions::new().lease(self.lease()).wait(LONG)
+    }
+
+    /// Returns options with a lease of [`LEASE`], for a lock that must expire or outlive its lease.
+    pub fn short_lease(&self) -> LockOptions {
+        self.options().lease(LEASE)
+    }
+
+    /// Returns options with the default lease, which is renewed as often as a short one. They suit
+    /// a scenario that waits for a renewal, or for a loss that only a renewal may notice.
+    pub fn frequent_renewals(&self) -> LockOptions {
+        self.options().renew_every(LEASE / 5)
+    }
+
+    /// Returns the bound for something that must not wait for the client's reply timeout: `exact`
+    /// in virtual time, and half of that timeout in real time.
+    #[must_use]
+    pub fn before_reply_timeout(&self, exact: Duration) -> Duration {
+        match self.is_simulated() {
+            true => exact,
+            false => LONG / 2,
+        }
     }
 
     /// Sleeps for `span`.
@@ -237,6 +283,12 @@ impl TestContext {
     pub fn refusals(&self) -> &[Refusal] {
         self.backend.refusals()
     }
+}
+
+/// Sets timeouts that a stall does not reach. They are no longer than the usual wait, because a
+/// blocking client would then leave all calls to its worker, unlike with its defaults.
+pub(crate) fn with_long_timeouts(config: Config) -> Config {
+    config.connect_timeout(LONG).reply_timeout(LONG)
 }
 
 fn key_of(name: &str) -> String {

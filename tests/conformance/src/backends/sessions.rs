@@ -22,7 +22,7 @@ use super::{config_for_scenarios, locked, proxy_error, unsupported};
 use crate::Boxed;
 use crate::backend::{Backend, Connected, Impostor, Key, Link, ServerEvent};
 use crate::runtime::{TestRuntime, open};
-use crate::test_context::LONG;
+use crate::test_context::{LONG, with_long_timeouts};
 
 /// The session locks of one scenario. All sessions of a server see the same names, so each scenario
 /// must use names of its own.
@@ -70,10 +70,13 @@ impl InSessions {
             let mut slot = locked(&self.outsider);
             let outsider = match slot.take() {
                 Some(outsider) => outsider,
-                None => Outsider {
-                    held: HashMap::new(),
-                    locks: open_with(&self.config_at(self.server.address())?, open)?,
-                },
+                None => {
+                    let config = with_long_timeouts(self.config_at(self.server.address())?);
+                    Outsider {
+                        held: HashMap::new(),
+                        locks: open_with(&config, open)?,
+                    }
+                }
             };
             work(slot.insert(outsider), name)
         };

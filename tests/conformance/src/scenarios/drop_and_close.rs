@@ -5,7 +5,7 @@ use std::time::Duration;
 use tenure_client::{Cause, Error, Wait};
 use tenure_support::assert_in_time;
 
-use super::{poll_once, scenarios};
+use super::{poll_once, scenarios, wait_briefly};
 use crate::test_client::TestAttempt;
 use crate::test_context::{LEASE, SOON};
 use crate::{Need, Outcome, TestContext};
@@ -59,7 +59,7 @@ async fn abandoned_lock_stays_taken_until_its_lease_ends(test: TestContext) -> O
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let name = test.name("n");
     let began = test.now();
-    let guard = a.acquire_free(&name, test.options()).await?;
+    let guard = a.acquire_free(&name, test.short_lease()).await?;
     let held = guard.held();
     guard.abandon();
     assert!(!held.is_held());
@@ -77,7 +77,7 @@ async fn request_is_not_sent_before_its_future_is_polled(test: TestContext) -> O
     let client = test.client("a").await?;
     let name = test.name("n");
     let locks = client.locks();
-    let unpolled = locks.lock(&name).lease(LEASE).acquire();
+    let unpolled = locks.lock(&name).lease(test.lease()).acquire();
     assert_in_time!(
         client
             .acquire_free(&name, test.options())
@@ -148,7 +148,7 @@ async fn cancelled_request_leaves_the_queue(test: TestContext) -> Outcome {
     let name = test.name("n");
     let guard = client.acquire_free(&name, test.options()).await?;
     let locks = client.locks();
-    let mut first = locks.lock(&name).lease(LEASE).acquire();
+    let mut first = locks.lock(&name).lease(test.lease()).acquire();
     assert!(poll_once(&mut first).is_pending());
     let second = client.acquire(&name, test.options());
     let token = test.token(&name);
@@ -250,7 +250,7 @@ async fn closing_a_client_waits_for_pending_releases(test: TestContext) -> Outco
 async fn dropping_one_of_several_client_handles_keeps_the_lock(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let guard = client.acquire_free(&name, test.options()).await?;
+    let guard = client.acquire_free(&name, test.short_lease()).await?;
     drop(client.locks());
     test.sleep(LEASE * 3 / 2).await;
     guard.held().check()?;
@@ -261,7 +261,7 @@ async fn dropping_one_of_several_client_handles_keeps_the_lock(test: TestContext
 async fn the_guard_keeps_its_client_alive(test: TestContext) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let name = test.name("n");
-    let guard = a.acquire_free(&name, test.options()).await?;
+    let guard = a.acquire_free(&name, test.short_lease()).await?;
     let _connection = a.into_link();
     test.sleep(LEASE * 3 / 2).await;
     guard.held().check()?;
@@ -284,8 +284,7 @@ async fn rule_s6_request_that_timed_out_takes_no_lock_later(test: TestContext) -
     let client = test.client("a").await?;
     let name = test.name("n");
     test.put(&name, "somebody else's", Some(LEASE * 40))?;
-    let waited = client.acquire(&name, test.options().wait(SOON)).await;
-    assert_in_time!(!matches!(waited, Err(Error::Unavailable(_))), "{waited:?}");
+    let waited = wait_briefly(&test, &client, &name, test.options().wait(SOON)).await;
     assert!(matches!(waited, Err(Error::TimedOut { .. })), "{waited:?}");
     test.delete(&name)?;
     test.sleep(LEASE).await;

@@ -6,10 +6,10 @@ use std::time::Duration;
 use tenure_client::{ConfigError, Error, LockOptions, Reason};
 use tenure_support::assert_in_time;
 
-use super::scenarios;
+use super::{scenarios, wait_briefly};
 use crate::backend::ServerEvent;
 use crate::order::{Order, wait_for_queue};
-use crate::test_client::{TestAttempt, TestClient};
+use crate::test_client::TestAttempt;
 use crate::test_context::{LONG, SOON};
 use crate::{Outcome, TestContext};
 
@@ -25,26 +25,6 @@ scenarios! {
 
 fn fair(test: &TestContext) -> LockOptions {
     test.options().lease(LONG).fair()
-}
-
-/// Makes a request with a short wait for a taken lock, and returns its error.
-///
-/// On a busy machine, the wait can end before the first reply, above all if the client must open a
-/// connection. The client then does not know that the lock is taken, and reports that the store is
-/// unavailable. Such a request is repeated.
-async fn wait_briefly(
-    test: &TestContext,
-    client: &TestClient,
-    name: &str,
-    options: LockOptions,
-) -> Option<Error> {
-    let end = test.now() + LONG / 2;
-    loop {
-        match client.acquire(name, options.clone().wait(SOON)).await {
-            Err(Error::Unavailable(_)) if test.now() < end => {}
-            result => return result.err(),
-        }
-    }
 }
 
 async fn rule_s19_fair_waiters_are_served_in_order_of_arrival(test: TestContext) -> Outcome {
@@ -117,7 +97,7 @@ async fn rule_s19_fair_waiter_that_gives_up_does_not_delay_the_others(
     let leaving = async {
         // One waiter is dropped, and one times out.
         let dropped = test.within(SOON, b.acquire(&name, options.clone())).await;
-        let ended = wait_briefly(&test, b, &name, options.clone()).await;
+        let ended = wait_briefly(&test, b, &name, options.clone().wait(SOON)).await;
         have_left.store(true, Ordering::SeqCst);
         (dropped.is_none(), ended)
     };
@@ -131,7 +111,7 @@ async fn rule_s19_fair_waiter_that_gives_up_does_not_delay_the_others(
     let staying = order.acquire_in_turn(&test, 1, (c, options.clone()), &name);
     let (left, stayed, released) = tokio::join!(leaving, staying, releasing);
     assert!(
-        left.0 && matches!(left.1, Some(Error::TimedOut { .. })),
+        left.0 && matches!(left.1, Err(Error::TimedOut { .. })),
         "{left:?}"
     );
     assert_in_time!(stayed?.confirmed && released?.confirmed);
@@ -179,8 +159,8 @@ async fn rule_s19_fair_full_queue_refuses_another_waiter(test: TestContext) -> O
             TestAttempt::Held(_)
         ));
         for options in [fair(&test).max_waiters(2), fair(&test)] {
-            let ended = wait_briefly(&test, c, &name, options).await;
-            assert!(matches!(ended, Some(Error::TimedOut { .. })), "{ended:?}");
+            let ended = wait_briefly(&test, c, &name, options.wait(SOON)).await;
+            assert!(matches!(ended, Err(Error::TimedOut { .. })), "{ended:?}");
         }
         guard.release().await
     };
@@ -190,7 +170,7 @@ async fn rule_s19_fair_full_queue_refuses_another_waiter(test: TestContext) -> O
     // The queue is empty again.
     let waiting = c.acquire(&name, one());
     let releasing = async {
-        test.sleep(SOON).await;
+        wait_for_queue(&test, &b.locks(), &name).await;
         next.release().await
     };
     let (last, released) = tokio::join!(waiting, releasing);
@@ -244,7 +224,7 @@ async fn rule_s19_fair_waiter_gets_the_lock_after_the_server_loses_its_data(
     let name = test.name("n");
     let guard = a.acquire_free(&name, fair(&test)).await?;
     let restarting = async {
-        test.sleep(SOON).await;
+        wait_for_queue(&test, &a.locks(), &name).await;
         test.server(ServerEvent::Restart { with_data: false }).await
     };
     let (waited, restarted) = tokio::join!(b.acquire(&name, fair(&test)), restarting);

@@ -37,7 +37,12 @@ async fn rule_s14_each_holder_has_a_higher_fence(test: TestContext) -> Outcome {
     let mut last = 0;
     for round in 0..10 {
         let client = if round % 2 == 0 { &a } else { &b };
-        let (guard, fence) = acquire_fenced(client, &test, &name).await?;
+        let options = match round {
+            0 => test.short_lease(),
+            _ => test.options(),
+        };
+        let guard = client.acquire(&name, options.fenced()).await?;
+        let fence = guard.held().fence().ok_or("no fence")?;
         assert!(fence > last, "{fence} after {last}");
         last = fence;
         match round % 3 {

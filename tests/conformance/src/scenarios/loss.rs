@@ -46,7 +46,7 @@ async fn assert_lost(
 async fn rule_s8_deleted_key_is_reported_to_the_holder(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let guard = client.acquire_free(&name, test.options()).await?;
+    let guard = client.acquire_free(&name, test.frequent_renewals()).await?;
     test.delete(&name)?;
     assert_lost(&test, &client, guard, (Cause::Gone, None)).await?;
     assert_eq!(test.read_key(&name)?, None);
@@ -58,7 +58,7 @@ async fn rule_s8_replaced_key_is_reported_to_the_holder_and_not_deleted(
 ) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let guard = client.acquire_free(&name, test.options()).await?;
+    let guard = client.acquire_free(&name, test.frequent_renewals()).await?;
     test.put(&name, "somebody else's", Some(LEASE * 20))?;
     assert_lost(&test, &client, guard, (Cause::Replaced, None)).await?;
     let (token, left) = test.read_key(&name)?.ok_or("it was deleted")?;
@@ -70,7 +70,7 @@ async fn rule_s8_replaced_key_is_reported_to_the_holder_and_not_deleted(
 async fn key_that_becomes_a_list_is_reported_to_the_holder(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let guard = client.acquire_free(&name, test.options()).await?;
+    let guard = client.acquire_free(&name, test.frequent_renewals()).await?;
     test.make_list(&name)?;
     assert_lost(&test, &client, guard, (Cause::Replaced, None)).await?;
     // The holder may release the lock before it has learned of the loss.
@@ -91,9 +91,11 @@ async fn rule_s8_loss_names_the_client_that_took_the_lock(test: TestContext) -> 
     let a = test.client_with("a", |config| config.polling_only())?;
     let b = test.client("b").await?;
     let name = test.name("n");
-    let guard = a.acquire_free(&name, test.options()).await?;
+    let guard = a.acquire_free(&name, test.frequent_renewals()).await?;
     test.delete(&name)?;
     let other = b.acquire_free(&name, test.options()).await?;
+    // On a busy machine, a renewal can come between these two steps.
+    assert_in_time!(test.lost(&guard).await?.cause != Cause::Gone);
     assert_lost(&test, &a, guard, (Cause::Replaced, Some("b"))).await?;
     other.held().check()?;
     assert_in_time!(other.release().await?.confirmed);
@@ -105,7 +107,7 @@ async fn rule_s8_loss_wakes_every_task_that_awaits_it_and_is_reported_once(
 ) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let guard = client.acquire_free(&name, test.options()).await?;
+    let guard = client.acquire_free(&name, test.frequent_renewals()).await?;
     let held = guard.held();
     let (one, two, three) = (held.lost(), held.lost(), guard.held());
     test.delete(&name)?;
@@ -125,7 +127,7 @@ async fn rule_s8_releasing_a_lost_lock_returns_an_error(test: TestContext) -> Ou
     let client = test.client("a").await?;
     let name = test.name("n");
     for noticed in [false, true] {
-        let guard = client.acquire_free(&name, test.options()).await?;
+        let guard = client.acquire_free(&name, test.frequent_renewals()).await?;
         test.delete(&name)?;
         if noticed {
             test.lost(&guard).await?;
@@ -149,7 +151,7 @@ async fn rule_s8_releasing_a_lost_lock_returns_an_error(test: TestContext) -> Ou
 async fn rule_s4_lost_lock_is_not_renewed(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let guard = client.acquire_free(&name, test.options()).await?;
+    let guard = client.acquire_free(&name, test.frequent_renewals()).await?;
     let (token, _) = test.read_key(&name)?.ok_or("there is no key")?;
     test.delete(&name)?;
     test.lost(&guard).await?;
@@ -166,11 +168,11 @@ async fn rule_s4_lost_lock_is_not_renewed(test: TestContext) -> Outcome {
 async fn lock_can_be_acquired_again_after_it_was_lost(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let lost = client.acquire_free(&name, test.options()).await?;
+    let lost = client.acquire_free(&name, test.short_lease()).await?;
     test.delete(&name)?;
     test.lost(&lost).await?;
     // The guard of the lost lock still exists.
-    let guard = client.acquire(&name, test.options()).await?;
+    let guard = client.acquire(&name, test.short_lease()).await?;
     test.sleep(LEASE * 3 / 2).await;
     guard.held().check()?;
     drop(lost);

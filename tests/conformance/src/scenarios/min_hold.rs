@@ -1,12 +1,14 @@
 //! The minimum hold time, and token rotation.
 
-use tenure_client::{Error, RunError};
+use std::time::Duration;
+
+use tenure_client::{Error, RunError, Wait};
 use tenure_support::assert_in_time;
 
 use super::scenarios;
 use crate::backend::NetworkFault;
 use crate::test_client::{TestAttempt, Work};
-use crate::test_context::{LEASE, LONG, SOON};
+use crate::test_context::{LEASE, LONG, LONG_LEASE, SOON};
 use crate::{Need, Outcome, TestContext};
 
 scenarios! {
@@ -22,14 +24,16 @@ scenarios! {
     assumption_a5_rotate_token_writes_a_new_token_at_each_renewal: [Keys];
 }
 
+/// Longer than the lease, so that only the release can keep the lock taken for this long.
+const LONG_HOLD: Duration = LONG_LEASE.saturating_mul(2);
+
 async fn rule_s6_released_lock_stays_taken_until_its_minimum_hold_time_ends(
     test: TestContext,
 ) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let name = test.name("n");
-    // The minimum hold time is longer than the lease.
     let guard = a
-        .acquire_free(&name, test.options().min_hold(LONG * 10))
+        .acquire_free(&name, test.options().min_hold(LONG_HOLD))
         .await?;
     assert_in_time!(guard.release().await?.confirmed);
     let TestAttempt::Held(holder) = b.try_acquire(&name, test.options()).await? else {
@@ -37,7 +41,7 @@ async fn rule_s6_released_lock_stays_taken_until_its_minimum_hold_time_ends(
     };
     assert!(holder.released_early && holder.label.as_deref() == Some("a"));
     let found = b.inspect(&name).await?.ok_or("no holder")?;
-    assert!(found.released_early && found.remaining > Some(LONG));
+    assert!(found.released_early && found.remaining > Some(LONG_LEASE));
     assert!(found.to_string().starts_with("last held by a"));
     let listed = b.list(&name).await?;
     assert!(listed.names.iter().all(|(_, found)| found.released_early));
@@ -51,15 +55,19 @@ async fn rule_s6_dropped_lock_stays_taken_until_its_minimum_hold_time_ends(
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let name = test.name("n");
     drop(
-        a.acquire_free(&name, test.options().min_hold(LONG * 10))
+        a.acquire_free(&name, test.options().min_hold(LONG_HOLD))
             .await?,
     );
-    test.sleep(LEASE / 2).await;
-    let TestAttempt::Held(holder) = b.try_acquire(&name, test.options()).await? else {
-        return Err("granted".into());
-    };
-    assert!(holder.released_early);
-    Ok(())
+    // The release is sent in the background.
+    let end = test.now() + LONG;
+    loop {
+        match b.try_acquire(&name, test.options()).await? {
+            TestAttempt::Acquired(_) => return Err("granted".into()),
+            TestAttempt::Held(holder) if holder.released_early => return Ok(()),
+            TestAttempt::Held(_) => assert_in_time!(test.now() < end, "it is not released"),
+        }
+        test.sleep(SOON / 10).await;
+    }
 }
 
 async fn rule_s6_waiter_gets_the_lock_when_the_minimum_hold_time_ends(
@@ -68,11 +76,11 @@ async fn rule_s6_waiter_gets_the_lock_when_the_minimum_hold_time_ends(
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let name = test.name("n");
     let options = || test.options().min_hold(LEASE * 2);
+    let began = test.now();
     let guard = a.acquire_free(&name, options()).await?;
-    let granted = test.now();
     assert_in_time!(guard.release().await?.confirmed);
     let guard = b.acquire(&name, options()).await?;
-    let passed = test.now() - granted;
+    let passed = test.now() - began;
     assert!(passed >= LEASE * 2 * 9 / 10, "{passed:?}");
     assert_in_time!(guard.release().await?.confirmed);
     Ok(())
@@ -84,7 +92,7 @@ async fn rule_s6_lock_of_a_closed_client_stays_taken_until_its_minimum_hold_time
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let name = test.name("n");
     let guard = a
-        .acquire_free(&name, test.options().min_hold(LONG * 10))
+        .acquire_free(&name, test.options().min_hold(LONG_HOLD))
         .await?;
     let closing = a.close();
     drop(guard);
@@ -101,11 +109,11 @@ async fn rule_s6_run_keeps_the_lock_taken_until_its_minimum_hold_time_ends(
 ) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let name = test.name("n");
-    let options = test.options().min_hold(LONG * 10);
+    let options = test.options().min_hold(LONG_HOLD);
     let work: Work = Box::new(|held| Box::pin(async move { u32::from(held.is_held()) }));
     assert_eq!(a.run(&name, options.clone(), work).await, Ok(1));
     let work: Work = Box::new(|_| Box::pin(async { 2 }));
-    match b.run(&name, options.wait(SOON), work).await {
+    match b.run(&name, options.wait(Wait::Now), work).await {
         Err(RunError::NotStarted(Error::TimedOut { holder })) => assert!(holder.released_early),
         Err(RunError::NotStarted(error)) => return Err(error.into()),
         other => return Err(format!("the second time: {other:?}").into()),
@@ -120,7 +128,7 @@ async fn rule_s6_lock_of_a_dead_holder_is_free_after_its_lease_not_its_minimum_h
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let name = test.name("n");
     let guard = a
-        .acquire_free(&name, test.options().min_hold(LONG * 10))
+        .acquire_free(&name, test.short_lease().min_hold(LONG_HOLD))
         .await?;
     // Neither renewals nor the release reach the server from now on.
     a.inject_fault(NetworkFault::Silent(true))?;
@@ -157,7 +165,7 @@ async fn rule_s6_force_release_ends_the_minimum_hold_time(test: TestContext) -> 
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let name = test.name("n");
     let guard = a
-        .acquire_free(&name, test.options().min_hold(LONG * 10))
+        .acquire_free(&name, test.options().min_hold(LONG_HOLD))
         .await?;
     assert_in_time!(guard.release().await?.confirmed);
     let removed = b.force_release(&name).await?.ok_or("nothing")?;
@@ -176,8 +184,8 @@ async fn assumption_a5_lock_with_rotating_tokens_is_renewed_and_released(
     let name = test.name("n");
     for fenced in [false, test.can(Need::Fences)] {
         let options = match fenced {
-            true => test.options().rotate_token().fenced(),
-            false => test.options().rotate_token(),
+            true => test.short_lease().rotate_token().fenced(),
+            false => test.short_lease().rotate_token(),
         };
         let guard = a.acquire_free(&name, options).await?;
         for _ in 0..4 {

@@ -38,7 +38,7 @@ scenarios! {
 async fn rule_s7_lock_survives_a_lost_connection(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let guard = client.acquire_free(&name, test.options()).await?;
+    let guard = client.acquire_free(&name, test.short_lease()).await?;
     let (token, _) = test.read_key(&name)?.ok_or("there is no key")?;
     for cuts in 1..=4 {
         test.sleep(LEASE / 5).await;
@@ -80,7 +80,7 @@ async fn rule_s5_acquire_succeeds_after_its_first_reply_is_lost(test: TestContex
         let name = test.name(&number.to_string());
         // The attempt is executed, but its reply is lost.
         client.inject_fault(NetworkFault::HoldReplies(true))?;
-        let acquiring = client.acquire(&name, test.options());
+        let acquiring = client.acquire(&name, test.short_lease());
         let cutting = async {
             test.until("the key", || test.is_taken(&name)).await?;
             client.inject_fault(NetworkFault::Cut)?;
@@ -167,7 +167,7 @@ async fn rule_s5_force_release_with_a_lost_reply_reports_an_unknown_outcome(
 ) -> Outcome {
     let (holder, operator) = (test.client("a").await?, test.client("b").await?);
     let name = test.name("n");
-    let guard = holder.acquire_free(&name, test.options()).await?;
+    let guard = holder.acquire_free(&name, test.frequent_renewals()).await?;
     operator.inject_fault(NetworkFault::HoldReplies(true))?;
     let cutting = async {
         test.wait_until_free(&name).await?;
@@ -212,7 +212,7 @@ async fn rule_s6_lock_dropped_during_an_outage_is_released_after_the_reconnect(
 async fn rule_s7_lock_survives_a_short_network_outage(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let guard = client.acquire_free(&name, test.options()).await?;
+    let guard = client.acquire_free(&name, test.short_lease()).await?;
     let token = test.token(&name);
     for _ in 0..3 {
         client.inject_fault(NetworkFault::Silent(true))?;
@@ -233,7 +233,7 @@ async fn rule_s1_holder_learns_of_a_long_outage_before_its_key_expires(
     let client = test.client("a").await?;
     let name = test.name("n");
     for outlasts_the_key in [false, true] {
-        let guard = client.acquire_free(&name, test.options()).await?;
+        let guard = client.acquire_free(&name, test.short_lease()).await?;
         client.inject_fault(NetworkFault::Silent(true))?;
         let lost = test.lost(&guard).await?;
         assert!(
@@ -263,7 +263,7 @@ async fn rule_s1_holder_learns_of_a_long_outage_before_its_key_expires(
 async fn rule_s1_lock_is_lost_when_the_server_stays_unreachable(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let guard = client.acquire_free(&name, test.options()).await?;
+    let guard = client.acquire_free(&name, test.short_lease()).await?;
     client.inject_fault(NetworkFault::Refused(true))?;
     client.inject_fault(NetworkFault::Cut)?;
     let lost = test.lost(&guard).await?;
@@ -322,8 +322,11 @@ async fn rule_s9_no_lock_is_granted_when_replies_take_longer_than_the_lease(
     // A reply arrives when four fifths of the lease have passed, and so does the reply to its
     // renewal.
     client.inject_fault(NetworkFault::Slow(LEASE * 2 / 5))?;
-    let tried = client.try_acquire(&name, test.options()).await.map(drop);
-    let waited = client.acquire(&name, test.options()).await.map(drop);
+    let tried = client
+        .try_acquire(&name, test.short_lease())
+        .await
+        .map(drop);
+    let waited = client.acquire(&name, test.short_lease()).await.map(drop);
     for outcome in [tried, waited] {
         let error = outcome.err().ok_or("it was granted")?;
         assert!(matches!(error, Error::Unavailable(_)), "{error:?}");
@@ -337,7 +340,7 @@ async fn lock_survives_a_slow_connection(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
     client.inject_fault(NetworkFault::Slow(LEASE / 50))?;
-    let guard = client.acquire_free(&name, test.options()).await?;
+    let guard = client.acquire_free(&name, test.short_lease()).await?;
     test.sleep(LEASE * 2).await;
     guard.held().check()?;
     assert_in_time!(guard.release().await?.confirmed);
@@ -347,12 +350,17 @@ async fn lock_survives_a_slow_connection(test: TestContext) -> Outcome {
     client.inject_fault(NetworkFault::HoldReplies(true))?;
     let restoring = async {
         test.sleep(LEASE * 3 / 5).await;
-        client.inject_fault(NetworkFault::HoldReplies(false))
+        let restored_at = test.now();
+        client.inject_fault(NetworkFault::HoldReplies(false))?;
+        Ok::<_, Failure>(restored_at)
     };
-    let (guard, restored) = tokio::join!(client.acquire_free(&name, test.options()), restoring);
-    restored?;
+    let (guard, restored_at) =
+        tokio::join!(client.acquire_free(&name, test.short_lease()), restoring);
+    let restored_at = restored_at?;
     let guard = guard?;
-    assert_in_time!(guard.held().remaining() > LEASE / 2);
+    let remaining = guard.held().remaining();
+    let valid_until = test.now() + remaining;
+    assert_in_time!(valid_until > restored_at + LEASE / 2, "{remaining:?}");
     assert_in_time!(guard.release().await?.confirmed);
     Ok(())
 }
@@ -420,28 +428,40 @@ async fn rule_s10_silent_server_is_reported_as_unavailable(test: TestContext) ->
 
 /// On some databases, a call logs in again by itself, and has its whole reply timeout for that.
 async fn rule_s10_server_that_goes_silent_is_reported_as_unavailable(test: TestContext) -> Outcome {
-    let client = test.client_with("a", |config| config.connect_timeout(SOON))?;
-    // The short connect timeout can fail a login, so wait for a grant and not for `ready`.
+    // A wait must end long before the reply timeout. A try can last until then.
+    let waiter = test.client_with("a", |config| config.connect_timeout(SOON))?;
+    let trier = test.client_with("b", |config| {
+        config.connect_timeout(SOON).reply_timeout(LEASE * 2)
+    })?;
+    let clients = [&waiter, &trier];
     let name = test.name("n");
-    let guard = client.acquire(&name, test.options()).await?;
-    assert_in_time!(guard.release().await?.confirmed);
+    for client in clients {
+        // The short connect timeout can fail a login, so wait for a grant and not for `ready`.
+        let guard = client.acquire(&name, test.options()).await?;
+        assert_in_time!(guard.release().await?.confirmed);
+    }
     // Leases on MySQL log in within a call only after an idle second.
     test.sleep(SOON * 4).await;
 
-    client.inject_fault(NetworkFault::Silent(true))?;
-    client.inject_fault(NetworkFault::Cut)?;
+    for client in clients {
+        client.inject_fault(NetworkFault::Silent(true))?;
+        client.inject_fault(NetworkFault::Cut)?;
+    }
     let began = test.now();
-    let waited = client.acquire(&name, test.options().wait(SOON * 2)).await;
-    assert!(test.now() - began >= SOON * 2);
-    assert_in_time!(test.now() - began < SOON * 8);
-    let tried = client.try_acquire(&name, test.options()).await;
+    let waited = waiter.acquire(&name, test.options().wait(SOON * 2)).await;
+    let took = test.now() - began;
+    assert!(took >= SOON * 2, "{took:?}");
+    assert_in_time!(took < test.before_reply_timeout(SOON * 8), "{took:?}");
+    let tried = trier.try_acquire(&name, test.options()).await;
     for outcome in [waited.map(drop), tried.map(drop)] {
         assert!(matches!(outcome, Err(Error::Unavailable(_))), "{outcome:?}");
     }
 
-    client.inject_fault(NetworkFault::Silent(false))?;
-    let guard = client.acquire(&test.name("other"), test.options()).await?;
-    assert_in_time!(guard.release().await?.confirmed);
+    for client in clients {
+        client.inject_fault(NetworkFault::Silent(false))?;
+        let guard = client.acquire(&test.name("other"), test.options()).await?;
+        assert_in_time!(guard.release().await?.confirmed);
+    }
     Ok(())
 }
 
@@ -506,7 +526,8 @@ async fn health_check_of_an_idle_client_follows_an_outage(test: TestContext) -> 
         if matches!(fault(true), NetworkFault::Refused(_)) {
             client.inject_fault(NetworkFault::Cut)?;
         }
-        let health = test.within(LEASE, locks.health()).await;
+        let limit = test.before_reply_timeout(LEASE);
+        let health = test.within(limit, locks.health()).await;
         assert!(
             matches!(health, Some(Err(Error::Unavailable(_)))),
             "{health:?}"

@@ -7,11 +7,8 @@ use tenure_support::assert_in_time;
 
 use super::scenarios;
 use crate::backend::{NetworkFault, ServerEvent};
-use crate::test_context::{LONG, SOON};
+use crate::test_context::{LONG, LONG_LEASE, SOON};
 use crate::{Outcome, TestContext};
-
-/// Long enough that no lock is renewed or expires before a scenario times out.
-const LONG_LEASE: Duration = Duration::from_secs(300);
 
 scenarios! {
     rule_s9_release_wakes_the_next_waiter: [];
@@ -26,6 +23,7 @@ scenarios! {
     holder_learns_of_a_deleted_key_after_a_renewal_and_a_reconnect: [Push, Outsider, Link, Reconnect];
 }
 
+/// In the simulation too, no lock is renewed or expires before a scenario times out.
 fn long_lease(test: &TestContext) -> LockOptions {
     test.options().lease(LONG_LEASE).wait(LONG)
 }

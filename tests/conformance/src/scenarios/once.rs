@@ -105,7 +105,7 @@ async fn once_rule_2_silent_runner_is_replaced_after_its_lease(test: TestContext
     let first = a
         .locks()
         .lock(&name)
-        .options(test.options())
+        .options(test.short_lease())
         .once(DAY, async |_| {
             a.inject_fault(NetworkFault::Silent(true)).unwrap();
             pending::<Result<u32, Error>>().await

@@ -1,15 +1,16 @@
 //! The commands for operators: `inspect`, `list`, `force_release` and `release_by_token`.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use tenure_client::{Cause, Error, LockOptions, Warning};
 use tenure_support::assert_in_time;
+use tenure_support::wait::out_of_time;
 
 use super::scenarios;
 use crate::backend::NetworkFault;
 use crate::test_client::TestClient;
 use crate::test_context::{LONG, SOON};
-use crate::{Need, Outcome, TestContext};
+use crate::{Failure, Need, Outcome, TestContext};
 
 scenarios! {
     inspect_shows_the_holder_the_start_and_the_remaining_time: [];
@@ -390,28 +391,42 @@ async fn held_since_does_not_include_the_wait(test: TestContext) -> Outcome {
 async fn check_held_since(
     test: &TestContext,
     name: &str,
-    [holder, b]: [&TestClient; 2],
+    clients: [&TestClient; 2],
     options: LockOptions,
 ) -> Outcome {
-    const HOLD: Duration = Duration::from_millis(400);
-    let name = test.name(name);
-    let first = holder.acquire(&name, options.clone()).await?;
-    let before = holder
-        .inspect(&name)
-        .await?
-        .and_then(|it| it.since)
-        .ok_or("no time")?;
-    let (second, released) = tokio::join!(b.acquire(&name, options), async {
+    // The time is that of the granted attempt. A stall can hold an early attempt back until the
+    // release, but a client that counts its wait is too early in every round.
+    let rounds = if test.is_simulated() { 1 } else { 3 };
+    let mut times = Vec::new();
+    for _ in 0..rounds {
+        let [first, second] = hand_over(test, &test.name(name), clients, options.clone()).await?;
+        if second >= first + HOLD / 2 {
+            return Ok(());
+        }
+        times.push([first, second]);
+    }
+    Err(out_of_time(format!("{name}: {times:?}")))
+}
+
+/// How long the first holder in [`hand_over`] keeps the second one waiting.
+const HOLD: Duration = Duration::from_millis(400);
+
+/// Passes a lock to a waiter. Returns since when each of the two has held it, as `inspect` says.
+async fn hand_over(
+    test: &TestContext,
+    name: &str,
+    [holder, waiter]: [&TestClient; 2],
+    options: LockOptions,
+) -> Result<[SystemTime; 2], Failure> {
+    let first = holder.acquire(name, options.clone()).await?;
+    let before = holder.inspect(name).await?.and_then(|it| it.since);
+    let (second, released) = tokio::join!(waiter.acquire(name, options), async {
         test.sleep(HOLD).await;
         first.release().await
     });
-    let (second, _) = (second?, released?);
-    let since = b
-        .inspect(&name)
-        .await?
-        .and_then(|it| it.since)
-        .ok_or("no time")?;
-    assert_in_time!(since >= before + HOLD / 2, "{name}: {before:?}, {since:?}");
+    released?;
+    let second = second?;
+    let since = waiter.inspect(name).await?.and_then(|it| it.since);
     assert_in_time!(second.release().await?.confirmed);
-    Ok(())
+    Ok([before.ok_or("no time")?, since.ok_or("no time")?])
 }

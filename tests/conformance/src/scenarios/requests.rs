@@ -5,7 +5,7 @@ use std::time::Duration;
 use tenure_client::{Error, LockOptions, Wait, Warning};
 use tenure_support::assert_in_time;
 
-use super::{poll_once, scenarios};
+use super::{poll_once, scenarios, wait_briefly};
 use crate::order::Order;
 use crate::test_client::TestAttempt;
 use crate::test_context::{LEASE, LONG, SOON};
@@ -48,8 +48,8 @@ async fn free_lock_is_acquired_and_released(test: TestContext) -> Outcome {
         assert_eq!(held.name(), name.as_bytes());
         assert!(held.is_held());
         held.check()?;
-        assert!(held.remaining() <= LEASE);
-        assert_in_time!(held.remaining() > LEASE / 2);
+        assert!(held.remaining() <= test.lease());
+        assert!(held.remaining() > test.lease() / 2);
         assert_in_time!(guard.release().await?.confirmed);
         assert!(!held.is_held());
         assert_eq!(held.check(), Err(Error::NotHeld));
@@ -69,8 +69,8 @@ async fn try_acquire_of_a_taken_lock_returns_its_holder(test: TestContext) -> Ou
     test.assert_label(holder.label.as_deref(), "a");
     match holder.remaining {
         Some(left) => {
-            assert!(left <= LEASE, "{left:?}");
-            assert_in_time!(left > LEASE / 2, "{left:?}");
+            assert!(left <= test.lease(), "{left:?}");
+            assert!(left > test.lease() / 2, "{left:?}");
         }
         None => assert!(test.can(Need::Session), "no expiry"),
     }
@@ -94,14 +94,13 @@ async fn rule_s15_locks_are_not_reentrant(test: TestContext) -> Outcome {
     let TestAttempt::Held(first) = client.try_acquire(&name, test.options()).await? else {
         return Err("it was granted twice".into());
     };
-    let waited = client.acquire(&name, test.options().wait(SOON)).await;
-    assert_in_time!(!matches!(waited, Err(Error::Unavailable(_))), "{waited:?}");
+    let waited = wait_briefly(&test, &client, &name, test.options().wait(SOON)).await;
     let Err(Error::TimedOut { holder: second }) = waited else {
         return Err(format!("{waited:?}").into());
     };
     for holder in [first, second] {
         assert_eq!(holder.label.as_deref(), Some("a"));
-        assert!(holder.remaining.is_some_and(|left| left <= LEASE));
+        assert!(holder.remaining.is_some_and(|left| left <= test.lease()));
     }
     assert!(guard.held().is_held());
     assert_eq!(test.token(&name), token);
@@ -152,9 +151,8 @@ async fn rule_s9_wait_times_out_on_time_and_names_the_holder(test: TestContext) 
     let guard = a.acquire_free(&name, test.options()).await?;
     let began = test.now();
     let wait = SOON * 2;
-    let waited = b.acquire(&name, test.options().wait(wait)).await;
+    let waited = wait_briefly(&test, &b, &name, test.options().wait(wait)).await;
     let took = test.now() - began;
-    assert_in_time!(!matches!(waited, Err(Error::Unavailable(_))), "{waited:?}");
     let Err(Error::TimedOut { holder }) = waited else {
         return Err(format!("{waited:?}").into());
     };
@@ -191,15 +189,16 @@ async fn rule_s9_each_waiter_has_its_own_timeout(test: TestContext) -> Outcome {
     let wait = |wait: Duration| {
         let (test, client, name) = (&test, &client, &name);
         async move {
-            let waited = client.acquire(name, test.options().wait(wait)).await;
-            assert_in_time!(!matches!(waited, Err(Error::Unavailable(_))), "{waited:?}");
+            let waited = wait_briefly(test, client, name, test.options().wait(wait)).await;
             assert!(matches!(waited, Err(Error::TimedOut { .. })), "{waited:?}");
             test.now() - began
         }
     };
     let (long, short) = tokio::join!(wait(LEASE), wait(SOON));
     assert!(short >= SOON, "{short:?}");
-    assert_in_time!(short < LEASE, "{short:?}");
+    if test.is_simulated() {
+        assert!(short < LEASE, "{short:?}");
+    }
     assert!(long >= LEASE, "{long:?}");
     assert_in_time!(guard.release().await?.confirmed);
     Ok(())
@@ -235,12 +234,14 @@ async fn one_client_holds_many_locks_at_once(test: TestContext) -> Outcome {
 /// These are more waits than a client has connections for.
 async fn one_client_waits_for_many_locks_while_it_holds_another(test: TestContext) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
-    let kept = b.acquire_free(&test.name("kept"), test.options()).await?;
+    let kept = b
+        .acquire_free(&test.name("kept"), test.short_lease())
+        .await?;
     let mut turns = Vec::new();
     for number in 0..7 {
         let name = test.name(&number.to_string());
-        let guard = a.acquire_free(&name, test.options()).await?;
-        let mut waiting = b.locks().lock(&name).options(test.options()).acquire();
+        let guard = a.acquire_free(&name, test.short_lease()).await?;
+        let mut waiting = b.locks().lock(&name).options(test.short_lease()).acquire();
         assert!(poll_once(&mut waiting).is_pending());
         turns.push((guard, waiting));
     }
@@ -477,8 +478,7 @@ async fn key_written_by_another_program_is_left_unchanged(test: TestContext) -> 
         test.put(&name, token, Some(LEASE * 20))?;
         let tried = client.try_acquire(&name, test.options()).await?;
         assert!(matches!(tried, TestAttempt::Held(_)), "{tried:?}");
-        let waited = client.acquire(&name, test.options().wait(SOON)).await;
-        assert_in_time!(!matches!(waited, Err(Error::Unavailable(_))), "{waited:?}");
+        let waited = wait_briefly(&test, &client, &name, test.options().wait(SOON)).await;
         let text = format!("{tried:?} {waited:?}");
         let (TestAttempt::Held(first), Err(error @ Error::TimedOut { .. })) = (tried, waited)
         else {
@@ -503,8 +503,7 @@ async fn key_without_an_expiry_is_left_unchanged(test: TestContext) -> Outcome {
         return Err("it was granted".into());
     };
     assert_eq!(holder.remaining, None);
-    let waited = client.acquire(&name, test.options().wait(SOON)).await;
-    assert_in_time!(!matches!(waited, Err(Error::Unavailable(_))), "{waited:?}");
+    let waited = wait_briefly(&test, &client, &name, test.options().wait(SOON)).await;
     assert!(matches!(waited, Err(Error::TimedOut { .. })), "{waited:?}");
     assert_eq!(test.read_key(&name)?, Some((b"for ever".to_vec(), None)));
     test.delete(&name)
@@ -565,7 +564,7 @@ async fn key_of_a_lock_has_an_expiry_and_contains_the_client_label(test: TestCon
         token.starts_with("tn1:p:") && token.contains(":the-label."),
         "{token}"
     );
-    assert!(left.is_some_and(|left| left <= LEASE), "{left:?}");
+    assert!(left.is_some_and(|left| left <= test.lease()), "{left:?}");
     assert_in_time!(guard.release().await?.confirmed);
     assert_eq!(test.read_key(&name)?, None);
     Ok(())

@@ -5,7 +5,7 @@ use tenure_support::assert_in_time;
 
 use super::scenarios;
 use crate::backend::ServerEvent;
-use crate::test_context::{LEASE, SOON};
+use crate::test_context::{LEASE, LONG_LEASE, SOON};
 use crate::{Outcome, TestContext};
 
 scenarios! {
@@ -22,14 +22,14 @@ scenarios! {
     rule_s6_lock_is_released_while_the_server_is_out_of_memory: [Redis];
 }
 
-/// Longer than a server takes to start on a busy machine.
-const LONG_LEASE: std::time::Duration = LEASE.saturating_mul(15);
+/// Longer than a server takes to start on a busy machine, but renewed while a scenario waits.
+const RESTART_LEASE: std::time::Duration = LEASE.saturating_mul(15);
 
 async fn lock_survives_a_server_restart_that_keeps_the_data(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
     let guard = client
-        .acquire_free(&name, test.options().lease(LONG_LEASE))
+        .acquire_free(&name, test.options().lease(RESTART_LEASE))
         .await?;
     let token = test.token(&name);
     test.server(ServerEvent::Restart { with_data: true })
@@ -47,7 +47,7 @@ async fn lock_is_reported_lost_after_a_server_restart_without_data(test: TestCon
     let client = test.client("a").await?;
     let name = test.name("n");
     let guard = client
-        .acquire_free(&name, test.options().lease(LONG_LEASE))
+        .acquire_free(&name, test.options().lease(RESTART_LEASE))
         .await?;
     test.server(ServerEvent::Restart { with_data: false })
         .await?;
@@ -63,8 +63,8 @@ async fn lock_is_reported_lost_after_a_server_restart_without_data(test: TestCon
 async fn locks_are_reported_lost_after_the_server_is_flushed(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let (one, two) = (test.name("1"), test.name("2"));
-    let first = client.acquire_free(&one, test.options()).await?;
-    let second = client.acquire_free(&two, test.options()).await?;
+    let first = client.acquire_free(&one, test.frequent_renewals()).await?;
+    let second = client.acquire_free(&two, test.frequent_renewals()).await?;
     test.server(ServerEvent::Flush).await?;
     assert_eq!(test.lost(&first).await?.cause, Cause::Gone);
     assert_eq!(test.lost(&second).await?.cause, Cause::Gone);
@@ -79,7 +79,7 @@ async fn waiter_gets_the_lock_after_a_server_restart(test: TestContext) -> Outco
     let name = test.name("n");
     for with_data in [true, false] {
         let guard = a
-            .acquire_free(&name, test.options().lease(LONG_LEASE))
+            .acquire_free(&name, test.options().lease(RESTART_LEASE))
             .await?;
         let waiting = b.acquire(&name, test.options());
         let restarting = async {
@@ -107,7 +107,7 @@ async fn waiter_gets_the_lock_after_the_server_was_frozen(test: TestContext) -> 
     a.ready().await?;
     let (name, other) = (test.name("n"), test.name("m"));
     let guard = a
-        .acquire_free(&other, test.options().lease(LONG_LEASE * 2))
+        .acquire_free(&other, test.options().lease(LONG_LEASE))
         .await?;
     let freezing = async {
         test.sleep(SOON).await;
@@ -122,7 +122,7 @@ async fn waiter_gets_the_lock_after_the_server_was_frozen(test: TestContext) -> 
         Err(Error::TimedOut { holder }) => assert_eq!(holder.label.as_deref(), Some("a")),
         other => return Err(format!("{other:?}").into()),
     }
-    let waited = a.acquire(&name, test.options().wait(SOON * 2)).await;
+    let waited = a.acquire(&name, test.short_lease().wait(SOON * 2)).await;
     assert!(matches!(waited, Err(Error::Unavailable(_))), "{waited:?}");
     let thawing = async {
         // The first command times out, and a new connection gets no reply either.
@@ -131,7 +131,7 @@ async fn waiter_gets_the_lock_after_the_server_was_frozen(test: TestContext) -> 
             .await?;
         test.server(ServerEvent::Freeze(false)).await
     };
-    let (next, thawed) = tokio::join!(a.acquire(&name, test.options()), thawing);
+    let (next, thawed) = tokio::join!(a.acquire(&name, test.short_lease()), thawing);
     thawed?;
     let next = next?;
     // The commands that timed out are executed now, and must change nothing.
@@ -150,7 +150,9 @@ async fn scripts_missing_on_the_server_are_sent_again(test: TestContext) -> Outc
     let name = test.name("n");
     for _ in 0..3 {
         // Every server needs a script for a fence.
-        let guard = client.acquire_free(&name, test.options().fenced()).await?;
+        let guard = client
+            .acquire_free(&name, test.frequent_renewals().fenced())
+            .await?;
         let renewals = client.count("renewed n");
         test.server(ServerEvent::ForgetScripts).await?;
         test.until("a renewal", || client.count("renewed n") > renewals)
@@ -192,7 +194,7 @@ async fn rule_s1_lock_is_lost_when_the_server_refuses_its_renewals(test: TestCon
     let name = test.name("n");
     // The last refusal in each list affects only writes, so the test can still read the key.
     let (fault, _) = test.refusals().last().ok_or("it refuses nothing")?;
-    let guard = client.acquire_free(&name, test.options()).await?;
+    let guard = client.acquire_free(&name, test.short_lease()).await?;
     test.server(fault(true)).await?;
     let lost = test.lost(&guard).await?;
     assert!(
@@ -214,7 +216,7 @@ async fn rule_s1_lock_is_lost_when_the_server_refuses_its_renewals(test: TestCon
 async fn rule_s7_lock_is_renewed_while_the_server_is_out_of_memory(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let name = test.name("n");
-    let guard = client.acquire_free(&name, test.options()).await?;
+    let guard = client.acquire_free(&name, test.short_lease()).await?;
     let token = test.token(&name);
     test.server(ServerEvent::OutOfMemory(true)).await?;
     test.sleep(LEASE * 3 / 2).await;

@@ -75,7 +75,9 @@ async fn idle_session_outlives_the_lease_of_its_last_lock(test: TestContext) -> 
     let client = test.client("a").await?;
     client.inject_fault(NetworkFault::Refused(true))?;
     for pause in [LEASE * 2, SOON] {
-        let guard = client.acquire_free(&test.name("n"), test.options()).await?;
+        let guard = client
+            .acquire_free(&test.name("n"), test.short_lease())
+            .await?;
         assert_in_time!(guard.release().await?.confirmed);
         test.sleep(pause).await;
     }
@@ -121,7 +123,7 @@ async fn assert_lost_in_time<F: Future<Output = Outcome>>(
     set_outage: impl Fn(bool) -> F,
 ) -> Outcome {
     let (other, name) = (test.client("b").await?, test.name("n"));
-    let guard = client.acquire_free(&name, test.options()).await?;
+    let guard = client.acquire_free(&name, test.short_lease()).await?;
     set_outage(true).await?;
     let lost = test.lost_within(&guard, LEASE).await;
     set_outage(false).await?;

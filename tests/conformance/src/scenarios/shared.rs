@@ -5,7 +5,7 @@ use std::time::Duration;
 use tenure_client::{Cause, ConfigError, Error, LockOptions, Reason};
 use tenure_support::assert_in_time;
 
-use super::scenarios;
+use super::{scenarios, wait_briefly};
 use crate::backend::{NetworkFault, ServerEvent};
 use crate::order::Order;
 use crate::test_client::{Guard, TestAttempt, TestClient};
@@ -212,11 +212,15 @@ async fn rule_s20_shared_inspect_and_force_release_include_every_holder(
 ) -> Outcome {
     let ((a, b), name) = (two_clients(&test).await?, test.name("n"));
     let held = [
-        a.acquire_free(&name, test.options().shared()).await?,
-        b.acquire_free(&name, test.options().shared()).await?,
+        a.acquire_free(&name, test.frequent_renewals().shared())
+            .await?,
+        b.acquire_free(&name, test.frequent_renewals().shared())
+            .await?,
     ];
     // A token releases only its own holder.
-    let third = a.acquire_free(&name, test.options().shared()).await?;
+    let third = a
+        .acquire_free(&name, test.frequent_renewals().shared())
+        .await?;
     let token = third.held().token().ok_or("no token")?;
     assert!(b.release_by_token(&name, &token).await?.is_some());
     assert_eq!(test.lost(&third).await?.cause, Cause::Forced);
@@ -240,7 +244,7 @@ async fn rule_s20_shared_inspect_omits_expired_holders(test: TestContext) -> Out
     let (client, name) = (test.client("a").await?, test.name("n"));
     let alive = client.acquire_free(&name, shared(&test).fenced()).await?;
     let _expiring = client
-        .acquire_free(&name, test.options().shared().no_renew())
+        .acquire_free(&name, test.short_lease().shared().no_renew())
         .await?;
     test.sleep(LEASE * 3 / 2).await;
     let found = client.inspect(&name).await?.ok_or("nobody has it")?;
@@ -287,8 +291,10 @@ async fn rule_s20_shared_permits_are_free_after_the_server_loses_its_data(
 ) -> Outcome {
     let ((a, b), name) = (two_clients(&test).await?, test.name("n"));
     let held = [
-        a.acquire_free(&name, limit(&test, 2).lease(LEASE)).await?,
-        b.acquire_free(&name, limit(&test, 2).lease(LEASE)).await?,
+        a.acquire_free(&name, test.frequent_renewals().limit(2))
+            .await?,
+        b.acquire_free(&name, test.frequent_renewals().limit(2))
+            .await?,
     ];
     test.server(ServerEvent::Restart { with_data: false })
         .await?;
@@ -314,7 +320,7 @@ async fn rule_s20_shared_permits_survive_a_server_restart(test: TestContext) -> 
         .await?;
     let waits = limit(&test, 2).wait(Duration::from_secs(2));
     assert!(matches!(
-        a.acquire(&name, waits).await,
+        wait_briefly(&test, &a, &name, waits).await,
         Err(Error::TimedOut { .. })
     ));
     for guard in held {
