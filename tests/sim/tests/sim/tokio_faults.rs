@@ -19,6 +19,8 @@ use tenure_sim::TokioSim;
 const SECOND: Duration = Duration::from_secs(1);
 const LEASE: Duration = Duration::from_secs(3);
 const LIMIT: Duration = Duration::from_secs(1000);
+/// Finds each mistake. If it stops doing so, the tests that count seeds print the others.
+const KNOWN_SEED: u64 = 0;
 
 fn network(seed: u64) -> (TokioSim, turmoil::Sim<'static>) {
     let mut builder = turmoil::Builder::new();

@@ -13,7 +13,7 @@ use tenure_core::names::Names;
 use tenure_core::redis::RedisConfig;
 use tenure_sim::{FaultTest, SimHost, TokioSim, check_and_shrink, check_seeds, log, now, spend};
 
-use crate::tokio_faults::{LEASE, SECOND, failure_of, is_child, run_child};
+use crate::tokio_faults::{KNOWN_SEED, LEASE, SECOND, failure_of, is_child, run_child};
 
 const CALL: Duration = Duration::from_millis(5);
 const FAULTS_END: Duration = LEASE.saturating_mul(30);
@@ -147,15 +147,24 @@ fn check(mistake: Option<Mistake>, seed: u64) -> TokioSim {
     sim
 }
 
+fn shows(mistake: Mistake, seed: u64) -> bool {
+    failure_of(|| drop(check(Some(mistake), seed))).is_some()
+}
+
 #[test]
+fn known_seed_finds_each_mistake() {
+    for (mistake, _) in MISTAKES {
+        assert!(shows(mistake, KNOWN_SEED), "{mistake:?}");
+    }
+}
+
+#[test]
+#[ignore = "slow; `cargo xtask verify services` runs it"]
 fn many_of_twenty_seeds_find_each_mistake() {
-    let counts = MISTAKES.map(|(mistake, _)| {
-        let fails = |seed: &u64| failure_of(|| drop(check(Some(mistake), *seed))).is_some();
-        (0..20).filter(fails).count()
-    });
-    println!("{counts:?}");
-    for ((mistake, least), count) in MISTAKES.into_iter().zip(counts) {
-        assert!(count >= least, "{mistake:?}: {count}");
+    for (mistake, least) in MISTAKES {
+        let seeds = Vec::from_iter((0..20).filter(|seed| shows(mistake, *seed)));
+        println!("{mistake:?}: {seeds:?}");
+        assert!(seeds.len() >= least, "{mistake:?}: {seeds:?}");
     }
 }
 

@@ -18,7 +18,7 @@ use tokio::time::sleep;
 use tower::ServiceExt as _;
 
 use crate::tokio_faults::short_work::{Database, LOST};
-use crate::tokio_faults::{LEASE, SECOND, failure_of};
+use crate::tokio_faults::{KNOWN_SEED, LEASE, SECOND, failure_of};
 
 /// Sends a request to the route twice a second.
 async fn serve(route: MethodRouter) -> Result<(), Infallible> {
@@ -51,13 +51,22 @@ fn check_route(is_fenced: bool, seed: u64) {
     database.check(sim.now());
 }
 
+fn finds_missing_fence(seed: u64) -> bool {
+    failure_of(|| check_route(false, seed)).as_deref() == Some(LOST)
+}
+
 #[test]
+fn known_seed_finds_a_missing_fence_under_the_lock_layer() {
+    assert!(finds_missing_fence(KNOWN_SEED));
+    check_route(true, KNOWN_SEED);
+}
+
+#[test]
+#[ignore = "slow; `cargo xtask verify services` runs it"]
 fn twenty_seeds_find_a_missing_fence_under_the_lock_layer() {
-    let finds = |seed: &u64| failure_of(|| check_route(false, *seed)).as_deref() == Some(LOST);
-    let seeds = Vec::from_iter((0..20).filter(finds));
+    let seeds = Vec::from_iter((0..20).filter(|seed| finds_missing_fence(*seed)));
     println!("{seeds:?}");
     assert!(seeds.len() >= 5, "{seeds:?}");
-    check_route(true, seeds[0]);
 }
 
 #[test]

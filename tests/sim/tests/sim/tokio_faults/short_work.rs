@@ -8,7 +8,7 @@ use tenure_client::{Error, Held, Locks, Request};
 use tenure_sim::{FaultTest, check_seeds};
 use tokio::time::{Instant, sleep};
 
-use crate::tokio_faults::{LEASE, SECOND};
+use crate::tokio_faults::{KNOWN_SEED, LEASE, SECOND};
 
 const CALL: Duration = Duration::from_millis(5);
 const WORK: Duration = Duration::from_millis(20);
@@ -199,20 +199,27 @@ pub(super) fn check(mistake: Mistake, is_fixed: bool, seed: u64) {
     database.check(sim.now());
 }
 
-/// If a new tokio makes the armed pauses blind, the first six counts fall to 0.
+fn fails_with(message: &str, mistake: Mistake, seed: u64) -> bool {
+    let panic = catch_unwind(|| check(mistake, false, seed)).err();
+    panic.is_some_and(|it| it.downcast_ref::<String>().is_some_and(|it| it == message))
+}
+
+/// If a new tokio makes the armed pauses blind, no seed finds the first six mistakes.
 #[test]
-fn many_of_twenty_seeds_find_each_mistake_and_pass_after_the_fix() {
-    let found = MISTAKES.map(|(mistake, message, _)| {
-        let finds = |seed: &u64| {
-            let panic = catch_unwind(|| check(mistake, false, *seed)).err();
-            panic.is_some_and(|it| it.downcast_ref::<String>().is_some_and(|it| it == message))
-        };
-        Vec::from_iter((0..20).filter(finds))
-    });
-    println!("{:?}", found.each_ref().map(Vec::len));
-    for ((mistake, _, least), seeds) in MISTAKES.into_iter().zip(found) {
+fn known_seed_finds_each_mistake_and_passes_after_the_fix() {
+    for (mistake, message, _) in MISTAKES {
+        assert!(fails_with(message, mistake, KNOWN_SEED), "{mistake:?}");
+        check(mistake, true, KNOWN_SEED);
+    }
+}
+
+#[test]
+#[ignore = "slow; `cargo xtask verify services` runs it"]
+fn many_of_twenty_seeds_find_each_mistake() {
+    for (mistake, message, least) in MISTAKES {
+        let seeds = Vec::from_iter((0..20).filter(|seed| fails_with(message, mistake, *seed)));
+        println!("{mistake:?}: {seeds:?}");
         assert!(seeds.len() >= least, "{mistake:?}: {seeds:?}");
-        check(mistake, true, seeds[0]);
     }
 }
 
