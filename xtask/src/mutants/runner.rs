@@ -203,9 +203,11 @@ impl BuildFolders<'_> {
     fn run_test(&self, program: &Path, test: &Test) -> Result<TestOutcome, String> {
         let folder = self.workspace.folder(&test.package)?;
         let mut child = Command::new(program)
-            .args([test.path.as_str(), "--exact", "--color", "never"])
+            .args([test.path.as_str(), "--exact", "--include-ignored"])
+            .args(["--color", "never"])
             .current_dir(self.tree.join(folder))
             .env("RUST_BACKTRACE", "0")
+            .env(tenure_support::ALL_SEEDS_VARIABLE, "1")
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::null())

@@ -93,7 +93,9 @@ fn histories_show_the_harm_of_each_broken_assumption() {
 }
 
 fn seeds() -> Range<u64> {
-    let seeds = std::env::var("TENURE_SEEDS").unwrap_or("0..20".into());
+    let Ok(seeds) = std::env::var("TENURE_SEEDS") else {
+        return tenure_support::seeds(20);
+    };
     let (from, to) = seeds.split_once("..").expect("a range");
     from.parse().unwrap()..to.parse().unwrap()
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use tenure_client::{Config, Error, Held, LockOptions, Locks};
 use tenure_sim::{Client, ServerHandle, ServerModel, Sim, World};
+use tenure_support::seeds;
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 const LEASE: Duration = Duration::from_secs(1);
@@ -47,7 +48,7 @@ fn each_lock_of_a_set_gets_a_full_attempt_however_little_time_is_left() {
 
 #[test]
 fn rule_s20_all_kinds_of_locks_exclude_each_other_without_deadlocks() {
-    for (seed, server_model) in (0..100).zip(ServerModel::ALL.into_iter().cycle()) {
+    for (seed, server_model) in seeds(100).zip(ServerModel::ALL.into_iter().cycle()) {
         println!("seed {seed}");
         let mut sim = Sim::new(seed);
         sim.block_on(history(sim.world(), server_model));

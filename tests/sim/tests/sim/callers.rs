@@ -10,6 +10,7 @@ use std::time::Duration;
 use tenure_client::Config;
 use tenure_client::runtime::connect_with;
 use tenure_sim::{ServerModel, Sim, World};
+use tenure_support::seeds;
 
 const MS: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
@@ -317,7 +318,7 @@ impl tenure_client::Observer for NoNotifications {
 #[test]
 fn rule_s9_release_by_the_same_process_is_not_counted_as_a_missed_notification() {
     let mut found = Vec::new();
-    for seed in 0..200 {
+    for seed in seeds(200) {
         let mut sim = Sim::new(seed);
         let world = sim.world();
         let server = world.server("db", ServerModel::Redis8);
@@ -455,7 +456,7 @@ async fn call_impatiently<F: Future>(
 
 #[test]
 fn every_request_is_answered_despite_dropped_and_unpolled_futures() {
-    for seed in 0..150 {
+    for seed in seeds(150) {
         let mut sim = Sim::new(seed);
         let world = sim.world();
         let server = world.server("db", ServerModel::ALL[seed as usize % 4]);

@@ -9,6 +9,7 @@ use std::time::Duration;
 use tenure_client::{Attempt, Config, Error, LockOptions, Locks};
 use tenure_sim::checker::{Assumptions, CheckedRequest, Checker, Guard, RequestSpec};
 use tenure_sim::{Client, ServerHandle, ServerModel, Sim, World};
+use tenure_support::seeds;
 
 const SERVER_MODELS: [ServerModel; 3] = [
     ServerModel::Redis8,
@@ -41,9 +42,12 @@ struct Process {
     locks: Locks,
 }
 
-fn simulate<F: Future<Output = ()> + Send + 'static>(seeds: u64, test: impl Fn(TestContext) -> F) {
+fn simulate<F: Future<Output = ()> + Send + 'static>(
+    seed_count: u64,
+    test: impl Fn(TestContext) -> F,
+) {
     for server_model in SERVER_MODELS {
-        for seed in 1..=seeds {
+        for seed in seeds(seed_count).map(|seed| seed + 1) {
             let mut sim = Sim::new(seed);
             let world = sim.world();
             let server = world.server("db", server_model);

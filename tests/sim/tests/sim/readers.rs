@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use tenure_client::{Config, Locks};
 use tenure_sim::{ServerModel, Sim, Threads, World};
+use tenure_support::seeds;
 
 const MS: Duration = Duration::from_millis(1);
 /// The longest round trip on the default link, plus 50 %.
@@ -17,10 +18,10 @@ const LEASE: Duration = Duration::from_millis(400);
 
 /// Runs a test with a blocking client, once for each seed.
 fn simulate<F: Future<Output = ()> + Send + 'static>(
-    seeds: u64,
+    seed_count: u64,
     test: impl Fn(World, Locks, Threads) -> F,
 ) {
-    for seed in 0..seeds {
+    for seed in seeds(seed_count) {
         let mut sim = Sim::new(seed);
         let world = sim.world();
         let server = world.server("db", ServerModel::Redis8);

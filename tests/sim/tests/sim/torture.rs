@@ -6,12 +6,13 @@ use std::time::Duration;
 use tenure_client::{Config, Locks};
 use tenure_sim::checker::{Assumption, Assumptions, Checker, RequestSpec, Scope};
 use tenure_sim::{Client, ServerHandle, ServerModel, Sim, core_level, history};
+use tenure_support::seeds;
 
 #[test]
 fn random_histories_violate_no_guarantee() {
     let mut injected = BTreeSet::new();
     // In the last two histories, a full socket splits a request that a cluster has redirected.
-    for seed in (0..400).chain([1_798_467_773_002_551, 1_798_467_773_057_079]) {
+    for seed in seeds(400).chain([1_798_467_773_002_551, 1_798_467_773_057_079]) {
         let report = history::run(seed, false);
         assert!(
             report.violations.is_empty(),
@@ -30,7 +31,7 @@ fn random_histories_violate_no_guarantee() {
 #[test]
 fn random_histories_of_the_state_machine_violate_no_guarantee() {
     let mut injected = BTreeSet::new();
-    for seed in 0..1_500 {
+    for seed in seeds(1_500) {
         let report = core_level::run(seed, false);
         assert!(
             report.violations.is_empty(),
@@ -49,7 +50,7 @@ fn random_histories_of_the_state_machine_violate_no_guarantee() {
 
 #[test]
 fn same_seed_gives_an_identical_history() {
-    for seed in 0..12 {
+    for seed in seeds(12) {
         let (once, again) = (history::run(seed, true), history::run(seed, true));
         assert!(!once.trace.is_empty());
         assert!(

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tenure_client::{Config, Locks};
 use tenure_sim::{ServerModel, Sim, World};
+use tenure_support::seeds;
 
 const WORK: Duration = Duration::from_millis(10);
 
@@ -38,7 +39,7 @@ fn simulate<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
 
 #[test]
 fn rule_s28_each_busy_client_gets_half_of_an_equal_share() {
-    for seed in 0..5 {
+    for seed in seeds(5) {
         let grants = simulate(seed, async |world| {
             let mut counts = Vec::new();
             for _ in 0..3 {

@@ -7,6 +7,7 @@ use tenure_client::once::Plan;
 use tenure_client::runtime::Runtime as _;
 use tenure_client::{Config, Event, Observer};
 use tenure_sim::ServerMode;
+use tenure_support::seeds;
 
 use super::late_results::leave_after;
 use super::*;
@@ -261,7 +262,7 @@ fn results_that_wait_are_bounded_in_bytes() {
 /// record.
 #[test]
 fn rule_s26_random_outages_neither_repeat_nor_lose_a_payment() {
-    for seed in 0..60 {
+    for seed in seeds(60) {
         let mut sim = Sim::new(seed);
         let world = sim.world();
         let server = world.server("db", ServerModel::Redis8);
