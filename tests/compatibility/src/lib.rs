@@ -13,12 +13,12 @@ use std::sync::LazyLock;
 use serde_json::Value;
 
 /// The released commits, the oldest first.
-pub const RELEASES: [&str; 6] = [
-    "22098952", "67530cce", "29930ec2", "fb5e5aa0", "f7046c88", "716d0cdb",
+pub const RELEASES: [&str; 7] = [
+    "22098952", "67530cce", "29930ec2", "fb5e5aa0", "f7046c88", "716d0cdb", "5b01cb6a",
 ];
 
 /// The format of stored data that each of the [`RELEASES`] writes.
-pub const FORMATS: [usize; RELEASES.len()] = [1, 2, 3, 4, 4, 4];
+pub const FORMATS: [usize; RELEASES.len()] = [1, 2, 3, 4, 4, 4, 4];
 
 /// The index of the newest release.
 pub const NEWEST: usize = RELEASES.len() - 1;
@@ -28,18 +28,17 @@ pub const NEWEST: usize = RELEASES.len() - 1;
 /// That is only the newest, so that CI does not grow with each release. `--include-ignored` adds
 /// the earlier ones, just as it adds the tests that concern only them.
 pub fn releases_since(first: usize) -> impl Iterator<Item = usize> {
-    (first..=NEWEST).filter(|release| *release == NEWEST || includes_earlier_releases())
+    (first..=NEWEST).filter(|release| *release == NEWEST || is_full_check())
 }
 
-/// Like [`releases_since`], but always includes the last release of each format.
+/// Like [`releases_since`], from the first release that writes this format.
 pub fn writers_since(first_format: usize) -> impl Iterator<Item = usize> {
-    (0..=NEWEST).filter(move |&release| {
-        let is_last = release == NEWEST || FORMATS[release] != FORMATS[release + 1];
-        FORMATS[release] >= first_format && (is_last || includes_earlier_releases())
-    })
+    releases_since(0).filter(move |&release| FORMATS[release] >= first_format)
 }
 
-fn includes_earlier_releases() -> bool {
+/// Returns whether `cargo xtask verify releases` runs the tests. Only then may they build earlier
+/// releases and cargo-semver-checks, which is too slow for CI.
+pub fn is_full_check() -> bool {
     env::args().any(|argument| argument == "--include-ignored")
 }
 

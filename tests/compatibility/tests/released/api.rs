@@ -1,7 +1,7 @@
 //! Compares the public API of each published crate with that of the newest release.
 //!
-//! cargo-semver-checks finds removed items, and additions that break users. It does not compare
-//! types, so the signatures are compared too.
+//! A comparison of signatures finds removed and changed items. In `cargo xtask verify releases`,
+//! cargo-semver-checks also finds additions that break users.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -14,8 +14,8 @@ use public_api::PublicItem;
 use public_api::tokens::Token;
 use serde_json::Value;
 use tenure_compatibility::{
-    NEWEST, RELEASES, cargo, cargo_in, cargo_of, checkout, kept, output, published, repository,
-    work_folder,
+    NEWEST, RELEASES, cargo, cargo_in, cargo_of, checkout, is_full_check, kept, output, published,
+    repository, work_folder,
 };
 
 const SEMVER_CHECKS: &str = "0.51.0";
@@ -89,9 +89,11 @@ fn breaking_changes_are_found_and_additions_are_not() {
     };
 
     let report = after("removed", &[("pub fn fence", "fn fence")]);
-    assert!(report.contains("inherent_method_missing"), "{report}");
-    let report = after("variant", &[("Closed { One", "Closed { One, Two")]);
-    assert!(report.contains("enum_variant_added"), "{report}");
+    assert!(report.contains("removed: pub fn Lock::fence"), "{report}");
+    if is_full_check() {
+        let report = after("variant", &[("Closed { One", "Closed { One, Two")]);
+        assert!(report.contains("enum_variant_added"), "{report}");
+    }
     let report = after("type", &[("-> u64", "-> i64")]);
     assert!(report.contains("Lock::fence(&self) -> u64"), "{report}");
     let report = after("shared", &[("Table(u8)", "Table(std::cell::Cell<u8>)")]);
@@ -144,17 +146,10 @@ fn document(mut cargo: Command, folder: &Path) {
 
 /// Describes the changes that can break a program. The text is empty if there are none.
 fn breaks(released: &Path, current: &Path) -> String {
-    // Two installations at once would take the program from each other.
-    static PROGRAM: LazyLock<PathBuf> = LazyLock::new(semver_checks);
-    let mut check = Command::new(&*PROGRAM);
-    check.args(["semver-checks", "--release-type=minor"]);
-    check.arg("--baseline-rustdoc").arg(released);
-    check.arg("--current-rustdoc").arg(current);
-    let checked = check.output().unwrap();
-    let mut report = match checked.status.success() {
-        true => String::new(),
-        false => String::from_utf8_lossy(&[checked.stdout, checked.stderr].concat()).into_owned(),
-    };
+    let mut report = String::new();
+    if is_full_check() {
+        report += &semver_breaks(released, current);
+    }
     for signature in signatures(released).difference(&signatures(current)) {
         report += &format!("changed or removed: {signature}\n");
     }
@@ -165,6 +160,21 @@ fn breaks(released: &Path, current: &Path) -> String {
         report += &format!("new and hidden, so it belongs in `internal`: {signature}\n");
     }
     report
+}
+
+/// Returns the complaints of cargo-semver-checks.
+fn semver_breaks(released: &Path, current: &Path) -> String {
+    // Two installations at once would take the program from each other.
+    static PROGRAM: LazyLock<PathBuf> = LazyLock::new(semver_checks);
+    let mut check = Command::new(&*PROGRAM);
+    check.args(["semver-checks", "--release-type=minor"]);
+    check.arg("--baseline-rustdoc").arg(released);
+    check.arg("--current-rustdoc").arg(current);
+    let checked = check.output().unwrap();
+    if checked.status.success() {
+        return String::new();
+    }
+    String::from_utf8_lossy(&[checked.stdout, checked.stderr].concat()).into_owned()
 }
 
 /// Returns the program cargo-semver-checks. It is built once, and kept beside the servers.

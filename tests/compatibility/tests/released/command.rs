@@ -120,7 +120,8 @@ const SCRIPTS: [&[Script]; RELEASES.len()] = [
         ("tenure schedule a --once-per 1d --drain --grace 100ms --events-fd 3 -c 'kill $PPID; sleep 60' 3>&1 || exit", 143),
         ("tenure run a --store \"$SENTINELS?replicas=0\" -- true; tenure list --store \"redis://$REDIS?login_retry=slow\"", 0),
     ],
-    // 0.1.2 added no flag, variable or URL parameter.
+    // 0.1.2 and 0.1.3 added no flag, variable or URL parameter.
+    &[],
     &[],
 ];
 

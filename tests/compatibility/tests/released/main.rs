@@ -4,6 +4,7 @@
 mod api;
 mod command;
 mod data;
+mod dumps;
 mod permits;
 mod programs;
 mod results;

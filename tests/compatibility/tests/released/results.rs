@@ -30,6 +30,7 @@ const SCRIPT: &str = r#"
 "#;
 
 #[test]
+#[ignore = "an earlier release"]
 fn released_commands_work_beside_results_in_sqlite() {
     for commit in &RELEASES[..2] {
         let folder = tempfile::tempdir().unwrap();
@@ -41,6 +42,7 @@ fn released_commands_work_beside_results_in_sqlite() {
 }
 
 #[test]
+#[ignore = "an earlier release"]
 fn released_commands_work_beside_results_on_redis() {
     for commit in &RELEASES[..2] {
         check(
@@ -51,6 +53,7 @@ fn released_commands_work_beside_results_on_redis() {
 }
 
 #[test]
+#[ignore = "an earlier release"]
 fn released_commands_work_beside_results_in_databases() {
     for commit in &RELEASES[1..2] {
         check(commit, &postgres::Server::start(&[]).database().url());
