@@ -38,12 +38,12 @@ Usage: cargo xtask COMMAND
 
 For everybody:
   test [--all-features] [--on SERVERS]
-                        run the tests that need no database server, by default on redis-8.6;
-                        with --all-features, in the build that `verify` uses too
+                        run the tests that need no database server, by default on the newest Redis or Valkey that is
+                        installed, or else on redis-8.6; with --all-features, in the build that `verify` uses too
   verify [PART]... [--on SERVERS]
                         run the slow tests and the other checks, or these parts of them
                           ci             the parts that CI runs for every commit:
-                            lint           format, clippy, documentation, and the Python code of the stand-ins
+                            lint           format, clippy, documentation, generated pages, and the Python code of the stand-ins
                             no-std         the core without a standard library
                             oldest-rust    the library with its default features, on the oldest Rust
                             book           the manual and its links
@@ -54,14 +54,14 @@ For everybody:
                             rough          delays, loads and faults together, on every store
                             networks       partitions, name servers and firewalls in network namespaces; needs root
                             cluster        migrations and failovers on real clusters and behind real sentinels
-                          releases       `compatibility` with every release
+                          releases       `compatibility` with every release, and with cargo-semver-checks
                           features       builds with fewer features, and the other features on the oldest Rust
                           platforms      a type check for macOS and Windows
                           small          firmware in QEMU, with its size, and WebAssembly in Node; both are installed if missing
                           macro          the compiler messages of `#[locked]`
                           fuzz           the inputs that fuzzing found
                           budgets        instructions, allocations and system calls of a lock
-                          services       correct services under simulated faults
+                          services       correct and faulty services under simulated faults, with many seeds
                           recipes        the crontabs, systemd units and manifests in the recipes
                           servers        the tests of `test` on the other versions of Redis and Valkey
                           runtimes       the runtimes that `test` leaves out

@@ -7,7 +7,6 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use tenure_client::{Cause, Error, Held};
-use tenure_support::assert_in_time;
 use tenure_tokio::memory;
 use tokio::runtime::{Builder, Runtime};
 
@@ -48,30 +47,36 @@ fn program_whose_workers_are_all_blocked_loses_its_lock() {
     assert!(matches!(cause, Some(Cause::Expired { .. })), "{cause:?}");
 }
 
-#[test]
-#[ignore = "real time: `cargo xtask test`"]
-fn blocked_worker_keeps_a_short_lease_until_its_time_limit() {
-    let runtime = two_workers();
-    let locks = runtime.block_on(async { memory() });
-    let (began, has_begun) = channel();
-    let (end, has_ended) = channel::<()>();
-    let request = locks.lock("a").lease(LEASE).time_limit(2 * LEASE);
-    let requested_at = Instant::now();
-    let hung = runtime.spawn(request.run(async move |_| {
-        began.send(()).unwrap();
-        has_ended.recv_timeout(LONG)
-    }));
-    has_begun.recv().unwrap();
+mod real_time {
+    use tenure_support::assert_in_time;
 
-    let rival = runtime.block_on(locks.lock("a").wait(LONG).acquire());
-    assert!(rival.is_ok() && !hung.is_finished(), "{rival:?}");
-    assert_in_time!(requested_at.elapsed() >= 2 * LEASE, "the lease has expired");
+    use super::*;
 
-    drop((rival, end));
-    let _ = runtime.block_on(hung);
-    let began = Instant::now();
-    while runtime.metrics().num_alive_tasks() > 1 {
-        assert!(began.elapsed() < LONG, "the old tasks of the driver stay");
-        thread::yield_now();
+    #[test]
+    #[ignore = "real time: `cargo xtask test`"]
+    fn blocked_worker_keeps_a_short_lease_until_its_time_limit() {
+        let runtime = two_workers();
+        let locks = runtime.block_on(async { memory() });
+        let (began, has_begun) = channel();
+        let (end, has_ended) = channel::<()>();
+        let request = locks.lock("a").lease(LEASE).time_limit(2 * LEASE);
+        let requested_at = Instant::now();
+        let hung = runtime.spawn(request.run(async move |_| {
+            began.send(()).unwrap();
+            has_ended.recv_timeout(LONG)
+        }));
+        has_begun.recv().unwrap();
+
+        let rival = runtime.block_on(locks.lock("a").wait(LONG).acquire());
+        assert!(rival.is_ok() && !hung.is_finished(), "{rival:?}");
+        assert_in_time!(requested_at.elapsed() >= 2 * LEASE, "the lease has expired");
+
+        drop((rival, end));
+        let _ = runtime.block_on(hung);
+        let began = Instant::now();
+        while runtime.metrics().num_alive_tasks() > 1 {
+            assert!(began.elapsed() < LONG, "the old tasks of the driver stay");
+            thread::yield_now();
+        }
     }
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use rusqlite::Connection;
 use tempfile::TempDir;
 use tenure_blocking::{BlockingLocks, Cause, Config, Error, open_with};
-use tenure_support::{assert_in_time, wait_until};
+use tenure_support::wait_until;
 
 use crate::clock::simulate;
 use crate::config_of;
@@ -339,32 +339,38 @@ fn shared_table_is_refused_in_a_file_that_has_the_default_tables() {
     assert!(error.contains("remove `table`"), "{error}");
 }
 
-#[test]
-#[ignore = "real time: `cargo xtask test`"]
-fn program_with_a_thousand_locks_releases_them_or_gives_up_within_five_seconds() {
-    for is_busy in [false, true] {
-        let (_folder, path) = folder();
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .unwrap();
-        let guards = runtime.block_on(async {
-            let locks =
-                tenure_tokio::open_with(&Config::in_file(&path), tenure_sqlite::open).unwrap();
-            let names = (0..1_000).map(|number| number.to_string());
-            locks
-                .lock_all(names)
-                .lease(30 * LONG)
-                .acquire()
-                .await
-                .unwrap()
-        });
-        let writer = is_busy.then(|| lock_file(&path));
-        let began_at = Instant::now();
-        drop((runtime, guards));
-        assert_in_time!(began_at.elapsed() < Duration::from_secs(8));
-        if writer.is_none() {
-            assert_in_time!(connect(&path).unwrap().list("").unwrap().names.is_empty());
+mod real_time {
+    use tenure_support::assert_in_time;
+
+    use super::*;
+
+    #[test]
+    #[ignore = "real time: `cargo xtask test`"]
+    fn program_with_a_thousand_locks_releases_them_or_gives_up_within_five_seconds() {
+        for is_busy in [false, true] {
+            let (_folder, path) = folder();
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()
+                .unwrap();
+            let guards = runtime.block_on(async {
+                let locks =
+                    tenure_tokio::open_with(&Config::in_file(&path), tenure_sqlite::open).unwrap();
+                let names = (0..1_000).map(|number| number.to_string());
+                locks
+                    .lock_all(names)
+                    .lease(30 * LONG)
+                    .acquire()
+                    .await
+                    .unwrap()
+            });
+            let writer = is_busy.then(|| lock_file(&path));
+            let began_at = Instant::now();
+            drop((runtime, guards));
+            assert_in_time!(began_at.elapsed() < Duration::from_secs(8));
+            if writer.is_none() {
+                assert_in_time!(connect(&path).unwrap().list("").unwrap().names.is_empty());
+            }
         }
     }
 }
