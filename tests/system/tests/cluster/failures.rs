@@ -7,7 +7,7 @@ use tenure_support::assert_in_time;
 use tenure_support::{Cluster, Failure, Sentinels, Server, ServerVersion, TestClient, wait_until};
 use tenure_system::Contest;
 
-use crate::{Outcome, acquire, has_lock, start_contenders, wait_for_copy};
+use crate::{Outcome, acquire, connect, has_lock, start_contenders, wait_for_copy};
 
 /// `cluster-node-timeout` and `down-after-milliseconds`.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -105,7 +105,7 @@ fn survive(title: &str, mut servers: Servers, fault: Fault, elsewhere: &[String]
     let (kept, fresh, replicated) = (kept?, fresh?, replicated?);
     let urls = [servers.url(), servers.url(), servers.url_of_old_primary()];
     let contenders = start_contenders(&urls, Contest::Replicated(contended?, 1));
-    let client = connect(&servers.url())?;
+    let client = connect(&servers.url(), "me")?;
     let defaults = LockOptions::new;
     let confirmed = || defaults().replicas(1, Duration::from_millis(200));
     let lock = acquire(&client, &kept, defaults())?;
@@ -218,7 +218,7 @@ fn first_attempt_of_an_idle_client_succeeds_after_a_failover() -> Outcome {
     let mut cluster = setup.start()?;
     let names = [cluster.name_on(0, "frozen")?, cluster.name_on(0, "dead")?];
     // Only the first client is connected to the primary that fails.
-    let clients = [0, 1].map(|seed| connect(&cluster.url_of(seed)));
+    let clients = [0, 1].map(|seed| connect(&cluster.url_of(seed), "me"));
     cluster.node(0).freeze(true);
     for node in cluster.nodes().skip(1) {
         wait_until("the news of the promotion", || {
@@ -238,9 +238,4 @@ fn first_attempt_of_an_idle_client_succeeds_after_a_failover() -> Outcome {
         assert!(has_lock(cluster.node(3), &name)?);
     }
     Ok(())
-}
-
-/// Connects a client with the default timeouts, which decide when it tries another server.
-fn connect(url: &str) -> Result<TestClient, tenure_support::Failure> {
-    TestClient::connect(&format!("{url}?connect_timeout=5s&reply_timeout=5s"), "me")
 }

@@ -13,7 +13,7 @@ mod sentinels;
 
 use std::time::Duration;
 
-use tenure_client::{Lock, LockOptions};
+use tenure_client::{Config, Lock, LockOptions};
 use tenure_support::{Failure, Server, TestClient, key_of, wait_until};
 use tenure_system::{Contenders, Contest};
 
@@ -48,4 +48,19 @@ fn start_contenders(urls: &[String], contest: Contest) -> Contenders {
     let contenders = Contenders::start(env!("CARGO_BIN_EXE_tenure-child"), urls, contest);
     contenders.wait_for_progress();
     contenders
+}
+
+/// Starts a client with the default timeouts, which decide when it gives up on a server.
+fn start_client(url: &str, settings: impl FnOnce(Config) -> Config) -> Result<TestClient, Failure> {
+    let timeout = Duration::from_secs(5);
+    TestClient::start(url, |config| {
+        settings(config.connect_timeout(timeout).reply_timeout(timeout))
+    })
+}
+
+/// Connects a client with the default timeouts.
+fn connect(url: &str, label: &str) -> Result<TestClient, Failure> {
+    let client = start_client(url, |config| config.label(label))?;
+    client.wait(client.locks().ready())??;
+    Ok(client)
 }

@@ -5,7 +5,7 @@ use tenure_support::servers::redis::tenure::LONG;
 use tenure_support::{Cluster, Failure, ServerVersion, TestClient, key_of, wait_until};
 use tenure_system::{Contenders, Contest, NAMES};
 
-use crate::{Outcome, acquire, has_lock, renewed_often, start_contenders};
+use crate::{Outcome, acquire, connect, has_lock, renewed_often, start_contenders};
 
 /// Lets three processes contend for every kind of lock during `disturb`. Checks that no caller got
 /// an error, and that only the counters of fences remain.
@@ -113,7 +113,7 @@ fn holders_never_overlap_during_planned_failovers_on_valkey() -> Outcome {
 /// Returns two primaries, a client, and the name and the slot of a lock on the first primary.
 fn two_nodes(kind: ServerVersion) -> Result<(Cluster, TestClient, String, u16), Failure> {
     let cluster = Cluster::setup(kind).shape(2, 0).start()?;
-    let client = TestClient::connect(&cluster.url(), "holder")?;
+    let client = connect(&cluster.url(), "holder")?;
     let name = cluster.name_on(0, "orders")?;
     let slot = cluster.slot(&key_of(&name))?;
     Ok((cluster, client, name, slot))
@@ -162,7 +162,7 @@ fn fair_lock_that_is_released_in_an_open_slot_is_free_when_the_slot_closes() -> 
 #[test]
 fn lock_in_an_open_slot_is_held_seen_and_handed_over() -> Outcome {
     let (cluster, client, name, slot) = two_nodes(ServerVersion::Redis86)?;
-    let other = TestClient::connect(&cluster.url_of(1), "waiter")?;
+    let other = connect(&cluster.url_of(1), "waiter")?;
     let lock = acquire(&client, &name, renewed_often())?;
     cluster.open_slot(slot, 0, 1)?;
     let waiting = other.spawn(other.locks().lock(&name).wait(LONG).acquire());

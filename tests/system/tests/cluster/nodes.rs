@@ -7,11 +7,10 @@ use tenure_client::{Cause, Config, Error};
 use tenure_support::Folder;
 use tenure_support::servers::redis::tenure::LONG;
 use tenure_support::{
-    Authority, Cluster, Failure, Observed, Proxy, ServerVersion, TestClient, assert_in_time,
-    wait_until,
+    Authority, Cluster, Failure, Observed, Proxy, ServerVersion, assert_in_time, wait_until,
 };
 
-use crate::{MINUTE, Outcome, acquire, has_lock, renewed_often};
+use crate::{MINUTE, Outcome, acquire, connect, has_lock, renewed_often, start_client};
 
 fn name_on_each_node(cluster: &Cluster) -> Result<Vec<String>, Failure> {
     let name = |node| cluster.name_on(node, &format!("job-{node}"));
@@ -23,8 +22,8 @@ fn name_on_each_node(cluster: &Cluster) -> Result<Vec<String>, Failure> {
 fn operator_sees_the_locks_of_all_shards_or_gets_an_error() -> Outcome {
     let mut cluster = Cluster::setup(ServerVersion::Redis86).shape(3, 0).start()?;
     let names = name_on_each_node(&cluster)?;
-    let holder = TestClient::connect(&cluster.url(), "holder")?;
-    let operator = TestClient::connect(&cluster.url_with_seeds(), "operator")?;
+    let holder = connect(&cluster.url(), "holder")?;
+    let operator = connect(&cluster.url_with_seeds(), "operator")?;
     let set = holder.wait(holder.locks().acquire_all(&names))??;
     let listed = operator.wait(operator.locks().list("job"))??;
     let listed = listed.names.iter().map(|(name, _)| &**name);
@@ -54,7 +53,7 @@ fn plain_key_with_a_closing_brace_is_refused_only_if_it_needs_helper_keys() -> O
     let cluster = Cluster::setup(ServerVersion::Valkey91)
         .shape(2, 0)
         .start()?;
-    let client = TestClient::start(&cluster.url(), Config::plain_keys)?;
+    let client = start_client(&cluster.url(), Config::plain_keys)?;
     let options = renewed_often;
     client.release(acquire(&client, "a}b", options())?)?;
     for options in [options().fenced(), options().fair(), options().shared()] {
@@ -72,7 +71,7 @@ fn plain_key_with_a_closing_brace_is_refused_only_if_it_needs_helper_keys() -> O
 fn client_leaves_a_removed_node_for_good() -> Outcome {
     let setup = Cluster::setup(ServerVersion::Valkey91).shape(2, 1);
     let cluster = setup.with_proxies().start()?;
-    let client = TestClient::connect(&cluster.url(), "me")?;
+    let client = connect(&cluster.url(), "me")?;
     let lock = acquire(&client, &cluster.name_on(1, "job")?, renewed_often())?;
     cluster.fail_over_to(3)?;
     for node in [0, 2, 3] {
@@ -98,7 +97,7 @@ fn client_finds_a_cluster_that_has_restarted_at_new_addresses() -> Outcome {
     let old = setup.clone().start()?;
     // The proxy stands for a name in the DNS.
     let seed = Proxy::start(old.node(0).addr())?;
-    let client = TestClient::connect(&seed.url(), "me")?;
+    let client = connect(&seed.url(), "me")?;
     let names = name_on_each_node(&old)?;
     let set = client.wait(client.locks().acquire_all(&names))??;
     drop(old);
@@ -138,7 +137,7 @@ fn certificate_of_a_node_names_the_host_of_the_url_or_its_own_address() -> Outco
         cluster.port(0),
         ca.display()
     );
-    let client = TestClient::connect(&url, "me")?;
+    let client = connect(&url, "me")?;
     let names = name_on_each_node(&cluster)?;
     let refused = client.wait(client.locks().acquire(&names[2]))?;
     let error = refused.err().ok_or("a wrong certificate was accepted")?;
@@ -155,7 +154,7 @@ fn seeds_of_different_clusters_are_refused() -> Outcome {
     let clusters = [start()?, start()?];
     let seeds = clusters.each_ref().map(|it| it.node(0).addr().to_string());
     let began = Instant::now();
-    let client = TestClient::start(&format!("redis+cluster://{}", seeds.join(",")), |it| it)?;
+    let client = start_client(&format!("redis+cluster://{}", seeds.join(",")), |it| it)?;
     let ready = client.wait(client.locks().ready())?;
     // The client does not wait longer for the second seed.
     assert_in_time!(ready.is_err() || began.elapsed() < Duration::from_millis(200));

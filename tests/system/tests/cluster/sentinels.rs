@@ -7,10 +7,12 @@ use tenure_support::Folder;
 use tenure_support::assert_in_time;
 use tenure_support::servers::redis::Setup;
 use tenure_support::{
-    Authority, Failure, Sentinels, Server, ServerVersion, TestClient, eventually, wait_until,
+    Authority, Failure, Sentinels, Server, ServerVersion, eventually, wait_until,
 };
 
-use crate::{MINUTE, Outcome, acquire, has_lock, renewed_often, wait_for_copy};
+use crate::{
+    MINUTE, Outcome, acquire, connect, has_lock, renewed_often, start_client, wait_for_copy,
+};
 
 // https://github.com/redis/rueidis/pull/1016
 // https://github.com/redis/go-redis/issues/889
@@ -19,7 +21,7 @@ fn lock_survives_two_failovers_and_the_end_of_all_sentinels() -> Outcome {
     let setup = Sentinels::setup(ServerVersion::Redis86).down_after(Duration::from_secs(1));
     // Without sentinels, a write counts only if a replica confirms it. So one must be left.
     let mut all = setup.replicas(3).start()?;
-    let client = TestClient::connect(&all.url(), "me")?;
+    let client = connect(&all.url(), "me")?;
     let lock = acquire(&client, "kept", renewed_often())?;
     for replica in &all.servers()[1..] {
         wait_for_copy(replica, "kept")?;
@@ -45,7 +47,7 @@ fn lock_survives_two_failovers_and_the_end_of_all_sentinels() -> Outcome {
 #[test]
 fn both_connections_leave_an_old_primary_that_still_accepts_writes() -> Outcome {
     let all = Sentinels::start(ServerVersion::Redis86)?;
-    let client = TestClient::start(&all.url(), |config| config.client_name("tested"))?;
+    let client = start_client(&all.url(), |config| config.client_name("tested"))?;
     let replicated = renewed_often().replicas(1, Duration::from_secs(1));
     let locks = [
         acquire(&client, "plain", renewed_often())?,
@@ -89,7 +91,7 @@ fn holder_leaves_its_primary_after_the_epochs_start_again() -> Outcome {
     let start = || Server::start(ServerVersion::Redis86, &[]);
     let (old, new) = (start()?, start()?);
     let sentinel = sentinel_of(&old, "sentinel config-epoch locks 5\n").start()?;
-    let client = TestClient::connect(&format!("redis+sentinel://{}/locks", sentinel.addr()), "me")?;
+    let client = connect(&format!("redis+sentinel://{}/locks", sentinel.addr()), "me")?;
     let lock = acquire(&client, "job", renewed_often())?;
     let (mut admin, port) = (sentinel.client()?, new.port().to_string());
     admin.ok(&["SENTINEL", "REMOVE", "locks"])?;
@@ -129,12 +131,12 @@ fn each_password_goes_only_where_it_belongs() -> Outcome {
         url(&open, ""),
         url(&guarded, "?sentinel_password=for-sentinel"),
     ] {
-        let client = TestClient::connect(&url, "me")?;
+        let client = connect(&url, "me")?;
         let lock = client.hold("job", MINUTE)?;
         assert_eq!(admin.keys()?, ["lock:job"]);
         client.release(lock)?;
     }
-    let client = TestClient::start(&url(&guarded, ""), |config| config)?;
+    let client = start_client(&url(&guarded, ""), |config| config)?;
     let refused = client.wait(client.locks().ready())?;
     assert!(matches!(refused, Err(Error::Denied(_))), "{refused:?}");
     assert!(!has_seen_wrong_login(&open, None)?);
@@ -155,7 +157,7 @@ fn tls_covers_the_sentinel_and_the_primary() -> Outcome {
         "rediss+sentinel://localhost:{port}/locks?ca={}",
         ca.display()
     );
-    let client = TestClient::connect(&url, "me")?;
+    let client = connect(&url, "me")?;
     let lock = client.hold("job", MINUTE)?;
     assert!(has_lock(&primary, "job")?);
     drop(lock);
@@ -168,7 +170,7 @@ fn unknown_name_of_a_primary_is_an_error_that_says_so() -> Outcome {
     let primary = Server::start(ServerVersion::Redis70, &[])?;
     let sentinel = sentinel_of(&primary, "").start()?;
     let url = format!("redis+sentinel://{}/misspelt", sentinel.addr());
-    let client = TestClient::start(&url, |config| config)?;
+    let client = start_client(&url, |config| config)?;
     let refused = client.wait(client.locks().acquire("job"))?;
     let error = refused.err().ok_or("it was granted")?;
     assert!(error.to_string().contains("name"), "{error}");
