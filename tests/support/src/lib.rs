@@ -41,7 +41,7 @@ pub use installed::ServerVersion;
 pub use machine::{has_ipv6, leave_out};
 pub use port::free_address;
 pub use proxy::{Cut, Proxy, Side};
-pub use seeds::{ALL_SEEDS_VARIABLE, seeds};
+pub use seeds::{ALL_SEEDS_VARIABLE, runs_all_seeds, seeds};
 #[cfg(feature = "redis")]
 pub use servers::redis::{
     Server,

@@ -10,8 +10,15 @@ pub const ALL_SEEDS_VARIABLE: &str = "TENURE_TEST_ALL_SEEDS";
 /// first tenth of them.
 #[must_use]
 pub fn seeds(count: u64) -> Range<u64> {
-    match env::var_os(ALL_SEEDS_VARIABLE) {
-        Some(_) => 0..count,
-        None => 0..count.div_ceil(10),
+    if runs_all_seeds() {
+        0..count
+    } else {
+        0..count.div_ceil(10)
     }
+}
+
+/// Returns whether [`seeds`] leaves out none.
+#[must_use]
+pub fn runs_all_seeds() -> bool {
+    env::var_os(ALL_SEEDS_VARIABLE).is_some()
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tenure_client::{Config, Locks};
 use tenure_sim::checker::{Assumption, Assumptions, Checker, RequestSpec, Scope};
 use tenure_sim::{Client, ServerHandle, ServerModel, Sim, core_level, history};
-use tenure_support::seeds;
+use tenure_support::{runs_all_seeds, seeds};
 
 #[test]
 fn random_histories_violate_no_guarantee() {
@@ -22,10 +22,13 @@ fn random_histories_violate_no_guarantee() {
         assert_eq!(report.too_small(), None, "seed {seed}");
         injected.extend(report.faults.into_keys());
     }
-    assert!(
-        history::faults().all(|fault| injected.contains(&fault)),
-        "{injected:?}"
-    );
+    // The first seeds lack the rarest faults.
+    if runs_all_seeds() {
+        assert!(
+            history::faults().all(|fault| injected.contains(&fault)),
+            "{injected:?}"
+        );
+    }
 }
 
 #[test]
