@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 
 use tenure_blocking::{BlockingLocks, Cause, Config, Error};
 use tenure_support::assert_in_time;
-use tenure_support::servers::postgres::{Database, Server};
+use tenure_support::clients::{Waiter, hold};
+use tenure_support::servers::postgres::{Database, Server, connect_without_polls};
 use tenure_support::wait::LONG;
 use tenure_support::wait_until;
 use tenure_tokio::TokioRuntime;
@@ -232,34 +233,16 @@ fn clients_listen_for_releases_only_while_they_wait() {
 #[test]
 fn rule_s9_waiter_gets_a_released_lock_without_waiting_for_a_poll() {
     let database = database();
-    let (ours, theirs) = (database.connect(), database.connect());
-    let mut delays = Vec::new();
+    let ours = database.connect();
+    let theirs = connect_without_polls(&database.url());
     for _ in 0..20 {
-        let held = ours.acquire("a").unwrap();
-        let (sender, has_begun) = channel();
-        let theirs = theirs.clone();
-        let waiting = thread::spawn(move || {
-            sender.send(()).unwrap();
-            let lock = theirs.acquire("a").unwrap();
-            let at = Instant::now();
-            drop(lock);
-            at
-        });
-        has_begun.recv().unwrap();
-        // This is usually enough for the waiter's first attempt to be refused.
+        let held = hold(&ours, "a");
+        let waiter = Waiter::start(theirs.lock("a"));
+        // The order does not matter, but most waiters should have been refused.
         thread::sleep(Duration::from_millis(15));
-        let released = Instant::now();
         held.release().unwrap();
-        let took = waiting.join().unwrap().saturating_duration_since(released);
-        delays.push(took);
+        drop(waiter.lock());
     }
-    delays.sort();
-    println!(
-        "half of them within {:?}, all within {:?}",
-        delays[10], delays[19]
-    );
-    // Without notifications, the next attempt would come only after seconds.
-    assert_in_time!(delays[10] < Duration::from_secs(2), "{delays:?}");
 }
 
 #[test]

@@ -3,14 +3,16 @@
 
 use std::fs;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tenure_blocking::{BlockingLocks, BlockingRequest, Cause, Error};
 use tenure_postgres::transaction;
-use tenure_support::assert_in_time;
+use tenure_support::clients::{ENDLESS, Waiter};
 use tenure_support::process::Process;
 use tenure_support::race::race;
-use tenure_support::servers::postgres::{Database, Server, connect, pgbouncer};
+use tenure_support::servers::postgres::{
+    Database, Server, connect, connect_without_polls, pgbouncer,
+};
 use tenure_support::wait::LONG;
 use tenure_support::wait_until;
 use tokio_postgres::NoTls;
@@ -126,33 +128,27 @@ fn transaction_locks_work_behind_a_pooler() {
 fn waiter_behind_a_pooler_gets_a_released_lock_by_polling() {
     let database = Server::shared().database();
     let pooler = Pooler::start(&database);
-    let (ours, theirs) = (pooler.connect(), pooler.connect());
-    let mut delays = Vec::new();
+    let ours = pooler.connect();
+    // This waiter gets the lock only if it knows that no notification can reach it.
+    let theirs = connect_without_polls(&pooler.url);
     for round in 0..10 {
         let request_on = |locks: &BlockingLocks| match round % 3 {
-            0 => locks.lock("a"),
-            1 => locks.lock("a").fair(),
-            _ => locks.lock("a").limit(2),
+            0 => locks.lock("a").lease(ENDLESS),
+            1 => locks.lock("a").lease(ENDLESS).waiter_lease(ENDLESS),
+            _ => locks
+                .lock("a")
+                .lease(ENDLESS)
+                .waiter_lease(ENDLESS)
+                .limit(2),
         };
         let _others = (round % 3 == 2).then(|| request_on(&ours).acquire().unwrap());
         let held = request_on(&ours).acquire().unwrap();
-        let request = request_on(&theirs);
-        let waiting = thread::spawn(move || {
-            let lock = request.acquire().unwrap();
-            (lock, Instant::now())
-        });
+        let waiter = Waiter::start(request_on(&theirs));
+        // The order does not matter, but most waiters should have been refused.
         thread::sleep(Duration::from_millis(30));
-        let released = Instant::now();
         held.release().unwrap();
-        let (_lock, at) = waiting.join().unwrap();
-        delays.push(at.saturating_duration_since(released));
+        drop(waiter.lock());
     }
-    delays.sort();
-    println!(
-        "half of them within {:?}, all within {:?}",
-        delays[5], delays[9]
-    );
-    assert_in_time!(delays[5] < Duration::from_secs(2), "{delays:?}");
     // A holder learns of a forced release with its next renewal.
     let held = ours
         .lock("b")

@@ -1,12 +1,12 @@
 //! Tests of shared locks and semaphores on a real server.
 
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tenure_blocking::{BlockingLock, BlockingLocks, BlockingRequest};
 use tenure_support::assert_in_time;
+use tenure_support::clients::Waiter;
 use tenure_support::race::race;
-use tenure_support::servers::postgres::Server;
+use tenure_support::servers::postgres::{Server, connect_without_polls};
 use tenure_support::wait_until;
 
 /// Long enough that no lock expires before a test times out.
@@ -14,10 +14,6 @@ const LEASE: Duration = Duration::from_secs(300);
 
 fn reader(locks: &BlockingLocks) -> BlockingRequest {
     locks.lock("a").lease(LEASE).shared()
-}
-
-fn spawn_waiter(request: BlockingRequest) -> thread::JoinHandle<BlockingLock> {
-    thread::spawn(move || request.acquire().unwrap())
 }
 
 #[test]
@@ -41,32 +37,22 @@ fn rule_s20_number_of_permits_never_exceeds_the_limit() {
 #[test]
 fn rule_s9_one_release_wakes_all_waiting_readers() {
     let database = Server::shared().database();
-    let clients: Vec<BlockingLocks> = (0..4).map(|_| database.connect()).collect();
+    let clients = [(); 4].map(|()| connect_without_polls(&database.url()));
     let admin = database.session();
-    let mut delays = Vec::new();
     for _ in 0..10 {
         let writer = clients[0].lock("a").lease(LEASE).acquire().unwrap();
-        let readers = clients.iter().map(|locks| spawn_waiter(reader(locks)));
-        let readers: Vec<_> = readers.collect();
+        // Without a poll or a heartbeat, only a notification can wake them.
+        let start = |locks| Waiter::start(reader(locks).waiter_lease(LEASE));
+        let waiters = clients.each_ref().map(start);
         // The reader of the holder's client waits locally, and is not in the server's queue.
         wait_until("they wait", || {
             admin.number("select count(*) from tenure_queue") >= 3
         });
-        let released = Instant::now();
         writer.release().unwrap();
-        let readers: Vec<BlockingLock> =
-            readers.into_iter().map(|one| one.join().unwrap()).collect();
-        delays.push(released.elapsed());
+        let readers = waiters.map(Waiter::lock);
         assert!(readers.iter().all(|lock| lock.is_held()));
         readers.into_iter().for_each(|lock| drop(lock.release()));
     }
-    delays.sort();
-    println!(
-        "half of them within {:?}, all within {:?}",
-        delays[5], delays[9]
-    );
-    // Without notifications, the next attempt would come only after seconds.
-    assert_in_time!(delays[5] < Duration::from_secs(1), "{delays:?}");
 }
 
 #[test]

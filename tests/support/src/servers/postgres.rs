@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
 
 use tenure_blocking::{BlockingLocks, Config, Error, open_with};
 use tokio::runtime::{Builder, Runtime};
@@ -191,6 +192,15 @@ pub fn connect(url: &str, parameters: &str) -> Result<BlockingLocks, Error> {
     let locks = open_with(&config, tenure_postgres::open)?;
     locks.ready()?;
     Ok(locks)
+}
+
+/// Returns a connected client whose waiters do not poll as long as they expect notifications.
+pub fn connect_without_polls(url: &str) -> BlockingLocks {
+    let config = Config::from_url(url).unwrap();
+    let config = config.max_poll_interval(Duration::MAX);
+    let locks = open_with(&config, tenure_postgres::open).unwrap();
+    locks.ready().unwrap();
+    locks
 }
 
 /// A session of another program.
