@@ -9,8 +9,6 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use tenure_support::ALL_SEEDS_VARIABLE;
-
 /// The maximum width of a progress line on a terminal.
 const WIDTH: usize = 79;
 
@@ -164,7 +162,6 @@ impl Steps {
             // Each crate is built once, so the incremental cache would only cost time and
             // gigabytes.
             .env("CARGO_INCREMENTAL", "0")
-            .env(ALL_SEEDS_VARIABLE, "1")
             .envs(step.variables.iter().cloned())
             .current_dir(&self.root)
             .stdin(Stdio::null())
