@@ -52,7 +52,7 @@ forged! {
     holder_that_is_never_told_of_its_loss_fails_the_run: 1, || {
         let server = Server::start(ServerVersion::selected()[0], &[])?;
         let proxy = Proxy::start(server.addr())?;
-        let holder = TestClient::connect(&proxy.url(), "holder")?;
+        let holder = TestClient::connect(&format!("{}?reply_timeout=5s", proxy.url()), "holder")?;
         let lock = holder.hold("a", HOUR)?;
         proxy.hold(Side::ToClient);
         server.client()?.del(&key_of("a"))?;
