@@ -158,7 +158,7 @@ impl Plan {
         let mut acquiring = self.request.clone().acquire();
         poll_fn(|cx| match Pin::new(&mut acquiring).poll(cx) {
             Poll::Ready(lock) => Poll::Ready(lock.map(Claim::Granted)),
-            Poll::Pending => finding.as_mut().poll(cx).map(|it| Ok(Claim::Done(it))),
+            Poll::Pending => finding.as_mut().poll(cx).map_ok(Claim::Done),
         })
         .await
     }
@@ -219,13 +219,15 @@ impl Plan {
         .await
     }
 
-    async fn find_repeatedly(&self) -> Record {
+    async fn find_repeatedly(&self) -> Result<Record, Error> {
         let [mut interval, max_interval] = READ_INTERVALS;
         loop {
             sleep(&self.request.handle, interval).await;
             interval = match self.find().await {
-                Ok(Some(record)) => return record,
+                Ok(Some(record)) => return Ok(record),
                 Ok(None) => max_interval.min(2 * interval),
+                // Without a driver, `sleep` returns at once, and this loop would never yield.
+                Err(Error::Closed) => return Err(Error::Closed),
                 // The request for the lock decides whether the wait ends. If the error lasts, the
                 // read under the lock reports it.
                 Err(_) => PAUSE,

@@ -4,6 +4,7 @@ mod bad_input;
 mod bad_servers;
 mod blocking;
 mod cancellation;
+mod closing;
 mod connections;
 mod fair;
 mod fake_server;
