@@ -17,9 +17,9 @@ const MIN_RELEASE_TIME: Duration = Duration::from_secs(1);
 #[non_exhaustive]
 pub struct Drained {
     /// Whether every holder finished within the limit. If `false`, some work was cancelled: at that
-    /// limit, at its own time limit, because its lock was lost, or because it was work of
-    /// [`once`](crate::Request::once) whose caller was dropped, as in a leader. A result of `once`
-    /// that still waited for the store at the limit counts as such work.
+    /// limit, at its own time limit, by a `close` or a shorter drain, because its lock was lost, or
+    /// because it was work of [`once`](crate::Request::once) whose caller was dropped, as in a
+    /// leader. A result of `once` that still waited for the store at the limit counts as such work.
     pub finished: bool,
     /// Whether all locks were released. If `false`, some may stay taken until their leases expire.
     pub released: bool,

@@ -251,7 +251,12 @@ impl<M: Backend, R: Runtime> ClientState<M, R> {
         // A drain waits for every guard, and reports whether one lost its lock before its work
         // ended.
         if self.is_draining {
-            let is_lost = matches!(lock_state.check(now), Err(Error::Lost(lost)) if lost.cause != Cause::Closed);
+            let is_lost = match lock_state.check(now) {
+                // A leader that steps down gets this cause too.
+                Err(Error::Lost(lost)) if lost.cause == Cause::Closed => !lock_state.is_leader(),
+                Err(Error::Lost(_)) => true,
+                _ => false,
+            };
             self.has_lost_lock_in_drain |= is_lost && !lock_state.has_work_ended();
             self.wake_watchers();
         }

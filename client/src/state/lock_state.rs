@@ -335,6 +335,13 @@ impl LockState {
         self.inner().extras().on_drain = on_drain;
     }
 
+    /// Returns whether a drain makes the holder of this lock step down.
+    pub(crate) fn is_leader(&self) -> bool {
+        let inner = self.inner();
+        let extras = inner.extras.as_ref();
+        extras.is_some_and(|extras| extras.on_drain == OnDrain::StepDown)
+    }
+
     /// Returns whether this request or lock has to end when the client begins to drain.
     pub(crate) fn ends_on_drain(&self) -> bool {
         let inner = self.inner();

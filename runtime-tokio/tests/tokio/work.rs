@@ -158,6 +158,35 @@ async fn drain_cancels_the_work_that_is_not_done_at_its_limit() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn drain_reports_work_that_a_close_or_a_shorter_drain_cancels() {
+    for is_drain in [false, true] {
+        let locks = tenure_tokio::memory();
+        let work = tokio::spawn(locks.lock("a").run(|_| pending::<()>()));
+        sleep(SECOND).await;
+        let drain = tokio::spawn(locks.drain(HOUR));
+        sleep(SECOND).await;
+        if is_drain {
+            assert!(!locks.drain(SECOND).await.finished);
+        } else {
+            locks.close().await;
+        }
+        assert!(matches!(work.await.unwrap(), Err(RunError::Interrupted(_))));
+        assert!(!drain.await.unwrap().finished);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_that_steps_down_counts_as_finished_although_the_client_closes_first() {
+    let locks = tenure_tokio::memory();
+    let request = locks.lock("a");
+    tokio::spawn(request.lead_once(pending::<()>(), |_| pending::<()>()));
+    sleep(SECOND).await;
+    let drain = locks.drain(HOUR);
+    locks.close().await;
+    assert!(drain.await.finished);
+}
+
+#[tokio::test(start_paused = true)]
 async fn drain_reports_work_that_ends_at_its_own_time_limit() {
     let locks = tenure_tokio::memory();
     tokio::spawn(
