@@ -152,7 +152,8 @@ impl Terms {
             )),
             KeepKind::For(time) => Ok(Terms {
                 period_start_ms: 0,
-                keep: MAX_KEEP.min(*time),
+                // The stores count in milliseconds, and Redis refuses an expiry of 0.
+                keep: (*time).clamp(Duration::from_millis(1), MAX_KEEP),
                 #[cfg(feature = "calendar")]
                 span: None,
             }),

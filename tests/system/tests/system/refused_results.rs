@@ -1,4 +1,4 @@
-//! What the log says if the store refuses a result of `once`.
+//! Results of `once` that the store could refuse, and what the log says if it does.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -53,4 +53,18 @@ async fn refused_result_is_one_warning_that_names_the_cause() {
         warning.contains("lock=refused") && warning.contains("NOPERM"),
         "{warning}"
     );
+}
+
+/// Redis refuses an expiry of 0 ms.
+#[tokio::test]
+async fn result_that_is_kept_for_less_than_a_millisecond_is_not_refused() {
+    let server = Server::start(ServerVersion::selected()[0], &[]).unwrap();
+    let config = Config::from_url(&server.url()).unwrap();
+    let locks = tenure_tokio::connect_config(&config).await.unwrap();
+    for nanoseconds in [1, 500_000] {
+        let keep = Duration::from_nanos(nanoseconds);
+        let request = locks.lock(nanoseconds.to_string()).at_most_once();
+        let once = request.once(keep, async |_| Ok::<_, Error>(())).await;
+        assert_eq!(once.map(|once| once.origin), Ok(Origin::Ran), "{keep:?}");
+    }
 }
