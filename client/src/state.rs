@@ -35,6 +35,7 @@ use crate::observers::observer::Observer;
 use crate::os::process::OwnerProcess;
 use crate::os::runtime::Runtime;
 use crate::types::error::Error;
+use crate::url::settings::MAX_TIMEOUT;
 use backend::{Backend, CallRunner};
 use client_state::{ClientState, fill_random};
 
@@ -108,7 +109,11 @@ pub(crate) fn create_shared_state<M: Backend, R: Runtime>(
         } else {
             Duration::ZERO
         },
-        shutdown_wait: config.timeouts.reply.max(DEFAULT_REPLY_TIMEOUT),
+        // The store in memory accepts any timeout, but this one is added to an `Instant`.
+        shutdown_wait: config
+            .timeouts
+            .reply
+            .clamp(DEFAULT_REPLY_TIMEOUT, MAX_TIMEOUT),
         shutdown_waited: Mutex::default(),
         observers: config.observers.clone(),
         store_name: config.store_kind(),

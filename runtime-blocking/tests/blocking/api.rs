@@ -421,3 +421,16 @@ fn work_under_several_locks_learns_of_the_loss_of_any() {
     ));
     assert!(locks.try_acquire("a").unwrap().acquired().is_some());
 }
+
+#[test]
+fn store_in_memory_accepts_the_longest_timeouts() {
+    let config = tenure_blocking::Config::from_url("memory:").unwrap();
+    let config = config
+        .connect_timeout(Duration::MAX)
+        .reply_timeout(Duration::MAX)
+        .max_reconnect_delay(Duration::MAX);
+    let locks = tenure_blocking::memory_config(&config).unwrap();
+    assert!(locks.acquire("a").unwrap().is_held());
+    // The last handle waits for the release, for at most the reply timeout.
+    drop(locks);
+}
