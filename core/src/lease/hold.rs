@@ -226,8 +226,15 @@ impl Lease {
             stop_by = hold.validity_start + self.timing().validity();
             self.remember_confirmed_token();
             // If `last_failure` is `None`, it means that the client knows who holds the lock. That
-            // is no longer true, so set a failure.
-            self.last_failure.get_or_insert(Failure::NoReply);
+            // is no longer true, so set a failure, unless the lock has ended as planned.
+            let is_planned = match cause {
+                Cause::TimeLimit | Cause::MaxHold => true,
+                Cause::Expired { .. } => !renews,
+                _ => false,
+            };
+            if !is_planned {
+                self.last_failure.get_or_insert(Failure::NoReply);
+            }
         } else if !self.needs_check_after_reconnect() {
             // The key no longer contains our token, so there is nothing to delete. Even if a
             // delayed renewal still reaches the server, the server refuses it, so the token cannot
@@ -235,5 +242,11 @@ impl Lease {
             self.attempts_to_clean_up.remove_holder_token_attempts();
         }
         self.end_with_event(LeaseEvent::Lost(Loss { cause, stop_by }));
+    }
+
+    /// Returns whether the lock was lost, other than by `time_limit`, `max_hold` or `no_renew`.
+    pub(crate) fn was_lost_by_failure(&self) -> bool {
+        let has_lost_key = self.hold().is_some_and(|hold| hold.key_loss.is_some());
+        self.state == State::Lost && (has_lost_key || self.last_failure.is_some())
     }
 }

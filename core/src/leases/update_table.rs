@@ -216,7 +216,7 @@ impl LeaseTable {
     /// are for the same lock.
     pub(super) fn copy_last_holder_and_error(&mut self, now: Tick, from: u32, to: u32) {
         let source = &self.slots[from as usize];
-        let is_local_holder = source.state.is_held() && source.lease.state() != State::Lost;
+        let is_local_holder = source.state.is_held() && !source.lease.was_lost_by_failure();
 
         let mut failure = None;
         let mut last_seen = Box::<LastSeen>::default();

@@ -6,7 +6,7 @@ use core::time::Duration;
 
 use super::server::Server;
 use super::world::{ConnectResult, World, ms, timing};
-use crate::config::Wait;
+use crate::config::{LeaseConfig, Wait};
 use crate::error::{ConnectionFault, Failure, ServerError};
 use crate::leases::{EventKind, Holder, LeaseId, Options};
 
@@ -55,6 +55,44 @@ fn rule_s10_timeout_right_after_a_local_release_still_names_the_local_holder() {
         world.last_event(queued_request).1,
         &EventKind::TimedOut(holder)
     );
+}
+
+#[test]
+fn rule_s10_timeout_right_after_the_limit_of_a_local_holder_still_names_it() {
+    let lease = ms(30_000);
+    let with_max_hold = LeaseConfig::new(lease).max_hold(lease).build().unwrap();
+    let without_renewals = LeaseConfig::new(lease).no_renew().build().unwrap();
+    // The last two report the loss early, to leave time to stop.
+    for (timing, time_limit, lost_after) in [
+        (timing(lease), Some(ms(100)), ms(100)),
+        (with_max_hold, None, ms(20_000)),
+        (without_renewals, None, ms(24_000)),
+    ] {
+        let mut world = World::new(Server::redis());
+        world.run(ms(10));
+        let began = world.now;
+        let held_lock = world.acquire_and_assert_held("a", timing);
+        if let Some(limit) = time_limit {
+            let leases = world.client.leases_mut();
+            leases.set_time_limit(world.now, held_lock, began + limit);
+        }
+        let wait_end = began + lost_after + Duration::from_micros(100);
+        let wait = wait_end.saturating_since(world.now);
+        let queued_request = acquire(&mut world, None, wait);
+
+        world.run_until(began + lost_after);
+        assert!(matches!(
+            world.last_event(held_lock).1,
+            EventKind::Lost { .. }
+        ));
+        world.drop_guard(held_lock);
+        world.run(ms(10));
+        let holder = Holder::labelled("me", None);
+        assert_eq!(
+            world.last_event(queued_request).1,
+            &EventKind::TimedOut(holder)
+        );
+    }
 }
 
 #[test]
