@@ -124,8 +124,8 @@ pub struct Lease {
     next_action_at: Option<Tick>,
     /// The time by which all tokens of this request will have expired on the server. After this
     /// time, the client no longer needs to delete them. The client sets this field when it loses
-    /// the connection, or when it fails to delete the tokens. It clears the field when an operation
-    /// writes or renews a token.
+    /// the connection, when it fails to delete the tokens, or when the request ends before its
+    /// first attempt. It clears the field when an operation writes or renews a token.
     all_tokens_expire_at: Option<Tick>,
     /// The last failure. It is reset to `None` when a reply shows who holds the lock.
     last_failure: Option<Failure>,

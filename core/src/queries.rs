@@ -375,6 +375,12 @@ impl Queries {
     }
 
     fn insert(&mut self, now: Tick, step: AnyStep, list: Option<ListProgress>) -> QueryId {
+        // Without a connection, nobody takes queries, so each one would leave its id behind.
+        if self.ready_queries.len() > 2 * self.pending.len() {
+            self.ready_queries
+                .retain(|id| self.pending.contains_key(id));
+        }
+
         self.last_id += 1;
         let id = QueryId(self.last_id);
         let deadline = now + self.timeout;

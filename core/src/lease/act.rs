@@ -321,7 +321,21 @@ impl Lease {
             self.apply(Input::NoTokensLeft, now);
         } else if self.current_op == CurrentOp::Idle && self.next_action_at.is_none() {
             self.current_op = CurrentOp::Due(OpKind::Release);
+            if self.attempt == 0 {
+                self.limit_time_to_leave_queue(now);
+            }
         }
+    }
+
+    /// A request that began during an outage has seen no connection go down. Without a limit, it
+    /// would wait to leave the store's queue for as long as the outage lasts.
+    ///
+    /// If it has made no attempt, only an earlier release can have put it there. That place lasts
+    /// for two waiter leases at most, and the third one allows for the drift of clocks.
+    fn limit_time_to_leave_queue(&mut self, now: Tick) {
+        let waiter_lease = self.waiter_lease().unwrap_or_default();
+        let expiry = now + self.reply_timeout() + 3 * waiter_lease;
+        self.all_tokens_expire_at.get_or_insert(expiry);
     }
 
     fn renew(&mut self) {
