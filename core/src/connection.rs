@@ -58,6 +58,7 @@ use core::time::Duration;
 
 use bytes::Buf as _;
 
+use crate::config::DEFAULT_REPLY_TIMEOUT;
 use crate::decimal;
 use crate::error::{ConnectionFault, ServerError};
 use crate::resp::{Arg, Buffer, Limits, Scanner, Value, encode_to, read};
@@ -228,8 +229,13 @@ impl<T: Copy> Connection<T> {
     /// this only if the connection [is ready](Connection::is_ready) and uses protocol 3. If the
     /// server refuses the command with a temporary error, call `start_tracking` again later.
     pub fn start_tracking(&mut self) {
+        self.start_tracking_within(DEFAULT_REPLY_TIMEOUT);
+    }
+
+    /// Like [`start_tracking`](Connection::start_tracking), with this reply timeout.
+    pub(crate) fn start_tracking_within(&mut self, timeout: Duration) {
         let words = ["CLIENT", "TRACKING", "ON", "OPTIN", "NOLOOP"];
-        self.requests.push_internal(&words.map(Arg::from));
+        self.requests.push_internal(&words.map(Arg::from), timeout);
     }
 
     /// Ends the connection. Calls `on_unanswered` for every request that has no complete reply, in
@@ -420,7 +426,7 @@ impl<T: Copy> Connection<T> {
         for phase in phases.skip_while(|phase| *phase != first) {
             if let Some(command) = self.config.command_of(phase) {
                 self.phase = phase;
-                return self.requests.push_internal(&command);
+                return self.requests.push_internal(&command, DEFAULT_REPLY_TIMEOUT);
             }
         }
         self.phase = Ready;

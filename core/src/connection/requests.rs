@@ -6,7 +6,6 @@ use core::time::Duration;
 use bytes::Buf as _;
 
 use super::{Connection, Incoming, Response, UnansweredRequest};
-use crate::config::DEFAULT_REPLY_TIMEOUT;
 use crate::error::ConnectionFault;
 use crate::resp::{Arg, Buffer, Value, encode_to};
 use crate::time::{Deadline, DeadlineReason, Tick, micros};
@@ -179,9 +178,9 @@ impl<T: Copy> Requests<T> {
     }
 
     /// Queues an internal request, such as a command of the handshake.
-    pub(super) fn push_internal(&mut self, args: &[Arg<'_>]) {
+    pub(super) fn push_internal(&mut self, args: &[Arg<'_>], timeout: Duration) {
         encode_to(args, &mut self.unsent);
-        self.push(None, DEFAULT_REPLY_TIMEOUT, 1);
+        self.push(None, timeout, 1);
     }
 
     /// Returns whether a reply to the oldest request can arrive yet. This depends on how much of

@@ -134,7 +134,7 @@ impl fmt::Display for Holder {
 /// "0 s".
 pub(crate) fn seconds(left: Duration) -> u64 {
     if left.subsec_nanos() > 0 {
-        left.as_secs() + 1
+        left.as_secs().saturating_add(1)
     } else {
         left.as_secs()
     }

@@ -12,6 +12,7 @@ use super::request_tag::RequestTag;
 use super::server_checks::{FaultWithText, ServerChecks, uptime};
 use super::tables::{Outage, Tables};
 use crate::commands::{Capabilities, Exchange, InfoSection, PartialReply, QueryExchange};
+use crate::config::DEFAULT_REPLY_TIMEOUT;
 use crate::connection::{Connection, ConnectionConfig, Incoming, Response, ServerInfo, ServerMode};
 use crate::error::{ConnectionFault, Failure, ServerError};
 use crate::lease::OpKind;
@@ -230,7 +231,7 @@ impl Node {
         if let Err(fault) = self.process_received(now, tables, interceptor) {
             self.pending_fault = Some((fault, Vec::new()));
         } else if self.client_tracking_retry == ClientTrackingRetry::Now {
-            self.start_tracking();
+            self.start_tracking(tables);
         }
     }
 
@@ -390,10 +391,11 @@ impl Node {
         self.events.report_polling(reason);
     }
 
-    fn start_tracking(&mut self) {
+    fn start_tracking(&mut self, tables: &Tables) {
         self.client_tracking_retry = ClientTrackingRetry::No;
         self.capabilities.start_tracking();
-        self.connection.start_tracking();
+        let timeout = self.reply_timeout(tables).max(DEFAULT_REPLY_TIMEOUT);
+        self.connection.start_tracking_within(timeout);
     }
 
     /// Fails an attempt if the server has restarted too recently. Returns whether it has.
@@ -487,7 +489,7 @@ impl Node {
             return;
         }
         if config.notifications && info.protocol >= 3 {
-            self.start_tracking();
+            self.start_tracking(tables);
         } else if config.notifications {
             self.events.report_polling(NoNotifications::NoResp3);
         }
@@ -512,6 +514,7 @@ impl Node {
     ) -> Outage {
         let fault = self.note_refusal(fault);
         let was_up = self.state == ConnectionState::Up;
+        let was_open = !self.connection.is_closed();
         let failure = Failure::Connection(fault);
 
         // Hand each unanswered request back to its lease or query. One that was sent may have been
@@ -567,9 +570,10 @@ impl Node {
         // If the attempt to connect has failed, there is no connection to abort.
         self.must_disconnect |= fault != ConnectionFault::ConnectFailed;
 
+        // If no handshake has begun, the server's text is that of an earlier connection.
         let text = match self.connection.fault_text() {
-            [] => reason_text,
-            text => text,
+            text if was_open && !text.is_empty() => text,
+            _ => reason_text,
         };
         let text = text.to_vec();
         self.state = ConnectionState::Down(now + self.reconnect_delay(tables));
@@ -595,8 +599,7 @@ impl Node {
     /// that is empty.
     pub(super) fn submit_query_step(&mut self, tables: &Tables, id: QueryId, prefix: &[u8]) {
         let exchange = QueryExchange::new(&self.capabilities, id);
-        let replica_delay = Duration::from_micros(self.replica_delay_us(None));
-        let timeout = tables.config.reply_timeout + replica_delay;
+        let timeout = self.reply_timeout(tables);
         let encode = |out: &mut _| {
             let count = exchange.commands(&tables.queries, |args| encode_after(prefix, args, out));
             reply_count(prefix, count)

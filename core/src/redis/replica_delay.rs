@@ -1,12 +1,21 @@
 //! Extends reply timeouts by the time that the server can spend waiting for replicas.
 
+use core::time::Duration;
+
 use super::node::Node;
+use super::tables::Tables;
 use crate::replicas::Replicas;
 
 impl Node {
     /// Returns whether an unanswered command may be waiting for replicas.
     pub(super) fn may_wait_for_replicas(&self) -> bool {
         self.longest_replica_wait_ms > 0 && self.connection.unanswered_count() > 0
+    }
+
+    /// Returns the reply timeout of the next command, if that belongs to no lease.
+    pub(super) fn reply_timeout(&mut self, tables: &Tables) -> Duration {
+        let replica_delay = Duration::from_micros(self.replica_delay_us(None));
+        tables.config.reply_timeout.saturating_add(replica_delay)
     }
 
     /// Returns the microseconds to add to the reply timeout of the next command. The server

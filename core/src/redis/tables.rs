@@ -25,7 +25,7 @@ pub(super) struct Tables {
 
 impl Tables {
     pub(super) fn new(config: RedisConfig, seed: u64) -> Tables {
-        let query_timeout = config.connect_timeout + config.reply_timeout;
+        let query_timeout = config.connect_timeout.saturating_add(config.reply_timeout);
         Tables {
             leases: LeaseTable::new(config.names.clone(), seed)
                 .with_timeouts(config.connect_timeout, config.reply_timeout)

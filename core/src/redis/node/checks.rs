@@ -83,7 +83,7 @@ impl Node {
     }
 
     fn submit_check(&mut self, tag: RequestTag, tables: &Tables, command: &[Arg<'_>]) {
-        let timeout = tables.config.reply_timeout;
+        let timeout = self.reply_timeout(tables);
         self.connection.submit(tag, timeout, |out| {
             encode_to(command, out);
             1

@@ -24,8 +24,7 @@ impl Node {
     ) {
         self.connection.set_credentials(user, password);
         if self.connection.is_ready() {
-            let replica_delay = core::time::Duration::from_micros(self.replica_delay_us(None));
-            let timeout = tables.config.reply_timeout + replica_delay;
+            let timeout = self.reply_timeout(tables);
             self.connection.submit_auth(RequestTag::Login, timeout);
         } else if !self.connection.is_closed() {
             // The handshake has begun with the old credentials.

@@ -588,8 +588,7 @@ pub(super) fn submit(
     question: Question,
     commands: &[&[&str]],
 ) {
-    let timeout =
-        tables.config.reply_timeout + Duration::from_micros(member.node.replica_delay_us(None));
+    let timeout = member.node.reply_timeout(tables);
     member
         .node
         .connection
