@@ -1,5 +1,7 @@
 //! The settings of one request, and the two ways to make it.
 
+use alloc::boxed::Box;
+use core::pin::Pin;
 use core::time::Duration;
 
 use embassy_futures::select::{Either, select};
@@ -9,7 +11,7 @@ use crate::{ConfigError, Error, LeaseConfig, Lock, Locks, Options, Wait};
 
 /// A request for a lock. [`Locks::lock`] begins it.
 #[derive(Clone, Copy, Debug)]
-#[must_use = "a request does nothing without `run` or `acquire`"]
+#[must_use = "a request does nothing without `run`, `acquire` or `.await`"]
 pub struct Request<'a, 'n> {
     locks: &'a Locks,
     name: &'n [u8],
@@ -88,6 +90,16 @@ impl<'a, 'n> Request<'a, 'n> {
             Either::First(()) => Err(Error::Lost(lock.lost().await)),
             Either::Second(value) => lock.release().await.map(|_| value),
         }
+    }
+}
+
+/// Awaiting a request is the same as awaiting [`acquire`](Request::acquire), but allocates.
+impl<'a: 'n, 'n> IntoFuture for Request<'a, 'n> {
+    type Output = Result<Lock<'a>, Error>;
+    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + 'n>>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.acquire())
     }
 }
 

@@ -31,6 +31,16 @@ fn free_lock_is_acquired_and_released() -> Outcome {
     })
 }
 
+#[test]
+fn awaiting_a_request_acquires_it_with_its_options() -> Outcome {
+    on_board(async |rig| {
+        let lock = ask(rig.locks("board"), FENCED).await?;
+        assert!(lock.is_held() && lock.fence().is_some());
+        assert!(rig.redis().exists("lock:a")?);
+        Ok(release([lock]).await?)
+    })
+}
+
 /// Also `locks_are_not_reentrant`, `zero_wait_makes_a_single_attempt`,
 /// `wait_times_out_on_time_and_names_the_holder`, `each_waiter_has_its_own_timeout`,
 /// `request_that_timed_out_takes_no_lock_later`.
