@@ -207,7 +207,12 @@ impl Server {
             let _ = self.keys.remove_member(key, expected_token);
         }
         match self.keys.members_with_sign(key, 1, b"1") {
-            ServerReply::Array(left) if !removes_all_holders && !left.is_empty() => {}
+            ServerReply::Array(left) if !removes_all_holders && !left.is_empty() => {
+                // The key now expires with the last of the remaining holders.
+                let scores = self.keys.scores(key).unwrap_or_default();
+                let last = scores.into_values().max().unwrap_or_default();
+                self.keys.expire_at(key, last.unsigned_abs());
+            }
             _ => drop(self.keys.delete(&[key.to_vec()])),
         }
 

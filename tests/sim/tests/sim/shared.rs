@@ -318,3 +318,17 @@ fn readers_beside_a_frequent_writer_keep_their_rate() {
     // If the first reader after each writer only probed, there would be about 3,700.
     assert!(reads >= 5_000, "{reads} reads");
 }
+
+#[test]
+fn key_expires_with_the_holder_that_a_forced_release_leaves() {
+    simulate(|test| async move {
+        let locks = test.process().await.locks;
+        let reader = |lease| locks.lock("n").shared().lease(lease).acquire();
+        let long = reader(LONG).await.unwrap();
+        let _short = reader(ms(3_000)).await.unwrap();
+        let removed = locks.release_by_token("n", &long.token().unwrap()).await;
+        assert!(removed.unwrap().is_some());
+        let left = locks.inspect("n").await.unwrap().unwrap().remaining;
+        assert!(left.is_some_and(|left| left <= ms(3_000)), "{left:?}");
+    });
+}
