@@ -259,7 +259,7 @@ pub fn escape(bytes: &[u8], max_len: usize) -> String {
     escape_with(bytes, max_len, |b| b.is_ascii_graphic() && b != b'%')
 }
 
-/// Returns the first 200 bytes of an error reply as printable text. Works like [`escape`], but does
+/// Returns the first 400 bytes of an error reply as printable text. Works like [`escape`], but does
 /// not escape spaces or `%`.
 ///
 /// An "unknown command" error repeats the command's arguments. This function removes them, because

@@ -224,6 +224,9 @@ impl IdempotencyLayer {
 
     /// Sets the [lease](LockOptions::lease) of a running request. After a crash, retries get 409
     /// for this long. Default: that of the client.
+    ///
+    /// A lease of more than 10 minutes needs a [`time_limit`](IdempotencyLayer::time_limit).
+    /// Otherwise, every new request is answered with 500.
     pub fn lease(mut self, lease: Duration) -> IdempotencyLayer {
         self.lock = self.lock.lease(lease);
         self

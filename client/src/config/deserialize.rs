@@ -84,8 +84,8 @@ impl<'de> Deserialize<'de> for LockOptions {
 /// after the methods:
 /// `{"url": "redis://db1/", "connect_timeout": "2s", "defaults_for_locks": {"lease": "10s"}}`.
 ///
-/// A field takes precedence over the URL's parameter. Certificates are set in the URL. Unknown
-/// fields are errors.
+/// A field takes precedence over the URL's parameter, but `false` turns nothing off. `share_table`
+/// removes the prefix. Certificates are set in the URL. Unknown fields are errors.
 impl<'de> Deserialize<'de> for Config {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Config, D::Error> {
         deserializer.deserialize_any(ConfigVisitor)

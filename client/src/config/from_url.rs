@@ -18,9 +18,9 @@ impl Config {
     ///
     /// | URL | store |
     /// |---|---|
-    /// | `redis://[user[:password]@]host[:port][/database]` | a Redis server. Default port: 6379, default database: 0. Write an IPv6 address in brackets |
+    /// | `redis://[[user]:password@]host[:port][/database]` | a Redis server. Default port: 6379, default database: 0. Write an IPv6 address in brackets |
     /// | `rediss://..` | a Redis server, with TLS. Needs the feature `tls-aws-lc` or `tls` |
-    /// | `redis+unix://[user[:password]@]/path/to/socket` | a Redis server on a Unix socket |
+    /// | `redis+unix://[[user]:password@]/path/to/socket` | a Redis server on a Unix socket |
     /// | `redis+cluster://[user:password@]host[:port],host[:port]` | a cluster, through any of these nodes. `redis://` with one node works too |
     /// | `redis+sentinel://[user:password@]host[:port],host[:port]/name[/database]` | the primary that these sentinels know under `name`. Default port: 26379 |
     /// | `rediss+cluster://..`, `rediss+sentinel://..` | the same, with TLS |

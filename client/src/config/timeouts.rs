@@ -60,7 +60,7 @@ impl Config {
     /// Sets the maximum delay between two attempts to connect. Default: 1 s.
     ///
     /// While the client holds locks, it may try to reconnect sooner, so that it can renew the locks
-    /// before they expire.
+    /// before they expire. On Redis and Valkey, the delay never exceeds 1.28 s.
     pub fn max_reconnect_delay(mut self, delay: Duration) -> Config {
         self.timeouts.max_reconnect_delay = delay;
         self

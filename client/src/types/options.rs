@@ -217,6 +217,11 @@ impl LockOptions {
     ///
     /// When `max_hold` ends the lock, the client gives up a result of
     /// [`once`](crate::Request::once) that it has not stored yet.
+    ///
+    /// Use `time_limit` instead in two cases. With [`lock_all`](crate::Locks::lock_all), the wait
+    /// for the later locks counts towards `max_hold`. And `once` with
+    /// [`replicas`](LockOptions::replicas) needs a renewal to confirm its result. There is none in
+    /// the last lease before `max_hold`, so a result from that time is reported as not stored.
     pub const fn max_hold(mut self, max_hold: Duration) -> LockOptions {
         self.lease = self.lease.max_hold(max_hold);
         if self.uses_default_lease {
@@ -394,7 +399,8 @@ impl LockOptions {
         self.fair()
     }
 
-    /// Requests a shared lock, which any number of requests can hold at the same time.
+    /// Requests a shared lock, which any number of requests can hold at the same time. This
+    /// removes an earlier [`limit`](LockOptions::limit).
     ///
     /// For a read-write lock, set this option for readers but not for writers. A request without
     /// this option gets the lock only when nobody else holds it.
