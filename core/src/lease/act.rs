@@ -334,8 +334,8 @@ impl Lease {
     /// for two waiter leases at most, and the third one allows for the drift of clocks.
     fn limit_time_to_leave_queue(&mut self, now: Tick) {
         let waiter_lease = self.waiter_lease().unwrap_or_default();
-        let expiry = now + self.reply_timeout() + 3 * waiter_lease;
-        self.all_tokens_expire_at.get_or_insert(expiry);
+        let place_ends_by = now + self.reply_timeout() + 3 * waiter_lease;
+        self.all_tokens_expire_at.get_or_insert(place_ends_by);
     }
 
     fn renew(&mut self) {

@@ -245,6 +245,7 @@ impl Lease {
     }
 
     /// Returns whether the lock was lost, other than by `time_limit`, `max_hold` or `no_renew`.
+    #[cfg(feature = "alloc")]
     pub(crate) fn was_lost_by_failure(&self) -> bool {
         let has_lost_key = self.hold().is_some_and(|hold| hold.key_loss.is_some());
         self.state == State::Lost && (has_lost_key || self.last_failure.is_some())
