@@ -123,6 +123,7 @@ const SCRIPTS: [&[Script]; RELEASES.len()] = [
     // 0.1.2 and 0.1.3 added no flag, variable or URL parameter.
     &[],
     &[],
+    &[("tenure run a --signal-main --events-fd 3 -c 'kill $PPID; exec sleep 60' 3>&1 || exit", 143)],
 ];
 
 /// The JSON fields whose values are fixed words, which scripts compare.
