@@ -146,9 +146,10 @@ fn command_has_time_zones_for_hosts_without_tzdata() {
 #[test]
 fn periods_follow_the_time_zone() {
     let store = Redis::start();
+    // No government can change these zones. `Etc/GMT-9` is nine hours ahead of UTC.
     for (options, host_zone, start) in [
-        ("", "Asia/Tokyo", "T15:00:00.000Z"),
-        (" --time-zone Asia/Kolkata", "Asia/Tokyo", "T18:30:00.000Z"),
+        ("", "Etc/GMT-9", "T15:00:00.000Z"),
+        (" --time-zone Etc/GMT-5", "Etc/GMT-9", "T19:00:00.000Z"),
     ] {
         set_record(&store, "tr1:d:90000000:190000000:86400000:long-ago\n");
         let run = tenure(

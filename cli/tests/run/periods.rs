@@ -55,13 +55,13 @@ fn job_and_operator_are_told_the_period() {
         ("1mo", "-01T00:00:00+09:00"),
     ] {
         set_success(&store, DAY, DAY);
-        let (out, err) = run(&store, period, "Asia/Tokyo", "--verbose");
+        let (out, err) = run(&store, period, "Etc/GMT-9", "--verbose");
         let (start, end) = out.trim().split_once(' ').unwrap();
         assert!(
             start < end && start.ends_with(boundary) && end.ends_with(boundary),
             "{out}"
         );
-        let line = format!("period: from {start} to {end} (Asia/Tokyo)");
+        let line = format!("period: from {start} to {end} (Etc/GMT-9)");
         assert!(err.contains(&line), "{err}");
     }
     let inner = Tenure::run(&store, &["b", "env"]).env("TENURE_PERIOD_START", "outer");

@@ -108,7 +108,7 @@ fn terminals_show_what_the_page_says() {
     let folder = Folder::new().unwrap();
     // The day must not end between the two runs with `--once-per 1d`.
     let is_late = UNIX_EPOCH.elapsed().unwrap().as_secs() / 3600 % 24 == 23;
-    let time_zone = if is_late { "Asia/Tokyo" } else { "UTC" };
+    let time_zone = if is_late { "Etc/GMT-9" } else { "UTC" };
     let start = |command: &str| Terminal::start(command, folder.path(), time_zone);
     let steps = steps();
     assert_eq!(steps.len(), 10);

@@ -106,10 +106,11 @@ fn static_command_resolves_a_name_speaks_tls_and_knows_time_zones() {
         "{version}"
     );
     assert!(version.ends_with("etcd, kubernetes\n"), "{version}");
-    let job = "run job --once-per 1d --time-zone Asia/Kathmandu --pass-store -- /bin/tenure status job --json";
+    let job =
+        "run job --once-per 1d --time-zone Etc/GMT-6 --pass-store -- /bin/tenure status job --json";
     assert!(tenure(job).contains(r#""held":true"#));
     assert_eq!(tenure(job), "", "the day is done");
-    // In Kathmandu, a day begins at 18:15 UTC.
+    // In that zone, a day begins at 18:00 UTC.
     let status = tenure("status job --json");
-    assert!(status.contains("T18:15:00"), "{status}");
+    assert!(status.contains("T18:00:00"), "{status}");
 }

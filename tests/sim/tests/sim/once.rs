@@ -273,9 +273,9 @@ fn assumption_a7_late_record_of_a_start_allows_no_second_run() {
 
 const HOUR: u64 = 3_600;
 const DAY: u64 = 24 * HOUR;
-/// The Unix time at which 2027 begins in Berlin.
-const NEW_YEAR: u64 = 1_798_758_000;
-/// Summer time in Berlin, from 28 March to 31 October 2027, in seconds since [`NEW_YEAR`].
+/// The Unix time at which 2021 begins in Berlin.
+const NEW_YEAR: u64 = 1_609_455_600;
+/// Summer time in Berlin, from 28 March to 31 October 2021, in seconds since [`NEW_YEAR`].
 const SUMMER: std::ops::Range<u64> = 86 * DAY + 2 * HOUR..303 * DAY + 2 * HOUR;
 
 /// Returns the day of the year in Berlin, for a time in seconds since [`NEW_YEAR`].

@@ -12,8 +12,8 @@ use tenure_sim::{Client, ServerHandle, ServerModel, Sim, World};
 
 const HOUR: u64 = 3_600;
 const DAY: u64 = 24 * HOUR;
-/// 1 January 2030, 00:00 UTC. All other times are seconds since then.
-const NEW_YEAR: u64 = 1_893_456_000;
+/// 1 January 2019, 00:00 UTC. All other times are seconds since then.
+const NEW_YEAR: u64 = 1_546_300_800;
 
 fn secs(count: u64) -> Duration {
     Duration::from_secs(count)

@@ -18,7 +18,7 @@ const JOBS: [(&str, &str); 3] = [
 /// How far the fastest clock is ahead.
 const SKEW: u64 = 120;
 
-/// Returns the scheduled times of 2030 in Berlin, without the help of a calendar library.
+/// Returns the scheduled times of 2019 in Berlin, without the help of a calendar library.
 fn scheduled_times(job: &str) -> Vec<u64> {
     // Summer time begins on day 89, which has no 02:30, and ends on day 299, which has two.
     let utc = |day: u64, time| day * DAY + time - HOUR * (1 + u64::from((90..=299).contains(&day)));
