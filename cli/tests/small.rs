@@ -1,10 +1,10 @@
 //! Runs the programs in `tests/small` against a real server. `cargo xtask small` builds them.
 
-use std::process::Command;
-
 use tenure_support::process::{Launch, Process};
 use tenure_support::wait::LONG;
-use tenure_support::{Authority, Failure, Folder, Server, ServerVersion, eventually};
+use tenure_support::{
+    Authority, Failure, Folder, Server, ServerVersion, clean_command, eventually,
+};
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
@@ -42,7 +42,7 @@ fn check_firmware(name: &str, flash: usize, ram: usize) -> Result<(), Failure> {
     let server = Server::start(ServerVersion::Redis86, &[])?;
     let mut client = server.client()?;
     let run = || {
-        let mut tenure = Command::new(env!("CARGO_BIN_EXE_tenure"));
+        let mut tenure = clean_command(env!("CARGO_BIN_EXE_tenure"));
         tenure.args(["run", "job", "--store", &server.url(), "--", "true"]);
         tenure.output()
     };

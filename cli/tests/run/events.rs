@@ -2,6 +2,8 @@
 
 use serde_json::Value;
 
+use tenure_support::clean_command;
+
 use crate::harness::{
     MarkerFiles, Redis, Run, Store, TIMEOUT, Tenure, eventually, on_redis_and_sqlite,
 };
@@ -100,7 +102,7 @@ on_redis_and_sqlite! {
         );
         let created = std::process::Command::new("mkfifo").arg(markers.path("pipe")).status();
         assert!(created.unwrap().success());
-        let run = std::process::Command::new("sh")
+        let run = clean_command("sh")
             .args(["-c", &script])
             .env("TENURE_STORE", store.url())
             .status();
@@ -125,7 +127,7 @@ fn command_does_not_inherit_the_file_descriptor_for_events() {
         "{{ {script} ; }} 7>&1 >{} | cat",
         markers.path_string("out")
     );
-    let output = std::process::Command::new("sh")
+    let output = clean_command("sh")
         .args(["-c", &script])
         .env("TENURE_STORE", store.url())
         .output()

@@ -4,6 +4,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process_group};
+use tenure_support::clean_command;
 
 use crate::harness::{
     CLEANUP_TIMEOUT, MarkerFiles, Run, Store, TIMEOUT, Tenure, assert_unlocked_script, eventually,
@@ -111,7 +112,7 @@ on_redis_and_sqlite! {
             markers.path_string("runs"),
             markers.path_string("file")
         );
-        let mut command = std::process::Command::new("sh");
+        let mut command = clean_command("sh");
         command.args(["-c", &script]).env("TENURE_STORE", store.url());
         let run = Run::start_session(command);
         markers.wait_for("runs");

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use rusqlite::Connection;
 use rustix::process::{Pid, Signal, kill_process};
-use tenure_support::Folder;
 pub(crate) use tenure_support::eventually;
+use tenure_support::{Folder, clean_command};
 use tenure_support::{Server, ServerVersion, key_of};
 
 /// The maximum time to wait for anything. A wait takes this long only if the test fails.
@@ -246,13 +246,8 @@ impl Tenure {
     pub(crate) fn without_store(arguments: &[&str]) -> Tenure {
         // `setsid` forks only if it already leads a process group. A new child process leads no
         // group, so `setsid` does not fork, and `tenure` has the process ID of this child.
-        let mut command = Command::new("setsid");
+        let mut command = clean_command("setsid");
         command.arg(env!("CARGO_BIN_EXE_tenure")).args(arguments);
-        for variable in ["TENURE_STORE", "TENURE_STORE_FILE", "TENURE_HELD"] {
-            command.env_remove(variable);
-        }
-        // This folder has no file `store`, so `tenure` finds no settings of this machine.
-        command.env("TENURE_CONFIG_DIR", env!("CARGO_MANIFEST_DIR"));
         // The tests must not create the default store in the home directory of the user.
         command.env("XDG_STATE_HOME", "/dev/null/state");
         command.stdin(Stdio::null());

@@ -1,6 +1,7 @@
 //! Tests of nested runs.
 
 use rustix::process::Signal;
+use tenure_support::clean_command;
 
 use crate::harness::{
     MarkerFiles, Redis, Run, Store, TIMEOUT, Tenure, eventually, on_redis_and_sqlite,
@@ -131,7 +132,7 @@ fn passed_file_is_the_same_in_another_directory() {
         "sqlite:locks.db",
         "sqlite:///file:locks.db?uri=true&prefix=app:",
     ] {
-        let mut command = std::process::Command::new(tenure);
+        let mut command = clean_command(tenure);
         command.args(["run", "a", "--store", url, "--pass-store", "sh", "-c", &job]);
         let output = command.current_dir(&directory).output().unwrap();
         assert_eq!(output.status.code(), Some(75), "{url}: {output:?}");

@@ -1,12 +1,11 @@
 //! Tests of the messages and events about a store that does not reply.
 
 use std::net::TcpListener;
-use std::process::Command;
 use std::time::Duration;
 
 use rustix::process::Signal;
-use tenure_support::assert_in_time;
 use tenure_support::{Cut, Proxy, Side};
+use tenure_support::{assert_in_time, clean_command};
 
 use crate::harness::{
     DefaultTimeouts, MarkerFiles, Redis, Run, Store as _, TIMEOUT, Tenure, eventually,
@@ -23,7 +22,7 @@ fn waiting_run_prints_why_it_waits_and_prints_again_when_that_changes() {
     let markers = MarkerFiles::new();
     let (tenure, stderr_file) = (env!("CARGO_BIN_EXE_tenure"), markers.path_string("stderr"));
     let script = format!("exec {tenure} run a --store '{url}' --wait forever true 2>{stderr_file}");
-    let mut command = Command::new("setsid");
+    let mut command = clean_command("setsid");
     command.args(["sh", "-c", &script]);
     let _run = Run::start_session(command);
     let assert_reported = |reason: &str| {

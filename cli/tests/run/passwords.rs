@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 
 use rustix::process::Signal;
+use tenure_support::clean_command;
 
 use crate::harness::{
     DefaultTimeouts, MarkerFiles, Redis, Run, Store as _, TIMEOUT, Tenure, ending_signal,
@@ -245,7 +246,7 @@ fn password_command_shows_no_secret_and_ends_with_tenure() {
         scene.check(with(scene.run(&[]), command), status, text);
     }
     for command in ["echo s3cret9", "false"] {
-        let mut doctor = std::process::Command::new(env!("CARGO_BIN_EXE_tenure"));
+        let mut doctor = clean_command(env!("CARGO_BIN_EXE_tenure"));
         doctor.args([
             "doctor",
             "--store",
@@ -312,7 +313,7 @@ fn recipes_follow_a_rotation_with_imitations_of_vault_and_aws() {
         }
         symlink(env!("CARGO_BIN_EXE_tenure"), scene.files.path("tenure")).unwrap();
         scene.mount("password", "s3cret0");
-        let mut shell = std::process::Command::new("setsid");
+        let mut shell = clean_command("setsid");
         shell.args(["sh", "-c", &recipe.replace("/run/secrets/locks/", &folder)]);
         shell.env("PATH", format!("{folder}:/usr/bin:/bin"));
         shell.env("TENURE_STORE", scene.url("app:"));

@@ -6,11 +6,10 @@
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt as _, symlink};
-use std::process::Command;
 use std::time::UNIX_EPOCH;
 
 use rustix::process::{Signal, getgid, getuid};
-use tenure_support::{Server, ServerVersion, wait_until};
+use tenure_support::{Server, ServerVersion, clean_command, wait_until};
 
 use crate::harness::{MarkerFiles, Run, ending_signal};
 
@@ -85,7 +84,7 @@ impl Host {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         // A file that this process has written may still be open in a child of another test, and
         // could not be executed then.
-        let mut shell = Command::new("sh");
+        let mut shell = clean_command("sh");
         shell
             .args(["-c", "printf %s \"$1\" > \"$0\""])
             .arg(&path)
@@ -96,7 +95,7 @@ impl Host {
 
     /// Runs a script, which must succeed and print no error. Returns its output.
     fn shell(&self, script: &str) -> String {
-        let mut shell = Command::new("sh");
+        let mut shell = clean_command("sh");
         shell
             .args(["-c", script])
             .current_dir(self.files.path(""))
@@ -144,11 +143,10 @@ impl Host {
         // With `--start-within`, a nightly job would not be due now.
         let recipe = with_relative_paths(recipe.trim()).replace("30 2 * * *", "* * * * *");
         self.add_program(recipe.rsplit(' ').next().unwrap(), "#!/bin/sh\necho ran\n");
-        let mut command = Command::new("setsid");
+        let mut command = clean_command("setsid");
         command
             .args(["sh", "-c", &format!("exec ./{recipe} >log 2>&1 </dev/null")])
             .current_dir(self.files.path(""))
-            .env_remove("TENURE_STORE_FILE")
             .env("TENURE_STORE", &self.url);
         let replica = Run::start_session(command);
         wait_until("the job has succeeded", || {

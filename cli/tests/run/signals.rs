@@ -5,7 +5,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
-use tenure_support::assert_in_time;
+use tenure_support::{assert_in_time, clean_command};
 
 use crate::harness::{
     CLEANUP_TIMEOUT, DefaultTimeouts, MarkerFiles, Redis, Run, Store, TIMEOUT, Tenure,
@@ -197,7 +197,7 @@ on_redis_and_sqlite! {
 
     fn signals_blocked_by_the_parent_process_are_still_handled(store) {
         for (script, code, signal) in [("exit 7", Some(7), None), ("kill $PPID; sleep 100", None, Some(15))] {
-            let mut command = std::process::Command::new("setsid");
+            let mut command = clean_command("setsid");
             command.args(["env", "--block-signal=CHLD,CONT,TERM", env!("CARGO_BIN_EXE_tenure")]);
             command.args(["run", "a", "--", "sh", "-c", script]).env("TENURE_STORE", store.url());
             let status = Run::start_session(command).wait_for_all();
@@ -239,7 +239,7 @@ on_redis_and_sqlite! {
             env!("CARGO_BIN_EXE_tenure"),
             markers.path_string("runs")
         );
-        let mut command = std::process::Command::new("sh");
+        let mut command = clean_command("sh");
         command.args(["-c", &script]).env("TENURE_STORE", store.url());
         let run = Run::start_session(command);
         markers.wait_for("runs");
@@ -268,7 +268,7 @@ fn job_under_timeout_gets_its_grace_or_its_drain() {
     let store = Redis::start();
     for option in ["--grace=1h", "--drain"].repeat(5) {
         let markers = MarkerFiles::new();
-        let mut command = std::process::Command::new("setsid");
+        let mut command = clean_command("setsid");
         command.args([
             "timeout",
             "1h",

@@ -4,8 +4,8 @@ use std::path::Path;
 use std::process::Output;
 use std::time::{Duration, Instant};
 
-use tenure_support::assert_in_time;
 use tenure_support::wait::GROWING_WAITS;
+use tenure_support::{assert_in_time, clean_command};
 
 use crate::harness::{
     MarkerFiles, Redis, Run, SqliteFile, Store, TIMEOUT, Tenure, ending_signal, eventually,
@@ -240,7 +240,7 @@ fn too_low_limit_of_open_files_is_reported() {
             "ulimit -n {limit}; exec {} run a true",
             env!("CARGO_BIN_EXE_tenure")
         );
-        let mut command = std::process::Command::new("sh");
+        let mut command = clean_command("sh");
         command
             .args(["-c", &script])
             .env("XDG_STATE_HOME", markers.path("state"));
@@ -457,11 +457,11 @@ fn store_file_without_write_permission_is_reported_as_denied_access() {
     std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o000)).unwrap();
     let url = format!("sqlite://{}", file.display());
     let capabilities = "-dac_override,-dac_read_search";
-    let mut command = std::process::Command::new("setpriv");
+    let mut command = clean_command("setpriv");
     match rustix::process::geteuid().is_root() {
         true => command.args(["--bounding-set", capabilities, env!("CARGO_BIN_EXE_tenure")]),
         false => {
-            command = std::process::Command::new(env!("CARGO_BIN_EXE_tenure"));
+            command = clean_command(env!("CARGO_BIN_EXE_tenure"));
             &mut command
         }
     };

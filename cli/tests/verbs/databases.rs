@@ -7,8 +7,8 @@ use std::time::Duration;
 use tenure::Config;
 use tenure::blocking::connect_config;
 use tenure_conformance::backends::{Database, InDatabase};
-use tenure_support::Folder;
 use tenure_support::servers::{mysql, postgres};
+use tenure_support::{Folder, clean_command};
 use tenure_support::{Proxy, Side};
 
 use crate::harness::{answer_of, output_of, tenure, tenure_on};
@@ -323,7 +323,7 @@ fn instances_of_the_migration_recipe_leave_connections_for_the_migration() {
         .replace("./migrate.sh", "true")
         .replace("./server", "true");
     let start = |_| {
-        Command::new("sh")
+        clean_command("sh")
             .args(["-c", &script])
             .env("TENURE_STORE", &url)
             .spawn()
@@ -420,7 +420,7 @@ fn script_of_the_migration_recipe_waits_for_earlier_sessions() {
         .replace("./migrate up", "echo migrated")
         .replace("sleep 1", "exit 9");
     let migrate = || {
-        let mut shell = Command::new("sh");
+        let mut shell = clean_command("sh");
         shell
             .args(["-c", &script])
             .env("PGHOST", server.folder())

@@ -12,24 +12,15 @@ use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use serde_json::Value;
 use tenure::Config;
 use tenure::blocking::{BlockingLock, BlockingLocks};
-use tenure_support::{Server, ServerVersion, assert_in_time};
+use tenure_support::{Server, ServerVersion, assert_in_time, clean_command};
 
 pub(crate) const MINUTE: Duration = Duration::from_secs(60);
 
 /// Returns the command `tenure` with these arguments and without a store.
 pub(crate) fn tenure(arguments: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_tenure"));
+    let mut command = clean_command(env!("CARGO_BIN_EXE_tenure"));
     command.args(arguments).stdin(Stdio::null());
-    for variable in [
-        "TENURE_STORE",
-        "TENURE_STORE_FILE",
-        "TENURE_HELD",
-        "NO_COLOR",
-    ] {
-        command.env_remove(variable);
-    }
-    // This folder has no file `store`, so `tenure` finds no settings of this machine.
-    command.env("TENURE_CONFIG_DIR", env!("CARGO_MANIFEST_DIR"));
+    command.env_remove("NO_COLOR");
     // The tests must not create the default store in the home directory of the user.
     command.env("XDG_STATE_HOME", "/dev/null/state");
     command

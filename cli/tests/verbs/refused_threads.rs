@@ -1,8 +1,8 @@
 //! Tests of all subcommands on a system that refuses threads.
 
-use std::process::Command;
-
 use tenure_support::servers::postgres;
+
+use tenure_support::clean_command;
 
 use crate::harness::{output_of, server};
 
@@ -10,7 +10,7 @@ use crate::harness::{output_of, server};
 /// address space for their stacks.
 fn run_with_threads(count: u32, url: &str, line: &str) -> (i32, String, String) {
     let kilobytes = (2 * count + 1) * 512 * 1024;
-    let mut shell = Command::new("sh");
+    let mut shell = clean_command("sh");
     shell.args([
         "-c",
         &format!("ulimit -v {kilobytes} && exec \"$0\" {line}"),

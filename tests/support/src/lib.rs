@@ -11,17 +11,20 @@
 pub mod certificates;
 #[cfg(feature = "databases")]
 pub mod clients;
+mod environment;
 mod folder;
 pub mod frames;
 pub mod installed;
 mod machine;
 mod port;
+#[cfg(unix)]
 pub mod process;
 pub mod proxy;
 #[cfg(feature = "databases")]
 pub mod race;
 #[cfg(feature = "redis")]
 pub mod refuser;
+#[cfg(unix)]
 pub mod retry;
 mod seeds;
 pub mod servers;
@@ -36,6 +39,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 #[cfg(feature = "redis")]
 pub use certificates::{Authority, CertifiedKey};
+pub use environment::clean_command;
 pub use folder::Folder;
 pub use installed::ServerVersion;
 pub use machine::{has_ipv6, leave_out};
