@@ -45,7 +45,7 @@ pub(crate) struct DriverThread {
     connections: Mutex<BTreeMap<Token, Weak<dyn EventReceiver>>>,
     next_token: AtomicUsize,
     /// Whether the driver polls some connection only after its waker was called, as it does with
-    /// the nodes of a cluster.
+    /// the nodes of a cluster. On Windows, every dial needs an event.
     depends_on_events: AtomicBool,
     /// Dropped when the thread ends, even if a handle lives on, because it owns file descriptors.
     poller: Mutex<Option<PollerHandle>>,
@@ -103,7 +103,7 @@ impl DriverThread {
             clock: Clock::new(),
             connections: Mutex::default(),
             next_token: AtomicUsize::new(WAKE.0 + 1),
-            depends_on_events: AtomicBool::new(false),
+            depends_on_events: AtomicBool::new(cfg!(windows)),
             poller: Mutex::new(Some(PollerHandle {
                 registry: poller.registry().try_clone()?,
                 waker: mio::Waker::new(poller.registry(), WAKE)?,
@@ -265,8 +265,9 @@ fn run(
             .for_each(|callback| callback());
         if driver_thread.is_forked() {
             // A callback has forked the process. This is the only thread of the copy, and the
-            // driver belongs to the parent process.
-            std::mem::forget(driver);
+            // driver belongs to the parent process. On macOS and the BSDs, the fork has already
+            // closed the descriptor of the poller.
+            std::mem::forget((driver, poller));
             return;
         }
         if over {
