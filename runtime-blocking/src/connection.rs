@@ -1,6 +1,7 @@
 //! One of the connections that a driver's thread serves.
 
 use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::Waker;
 
@@ -14,6 +15,8 @@ pub(crate) struct Connection {
     socket: Mutex<Option<Arc<SharedSocket>>>,
     /// The waker with which the dial or the stream was last polled.
     waker: Mutex<Option<Waker>>,
+    /// Whether the poller has ever reported an event for this connection.
+    has_had_event: AtomicBool,
 }
 
 impl Connection {
@@ -26,6 +29,7 @@ impl Connection {
             },
             socket: Mutex::new(None),
             waker: Mutex::new(None),
+            has_had_event: AtomicBool::new(false),
         });
         let entry = Arc::downgrade(&connection);
         driver_thread
@@ -42,6 +46,10 @@ impl Connection {
             self.registration.driver_thread.note_waker(waker);
             *current = Some(waker.clone());
         }
+    }
+
+    pub(crate) fn has_had_event(&self) -> bool {
+        self.has_had_event.load(Ordering::Relaxed)
     }
 
     /// Returns the open socket, so that a caller can wait on it.
@@ -68,6 +76,7 @@ impl Connection {
 
 impl EventReceiver for Connection {
     fn handle_event(&self) {
+        self.has_had_event.store(true, Ordering::Relaxed);
         if let Some(socket) = &*lock(&self.socket) {
             socket.set_writable();
         }

@@ -53,15 +53,19 @@ async fn connect(
     poll_fn(|cx| {
         let Connecting(socket, receiver) = &connecting;
         receiver.set_waker(cx.waker());
+        // On Windows, a socket has the address of its peer as soon as it begins to connect.
+        // <https://docs.rs/mio/1/mio/net/struct.TcpStream.html#method.connect>
+        if cfg!(windows) && !receiver.has_had_event() {
+            return Poll::Pending;
+        }
         match socket.as_ref().map(SharedSocket::is_connected) {
             Some(Ok(false)) => Poll::Pending,
             result => Poll::Ready(result.transpose()),
         }
     })
     .await?;
-    let socket = connecting.0.take().expect("only this function takes it");
-    socket.watch(false, &connecting.1.registration);
-    socket.watch(true, &owner.registration);
+    let mut socket = connecting.0.take().expect("only this function takes it");
+    socket.move_to(&owner.registration)?;
     Ok(socket)
 }
 
@@ -89,4 +93,66 @@ async fn sleep(time: Duration, owner: &Connection) {
         }
     })
     .await;
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write as _;
+    use std::net::{SocketAddr, TcpListener};
+    use std::pin::pin;
+    use std::task::{Context, Waker};
+
+    use mio::Events;
+
+    use super::*;
+    use crate::driver_thread::DriverThread;
+
+    fn next_events(poller: &mut mio::Poll) -> Events {
+        let mut events = Events::with_capacity(8);
+        while let Err(error) = poller.poll(&mut events, Some(Duration::from_secs(60))) {
+            assert_eq!(error.kind(), io::ErrorKind::Interrupted);
+        }
+        events
+    }
+
+    /// Connects as the driver's thread does.
+    fn connect_to(
+        address: SocketAddr,
+        owner: &Connection,
+        poller: &mut mio::Poll,
+    ) -> io::Result<SharedSocket> {
+        let mut connecting = pin!(connect(|it| SharedSocket::connect(address, it), owner));
+        let mut cx = Context::from_waker(Waker::noop());
+        loop {
+            if let Poll::Ready(result) = connecting.as_mut().poll(&mut cx) {
+                return result;
+            }
+            let events = next_events(poller);
+            owner.registration.driver_thread.handle_events(&events);
+        }
+    }
+
+    /// The nodes of a cluster are polled only after an event of their own connection.
+    #[test]
+    fn reply_is_an_event_of_the_connection_that_dialled() {
+        let (driver_thread, mut poller) = DriverThread::new().unwrap();
+        let owner = Connection::new(&driver_thread);
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let _socket = connect_to(listener.local_addr().unwrap(), &owner, &mut poller).unwrap();
+
+        let (mut server, _) = listener.accept().unwrap();
+        server.write_all(b"+OK\r\n").unwrap();
+        driver_thread.handle_events(&next_events(&mut poller));
+        assert!(owner.has_had_event());
+    }
+
+    /// Otherwise `::1` wins the race for `localhost`, although the server has only IPv4.
+    #[test]
+    fn refused_socket_never_counts_as_connected() {
+        let (driver_thread, mut poller) = DriverThread::new().unwrap();
+        let owner = Connection::new(&driver_thread);
+        let address = tenure_support::free_address();
+        let error = connect_to(address, &owner, &mut poller).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
+    }
 }

@@ -71,15 +71,25 @@ impl SharedSocket {
         })
     }
 
-    /// Returns whether the socket is connected.
+    /// Makes the driver's poller report the events of this socket to another connection.
+    pub(crate) fn move_to(&mut self, registration: &Registration) -> io::Result<()> {
+        registration.change_poller(|registry, token| match &mut self.kind {
+            SocketKind::Tcp(stream) => registry.reregister(stream, token, INTEREST),
+            #[cfg(unix)]
+            SocketKind::Unix(stream) => registry.reregister(stream, token, INTEREST),
+        })
+    }
+
+    /// Returns whether the socket is connected. On Windows, call this only after its first event.
     ///
     /// # Errors
     /// The attempt to connect has failed.
     pub(crate) fn is_connected(&self) -> io::Result<bool> {
-        let (error, peer) = match &self.kind {
-            SocketKind::Tcp(stream) => (stream.take_error()?, stream.peer_addr().map(drop)),
+        // Ask for the error last. After a refusal, `peer_addr` says only EINVAL on macOS.
+        let (peer, error) = match &self.kind {
+            SocketKind::Tcp(stream) => (stream.peer_addr().map(drop), stream.take_error()?),
             #[cfg(unix)]
-            SocketKind::Unix(stream) => (stream.take_error()?, stream.peer_addr().map(drop)),
+            SocketKind::Unix(stream) => (stream.peer_addr().map(drop), stream.take_error()?),
         };
         match (error, peer) {
             (Some(error), _) => Err(error),
