@@ -43,9 +43,10 @@ impl Uptime {
     pub(crate) fn read() -> Option<Uptime> {
         let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
         let time = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
+        let time = std::time::Duration::try_from(time).ok()?;
         Some(Uptime {
             boot: boot.trim().to_owned(),
-            us: time.tv_sec * 1_000_000 + time.tv_nsec / 1_000,
+            us: time.as_micros().try_into().ok()?,
         })
     }
 
