@@ -1,5 +1,7 @@
 //! The URLs of SQLite files.
 
+use std::path::Path;
+
 use super::settings::{Settings, Strictness};
 use super::text::{decode, refuse_invisible};
 use super::{Input, StoreLocation, Url, pairs, parameters};
@@ -55,7 +57,7 @@ pub(super) fn parse(input: &Input<'_>) -> Result<Url, String> {
     if path.is_empty() || path.ends_with('/') {
         return Err(format!("the URL names no file; {SYNTAX}"));
     }
-    if path == "~" || path.starts_with("~/") {
+    if Path::new(&path).starts_with("~") {
         return Err("`~` is not expanded here; write the path of the home directory".into());
     }
     if path.starts_with(':') {

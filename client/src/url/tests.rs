@@ -169,7 +169,7 @@ fn every_form_of_file_url_is_parsed() {
         ("sqlite:///file:app.db?mode=rw&uri=true", "app.db"),
         ("file:///a/app.db?_pragma=a(1)&_pragma=b(2)", "/a/app.db"),
         ("sqlite:./file:app.db", "./file:app.db"),
-        ("sqlite:////a/app.db", "/a/app.db"),
+        ("sqlite:////a/app.db", "//a/app.db"),
         ("sqlite:app.db?mode=rwc", "app.db"),
         ("sqlite://app.db", "app.db"),
         ("sqlite3:////a.db?check_same_thread=false", "/a.db"),
@@ -497,6 +497,8 @@ fn url_errors_explain_the_problem_without_showing_the_password() {
         ("sqlite://host/a", "three slashes"),
         ("sqlite::memory:", "`memory:`"),
         ("sqlite:~/x", "write the path of the home directory"),
+        #[cfg(windows)]
+        (r"sqlite:~\x", "write the path of the home directory"),
         ("jdbc:sqlite:file::memory:?cache=shared", "`memory:`"),
         ("sqlite:file:a?mode=memory", "value of `mode`"),
         ("sqlite:file:a?vfs=memdb", "value of `vfs`"),
