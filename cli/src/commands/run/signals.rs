@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io;
+use std::process::Command;
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::thread;
@@ -34,7 +35,7 @@ pub(super) fn received_shutdown() -> Option<i32> {
 /// Starts a thread that sends an event for every signal.
 ///
 /// A parent process such as `nohup` can start `tenure` with some of the [`FORWARDED_SIGNALS`]
-/// ignored. On Linux, these signals stay ignored, both in `tenure` and in the command.
+/// ignored. The [`ignored_signals`] stay ignored, both in `tenure` and in the command.
 pub(super) fn spawn_signal_thread(sender: Arc<Mutex<Sender<RunEvent>>>) -> io::Result<()> {
     let ignored = ignored_signals();
     let handled = FORWARDED_SIGNALS
@@ -99,15 +100,28 @@ pub(super) fn short_name(signal: i32) -> String {
     }
 }
 
-/// Returns the signals in [`FORWARDED_SIGNALS`] that this process ignores. Returns an empty list on
-/// a system without `/proc`.
+/// Returns the signals in [`FORWARDED_SIGNALS`] that this process ignores. Without `/proc`, it
+/// detects only HUP.
 fn ignored_signals() -> Vec<i32> {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let Ok(status) = fs::read_to_string("/proc/self/status") else {
+        return Vec::from_iter(child_survives_hup().then_some(SIGHUP));
+    };
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
     let mask = mask.unwrap_or_default();
     let is_ignored = |signal: &i32| mask >> (signal - 1) & 1 == 1;
     FORWARDED_SIGNALS.into_iter().filter(is_ignored).collect()
+}
+
+/// Returns whether HUP is ignored, which a child inherits. `sigaction` would need unsafe code.
+fn child_survives_hup() -> bool {
+    // The child also inherits the signal mask, and would survive a HUP that is only blocked.
+    if SigSet::from(NixSignal::SIGHUP).thread_unblock().is_err() {
+        return false;
+    }
+    let mut shell = Command::new("/bin/sh");
+    shell.args(["-c", "kill -HUP $$"]).env_clear();
+    shell.output().is_ok_and(|output| output.status.success())
 }
 
 #[cfg(test)]
