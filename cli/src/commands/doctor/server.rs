@@ -113,7 +113,7 @@ impl CheckedStore {
     ) -> Vec<Check> {
         let confirming = replicas_of_url(&self.config).into();
         match (self.config.store_kind(), info.fact("topology")) {
-            ("sqlite", _) => sqlite::check_sqlite_file(info),
+            ("sqlite", _) => sqlite::check_sqlite_file(info, cfg!(target_os = "linux")),
             ("redis", Some("cluster")) => cluster::check(&self.config, info),
             ("redis", Some("sentinel")) => {
                 let mut checks = redis::check_server(info, server, *times, confirming);

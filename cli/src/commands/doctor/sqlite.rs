@@ -11,9 +11,9 @@ use crate::output::format_duration;
 /// its journal can temporarily grow.
 const MIN_FREE_BYTES: u64 = 16 << 20;
 
-/// Checks the SQLite file that contains the locks. The file is always on a local disk, because
-/// Tenure refuses to open a file on a network file system.
-pub(super) fn check_sqlite_file(info: &StoreInfo) -> Vec<Check> {
+/// Checks the SQLite file that contains the locks. Only on Linux does the store refuse a network
+/// file system, and notice jumps of the clock.
+pub(super) fn check_sqlite_file(info: &StoreInfo, is_linux: bool) -> Vec<Check> {
     let version = info.fact("sqlite_version").unwrap_or_default();
     let mode = info.fact("file_mode").unwrap_or_default();
     let mut checks = vec![Check::ok("version", format!("SQLite {version}"))];
@@ -25,7 +25,11 @@ pub(super) fn check_sqlite_file(info: &StoreInfo) -> Vec<Check> {
             format!("every user of this machine can write to it (mode {mode})"),
             "run chmod o-w: a user who can write to the file can release any lock",
         ),
-        _ => Check::ok("file", format!("on a local disk, mode {mode}")),
+        _ if is_linux => Check::ok("file", format!("on a local disk, mode {mode}")),
+        _ => Check::ok(
+            "file",
+            format!("mode {mode}; not checked whether the disk is local"),
+        ),
     });
     if info.fact("mounted_alone") == Some("yes") {
         checks.push(Check::warn(
@@ -80,7 +84,8 @@ pub(super) fn check_sqlite_file(info: &StoreInfo) -> Vec<Check> {
                  it decides when leases expire",
             )
         }
-        None => Check::ok("clock", "no jumps while locks were held"),
+        None if is_linux => Check::ok("clock", "no jumps while locks were held"),
+        None => Check::ok("clock", "not checked; jumps are detected only on Linux"),
     });
 
     checks.push(Check::ok("persistence", "locks survive a restart"));
@@ -94,9 +99,21 @@ mod tests {
     use super::*;
 
     #[test]
+    fn disk_and_clock_are_checked_only_on_linux() {
+        for (is_linux, expected) in [(true, &[][..]), (false, &["file", "clock"])] {
+            let mut checks = check_sqlite_file(&info(&[]), is_linux);
+            checks.retain(|check| check.detail.contains("not checked"));
+            assert_eq!(
+                Vec::from_iter(checks.iter().map(|check| check.name)),
+                expected
+            );
+        }
+    }
+
+    #[test]
     fn doctor_warns_about_low_disk_space_and_loose_file_permissions() {
         let problems = |facts: &[(&str, &str)]| {
-            let checks = check_sqlite_file(&info(facts));
+            let checks = check_sqlite_file(&info(facts), true);
             let problems = checks
                 .iter()
                 .filter(|check| check.status != CheckStatus::Ok);
