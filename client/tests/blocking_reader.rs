@@ -12,10 +12,12 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread;
 use std::time::Duration;
 
+#[cfg(unix)]
+use tenure_client::Error;
 use tenure_client::runtime::{
     BlockingReader, Driver, Endpoint, Runtime, SocketReadPermit, Stream, Tick, Timer, connect_with,
 };
-use tenure_client::{Acquire, Config, Error, Lock, Locks};
+use tenure_client::{Acquire, Config, Lock, Locks};
 
 const LEASE: Duration = Duration::from_secs(10);
 /// How long a test waits for an event before the test fails.

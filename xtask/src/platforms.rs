@@ -1,41 +1,68 @@
-//! `cargo xtask platforms`: checks that the library compiles without warnings for macOS and
-//! Windows, and the command for macOS. Nothing is linked or run.
+//! `cargo xtask platforms`: checks that the code compiles without warnings for macOS, Windows and
+//! 32-bit ARM. Nothing is linked or run.
 
 use std::path::Path;
 use std::process::Command;
 
 use crate::toolchain;
 
-const TARGETS: [&str; 2] = ["aarch64-apple-darwin", "x86_64-pc-windows-msvc"];
+const MACOS: &str = "aarch64-apple-darwin";
+const WINDOWS: &str = "x86_64-pc-windows-msvc";
+/// conda-forge has no standard library for this target, so it is built from source.
+const ARM: &str = "armv7-unknown-linux-musleabihf";
 
-/// Every feature that needs no C compiler for the target. That leaves out `sqlite`, `tls`,
-/// `sqlserver` and `oracle`.
-const PACKAGES: &str = "-p tenure -p tenure-http --features \
+/// What plain `cargo test` builds, with more features of the library.
+const LIBRARY_AND_TESTS: &str = "--all-targets --features \
     tenure/smol,tenure/blocking,tenure/postgres,tenure/mysql,tenure/macros,tenure/tracing,tenure/opentelemetry,tenure/metrics";
 
-/// The command needs Unix.
-const COMMAND: &str = "-p tenure-cli --no-default-features";
+const COMMAND: &str = "-p tenure-cli --no-default-features --features sqlite";
 
 pub(crate) fn check(root: &Path) -> Result<(), String> {
-    let components = TARGETS.map(|target| format!("rust-std-{target}"));
+    let components = [
+        format!("rust-std-{MACOS}"),
+        format!("rust-std-{WINDOWS}"),
+        "rust-src".to_owned(),
+    ];
     let compiler = toolchain::compiler("platforms", &components)?;
-    for (packages, targets) in [(PACKAGES, &TARGETS[..]), (COMMAND, &TARGETS[..1])] {
-        let status = Command::new("cargo")
-            .arg("check")
+    let cargo_check = |packages: &str, target: &str| {
+        let mut cargo = Command::new("cargo");
+        cargo
+            .args(["check", "--target", target])
             .args(packages.split(' '))
-            .args(targets.iter().map(|target| format!("--target={target}")))
             .env("RUSTC", &compiler)
             .env("RUSTFLAGS", "-Dwarnings")
-            // Nothing is linked, so the C code of ring need not be compiled.
-            .env("CC_aarch64_apple_darwin", "true")
-            .env("AR_aarch64_apple_darwin", "true")
+            // Nothing is linked, so the C code of ring and SQLite need not be compiled.
+            .env("TARGET_CC", "true")
+            .env("TARGET_AR", "true")
             .env("CARGO_TARGET_DIR", root.join("target/platforms"))
-            .current_dir(root)
-            .status()
-            .map_err(|error| format!("cargo: {error}"))?;
-        if !status.success() {
-            return Err(format!("`cargo check {packages}` fails for {targets:?}"));
-        }
+            .current_dir(root);
+        cargo
+    };
+
+    expect_success(&mut cargo_check(LIBRARY_AND_TESTS, MACOS))?;
+    expect_success(&mut cargo_check(LIBRARY_AND_TESTS, WINDOWS))?;
+    expect_success(&mut cargo_check(COMMAND, MACOS))?;
+    expect_need_of_unix(&mut cargo_check(COMMAND, WINDOWS))?;
+    let mut arm = cargo_check(COMMAND, ARM);
+    expect_success(arm.arg("-Zbuild-std").env("RUSTC_BOOTSTRAP", "1"))
+}
+
+fn expect_success(cargo: &mut Command) -> Result<(), String> {
+    let status = cargo.status().map_err(|error| format!("cargo: {error}"))?;
+    if !status.success() {
+        return Err(format!("{cargo:?} fails"));
+    }
+    Ok(())
+}
+
+/// Checks that the build stops with our own message, and without errors of the compiler.
+fn expect_need_of_unix(cargo: &mut Command) -> Result<(), String> {
+    let output = cargo.output().map_err(|error| format!("cargo: {error}"))?;
+    let errors = String::from_utf8_lossy(&output.stderr);
+    if !errors.contains("needs Unix") || errors.contains("could not compile") {
+        return Err(format!(
+            "{cargo:?} must only say that it needs Unix:\n{errors}"
+        ));
     }
     Ok(())
 }

@@ -13,7 +13,6 @@ use std::task::{Context, Waker};
 use std::time::Duration;
 
 use on::{Executor, ScriptedServer, TIMEOUT, config_of};
-use smol::future::yield_now;
 use tenure_client::runtime::{connect_with, memory_with};
 use tenure_client::{Cause, Config, Error, LockOptions, Locks, Wait};
 use tenure_smol::SmolRuntime;
@@ -195,7 +194,7 @@ fn ready_succeeds_as_soon_as_the_server_is_available() {
         });
         executor.run(async {
             while locks.ready().await.is_err() {
-                yield_now().await;
+                smol::future::yield_now().await;
             }
         });
         drop(locks);

@@ -499,6 +499,7 @@ async fn memory_url_needs_no_server() {
     assert!(locks.acquire("a").await.unwrap().is_held());
 }
 
+#[cfg(unix)] // It uses a Unix socket.
 #[tokio::test]
 async fn ready_succeeds_as_soon_as_the_server_is_available() {
     let dir = tempfile::tempdir().unwrap();
@@ -527,10 +528,12 @@ async fn ready_succeeds_as_soon_as_the_server_is_available() {
 }
 
 /// Starts a server that sends a greeting, grants one request, and then sends no more replies.
-fn start_silent_server(path: &std::path::Path) {
+/// Returns its URL.
+async fn start_silent_server() -> String {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-    let listener = tokio::net::UnixListener::bind(path).unwrap();
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("redis://{}", listener.local_addr().unwrap());
     tokio::spawn(async move {
         let (mut stream, _) = listener.accept().await.unwrap();
         let mut bytes = [0; 512];
@@ -541,20 +544,17 @@ fn start_silent_server(path: &std::path::Path) {
         }
         std::future::pending::<()>().await;
     });
+    url
 }
 
 #[test]
 fn release_is_unconfirmed_if_the_driver_ends_before_the_reply() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("mute.sock");
-    let url = format!("redis+unix://{}", path.display());
     let driver_runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .unwrap();
     let lock = driver_runtime.block_on(async {
-        start_silent_server(&path);
-        let config = config_of(&url);
+        let config = config_of(&start_silent_server().await);
         let locks = tenure_tokio::connect_config(&config).await.unwrap();
         locks.acquire("a").await.unwrap()
     });
@@ -576,16 +576,12 @@ fn release_is_unconfirmed_if_the_driver_ends_before_the_reply() {
 
 #[test]
 fn pending_renewal_fails_as_soon_as_the_guard_is_dropped() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("slow.sock");
-    let url = format!("redis+unix://{}", path.display());
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .unwrap();
     runtime.block_on(async {
-        start_silent_server(&path);
-        let config = config_of(&url);
+        let config = config_of(&start_silent_server().await);
         let locks = tenure_tokio::connect_config(&config).await.unwrap();
         let lock = locks.acquire("a").await.unwrap();
         let held = lock.held();

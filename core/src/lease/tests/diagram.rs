@@ -95,6 +95,8 @@ fn state_diagram_in_the_docs_is_up_to_date() {
         return;
     }
     let page = std::fs::read_to_string(&path).expect(PAGE);
+    // On Windows, Git can check the page out with CRLF.
+    let page = page.replace("\r\n", "\n");
     let (before, rest) = page.split_once(BEGIN_MARKER).expect(BEGIN_MARKER);
     let (stored, after) = rest.split_once(END_MARKER).expect(END_MARKER);
     let section = generate_state_machine_docs();
