@@ -29,6 +29,8 @@ pub(crate) fn check(root: &Path) -> Result<(), String> {
                 "tenure-core",
                 "-e",
                 "normal",
+                "--target",
+                "all",
                 "--prefix",
                 "none",
                 "--no-default-features",
@@ -76,7 +78,10 @@ fn unexpected_dependencies<'a>(tree: &'a str, allowed: &[&str]) -> impl Iterator
 /// Returns the lines that contain a forbidden name, except in comments.
 fn forbidden_names(text: &str) -> impl Iterator<Item = (usize, &'static str)> {
     text.lines().enumerate().flat_map(|(index, line)| {
-        let code = line.split("//").next().unwrap_or_default();
+        // The slashes of a URL do not begin a comment.
+        let mut slashes = line.match_indices("//").map(|(at, _)| at);
+        let comment = slashes.find(|at| !line[..*at].ends_with(':'));
+        let code = &line[..comment.unwrap_or(line.len())];
         FORBIDDEN
             .into_iter()
             .filter(|word| contains_word(code, word))
@@ -117,6 +122,12 @@ mod tests {
             "use std::time::Duration;\n// an Instant\nlet operand::x = Instants;\nInstant::now()";
         let found: Vec<_> = forbidden_names(text).collect();
         assert_eq!(found, [(1, "std::time"), (4, "Instant")]);
+    }
+
+    #[test]
+    fn clock_use_is_found_after_a_url() {
+        let text = r#"open("redis://db1", Instant::now()); // not tokio"#;
+        assert_eq!(Vec::from_iter(forbidden_names(text)), [(1, "Instant")]);
     }
 
     #[test]

@@ -154,10 +154,21 @@ impl Test {
             "lib" => folder.join("src"),
             target => folder.join("tests").join(target),
         };
-        let exists = workspace.sources.iter().any(|(file, text)| {
-            Path::new(file).with_extension("").starts_with(&place)
-                && text.contains(self.function())
+        let sources = workspace
+            .sources
+            .iter()
+            .filter(|(file, _)| Path::new(file).with_extension("").starts_with(&place));
+        // A macro in another file can declare the module.
+        let is_inline = |module: &str| {
+            let declaration = format!("mod {module} {{");
+            sources.clone().any(|(_, text)| text.contains(&declaration))
+        };
+        let exists = sources.clone().any(|(file, text)| {
+            let is_in_path = |module: &str| file.split(['/', '.']).any(|part| part == module);
+            let mut modules = self.path.rsplit("::").skip(1);
+            text.contains(self.function())
                 && functions(text).any(|function| function == self.function())
+                && modules.all(|module| is_in_path(module) || is_inline(module))
         });
         match exists {
             true => Ok(()),

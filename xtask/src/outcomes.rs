@@ -253,7 +253,8 @@ fn registered(text: &str) -> impl Iterator<Item = String> {
         let (name, after) = rest.trim_start().strip_prefix('"')?.split_once("\",")?;
         let (function, _) = after.split_once(')')?;
         let function = function.trim().trim_end_matches(',');
-        let is_function = function.chars().all(|c| c.is_ascii_lowercase() || c == '_');
+        let is_function = function.starts_with(char::is_lowercase)
+            && function.chars().all(|c| c.is_alphanumeric() || c == '_');
         (is_kebab(name) && is_function).then(|| name.to_owned())
     })
 }
@@ -350,6 +351,12 @@ reason = "nothing of the server in it"
     fn unknown_fields_and_values_in_the_table_are_rejected() {
         assert!(OutcomeTable::parse(&GOOD.replace("wait = \"n/a\"", "wait = \"soon\"")).is_err());
         assert!(OutcomeTable::parse(&GOOD.replace("tests =", "test =")).is_err());
+    }
+
+    #[test]
+    fn registered_function_may_have_a_digit_in_its_name() {
+        let text = r#"("no-resp3", no_resp3), set("limit", 3)"#;
+        assert_eq!(Vec::from_iter(registered(text)), ["no-resp3"]);
     }
 
     #[test]

@@ -39,6 +39,9 @@ pub(crate) fn update(root: &Path) -> Result<(), String> {
 pub(crate) fn check(root: &Path) -> Result<(), String> {
     let workspace = Workspace::read(root)?;
     let mut complaints = unknown_names(&workspace)?;
+    for rule in defined_rules(&read(root, RULES_PAGE)?).filter(|rule| !RULES.contains(rule)) {
+        complaints.push(format!("`RULES` in xtask/src/mutants.rs lacks {rule}"));
+    }
     if read(root, PAGE)? != page_with_table(&workspace)? {
         complaints.push(format!("{PAGE} is out of date; run `cargo xtask pages`"));
     }
@@ -97,6 +100,43 @@ fn rule_title(root: &Path, rule: &str) -> Result<String, String> {
         .ok_or_else(|| format!("{RULES_PAGE} has no rule {rule}"))
 }
 
+/// Returns the numbers of the rules on their page, such as "S3".
+fn defined_rules(page: &str) -> impl Iterator<Item = &str> {
+    page.lines().filter_map(|line| {
+        let rule = line.strip_prefix("| ")?.split(' ').next()?;
+        rule.strip_prefix('S')?
+            .parse::<u32>()
+            .is_ok()
+            .then_some(rule)
+    })
+}
+
+/// Returns the names that a code span stands for: two for `tests/{first,second}.rs`, and the name
+/// of the method for `.fair()`.
+fn names_in(span: &str) -> Vec<String> {
+    let list = span
+        .split_once('{')
+        .and_then(|(head, rest)| Some((head, rest.split_once('}')?)));
+    if let Some((head, (items, tail))) = list.filter(|_| span.contains('/')) {
+        return items
+            .split(',')
+            .map(|item| format!("{head}{item}{tail}"))
+            .collect();
+    }
+    let method = span
+        .strip_suffix("()")
+        .map(|call| call.trim_start_matches('.'));
+    vec![method.unwrap_or(span).to_owned()]
+}
+
+/// Returns whether a name is a path in the repository, unlike `a/b` and `/etc/hosts`.
+fn is_path(name: &str, files: &[String]) -> bool {
+    name.find('/').is_some_and(|at| {
+        let is_tracked = files.iter().any(|file| file.starts_with(&name[..=at]));
+        is_tracked || name.ends_with(".rs") || at > 0 && name.ends_with('/')
+    })
+}
+
 /// Lists files. Those in the same folder are listed together, as in `tests/{first,second}.rs`.
 fn short_list(files: &BTreeSet<String>) -> String {
     let mut folders: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
@@ -135,20 +175,20 @@ fn unknown_names(workspace: &Workspace) -> Result<Vec<String>, String> {
     let mut complaints = Vec::new();
     for page in CHECKED_PAGES {
         let text = read(root, page)?;
-        for name in text.split('`').skip(1).step_by(2) {
+        for name in text.split('`').skip(1).step_by(2).flat_map(names_in) {
+            let name = name.as_str();
             let consists_of = |mark: char| {
                 let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == mark;
                 name.contains(mark) && name.chars().all(is_allowed)
             };
-            // These stand for several files or functions, as in `tests/{first,second}.rs` and
-            // `rule_s7_`.
+            // These stand for several files or functions, as in `stores/*/tests` and `rule_s7_`.
             let is_pattern = name.contains(['*', '{', ' '])
                 || name.contains("NAME")
                 || name.ends_with(['_', ':']);
             let exists = if is_pattern {
                 true
-            } else if name.contains('/') && name.ends_with(".rs") {
-                root.join(name).is_file()
+            } else if is_path(name, &workspace.files) {
+                root.join(name).exists()
             } else if consists_of('_') || consists_of(':') {
                 name.split("::").all(|part| words.contains(part))
             } else if page == DEFECTS_PAGE && consists_of('-') {
@@ -180,6 +220,25 @@ mod tests {
         assert!(!is_named_after("rule_s15_one", "S1"));
         assert!(!is_named_after("rule_s5_one", "S15"));
         assert!(!is_named_after("single_attempt", "S1"));
+    }
+
+    #[test]
+    fn rules_are_found_in_the_first_column() {
+        let page = "| S29 New | see S1 |\n| SQLite | S2 |";
+        assert_eq!(Vec::from_iter(defined_rules(page)), ["S29"]);
+    }
+
+    #[test]
+    fn lists_calls_and_directories_are_checked() {
+        assert_eq!(names_in("core/{a,b}.rs"), ["core/a.rs", "core/b.rs"]);
+        assert_eq!(names_in(".min_hold()"), ["min_hold"]);
+        let files = ["core/a.rs".to_owned()];
+        for name in ["core/gone.toml", "gone/a.rs", "gone/"] {
+            assert!(is_path(name, &files), "{name}");
+        }
+        for name in ["a/b", "/etc/hosts", "target/book"] {
+            assert!(!is_path(name, &files), "{name}");
+        }
     }
 
     #[test]
