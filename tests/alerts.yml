@@ -212,6 +212,18 @@ tests:
         eval_time: 46m
         exp_samples: [{ labels: '{alertname="LockLost"}', value: 1 }]
 
+  - name: a second loss, long after the first
+    interval: 1m
+    input_series:
+      - *leader
+      - *job
+      - series: tenure_lock_losses_total{instance="a", tenure_lock_loss_cause="expired"}
+        values: 1x30 2x10
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 32m
+        exp_samples: [{ labels: '{alertname="LockLost"}', value: 1 }]
+
   - name: a slow store
     interval: 1m
     input_series:

@@ -151,12 +151,7 @@ async fn both_metrics_libraries_export_what_the_dashboard_reads() {
     collect_queries(&dashboard, &mut queries);
     assert!(queries.len() >= 8, "{queries:?}");
     for query in queries {
-        let words = query.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-        let names: Vec<&str> = words.filter(|word| word.starts_with("tenure_")).collect();
-        assert!(!names.is_empty(), "{query}");
-        for name in names {
-            assert!(opentelemetry_export.contains(name), "{name} in {query}");
-        }
+        assert_names_are_exported(&query, &opentelemetry_export);
     }
 }
 
@@ -183,9 +178,21 @@ async fn promtool_accepts_a_scrape_that_has_all_metrics_of_the_alerts() {
     assert!(promtool.wait().unwrap().success(), "{scrape}");
 
     let rules = include_str!("../../../docs/prometheus-alerts.yml");
-    let words = rules.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-    for name in words.filter(|word| word.starts_with("tenure_")) {
-        assert!(scrape.contains(name), "{name}");
+    assert_names_are_exported(rules, &scrape);
+}
+
+/// Compares whole words, because a query finds nothing if a name lacks a suffix such as `_total`.
+#[track_caller]
+fn assert_names_are_exported(queries: &str, export: &str) {
+    fn names(text: &str) -> BTreeSet<&str> {
+        let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+        words.filter(|word| word.starts_with("tenure_")).collect()
+    }
+
+    let (queried, exported) = (names(queries), names(export));
+    assert!(!queried.is_empty(), "{queries}");
+    for name in queried {
+        assert!(exported.contains(name), "{name} in {queries}");
     }
 }
 
