@@ -47,7 +47,8 @@ impl Observer for Tracing {
             "tenure.acquire",
             tenure.lock.name = %lock,
             tenure.lock.outcome = field::Empty,
-            error.type = field::Empty,
+            // Before 0.1.41, tracing needs quotes around a name with a keyword.
+            "error.type" = field::Empty,
             otel.status_code = field::Empty,
         );
         Some(Arc::new(LockLog {

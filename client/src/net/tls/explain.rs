@@ -105,7 +105,8 @@ pub(super) fn permanent_error(why: &str) -> io::Error {
 
 fn explain_certificate_error(error: &CertificateError, name: &str) -> String {
     const SET_SERVER_NAME: &str = "set server_name to a name in the certificate";
-    let wrong_name = |hint: &str| format!("the certificate is not valid for {name}; {hint}");
+    const VERIFY_CHAIN: &str = "add tls=verify-chain to check only its authority";
+    let wrong_name = |hint: String| format!("the certificate is not valid for {name}; {hint}");
     let what = match error {
         // `BadSignature` usually means that the certificate authority was recreated with the same
         // name but a new key.
@@ -113,30 +114,21 @@ fn explain_certificate_error(error: &CertificateError, name: &str) -> String {
             "is not signed by a trusted authority; set ca to the certificate of its authority (in \
              psql: sslrootcert), or add tls=encrypt-only, which also accepts an impostor"
         }
-        CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
+        _ if is_variant(error, "Expired") => {
             "has expired; renew it on the server, or correct the clock of this machine"
         }
-        CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
+        _ if is_variant(error, "NotValidYet") => {
             "is not valid yet; correct the clock of this machine, or that of its authority"
         }
-        CertificateError::NotValidForName => return wrong_name(SET_SERVER_NAME),
-        CertificateError::NotValidForNameContext { presented, .. } if presented.is_empty() => {
-            return wrong_name(
-                "it contains no name at all, so add tls=verify-chain to check only its authority",
-            );
-        }
-        CertificateError::NotValidForNameContext { presented, .. } => {
-            let names = presented.iter().map(|shown| extract_quoted_name(shown));
-            let names: Vec<&str> = names.take(3).collect();
-            return wrong_name(&format!(
-                "{SET_SERVER_NAME}: {}, or add tls=verify-chain to check only its authority",
-                names.join(", ")
-            ));
+        _ if is_variant(error, "NotValidForName") => {
+            return wrong_name(match presented_names(error).as_deref() {
+                None => SET_SERVER_NAME.into(),
+                Some("") => format!("it contains no name at all, so {VERIFY_CHAIN}"),
+                Some(names) => format!("{SET_SERVER_NAME}: {names}, or {VERIFY_CHAIN}"),
+            });
         }
         CertificateError::Revoked => "has been revoked",
-        CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
-            "is not a server certificate"
-        }
+        _ if is_variant(error, "InvalidPurpose") => "is not a server certificate",
         CertificateError::Other(OtherError(other)) => match &*other.to_string() {
             IS_AUTHORITY => {
                 "is self-signed as an authority (CA:TRUE); set ca to it (in psql: sslrootcert; not \
@@ -148,9 +140,33 @@ fn explain_certificate_error(error: &CertificateError, name: &str) -> String {
             }
             other => &format!("cannot be used: {other}"),
         },
-        other => &format!("cannot be used: {other}"),
+        other => {
+            // In early versions of rustls 0.23, only the outer error implements `Display`.
+            let text = Error::from(other.clone()).to_string();
+            let text = text.trim_start_matches("invalid peer certificate: ");
+            &format!("cannot be used: {text}")
+        }
     };
     format!("the certificate of {name} {what}")
+}
+
+/// Returns whether `error` is the variant `name`, with or without the suffix `Context`.
+///
+/// A pattern would not compile with the versions of rustls 0.23 that lack the variant.
+fn is_variant(error: &CertificateError, name: &str) -> bool {
+    let shown = format!("{error:?}");
+    let variant = shown.split(' ').next().unwrap_or_default();
+    variant.trim_end_matches("Context") == name
+}
+
+/// Lists the first three names in the certificate, if this version of rustls reports them.
+fn presented_names(error: &CertificateError) -> Option<String> {
+    let shown = format!("{error:?}");
+    let (_, list) = shown.split_once("presented: [")?;
+    let (list, _) = list.rsplit_once(']')?;
+    let list = list.trim_matches('"').replace(r#"\""#, "\"");
+    let names = list.split(r#"", ""#).map(extract_quoted_name);
+    Some(Vec::from_iter(names.take(3)).join(", "))
 }
 
 /// Extracts the name from text such as `DnsName("a.example")`.
@@ -170,5 +186,54 @@ pub(super) fn invalid_client_certificate(chain: &Path, key: &Path, error: &Error
             format!("{chain} has X.509 version 1, but a client certificate needs version 3")
         }
         error => format!("{chain} and {key} cannot be used: {error}"),
+    }
+}
+
+/// These tests fail if rustls changes the text from which this module reads its errors.
+#[cfg(test)]
+mod tests {
+    use rustls::pki_types::UnixTime;
+
+    use super::*;
+
+    #[track_caller]
+    fn assert_says(error: CertificateError, expected: &str) {
+        let text = explain_certificate_error(&error, "host");
+        assert!(text.contains(expected), "{text}");
+    }
+
+    #[test]
+    fn wrong_name_lists_the_first_names_of_the_certificate() {
+        let error = |names: &[&str]| CertificateError::NotValidForNameContext {
+            expected: "host".try_into().unwrap(),
+            presented: names.iter().map(ToString::to_string).collect(),
+        };
+        let names = [
+            r#"DnsName("a")"#,
+            "IpAddress(::1)",
+            r#"DnsName("*.b")"#,
+            "c",
+        ];
+        assert_says(error(&names), "certificate: a, IpAddress(::1), *.b, or add");
+        assert_says(error(&names[..1]), "certificate: a, or add");
+        assert_says(error(&[]), "no name at all");
+        assert_says(CertificateError::NotValidForName, "set server_name");
+    }
+
+    #[test]
+    fn variant_is_recognized_by_its_whole_name() {
+        let time = UnixTime::since_unix_epoch(Default::default());
+        let expired = CertificateError::ExpiredContext {
+            time,
+            not_after: time,
+        };
+        assert_says(expired, "has expired");
+        assert_says(CertificateError::Expired, "has expired");
+        assert_says(CertificateError::NotValidYet, "is not valid yet");
+        assert_says(CertificateError::InvalidPurpose, "not a server certificate");
+        assert_says(
+            CertificateError::ExpiredRevocationList,
+            "cannot be used: ExpiredRevocationList",
+        );
     }
 }
