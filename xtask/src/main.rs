@@ -4,6 +4,7 @@
 
 mod apt;
 mod book;
+mod bounds;
 mod builds;
 mod conda;
 mod core_rules;
@@ -69,7 +70,7 @@ For everybody:
                           runtimes       the runtimes that `test` leaves out
                           browser        the example `11_shop` in Chromium, which is installed if it is missing
                           packages       a program and the command, installed in each way, and applications with other libraries
-                          dependencies   the licences and sources of all dependencies
+                          dependencies   the licences and sources of all dependencies, and a program with their oldest and newest versions
                           archive        the archive of `dist`, in an empty root folder; needs root
                           doctests       the documentation tests of all crates
                           year           a simulated year of scheduled jobs
@@ -90,6 +91,7 @@ When a step fails or a table is out of date:
   mutants --check       check that the mutants can be applied, and that their tests exist
   pages [--check]       update the table of rules in docs/internals/rule-tests.md, or check it and the names on the pages
   core-rules            check that the core depends on `bytes` only and names no clock, runtime or randomness
+  bounds                check a program with the oldest and the newest versions of the dependencies
   deny                  check the dependencies against deny.toml
   python                run ruff and mypy on the stand-ins
   recipes               check the files in the recipes with the tools that read them
@@ -142,6 +144,7 @@ fn run(arguments: &[String]) -> Result<(), String> {
         ["test"] => test::test(&root, builds::QUICK, selected.as_deref()),
         ["test", "--all-features"] => test::test(&root, builds::FULL, selected.as_deref()),
         ["verify", parts @ ..] => verify::verify(&root, parts, selected.as_deref()),
+        ["bounds"] => bounds::check(&root),
         ["deny"] => deny::check(&root),
         ["dist"] => dist::build(&root).map_err(|error| error.to_string()),
         ["book"] => book::build(&root).map_err(|error| error.to_string()),
