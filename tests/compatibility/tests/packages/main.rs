@@ -136,6 +136,10 @@ fn check_contents(package: &Path) {
     let entries = fs::read_dir(package).unwrap();
     let mut names: Vec<_> = entries.map(|entry| entry.unwrap().file_name()).collect();
     names.retain(|name| name != ".cargo_vcs_info.json");
+    if package.ends_with("tenure-cli") {
+        let script = names.iter().position(|name| name == "build.rs");
+        names.remove(script.expect("the check for Unix"));
+    }
     names.sort();
     assert_eq!(names, CONTENTS, "{}", package.display());
     for name in ["LICENSE-APACHE", "LICENSE-MIT", "README.md"] {
