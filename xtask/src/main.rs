@@ -59,7 +59,7 @@ For everybody:
                             cluster        migrations and failovers on real clusters and behind real sentinels
                           releases       `compatibility` with every release, and with cargo-semver-checks
                           features       builds with fewer features, and the other features on the oldest Rust
-                          platforms      a type check for macOS and Windows
+                          platforms      a type check for macOS, Windows and 32-bit ARM
                           small          firmware in QEMU, with its size, and WebAssembly in Node; both are installed if missing
                           macro          the compiler messages of `#[locked]`
                           fuzz           the inputs that fuzzing found
@@ -99,7 +99,7 @@ When a step fails or a table is out of date:
   fuzz-replay           run every input that fuzzing found
   oldest-rust [features]
                         check the library, or its features, with the oldest Rust that it supports, fetched from Debian
-  platforms             check the library for macOS and Windows
+  platforms             check the code for macOS, Windows and 32-bit ARM
   small                 build the programs for microcontrollers and WebAssembly
 
 SERVERS is a list such as redis-8.6,valkey-9.1; there are redis-7.0, redis-8.6, valkey-8.1 and valkey-9.1. They are kept in
