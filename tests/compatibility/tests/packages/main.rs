@@ -162,7 +162,7 @@ fn check_command(outside: &Path, source: &[&str]) {
     install.args(["install", "--debug", "--locked", "--root", "."]);
     output(install.args(source).current_dir(outside));
     let tenure = outside.join("bin/tenure");
-    let mut run = Command::new(&tenure);
+    let mut run = tenure_support::clean_command(&tenure);
     run.args(["run", "demo", "--pass-store", "--"]).arg(&tenure);
     run.args(["status", "demo", "--json"]);
     let status = output(
