@@ -91,7 +91,7 @@ fn camel_case_to_words(name: &str) -> String {
 fn state_diagram_in_the_docs_is_up_to_date() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(PAGE);
     // A published crate does not contain the `docs` folder, so there is nothing to compare.
-    if !path.parent().is_some_and(Path::exists) {
+    if Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml.orig")).exists() {
         return;
     }
     let page = std::fs::read_to_string(&path).expect(PAGE);
