@@ -3,6 +3,7 @@
 mod earlier_version;
 mod faults;
 mod galera;
+mod granting;
 mod imitations;
 mod leases;
 mod other_driver;
