@@ -234,6 +234,13 @@ async fn rule_s20_shared_concurrent_readers_have_the_same_fence(test: TestContex
         other.release().await?;
         let other = b.acquire_free(&name, shared(&test).fenced()).await?;
         assert_eq!(fence(&other)?, last);
+        // A reader gets a new fence if the common one is not above its floor.
+        let third = b
+            .acquire_free(&name, shared(&test).fence_above(last))
+            .await?;
+        assert!(fence(&third)? > last);
+        last = fence(&third)?;
+        third.release().await?;
         one.release().await?;
         other.release().await?;
         let writer = b.acquire_free(&name, test.options().fenced()).await?;

@@ -11,6 +11,7 @@
 //!   server refuses them too.
 
 mod inspection;
+mod shared;
 mod tracking;
 
 use std::io::{BufReader, Write as _};

@@ -227,12 +227,20 @@ impl ScriptRun<'_> {
     /// Removes the tokens of `earlier` attempts from a shared lock, and returns its remaining
     /// holders.
     fn holders_without(&mut self, earlier: &[Vec<u8>]) -> ScriptResult<Option<Holders>> {
+        let mut has_removed = false;
         if let Some(KeyValue::Sorted(_)) = self.server.keys.stored(&self.keys[0]) {
             for token in earlier {
-                self.remove_member(token)?;
+                has_removed |= self.remove_member(token)?;
             }
         }
-        self.holders()
+        let holders = self.holders()?;
+        if has_removed && holders.is_some() {
+            self.expire_with_last_holder()?;
+        } else if has_removed {
+            // The limits and the fence end with the last holder.
+            self.server.keys.remove(&self.keys[0]);
+        }
+        Ok(holders)
     }
 
     fn issue_fence(&mut self, counter: &[u8], floor: &[u8]) -> ScriptResult<u64> {

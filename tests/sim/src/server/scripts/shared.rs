@@ -148,7 +148,7 @@ impl ScriptRun<'_> {
         self.expire_with_last_holder()
     }
 
-    fn expire_with_last_holder(&mut self) -> ScriptResult<()> {
+    pub(crate) fn expire_with_last_holder(&mut self) -> ScriptResult<()> {
         let key = &self.keys[0];
         let last = self.server.keys.scores(key)?.values().max().copied();
         let last = last.and_then(|last| u64::try_from(last).ok());
