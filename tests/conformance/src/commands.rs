@@ -4,6 +4,7 @@
 //! long that real time does not matter.
 
 mod bursts;
+mod crowd;
 mod generator;
 pub mod redis;
 
@@ -87,6 +88,7 @@ pub struct Quirks {
     pub has_no_clock: bool,
     /// In a batch, releases of shares go before the attempts of other requests that take no place
     /// in the queue. If releases in a row add the same request to the queue, only the first does.
+    /// The later ones hand a shared lock over without making it exclusive in between.
     pub releases_first: bool,
 }
 
@@ -112,6 +114,14 @@ pub fn compare_bursts(
     seeds: impl IntoIterator<Item = u64>,
 ) -> Result<(), Failure> {
     compare_steps(store, seeds, Bursts::new)
+}
+
+/// Like [`compare`], with a fixed sequence in which waiters claim the permits of a full semaphore.
+///
+/// # Errors
+/// As [`compare`].
+pub fn compare_crowd(store: &mut TestedStore) -> Result<(), Failure> {
+    compare_steps(store, [0], |_| crowd::steps())
 }
 
 fn compare_steps<I: Iterator<Item = Step>>(
@@ -145,7 +155,9 @@ fn run_sequence(store: &mut TestedStore, steps: &[Step]) -> Result<Option<String
         records: BTreeMap::new(),
         quirks: store.quirks,
     };
-    let joins = |_: &Step, next: &Step| matches!(next, Step::Execute { joins: true, .. });
+    let joins = |step: &Step, next: &Step| {
+        matches!(step, Step::Execute { .. }) && matches!(next, Step::Execute { joins: true, .. })
+    };
     for steps in steps.chunk_by(joins) {
         let commands = steps.iter().filter_map(|step| match step {
             Step::Execute { command, .. } => Some(command.borrow(&names)),
@@ -252,14 +264,37 @@ impl Reference {
     fn execute_batch(&mut self, commands: &[Command<'_>]) -> Vec<Reply> {
         let mut commands = commands.to_vec();
         let mut order = Vec::from_iter(0..commands.len());
+        let mut followers = Vec::new();
         if self.quirks.releases_first {
             order = bursts::releases_first(&commands);
-            bursts::join_once(&mut commands, &order);
+            followers = bursts::join_once(&mut commands, &order);
         }
-        let replies = order
-            .into_iter()
-            .map(|at| (at, self.execute(&commands[at])));
+        let replies = order.into_iter().map(|at| {
+            if followers.contains(&at) {
+                (at, self.release_and_stay_shared(&commands[at]))
+            } else {
+                (at, self.execute(&commands[at]))
+            }
+        });
         BTreeMap::from_iter(replies).into_values().collect()
+    }
+
+    /// Executes a release. A waiter that follows the last share gets the lock with its own limit.
+    fn release_and_stay_shared(&mut self, command: &Command<'_>) -> Reply {
+        let (record, now) = self.record(command.key);
+        let was_shared = record.is_shared() && record.is_held(now);
+        let queue = record.queue.clone();
+        let reply = self.execute(command);
+
+        if was_shared
+            && let [holder] = &mut self.record(command.key).0.holders[..]
+            && let Some(waiter) = queue.iter().find(|waiter| waiter.token == holder.token)
+        {
+            holder.sharing = waiter.sharing;
+            // Repeating the release admits the other waiters that fit.
+            self.execute(command);
+        }
+        reply
     }
 
     fn execute(&mut self, command: &Command<'_>) -> Reply {

@@ -10,7 +10,9 @@ use tempfile::TempDir;
 use tenure_client::Config;
 use tenure_conformance::Failure;
 use tenure_conformance::backends::{Database, InDatabase};
-use tenure_conformance::commands::{Quirks, TestedStore, compare, compare_bursts, redis};
+use tenure_conformance::commands::{
+    Quirks, TestedStore, compare, compare_bursts, compare_crowd, redis,
+};
 use tenure_core::connection::{self, ServerInfo};
 use tenure_support::{Server, ServerVersion};
 
@@ -120,7 +122,10 @@ fn redis_and_valkey_replies_match_the_reference() {
 }
 
 fn check(store: Result<TestedStore, Failure>) {
-    let compared = store.and_then(|mut store| compare(&mut store, seeds()?));
+    let compared = store.and_then(|mut store| {
+        compare_crowd(&mut store)?;
+        compare(&mut store, seeds()?)
+    });
     compared.unwrap_or_else(|difference| panic!("{difference}"));
 }
 

@@ -178,11 +178,14 @@ pub(super) fn releases_first(commands: &[Command<'_>]) -> Vec<usize> {
 ///
 /// [`Record`](tenure_client::engine::Record) would queue the request again although the first
 /// release has admitted it, and that place refuses other attempts until the request asks.
-pub(super) fn join_once(commands: &mut [Command<'_>], order: &[usize]) {
+///
+/// Returns the positions of the releases that continue a row.
+pub(super) fn join_once(commands: &mut [Command<'_>], order: &[usize]) -> Vec<usize> {
     let request = |tokens: TokenFactory<'_>| tokens.waiter_token().as_bytes().to_vec();
     // The request that the present row of releases has added, and all requests of that row.
     let mut joined = None;
     let mut row = Vec::new();
+    let mut followers = Vec::new();
     for at in order {
         let command = &mut commands[*at];
         let leaving = request(command.tokens);
@@ -200,10 +203,12 @@ pub(super) fn join_once(commands: &mut [Command<'_>], order: &[usize]) {
         let next = next_request.map(|(tokens, _)| request(tokens));
         if !row.is_empty() && !row.contains(&leaving) && (next.is_none() || next == joined) {
             *next_request = None;
+            followers.push(*at);
         } else {
             row = Vec::from_iter(next.clone());
             joined = next;
         }
         row.push(leaving);
     }
+    followers
 }
