@@ -53,6 +53,17 @@ impl Waiter {
         wait_until("the waiter has the lock", || !self.is_waiting());
         self.0.join().unwrap().unwrap()
     }
+
+    /// Like [`lock`](Waiter::lock), for a request that the store must wake. A waiter also wakes
+    /// itself after its last attempt: 20 s later on etcd and Kubernetes, and 30 s on SQL servers.
+    #[track_caller]
+    pub fn woken(self) -> BlockingLock {
+        let began = Instant::now();
+        let lock = self.lock();
+        let took = began.elapsed();
+        crate::assert_in_time!(took < Duration::from_secs(10), "woken after {took:?}");
+        lock
+    }
 }
 
 /// Checks that the denied requests of `locks` fail none of its others. Its user may only use

@@ -96,7 +96,7 @@ fn holder_and_waiter_log_in_when_etcd_begins_to_ask_for_it() {
         assert!(is_refused(&idle, "job"));
         lock.renew_now().unwrap();
         lock.release().unwrap();
-        waiter.lock().release().unwrap();
+        waiter.woken().release().unwrap();
     }
 }
 
@@ -147,7 +147,7 @@ fn renewal_watch_and_release_work_after_the_etcd_login_has_expired() {
     assert!(waiter.is_waiting());
     let lock = after_long_pause(&server, || {
         lock.release().unwrap();
-        waiter.lock()
+        waiter.woken()
     });
     after_long_pause(&server, || lock.release().unwrap());
     assert!(!is_refused(&first, "job"));
@@ -182,7 +182,7 @@ fn etcd_and_its_client_check_each_others_certificates() {
     let lock = hold(&connect(&url), "job");
     let waiter = watching(&server, connect(&url).lock("job"));
     lock.release().unwrap();
-    waiter.lock().release().unwrap();
+    waiter.woken().release().unwrap();
 
     for url in [
         trusting("stranger-ca") + &identity("client"),

@@ -73,7 +73,7 @@ fn tenure_waits_until_etcdctl_releases_its_lock() {
     assert!(!is_refused(&locks, "jo"));
     assert!(waiter.is_waiting());
     etcdctl.release();
-    let _lock = waiter.lock();
+    let _lock = waiter.woken();
     assert_eq!(keys(&server, "lock:job/"), ["lock:job/tenure"]);
 }
 

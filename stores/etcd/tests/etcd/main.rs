@@ -16,7 +16,7 @@ use tenure_support::servers::etcd::Server;
 use tenure_support::wait_until;
 
 fn try_connect(url: &str) -> Result<BlockingLocks, Error> {
-    // Without polling, only a watch or the end of a lease wakes a waiter.
+    // Without polling, only a watch or the end of a lease wakes a waiter within 20 s.
     let config = Config::from_url(url)?.max_poll_interval(ENDLESS);
     let locks = open_with(&config, tenure_etcd::open)?;
     locks.ready()?;

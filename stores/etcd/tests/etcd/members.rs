@@ -95,7 +95,8 @@ fn waiter_on_an_isolated_etcd_member_gets_a_lock_that_is_released_elsewhere() {
     let lock = hold(&connect(&cluster.members[leader].url()), "job");
     let locks = connect(&cluster.url_from(isolated));
     let member = &cluster.members[isolated];
-    let waiter = watching(member, locks.lock("job"));
+    // A waiter in the queue does not wake itself before its next heartbeat.
+    let waiter = watching(member, locks.lock("job").waiter_lease(ENDLESS));
     cluster.cut_off(Some(isolated));
     lock.release().unwrap();
     let _lock = waiter.lock();

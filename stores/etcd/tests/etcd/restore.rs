@@ -49,5 +49,5 @@ fn waiter_hears_of_a_release_at_a_revision_that_it_has_seen_before_a_restore() {
     assert!(revision(&server) + 1 < seen);
     assert!(waiter.is_waiting());
     lock.release().unwrap();
-    waiter.lock().release().unwrap();
+    waiter.woken().release().unwrap();
 }

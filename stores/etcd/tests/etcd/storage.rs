@@ -84,7 +84,7 @@ fn waiter_gets_a_lock_whose_release_was_compacted_away() {
     compact(&server);
     assert!(waiter.is_waiting());
     proxy.refuse(false);
-    waiter.lock().release().unwrap();
+    waiter.woken().release().unwrap();
 }
 
 #[test]

@@ -28,7 +28,8 @@ impl Contest {
             .fenced()
             .wait(LONG)
             .acquire();
-        let fair = queued(&holder, "job", fair.lock("job").lease(ENDLESS).fenced());
+        let request = fair.lock("job").lease(ENDLESS).waiter_lease(ENDLESS);
+        let fair = queued(&holder, "job", request.fenced());
         Contest {
             lock: lock.unwrap(),
             waiters: [fair, Waiter::start(plain.lock("job").fenced())],
@@ -42,7 +43,7 @@ impl Contest {
         });
     }
 
-    /// Checks that nothing was lost. The leases are endless, so only a watch wakes the waiters.
+    /// Checks that nothing was lost. Only a watch wakes the fair waiter, whose lease is endless.
     fn finish(self) {
         self.renew();
         assert!(self.waiters.iter().all(Waiter::is_waiting));

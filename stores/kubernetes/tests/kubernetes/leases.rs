@@ -191,6 +191,6 @@ fn waiters_for_several_leases_are_woken_by_one_watch() {
     for (lock, waiter) in waiting.into_iter().chain([(last, plain)]) {
         assert!(waiter.is_waiting());
         lock.release().unwrap();
-        assert!(waiter.lock().is_held());
+        assert!(waiter.woken().is_held());
     }
 }

@@ -19,7 +19,7 @@ fn namespace() -> Namespace {
 }
 
 fn open(url: &str) -> Result<BlockingLocks, Error> {
-    // Without polling, only a watch or the end of a lease wakes a waiter.
+    // Without polling, only a watch or the end of a lease wakes a waiter within 20 s.
     let config = Config::from_url(url)?.max_poll_interval(ENDLESS);
     open_with(&config, tenure_kubernetes::open)
 }

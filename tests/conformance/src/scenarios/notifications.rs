@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use tenure_client::{Cause, LockOptions};
-use tenure_support::assert_in_time;
+use tenure_support::{assert_in_time, out_of_time};
 
 use super::scenarios;
 use crate::backend::{NetworkFault, ServerEvent};
 use crate::test_context::{LONG, LONG_LEASE, SOON};
-use crate::{Outcome, TestContext};
+use crate::{Failure, Guard, Outcome, TestClient, TestContext};
 
 scenarios! {
     rule_s9_release_wakes_the_next_waiter: [];
@@ -28,10 +28,19 @@ fn long_lease(test: &TestContext) -> LockOptions {
     test.options().lease(LONG_LEASE).wait(LONG)
 }
 
-async fn client_without_polling(
-    test: &TestContext,
-    label: &str,
-) -> Result<crate::TestClient, crate::Failure> {
+/// Waits for a lock, and fails if nothing wakes the waiter.
+async fn woken(test: &TestContext, client: &TestClient, name: &str) -> Result<Guard, Failure> {
+    // The last attempt of a wait would find the lock free.
+    let options = long_lease(test).wait(Duration::from_secs(3_600));
+    // So would the attempt that renews a watch, which etcd and Kubernetes make after 20 s.
+    let limit = Duration::from_secs(15);
+    match test.within(limit, client.acquire(name, options)).await {
+        Some(guard) => Ok(guard?),
+        None => Err(out_of_time("nothing woke the waiter")),
+    }
+}
+
+async fn client_without_polling(test: &TestContext, label: &str) -> Result<TestClient, Failure> {
     let client = test.client_with(label, |config| config.max_poll_interval(Duration::MAX))?;
     client.ready().await?;
     Ok(client)
@@ -52,10 +61,10 @@ async fn rule_s9_release_wakes_the_next_waiter(test: TestContext) -> Outcome {
             test.sleep(SOON / 40 * (turn % 5)).await;
             guard.release().await
         };
-        let (next, released) = tokio::join!(to.acquire(&name, long_lease(&test)), releasing);
+        let (next, released) = tokio::join!(woken(&test, to, &name), releasing);
         assert_in_time!(released?.confirmed, "{turn}");
         assert!(!held.is_held());
-        guard = next.map_err(|error| format!("hand-over {turn} was missed: {error}"))?;
+        guard = next?;
         assert_eq!(from.count("lost n"), 0);
     }
     assert_in_time!(guard.release().await?.confirmed);
@@ -71,7 +80,7 @@ async fn rule_s9_deleting_the_key_wakes_a_waiter(test: TestContext) -> Outcome {
             test.sleep(SOON).await;
             test.delete(&name)
         };
-        let (guard, deleted) = tokio::join!(client.acquire(&name, long_lease(&test)), deleting);
+        let (guard, deleted) = tokio::join!(woken(&test, &client, &name), deleting);
         deleted?;
         assert_in_time!(guard?.release().await?.confirmed);
     }
@@ -86,7 +95,7 @@ async fn rule_s9_flushing_the_server_wakes_a_waiter(test: TestContext) -> Outcom
         test.sleep(SOON).await;
         test.server(ServerEvent::Flush).await
     };
-    let (guard, flushed) = tokio::join!(client.acquire(&name, long_lease(&test)), flushing);
+    let (guard, flushed) = tokio::join!(woken(&test, &client, &name), flushing);
     flushed?;
     match guard?.release().await {
         // The flush ends all sessions in turn, so it can reach the waiter's after the grant.
@@ -108,7 +117,7 @@ async fn rule_s9_waiter_is_woken_after_several_reconnects(test: TestContext) -> 
         test.sleep(SOON * 3).await;
         test.delete(&name)
     };
-    let (guard, done) = tokio::join!(client.acquire(&name, long_lease(&test)), meanwhile);
+    let (guard, done) = tokio::join!(woken(&test, &client, &name), meanwhile);
     done?;
     assert_in_time!(guard?.release().await?.confirmed);
     Ok(())
@@ -128,7 +137,7 @@ async fn rule_s9_waiter_gets_a_lock_that_was_freed_while_it_was_disconnected(
         test.sleep(SOON).await;
         client.inject_fault(NetworkFault::Refused(false))
     };
-    let (guard, done) = tokio::join!(client.acquire(&name, long_lease(&test)), meanwhile);
+    let (guard, done) = tokio::join!(woken(&test, &client, &name), meanwhile);
     done?;
     assert_in_time!(guard?.release().await?.confirmed);
     Ok(())
@@ -143,8 +152,8 @@ async fn rule_s9_every_waiter_gets_its_turn(test: TestContext) -> Outcome {
     let guard = clients[0].acquire_free(&name, long_lease(&test)).await?;
     let turn = |at: usize| {
         let client = &clients[at % clients.len()];
-        let (name, options) = (&name, long_lease(&test));
-        async move { Ok::<_, crate::Failure>(client.acquire(name, options).await?.release().await?) }
+        let waiting = woken(&test, client, &name);
+        async move { Ok::<_, Failure>(waiting.await?.release().await?) }
     };
     let releasing = async {
         test.sleep(SOON).await;
@@ -177,7 +186,7 @@ async fn rule_s9_waiter_without_notifications_gets_the_lock_by_polling(
         test.sleep(SOON).await;
         test.delete(&name)
     };
-    let (guard, deleted) = tokio::join!(client.acquire(&name, long_lease(&test)), deleting);
+    let (guard, deleted) = tokio::join!(woken(&test, &client, &name), deleting);
     deleted?;
     assert_in_time!(guard?.release().await?.confirmed);
     Ok(())
