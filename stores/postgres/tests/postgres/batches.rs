@@ -4,7 +4,8 @@ use std::thread;
 use std::time::Duration;
 
 use tenure_client::engine::{
-    Action, AfterRelease, Command, Engine, QueueOptions, Reply, TokenFactory, Waiter,
+    Action, AfterRelease, Command, Engine, QueueOptions, Reply, ResultChange, StoreError,
+    TokenFactory, Waiter,
 };
 use tenure_client::{Config, StoreFault};
 use tenure_core::config::Sharing;
@@ -14,7 +15,7 @@ use tenure_support::wait::LONG;
 use tenure_support::wait_until;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Kind {
+pub(crate) enum Kind {
     Plain,
     Fair,
     Shared,
@@ -23,7 +24,7 @@ enum Kind {
 const KINDS: [Kind; 3] = [Kind::Plain, Kind::Fair, Kind::Shared];
 
 /// Creates the commands of one request.
-struct Request {
+pub(crate) struct Request {
     key: Vec<u8>,
     kind: Kind,
     names: Names,
@@ -31,7 +32,7 @@ struct Request {
 }
 
 impl Request {
-    fn new(key: impl Into<Vec<u8>>, kind: Kind, number: usize) -> Request {
+    pub(crate) fn new(key: impl Into<Vec<u8>>, kind: Kind, number: usize) -> Request {
         Request {
             key: key.into(),
             kind,
@@ -59,7 +60,7 @@ impl Request {
         }
     }
 
-    fn acquire(&self) -> Command<'_> {
+    pub(crate) fn acquire(&self) -> Command<'_> {
         let waiter = Some(Waiter {
             lease: LONG,
             waited: Duration::ZERO,
@@ -79,7 +80,7 @@ impl Request {
         })
     }
 
-    fn release(&self) -> Command<'_> {
+    pub(crate) fn release(&self) -> Command<'_> {
         let after_release = match self.kind {
             Kind::Plain => AfterRelease::Delete,
             Kind::Fair | Kind::Shared => AfterRelease::HandOver {
@@ -101,6 +102,9 @@ impl Request {
 
 /// Creates rows for the keys 0 to 5, which no sweep deletes.
 const CREATE_ROWS: &str = "insert into tenure_locks (key, note_until_us) select n::text::bytea, 1::bigint << 60 from generate_series(0, 5) n";
+
+const OLD_HOLDER: &str =
+    "insert into tenure_locks (key, token, until_us) values ('0', 'old', 9e15)";
 
 const GRANTED: Reply = Reply::Granted { fence: None };
 const WHOLE_LIFE: [Reply; 3] = [GRANTED, GRANTED, Reply::released(true)];
@@ -209,22 +213,31 @@ fn rule_s1_commit_waits_for_the_disk_exactly_if_it_grants_or_renews_a_lock() {
 /// Executes a command that begins before another holder's grant commits, and ends after it. Checks
 /// that this holder keeps the lock.
 fn lose_race(database: &Database<'_>, engine: &mut impl Engine, command: Command<'_>) -> Reply {
+    lose_race_with(database, || engine.execute(&[command], LONG).remove(0))
+}
+
+fn lose_race_with<T>(
+    database: &Database<'_>,
+    mut call: impl FnMut() -> Result<T, StoreError>,
+) -> T {
     let winner = database.session();
     let observer = database.session();
     let blocked = "select count(*) from pg_stat_activity
         where datname = current_database() and wait_event_type = 'Lock'";
+    // Like a client, the winner locks the row first and writes later.
     winner.run(
-        "begin; insert into tenure_locks (key, token, until_us) values ('0', 'winner', 9e15)
-        on conflict (key, slot) do update set token = 'winner', until_us = 9e15",
+        "begin; insert into tenure_locks (key) values ('0')
+        on conflict (key, slot) do update set key = '0' where false",
     );
     let reply = thread::scope(|scope| {
         let commit = scope.spawn(|| {
             wait_until("the command waits", || observer.number(blocked) > 0);
+            winner.run("update tenure_locks set token = 'winner', until_us = 9e15 where key = '0'");
             winner.run("commit");
         });
         loop {
             let has_committed = commit.is_finished();
-            match engine.execute(&[command], LONG).remove(0) {
+            match call() {
                 // On a slow machine, the wait for the row may time out.
                 Err(error) if error.fault == StoreFault::Busy && !has_committed => {}
                 result => break result.unwrap(),
@@ -264,6 +277,29 @@ fn rule_s3_single_release_leaves_the_token_of_the_next_holder() {
     assert_eq!(execute(&mut engine, &[request.acquire()]), [GRANTED]);
     let reply = lose_race(&database, &mut engine, request.release());
     assert_eq!(reply, Reply::released(false));
+}
+
+#[test]
+fn rule_s3_release_by_token_leaves_the_token_of_the_next_holder() {
+    let database = Server::shared().database();
+    let mut engine = open(&database);
+    database.session().run(OLD_HOLDER);
+    let release = || engine.force_release(b"0", "me", Some(b"old"), LONG);
+    assert_eq!(lose_race_with(&database, release), None);
+}
+
+#[test]
+fn rule_s25_holder_that_is_being_replaced_changes_no_result() {
+    let database = Server::shared().database();
+    let mut engine = open(&database);
+    let winner = database.session();
+    winner.run(OLD_HOLDER);
+    winner.run("begin; update tenure_locks set token = 'winner'");
+    for value in [Some(((*b"late").into(), LONG)), None] {
+        let change = ResultChange::by_holder((*b"old").into(), value);
+        let changed = engine.change_results(&[((*b"0").into(), change)], LONG);
+        assert_eq!(changed.unwrap_err().fault, StoreFault::Busy);
+    }
 }
 
 #[test]

@@ -241,7 +241,7 @@ fn rule_s9_waiter_gets_a_released_lock_without_waiting_for_a_poll() {
         // The order does not matter, but most waiters should have been refused.
         thread::sleep(Duration::from_millis(15));
         held.release().unwrap();
-        drop(waiter.lock());
+        drop(waiter.woken());
     }
 }
 

@@ -5,7 +5,8 @@ use std::fs;
 use std::thread;
 use std::time::Duration;
 
-use tenure_blocking::{BlockingLocks, BlockingRequest, Cause, Error};
+use tenure_blocking::{BlockingLocks, BlockingRequest, Cause, Config, Error};
+use tenure_client::engine::{Bytes, Command, Engine, Reply};
 use tenure_postgres::transaction;
 use tenure_support::clients::{ENDLESS, Waiter};
 use tenure_support::process::Process;
@@ -16,6 +17,8 @@ use tenure_support::servers::postgres::{
 use tenure_support::wait::LONG;
 use tenure_support::wait_until;
 use tokio_postgres::NoTls;
+
+use crate::batches::{Kind, Request};
 
 struct Pooler {
     _process: Process,
@@ -147,7 +150,7 @@ fn waiter_behind_a_pooler_gets_a_released_lock_by_polling() {
         // The order does not matter, but most waiters should have been refused.
         thread::sleep(Duration::from_millis(30));
         held.release().unwrap();
-        drop(waiter.lock());
+        drop(waiter.woken());
     }
     // A holder learns of a forced release with its next renewal.
     let held = ours
@@ -157,6 +160,32 @@ fn waiter_behind_a_pooler_gets_a_released_lock_by_polling() {
         .unwrap();
     assert!(theirs.force_release("b").unwrap().is_some());
     assert_eq!(held.lost_timeout(LONG).unwrap().cause, Cause::Forced);
+}
+
+#[test]
+fn rule_s9_poll_behind_a_pooler_reports_exactly_the_locks_that_are_free_or_shared() {
+    let database = Server::shared().database();
+    let pooler = Pooler::start(&database);
+    let [mut holder, mut waiter] = [&database.url(), &pooler.url].map(|url| {
+        let mut engine = tenure_postgres::engine(&Config::from_url(url).unwrap()).unwrap();
+        engine.open(LONG).unwrap();
+        engine
+    });
+    let mut execute = |command: Command<'_>| holder.execute(&[command], LONG).remove(0).unwrap();
+    for key in ["a", "b"] {
+        execute(Request::new(key, Kind::Plain, 0).acquire());
+        let replies = waiter.execute(&[Request::new(key, Kind::Plain, 1).acquire()], LONG);
+        assert!(matches!(replies[0], Ok(Reply::Refused(_))));
+    }
+    assert_eq!(waiter.changes(LONG), Ok(None));
+
+    execute(Request::new("b", Kind::Plain, 0).release());
+    assert_eq!(waiter.changes(LONG), Ok(Some(vec![Bytes::from(*b"b")])));
+
+    // The waiting writer must join the queue now, or more readers would overtake it.
+    execute(Request::new("a", Kind::Plain, 0).release());
+    execute(Request::new("a", Kind::Shared, 2).acquire());
+    assert_eq!(waiter.changes(LONG), Ok(Some(vec![Bytes::from(*b"a")])));
 }
 
 #[test]

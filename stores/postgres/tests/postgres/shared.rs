@@ -49,9 +49,41 @@ fn rule_s9_one_release_wakes_all_waiting_readers() {
             admin.number("select count(*) from tenure_queue") >= 3
         });
         writer.release().unwrap();
-        let readers = waiters.map(Waiter::lock);
+        let readers = waiters.map(Waiter::woken);
         assert!(readers.iter().all(|lock| lock.is_held()));
         readers.into_iter().for_each(|lock| drop(lock.release()));
+    }
+}
+
+#[test]
+fn rule_s9_every_hand_over_wakes_the_first_waiter() {
+    for cause in ["release", "fair attempt", "shared attempt"] {
+        let database = Server::shared().database();
+        let [holder, next, other] = [(); 3].map(|()| connect_without_polls(&database.url()));
+        let admin = database.session();
+        let fair = |locks: &BlockingLocks| locks.lock("a").lease(LEASE).waiter_lease(LEASE);
+        let lock = fair(&holder).acquire().unwrap();
+
+        let log = database.server.log().len();
+        let waiter = Waiter::start(fair(&next));
+        wait_until("it subscribes", || {
+            database.statements(log, "listen tenure_released") > 0
+        });
+        // The client executes these queries after the attempt that follows its subscription.
+        next.inspect("a").unwrap();
+        next.inspect("a").unwrap();
+
+        // The holder's lease has ended, and another request finds that it is not the first.
+        let attempt = |request: BlockingRequest| {
+            admin.run("update tenure_locks set until_us = 1");
+            assert!(request.try_acquire().unwrap().acquired().is_none());
+        };
+        match cause {
+            "release" => drop(lock.release().unwrap()),
+            "fair attempt" => attempt(fair(&other)),
+            _ => attempt(reader(&other)),
+        }
+        assert!(waiter.woken().is_held(), "{cause}");
     }
 }
 
