@@ -8,6 +8,7 @@
 --   TOKEN, NEW        the token of the request, and the one that replaces it
 --   WAITING           the token under which the request waits
 --   OTHER             the token of a second request. It waits as OTHER_WAITING
+--   NOTE              who releases a lock by force
 --   COOLING           the token that keeps a released lock taken until its minimum hold time ends
 --
 -- The statements of a message talk through these session variables:
@@ -25,6 +26,7 @@
 --   @turn, @grants    it is the turn of this request, and it gets the lock
 --   @passes, @gives   the lock goes to the first waiter
 --   @leaving          the number of shares that a release removes. @was_held: one of them was that of a holder
+--   @removed          one of the tokens that a forced release removes
 --   @first_shares     the first waiter can share the lock. @stays: so several releases do not hand it over, but leave it shared
 --   @last             in a release, the end of the last lease. In an admission, the last waiter to admit, who came at @last_came
 
@@ -316,3 +318,154 @@ insert into tenure_holders (name, token, until_us, most) select name, token, @no
   on duplicate key update until_us = values(until_us);
 delete from tenure_queue where name = if(@last is null, null, KEY) and alive_us > @now_us and (came_us, token) <= (@last_came, @last);
 update tenure_locks set until_us = ifnull((select max(until_us) from tenure_holders where name = KEY), 0) where name = if(@shared, KEY, null);
+
+-- Retry a fair lock, with at most five waiters
+start transaction;
+insert into tenure_locks (name) values (KEY) on duplicate key update fence = fence;
+set @now_us = NOW, @joins = false;
+select lock_row.token, lock_row.until_us > @now_us, lock_row.fence, first_waiter.token, first_waiter.came_us, first_waiter.lease_us, own_place.came_us,
+    (select count(*) from tenure_queue where name = KEY and alive_us > @now_us)
+  into @token, @taken, @fence, @first, @first_came, @first_lease, @since, @waiters
+  from tenure_locks lock_row left join (select * from tenure_queue where name = KEY and alive_us > @now_us order by came_us, token limit 1) first_waiter on true
+  left join tenure_queue own_place on own_place.name = KEY and own_place.token = WAITING and own_place.alive_us > @now_us
+  where lock_row.name = KEY;
+set @turn = not @joins and ifnull(if(@taken, @token in (NEW, WAITING), @first is null or @first = WAITING
+  or (WAITING is not null and least(ifnull(@since, @now_us), @now_us - 0) < @first_came)), false);
+set @grants = @turn and true;
+update tenure_locks set fence = fence, token = if(@grants, NEW, if(@turn, '', @first)),
+    until_us = if(@grants, @now_us + 30000000, if(@turn, 0, @now_us + @first_lease))
+  where name = if(@joins, null, KEY) and (@grants or not @taken);
+delete from tenure_queue where name = if(@joins, null, KEY)
+  and (alive_us <= @now_us or token = if(@turn, if(true, WAITING, null), if(@taken, null, @first)));
+delete from tenure_holders where name = if(left(@token, 1) = '*', if(@joins, null, KEY), null) and until_us <= @now_us;
+insert into tenure_queue (name, token, came_us, alive_us, lease_us, most)
+  select KEY, WAITING, @now_us - 0, @now_us + 30000000, 30000000, 1 from dual where not @turn and not (not @turn and @since is null and @waiters - (not @taken) >= 5)
+  on duplicate key update came_us = least(came_us, @now_us - 0), alive_us = @now_us + 30000000;
+select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock_row.note_until_us > @now_us, lock_row.note, null) as note,
+      @now_us as now_us, @grants as is_own, @turn as is_turn, (not @turn and @since is null and @waiters - (not @taken) >= 5) as is_full, 0 as admits, (select waiter.token from tenure_queue own_place join tenure_queue waiter on waiter.name = KEY and (waiter.came_us, waiter.token) < (own_place.came_us, own_place.token)
+      where own_place.name = KEY and own_place.token = WAITING and waiter.alive_us > @now_us
+      order by waiter.came_us desc, waiter.token desc limit 1 offset 0) as ahead
+      from tenure_locks lock_row where lock_row.name in (KEY);
+commit;
+
+-- Retry a permit, with at most five waiters
+start transaction;
+insert into tenure_locks (name) values (KEY) on duplicate key update fence = fence;
+set @now_us = NOW, @joins = false;
+select lock_row.token, lock_row.fence, lock_row.until_us > @now_us and left(lock_row.token, 1) = '*', lock_row.until_us > @now_us and left(lock_row.token, 1) <> '*',
+    first_waiter.token, first_waiter.came_us, first_waiter.lease_us, own_place.came_us, (select count(*) from tenure_queue where name = KEY and alive_us > @now_us)
+  into @token, @fence, @shared, @alone, @first, @first_came, @first_lease, @since, @waiters
+  from tenure_locks lock_row left join (select * from tenure_queue where name = KEY and alive_us > @now_us order by came_us, token limit 1) first_waiter on true
+  left join tenure_queue own_place on own_place.name = KEY and own_place.token = WAITING and own_place.alive_us > @now_us
+  where lock_row.name = KEY;
+select min(until_us) into @oldest from tenure_holders where name = KEY;
+delete from tenure_holders where name = if(@oldest <= if(@joins, 0, if(@shared, @now_us, 9223372036854775807)), KEY, null) and until_us <= if(@joins, 0, if(@shared, @now_us, 9223372036854775807));
+delete from tenure_holders where name = if(@joins, null, KEY) and token in (TOKEN);
+select count(*), ifnull(min(most), 3), ifnull(sum(token in (NEW, WAITING)), 0) into @holders, @most, @has_place
+  from tenure_holders where name = KEY;
+set @turn = not @joins and ifnull(if(@alone, @token = WAITING, @has_place or (@holders < least(@most, 3)
+  and (@first is null or @first = WAITING or (WAITING is not null and least(ifnull(@since, @now_us), @now_us - 0) < @first_came)))), false);
+set @grants = @turn and true;
+set @passes = not @turn and not @alone and @holders = 0;
+delete from tenure_holders where name = if(@grants, KEY, null) and token in (NEW, WAITING);
+insert into tenure_holders (name, token, until_us, most) select KEY, NEW, @now_us + 30000000, 3 from dual where @grants;
+delete from tenure_queue where name = if(@joins, null, KEY) and (alive_us <= @now_us or token = if(@grants, WAITING, if(@passes, @first, null)));
+update tenure_locks set fence = if(@grants, fence, fence),
+    token = case when @grants then if(@holders > 0, token, '*') when @passes then @first when @alone or @holders > 0 then token else '' end,
+    until_us = case when @passes then @now_us + @first_lease when @alone and not @grants then until_us else ifnull((select max(until_us) from tenure_holders where name = KEY), 0) end
+  where name = if(@joins, null, KEY);
+insert into tenure_queue (name, token, came_us, alive_us, lease_us, most)
+  select KEY, WAITING, @now_us - 0, @now_us + 30000000, 30000000, 3 from dual where not @turn and not (not @turn and @since is null and @waiters - @passes >= 5)
+  on duplicate key update came_us = least(came_us, @now_us - 0), alive_us = @now_us + 30000000;
+select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock_row.note_until_us > @now_us, lock_row.note, null) as note,
+      @now_us as now_us, @grants as is_own, @turn as is_turn, (not @turn and @since is null and @waiters - @passes >= 5) as is_full, @grants and ifnull((select most > 1 from (select * from tenure_queue where name = KEY and alive_us > @now_us order by came_us, token limit 1) first_waiter), false) as admits, (select waiter.token from tenure_queue own_place join tenure_queue waiter on waiter.name = KEY and (waiter.came_us, waiter.token) < (own_place.came_us, own_place.token)
+      where own_place.name = KEY and own_place.token = WAITING and waiter.alive_us > @now_us
+      order by waiter.came_us desc, waiter.token desc limit 1 offset 2) as ahead
+      from tenure_locks lock_row where lock_row.name in (KEY);
+commit;
+
+-- Release a fair lock, and queue the next request
+start transaction;
+insert into tenure_locks (name) values (KEY) on duplicate key update fence = fence;
+set @now_us = NOW, @joins = false;
+delete from tenure_queue where name = KEY and (alive_us <= @now_us or token = WAITING);
+insert into tenure_queue (name, token, came_us, alive_us, lease_us, most)
+  select KEY, OTHER_WAITING, @now_us - 0, @now_us + 30000000, 30000000, 1 from dual where true
+  on duplicate key update came_us = least(came_us, @now_us - 0), alive_us = @now_us + 30000000;
+select lock_row.token in (TOKEN) or (lock_row.token = WAITING and lock_row.until_us > @now_us), first_waiter.token, first_waiter.lease_us into @gives, @first, @lease
+  from tenure_locks lock_row left join (select * from tenure_queue where name = KEY and alive_us > @now_us order by came_us, token limit 1) first_waiter on true where lock_row.name = KEY;
+select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock_row.note_until_us > @now_us, lock_row.note, null) as note,
+      @now_us as now_us, 0 as is_own, 0 as is_turn, 0 as is_full, left(lock_row.token, 1) = '*' and lock_row.until_us > @now_us as admits, null as ahead
+      from tenure_locks lock_row where lock_row.name in (KEY);
+delete from tenure_queue where name = KEY and token = if(@gives, @first, null);
+update tenure_locks set token = ifnull(@first, ''), until_us = if(@first is null, 0, @now_us + @lease)
+  where name = KEY and @gives;
+commit;
+
+-- Release a permit, and queue the next request
+start transaction;
+insert into tenure_locks (name) values (KEY) on duplicate key update fence = fence;
+set @now_us = NOW, @joins = false;
+delete from tenure_queue where name = KEY and (alive_us <= @now_us or token = WAITING);
+insert into tenure_queue (name, token, came_us, alive_us, lease_us, most)
+  select KEY, OTHER_WAITING, @now_us - 0, @now_us + 30000000, 30000000, 3 from dual where true
+  on duplicate key update came_us = least(came_us, @now_us - 0), alive_us = @now_us + 30000000;
+select lock_row.token, lock_row.until_us > @now_us, left(lock_row.token, 1) = '*', first_waiter.token, first_waiter.lease_us into @token, @taken, @shared, @first, @first_lease
+  from tenure_locks lock_row left join (select * from tenure_queue where name = KEY and alive_us > @now_us order by came_us, token limit 1) first_waiter on true where lock_row.name = KEY;
+select count(*), ifnull(sum(token in (TOKEN)), 0) into @leaving, @was_held from tenure_holders where name = if(@shared, KEY, null) and token in (TOKEN, WAITING) and (token <> WAITING or until_us > @now_us);
+delete from tenure_holders where name = if(@shared, KEY, null) and token in (TOKEN, WAITING) and (token <> WAITING or until_us > @now_us);
+select min(until_us) into @oldest from tenure_holders where name = KEY;
+delete from tenure_holders where name = if(@oldest <= if(@taken, @now_us, 0), KEY, null) and until_us <= if(@taken, @now_us, 0);
+set @last = if(@shared, ifnull((select max(until_us) from tenure_holders where name = KEY), 0), 0);
+set @passes = if(@shared, @last = 0 and (@taken or @leaving > 0), @taken and @token = WAITING);
+delete from tenure_queue where name = KEY and token = if(@passes, @first, null);
+update tenure_locks set token = if(@passes, ifnull(@first, ''), token),
+    until_us = if(@passes, ifnull(@now_us + @first_lease, 0), @last)
+  where name = if(@passes or @shared, KEY, null);
+select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock_row.note_until_us > @now_us, lock_row.note, null) as note,
+      @now_us as now_us, @was_held as is_own, 0 as is_turn, 0 as is_full, @last > @now_us and ifnull((select most > 1 from (select * from tenure_queue where name = KEY and alive_us > @now_us order by came_us, token limit 1) first_waiter), false) as admits, null as ahead
+      from tenure_locks lock_row where lock_row.name in (KEY);
+commit;
+
+-- Release all shares by force
+start transaction;
+select count(*) into @locked from tenure_locks force index (primary) where name in (KEY) for update;
+set @now_us = NOW, @removed = null;
+set @shared = (select until_us > @now_us and left(token, 1) = '*' from tenure_locks where name = KEY);
+select token into @removed from tenure_holders where name = if(@shared, KEY, null)  order by until_us desc limit 1;
+delete from tenure_holders where name = if(@removed is null, null, KEY);
+update tenure_locks set note = concat(NOTE, '*'),
+    note_until_us = @now_us + least(greatest(until_us - @now_us, 60000000), 2592000000000),
+    until_us = ifnull((select max(until_us) from tenure_holders where name = KEY), 0), token = if(until_us = 0, '', token)
+  where name = if(@removed is null, null, KEY);
+select @removed;
+commit;
+
+-- Release one share by force
+start transaction;
+select count(*) into @locked from tenure_locks force index (primary) where name in (KEY) for update;
+set @now_us = NOW, @removed = null;
+set @shared = (select until_us > @now_us and left(token, 1) = '*' from tenure_locks where name = KEY);
+select token into @removed from tenure_holders where name = if(@shared, KEY, null) and token = TOKEN order by until_us desc limit 1;
+delete from tenure_holders where name = if(@removed is null, null, KEY) and token = TOKEN;
+update tenure_locks set note = concat(NOTE, @removed),
+    note_until_us = @now_us + least(greatest(until_us - @now_us, 60000000), 2592000000000),
+    until_us = ifnull((select max(until_us) from tenure_holders where name = KEY), 0), token = if(until_us = 0, '', token)
+  where name = if(@removed is null, null, KEY);
+select @removed;
+commit;
+
+-- Release all by force in a cluster
+start transaction;
+select count(*) into @locked from tenure_locks force index (primary) where name in (KEY) for update;
+update tenure_locks force index (primary) set note_until_us = note_until_us ^ 1 where name in (KEY) and (true);
+set @now_us = NOW, @removed = null;
+set @shared = (select until_us > @now_us and left(token, 1) = '*' from tenure_locks where name = KEY);
+select token into @removed from tenure_holders where name = if(@shared, KEY, null)  order by until_us desc limit 1;
+delete from tenure_holders where name = if(@removed is null, null, KEY);
+update tenure_locks set note = concat(NOTE, '*'),
+    note_until_us = @now_us + least(greatest(until_us - @now_us, 60000000), 2592000000000),
+    until_us = ifnull((select max(until_us) from tenure_holders where name = KEY), 0), token = if(until_us = 0, '', token)
+  where name = if(@removed is null, null, KEY);
+select @removed;
+commit;

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tenure_client::engine::{Action, Bytes, Command, QueueInfo};
 use tenure_core::store::{AfterRelease, TokenFactory, Waiter};
 
-use crate::cluster::claim;
+use crate::cluster::{Cluster, claim};
 use crate::error::MySqlError;
 use crate::key_row::Select;
 use crate::plain::{new_token, tokens, ttl_by_token};
@@ -378,6 +378,17 @@ pub(crate) fn force_release(
     by: &[u8],
     expected_token: Option<&[u8]>,
 ) -> Result<Option<Bytes>, MySqlError> {
+    let sql = force_release_message(key, by, expected_token, table.connection.cluster);
+    Ok(column(table.query(sql)?).next())
+}
+
+/// Returns the transaction of [`force_release`].
+pub(crate) fn force_release_message(
+    key: &[u8],
+    by: &[u8],
+    expected_token: Option<&[u8]>,
+    cluster: Option<Cluster>,
+) -> String {
     let name = Hex(key);
     let note = Hex(by);
     let whose = if expected_token.is_some() {
@@ -388,7 +399,7 @@ pub(crate) fn force_release(
     let expected_token =
         expected_token.map(|expected_token| format!("and token = {}", Hex(expected_token)));
     let expected_token = expected_token.unwrap_or_default();
-    let rows = table.query(format!(
+    format!(
         "{begin}
         set @now_us = {NOW}, @removed = null;
         set @shared = (select until_us > @now_us and left(token, 1) = '*' from tenure_locks where name = {name});
@@ -400,10 +411,9 @@ pub(crate) fn force_release(
           where name = if(@removed is null, null, {name});
         select @removed;
         commit",
-        begin = begin([key]) + &claim(table.connection.cluster, [key], "true"),
+        begin = begin([key]) + &claim(cluster, [key], "true"),
         last = last(key),
-    ))?;
-    Ok(column(rows).next())
+    )
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use tenure_core::config::Sharing;
 use tenure_core::names::Names;
 use tenure_core::store::{Action, AfterRelease, Command, QueueOptions, TokenFactory, Waiter};
 
+use crate::cluster::Cluster;
 use crate::queue::AttemptParameters;
 use crate::sql::{Hex, NOW};
 use crate::{batch, fair, shared};
@@ -21,6 +22,7 @@ const HEAD: &str = "\
 --   TOKEN, NEW        the token of the request, and the one that replaces it
 --   WAITING           the token under which the request waits
 --   OTHER             the token of a second request. It waits as OTHER_WAITING
+--   NOTE              who releases a lock by force
 --   COOLING           the token that keeps a released lock taken until its minimum hold time ends
 --
 -- The statements of a message talk through these session variables:
@@ -38,6 +40,7 @@ const HEAD: &str = "\
 --   @turn, @grants    it is the turn of this request, and it gets the lock
 --   @passes, @gives   the lock goes to the first waiter
 --   @leaving          the number of shares that a release removes. @was_held: one of them was that of a holder
+--   @removed          one of the tokens that a forced release removes
 --   @first_shares     the first waiter can share the lock. @stays: so several releases do not hand it over, but leave it shared
 --   @last             in a release, the end of the last lease. In an admission, the last waiter to admit, who came at @last_came
 ";
@@ -145,6 +148,47 @@ fn statements_are_those_of_the_snapshot() {
         shared::admit(b"key", "true"),
     ));
 
+    for (title, sharing) in [
+        ("Retry a fair lock, with at most five waiters", alone),
+        ("Retry a permit, with at most five waiters", three),
+    ] {
+        let queue = Some(QueueOptions {
+            max_waiters: Some(5),
+            ..queue(sharing)
+        });
+        let retry = Command {
+            unanswered_attempts: &[1],
+            ..command(sharing, None, Action::Acquire { attempt: 2, queue })
+        };
+        messages.push((title, batch::message(&[&retry], None)));
+    }
+    for (title, sharing) in [
+        ("Release a fair lock, and queue the next request", alone),
+        ("Release a permit, and queue the next request", three),
+    ] {
+        let action = release(AfterRelease::HandOver {
+            waiter_lease: ttl,
+            next_request: queue(sharing).waiter.map(|waiter| (other, waiter)),
+        });
+        messages.push((
+            title,
+            batch::message(&[&command(sharing, None, action)], None),
+        ));
+    }
+    let holder = tokens.token(1);
+    for (title, token, cluster) in [
+        ("Release all shares by force", None, None),
+        ("Release one share by force", Some(holder.as_bytes()), None),
+        (
+            "Release all by force in a cluster",
+            None,
+            Some(Cluster::Galera),
+        ),
+    ] {
+        let sql = shared::force_release_message(b"key", b"note", token, cluster);
+        messages.push((title, sql));
+    }
+
     let section = |(title, sql): (&str, String)| {
         let statements = Vec::from_iter(sql.split_terminator(';').map(str::trim));
         format!(
@@ -155,7 +199,8 @@ fn statements_are_those_of_the_snapshot() {
     let mut text = String::from_iter(messages.into_iter().map(section));
     text = text
         .replace(NOW, "NOW")
-        .replace(&Hex(b"key").to_string(), "KEY");
+        .replace(&Hex(b"key").to_string(), "KEY")
+        .replace(&Hex(b"note").to_string(), "NOTE");
     for (token, word) in [
         (tokens.token(1), "TOKEN"),
         (tokens.token(2), "NEW"),
