@@ -22,6 +22,7 @@
 //! yet. Once the storage has seen your fence, it refuses the writes of earlier holders.
 
 use tenure_core::error::ConfigError;
+use tenure_core::internal::server_code;
 use tenure_core::names::{FENCE_SUFFIX, Names};
 
 #[doc(hidden)]
@@ -96,17 +97,7 @@ pub enum WriteResult {
     Outdated,
 }
 
-/// The source code of the script. Two checks detect that the lock has a new holder:
-///
-/// - If the new holder uses fencing, the server has stored a new fence for the lock. That fence
-///   differs from the one passed to the script.
-/// - If the new holder does not use fencing, the lock's token no longer starts with `tn1:f:`.
-const WRITE_SCRIPT: &str = "\
-local v=redis.call('GET',KEYS[1]) \
-if not v or string.sub(v,1,6)~='tn1:f:' or redis.call('GET',KEYS[2])~=ARGV[1] then return 0 end \
-local seen=redis.call('HGET',KEYS[3],'fence') \
-if seen and tonumber(seen)>tonumber(ARGV[1]) then return -1 end \
-redis.call('HSET',KEYS[3],'fence',ARGV[1],'value',ARGV[2]) return 1";
+const WRITE_SCRIPT: &str = server_code!(Lua, "lua/", "fenced_write.lua", []);
 
 impl FencedWrite {
     /// Creates a script that writes `value` to the Redis hash whose key is `data`. The writer must

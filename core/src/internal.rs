@@ -2,12 +2,14 @@
 //!
 //! This module is outside the compatibility promise: any release can change or remove its items.
 
+pub use crate::__server_code as server_code;
 pub use crate::commands::scripts::EXTEND_FENCE_COUNTER;
 use crate::error::{Failure, StoreFault};
 use crate::leases::LeaseTable;
 pub use crate::leases::ended_wait::EndedWait;
 pub use crate::reconnect::longest_reconnect_delay;
 use crate::redis::{NodeId, RedisClient};
+pub use crate::server_code::{Compact, Language, Source};
 use crate::time::Tick;
 
 /// The highest number of replicas that a lease can require.

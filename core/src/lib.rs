@@ -164,6 +164,8 @@ pub mod replicas;
 pub mod resp;
 pub mod rng;
 #[cfg(feature = "alloc")]
+mod server_code;
+#[cfg(feature = "alloc")]
 pub mod store;
 pub mod time;
 

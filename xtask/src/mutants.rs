@@ -155,8 +155,7 @@ impl Test {
             target => folder.join("tests").join(target),
         };
         let sources = workspace
-            .sources
-            .iter()
+            .rust_sources()
             .filter(|(file, _)| Path::new(file).with_extension("").starts_with(&place));
         // A macro in another file can declare the module.
         let is_inline = |module: &str| {

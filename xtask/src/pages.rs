@@ -60,7 +60,7 @@ fn page_with_table(workspace: &Workspace) -> Result<String, String> {
     let (_, tail) = rest.split_once(END).ok_or("the table has no end")?;
 
     let mut tests: BTreeMap<&str, RuleTests> = BTreeMap::new();
-    for (file, source) in &workspace.sources {
+    for (file, source) in workspace.rust_sources() {
         for function in functions(source) {
             if let Some(rule) = RULES.iter().find(|rule| is_named_after(&function, rule)) {
                 let tests = tests.entry(rule).or_default();
@@ -161,8 +161,7 @@ fn unknown_names(workspace: &Workspace) -> Result<Vec<String>, String> {
     // Every word in the sources counts, not only functions, because a macro creates some tests from
     // their names.
     let words: BTreeSet<&str> = workspace
-        .sources
-        .iter()
+        .rust_sources()
         // The sources of this program could contain a name that no longer exists elsewhere.
         .filter(|(file, _)| !file.starts_with("xtask/"))
         .flat_map(|(_, text)| text.split(|c: char| !c.is_alphanumeric() && c != '_'))

@@ -7,12 +7,12 @@ use std::process::Command;
 
 use toml::{Table, Value};
 
-/// The Rust sources and the packages of a workspace.
+/// The sources and the packages of a workspace.
 pub(crate) struct Workspace {
     pub(crate) root: PathBuf,
     /// The files that git tracks or would add, relative to the root.
     pub(crate) files: Vec<String>,
-    /// The text of each of these files that contains Rust.
+    /// The text of each of these files that contains Rust, Lua or SQL.
     pub(crate) sources: BTreeMap<String, String>,
     /// The folder of each member, by the name of its package.
     folders: BTreeMap<String, String>,
@@ -27,7 +27,7 @@ impl Workspace {
             .map(str::to_owned)
             .collect();
         let mut sources = BTreeMap::new();
-        for file in files.iter().filter(|file| file.ends_with(".rs")) {
+        for file in files.iter().filter(|file| is_source(file)) {
             sources.insert(file.clone(), read(root, file)?);
         }
         let mut folders = BTreeMap::new();
@@ -50,6 +50,17 @@ impl Workspace {
         let folder = self.folders.get(package).map(String::as_str);
         folder.ok_or_else(|| format!("there is no package `{package}`"))
     }
+
+    /// Returns the path and the text of each Rust file.
+    pub(crate) fn rust_sources(&self) -> impl Iterator<Item = (&String, &String)> + Clone {
+        self.sources
+            .iter()
+            .filter(|(file, _)| file.ends_with(".rs"))
+    }
+}
+
+fn is_source(file: &str) -> bool {
+    matches!(file.rsplit_once('.'), Some((_, "rs" | "lua" | "sql")))
 }
 
 /// Reads a text file. The error names the file.

@@ -341,11 +341,12 @@ fn key_of_another_type_is_never_changed() {
 fn script_hashes_match_the_script_texts() {
     use crate::commands::{
         ACQUIRE_FAIR, ACQUIRE_FENCED, FORCE_RELEASE, HAND_OVER, RELEASE, RELEASE_WITH_MIN_HOLD,
-        RENEW, REPLACE_TOKEN,
+        RENEW, RENEW_SHARED, REPLACE_TOKEN,
     };
     use sha1::{Digest, Sha1};
     for script in [
         RENEW,
+        RENEW_SHARED,
         REPLACE_TOKEN,
         RELEASE,
         FORCE_RELEASE,

@@ -1,7 +1,7 @@
 //! The scripts for shared locks, translated from Lua. A shared lock is a sorted set of tokens, with
 //! markers for its limits and its fence.
 //!
-//! The originals are in `core/src/commands/scripts.rs`. A holder's score is its expiry time in ms.
+//! The originals are in `core/src/commands/lua/`. A holder's score is its expiry time in ms.
 //! A limit's score is the expiry time of its last lease, negated. The fence is the member `f`,
 //! followed by its number.
 

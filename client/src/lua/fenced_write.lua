@@ -1,0 +1,22 @@
+-- Writes a value if the writer still holds its lock. Returns 1 if it did.
+--
+-- KEYS[1]  the lock
+-- KEYS[2]  its fence counter
+-- KEYS[3]  the data: a hash with the fields 'fence' and 'value'
+-- ARGV[1]  the fence of the writer
+-- ARGV[2]  the value
+
+local holder = redis.call('GET', KEYS[1])
+if not holder
+    or string.sub(holder, 1, 6) ~= 'tn1:f:' -- A new holder has no fence.
+    or redis.call('GET', KEYS[2]) ~= ARGV[1] then -- A new holder has another fence.
+  return 0
+end
+
+local seen = redis.call('HGET', KEYS[3], 'fence')
+if seen and tonumber(seen) > tonumber(ARGV[1]) then
+  return -1 -- A later holder has already written.
+end
+
+redis.call('HSET', KEYS[3], 'fence', ARGV[1], 'value', ARGV[2])
+return 1
