@@ -8,21 +8,17 @@
 //! an attempt. If the lock is released before it commits, the waiter finds it free.
 
 use tenure_client::engine::Bytes;
+use tenure_core::internal::server_code;
 use tenure_core::store::Waiter;
 
 use crate::key_row::Select;
 use crate::queue::{AttemptParameters, first, join};
 use crate::shared;
-use crate::sql::{DAY_US, Hex, NOW, clamp, list};
+use crate::sql::{DAY_US, Hex, NOW, clamp, fill, list};
 
 /// Returns statements that acquire the lock if it is the turn of this request, and otherwise add
 /// the request to the queue. If they are executed twice, the request may already have the lock.
 pub(crate) fn acquire(request: &AttemptParameters<'_>) -> String {
-    let name = Hex(request.key);
-    let token = Hex(&request.token);
-    let ttl = request.ttl_us;
-    let waiting = request.waiting();
-
     // A new fencing token exceeds the last one and the floor, and is at least the server's time.
     // None is issued if the last one or the floor is more than a day ahead of that time.
     let (fence, fence_ok) = match request.floor.map(clamp) {
@@ -33,7 +29,6 @@ pub(crate) fn acquire(request: &AttemptParameters<'_>) -> String {
         ),
     };
 
-    let came = request.came();
     // If this message hands the lock over to the first waiter, that waiter no longer counts.
     let full = request.full("@waiters - (not @taken)");
     let select = Select {
@@ -45,29 +40,20 @@ pub(crate) fn acquire(request: &AttemptParameters<'_>) -> String {
         ..Select::ROW
     };
 
-    // The statements read the lock and the queue, and decide whose turn it is. A free lock goes to
-    // this request or to the first waiter. For an attempt that only joins, `locked` matches no row.
-    let locked = format!("if(@joins, null, {name})");
-    format!(
-        "select lock_row.token, lock_row.until_us > @now_us, lock_row.fence, first_waiter.token, first_waiter.came_us, first_waiter.lease_us, own_place.came_us,
-            (select count(*) from tenure_queue where name = {name} and alive_us > @now_us)
-          into @token, @taken, @fence, @first, @first_came, @first_lease, @since, @waiters
-          from tenure_locks lock_row left join {first} first_waiter on true
-          left join tenure_queue own_place on own_place.name = {name} and own_place.token = {waiting} and own_place.alive_us > @now_us
-          where lock_row.name = {name};
-        set @turn = not @joins and ifnull(if(@taken, @token in ({token}, {waiting}), @first is null or @first = {waiting}
-          or ({waiting} is not null and {came} < @first_came)), false);
-        set @grants = @turn and {fence_ok};
-        update tenure_locks set fence = {fence}, token = if(@grants, {token}, if(@turn, '', @first)),
-            until_us = if(@grants, @now_us + {ttl}, if(@turn, 0, @now_us + @first_lease))
-          where name = {locked} and (@grants or not @taken);
-        delete from tenure_queue where name = {locked}
-          and (alive_us <= @now_us or token = if(@turn, if({fence_ok}, {waiting}, null), if(@taken, null, @first)));
-        delete from tenure_holders where name = if(left(@token, 1) = '*', {locked}, null) and until_us <= @now_us;
-        {join}{select}",
-        first = first(request.key),
-        join = request.join(&full),
-        select = select.of([request.key]),
+    fill(
+        server_code!(Sql, "statements/", "acquire_fair.sql", []),
+        &[
+            ("name", &Hex(request.key)),
+            ("token", &Hex(&request.token)),
+            ("ttl", &request.ttl_us),
+            ("waiting", &request.waiting()),
+            ("came", &request.came()),
+            ("fence", &fence),
+            ("fence_ok", &fence_ok),
+            ("first", &first(request.key)),
+            ("join", &request.join(&full)),
+            ("select", &select.of([request.key])),
+        ],
     )
 }
 
@@ -80,8 +66,6 @@ pub(crate) fn release(
     leaving: &[u8],
     next: Option<&(Bytes, Waiter)>,
 ) -> String {
-    let name = Hex(key);
-    let leaving = Hex(leaving);
     let select = Select {
         now: "@now_us",
         // The request was only waiting. Without it, the waiters behind it may be able to share the
@@ -89,19 +73,16 @@ pub(crate) fn release(
         admits: "left(lock_row.token, 1) = '*' and lock_row.until_us > @now_us",
         ..Select::ROW
     };
-    format!(
-        "delete from tenure_queue where name = {name} and (alive_us <= @now_us or token = {leaving});
-        {join}
-        select lock_row.token in ({own}) or (lock_row.token = {leaving} and lock_row.until_us > @now_us), first_waiter.token, first_waiter.lease_us into @gives, @first, @lease
-          from tenure_locks lock_row left join {first} first_waiter on true where lock_row.name = {name};
-        {select}
-        delete from tenure_queue where name = {name} and token = if(@gives, @first, null);
-        update tenure_locks set token = ifnull(@first, ''), until_us = if(@first is null, 0, @now_us + @lease)
-          where name = {name} and @gives;",
-        join = join(key, next, "true"),
-        first = first(key),
-        own = list(own.to_vec()),
-        select = select.of([key]),
+    fill(
+        server_code!(Sql, "statements/", "release_fair.sql", []),
+        &[
+            ("name", &Hex(key)),
+            ("own", &list(own.to_vec())),
+            ("leaving", &Hex(leaving)),
+            ("join", &join(key, next, "true")),
+            ("first", &first(key)),
+            ("select", &select.of([key])),
+        ],
     )
 }
 

@@ -12,6 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tenure_client::engine::{Action, Bytes, Command, QueueInfo};
+use tenure_core::internal::server_code;
 use tenure_core::store::{AfterRelease, TokenFactory, Waiter};
 
 use crate::cluster::{Cluster, claim};
@@ -19,7 +20,7 @@ use crate::error::MySqlError;
 use crate::key_row::Select;
 use crate::plain::{new_token, tokens, ttl_by_token};
 use crate::queue::{AttemptParameters, first, join};
-use crate::sql::{DAY_US, Hex, NOW, begin, bytes, clamp, column, list, value};
+use crate::sql::{DAY_US, Hex, NOW, begin, bytes, clamp, column, fill, list, value};
 use crate::table::MySqlTable;
 
 /// The release of a share, or the end of a wait for one.
@@ -73,16 +74,9 @@ pub(crate) fn waiter_token(tokens: TokenFactory<'_>) -> Bytes {
 /// If this attempt already holds a share, the message was sent twice, and the share is kept. The
 /// first copy may be executed last, after the lock was granted for the second one.
 pub(crate) fn acquire(request: &AttemptParameters<'_>, earlier: &[Bytes]) -> String {
-    let name = Hex(request.key);
-    let token = Hex(&request.token);
-    let ttl = request.ttl_us;
-    let most = request.sharing.max_holders();
-    let waiting = request.waiting();
-    let earlier = list(earlier.to_vec());
-
     // All holders have the same fencing token. With different ones, the protected resource would
     // accept only the newest holder.
-    let (fence, fence_ok, shared) = match request.floor.map(clamp) {
+    let (fence, fence_ok, shared_token) = match request.floor.map(clamp) {
         None => (
             "fence".to_owned(),
             "true".to_owned(),
@@ -98,7 +92,6 @@ pub(crate) fn acquire(request: &AttemptParameters<'_>, earlier: &[Bytes]) -> Str
         }
     };
 
-    let came = request.came();
     let full = request.full("@waiters - @passes");
     let select = Select {
         now: "@now_us",
@@ -109,77 +102,51 @@ pub(crate) fn acquire(request: &AttemptParameters<'_>, earlier: &[Bytes]) -> Str
         ahead: &request.ahead(),
     };
 
-    // The statements remove old shares, count the rest, and decide whether it is the turn of this
-    // request. If it is not and nobody holds the lock, `@passes` hands it to the first waiter. For
-    // an attempt that only joins, `locked` matches no row.
-    let locked = format!("if(@joins, null, {name})");
-    format!(
-        "select lock_row.token, lock_row.fence, lock_row.until_us > @now_us and left(lock_row.token, 1) = '*', lock_row.until_us > @now_us and left(lock_row.token, 1) <> '*',
-            first_waiter.token, first_waiter.came_us, first_waiter.lease_us, own_place.came_us, (select count(*) from tenure_queue where name = {name} and alive_us > @now_us)
-          into @token, @fence, @shared, @alone, @first, @first_came, @first_lease, @since, @waiters
-          from tenure_locks lock_row left join {first} first_waiter on true
-          left join tenure_queue own_place on own_place.name = {name} and own_place.token = {waiting} and own_place.alive_us > @now_us
-          where lock_row.name = {name};
-        {remove_ended}
-        delete from tenure_holders where name = {locked} and token in ({earlier});
-        select count(*), ifnull(min(most), {most}), ifnull(sum(token in ({token}, {waiting})), 0) into @holders, @most, @has_place
-          from tenure_holders where name = {name};
-        set @turn = not @joins and ifnull(if(@alone, @token = {waiting}, @has_place or (@holders < least(@most, {most})
-          and (@first is null or @first = {waiting} or ({waiting} is not null and {came} < @first_came)))), false);
-        set @grants = @turn and {fence_ok};
-        set @passes = not @turn and not @alone and @holders = 0;
-        delete from tenure_holders where name = if(@grants, {name}, null) and token in ({token}, {waiting});
-        insert into tenure_holders (name, token, until_us, most) select {name}, {token}, @now_us + {ttl}, {most} from dual where @grants;
-        delete from tenure_queue where name = {locked} and (alive_us <= @now_us or token = if(@grants, {waiting}, if(@passes, @first, null)));
-        update tenure_locks set fence = if(@grants, {fence}, fence),
-            token = case when @grants then {shared} when @passes then @first when @alone or @holders > 0 then token else '' end,
-            until_us = case when @passes then @now_us + @first_lease when @alone and not @grants then until_us else {last} end
-          where name = {locked};
-        {join}{select}",
-        first = first(request.key),
-        remove_ended = remove_ended(request.key, "if(@joins, 0, if(@shared, @now_us, 9223372036854775807))"),
-        last = last(request.key),
-        join = request.join(&full),
-        select = select.of([request.key]),
+    let ended_until = "if(@joins, 0, if(@shared, @now_us, 9223372036854775807))";
+    fill(
+        server_code!(Sql, "statements/", "acquire_shared.sql", []),
+        &[
+            ("name", &Hex(request.key)),
+            ("token", &Hex(&request.token)),
+            ("ttl", &request.ttl_us),
+            ("most", &request.sharing.max_holders()),
+            ("waiting", &request.waiting()),
+            ("came", &request.came()),
+            ("earlier", &list(earlier.to_vec())),
+            ("first", &first(request.key)),
+            ("remove_ended", &remove_ended(request.key, ended_until)),
+            ("fence_ok", &fence_ok),
+            ("fence", &fence),
+            ("shared_token", &shared_token),
+            ("last_lease_end", &last(request.key)),
+            ("join", &request.join(&full)),
+            ("select", &select.of([request.key])),
+        ],
     )
 }
 
 /// Returns statements that remove the shares of a request. It leaves the queue, and the next
 /// request joins it.
 pub(crate) fn release(key: &[u8], release: &Release) -> String {
-    let name = Hex(key);
-    let leaving = Hex(&release.leaving);
-    let own = list(release.tokens.iter().cloned());
-    let held = release.held();
-    let places = format!(
-        "from tenure_holders where name = if(@shared, {name}, null) and token in ({own}, {leaving}) and (token <> {leaving} or until_us > @now_us)"
-    );
     let select = Select {
         now: "@now_us",
         is_own: "@was_held",
         admits: &format!("@last > @now_us and {}", is_awaited(key)),
         ..Select::ROW
     };
-    format!(
-        "delete from tenure_queue where name = {name} and (alive_us <= @now_us or token = {leaving});
-        {join}
-        select lock_row.token, lock_row.until_us > @now_us, left(lock_row.token, 1) = '*', first_waiter.token, first_waiter.lease_us into @token, @taken, @shared, @first, @first_lease
-          from tenure_locks lock_row left join {first} first_waiter on true where lock_row.name = {name};
-        select count(*), ifnull(sum(token in ({held})), 0) into @leaving, @was_held {places};
-        delete {places};
-        {remove_ended}
-        set @last = if(@shared, {last}, 0);
-        set @passes = if(@shared, @last = 0 and (@taken or @leaving > 0), @taken and @token = {leaving});
-        delete from tenure_queue where name = {name} and token = if(@passes, @first, null);
-        update tenure_locks set token = if(@passes, ifnull(@first, ''), token),
-            until_us = if(@passes, ifnull(@now_us + @first_lease, 0), @last)
-          where name = if(@passes or @shared, {name}, null);
-        {select}",
-        join = join(key, release.next.as_ref(), "true"),
-        first = first(key),
-        remove_ended = remove_ended(key, "if(@taken, @now_us, 0)"),
-        last = last(key),
-        select = select.of([key]),
+    fill(
+        server_code!(Sql, "statements/", "release_shared.sql", []),
+        &[
+            ("name", &Hex(key)),
+            ("own", &list(release.tokens.iter().cloned())),
+            ("held", &release.held()),
+            ("leaving", &Hex(&release.leaving)),
+            ("join", &join(key, release.next.as_ref(), "true")),
+            ("first", &first(key)),
+            ("remove_ended", &remove_ended(key, "if(@taken, @now_us, 0)")),
+            ("last_lease_end", &last(key)),
+            ("select", &select.of([key])),
+        ],
     )
 }
 
@@ -212,26 +179,18 @@ fn is_awaited(key: &[u8]) -> String {
 /// if `condition` is true. In rare cases a waiter already holds a share. It does not get a second
 /// one.
 pub(crate) fn admit(key: &[u8], condition: &str) -> String {
-    let name = Hex(key);
-    let admitted = format!(
-        "tenure_queue where name = if(@last is null, null, {name}) and alive_us > @now_us and (came_us, token) <= (@last_came, @last)"
-    );
-    format!(
-        "set @now_us = {NOW}, @last = null;
-        set @shared = {condition} and (select until_us > @now_us and left(token, 1) = '*' from tenure_locks where name = {name});
-        {remove_ended}
-        select count(*), min(most) into @holders, @most from tenure_holders where name = {name};
-        select came_us, token into @last_came, @last from (
-            select waiter.came_us, waiter.token, min(waiter.most) over earlier lowest, count(*) over earlier - count(holder.token) over earlier - (holder.token is null) before_it
-            from (select * from tenure_queue where name = if(@shared, {name}, null) and alive_us > @now_us order by came_us, token limit 100) waiter
-            left join tenure_holders holder on holder.name = waiter.name and holder.token = waiter.token window earlier as (order by waiter.came_us, waiter.token)) waiter
-          where @holders + before_it < least(ifnull(@most, lowest), lowest) order by came_us desc, token desc limit 1;
-        insert into tenure_holders (name, token, until_us, most) select name, token, @now_us + lease_us, most from {admitted}
-          on duplicate key update until_us = values(until_us);
-        delete from {admitted};
-        update tenure_locks set until_us = {last} where name = if(@shared, {name}, null);",
-        remove_ended = remove_ended(key, "if(@shared, @now_us, 0)"),
-        last = last(key),
+    fill(
+        server_code!(Sql, "statements/", "admit.sql", []),
+        &[
+            ("name", &Hex(key)),
+            ("condition", &condition),
+            ("now", &NOW),
+            (
+                "remove_ended",
+                &remove_ended(key, "if(@shared, @now_us, 0)"),
+            ),
+            ("last_lease_end", &last(key)),
+        ],
     )
 }
 
@@ -389,30 +348,21 @@ pub(crate) fn force_release_message(
     expected_token: Option<&[u8]>,
     cluster: Option<Cluster>,
 ) -> String {
-    let name = Hex(key);
-    let note = Hex(by);
-    let whose = if expected_token.is_some() {
-        "@removed"
-    } else {
-        "'*'"
+    let (only, whose) = match expected_token {
+        Some(token) => (format!("and token = {}", Hex(token)), "@removed"),
+        None => (String::new(), "'*'"),
     };
-    let expected_token =
-        expected_token.map(|expected_token| format!("and token = {}", Hex(expected_token)));
-    let expected_token = expected_token.unwrap_or_default();
-    format!(
-        "{begin}
-        set @now_us = {NOW}, @removed = null;
-        set @shared = (select until_us > @now_us and left(token, 1) = '*' from tenure_locks where name = {name});
-        select token into @removed from tenure_holders where name = if(@shared, {name}, null) {expected_token} order by until_us desc limit 1;
-        delete from tenure_holders where name = if(@removed is null, null, {name}) {expected_token};
-        update tenure_locks set note = concat({note}, {whose}),
-            note_until_us = @now_us + least(greatest(until_us - @now_us, 60000000), 2592000000000),
-            until_us = {last}, token = if(until_us = 0, '', token)
-          where name = if(@removed is null, null, {name});
-        select @removed;
-        commit",
-        begin = begin([key]) + &claim(cluster, [key], "true"),
-        last = last(key),
+    fill(
+        server_code!(Sql, "statements/", "force_release_shared.sql", []),
+        &[
+            ("begin", &(begin([key]) + &claim(cluster, [key], "true"))),
+            ("name", &Hex(key)),
+            ("note", &Hex(by)),
+            ("only", &only),
+            ("whose", &whose),
+            ("now", &NOW),
+            ("last_lease_end", &last(key)),
+        ],
     )
 }
 

@@ -7,12 +7,13 @@
 use std::collections::{HashMap, HashSet};
 
 use tenure_client::engine::{Action, Bytes, Command};
+use tenure_core::internal::server_code;
 
 use crate::key_row::Select;
 use crate::plain::new_token;
 use crate::queue::{first, join};
 use crate::shared::{Release, admit, has_place, last, remove_ended, waiter_token};
-use crate::sql::{Hex, list, micros};
+use crate::sql::{Hex, fill, list, micros};
 
 /// Returns whether this is an attempt for a share that takes no place in the queue, and has no
 /// earlier attempt to clean up.
@@ -112,7 +113,6 @@ pub(crate) fn follow(command: &Command<'_>) -> String {
 /// One after the other, the first release would admit a waiter that can share the lock, while the
 /// later ones still hold it. So the lock then stays shared, and is not handed to that waiter alone.
 pub(crate) fn release_all(key: &[u8], releases: &[Release]) -> String {
-    let name = Hex(key);
     let head = &releases[0];
 
     // The first release removes the shares that have expired, unless all of them have.
@@ -134,30 +134,20 @@ pub(crate) fn release_all(key: &[u8], releases: &[Release]) -> String {
     let own = list(releases.iter().flat_map(|it| it.tokens.iter().cloned()));
     let leaving = list(releases.iter().map(|it| it.leaving.clone()));
     let of_head = list(head.tokens.iter().chain([&head.leaving]).cloned());
-    let places = format!(
-        "from tenure_holders where name = if(@shared, {name}, null) and token in ({own}, {leaving}) and (token not in ({leaving}) or until_us > @now_us)"
-    );
-    format!(
-        "{selects}delete from tenure_queue where name = {name} and (alive_us <= @now_us or token in ({leaving}));
-        {join}
-        select lock_row.token, lock_row.until_us > @now_us, left(lock_row.token, 1) = '*', first_waiter.token, first_waiter.lease_us, ifnull(first_waiter.most > 1, false)
-          into @token, @taken, @shared, @first, @first_lease, @first_shares
-          from tenure_locks lock_row left join {first} first_waiter on true where lock_row.name = {name};
-        select count(*), @first_shares and ifnull(sum(until_us > @now_us and token not in ({of_head})), 0) into @leaving, @stays {places};
-        delete {places};
-        {remove_ended}
-        set @last = if(@shared, {last}, 0);
-        set @passes = not @stays and if(@shared, @last = 0 and (@taken or @leaving > 0), @taken and @token in ({leaving}));
-        delete from tenure_queue where name = {name} and token = if(@passes, @first, null);
-        update tenure_locks set token = if(@passes, ifnull(@first, ''), token),
-            until_us = if(@passes, ifnull(@now_us + @first_lease, 0), @last)
-          where name = if(@passes or @shared and not @stays, {name}, null);
-        {admit}",
-        join = join(key, head.next.as_ref(), "true"),
-        first = first(key),
-        remove_ended = remove_ended(key, "if(@taken, @now_us, 0)"),
-        last = last(key),
-        admit = admit(key, "true"),
+    fill(
+        server_code!(Sql, "statements/", "release_shared_batch.sql", []),
+        &[
+            ("name", &Hex(key)),
+            ("own", &own),
+            ("leaving", &leaving),
+            ("of_head", &of_head),
+            ("selects", &selects),
+            ("join", &join(key, head.next.as_ref(), "true")),
+            ("first", &first(key)),
+            ("remove_ended", &remove_ended(key, "if(@taken, @now_us, 0)")),
+            ("last_lease_end", &last(key)),
+            ("admit", &admit(key, "true")),
+        ],
     )
 }
 

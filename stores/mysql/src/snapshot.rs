@@ -13,6 +13,7 @@ use crate::{batch, fair, shared};
 
 const HEAD: &str = "\
 -- The messages that Tenure sends to MySQL and MariaDB for leases. A test generates this file from src/.
+-- Those without indentation come from src/statements/, where each step has a comment.
 --
 -- Most messages here have one command, with a lease of 30 s. A batch joins the statements of several. In a cluster with several
 -- writers, an update of note_until_us follows each change. Words in capitals stand for values:

@@ -1,6 +1,6 @@
 //! The parts that statements for all kinds of locks share, and the values of their rows.
 
-use std::fmt;
+use std::fmt::{self, Write as _};
 use std::ops::Deref;
 use std::time::Duration;
 
@@ -33,6 +33,22 @@ pub(crate) fn begin<'a>(keys: impl IntoIterator<Item = &'a [u8]>) -> String {
     format!(
         "{BEGIN}select count(*) into @locked from tenure_locks force index (primary) where name in ({keys}) for update;"
     )
+}
+
+/// Replaces each `{name}` in the text of a file in `statements/`. `format!` would accept the file
+/// only with its comments, and every message would carry them.
+pub(crate) fn fill(template: &'static str, values: &[(&str, &dyn fmt::Display)]) -> String {
+    let mut sql = String::with_capacity(4 * template.len());
+    let mut rest = template;
+    while let Some((text, after_brace)) = rest.split_once('{')
+        && let Some((name, after_name)) = after_brace.split_once('}')
+    {
+        let found = values.iter().find(|(known, _)| *known == name);
+        let (_, value) = found.expect("the snapshot test fills every template");
+        let _ = write!(sql, "{text}{value}");
+        rest = after_name;
+    }
+    sql + rest
 }
 
 /// Formats bytes as a hexadecimal literal, so that nothing needs to be escaped.

@@ -10,62 +10,11 @@ use crate::decode::hex;
 use crate::key_row::PostgresKeyRow;
 use crate::message::{Message, Parameter, Rows, bytes, list, number};
 use crate::shared;
-use crate::table::{day, durable, is_shared, micros, now, signed};
+use crate::table::{day, durable, is_shared, micros, now, signed, statement, write_time};
 
 /// Grants a free lock to the request if it is first, and otherwise to the first waiter. A request
 /// that does not get the lock joins the queue.
-pub(crate) const ACQUIRE: &str = concat!(
-    "with request as materialized (
-      select TOKEN as new_token, WAITING as waiter_token, TTL as ttl_us, FLOOR as floor, AGE as age_us, LEASE as lease_us,
-        WAITERS as max_waiters, ", now!(), " as now_us),
-    lock as materialized (
-      select stored.*, stored.until_us <= request.now_us as is_free from tenure_locks stored, request where stored.key = KEY),
-    queue as materialized (
-      select waiter.* from tenure_queue waiter, request where waiter.key = KEY and waiter.alive_us > request.now_us),
-    first as materialized (select * from queue order by came_us, token limit 1),
-    own as materialized (
-      select least(min(queue.came_us) filter (where queue.token = request.waiter_token), request.now_us - request.age_us) as came_us,
-        count(*) filter (where queue.token = request.waiter_token) > 0 as waits, count(queue.token) as waiters
-      from request left join queue on true group by request.now_us, request.age_us),
-    decision as materialized (
-      select case when lock.is_free then first.token is null or coalesce(first.token = request.waiter_token
-            or (request.waiter_token is not null and own.came_us < first.came_us), false)
-          else coalesce(lock.token = request.waiter_token, false) end as has_turn,
-        request.floor is null or greatest(lock.fence, request.floor) <= request.now_us + ", day!(), " as has_fence
-      from request, lock, own left join first on true),
-    changed as (
-      update tenure_locks stored set
-        token = case when not decision.has_turn then first.token when decision.has_fence then request.new_token end,
-        until_us = case when not decision.has_turn then request.now_us + first.lease_us
-          when decision.has_fence then request.now_us + request.ttl_us else 0 end,
-        fence = case when decision.has_turn and decision.has_fence and request.floor is not null
-          then greatest(stored.fence + 1, request.now_us, request.floor + 1) else stored.fence end
-      from request, lock, decision left join first on true
-      where stored.key = KEY and (lock.is_free or decision.has_turn and decision.has_fence)
-      returning stored.token, stored.until_us, stored.fence, case when not (select has_turn from decision)
-        then pg_notify('tenure_released', encode(stored.key, 'hex') || '=' || encode(stored.token, 'hex')) end),
-    gone as (
-      delete from tenure_queue waiter using request, lock, decision
-      where waiter.key = KEY and (waiter.alive_us <= request.now_us and waiter.token is distinct from request.waiter_token
-        or case when decision.has_turn then decision.has_fence and waiter.token = request.waiter_token
-          else lock.is_free and waiter.token = (select token from first) end)),
-    joined as (
-      insert into tenure_queue
-      select KEY, request.waiter_token, own.came_us, request.now_us + request.lease_us, request.lease_us from request, lock, decision, own
-      where request.waiter_token is not null and not decision.has_turn
-        and (own.waits or request.max_waiters is null or own.waiters - lock.is_free::int < request.max_waiters)
-      on conflict (key, token) do update set came_us = excluded.came_us, alive_us = excluded.alive_us returning 1),
-    ended as (
-      delete from tenure_holders holder using request, lock
-      where ", is_shared!("lock"), " and holder.key = KEY and holder.until_us <= request.now_us)
-    select decision.has_turn, decision.has_fence,
-      request.waiter_token is not null and not decision.has_turn and not exists (select from joined) as is_full,
-      encode(coalesce(changed.token, case when not lock.is_free then lock.token end), 'hex') as token,
-      coalesce(changed.until_us, lock.until_us) as until_us, coalesce(changed.fence, lock.fence) as fence,
-      encode(case when lock.note_until_us > request.now_us then lock.note end, 'hex') as note, request.now_us,
-      case when changed.token is not null then ", durable!(), " end
-    from request, lock, decision left join changed on true"
-);
+pub(crate) const ACQUIRE: &str = statement!("acquire_fair.sql");
 
 /// Adds the statements that acquire the lock if it is the turn of this request, and otherwise add
 /// the request to the queue. Returns the position of the result.

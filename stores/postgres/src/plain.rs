@@ -10,7 +10,7 @@ use tokio_postgres::SimpleQueryRow;
 use crate::decode::integer;
 use crate::key_row::{PostgresKeyRow, state};
 use crate::message::{Message, bytes, flags, list, number, numbers};
-use crate::table::{day, durable, is_shared, micros, now, signed, write_time};
+use crate::table::{day, durable, is_shared, micros, now, signed, statement, write_time};
 
 /// Replaces the tokens of different keys. Without an old token, the lock must be free. An old token
 /// also counts after its lease has ended, because no other client has replaced it. Selects the
@@ -24,44 +24,7 @@ use crate::table::{day, durable, is_shared, micros, now, signed, write_time};
 /// The setting `tenure.locked` has a bit for each key, and a key whose row was skipped is not
 /// changed. A renewal counts from the time of the write, so that a stalled one cannot shorten a
 /// later lease. A new fencing token is above the old one and the floor, and not below the clock.
-pub(crate) const REPLACE: &str = concat!(
-    "with clock as materialized (
-      select ", now!(), " as now_us, nullif(current_setting('tenure.locked', true), '')::varbit as locked),
-    request as materialized (
-      select asked.*, lock.*,
-        coalesce(get_bit(clock.locked, asked.place::int), 1) = 1
-          and case when asked.old_token is null then coalesce(lock.until_us, 0) <= clock.now_us
-            else lock.token = asked.old_token end
-          and (asked.floor is null or greatest(lock.fence, asked.floor) <= clock.now_us + ", day!(), ")
-          as matches,
-        case when asked.floor is null then coalesce(lock.fence, 0)
-          else greatest(least(coalesce(lock.fence, 0), clock.now_us + ", day!(), ") + 1, clock.now_us, asked.floor + 1) end
-          as new_fence
-      from clock, unnest(KEYS, PLACES, OLD, NEW, TTLS, FLOORS, RELEASES) with ordinality
-        asked (asked_key, place, old_token, new_token, ttl_us, floor, releases, ordinal)
-      left join lateral (select * from tenure_locks where key = asked.asked_key limit 1) lock on true),
-    written as (
-      insert into tenure_locks as existing (key, token, until_us, fence)
-      select asked_key, new_token,
-        case when new_token is null then 0
-          when old_token is null or releases then clock.now_us + ttl_us
-          else ", write_time!(), " + ttl_us end,
-        new_fence
-      from clock, request
-      where case when matches is not true then false
-        when old_token is null or clock.locked is not null then true
-        else exists (select from tenure_locks where key = asked_key for update) end
-      on conflict (key, slot) do update set token = excluded.token, until_us = excluded.until_us, fence = excluded.fence
-      where nullif(current_setting('tenure.locked', true), '') is not null
-        or exists (select from request
-          where (request.token, request.until_us, request.fence) is not distinct from (existing.token, existing.until_us, existing.fence))
-      returning 1)
-    select ", state!("request"), ",
-      matches and has_written as is_replaced, new_fence,
-      case when matches and has_written then
-        case when releases then pg_notify('tenure_released', encode(asked_key, 'hex'))::text else ", durable!(), " end end
-    from clock, (select count(*) > 0 as has_written from written) outcome, request order by ordinal"
-);
+pub(crate) const REPLACE: &str = statement!("replace_tokens.sql", STATE = state!("request"));
 
 /// Writes a token if the lock is free, and leaves the fencing token as it is. Selects the same
 /// columns as `REPLACE`.
@@ -72,19 +35,7 @@ pub(crate) const REPLACE: &str = concat!(
 /// In Read Committed, `on conflict do update` acts on the latest version of the row, even if the
 /// statement's snapshot does not contain it.
 /// <https://www.postgresql.org/docs/15/transaction-iso.html#XACT-READ-COMMITTED>
-#[rustfmt::skip]
-pub(crate) const ACQUIRE_ONE: &str = concat!(
-    "with written as (
-      insert into tenure_locks as existing (key, token, until_us)
-      select KEY, NEW, ", now!(), " + TTL
-      where not exists (select from tenure_locks where key = KEY and until_us > ", now!(), ")
-      on conflict (key, slot) do update set token = excluded.token, until_us = excluded.until_us
-      where existing.until_us <= ", now!(), "
-      returning ", durable!(), ")
-    select ", state!("lock"), ",
-      exists (select from written) as is_replaced, null as new_fence
-    from (select ", now!(), " as now_us) clock left join tenure_locks lock on lock.key = KEY"
-);
+pub(crate) const ACQUIRE_ONE: &str = statement!("acquire_plain.sql", STATE = state!("lock"));
 
 /// Removes a token, and notifies waiting clients. Selects the removed token with the rest of the
 /// new state, or no row if the key does not have this token.

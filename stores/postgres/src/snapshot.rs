@@ -4,6 +4,7 @@ use crate::{batch, fair, message, plain, results, row_locks, shared};
 
 const HEAD: &str = "\
 -- The statements that Tenure sends to PostgreSQL for leases. A test generates this file from src/.
+-- Those without indentation come from src/statements/, where each step has a comment.
 --
 -- Each message is one transaction: the settings, the row locks, the commands, and the end. A single plain command
 -- needs no row locks. Words in capitals are parameters:

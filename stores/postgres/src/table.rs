@@ -119,6 +119,24 @@ macro_rules! day {
 }
 pub(crate) use day;
 
+/// Returns the text of a file in `statements/`, with its fragments and without its comments. The
+/// words in capitals that remain are [parameters](Parameter).
+macro_rules! statement {
+    ($file:literal $(, $word:ident = $value:expr)*) => {
+        tenure_core::internal::server_code!(
+            Sql, "statements/", $file, ["fragments/admit.sql", "fragments/queue_and_holders.sql"],
+            NOW = now!(),
+            WRITE_TIME = write_time!(),
+            DAY = day!(),
+            DURABLE = durable!(),
+            LOCK_IS_SHARED = is_shared!("lock"),
+            STORED_IS_SHARED = is_shared!("stored")
+            $(, $word = $value)*
+        )
+    };
+}
+pub(crate) use statement;
+
 /// Checks for the tables, and reads what a new client must know. `create table if not exists` fails
 /// for a user who may not create tables, even if they exist. So it is only executed if they are
 /// missing.
