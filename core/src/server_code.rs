@@ -8,8 +8,8 @@
 //! A comment begins with `-- `. A string stays on one line and has no backslash. Block comments and
 //! long strings do not compile.
 
-/// Returns the text of a file in a folder next to the calling module. The brackets list the files
-/// that it may include.
+/// Returns the text of a file in a directory next to the calling module. The brackets list the
+/// files that it may include.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __server_code {

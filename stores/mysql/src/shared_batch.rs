@@ -109,9 +109,6 @@ pub(crate) fn follow(command: &Command<'_>) -> String {
 }
 
 /// Returns statements that execute several releases, select a row for each, and admit waiters.
-///
-/// One after the other, the first release would admit a waiter that can share the lock, while the
-/// later ones still hold it. So the lock then stays shared, and is not handed to that waiter alone.
 pub(crate) fn release_all(key: &[u8], releases: &[Release]) -> String {
     let head = &releases[0];
 

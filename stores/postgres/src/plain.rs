@@ -12,29 +12,15 @@ use crate::key_row::{PostgresKeyRow, state};
 use crate::message::{Message, bytes, flags, list, number, numbers};
 use crate::table::{day, durable, is_shared, micros, now, signed, statement, write_time};
 
-/// Replaces the tokens of different keys. Without an old token, the lock must be free. An old token
-/// also counts after its lease has ended, because no other client has replaced it. Selects the
-/// state before the change, whether the token was replaced, and the new fencing token.
+/// Replaces the tokens of different keys. Selects the state before the change, whether the token
+/// was replaced, and the new fencing token.
 ///
 /// If the message has [locked no rows](crate::row_locks), there must be only one key, and it is
-/// replaced only if its row has not changed since the statement began. A row that was deleted
-/// meanwhile is not inserted again. Unlike an update, an upsert needs no join, for which the
-/// planner might read the whole index.
-///
-/// The setting `tenure.locked` has a bit for each key, and a key whose row was skipped is not
-/// changed. A renewal counts from the time of the write, so that a stalled one cannot shorten a
-/// later lease. A new fencing token is above the old one and the floor, and not below the clock.
+/// replaced only if its row has not changed since the statement began.
 pub(crate) const REPLACE: &str = statement!("replace_tokens.sql", STATE = state!("request"));
 
 /// Writes a token if the lock is free, and leaves the fencing token as it is. Selects the same
 /// columns as `REPLACE`.
-///
-/// The first check of the expiry lets a refused attempt only read. The second one runs with the row
-/// locked, and so sees a grant that has committed since the statement began.
-///
-/// In Read Committed, `on conflict do update` acts on the latest version of the row, even if the
-/// statement's snapshot does not contain it.
-/// <https://www.postgresql.org/docs/15/transaction-iso.html#XACT-READ-COMMITTED>
 pub(crate) const ACQUIRE_ONE: &str = statement!("acquire_plain.sql", STATE = state!("lock"));
 
 /// Removes a token, and notifies waiting clients. Selects the removed token with the rest of the

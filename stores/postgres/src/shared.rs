@@ -54,12 +54,10 @@ pub(crate) const RELEASE: &str = statement!(
     HOLDERS_ARE_VALID = "(select is_shared from lock)"
 );
 
-/// Renews a share. The row of the lock contains the latest end of all leases. The other holders are
-/// read only if this lease was the last to end, and now ends earlier. Selects the state of the
-/// lock, and whether the share was renewed.
+/// Renews a share. Selects the state of the lock, and whether the share was renewed.
 pub(crate) const RENEW: &str = statement!("renew_shared.sql", STATE = state!("lock"));
 
-/// Releases the lock by force, for all holders or only for the one with the token `ONLY`.
+/// Releases the lock by force, for all holders or only for one.
 pub(crate) const FORCE_RELEASE: &str = statement!("force_release.sql");
 
 /// Adds the statement that renews a share, and replaces its token. Returns the position of the

@@ -29,7 +29,7 @@ local until_ms = time[1] * 1000 + math.floor(time[2] / 1000) + ARGV[2]
 -- This removes nothing. A full server checks its memory only at the first write, and allows ZREM.
 redis.call('ZREM', KEYS[1], '')
 
--- Add before removing: while a cluster moves the slot, a script cannot use a key that it has emptied.
+-- Add before removing: while a cluster moves the slot, a script cannot use an emptied key.
 redis.call('ZADD', KEYS[1], string.format('%.0f', until_ms), ARGV[3])
 if ARGV[3] ~= ARGV[1] then
   redis.call('ZREM', KEYS[1], ARGV[1])
