@@ -282,7 +282,8 @@ impl Reference {
     /// Executes a release. A waiter that follows the last share gets the lock with its own limit.
     fn release_and_stay_shared(&mut self, command: &Command<'_>) -> Reply {
         let (record, now) = self.record(command.key);
-        let was_shared = record.is_shared() && record.is_held(now);
+        let mut holders = record.holders.iter();
+        let was_shared = holders.any(|it| it.sharing.is_shared() && it.until > now);
         let queue = record.queue.clone();
         let reply = self.execute(command);
 
