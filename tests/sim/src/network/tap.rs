@@ -92,3 +92,26 @@ impl CommandStream {
         self.waiting.pop_front().map(|(_, command)| command)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn redirected_command_counts_from_the_first_byte_of_asking() {
+        let mut stream = CommandStream::default();
+        let mut times = Vec::new();
+        for (ms, name) in [(10, "ASKING"), (20, "TIME"), (30, "PING")] {
+            let bytes = format!("*1\r\n${}\r\n{name}\r\n", name.len());
+            let time = SendTime {
+                stamp: ms,
+                at: Tick::from_millis(ms),
+                client_time: Tick::from_millis(ms),
+            };
+            stream.write((0, 0), bytes.as_bytes(), time, |command| {
+                times.push(command.client_time);
+            });
+        }
+        assert_eq!(times, [10, 10, 30].map(Tick::from_millis));
+    }
+}

@@ -11,8 +11,8 @@ use tenure_support::{runs_all_seeds, seeds};
 #[test]
 fn random_histories_violate_no_guarantee() {
     let mut injected = BTreeSet::new();
-    // In the last two histories, a full socket splits a request that a cluster has redirected.
-    for seed in seeds(400).chain([1_798_467_773_002_551, 1_798_467_773_057_079]) {
+    // In the last history, a release overtakes a renewal that a full socket has taken only in part.
+    for seed in seeds(400).chain([1_798_467_773_002_551]) {
         let report = history::run(seed, false);
         assert!(
             report.violations.is_empty(),
