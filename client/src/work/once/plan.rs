@@ -137,6 +137,12 @@ impl Plan {
         record.map(Claim::Done)
     }
 
+    /// Returns a new plan for the same request.
+    #[cfg(feature = "calendar")]
+    pub(crate) fn with_keep(&self, keep: Keep) -> Result<Plan, Error> {
+        Plan::new(self.request.clone(), keep)
+    }
+
     /// Returns the period to which the call belongs.
     #[cfg(feature = "calendar")]
     pub fn period(&self) -> Option<&Span> {

@@ -190,8 +190,14 @@ pub async fn admit(
     timetable: &mut Timetable,
     plan: &mut Plan,
     held: &Held,
-    clocks: impl FnOnce() -> Clocks,
+    clocks: impl Fn() -> Clocks,
 ) -> Result<Admission, Error> {
+    // If the period has ended during the wait, use the lock for the current one. After a release,
+    // the next wait could be just as long, and the job would never run.
+    if let Some(keep) = timetable.catch_up(clocks())? {
+        *plan = plan.with_keep(keep)?;
+    }
+
     if let Some(record) = plan.find_under(held).await? {
         drop(replay::<()>(plan, &record));
         timetable.handle_record(clocks(), &record.run);

@@ -3,6 +3,7 @@
 //! The wall clock only selects the period. A replica counts a pause on its own steady clock, from
 //! the moment at which it learns of a failed run. So the clocks of other hosts do not matter.
 
+use std::mem;
 use std::ops::Range;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -22,6 +23,9 @@ const LONG_PAUSE: Duration = Duration::from_secs(3_600);
 /// The replica whose run has failed pauses half as long again, but at most this much longer. If the
 /// fault is its own, another replica then makes the next attempt.
 const MAX_HANDICAP: Duration = Duration::from_secs(60);
+/// If its run fails after the end of its period, a replica waits this long before it asks for the
+/// next one. Otherwise, a host on which the job hangs would keep it from the waiting replicas.
+const MAX_YIELD: Duration = Duration::from_secs(1);
 
 /// A reading of both clocks of a host.
 #[derive(Clone, Copy, Debug)]
@@ -65,6 +69,10 @@ pub struct Timetable {
     attempts: u32,
     /// The steady time of the next request. `Duration::MAX` if the period needs none.
     request_at: Duration,
+    /// Whether the last run of this replica has failed after the end of the period.
+    has_failed_late: bool,
+    /// How long this replica has let the others go first in the period.
+    yielded: Duration,
 }
 
 impl Timetable {
@@ -86,6 +94,8 @@ impl Timetable {
             period: UNIX_EPOCH..UNIX_EPOCH,
             attempts: 0,
             request_at: Duration::ZERO,
+            has_failed_late: false,
+            yielded: Duration::ZERO,
         })
     }
 
@@ -96,17 +106,40 @@ impl Timetable {
     pub fn step(&mut self, now: Clocks) -> Result<Step, Error> {
         // After a step back, the store says whether the earlier period is done.
         if !self.period.contains(&now.wall) {
-            self.period = self.schedule.period.around(now.wall)?;
-            self.attempts = 0;
-            self.request_at = now.steady;
+            self.begin_period(now)?;
         }
         let pause = self.request_at.saturating_sub(now.steady);
         if !pause.is_zero() {
             return Ok(Step::Sleep(pause.min(self.time_left(now)).min(MAX_SLEEP)));
         }
+        Ok(Step::Request(self.request(now)))
+    }
+
+    /// If the period of the last request is over, makes it a request for the current one.
+    pub(super) fn catch_up(&mut self, now: Clocks) -> Result<Option<Keep>, Error> {
+        if self.period.contains(&now.wall) {
+            return Ok(None);
+        }
+        self.begin_period(now)?;
+        Ok(Some(self.request(now)))
+    }
+
+    fn begin_period(&mut self, now: Clocks) -> Result<(), Error> {
+        self.period = self.schedule.period.around(now.wall)?;
+        self.attempts = 0;
+        self.yielded = Duration::ZERO;
+        if mem::take(&mut self.has_failed_late) {
+            // There may be no other replica, so most of the time for a start must remain.
+            let time_to_start = self.schedule.start_within.saturating_sub(self.delay(now));
+            self.yielded = MAX_YIELD.min(time_to_start.min(self.time_left(now)) / 4);
+        }
+        self.request_at = now.steady + self.yielded;
+        Ok(())
+    }
+
+    fn request(&mut self, now: Clocks) -> Keep {
         self.request_at = now.steady + MIN_PAUSE;
-        let period = self.schedule.period.clone();
-        Ok(Step::Request(Keep::period_at(period, now.wall)))
+        Keep::period_at(self.schedule.period.clone(), now.wall)
     }
 
     /// Decides under the lock whether the job runs. The store has counted `attempts` in the period,
@@ -119,8 +152,9 @@ impl Timetable {
             self.attempts = attempts;
             return Err(self.pause_or_give_up(now, Duration::ZERO));
         }
-        let delay = now.wall.duration_since(self.period.start);
-        if self.attempts == 0 && delay.unwrap_or_default() > self.schedule.start_within {
+        // Yielding must not make the run too late, even if the store is slow.
+        let delay = self.delay(now).saturating_sub(self.yielded);
+        if self.attempts == 0 && delay > self.schedule.start_within {
             self.finish_period();
             return Err(NotDue::TooLate);
         }
@@ -137,6 +171,7 @@ impl Timetable {
             self.finish_period();
             return NotDue::Done;
         }
+        self.has_failed_late = now.wall >= self.period.end;
         self.pause_or_give_up(now, MAX_HANDICAP)
     }
 
@@ -177,6 +212,12 @@ impl Timetable {
         } else {
             NotDue::PeriodOver
         }
+    }
+
+    fn delay(&self, now: Clocks) -> Duration {
+        now.wall
+            .duration_since(self.period.start)
+            .unwrap_or_default()
     }
 
     fn time_left(&self, now: Clocks) -> Duration {

@@ -92,6 +92,10 @@ impl Service {
         [0; 3].map(|ahead| self.replica(ahead))
     }
 
+    fn set_latency(&self, host: &Client, latency: Duration) {
+        host.link(&self.server, |link| link.latency = (latency, latency));
+    }
+
     fn run_until(&mut self, time: u64) {
         self.sim.run_for(secs(time) - self.sim.world().now());
     }
@@ -142,6 +146,65 @@ fn replica_whose_run_has_failed_leaves_the_next_attempt_to_others() {
     let starts = service.starts.lock().unwrap();
     let on_broken = Vec::from_iter(starts.iter().map(|it| it.1.id() == broken.id()));
     assert_eq!(on_broken, [true, false]);
+}
+
+#[test]
+fn replica_whose_run_hangs_past_its_period_leaves_the_next_one_to_others() {
+    for schedule in [hourly(), hourly().start_within(secs(5))] {
+        let mut service = Service::new(schedule, |index| ([DAY, 1][index], true));
+        service.options = LockOptions::new().time_limit(secs(HOUR));
+        let (broken, _) = service.replica(0);
+        service.run_until(1);
+        // It is further away, so it would lose a race for the lock.
+        let (healthy, _) = service.replica(0);
+        service.set_latency(&healthy, Duration::from_millis(50));
+
+        service.run_until(HOUR + 100);
+        let starts = service.starts.lock().unwrap();
+        let hosts = Vec::from_iter(starts.iter().map(|it| it.1.id()));
+        assert_eq!(hosts, [broken.id(), healthy.id()]);
+    }
+}
+
+#[test]
+fn single_replica_loses_no_period_by_yielding() {
+    // The store needs 0.6 s for the release and the next request in the second case.
+    for (schedule, failure_ms, latency_ms) in [
+        (hourly().start_within(secs(5)), 4_300, 1),
+        (hourly().start_within(secs(5)), 4_300, 60),
+        (hourly(), HOUR * 1_000 - 700, 1),
+    ] {
+        let mut service = Service::new(schedule, |_| (DAY, true));
+        let time_limit = secs(HOUR) + Duration::from_millis(failure_ms);
+        service.options = LockOptions::new().time_limit(time_limit);
+        let (host, _) = service.replica(0);
+        service.run_until(1);
+        service.set_latency(&host, Duration::from_millis(latency_ms));
+
+        service.run_until(2 * HOUR + 1);
+        service.assert_starts(1, &[(0, 0, 1), (time_limit.as_secs(), 1, 1)]);
+    }
+}
+
+#[test]
+fn lock_that_comes_after_its_period_is_used_for_the_current_one() {
+    for (start_within, expected) in [(200, &[(HOUR + 100, 1, 1)][..]), (50, &[])] {
+        let mut service = Service::new(hourly().start_within(secs(start_within)), |_| (1, true));
+        service.options = LockOptions::new().fair();
+        let world = service.sim.world();
+        let (rival, locks) = boot(&world, 0);
+        rival.spawn(async move {
+            loop {
+                let _lock = locks.lock("job").fair().acquire().await.unwrap();
+                world.sleep(secs(HOUR + 100)).await;
+            }
+        });
+        service.run_until(1);
+        service.replica(0);
+
+        service.run_until(HOUR + 300);
+        service.assert_starts(1, expected);
+    }
 }
 
 #[test]
