@@ -29,7 +29,9 @@ pub use crate::url::tls_mode::TlsMode;
 use crate::url::topology::Topology;
 use crate::url::{DatabaseUrl, StoreLocation};
 pub use crate::work::history::history_locks;
-pub use crate::work::once::plan::{may_have_stopped_at_loss, replay, report_found};
+pub use crate::work::once::plan::{
+    may_have_stopped_at_loss, replay, report_found, succeed_before_exit,
+};
 #[cfg(feature = "calendar")]
 pub use crate::work::periods::span::Span;
 #[cfg(feature = "calendar")]

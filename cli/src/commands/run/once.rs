@@ -12,7 +12,7 @@ use signal_hook::consts::{SIGCHLD, SIGCONT, SIGTSTP};
 use tenure::blocking::{BlockingLock, BlockingLocks};
 use tenure::once::{Keep, LastRun, Period, Plan};
 use tenure::{Error, LockOptions};
-use tenure_client::internal::{Span, history_locks, without_late_writes};
+use tenure_client::internal::{Span, history_locks, succeed_before_exit, without_late_writes};
 
 use super::args::RunArgs;
 use super::events::EventLog;
@@ -148,19 +148,24 @@ impl<'a> OnceRun<'a> {
     pub(super) fn succeed(&self, lock: &BlockingLock, messages: &Messages, event_log: &EventLog) {
         let name = escape_unprintable(lock.name());
         let mut is_late = false;
-        let on_delay = || {
+        let on_delay = |cause| {
             is_late = true;
             messages.print(&format!(
-                "`{name}` has succeeded; keeping the lock until the store confirms the record"
+                "`{name}` has succeeded; keeping the lock until the store confirms the record: \
+                 {cause}"
             ));
         };
-        let written = self
-            .main_thread
-            .wait_for(self.patience, self.plan.succeed_before_exit(lock, on_delay));
+        let written = self.main_thread.wait_for(
+            self.patience,
+            succeed_before_exit(&self.plan, lock, on_delay),
+        );
         let is_confirmed = written == Ok(Ok(()));
         if !is_confirmed {
             let advice = match written {
                 Ok(Err(error @ (Error::Denied(_) | Error::Misconfigured(_)))) => error.to_string(),
+                Ok(Err(error @ Error::Unavailable(_))) => {
+                    format!("{error}; check the store with tenure doctor")
+                }
                 _ => "check the store with tenure doctor".to_owned(),
             };
             messages.print_even_if_quiet(&format!(

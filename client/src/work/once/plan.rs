@@ -325,9 +325,9 @@ impl Plan {
             let mut undoing = self.undo_start(held);
             let written = self
                 .write(held, Purpose::Start, Some(start))
-                .wait(limit)
+                .result_within(limit)
                 .await;
-            if let Err(error) = or_no_reply(written).and_then(|()| held.check()) {
+            if let Err(error) = written.and_then(|()| held.check()) {
                 undoing.wait(WAIT_FOR_WRITE).await;
                 return Err(error);
             }
@@ -370,7 +370,7 @@ impl Plan {
         exit_status: Option<u8>,
     ) -> Result<(), Error> {
         match self.write_end(has_succeeded, exit_status) {
-            Some(mut writing) => or_no_reply(writing.wait(WAIT_FOR_HISTORY).await),
+            Some(mut writing) => writing.result_within(WAIT_FOR_HISTORY).await,
             None => Ok(()),
         }
     }
@@ -498,16 +498,7 @@ impl Plan {
         held: &Held,
         on_delay: impl FnOnce(),
     ) -> Result<(), Error> {
-        let mut writing = self.write(held, Purpose::Success, Some(self.success(&())));
-        writing.tie_to_caller();
-        let mut written = writing.wait(WAIT_FOR_WRITE).await;
-        if written.is_none() {
-            on_delay();
-            written = writing.wait(self.terms.keep).await;
-        }
-        let written = or_no_reply(written);
-        self.report_write(written.clone());
-        written
+        succeed_before_exit(self, held, |_| on_delay()).await
     }
 
     /// Lets work that has failed run again. The lock stays held.
@@ -562,9 +553,9 @@ impl Plan {
     async fn store(&self, held: &Held, record: (Bytes, Duration)) -> Origin {
         let written = self
             .write(held, Purpose::Success, Some(record))
-            .wait(WAIT_FOR_WRITE)
+            .result_within(WAIT_FOR_WRITE)
             .await;
-        self.report_write(or_no_reply(written))
+        self.report_write(written)
     }
 
     fn report_write(&self, written: Result<(), Error>) -> Origin {
@@ -645,8 +636,26 @@ pub fn may_have_stopped_at_loss(held: &Held) -> bool {
     loss.is_some_and(|lost| !matches!(lost.cause, Cause::TimeLimit | Cause::Closed))
 }
 
-fn or_no_reply(written: Option<Result<(), Error>>) -> Result<(), Error> {
-    written.unwrap_or_else(|| Err(Error::from_failure(Failure::NoReply, None)))
+/// Like [`Plan::succeed_before_exit`], and tells `on_delay` the cause of the delay.
+///
+/// # Errors
+/// Why the store has not confirmed the record.
+pub async fn succeed_before_exit(
+    plan: &Plan,
+    held: &Held,
+    on_delay: impl FnOnce(Error),
+) -> Result<(), Error> {
+    let mut writing = plan.write(held, Purpose::Success, Some(plan.success(&())));
+    writing.tie_to_caller();
+    let written = match writing.wait(WAIT_FOR_WRITE).await {
+        Some(written) => written,
+        None => {
+            on_delay(writing.cause_of_delay());
+            writing.result_within(plan.terms.keep).await
+        }
+    };
+    plan.report_write(written.clone());
+    written
 }
 
 pub(crate) async fn read(handle: &Arc<Handle>, name: &[u8]) -> Result<Option<Record>, Error> {

@@ -8,9 +8,9 @@ use std::future::{Future, pending};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tenure_client::once::{NoResult, Origin, Period};
+use tenure_client::once::{NoResult, Origin, Period, Plan};
 use tenure_client::{Error, LockOptions, Locks};
-use tenure_sim::{Client, ServerHandle, ServerModel, Sim, World};
+use tenure_sim::{Client, ServerHandle, ServerMode, ServerModel, Sim, World};
 
 const MS: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
@@ -269,6 +269,21 @@ fn assumption_a7_late_record_of_a_start_allows_no_second_run() {
     outcomes.dedup();
     let stored = Ok((1, Origin::Stored));
     assert_eq!(outcomes, [stored.clone(), INTERRUPTED, stored]);
+}
+
+/// On a full disk, locks can work while the store refuses each record.
+#[test]
+fn write_that_keeps_failing_ends_with_the_error_of_the_store() {
+    simulate(|_, server, [host, _]| async move {
+        let request = host.locks.lock("job").lease(KEEP).at_most_once();
+        let lock = request.clone().acquire().await.unwrap();
+        server.server_mode(ServerMode::NoReplicas);
+
+        let mut plan = Plan::new(request, KEEP.into()).unwrap();
+        let error = plan.begin(&lock).await.unwrap_err();
+        assert!(matches!(error, Error::Unavailable(_)), "{error}");
+        assert!(error.to_string().contains("NOREPLICAS"), "{error}");
+    });
 }
 
 const HOUR: u64 = 3_600;
