@@ -5,3 +5,4 @@ pub(crate) mod plan;
 pub(crate) mod spawned;
 #[cfg(feature = "system")]
 pub(crate) mod transaction;
+pub(crate) mod unused_lock;

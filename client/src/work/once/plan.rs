@@ -18,6 +18,7 @@ use tenure_core::names::Token;
 use tenure_core::queries::ResultChange;
 use tenure_core::store::Bytes;
 
+use super::unused_lock::UnusedLock;
 use crate::api::lock::{Held, Lock};
 use crate::api::locks::{Request, Timeout, sleep};
 use crate::state::admission::Place;
@@ -126,15 +127,13 @@ impl Plan {
     /// The errors of [`Request::acquire`].
     pub async fn claim(&mut self) -> Result<Claim, Error> {
         let lock = match self.wait_for_turn().await? {
-            Claim::Granted(lock) => lock,
+            Claim::Granted(lock) => UnusedLock::new(lock),
             done => return Ok(done),
         };
-        let record = self.begin(&lock).await.transpose();
-        let Some(record) = record else {
-            return Ok(Claim::Granted(lock));
-        };
-        lock.release_unused();
-        record.map(Claim::Done)
+        Ok(match self.begin(&lock).await? {
+            Some(record) => Claim::Done(record),
+            None => Claim::Granted(lock.into_lock()),
+        })
     }
 
     /// Returns a new plan for the same request.
@@ -413,6 +412,7 @@ impl Plan {
         work: impl FnOnce(Held) -> Fut,
     ) -> impl Future<Output = Result<Once<T>, E>> {
         // The future may be dropped, or the lock lost, before the work begins.
+        let lock = UnusedLock::new(lock);
         let undoing = self
             .request
             .options
@@ -429,12 +429,14 @@ impl Plan {
                     if let Some(mut undoing) = undoing {
                         undoing.tie_to_caller();
                     }
+                    lock.begin_work();
                     cut_off.0 = Some(&self.request);
                     work(lock.held()).await
                 }))
                 .await;
             cut_off.0 = None;
 
+            let lock = lock.into_lock();
             match ended {
                 Ok(result) => self.conclude(lock, result).await,
                 Err(lost) => {

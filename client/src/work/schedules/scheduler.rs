@@ -14,6 +14,7 @@ use crate::state::handle::ClientOps;
 use crate::types::error::Error;
 use crate::types::options::OnDrain;
 use crate::work::once::plan::{Claim, Plan, may_have_stopped_at_loss, replay};
+use crate::work::once::unused_lock::UnusedLock;
 use crate::work::results::keep::Keep;
 use crate::work::results::record::Record;
 
@@ -154,19 +155,16 @@ impl Scheduler {
         let mut plan = Plan::new(self.request.clone(), keep)?;
         let ops = self.request.handle.ops()?;
         let lock = match plan.wait_for_turn().await? {
-            Claim::Granted(lock) => lock,
+            Claim::Granted(lock) => UnusedLock::new(lock),
             Claim::Done(record) => {
                 drop(replay::<()>(&plan, &record));
                 self.timetable.handle_record(clocks(ops), &record.run);
                 return Ok(None);
             }
         };
-        match admit(&mut self.timetable, &mut plan, &lock, || clocks(ops)).await {
-            Ok(Admission::Run(run)) => Ok(Some((plan, lock, run))),
-            refused => {
-                lock.release_unused();
-                refused.map(|_| None)
-            }
+        match admit(&mut self.timetable, &mut plan, &lock, || clocks(ops)).await? {
+            Admission::Run(run) => Ok(Some((plan, lock.into_lock(), run))),
+            Admission::Done(_) | Admission::NotDue(_) => Ok(None),
         }
     }
 }

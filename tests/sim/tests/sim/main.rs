@@ -2,6 +2,7 @@
 
 mod all_kinds;
 mod callers;
+mod cancellation;
 mod fair;
 mod fences;
 mod kit_plain;
