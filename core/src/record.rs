@@ -433,10 +433,12 @@ impl Record {
 
     /// Removes the tokens that `attempts` have written. Returns whether there was such a token.
     fn remove_tokens(&mut self, tokens: &TokenFactory<'_>, attempts: &[u32]) -> bool {
-        self.remove_holders(|holder| {
-            let wrote_token = |attempt: &u32| *holder.token == *tokens.token(*attempt).as_bytes();
-            attempts.iter().any(wrote_token)
-        })
+        let mut has_removed = false;
+        for attempt in attempts {
+            let token = tokens.token(*attempt);
+            has_removed |= self.remove_holders(|holder| *holder.token == *token.as_bytes());
+        }
+        has_removed
     }
 
     /// Removes the holders for which `matches` returns `true`. Returns whether there was such a

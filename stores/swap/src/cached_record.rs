@@ -178,7 +178,8 @@ impl<V> CachedRecord<V> {
         }
 
         let own_count = self.own_holders.len() + self.own_waiters.len();
-        self.own_holders.retain(|own| find(holders, own).is_some());
+        let tokens = BTreeSet::from_iter(holders.iter().map(|holder| &holder.value[..]));
+        self.own_holders.retain(|own| tokens.contains(&own[..]));
         self.own_waiters.retain(|own| find(queue, own).is_some());
         self.own_holders.len() + self.own_waiters.len() < own_count
     }

@@ -190,7 +190,15 @@ impl<'a, V: Clone> Draft<'a, V> {
         ] {
             own.extend(token.filter(|token| !own.contains(token)));
         }
-        cached.forget_removed_entries();
+        // A renewal removes no token, and a batch can have one for each holder.
+        let is_renewal = matches!(
+            (command.action, &reply),
+            (Action::Swap { old_attempt, new_attempt }, Reply::Granted { .. })
+                if old_attempt == new_attempt
+        );
+        if !is_renewal {
+            cached.forget_removed_entries();
+        }
         if let Action::Acquire { queue, .. } = command.action {
             let is_fair = queue.is_some();
             let is_refused = matches!(reply, Reply::Refused(_));
@@ -292,11 +300,15 @@ impl<'a, V: Clone> Draft<'a, V> {
             ..Stored::default()
         };
 
+        // Each search removes what it finds, so the next one ends near the front.
+        let mut earlier = VecDeque::from_iter(&before.holders);
+        let mut old_holders = VecDeque::from(old.holders);
         for holder in &after.holders {
             let is_restarted = restarted.contains(&Some(&holder.token[..]));
-            let is_same = before.holders.contains(holder) && !is_restarted;
-            let entry = match find(&old.holders, &holder.token) {
-                Some(entry) if is_same => entry.clone(),
+            let index = earlier.iter().position(|it| *it == holder);
+            let is_same = index.and_then(|at| earlier.remove(at)).is_some() && !is_restarted;
+            let entry = match take_entry(&mut old_holders, &holder.token) {
+                Some(entry) if is_same => entry,
                 _ => self.new_entry(&holder.token, self.time_until(holder.until), holder.sharing),
             };
             stored.holders.push(entry);
