@@ -302,7 +302,9 @@ impl LockSet {
 
     /// Returns the lock with this name, or `None` if the set does not contain it.
     pub fn get(&self, name: impl AsRef<[u8]>) -> Option<&Lock> {
-        self.0.iter().find(|lock| lock.name() == name.as_ref())
+        let name = name.as_ref();
+        let index = self.0.binary_search_by(|lock| lock.name().cmp(name));
+        self.0.get(index.ok()?)
     }
 
     /// Returns whether all locks are held now. Call this method before each step that must not

@@ -2,7 +2,7 @@
 
 use std::future::Future;
 use std::pin::{Pin, pin};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 
 use crate::api::lock::{Held, Lock};
 use crate::api::lock_set::{LockSet, RequestAll};
@@ -91,16 +91,29 @@ impl LockSet {
             return Ok(work.await);
         };
         let mut any_lost = pin!(self.lost());
-        let find_loss = |cx: &mut Context<'_>| match any_lost.as_mut().poll(cx) {
-            Poll::Ready((_, lost)) => Some(lost),
-            Poll::Pending => self.loss(),
+        let mut waker: Option<Waker> = None;
+        let find_loss = |cx: &mut Context<'_>| {
+            // Each lock keeps the waker until it is lost, so most polls need none of their mutexes.
+            let is_watching = waker.as_ref().is_some_and(|it| it.will_wake(cx.waker()));
+            if is_watching && self.loss().is_none() {
+                return None;
+            }
+            waker = Some(cx.waker().clone());
+            match any_lost.as_mut().poll(cx) {
+                Poll::Ready((_, lost)) => Some(lost),
+                Poll::Pending => self.loss(),
+            }
         };
         first.run_until(work, find_loss).await
     }
 
     /// Reads the clock, so it finds a loss that the driver has not noticed yet.
     fn loss(&self) -> Option<Lost> {
-        self.locks().iter().find_map(|lock| lock.loss())
+        // This runs for each poll of the work, so it takes no mutex of a lock that is still valid.
+        let now = self.locks().first()?.handle.now();
+        let has_ended = |lock: &&Lock| lock.lock_state.valid_until().is_none_or(|end| end <= now);
+        let mut ended = self.locks().iter().filter(has_ended);
+        ended.find_map(|lock| lock.loss())
     }
 }
 
