@@ -14,6 +14,7 @@ mod counts;
 #[cfg(feature = "databases")]
 mod databases;
 mod features;
+mod growth;
 mod measure;
 mod once;
 mod operations;
@@ -46,6 +47,7 @@ usage: tenure-bench [COMMAND]
               what locks on etcd and Kubernetes cost, beside the Lock service of etcd; needs `--features swap`,
               or `--features etcd` to leave out Kubernetes
   features    what the options of a lock cost
+  growth      an await under many locks; with `--features etcd`, also renewals of many permits of one name
   once        what a first run and a replay of `once` cost, beside a plain lock, on each kind of store
   web         what a locked route costs
   databases [pairs] [tasks] [hand-over] [renewals] [names] [held]
@@ -70,6 +72,7 @@ fn main() -> ExitCode {
         ["swap", ref names @ ..] => swap::compare(names),
         ["busy"] => busy::compare(),
         ["features"] => on_the_newest(compare::features),
+        ["growth"] => growth::compare(),
         ["once"] => once::compare(),
         #[cfg(feature = "web")]
         ["web"] => compare::web(),
