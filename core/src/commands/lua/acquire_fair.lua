@@ -1,6 +1,6 @@
 -- Acquires a fair or a shared lock, or else joins the queue. Returns the fence, or 1 without one.
--- A refusal is a table (step 5). 0 means a key of another program, and negative numbers are the
--- codes of fragments/create_fence.lua.
+-- A refusal is a table (step 5). 0 means that the key is neither a string nor a shared lock.
+-- Negative numbers are the codes of fragments/create_fence.lua.
 --
 -- KEYS[1]    the lock: a string with the holder's token, or the sorted set of fragments/shares.lua
 -- KEYS[2]    `queue`: the entries of the waiters, scored by when they came, in microseconds

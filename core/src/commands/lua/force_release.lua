@@ -1,5 +1,5 @@
--- Releases a lock by force. Returns a removed token, 0 if nothing was removed, and 1 or 2 if the
--- key was not a lock.
+-- Releases a lock by force. Returns a removed token, or 0 if nothing was removed. Also deletes a key
+-- of another program, and then returns 1 for a string or a sorted set, and 2 for another type.
 --
 -- KEYS[1]  the lock
 -- KEYS[2]  the marker that tells the holder who has released its lock

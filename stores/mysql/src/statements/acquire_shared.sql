@@ -6,7 +6,7 @@
 -- {name}     the lock
 -- {token}    the token of the new holder
 -- {ttl}      its lease in microseconds
--- {most}     its limit on the number of holders
+-- {most}     its limit on the number of holders, or 4294967295 for none
 -- {waiting}  the token under which the request waits. Null if it does not wait
 -- {came}     when it began to wait, or @since if that is earlier
 -- {earlier}  the tokens of its unanswered attempts
@@ -39,8 +39,9 @@ left join tenure_queue own_place
   on own_place.name = {name} and own_place.token = {waiting} and own_place.alive_us > @now_us
 where lock_row.name = {name};
 
--- 2. Remove the expired shares (all, if the lock is not shared) and those of unanswered attempts.
---    Count the rest. @has_place: this message is repeated, or the request was admitted.
+-- 2. Unless @joins, remove the expired shares (all, if the lock is not shared) and those of
+--    unanswered attempts. Count the rest.
+--    @has_place: this message is repeated, or the request was admitted.
 
 {remove_ended}
 

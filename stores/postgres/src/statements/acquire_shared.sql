@@ -1,7 +1,8 @@
 -- Acquires a share of a lock, or else joins its queue.
 --
 -- Earlier statements of the transaction have locked the row in tenure_locks, and removed expired
--- holders and waiters. Every step here sees the tables as they were before this statement.
+-- holders and waiters, the shares of this request's unanswered attempts, and all shares if the lock
+-- is not shared. Every step here sees the tables as they were before this statement.
 --
 -- KEY      the lock. Null if its row could not be locked, and then nothing changes
 -- TOKEN    the token of the new holder

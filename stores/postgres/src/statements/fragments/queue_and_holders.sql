@@ -1,4 +1,4 @@
--- Defines `queue` and `holders`. The rows in tenure_holders count only if HOLDERS_ARE_VALID.
+-- Defines `queue` and `holders`. `most` and `number` count the holders only if HOLDERS_ARE_VALID.
 -- A limit (`most`) of 4294967295 means none.
 
 queue as materialized (
