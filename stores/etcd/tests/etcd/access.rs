@@ -109,7 +109,10 @@ fn check_role(server: Server) {
     assert!(second.inspect("job").unwrap().is_some());
     second.list("").unwrap();
     second.health().unwrap();
-    let waiter = watching(&server, second.lock("job").fenced().fair());
+    let waiter = watching(
+        &server,
+        second.lock("job").fenced().waiter_lease(crate::ENDLESS),
+    );
     lock.release().unwrap();
     let _lock = waiter.lock();
     assert!(first.force_release("job").unwrap().is_some());

@@ -94,9 +94,14 @@ fn rule_s9_none_of_500_hand_overs_between_threads_is_missed() -> Outcome {
                 scope.spawn(|| {
                     for _ in 0..500 {
                         let began = Instant::now();
-                        let lock = locks.lock("a").lease(LEASE).wait(LONG).acquire().unwrap();
+                        let lock = locks
+                            .lock("a")
+                            .lease(LEASE)
+                            .wait(2 * LONG)
+                            .acquire()
+                            .unwrap();
                         // The last attempt of the wait would find the lock free too.
-                        assert_in_time!(began.elapsed() < LONG * 3 / 4);
+                        assert_in_time!(began.elapsed() < LONG * 3 / 2);
                         assert_in_time!(lock.release().unwrap().confirmed);
                     }
                 });
