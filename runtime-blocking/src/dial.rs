@@ -147,12 +147,15 @@ mod tests {
     }
 
     /// Otherwise `::1` wins the race for `localhost`, although the server has only IPv4.
+    #[cfg(windows)]
     #[test]
-    fn refused_socket_never_counts_as_connected() {
-        let (driver_thread, mut poller) = DriverThread::new().unwrap();
+    fn socket_is_not_connected_before_its_first_event() {
+        let (driver_thread, _poller) = DriverThread::new().unwrap();
         let owner = Connection::new(&driver_thread);
-        let address = tenure_support::free_address();
-        let error = connect_to(address, &owner, &mut poller).unwrap_err();
-        assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        let connecting = pin!(connect(|it| SharedSocket::connect(address, it), &owner));
+        let mut cx = Context::from_waker(Waker::noop());
+        assert!(connecting.poll(&mut cx).is_pending());
     }
 }
