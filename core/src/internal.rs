@@ -64,3 +64,8 @@ pub fn note_failure(table: &mut LeaseTable, now: Tick, failure: Failure, text: &
         |lease, _| _ = lease.note_connection_failure(failure),
     );
 }
+
+/// Keeps a failure for the waits that end before there is a connection again, even future ones.
+pub fn note_connection_error(table: &mut LeaseTable, failure: Failure, text: &[u8]) {
+    table.note_connection_error(failure, text);
+}

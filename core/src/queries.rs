@@ -601,7 +601,7 @@ impl fmt::Debug for Queries {
     }
 }
 
-fn error_report(failure: Failure, text: &[u8]) -> ErrorReport {
+pub(crate) fn error_report(failure: Failure, text: &[u8]) -> ErrorReport {
     let text = (!text.is_empty()).then(|| escape_text(text).into());
     ErrorReport { failure, text }
 }

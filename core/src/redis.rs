@@ -487,8 +487,12 @@ impl RedisClient {
         if fault == ConnectionFault::UnsuitableServer(UnsuitableServer::Cluster)
             && self.router.is_some()
         {
-            self.node.state = ConnectionState::Replaced;
+            self.hand_over_to_router();
             return;
+        }
+        if outage.concerns_later_requests() {
+            let leases = &mut self.tables.leases;
+            leases.note_connection_error(outage.failure(), &outage.text);
         }
         self.node.events.report(outage.event());
         let hooks = self.tables.query_hooks;

@@ -35,6 +35,8 @@ struct StoreState {
     /// One entry for each command and each call of `changes`.
     log: Vec<String>,
     is_blocked: bool,
+    /// Whether `open` blocks the store, and waits until the test unblocks it.
+    blocks_open: bool,
     /// How many times the client has opened the store.
     open_count: u32,
     /// The time limit of the last call of `open`.
@@ -184,8 +186,13 @@ impl TestStore {
 
 impl Engine for TestStore {
     fn open(&mut self, limit: Duration) -> Result<(), StoreError> {
-        self.state().open_limit = limit;
-        self.state().open_count += 1;
+        let mut state = self.state();
+        state.open_limit = limit;
+        state.open_count += 1;
+        state.is_blocked |= state.blocks_open;
+        while state.blocks_open && state.is_blocked {
+            state = self.0.1.wait(state).unwrap();
+        }
         Ok(())
     }
 
@@ -439,6 +446,24 @@ async fn rule_s5_request_replaces_its_own_token_after_an_unconfirmed_commit() ->
     store
         .wait_until(|state| state.token_by_key.is_empty())
         .await;
+    Ok(())
+}
+
+#[tokio::test]
+async fn short_wait_names_the_error_that_closed_the_store() -> Result<(), Error> {
+    let store = TestStore::default();
+    let locks = store.connect().await?;
+    let lock = locks.acquire("a").await?;
+    store.state().blocks_open = true;
+    store.fail_next(StoreFault::Io, false);
+    assert!(lock.held().renew_now().await.is_err());
+    store.wait_until(|state| state.open_count == 2).await;
+
+    let request = locks.lock("b").wait(Duration::from_millis(20));
+    let error = request.acquire().await.unwrap_err();
+    store.set_blocked(false);
+    assert!(matches!(error, Error::Unavailable(_)), "{error:?}");
+    assert!(error.to_string().contains("on purpose"), "{error}");
     Ok(())
 }
 

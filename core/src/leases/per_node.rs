@@ -95,6 +95,18 @@ impl LeaseTable {
         });
     }
 
+    /// Tells a request that has had no reply why its node has no connection.
+    #[cold]
+    pub(crate) fn note_connection_error_for(&mut self, id: LeaseId, failure: Failure, text: &[u8]) {
+        if failure.can_replace_no_reply()
+            && let Some(slot) = self.slot_mut(id)
+            && slot.lease.last_failure() == Some(Failure::NoReply)
+            && slot.lease.note_connection_failure(failure)
+        {
+            self.set_error_text(id, text);
+        }
+    }
+
     /// Stores the text of an error for the requests whose keys are `affected`.
     pub(crate) fn set_error_text_for(&mut self, affected: impl Fn(&[u8]) -> bool, text: &[u8]) {
         for index in 0..self.slots.len() as u32 {

@@ -176,7 +176,10 @@ impl LeaseTable {
             }),
             LeaseEvent::TimedOut => EventKind::TimedOut(self.last_known_holder(now, index)),
             LeaseEvent::Failed(failure) => {
-                let report = error_report(failure);
+                let report = match (failure, &self.connection_error) {
+                    (Failure::NoReply, Some(known)) => known.clone(),
+                    _ => error_report(failure),
+                };
                 self.inherit_taken_at(now, index);
                 EventKind::Failed(report)
             }

@@ -542,7 +542,17 @@ impl Router {
             .destination(now, tables, work)
             .and_then(|id| self.members.wake(id))
         {
-            Some(member) => member.waiting.push_back(work),
+            Some(member) => {
+                // A short wait can end before the next attempt to connect (rule S10).
+                if let (Some(outage), Work::Lease(bits)) = (&member.outage, work)
+                    && outage.concerns_later_requests()
+                {
+                    let id = LeaseId::from_bits(bits);
+                    let leases = &mut tables.leases;
+                    leases.note_connection_error_for(id, outage.failure(), &outage.text);
+                }
+                member.waiting.push_back(work);
+            }
             None => {
                 self.unrouted.push_back(work);
                 self.discovery.doubt(now);

@@ -87,10 +87,16 @@ impl RedisClient {
     #[must_use]
     pub fn with_routing(mut self, routing: Routing) -> RedisClient {
         if !matches!(routing.0, Topology::ServerOrCluster(_)) {
-            self.node.state = ConnectionState::Replaced;
+            self.hand_over_to_router();
         }
         self.router = Some(Box::new(Router::new(routing.0, self.node.new_seed())));
         self
+    }
+
+    pub(super) fn hand_over_to_router(&mut self) {
+        self.node.state = ConnectionState::Replaced;
+        // A failure of the first server says nothing about the nodes of the router.
+        self.tables.leases.forget_connection_error();
     }
 
     /// Returns whether the router has taken over. Before that,
@@ -121,7 +127,7 @@ impl RedisClient {
     pub fn suggest_cluster_nodes(&mut self, nodes: &[NodeAddress]) {
         let router = self.router.as_mut();
         if router.is_some_and(|router| router.suggest_nodes(nodes)) {
-            self.node.state = ConnectionState::Replaced;
+            self.hand_over_to_router();
         }
     }
 

@@ -58,6 +58,12 @@ impl Outage {
         Failure::Connection(self.fault)
     }
 
+    /// Returns whether later requests are likely to meet the same fault. A connection that has
+    /// merely ended says nothing about the next one.
+    pub(super) fn concerns_later_requests(&self) -> bool {
+        !self.was_up || matches!(self.fault, ConnectionFault::BecameReplica)
+    }
+
     pub(super) fn event(&self) -> ConnectionEvent {
         let fault = self.fault;
         if self.was_up {

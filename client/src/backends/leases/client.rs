@@ -9,7 +9,7 @@ use std::time::Duration;
 use tenure_core::commands::Risk;
 use tenure_core::connection::ServerInfo;
 use tenure_core::error::{ConfigError, ConnectionFault, Failure, StoreFault};
-use tenure_core::internal::{keeps_connection, note_failure};
+use tenure_core::internal::{keeps_connection, note_connection_error, note_failure};
 use tenure_core::lease::OpKind;
 use tenure_core::leases::{LeaseId, LeaseRequest, LeaseTable, Op};
 use tenure_core::names::Names;
@@ -680,6 +680,9 @@ impl<E: Engine> EngineClient<E> {
         self.queries.handle_connection_failed(failure, text);
         if !was_open || !fault.is_temporary() {
             self.leases.handle_connection_failed(now, failure, text);
+        } else {
+            // A read-only server may accept every login, so that no attempt to open it fails.
+            note_connection_error(&mut self.leases, failure, text);
         }
 
         let text = Some(error.text.into());

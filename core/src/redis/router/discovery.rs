@@ -453,11 +453,17 @@ impl Router {
         tables
             .queries
             .handle_connection_failed(outage.failure(), &outage.text);
+        // With a map, each request learns only of the failure of its own node (rule S22).
+        if !self.knows_owners() {
+            let leases = &mut tables.leases;
+            leases.note_connection_error(outage.failure(), &outage.text);
+        }
         outage.tell(now, &mut tables.leases, |_| true);
     }
 
     /// Finishes a change of the map.
     fn handle_new_owners(&mut self, now: Tick, tables: &mut Tables) {
+        tables.leases.forget_connection_error();
         let discovery = &mut self.discovery;
         discovery.answered_at = Some(now);
         discovery.has_doubts = false;

@@ -16,6 +16,7 @@ mod rotation;
 mod rules;
 mod server;
 mod server_checks;
+mod short_waits;
 mod timeouts;
 mod wait_results;
 mod waiting;

@@ -3,11 +3,10 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use tenure_blocking::{Attempt, BlockingLocks, Config, Error, Failure, Reason, open_with};
+use tenure_blocking::{Attempt, BlockingLocks, Config, Error, open_with};
 use tenure_support::assert_in_time;
 use tenure_support::clients::assert_denied_requests_fail_alone;
 use tenure_support::servers::mysql::{Server, on_both, on_shared};
-use tenure_support::wait::GROWING_WAITS;
 use tenure_support::wait_until;
 
 const LONG: Duration = Duration::from_secs(60);
@@ -106,18 +105,10 @@ fn connect_as_new_user(server: &Server, rights: &str) -> BlockingLocks {
     server.connect_by(&server.url_of("app", "tenure"))
 }
 
-/// Returns the error of a wait that is long enough for a reply of the server.
+/// Returns the error of a wait that can fall between two attempts to connect.
 fn refusal_of(locks: &BlockingLocks) -> Error {
-    for wait in GROWING_WAITS {
-        match locks.lock("a").wait(wait).acquire().unwrap_err() {
-            Error::Unavailable(Reason::Failure {
-                failure: Failure::NoReply,
-                ..
-            }) => {}
-            error => return error,
-        }
-    }
-    panic!("no reply within the wait");
+    let request = locks.lock("a").wait(Duration::from_millis(200));
+    request.acquire().unwrap_err()
 }
 
 #[test]
@@ -128,7 +119,12 @@ fn read_only_server_grants_no_lock() {
         server.sql("set global read_only = 1");
         // The administrator's client must fail too, although the server would accept its writes.
         for locks in [&locks, &server.connect()] {
-            assert_contains(&refusal_of(locks), "connect to the primary");
+            // A single attempt waits for the reply, so the client then knows the cause.
+            let error = locks.try_acquire("a").unwrap_err();
+            assert_contains(&error, "connect to the primary");
+            for _ in 0..6 {
+                assert_contains(&refusal_of(locks), "connect to the primary");
+            }
         }
         server.sql("set global read_only = 0");
         assert_can_lock(&locks);
