@@ -257,12 +257,16 @@ fn message_and_advice(error: &Error) -> Option<(&str, &str)> {
     else {
         return None;
     };
-    let Some((advice, after_advice)) = text.split_once("; ") else {
+
+    // Before the server's own words, the advice can have several parts.
+    if let Some((before, message)) = text.split_once(" says: ")
+        && let Some((advice, _server)) = before.rsplit_once("; ")
+    {
+        return Some((message, advice));
+    }
+    let Some((advice, message)) = text.split_once("; ") else {
         return matches!(error, Error::Denied(_)).then_some(("a permission is missing", text));
     };
-    let message = after_advice
-        .split_once(" says: ")
-        .map_or(after_advice, |(_, message)| message);
     Some((message, advice))
 }
 

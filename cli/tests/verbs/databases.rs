@@ -540,3 +540,24 @@ fn schema_command_creates_the_tables_in_the_one_schema_of_the_url() {
         assert_eq!((status, &*err), (0, ""), "{query}");
     }
 }
+
+#[test]
+#[ignore = "starts database servers: `cargo xtask verify stores`"]
+fn doctor_advises_the_primary_if_the_database_is_read_only() {
+    fn check(url: &str, make_read_only: impl FnOnce() -> Vec<String>) {
+        // The first run creates the tables.
+        let (status, _, err) = answer_of(&mut tenure_on(url, &["run", "a", "true"]));
+        assert_eq!(status, 0, "{err}");
+        make_read_only();
+        let (status, out, _) = output_of(&mut tenure_on(url, &["doctor"]));
+        assert_eq!(status, 69, "{out}");
+        assert!(out.contains("-> connect to the primary"), "{out}");
+        assert!(!out.contains("firewall"), "{out}");
+    }
+
+    let database = postgres::Server::shared().database();
+    let sql = "do $$ begin execute format(\
+        'alter database %I set default_transaction_read_only = on', current_database()); end $$";
+    check(&database.url(), || database.session().run(sql));
+    mysql::on_both(|server| check(&server.url(), || server.sql("set global read_only = 1")));
+}

@@ -8,7 +8,7 @@ pub struct StoreError {
     /// The kind of error.
     pub fault: StoreFault,
     /// The error message. It should begin with advice for the user, because the end of a long
-    /// message is cut off.
+    /// message is cut off. Write `advice; problem`: `tenure doctor` shows these two parts apart.
     pub text: String,
     /// `true` if the store may have executed the command in spite of the error.
     pub maybe_executed: bool,

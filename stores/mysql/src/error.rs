@@ -245,7 +245,7 @@ const LOCKED: &str =
 const LOCKED_ROW: &str = "end the transaction that holds the row of this lock";
 const LOCKED_TABLE: &str = "end the backup or the statement that has locked the tables of Tenure; \
     dump InnoDB tables with --single-transaction";
-const READ_ONLY: &str = "connect to the primary: this server is read-only";
+const READ_ONLY: &str = "connect to the primary; this server is read-only";
 
 /// Returns the error for a read-only server. An administrator may write there anyway, but other
 /// clients would not see these locks.
@@ -308,7 +308,7 @@ pub(crate) fn locked_row() -> MySqlError {
 
 /// Returns the error for a command that was repeated too often.
 pub(crate) fn too_many_changes() -> MySqlError {
-    let text = "too many clients are changing this lock; try again";
+    let text = "try again; too many clients are changing this lock";
     MySqlError {
         maybe_executed: true,
         ..MySqlError::new(StoreFault::Busy, text)

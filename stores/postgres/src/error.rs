@@ -203,7 +203,7 @@ pub(crate) fn read_only() -> PostgresError {
 
 const OVERLOADED: &str = "check whether the server is overloaded";
 
-const READ_ONLY: &str = "connect to the primary: this server is read-only";
+const READ_ONLY: &str = "connect to the primary; this server is read-only";
 
 const POOLER_PAUSES: &str = "check that the server is running, and set server_login_retry = 1 in \
     PgBouncer, which waits 15 s after a failed login";

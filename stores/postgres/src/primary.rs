@@ -200,7 +200,7 @@ fn choose(
             let states = states.collect::<Vec<_>>().join(", ");
             return Err(PostgresError::new(
                 error.fault,
-                format!("this client reaches no primary; {states}"),
+                format!("check that this client can reach the primary; {states}"),
             ));
         }
     };

@@ -103,7 +103,7 @@ impl Address {
             }
         }
         let text = format!(
-            "connect to the primary itself: the server has redirected the client more than \
+            "connect to the primary itself; the server has redirected the client more than \
              {MAX_REDIRECTS} times"
         );
         Err(StoreError::new(StoreFault::Io, text))

@@ -188,7 +188,7 @@ pub(crate) fn lacks_tls(error: &Error) -> bool {
 /// Returns the error for a database that is not the primary. After a failover, the same address may
 /// lead to the primary.
 pub(crate) fn secondary() -> StoreError {
-    let text = "connect to the primary, or to the listener of its availability group: this \
+    let text = "connect to the primary, or to the listener of its availability group; this \
         database is read-only or a secondary replica";
     StoreError::new(Io, text)
 }
