@@ -252,6 +252,7 @@ fn create(path: &Path) -> Result<(), StoreError> {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
                 (StoreFault::Full, "make room on the disk")
             }
+            _ if error::is_file_limit(&error) => (StoreFault::Io, error::RAISE_FILE_LIMIT),
             _ => (StoreFault::Unusable, "use another path"),
         };
         StoreError::new(fault, format!("{advice}; {}: {error}", path.display()))

@@ -4,6 +4,8 @@ mod clock;
 mod dotnet;
 mod earlier_version;
 mod faults;
+#[cfg(unix)]
+mod file_limit;
 mod transactions;
 
 use std::path::Path;
