@@ -1,6 +1,8 @@
 //! Tests of the help texts.
 
-use crate::harness::{output_of, tenure};
+use tenure_support::Folder;
+
+use crate::harness::{answer_of, output_of, tenure, tenure_on};
 use crate::snapshots;
 
 /// All subcommands. The empty string stands for `tenure` itself.
@@ -123,4 +125,32 @@ fn misspelled_subcommand_is_a_usage_error_with_a_suggestion() {
     let (status, out, err) = output_of(&mut tenure(&["staus", "a"]));
     assert_eq!((status, &*out), (64, ""));
     assert!(err.contains("status"), "{err}");
+}
+
+#[test]
+fn long_help_of_lead_lists_fenced() {
+    let text = help("help lead", "");
+    let is_fenced = |line: &str| line.trim_start().starts_with("--fenced");
+    assert!(text.lines().any(is_fenced), "{text}");
+}
+
+#[test]
+fn command_that_is_not_found_gets_a_hint() {
+    let folder = Folder::in_memory().unwrap();
+    std::fs::write(folder.path().join("job.sh"), "#!/bin/sh\n").unwrap();
+    for (program, end) in [
+        ("job.sh", "put ./ before its name"),
+        ("true && true", "use -c 'LINE'"),
+        ("true|true", "use -c 'LINE'"),
+        ("FOO=1", "use -c 'LINE'"),
+        ("no-such-command", "(the lock is `a`)"),
+    ] {
+        let mut command = tenure_on("sqlite:locks.db", &["run", "a", "--", program]);
+        command
+            .current_dir(folder.path())
+            .env("PATH", "/usr/bin:/bin");
+        let (status, _, err) = answer_of(&mut command);
+        assert_eq!(status, 127, "{err}");
+        assert!(err.lines().any(|line| line.ends_with(end)), "{err}");
+    }
 }

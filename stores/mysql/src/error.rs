@@ -154,7 +154,7 @@ fn fault_and_advice(error: &ServerError) -> (StoreFault, &'static str) {
         1142 | 1143 => (
             StoreFault::Denied,
             "grant this user select, insert, update and delete on tenure_locks, tenure_holders, \
-             tenure_queue and tenure_transactions, and create if they are missing",
+             tenure_queue, tenure_results and tenure_transactions, and create if they are missing",
         ),
 
         // The URL, the server or the tables must be changed.

@@ -46,7 +46,14 @@ pub(super) fn explain_spawn_error(error: &io::Error, program: &OsStr, args: &Run
                 // command `all` under the lock `make`.
                 None => {
                     let name = escape_unprintable(args.name.as_bytes());
-                    format!("command `{shown}` was not found (the lock is `{name}`)")
+                    let advice = if Path::new(program).is_file() {
+                        "; for the file in this directory, put ./ before its name"
+                    } else if shown.contains([' ', '=', '|', '&', ';', '<', '>']) {
+                        "; to run a line in a shell, use -c 'LINE'"
+                    } else {
+                        ""
+                    };
+                    format!("command `{shown}` was not found (the lock is `{name}`){advice}")
                 }
             };
             ExitError::new(NOT_FOUND, "not-found", text)

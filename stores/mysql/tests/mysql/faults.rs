@@ -157,6 +157,9 @@ fn user_needs_only_row_privileges_on_existing_tables() {
         let error = restricted.ready().unwrap_err();
         assert!(matches!(error, Error::Denied(_)), "{error:?}");
         assert_contains(&error, "create");
+        for table in ["locks", "holders", "queue", "results", "transactions"] {
+            assert_contains(&error, &format!("tenure_{table}"));
+        }
         server.sql(&format!("use tenure; {}", tenure_mysql::CREATE_TABLES));
         assert_can_lock(&server.connect_by(&server.url_of("app", "tenure")));
         server.sql("revoke insert on tenure.* from app");
