@@ -72,7 +72,7 @@ impl LockedArgs {
                 input.span(),
                 format!(
                     "expected the name of the lock: `#[{}(\"order:{{id}}\", locks = ..)]`; for a \
-                     constant, write `\"{{NAME}}\"`",
+                     constant, copy its text",
                     attribute.name()
                 ),
             ));
