@@ -98,8 +98,10 @@ impl LeaseTable {
     /// Tells a request that has had no reply why its node has no connection.
     #[cold]
     pub(crate) fn note_connection_error_for(&mut self, id: LeaseId, failure: Failure, text: &[u8]) {
+        let Some(slot) = self.slot_mut(id) else {
+            return;
+        };
         if failure.can_replace_no_reply()
-            && let Some(slot) = self.slot_mut(id)
             && slot.lease.last_failure() == Some(Failure::NoReply)
             && slot.lease.note_connection_failure(failure)
         {

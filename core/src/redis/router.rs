@@ -544,9 +544,9 @@ impl Router {
         {
             Some(member) => {
                 // A short wait can end before the next attempt to connect (rule S10).
-                if let (Some(outage), Work::Lease(bits)) = (&member.outage, work)
-                    && outage.concerns_later_requests()
-                {
+                let outage = member.outage.as_ref();
+                let outage = outage.filter(|outage| outage.concerns_later_requests());
+                if let (Some(outage), Work::Lease(bits)) = (outage, work) {
                     let id = LeaseId::from_bits(bits);
                     let leases = &mut tables.leases;
                     leases.note_connection_error_for(id, outage.failure(), &outage.text);
