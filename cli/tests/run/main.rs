@@ -8,6 +8,7 @@ mod guard_process;
 mod harness;
 mod history;
 mod lead;
+mod leftovers;
 mod loss;
 mod machine_settings;
 mod many_runs;

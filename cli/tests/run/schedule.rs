@@ -12,7 +12,13 @@ use crate::harness::{
 };
 
 /// Starts a replica of a daily job, in the middle of a period. Its messages go to the file `log`.
-fn replica(store: &dyn Store, files: &MarkerFiles, log: &str, options: &str, job: &str) -> Run {
+pub(crate) fn replica(
+    store: &dyn Store,
+    files: &MarkerFiles,
+    log: &str,
+    options: &str,
+    job: &str,
+) -> Run {
     if !files.has("period") {
         let hour = (UNIX_EPOCH.elapsed().unwrap().as_secs() / 3_600 + 12) % 24;
         files.write("period", &format!("0 {hour} * * *"));
@@ -25,13 +31,13 @@ fn replica(store: &dyn Store, files: &MarkerFiles, log: &str, options: &str, job
     tenure.env("TZ", "UTC").start_with_stderr(&files.path(log))
 }
 
-fn wait_for_message(files: &MarkerFiles, log: &str, text: &str) {
+pub(crate) fn wait_for_message(files: &MarkerFiles, log: &str, text: &str) {
     wait_until(text, || files.read(log).contains(text));
 }
 
 /// Checks that the loop still runs, and ends it.
 #[track_caller]
-fn stop(replica: Run) {
+pub(crate) fn stop(replica: Run) {
     replica.signal(Signal::TERM);
     let status = replica.wait_for_all();
     assert_eq!(ending_signal(status), Some(15), "{status}");
@@ -216,8 +222,11 @@ fn child_that_is_left_after_a_drain_gets_no_second_grace() {
         time >= grace,
         "the child has lost the rest of the grace: {time:?}"
     );
-    // A second grace would begin at the end of the job.
-    assert_in_time!(finished_at.elapsed() < grace, "{time:?}");
+    // A second grace would begin after the child's 5 s to end by itself.
+    assert_in_time!(
+        finished_at.elapsed() < grace + Duration::from_secs(5),
+        "{time:?}"
+    );
 }
 
 #[test]

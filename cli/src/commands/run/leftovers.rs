@@ -1,10 +1,11 @@
-//! Tells the user of processes that go on without the lock.
+//! Tells the user of processes that a command has left behind.
 
 use std::thread;
 use std::time::{Duration, Instant};
 
 use super::messages::Messages;
 use super::tree::{Process, ProcessTree};
+use crate::output::format_duration;
 use crate::text::escape_unprintable;
 
 /// How long the processes that a command leaves behind may take to end by themselves. A `tee` must
@@ -21,6 +22,18 @@ pub(super) fn report_survivors(tree: &ProcessTree, messages: &Messages) {
             "still running without the lock: {}; a stop cannot end services, \
              or processes of other users",
             describe(&survivors)
+        ));
+    }
+}
+
+/// Names the processes of a scheduled job that have not ended by themselves, if there are any.
+pub(super) fn report_stop(tree: &ProcessTree, waited: Duration, messages: &Messages) {
+    if !tree.running().is_empty() {
+        messages.print(&format!(
+            "warning: stopping {}, still running {} after the command ended; \
+             make the command wait for its background processes",
+            describe(tree.running()),
+            format_duration(waited)
         ));
     }
 }

@@ -6,7 +6,7 @@
 //!    can kill the command if `tenure` dies.
 //! 2. [`RunningCommand`] handles signals and lost locks until the command has ended.
 //! 3. With `--once` or `--once-per`, it records the outcome. This comes before the release, so that
-//!    the next holder finds the record.
+//!    the next holder finds the record. A schedule then waits for the job's other processes.
 //! 4. It releases the locks, and decides how the run ends.
 //!
 //! This file also words the reports of lost locks. A loss can show before the command starts, while
@@ -78,6 +78,17 @@ struct FinishedCommand {
     has_drained: bool,
     /// Set if the user should hear of any processes that the command has left behind.
     leftovers: Option<ProcessTree>,
+    /// Set if the outcome was recorded before a wait for the job's other processes.
+    recorded: Option<RecordedEnd>,
+}
+
+/// The state of the locks when the outcome of a run was recorded.
+#[derive(Clone, Copy)]
+struct RecordedEnd {
+    /// Whether all locks were held before the write.
+    was_held_to_the_end: bool,
+    /// The write can reveal that a lock was deleted or replaced while the command ran.
+    was_held_after_write: bool,
 }
 
 impl Supervisor<'_> {
@@ -93,18 +104,17 @@ impl Supervisor<'_> {
 
         let finished = self.run_with_guard_process(store);
 
-        // During an outage, writing the record can use up the lease. That does not concern the
-        // command.
-        let was_held_to_the_end =
-            self.lock.is_held() && self.extra_locks.iter().all(|lock| lock.is_held());
-        self.record_outcome(finished.as_ref().ok());
-        self.announce_end(finished.as_ref());
+        let recorded = finished
+            .as_ref()
+            .ok()
+            .and_then(|finished| finished.recorded);
+        let recorded = recorded.unwrap_or_else(|| self.record_end(finished.as_ref()));
 
         match finished {
             Ok(mut finished) => {
                 let messages = self.messages;
                 let leftovers = finished.leftovers.take();
-                let result = self.release_locks(finished, was_held_to_the_end);
+                let result = self.release_locks(finished, recorded.was_held_to_the_end);
                 if let Some(tree) = leftovers {
                     warn_of_leftovers(tree, messages);
                 }
@@ -114,6 +124,24 @@ impl Supervisor<'_> {
                 release_all_without_min_hold(self.lock, self.extra_locks);
                 Err(failure)
             }
+        }
+    }
+
+    fn all_locks(&self) -> impl Iterator<Item = &BlockingLock> {
+        self.extra_locks.iter().chain([&self.lock])
+    }
+
+    /// Writes the record of the run, and its history.
+    fn record_end(&self, finished: Result<&FinishedCommand, &ExitError>) -> RecordedEnd {
+        // During an outage, writing the record can use up the lease. That does not concern the
+        // command.
+        let was_held_to_the_end = self.all_locks().all(|lock| lock.is_held());
+        self.record_outcome(finished.ok());
+        let was_held_after_write = self.all_locks().all(|lock| lock.is_held());
+        self.announce_end(finished);
+        RecordedEnd {
+            was_held_to_the_end,
+            was_held_after_write,
         }
     }
 
@@ -254,6 +282,7 @@ impl Supervisor<'_> {
                         shutdown_requested: true,
                         has_drained: false,
                         leftovers: None,
+                        recorded: None,
                     });
                 }
                 RunEvent::Lost(name, lost) => {
@@ -266,6 +295,7 @@ impl Supervisor<'_> {
                         shutdown_requested: false,
                         has_drained: false,
                         leftovers: None,
+                        recorded: None,
                     });
                 }
                 _ => {}
@@ -282,6 +312,7 @@ impl Supervisor<'_> {
             lost_lock_names,
             reached_time_limit,
             shutdown_requested,
+            recorded,
             ..
         } = finished;
         // The lock that has reached its time limit is in the list, but does not count as lost.
@@ -337,8 +368,14 @@ impl Supervisor<'_> {
 
         // A release can reveal a loss that nobody had noticed. After any loss, the results of the
         // releases are not reported.
-        let found_loss_at_release =
-            report_losses_at_release(&cleanup, &lost_lock_names, messages, event_log);
+        let is_outcome_final = recorded.is_some_and(|end| end.was_held_after_write);
+        let found_loss_at_release = report_losses_at_release(
+            &cleanup,
+            &lost_lock_names,
+            is_outcome_final,
+            messages,
+            event_log,
+        );
         if !lock_was_lost && !found_loss_at_release && !skips_min_hold {
             report_release_results(args, &cleanup, messages, event_log);
         }
@@ -348,7 +385,7 @@ impl Supervisor<'_> {
         if let Some(signal) = cleanup.interrupted_by() {
             return RunResult::from_signal(signal);
         }
-        if lock_was_lost || found_loss_at_release {
+        if lock_was_lost || found_loss_at_release && !is_outcome_final {
             return RunResult {
                 process_exit: ProcessExit::Status(args.lost_exit_code),
                 reason: "lost",
@@ -423,9 +460,11 @@ impl Supervisor<'_> {
 fn report_losses_at_release(
     cleanup: &CleanupResult,
     already_reported: &[OsString],
+    is_outcome_final: bool,
     messages: &Messages,
     event_log: &EventLog,
 ) -> bool {
+    let when = if is_outcome_final { "after" } else { "before" };
     let mut found_loss = false;
     for (name, result) in &cleanup.released {
         if let Err(Error::Lost(lost)) = result
@@ -436,7 +475,7 @@ fn report_losses_at_release(
             let readable_name = escape_unprintable(name.as_bytes());
             let cause = describe_loss(lost);
             messages.print(&format!(
-                "`{readable_name}` was lost before the command ended: {cause}"
+                "`{readable_name}` was lost {when} the command ended: {cause}"
             ));
             event_log.report("lost", |object| {
                 object

@@ -13,12 +13,14 @@
 //!   before another client can acquire the lock, so the command may get less time than `--grace`.
 //! - The command has ended with `--end-group`, by a signal from `tenure` or the keyboard, or as a
 //!   crashed leader. Its other processes must not go on without the lock. After the crash of a
-//!   leader, they first have until `settles_until` to end by themselves.
+//!   leader, they first have until `settles_until` to end by themselves. The module [`settle`]
+//!   gives those of a scheduled job such a time too.
 //!
 //! A second cause can move `kill_at` to an earlier time, but never to a later one. Once a stop has
 //! begun, the loop also waits for the command's other processes (except with `--foreground`),
 //! because the locks are released next. They are not children of `tenure`, so the loop must poll.
 
+mod settle;
 mod suspend;
 
 use std::ffi::{OsStr, OsString};
@@ -30,7 +32,7 @@ use signal_hook::consts::{SIGCHLD, SIGCONT, SIGINT, SIGKILL, SIGQUIT, SIGTERM, S
 use tenure::{Error, Lost};
 
 use super::{FinishedCommand, Supervisor};
-use crate::commands::run::args::OnLost;
+use crate::commands::run::args::{OnLost, RunArgs};
 use crate::commands::run::command::{self, ProcessChange};
 use crate::commands::run::group::SignalTarget;
 use crate::commands::run::guard_process::GuardProcess;
@@ -73,6 +75,8 @@ pub(super) struct RunningCommand<'a> {
     drains_until: Option<Instant>,
     /// After the crash of a leader: until when its other processes may end without a signal.
     settles_until: Option<Instant>,
+    /// Whether a scheduled command has ended by itself, and has left processes behind.
+    has_job_left_processes: bool,
     /// The end of `--time-limit`, counted from the start of the command. It matters only after a
     /// loss, because a lock that is still held reports its limit itself.
     time_limit_at: Option<Instant>,
@@ -124,6 +128,7 @@ impl<'a> RunningCommand<'a> {
             kill_at: None,
             drains_until: None,
             settles_until: None,
+            has_job_left_processes: false,
             time_limit_at: time_limit.and_then(|limit| Instant::now().checked_add(limit)),
             killed_at: None,
         }
@@ -132,15 +137,20 @@ impl<'a> RunningCommand<'a> {
     /// Supervises the command, and returns how it has ended.
     pub(super) fn run_to_end(mut self) -> FinishedCommand {
         let process_exit = self.supervise();
-        FinishedCommand {
+        let mut finished = FinishedCommand {
             process_exit,
             leftovers: self.take_leftovers(process_exit),
             was_started: true,
-            lost_lock_names: self.lost_lock_names,
+            lost_lock_names: self.lost_lock_names.clone(),
             reached_time_limit: self.reached_time_limit,
             shutdown_requested: self.shutdown_requested,
             has_drained: self.drains_until.is_some(),
+            recorded: None,
+        };
+        if self.has_job_left_processes {
+            self.record_and_settle(&mut finished);
         }
+        finished
     }
 
     /// Handles events until the command has ended. If `tenure` is terminating the command's process
@@ -159,22 +169,26 @@ impl<'a> RunningCommand<'a> {
                 return process_exit;
             }
 
-            match self.next_event() {
-                Ok(RunEvent::Signal(SIGCHLD)) => self.handle_child_status_changes(),
-                Ok(RunEvent::Signal(SIGCONT)) => self.resume(),
-                Ok(RunEvent::Signal(SIGTSTP)) => self.suspend_command_and_self(),
-                Ok(RunEvent::Signal(signal)) => self.forward_signal(signal),
-                Ok(RunEvent::Lost(name, lost)) => self.handle_loss(&name, &lost),
-                Ok(RunEvent::StoreProblem(store_problem)) => self.store_problem = store_problem,
-                Ok(_) => {}
-                // A deadline has passed, or it is time to poll.
-                Err(_) => {
-                    self.end_drain_if_due();
-                    self.enforce_time_limit_after_loss();
-                    self.kill_if_due();
-                    if self.has_groups_to_signal() {
-                        self.refresh_tree();
-                    }
+            self.handle_event(self.next_event());
+        }
+    }
+
+    fn handle_event(&mut self, event: Result<RunEvent, RecvTimeoutError>) {
+        match event {
+            Ok(RunEvent::Signal(SIGCHLD)) => self.handle_child_status_changes(),
+            Ok(RunEvent::Signal(SIGCONT)) => self.resume(),
+            Ok(RunEvent::Signal(SIGTSTP)) => self.suspend_command_and_self(),
+            Ok(RunEvent::Signal(signal)) => self.forward_signal(signal),
+            Ok(RunEvent::Lost(name, lost)) => self.handle_loss(&name, &lost),
+            Ok(RunEvent::StoreProblem(store_problem)) => self.store_problem = store_problem,
+            Ok(_) => {}
+            // A deadline has passed, or it is time to poll.
+            Err(_) => {
+                self.end_drain_if_due();
+                self.enforce_time_limit_after_loss();
+                self.kill_if_due();
+                if self.has_groups_to_signal() {
+                    self.refresh_tree();
                 }
             }
         }
@@ -185,8 +199,9 @@ impl<'a> RunningCommand<'a> {
         let args = self.supervisor.args;
         // A job that ends normally may have started a service on purpose.
         let is_suspect = args.is_leader_mode || process_exit.signal().is_some();
+        let are_stopped = self.kill_at.is_some() || self.has_job_left_processes;
         // The end of process 1 ends all others.
-        if !is_suspect || self.kill_at.is_some() || getpid().is_init() || args.quiet {
+        if !is_suspect || are_stopped || getpid().is_init() || args.quiet {
             return None;
         }
         self.tree.take()
@@ -289,7 +304,9 @@ impl<'a> RunningCommand<'a> {
         if were_spared {
             self.sent_signals.clear();
         }
-        if args.end_group || ended_on_request || self.kill_at.is_some() {
+        if args.is_scheduled && !ended_on_request && self.can_leftovers_settle() {
+            self.has_job_left_processes = true;
+        } else if args.end_group || ended_on_request || self.kill_at.is_some() {
             self.end_leftovers();
         } else if args.is_leader_mode && !args.foreground && process_exit.signal().is_some() {
             // The workers of a leader that has crashed would run beside the next leader.
@@ -545,20 +562,8 @@ impl<'a> RunningCommand<'a> {
         self.lost_lock_names.push(name.to_owned());
         self.reached_time_limit |= is_time_limit(lost);
 
-        // The command must have ended before another client can acquire the lock. A time limit
-        // always stops the command, whatever `--on-lost` says.
         let window = self.supervisor.lock.stop_window(lost);
-        let time_until_kill = window.saturating_sub(TIME_RESERVED_FOR_KILL.min(window / 4));
-        let on_lost = if is_time_limit(lost) {
-            OnLost::Term
-        } else {
-            self.supervisor.args.on_lost
-        };
-        let time_to_stop = match on_lost {
-            OnLost::Term => Some(time_until_kill.min(self.supervisor.args.grace)),
-            OnLost::Kill => Some(Duration::ZERO),
-            OnLost::Ignore => None,
-        };
+        let time_to_stop = time_to_stop(self.supervisor.args, lost, window);
 
         // KILL may already be scheduled, because of a signal or another lost lock. Do not move KILL
         // to a later time.
@@ -570,6 +575,11 @@ impl<'a> RunningCommand<'a> {
             self.terminate(time);
         }
 
+        // The command has ended within its time limit. The release reports any other loss.
+        if self.has_job_left_processes {
+            return;
+        }
+
         let consequence = match time_to_stop {
             None => "the command keeps running".to_owned(),
             Some(Duration::ZERO) => "killing the command now".to_owned(),
@@ -578,5 +588,22 @@ impl<'a> RunningCommand<'a> {
         // Report the loss last, so that the report does not delay stopping the command.
         self.supervisor
             .report_loss(name, lost, self.store_problem.as_ref(), &consequence);
+    }
+}
+
+/// Returns the time from TERM to KILL after a loss, or `None` if the command may continue. Another
+/// client can acquire the lock after `window`.
+fn time_to_stop(args: &RunArgs, lost: &Lost, window: Duration) -> Option<Duration> {
+    let time_until_kill = window.saturating_sub(TIME_RESERVED_FOR_KILL.min(window / 4));
+    // A time limit always stops the command, whatever `--on-lost` says.
+    let on_lost = if is_time_limit(lost) {
+        OnLost::Term
+    } else {
+        args.on_lost
+    };
+    match on_lost {
+        OnLost::Term => Some(time_until_kill.min(args.grace)),
+        OnLost::Kill => Some(Duration::ZERO),
+        OnLost::Ignore => None,
     }
 }
