@@ -129,6 +129,9 @@ struct RunResult {
 /// them slowly could block `tenure`.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How long the main thread may ignore signals to close a client. Closing continues afterwards.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
 pub(crate) fn run(args: &RunArgs, schedule: Option<&ScheduleArgs>) -> ProcessExit {
     let messages = Messages::start(args);
     let result = EventLog::open(args).map(|event_log| {
@@ -213,11 +216,11 @@ fn run_with_lock(
 
         let is_cache_full = Arc::new(AtomicBool::new(false));
         let locks = match &leader {
-            Some(locks) => locks.clone(),
+            Some(locks) => Ok(locks.clone()),
             None => connect(
                 Arc::new(Mutex::new(sender.clone())),
                 Arc::clone(&is_cache_full),
-            )?,
+            ),
         };
         let watch = job.as_ref().map(ScheduledJob::watch_period);
         let context = RunContext {
@@ -229,7 +232,20 @@ fn run_with_lock(
             inbox: &inbox,
             is_cache_full: &is_cache_full,
         };
-        let result = acquire_and_run(context, locks, keep.clone(), job.as_mut());
+        let result = locks.and_then(|locks| {
+            let job_client = job.is_some().then(|| locks.clone());
+            let result = acquire_and_run(context, locks, keep.clone(), job.as_mut());
+            // A request that still waits would keep its thread and its place in the queue during
+            // the retry. `run_cleanup` needs a thread, which the system may just have refused.
+            if let Some(locks) = job_client
+                && result
+                    .as_ref()
+                    .is_err_and(|failure| failure.status == exit::OS_ERROR)
+            {
+                let _ = locks.close_within(CLOSE_TIMEOUT);
+            }
+            result
+        });
         drop(watch);
 
         // Only a schedule, or a leader that has lost its lock, goes on to another run.

@@ -20,6 +20,7 @@ mod periods;
 mod recipes;
 mod schedule;
 mod secrets;
+mod shortages;
 mod signal_main;
 mod signals;
 mod statuses;

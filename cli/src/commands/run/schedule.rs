@@ -1,5 +1,6 @@
 //! `tenure schedule`: takes the steps of a [`Timetable`] between the runs of the command.
 
+use std::mem;
 use std::os::unix::ffi::OsStrExt as _;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread;
@@ -34,6 +35,10 @@ pub(super) struct ScheduledJob<'a> {
     is_admitted: bool,
     /// The error of the previous request, so that an outage is reported once.
     last_error: Option<Error>,
+    /// Whether no request has ended yet.
+    is_first_request: bool,
+    /// Whether the system has refused a thread or a file for the previous request.
+    lacked_resources: bool,
 }
 
 impl<'a> ScheduledJob<'a> {
@@ -57,6 +62,8 @@ impl<'a> ScheduledJob<'a> {
             started_at: Instant::now(),
             is_admitted: false,
             last_error: None,
+            is_first_request: true,
+            lacked_resources: false,
         })
     }
 
@@ -174,6 +181,10 @@ impl<'a> ScheduledJob<'a> {
         result: Result<RunResult, ExitError>,
     ) -> Result<Option<RunResult>, ExitError> {
         let shutdown = signals::received_shutdown().map(RunResult::from_signal);
+        // The next request can fail before it reaches `end_request`.
+        let is_admitted = mem::take(&mut self.is_admitted);
+        let is_first_request = mem::take(&mut self.is_first_request);
+        let lacked_resources = mem::take(&mut self.lacked_resources);
         let result = match result {
             // This only concerns one period.
             Err(failure) if failure.status == exit::INTERRUPTED => {
@@ -181,16 +192,26 @@ impl<'a> ScheduledJob<'a> {
                 return Ok(shutdown);
             }
             // The system may have enough memory or processes for the next attempt.
-            Err(failure) if self.is_admitted && failure.status == exit::OS_ERROR => {
+            Err(failure) if is_admitted && failure.status == exit::OS_ERROR => {
                 self.messages.print_failure(&failure);
                 let next = self.timetable.end_run(clocks(self.started_at), false);
                 self.report("could not be started", next);
                 return Ok(shutdown);
             }
+            // No attempt has begun, so the timetable repeats the request. But a limit that is too
+            // low from the start needs an operator.
+            Err(failure) if !is_first_request && failure.status == exit::OS_ERROR => {
+                if !lacked_resources {
+                    let text = format!("cannot request `{}`, retrying: {failure}", self.name);
+                    self.messages.print(&text);
+                }
+                self.lacked_resources = true;
+                return Ok(shutdown);
+            }
             result => result?,
         };
         let has_succeeded = result.process_exit == ProcessExit::Status(exit::SUCCESS);
-        if !self.is_admitted {
+        if !is_admitted {
             return Ok(if has_succeeded {
                 shutdown
             } else {
