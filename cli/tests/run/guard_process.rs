@@ -1,14 +1,15 @@
 //! Tests of the guard process, which ends the command if `tenure` is killed.
 
 use std::fs;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process_group};
 use tenure_support::clean_command;
 
 use crate::harness::{
-    CLEANUP_TIMEOUT, MarkerFiles, Run, Store, TIMEOUT, Tenure, assert_unlocked_script, eventually,
-    file_lock_script, on_redis_and_sqlite, random, session_processes,
+    CLEANUP_TIMEOUT, MarkerFiles, Redis, Run, Store, TIMEOUT, Tenure, assert_unlocked_script,
+    eventually, file_lock_script, on_redis_and_sqlite, random, session_processes,
 };
 
 /// Starts a run whose command ignores signals and has a grandchild process.
@@ -190,5 +191,48 @@ on_redis_and_sqlite! {
         assert!(eventually(TIMEOUT, || !run.processes().is_empty()));
         markers.write("go", "");
         assert_eq!(run.wait_for_all().code(), Some(3));
+    }
+}
+
+#[test]
+fn command_outside_the_group_is_killed_without_pidfd() {
+    let build = MarkerFiles::new();
+    build.write("launcher.c", include_str!("without_pidfd.c"));
+    let launcher = build.path_string("launcher");
+    let mut compiler = Command::new("cc");
+    compiler
+        .args(["-o", &launcher])
+        .arg(build.path("launcher.c"));
+    assert!(compiler.status().unwrap().success());
+    if !Command::new(&launcher)
+        .arg("true")
+        .status()
+        .unwrap()
+        .success()
+    {
+        return tenure_support::leave_out("the kernel does not allow a seccomp filter");
+    }
+
+    let store = Redis::start();
+    for arguments in ["a timeout 100", "b --foreground"] {
+        let markers = MarkerFiles::new();
+        let mut command = clean_command("setsid");
+        command.args([
+            &launcher,
+            env!("CARGO_BIN_EXE_tenure"),
+            "run",
+            "--events=events",
+        ]);
+        command.args(arguments.split(' '));
+        command.args(["sh", "-c", ": >runs; exec sleep 100"]);
+        command.current_dir(markers.path(""));
+        command.env("TENURE_STORE", store.url());
+        let run = Run::start_session(command);
+        markers.wait_for("runs");
+        assert!(eventually(TIMEOUT, || markers
+            .read("events")
+            .contains("started")));
+        run.signal(Signal::KILL);
+        run.wait_for_all();
     }
 }

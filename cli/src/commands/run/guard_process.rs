@@ -27,6 +27,8 @@ use std::sync::atomic::AtomicBool;
 
 use rustix::process::{Pid, Signal, getpid, kill_current_process_group, kill_process};
 
+#[cfg(target_os = "linux")]
+use super::tree::start_time;
 use super::tree::{Identity, ProcessTree};
 
 const GUARD_PROCESS_NAME: &str = "tenure-guard";
@@ -181,7 +183,17 @@ fn guard_process_main() {
 /// On Linux, this type stores a pidfd instead of a process ID, because the system can reuse a
 /// process ID for another process.
 #[cfg(target_os = "linux")]
-struct WatchedProcess(Option<std::os::fd::OwnedFd>);
+enum WatchedProcess {
+    Descriptor(std::os::fd::OwnedFd),
+    /// Linux before 5.3 and some sandboxes refuse a pidfd. The start time then distinguishes the
+    /// command from a later process with its ID.
+    Id {
+        id: Pid,
+        started_at: u64,
+    },
+    /// The process was already reaped, or nothing can identify it.
+    Unknown,
+}
 
 #[cfg(not(target_os = "linux"))]
 struct WatchedProcess(Pid);
@@ -189,15 +201,29 @@ struct WatchedProcess(Pid);
 #[cfg(target_os = "linux")]
 impl WatchedProcess {
     fn new(process: Pid) -> WatchedProcess {
-        WatchedProcess(
-            rustix::process::pidfd_open(process, rustix::process::PidfdFlags::empty()).ok(),
-        )
+        match rustix::process::pidfd_open(process, rustix::process::PidfdFlags::empty()) {
+            Ok(descriptor) => WatchedProcess::Descriptor(descriptor),
+            Err(_) => match start_time(process) {
+                Some(started_at) => WatchedProcess::Id {
+                    id: process,
+                    started_at,
+                },
+                None => WatchedProcess::Unknown,
+            },
+        }
     }
 
     /// Returns whether the signal was sent.
     fn send_signal(&self, signal: Signal) -> bool {
-        let send = |process| rustix::process::pidfd_send_signal(process, signal).is_ok();
-        self.0.as_ref().is_some_and(send)
+        match self {
+            WatchedProcess::Descriptor(descriptor) => {
+                rustix::process::pidfd_send_signal(descriptor, signal).is_ok()
+            }
+            WatchedProcess::Id { id, started_at } => {
+                start_time(*id) == Some(*started_at) && kill_process(*id, signal).is_ok()
+            }
+            WatchedProcess::Unknown => false,
+        }
     }
 }
 

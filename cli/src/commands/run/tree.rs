@@ -158,6 +158,13 @@ impl ProcessTree {
     }
 }
 
+/// Returns when a process has started, or `None` if it was reaped or `/proc` cannot be used.
+#[cfg(target_os = "linux")]
+pub(super) fn start_time(id: Pid) -> Option<u64> {
+    let process = procfs::read_process(id.as_raw_pid())?;
+    procfs::is_usable().then_some(process.started_at)
+}
+
 /// Returns whether the signal was sent.
 fn send_signal(process: &Process, signal: Signal) -> bool {
     current_id(process).is_some_and(|id| kill_process(id, signal).is_ok())

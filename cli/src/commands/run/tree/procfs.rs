@@ -11,9 +11,7 @@ use super::process::Process;
 /// Returns the members of these sessions, and the leaders of all others. Reading every process
 /// would be slow on a large host. Returns `None` if `/proc` cannot be used.
 pub(super) fn read_table(sessions: &HashSet<i32>) -> Option<Vec<Process>> {
-    // If /proc belongs to another PID namespace, its process IDs do not match ours.
-    let own_id = fs::read_link("/proc/self").ok()?;
-    if own_id.to_str() != Some(&getpid().to_string()) {
+    if !is_usable() {
         return None;
     }
 
@@ -23,6 +21,11 @@ pub(super) fn read_table(sessions: &HashSet<i32>) -> Option<Vec<Process>> {
     let entries = fs::read_dir("/proc").ok()?.flatten();
     let ids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     Some(ids.filter(is_wanted).filter_map(read_process).collect())
+}
+
+/// Returns whether `/proc` has our process IDs, and not those of another PID namespace.
+pub(super) fn is_usable() -> bool {
+    fs::read_link("/proc/self").is_ok_and(|id| id.to_str() == Some(&getpid().to_string()))
 }
 
 pub(super) fn own_session() -> Option<i32> {
@@ -40,7 +43,7 @@ fn session_of(id: i32) -> Option<i32> {
     getsid(Some(Pid::from_raw(id))).ok().map(Pid::as_raw)
 }
 
-fn read_process(id: i32) -> Option<Process> {
+pub(super) fn read_process(id: i32) -> Option<Process> {
     let stat = fs::read(format!("/proc/{id}/stat")).ok()?;
     parse_stat(&String::from_utf8_lossy(&stat))
 }
