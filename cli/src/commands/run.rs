@@ -401,6 +401,7 @@ fn acquire_and_run(
             if_unused,
         ),
         WaitResult::NotDue => (Ok(RunResult::SKIPPED), if_unused),
+        WaitResult::Unanswered => (Err(refusal::unanswered_wait()), if_unused),
         WaitResult::Failed(error) => (Err(error.into()), if_unused),
         WaitResult::Interrupted(signal) => {
             (Ok(RunResult::from_signal(signal)), patience.shortened())

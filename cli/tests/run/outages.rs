@@ -247,3 +247,37 @@ fn stale_holder_is_reported_although_replies_are_slow() {
     let text = String::from_utf8(Tenure::with_url(&url, &arguments).output().stderr).unwrap();
     assert!(text.contains("longer than --stale-after"), "{text}");
 }
+
+#[test]
+fn wait_that_ends_before_the_first_reply_does_not_blame_the_store() {
+    let store = Redis::start();
+    let proxy = Proxy::start(store.0.addr()).unwrap();
+    proxy.hold(Side::ToClient);
+    let url = format!("{}?connect_timeout=1m&reply_timeout=1m", proxy.url());
+    let arguments = [
+        "a",
+        "-w",
+        "0.1",
+        "-E",
+        "0",
+        "--release-timeout=500ms",
+        "true",
+    ];
+    let output = Tenure::with_url(&url, &arguments).output();
+    let text = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(output.status.code(), Some(69), "{text}");
+    assert!(
+        text.starts_with("tenure: --wait ended before the store replied"),
+        "{text}"
+    );
+}
+
+#[test]
+fn short_wait_names_a_known_error_of_the_store() {
+    let markers = MarkerFiles::new();
+    let url = format!("redis+unix://{}", markers.path_string("missing"));
+    let output = Tenure::with_url(&url, &["a", "-w", "1s", "true"]).output();
+    let text = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(output.status.code(), Some(69), "{text}");
+    assert_in_time!(text.contains("cannot connect"), "{text}");
+}

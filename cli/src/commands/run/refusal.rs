@@ -155,6 +155,13 @@ impl Refusal {
     }
 }
 
+/// Returns the error for a wait that may only have been too short to reach a healthy store.
+pub(super) fn unanswered_wait() -> ExitError {
+    let text = "--wait ended before the store replied, so the lock may be free; use a longer \
+                --wait, or check the store with tenure doctor";
+    ExitError::new(UNAVAILABLE, "unavailable", text)
+}
+
 /// Reports a nested run: this process was started by another `tenure run` that already holds the
 /// same lock.
 pub(super) fn report_nested_run(

@@ -10,7 +10,7 @@ use signal_hook::consts::{SIGCHLD, SIGCONT, SIGTSTP};
 use signal_hook::low_level::emulate_default_handler;
 use tenure::blocking::{Attempt, BlockingLock, BlockingLocks, BlockingRequest, BlockingRequestAll};
 use tenure::once::LastRun;
-use tenure::{Error, Holder, Inspection, LockOptions, Wait};
+use tenure::{Error, Failure, Holder, Inspection, LockOptions, Reason, Wait};
 
 use super::args::RunArgs;
 use super::holder_poll::{Observation, Probe};
@@ -48,6 +48,8 @@ pub(super) enum WaitResult {
     AlreadyRan(LastRun),
     /// `tenure schedule` does not run the command now.
     NotDue,
+    /// `--wait` has ended before the store replied, and no error of the store is known.
+    Unanswered,
     Failed(Error),
     /// This process was started by another `tenure run` that holds the same lock, so waiting would
     /// deadlock.
@@ -119,6 +121,10 @@ pub(super) fn acquire_all(
                     Error::TimedOut { holder } => {
                         WaitResult::Refused(name.into(), Refusal::TimedOut(holder))
                     }
+                    Error::Unavailable(Reason::Failure {
+                        failure: Failure::NoReply,
+                        text: None,
+                    }) if deadline.is_some() => WaitResult::Unanswered,
                     error => WaitResult::Failed(error),
                 });
             }
