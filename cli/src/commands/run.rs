@@ -324,8 +324,9 @@ fn acquire_and_run(
         )
     });
     let mut once = once.transpose()?;
+    let requested_period = once.as_ref().and_then(OnceRun::period).cloned();
     if args.verbose
-        && let Some(period) = once.as_ref().and_then(OnceRun::period)
+        && let Some(period) = &requested_period
     {
         messages.print_verbose(&format!("period: {period}"));
     }
@@ -349,6 +350,13 @@ fn acquire_and_run(
         }
         None => acquire()?,
     };
+    // After a long wait, a schedule uses the lock for the current period.
+    if args.verbose
+        && let Some(period) = once.as_ref().and_then(OnceRun::period)
+        && requested_period.is_some_and(|requested| requested.start_text() != period.start_text())
+    {
+        messages.print_verbose(&format!("period: {period}"));
+    }
     let wait_result = match job {
         Some(job) => job.end_request(wait_result),
         None => wait_result,
