@@ -168,10 +168,10 @@ fn replica_whose_run_hangs_past_its_period_leaves_the_next_one_to_others() {
 
 #[test]
 fn single_replica_loses_no_period_by_yielding() {
-    // The store needs 0.6 s for the release and the next request in the second case.
+    // In the second case, the next request needs nearly all of the 0.7 s that are left.
     for (schedule, failure_ms, latency_ms) in [
         (hourly().start_within(secs(5)), 4_300, 1),
-        (hourly().start_within(secs(5)), 4_300, 60),
+        (hourly().start_within(secs(5)), 4_300, 80),
         (hourly(), HOUR * 1_000 - 700, 1),
     ] {
         let mut service = Service::new(schedule, |_| (DAY, true));
