@@ -234,20 +234,40 @@ pub fn run(seed: u64, record: bool) -> Report {
 }
 
 fn run_history(sim: &mut Sim, seed: u64) -> Report {
+    let (history, kinds) = set_up(sim.world(), seed);
+    let fault_counts: Arc<Mutex<BTreeMap<Fault, u64>>> = Arc::default();
+    // Drift is never injected: each client gets it with its clock. So count it here.
+    if !history.checker.assumes(&[Assumption::A2]) {
+        lock(&fault_counts).insert(Fault::Drift, 1);
+    }
+
+    sim.block_on({
+        let history = history.clone();
+        let fault_counts = Arc::clone(&fault_counts);
+        async move {
+            start_faults(&history, &kinds, &fault_counts);
+            spawn_probes(&history);
+            wait_for_enough_events(&history).await;
+            heal_and_check(&history).await;
+            history.checker.finish();
+        }
+    });
+
+    report(&history, lock(&fault_counts).clone())
+}
+
+/// Creates the servers, the checker and the clients. Also returns the faults to inject.
+fn set_up(world: World, seed: u64) -> (SharedHistory, Vec<Fault>) {
     // The setup has its own generator, because running tasks advance the generator of the world.
     let mut rng = Rng::new(seed ^ 0x5eed_0f7e_5700);
     let mut below = |bound: u64| rng.next_u64() % bound;
 
-    let world = sim.world();
     let server_model = [
         ServerModel::Redis8,
         ServerModel::Valkey9,
         ServerModel::Redis7,
     ][below(3) as usize];
     let server = world.server_with_drift("db", server_model, below(40_001) as i64 - 20_000);
-
-    // About half of the histories keep all assumptions except A7, so that no violation is excused.
-    let mut assumed = Assumptions::ALL.without(Assumption::A7);
     let kind = match below(TIMING_CHECKS_ONE_IN) {
         0 => HistoryKind::Outages,
         1 => HistoryKind::Notifications,
@@ -258,6 +278,50 @@ fn run_history(sim: &mut Sim, seed: u64) -> Report {
         (HistoryKind::Any, 4) => Topology::sentinels(&server),
         _ => Topology::OneServer(server.clone()),
     };
+
+    let assumed = choose_assumptions(kind, &topology, &mut below);
+    let checker = new_checker(&world, &server, &topology, kind, assumed);
+    let scale = match kind {
+        HistoryKind::Any => TimeScale::draw(&mut below),
+        HistoryKind::Outages | HistoryKind::Notifications => {
+            TimeScale::for_timing_checks(&mut below)
+        }
+    };
+    let replicas = add_replicas(&server, kind, scale, seed);
+
+    let kinds = faults::choose(assumed, replicas > 0, &topology, &mut below);
+    let history = SharedHistory {
+        world,
+        server,
+        topology,
+        checker,
+        kind,
+        replicas,
+        has_shared_locks: (seed / REPLICATED_ONE_IN).is_multiple_of(SHARED_ONE_IN),
+        has_once: kind == HistoryKind::Any && seed.is_multiple_of(ONCE_ONE_IN),
+        notifications_are_reliable: kind != HistoryKind::Any
+            || !kinds.contains(&Fault::LoseTracking),
+        names: 1 + below(3) as usize,
+        scale,
+        clients: Arc::default(),
+        running: Arc::default(),
+        clock_behind_ms: Arc::default(),
+        probes: Arc::default(),
+        until: Arc::new(Mutex::new(scale.until)),
+    };
+    for _ in 0..MIN_CLIENTS as u64 + below(3) {
+        clients::start(&history);
+    }
+    (history, kinds)
+}
+
+/// About half of the histories keep all assumptions except A7, so that no violation is excused.
+fn choose_assumptions(
+    kind: HistoryKind,
+    topology: &Topology,
+    below: &mut impl FnMut(u64) -> u64,
+) -> Assumptions {
+    let mut assumed = Assumptions::ALL.without(Assumption::A7);
     // A failover by sentinels leaves two primaries for a while, which loses writes.
     if matches!(topology, Topology::Sentinels { .. }) {
         assumed = assumed.without(Assumption::A3);
@@ -279,23 +343,30 @@ fn run_history(sim: &mut Sim, seed: u64) -> Report {
         // These histories delete and replace keys to cause notifications.
         assumed = assumed.without(Assumption::A3).without(Assumption::A6);
     }
+    assumed
+}
 
-    let checker = Checker::new(&world, &server, assumed);
+fn new_checker(
+    world: &World,
+    server: &ServerHandle,
+    topology: &Topology,
+    kind: HistoryKind,
+    assumed: Assumptions,
+) -> Checker {
+    let checker = Checker::new(world, server, assumed);
     topology.servers()[1..]
         .iter()
         .for_each(|server| checker.add_server(server));
-    let scale = match kind {
-        HistoryKind::Any => TimeScale::draw(&mut below),
-        HistoryKind::Outages | HistoryKind::Notifications => {
-            TimeScale::for_timing_checks(&mut below)
-        }
-    };
     match kind {
         HistoryKind::Any => {}
         HistoryKind::Outages => checker.check_outages(),
         HistoryKind::Notifications => checker.check_notifications(),
     }
+    checker
+}
 
+/// Returns how many replicas the server gets.
+fn add_replicas(server: &ServerHandle, kind: HistoryKind, scale: TimeScale, seed: u64) -> u8 {
     let replicas = match (kind, seed % REPLICATED_ONE_IN) {
         (HistoryKind::Any, extra @ 1..=2) => extra as u8,
         _ => 0,
@@ -303,85 +374,62 @@ fn run_history(sim: &mut Sim, seed: u64) -> Report {
     for replica in 0..u64::from(replicas) {
         server.add_replica(scale.ms(1 + (seed / REPLICATED_ONE_IN + 30 * replica) % MAX_LAG_MS));
     }
+    replicas
+}
 
-    let kinds = faults::choose(assumed, replicas > 0, &topology, &mut below);
-    let history = SharedHistory {
-        world: world.clone(),
-        server,
-        topology,
-        checker: checker.clone(),
-        kind,
-        replicas,
-        has_shared_locks: (seed / REPLICATED_ONE_IN).is_multiple_of(SHARED_ONE_IN),
-        has_once: kind == HistoryKind::Any && seed.is_multiple_of(ONCE_ONE_IN),
-        notifications_are_reliable: kind != HistoryKind::Any
-            || !kinds.contains(&Fault::LoseTracking),
-        names: 1 + below(3) as usize,
-        scale,
-        clients: Arc::default(),
-        running: Arc::default(),
-        clock_behind_ms: Arc::default(),
-        probes: Arc::default(),
-        until: Arc::new(Mutex::new(scale.until)),
-    };
-    for _ in 0..MIN_CLIENTS as u64 + below(3) {
-        clients::start(&history);
-    }
-
-    let finished = history.clone();
-    let faults: Arc<Mutex<BTreeMap<Fault, u64>>> = Arc::default();
-    // Drift is never injected: each client gets it with its clock. So count it here.
-    if !assumed.has(Assumption::A2) {
-        lock(&faults).insert(Fault::Drift, 1);
-    }
-    let fault_counts = Arc::clone(&faults);
-    sim.block_on(async move {
-        match kind {
-            HistoryKind::Outages => faults::start_outages(&history, &fault_counts),
-            HistoryKind::Notifications => faults::start(
-                &history,
-                faults::NOTIFICATION_FAULTS.to_vec(),
-                &fault_counts,
-            ),
-            HistoryKind::Any => {
-                for _ in 0..1 + history.world.below(2) {
-                    faults::start(&history, kinds.clone(), &fault_counts);
-                }
-                if !has_one_server {
-                    faults::start(&history, history.topology.faults().to_vec(), &fault_counts);
-                }
+fn start_faults(
+    history: &SharedHistory,
+    kinds: &[Fault],
+    fault_counts: &Arc<Mutex<BTreeMap<Fault, u64>>>,
+) {
+    match history.kind {
+        HistoryKind::Outages => faults::start_outages(history, fault_counts),
+        HistoryKind::Notifications => {
+            faults::start(history, faults::NOTIFICATION_FAULTS.to_vec(), fault_counts)
+        }
+        HistoryKind::Any => {
+            for _ in 0..1 + history.world.below(2) {
+                faults::start(history, kinds.to_vec(), fault_counts);
+            }
+            if !matches!(history.topology, Topology::OneServer(_)) {
+                faults::start(history, history.topology.faults().to_vec(), fault_counts);
             }
         }
+    }
+}
 
-        spawn_probes(&history);
+async fn wait_for_enough_events(history: &SharedHistory) {
+    history.all_done().await;
+    while history.events() < MIN_EVENTS {
+        // Too little has happened, for example because the network was silent or all clients
+        // closed early.
+        history.extend();
+        clients::start(history);
         history.all_done().await;
-        while history.events() < MIN_EVENTS {
-            // Too little has happened, for example because the network was silent or all clients
-            // closed early.
-            history.extend();
-            clients::start(&history);
-            history.all_done().await;
-        }
+    }
+}
 
-        // Whatever has happened, the locks must work again once the faults have ended.
-        faults::heal(&history);
-        if clients::within(&history.world, STUCK_AFTER, check_recovery(&history))
-            .await
-            .is_none()
-        {
-            history.checker.report_violation(
-                "a new client is stuck although all faults have ended".to_owned(),
-            );
-        }
-        history.checker.finish();
-    });
+/// Whatever has happened, the locks must work again once the faults have ended.
+async fn heal_and_check(history: &SharedHistory) {
+    faults::heal(history);
+    if clients::within(&history.world, STUCK_AFTER, check_recovery(history))
+        .await
+        .is_none()
+    {
+        history
+            .checker
+            .report_violation("a new client is stuck although all faults have ended".to_owned());
+    }
+}
 
+fn report(history: &SharedHistory, faults: BTreeMap<Fault, u64>) -> Report {
+    let checker = &history.checker;
     let (grants, losses) = checker.grants_and_losses();
     Report {
         violations: checker.violations(),
-        events: finished.events(),
-        clients: finished.clients().len(),
-        commands: finished
+        events: history.events(),
+        clients: history.clients().len(),
+        commands: history
             .topology
             .servers()
             .iter()
@@ -392,8 +440,8 @@ fn run_history(sim: &mut Sim, seed: u64) -> Report {
         losses,
         fair_grants_and_overtakes: checker.fair_grants_and_overtakes(),
         confirmed_and_unconfirmed: checker.confirmed_and_unconfirmed(),
-        faults: lock(&faults).clone(),
-        counts: world.counts(),
+        faults,
+        counts: history.world.counts(),
         ..Report::default()
     }
 }

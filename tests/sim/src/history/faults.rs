@@ -291,148 +291,41 @@ async fn inject(history: &SharedHistory, fault: Fault) {
     };
     let world = &history.world;
     let server = &history.server;
-    let duration = |max| history.up_to(max);
     let victim = random_client(history).await;
     let name = clients::name(world.below(history.names as u64) as usize);
 
     match fault {
         // The network.
-        Fault::Delay => {
-            let a = duration(200);
-            let b = duration(200);
-            with_link_fault(history, &victim, |link| link.latency = (a.min(b), a.max(b))).await;
-        }
-        Fault::Split => {
-            let chunk = 1 + world.below(40) as usize;
-            with_link_fault(history, &victim, |link| link.max_chunk = chunk).await;
-        }
+        Fault::Delay => delay(history, &victim).await,
+        Fault::Split => split(history, &victim).await,
         Fault::Silence => with_link_fault(history, &victim, |link| link.silent = true).await,
-        Fault::HoldReplies => {
-            with_link_fault(history, &victim, |link| link.holds_replies = true).await;
-            if world.chance(500) {
-                victim.cut(server);
-            }
-        }
-        Fault::Cut => {
-            history.checker.before_cut(&victim);
-            victim.cut(server);
-        }
-        Fault::Refuse => {
-            victim.cut(server);
-            with_link_fault(history, &victim, |link| link.refuses = true).await;
-        }
-        Fault::LateCommands => {
-            let late = duration(MAX_COMMAND_DELAY);
-            victim.link(server, |link| link.late_commands = Some(late));
-            with_link_fault(history, &victim, |link| link.silent = true).await;
-        }
-        Fault::NarrowWindow => {
-            let window = 1 + world.below(200) as usize;
-            with_link_fault(history, &victim, |link| link.window = window).await;
-        }
+        Fault::HoldReplies => hold_replies(history, &victim).await,
+        Fault::Cut => cut(history, &victim),
+        Fault::Refuse => refuse(history, &victim).await,
+        Fault::LateCommands => deliver_commands_late(history, &victim).await,
+        Fault::NarrowWindow => narrow_window(history, &victim).await,
         Fault::Repeat => server.repeat_commands(1 + world.below(12) as u32),
 
         // The process or the machine of a client.
-        Fault::PauseProcess => {
-            // Usually slow down the link first, so that replies arrive during the pause.
-            if world.chance(600) {
-                let slow = (history.scale.ms(20), history.scale.ms(100));
-                victim.link(server, |link| link.latency = slow);
-                world.sleep(duration(300)).await;
-            }
-            victim.pause();
-            world.sleep(duration(2_000)).await;
-            victim.resume();
-            victim.link(server, |link| *link = Link::default());
-        }
-        Fault::PauseMachine => {
-            history
-                .checker
-                .assumption_broken(Assumption::A4, Scope::Client(&victim));
-            victim.pause_machine();
-            world.sleep(duration(2_000)).await;
-            victim.resume();
-            history
-                .checker
-                .assumption_broken(Assumption::A4, Scope::Client(&victim));
-        }
-        Fault::Kill => {
-            victim.kill();
-            world.sleep(duration(500)).await;
-            clients::start(history);
-        }
+        Fault::PauseProcess => pause_process(history, &victim).await,
+        Fault::PauseMachine => pause_machine(history, &victim).await,
+        Fault::Kill => replace_process(history, &victim).await,
 
         // The server stops, or loses its data.
-        Fault::Freeze => {
-            server.freeze();
-            world.sleep(duration(1_500)).await;
-            server.thaw();
-        }
-        Fault::Restart | Fault::RestartEmpty => {
-            let with_data = fault == Fault::Restart;
-            server.stop();
-            world.sleep(duration(800)).await;
-            if !with_data {
-                history
-                    .checker
-                    .assumption_broken(Assumption::A3, Scope::Server);
-            }
-            server.start(with_data);
-        }
-        Fault::Flush => {
-            history
-                .checker
-                .assumption_broken(Assumption::A3, Scope::Server);
-            server.flush();
-        }
+        Fault::Freeze => freeze(history).await,
+        Fault::Restart | Fault::RestartEmpty => restart(history, fault == Fault::Restart).await,
+        Fault::Flush => flush(history),
 
         // Another program changes the key of a lock.
-        Fault::Delete => {
-            history
-                .checker
-                .assumption_broken(Assumption::A6, Scope::Name(&name));
-            server.delete(&format!("lock:{name}"));
-        }
-        Fault::ForceRelease => {
-            history
-                .checker
-                .assumption_broken(Assumption::A6, Scope::Name(&name));
-            server.force_release(&format!("lock:{name}"), "operator");
-        }
-        Fault::Replace => {
-            history
-                .checker
-                .assumption_broken(Assumption::A6, Scope::Name(&name));
-            let ttl = Some(Duration::from_millis(1) + duration(1_500));
-            server.set(&format!("lock:{name}"), "somebody", ttl);
-        }
-        Fault::MakeList => {
-            history
-                .checker
-                .assumption_broken(Assumption::A6, Scope::Name(&name));
-            server.make_list(&format!("lock:{name}"));
-            world.sleep(duration(1_000)).await;
-            history
-                .checker
-                .assumption_broken(Assumption::A6, Scope::Name(&name));
-            server.delete(&format!("lock:{name}"));
-        }
+        Fault::Delete => delete_key(history, &name),
+        Fault::ForceRelease => force_release(history, &name),
+        Fault::Replace => overwrite_key(history, &name),
+        Fault::MakeList => replace_key_with_list(history, &name).await,
 
         // Logins and notifications.
-        Fault::Password => {
-            history.checker.allow_denied();
-            server.password("changed");
-            cut_some(history);
-            world.sleep(duration(600)).await;
-            server.no_password();
-        }
+        Fault::Password => require_password(history).await,
         Fault::LoseTracking => server.lose_tracking(),
-        Fault::RefuseTracking => {
-            server.refuse_tracking(true);
-            cut_some(history);
-            world.sleep(duration(1_000)).await;
-            server.refuse_tracking(false);
-        }
+        Fault::RefuseTracking => refuse_tracking(history).await,
         Fault::OverflowTracking => server.overflow_tracking(),
 
         // Complete clients cannot be cloned, and the drift of a clock is chosen when the clock is
@@ -456,34 +349,184 @@ async fn inject(history: &SharedHistory, fault: Fault) {
         // The server's clock, and its replicas.
         Fault::StepForward => step_clock(history, 1 + world.below(3_000) as i64),
         Fault::StepBack => step_clock(history, -1 - world.below(500) as i64),
-        Fault::FailOver => {
-            let replica = server.snapshot();
-            world.sleep(duration(1_000)).await;
-            history
-                .checker
-                .assumption_broken(Assumption::A3, Scope::Server);
-            history
-                .checker
-                .assumption_broken(Assumption::A1, Scope::Server);
-            let skew = world.below(2_000) as i64 - 500;
-            record_clock_step(history, skew);
-            server.fail_over(replica, skew);
-        }
-        Fault::FreezeReplica => {
-            let replica = world.below(u64::from(history.replicas)) as usize;
-            server.freeze_replica(replica);
-            world.sleep(duration(1_500)).await;
-            // A promotion may have changed the index of the replica, so thaw all of them.
-            server.thaw_replicas();
-        }
-        Fault::Promote => {
-            let replica = world.below(u64::from(history.replicas)) as usize;
-            let lag = Duration::from_millis(1) + duration(super::MAX_LAG_MS);
-            history.checker.promoted();
-            server.fail_over(server.take_replica(replica), 0);
-            server.add_replica(lag);
-        }
+        Fault::FailOver => fail_over(history).await,
+        Fault::FreezeReplica => freeze_replica(history).await,
+        Fault::Promote => promote_replica(history),
     }
+}
+
+async fn delay(history: &SharedHistory, victim: &Client) {
+    let a = history.up_to(200);
+    let b = history.up_to(200);
+    with_link_fault(history, victim, |link| link.latency = (a.min(b), a.max(b))).await;
+}
+
+async fn split(history: &SharedHistory, victim: &Client) {
+    let chunk = 1 + history.world.below(40) as usize;
+    with_link_fault(history, victim, |link| link.max_chunk = chunk).await;
+}
+
+async fn hold_replies(history: &SharedHistory, victim: &Client) {
+    with_link_fault(history, victim, |link| link.holds_replies = true).await;
+    if history.world.chance(500) {
+        victim.cut(&history.server);
+    }
+}
+
+fn cut(history: &SharedHistory, victim: &Client) {
+    history.checker.before_cut(victim);
+    victim.cut(&history.server);
+}
+
+async fn refuse(history: &SharedHistory, victim: &Client) {
+    victim.cut(&history.server);
+    with_link_fault(history, victim, |link| link.refuses = true).await;
+}
+
+async fn deliver_commands_late(history: &SharedHistory, victim: &Client) {
+    let late = history.up_to(MAX_COMMAND_DELAY);
+    victim.link(&history.server, |link| link.late_commands = Some(late));
+    with_link_fault(history, victim, |link| link.silent = true).await;
+}
+
+async fn narrow_window(history: &SharedHistory, victim: &Client) {
+    let window = 1 + history.world.below(200) as usize;
+    with_link_fault(history, victim, |link| link.window = window).await;
+}
+
+async fn pause_process(history: &SharedHistory, victim: &Client) {
+    // Usually slow down the link first, so that replies arrive during the pause.
+    if history.world.chance(600) {
+        let slow = (history.scale.ms(20), history.scale.ms(100));
+        victim.link(&history.server, |link| link.latency = slow);
+        history.world.sleep(history.up_to(300)).await;
+    }
+    victim.pause();
+    history.world.sleep(history.up_to(2_000)).await;
+    victim.resume();
+    victim.link(&history.server, |link| *link = Link::default());
+}
+
+async fn pause_machine(history: &SharedHistory, victim: &Client) {
+    history
+        .checker
+        .assumption_broken(Assumption::A4, Scope::Client(victim));
+    victim.pause_machine();
+    history.world.sleep(history.up_to(2_000)).await;
+    victim.resume();
+    history
+        .checker
+        .assumption_broken(Assumption::A4, Scope::Client(victim));
+}
+
+async fn replace_process(history: &SharedHistory, victim: &Client) {
+    victim.kill();
+    history.world.sleep(history.up_to(500)).await;
+    clients::start(history);
+}
+
+async fn freeze(history: &SharedHistory) {
+    history.server.freeze();
+    history.world.sleep(history.up_to(1_500)).await;
+    history.server.thaw();
+}
+
+async fn restart(history: &SharedHistory, with_data: bool) {
+    history.server.stop();
+    history.world.sleep(history.up_to(800)).await;
+    if !with_data {
+        history
+            .checker
+            .assumption_broken(Assumption::A3, Scope::Server);
+    }
+    history.server.start(with_data);
+}
+
+fn flush(history: &SharedHistory) {
+    history
+        .checker
+        .assumption_broken(Assumption::A3, Scope::Server);
+    history.server.flush();
+}
+
+fn delete_key(history: &SharedHistory, name: &str) {
+    history
+        .checker
+        .assumption_broken(Assumption::A6, Scope::Name(name));
+    history.server.delete(&format!("lock:{name}"));
+}
+
+fn force_release(history: &SharedHistory, name: &str) {
+    history
+        .checker
+        .assumption_broken(Assumption::A6, Scope::Name(name));
+    history
+        .server
+        .force_release(&format!("lock:{name}"), "operator");
+}
+
+fn overwrite_key(history: &SharedHistory, name: &str) {
+    history
+        .checker
+        .assumption_broken(Assumption::A6, Scope::Name(name));
+    let ttl = Some(Duration::from_millis(1) + history.up_to(1_500));
+    history.server.set(&format!("lock:{name}"), "somebody", ttl);
+}
+
+async fn replace_key_with_list(history: &SharedHistory, name: &str) {
+    history
+        .checker
+        .assumption_broken(Assumption::A6, Scope::Name(name));
+    history.server.make_list(&format!("lock:{name}"));
+    history.world.sleep(history.up_to(1_000)).await;
+    delete_key(history, name);
+}
+
+async fn require_password(history: &SharedHistory) {
+    history.checker.allow_denied();
+    history.server.password("changed");
+    cut_some(history);
+    history.world.sleep(history.up_to(600)).await;
+    history.server.no_password();
+}
+
+async fn refuse_tracking(history: &SharedHistory) {
+    history.server.refuse_tracking(true);
+    cut_some(history);
+    history.world.sleep(history.up_to(1_000)).await;
+    history.server.refuse_tracking(false);
+}
+
+async fn fail_over(history: &SharedHistory) {
+    let replica = history.server.snapshot();
+    history.world.sleep(history.up_to(1_000)).await;
+    history
+        .checker
+        .assumption_broken(Assumption::A3, Scope::Server);
+    history
+        .checker
+        .assumption_broken(Assumption::A1, Scope::Server);
+    let skew = history.world.below(2_000) as i64 - 500;
+    record_clock_step(history, skew);
+    history.server.fail_over(replica, skew);
+}
+
+async fn freeze_replica(history: &SharedHistory) {
+    let replica = history.world.below(u64::from(history.replicas)) as usize;
+    history.server.freeze_replica(replica);
+    history.world.sleep(history.up_to(1_500)).await;
+    // A promotion may have changed the index of the replica, so thaw all of them.
+    history.server.thaw_replicas();
+}
+
+fn promote_replica(history: &SharedHistory) {
+    let replica = history.world.below(u64::from(history.replicas)) as usize;
+    let lag = Duration::from_millis(1) + history.up_to(super::MAX_LAG_MS);
+    history.checker.promoted();
+    history
+        .server
+        .fail_over(history.server.take_replica(replica), 0);
+    history.server.add_replica(lag);
 }
 
 /// Changes the link of `victim` for a random time.
