@@ -203,7 +203,8 @@ impl Locks {
     /// learns of the loss, although another client could already hold the lock. It learns of the
     /// loss soon if the server sends notifications, and otherwise at its next renewal. The holder
     /// then gets a [`Lost`](crate::Lost) that contains [`Cause::Forced`](crate::Cause::Forced) and
-    /// the label of this client.
+    /// the label of this client. If this client is itself the holder, its
+    /// [`try_acquire`](Locks::try_acquire) finds the lock taken until then.
     ///
     /// This method removes the lock's key even if a program other than Tenure wrote it. Dropping
     /// the future cancels the release, unless the client has already started to send the command.

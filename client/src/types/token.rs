@@ -21,7 +21,9 @@ use std::fmt;
 /// // In another process:
 /// let token = OwnerToken::new(text).expect("the text is a token");
 /// let removed = locks.release_by_token("report", &token).await?;
-/// assert!(removed.is_some() && !lock.is_held());
+/// assert!(removed.is_some());
+/// // The holder learns of the loss a moment later.
+/// lock.lost().await;
 /// # Ok(()) }
 /// ```
 #[derive(Clone, PartialEq, Eq)]

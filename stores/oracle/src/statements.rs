@@ -2,7 +2,7 @@
 //!
 //! A user lock of `DBMS_LOCK` has the same name on every instance. The server releases it when its
 //! session ends.
-//! <https://docs.oracle.com/cd/A91202_01/901_doc/appdev.901/a89852/dbms_loc.htm>
+//! <https://docs.oracle.com/en/database/oracle/oracle-database/18/arpls/DBMS_LOCK.html>
 
 use oracledb::{Connection, DB_TYPE_NUMBER, DB_TYPE_VARCHAR, Error, Row, ToDbValue};
 

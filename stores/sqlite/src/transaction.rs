@@ -31,6 +31,7 @@ use tenure_client::{Attempt, HoldTimer, TransactionLockOptions};
 /// lets a reader wait for the writer.
 ///
 /// SQLite's manual does not promise that this pragma takes the write lock. Our tests check it.
+/// A build with `SQLITE_OMIT_AUTOVACUUM` would ignore it, but the bundled one has no such flag.
 const BECOME_WRITER: &str = "pragma main.incremental_vacuum(1)";
 
 /// Locks the file until the transaction ends. Waits while another transaction writes to it.
