@@ -11,6 +11,13 @@ groups:
         annotations:
           summary: The election has no leader
 
+      # Only services have the label tenure_store, so the script for node_exporter does not count.
+      - alert: TwoLeaders
+        expr: sum by (tenure_lock_name) (tenure_lock_active{tenure_lock_name="scheduler", tenure_store!=""}) > 1
+        for: 2m
+        annotations:
+          summary: "{{ $labels.tenure_lock_name }} has {{ $value }} leaders"
+
       - alert: LeaderFlaps
         expr: >
           sum by (tenure_lock_name) (
@@ -44,6 +51,17 @@ groups:
           )[10m:30s])) > 0
         annotations:
           summary: "Work under {{ $labels.tenure_lock_name }} has lost its lock: {{ $labels.tenure_lock_loss_cause }}"
+
+      - alert: OnceHasNoResult
+        expr: >
+          sum by (tenure_lock_name) (increase(tenure_once_calls_total{tenure_once_outcome="no_result"}[10m])) > 0
+          or
+          sum by (tenure_lock_name) (max_over_time((
+            tenure_once_calls_total{tenure_once_outcome="no_result"}
+            unless last_over_time(tenure_once_calls_total[3m] offset 1m)
+          )[10m:30s])) > 0
+        annotations:
+          summary: "Work under {{ $labels.tenure_lock_name }} has begun, has no result, and will not run again"
 
       - alert: LockWaitsTimeOut
         expr: >

@@ -235,3 +235,66 @@ tests:
       - expr: *firing
         eval_time: 15m
         exp_samples: [{ labels: '{alertname="LockRenewalsLate"}', value: 1 }]
+
+  - name: two replicas lead on different stores; the script's series does not count
+    interval: 1m
+    input_series:
+      - *leader
+      - *job
+      - series: tenure_lock_active{instance="b", tenure_lock_name="scheduler", tenure_store="redis"}
+        values: 1x60
+      - series: tenure_lock_active{instance="c", tenure_lock_name="scheduler", tenure_store="postgres"}
+        values: _x10 1x50
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 11m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 13m
+        exp_samples: [{ labels: '{alertname="TwoLeaders"}', value: 1 }]
+
+  - name: one retry of an interrupted payment
+    interval: 1m
+    input_series:
+      - *leader
+      - *job
+      - series: tenure_once_calls_total{instance="a", tenure_once_outcome="no_result"}
+        values: _x10 1x50
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 12m
+        exp_samples: [{ labels: '{alertname="OnceHasNoResult"}', value: 1 }]
+      - expr: *firing
+        eval_time: 30m
+        exp_samples: []
+
+  - name: another interrupted payment, long after the first
+    interval: 1m
+    input_series:
+      - *leader
+      - *job
+      - series: tenure_once_calls_total{instance="a", tenure_once_outcome="no_result"}
+        values: 1x30 2x10
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 32m
+        exp_samples: [{ labels: '{alertname="OnceHasNoResult"}', value: 1 }]
+
+  - name: scrapes overlap at a change of leader, while payments run and are replayed
+    interval: 1m
+    input_series:
+      - *job
+      - series: tenure_lock_active{instance="a", tenure_lock_name="scheduler", tenure_store="redis"}
+        values: 1x20 0x40
+      - series: tenure_lock_active{instance="b", tenure_lock_name="scheduler", tenure_store="redis"}
+        values: _x20 1x40
+      - series: tenure_lock_active{instance="a", tenure_lock_name="payment", tenure_store="redis"}
+        values: 3x60
+      - series: tenure_once_calls_total{instance="a", tenure_once_outcome="ran"}
+        values: _x10 1+5x50
+      - series: tenure_once_calls_total{instance="a", tenure_once_outcome="replayed"}
+        values: _x10 1+1x50
+    promql_expr_test:
+      - expr: count_over_time(ALERTS{alertstate="firing"}[1h])
+        eval_time: 1h
+        exp_samples: []
