@@ -28,7 +28,8 @@ fn start_waiting(store: &dyn Store, files: &MarkerFiles, options: &str, job: &st
 fn assert_stopped_early(files: &MarkerFiles) {
     let log = files.read("log");
     assert_eq!(log.matches(STOPPING).count(), 1, "{log}");
-    assert_in_time!(!log.contains("still running 5 s"), "{log}");
+    let has_waited = |seconds| log.contains(&format!("still running {seconds} s"));
+    assert_in_time!(!(5..60).any(has_waited), "{log}");
 }
 
 /// Checks that another replica finds the success.
@@ -133,7 +134,9 @@ fn first_term_of_a_drain_does_not_end_the_wait() {
     let files = MarkerFiles::new();
     let run = start_waiting(&store, &files, "--drain", FILTER);
     run.signal(Signal::TERM);
-    wait_for_message(&files, "log", "to finish");
+    let has_said = |text| files.read("log").contains(text);
+    wait_until("it reacts", || has_said("to finish") || has_said(STOPPING));
+    assert_in_time!(!has_said(STOPPING));
     files.write("go", "");
     assert_eq!(run.wait_for_all().code(), Some(0));
     assert_in_time!(files.has("output") && !files.read("log").contains(STOPPING));

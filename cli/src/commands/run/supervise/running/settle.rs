@@ -42,6 +42,8 @@ impl RunningCommand<'_> {
             terminal.take_back_from_command();
         }
 
+        // If `tenure` is killed meanwhile, the guard process must find those in other groups too.
+        self.remember_descendants();
         finished.recorded = self.record_under_watch(finished);
         messages.print_verbose(&format!(
             "the command has ended; its other processes have up to {} to end",
