@@ -34,6 +34,7 @@ pub(crate) fn check(root: &Path) -> Result<(), String> {
             // Nothing is linked, so the C code of ring and SQLite need not be compiled.
             .env("TARGET_CC", "true")
             .env("TARGET_AR", "true")
+            .env(format!("AR_{WINDOWS}"), root.join("xtask/empty-archive"))
             .env("CARGO_TARGET_DIR", root.join("target/platforms"))
             .current_dir(root);
         cargo
