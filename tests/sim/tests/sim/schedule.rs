@@ -187,6 +187,15 @@ fn single_replica_loses_no_period_by_yielding() {
 }
 
 #[test]
+fn single_replica_whose_runs_all_hang_yields_only_once() {
+    let mut service = Service::new(hourly(), |_| (DAY, true));
+    service.options = LockOptions::new().time_limit(secs(HOUR));
+    service.replica(0);
+    service.run_until(3 * HOUR + 100);
+    service.assert_starts(1, &[0, 1, 2, 3].map(|hour| (hour * HOUR, hour as i64, 1)));
+}
+
+#[test]
 fn lock_that_comes_after_its_period_is_used_for_the_current_one() {
     for (start_within, expected) in [(200, &[(HOUR + 100, 1, 1)][..]), (50, &[])] {
         let mut service = Service::new(hourly().start_within(secs(start_within)), |_| (1, true));
