@@ -50,7 +50,7 @@ use core::time::Duration;
 
 use crate::error::{ConfigError, ConnectionFault, Failure};
 use crate::leases::ErrorReport;
-use crate::names::{Names, escape_text};
+use crate::names::Names;
 use crate::record::{KeyInfo, QueueInfo};
 use crate::store::Bytes;
 use crate::time::{Deadline, DeadlineReason, Tick};
@@ -481,7 +481,7 @@ impl Queries {
 
     /// Ends a query with an error, because the store has refused the query and executed nothing.
     pub fn finish_with_error(&mut self, id: QueryId, failure: Failure, text: &[u8]) {
-        self.finish(id, Err(error_report(failure, text)));
+        self.finish(id, Err(ErrorReport::new(failure, text)));
     }
 
     /// Handles the loss of the connection while a step was waiting for its reply. Set
@@ -520,7 +520,7 @@ impl Queries {
 
     /// Keeps the failure for the queries that time out before there is a connection.
     pub(crate) fn note_connection_failure(&mut self, failure: Failure, text: &[u8]) {
-        self.connection_error = Some(error_report(failure, text));
+        self.connection_error = Some(ErrorReport::new(failure, text));
     }
 
     /// Ends the queries that have timed out. The `withdraw` callback tries to remove a query's
@@ -530,9 +530,9 @@ impl Queries {
         while let Some(&(_, id)) = self.deadlines.first().filter(|(at, _)| *at <= now) {
             let may_have_released = self.is_unanswered_force_release(id, withdraw(id));
             let error = match &self.connection_error {
-                _ if may_have_released => error_report(Failure::OutcomeUnknown, &[]),
+                _ if may_have_released => ErrorReport::new(Failure::OutcomeUnknown, &[]),
                 Some(connection_error) => connection_error.clone(),
-                None => error_report(Failure::NoReply, &[]),
+                None => ErrorReport::new(Failure::NoReply, &[]),
             };
             self.finish(id, Err(error));
         }
@@ -599,9 +599,4 @@ impl fmt::Debug for Queries {
             .field("results", &self.results.len())
             .finish_non_exhaustive()
     }
-}
-
-pub(crate) fn error_report(failure: Failure, text: &[u8]) -> ErrorReport {
-    let text = (!text.is_empty()).then(|| escape_text(text).into());
-    ErrorReport { failure, text }
 }

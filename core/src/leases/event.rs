@@ -7,6 +7,7 @@ use core::time::Duration;
 use super::LeaseId;
 use crate::error::Failure;
 use crate::lease::Loss;
+use crate::names::escape_text;
 use crate::time::Tick;
 
 /// An event for the caller of a request or the holder of a lock.
@@ -93,6 +94,13 @@ pub struct ErrorReport {
     pub failure: Failure,
     /// The text of the server's error reply, escaped.
     pub text: Option<Box<str>>,
+}
+
+impl ErrorReport {
+    pub(crate) fn new(failure: Failure, text: &[u8]) -> ErrorReport {
+        let text = (!text.is_empty()).then(|| escape_text(text).into());
+        ErrorReport { failure, text }
+    }
 }
 
 impl Holder {
