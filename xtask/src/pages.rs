@@ -117,7 +117,9 @@ fn names_in(span: &str) -> Vec<String> {
     let list = span
         .split_once('{')
         .and_then(|(head, rest)| Some((head, rest.split_once('}')?)));
-    if let Some((head, (items, tail))) = list.filter(|_| span.contains('/')) {
+    if let Some((head, (items, tail))) = list
+        && span.contains('/')
+    {
         return items
             .split(',')
             .map(|item| format!("{head}{item}{tail}"))
