@@ -204,7 +204,7 @@ impl Locks {
     /// loss soon if the server sends notifications, and otherwise at its next renewal. The holder
     /// then gets a [`Lost`](crate::Lost) that contains [`Cause::Forced`](crate::Cause::Forced) and
     /// the label of this client. If this client is itself the holder, its
-    /// [`try_acquire`](Locks::try_acquire) finds the lock taken until then.
+    /// [`try_acquire`](Locks::try_acquire) finds the lock taken until it learns of the loss.
     ///
     /// This method removes the lock's key even if a program other than Tenure wrote it. Dropping
     /// the future cancels the release, unless the client has already started to send the command.

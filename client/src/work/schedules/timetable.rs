@@ -71,8 +71,8 @@ pub struct Timetable {
     request_at: Duration,
     /// Whether the last run of this replica has failed after the end of the period.
     has_failed_late: bool,
-    /// The same for the period before.
-    had_failed_late: bool,
+    /// Whether this replica had such a late failure in the period before.
+    previous_period_failed_late: bool,
     /// How long this replica has let the others go first in the period.
     yielded: Duration,
 }
@@ -97,7 +97,7 @@ impl Timetable {
             attempts: 0,
             request_at: Duration::ZERO,
             has_failed_late: false,
-            had_failed_late: false,
+            previous_period_failed_late: false,
             yielded: Duration::ZERO,
         })
     }
@@ -133,12 +133,12 @@ impl Timetable {
 
         // If no other replica took over the last time, more pauses would only add up.
         self.yielded = Duration::ZERO;
-        if self.has_failed_late && !self.had_failed_late {
+        if self.has_failed_late && !self.previous_period_failed_late {
             // There may be no other replica, so most of the time for a start must remain.
             let time_to_start = self.schedule.start_within.saturating_sub(self.delay(now));
             self.yielded = MAX_YIELD.min(time_to_start.min(self.time_left(now)) / 4);
         }
-        self.had_failed_late = mem::take(&mut self.has_failed_late);
+        self.previous_period_failed_late = mem::take(&mut self.has_failed_late);
         self.request_at = now.steady + self.yielded;
         Ok(())
     }
