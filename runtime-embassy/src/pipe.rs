@@ -12,7 +12,7 @@ use core::time::Duration;
 use embassy_time::Instant;
 use tenure_core::driver::Host;
 
-/// A queue takes no more bytes once it has this many. It grows only as far as it is used.
+/// A queue takes no more bytes once it has this many. It starts small, and grows as needed.
 pub(crate) const QUEUE_LIMIT: usize = 2048;
 
 #[derive(PartialEq)]

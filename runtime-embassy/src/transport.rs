@@ -53,6 +53,9 @@ impl Session<'_> {
     }
 
     async fn receive<R: Read>(&self, mut reader: R) -> Result<(), R::Error> {
+        // If the first replies trickle in, the queue would otherwise grow in a later renewal.
+        self.0.pipe().incoming.reserve(CHUNK);
+
         let mut chunk = [0; CHUNK];
         while let count @ 1.. = reader.read(&mut chunk).await? {
             self.0.pipe().incoming.extend(&chunk[..count]);
