@@ -4,6 +4,7 @@ use std::alloc::System;
 use std::time::Duration;
 
 use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
+use tenure_core::commands::ACQUIRE_FAIR;
 use tenure_core::config::{LeaseConfig, Wait};
 use tenure_core::lease::Lease;
 use tenure_core::leases::{EventKind, LeaseId, LeaseRequest, Options};
@@ -38,7 +39,7 @@ impl World {
         }
     }
 
-    fn acquire(&mut self, number: u32) -> LeaseId {
+    fn acquire(&mut self, number: u32, options: Options) -> LeaseId {
         let mut name = [b'n'; 16];
         name[..4].copy_from_slice(&number.to_be_bytes());
         let timing = LeaseConfig::new(Duration::from_secs(30)).build().unwrap();
@@ -47,7 +48,7 @@ impl World {
             timing,
             wait: Wait::Forever,
             secret: [5; 16],
-            options: Options::default(),
+            options,
             requested_at_ms: 1_700_000_000_000,
         };
         self.client
@@ -160,11 +161,12 @@ fn answer_command<'a>(
     (position, reply)
 }
 
-/// Both checks are in one test, so that no other test allocates memory at the same time.
+/// All checks are in one test, so that no other test allocates memory at the same time.
 #[test]
 fn renewal_allocates_nothing_and_held_locks_use_little_memory() {
     renewals_allocate_nothing();
     ten_thousand_held_leases_are_small();
+    fair_request_needs_little_more_memory_than_its_script();
 }
 
 fn allocation_count() -> usize {
@@ -181,7 +183,7 @@ fn renewals_allocate_nothing() {
     for round in 0..4 {
         let before_round = allocation_count();
         for name in 0..100 {
-            ids.push(world.acquire(name));
+            ids.push(world.acquire(name, Options::NONE));
         }
         world.drive();
 
@@ -211,7 +213,7 @@ fn ten_thousand_held_leases_are_small() {
     let bytes_before = bytes_in_use();
     let mut world = World::new();
     for name in 0..10_000 {
-        world.acquire(name);
+        world.acquire(name, Options::NONE);
     }
     world.run(Duration::from_secs(60));
     assert_eq!(world.grants, 10_000);
@@ -222,4 +224,25 @@ fn ten_thousand_held_leases_are_small() {
     );
     // Up to half of a buffer can be empty, because a buffer doubles its size when it grows.
     assert!(bytes_per_lease < 555, "{bytes_per_lease} bytes for each");
+}
+
+/// The script is the largest block in the heap of a microcontroller.
+fn fair_request_needs_little_more_memory_than_its_script() {
+    let mut world = World::new();
+    world.acquire(0, Options::NONE);
+    world.drive();
+
+    let bytes_before = ALLOCATOR.stats().bytes_allocated;
+    let fair = Options {
+        fair_waiter_lease: Some(Duration::from_secs(30)),
+        ..Options::NONE
+    };
+    world.acquire(1, fair);
+    let Output::Transmit(sent) = world.client.poll_output(world.now) else {
+        panic!("the request is not sent");
+    };
+    let allocated = ALLOCATOR.stats().bytes_allocated - bytes_before;
+
+    assert!(sent.len() > ACQUIRE_FAIR.text.len());
+    assert!(allocated < sent.len() * 3 / 2, "{allocated} bytes");
 }

@@ -213,7 +213,10 @@ pub fn encode_to(args: &[Arg<'_>], out: &mut super::Buffer) {
 #[cold]
 fn grow_and_write(args: &[Arg<'_>], out: &mut super::Buffer) {
     let len = encoded_len(args);
-    let written = write_command(args, out.reserve_space(len.saturating_add(BLOCK_LEN)));
+    // Short commands follow the text of a script. Without room for them, the buffer would double,
+    // and a microcontroller would need three times the text while it is copied.
+    let spare = BLOCK_LEN.max(len / 16);
+    let written = write_command(args, out.reserve_space(len.saturating_add(spare)));
     debug_assert_eq!(written, Some(len));
     out.mark_as_written(len);
 }
