@@ -37,17 +37,18 @@ fn embassy_holds_a_lock_and_reports_its_loss_within_its_budgets() -> Result<(), 
     check_firmware("embassy", 120_000, 13_000)
 }
 
-/// `flash` and `ram` are the budgets of the whole firmware, in bytes.
-fn check_firmware(name: &str, flash: usize, ram: usize) -> Result<(), Failure> {
+#[test]
+fn fair_locks_need_memory_for_only_one_script() -> Result<(), Failure> {
     let server = Server::start(ServerVersion::Redis86, &[])?;
-    let mut client = server.client()?;
-    let run = || {
-        let mut tenure = clean_command(env!("CARGO_BIN_EXE_tenure"));
-        tenure.args(["run", "job", "--store", &server.url(), "--", "true"]);
-        tenure.output()
-    };
-    assert_eq!(run()?.status.code(), Some(0));
+    let board = start_firmware("fair", &server)?;
+    let last = report(&board, "held", 4);
 
+    println!("{last}");
+    assert!(figure(&last, "heap") <= 12_000);
+    Ok(())
+}
+
+fn start_firmware(name: &str, server: &Server) -> Result<Process, Failure> {
     let mut qemu = Launch::new("qemu-system-arm", &Folder::new()?);
     qemu.command
         .args("-M mps2-an386 -nic none -display none -monitor none -serial stdio".split(' '))
@@ -59,7 +60,21 @@ fn check_firmware(name: &str, flash: usize, ram: usize) -> Result<(), Failure> {
         .arg(format!(
             "{ROOT}/target/small/thumbv7em-none-eabihf/release/{name}"
         ));
-    let board = qemu.start(|_| true)?;
+    qemu.start(|_| true)
+}
+
+/// `flash` and `ram` are the budgets of the whole firmware, in bytes.
+fn check_firmware(name: &str, flash: usize, ram: usize) -> Result<(), Failure> {
+    let server = Server::start(ServerVersion::Redis86, &[])?;
+    let mut client = server.client()?;
+    let run = || {
+        let mut tenure = clean_command(env!("CARGO_BIN_EXE_tenure"));
+        tenure.args(["run", "job", "--store", &server.url(), "--", "true"]);
+        tenure.output()
+    };
+    assert_eq!(run()?.status.code(), Some(0));
+
+    let board = start_firmware(name, &server)?;
     report(&board, "held", 1);
     let refused = run()?;
     assert_eq!(refused.status.code(), Some(75), "{refused:?}");

@@ -27,7 +27,10 @@ use crate::time::{Deadline, DeadlineReason, Tick, micros};
 
 /// When the transmit buffer reaches this size, further operations wait in their queue, where they
 /// are easier to cancel.
-pub(super) const MAX_UNSENT_BYTES: usize = 16 * 1024;
+///
+/// On a microcontroller, the limit is below the length of the long scripts. Otherwise, the buffer
+/// would grow until several of them fit.
+pub(super) const MAX_UNSENT_BYTES: usize = 1024 * if cfg!(target_os = "none") { 2 } else { 16 };
 /// The maximum delay before the first attempt to reconnect. The maximum doubles with each failure,
 /// up to [`RedisConfig::max_reconnect_delay`](super::RedisConfig::max_reconnect_delay), and at most
 /// seven times.
