@@ -124,6 +124,8 @@ const SCRIPTS: [&[Script]; RELEASES.len()] = [
     &[],
     &[],
     &[("tenure run a --signal-main --events-fd 3 -c 'kill $PPID; exec sleep 60' 3>&1 || exit", 143)],
+    // 0.1.5 added none either.
+    &[],
 ];
 
 /// The JSON fields whose values are fixed words, which scripts compare.

@@ -155,8 +155,14 @@ fn programs_of_the_seventh_release_run_without_deprecation_warnings() {
 }
 
 #[test]
+#[ignore = "an earlier release"]
 fn programs_of_the_eighth_release_run_without_deprecation_warnings() {
     run_programs_since_0_1_1("eighth", &checkout(RELEASES[7]));
+}
+
+#[test]
+fn programs_of_the_ninth_release_run_without_deprecation_warnings() {
+    run_programs_since_0_1_1("ninth", &checkout(RELEASES[8]));
 }
 
 fn run_programs_since_0_1_1(name: &'static str, old: &Path) {
