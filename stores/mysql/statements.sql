@@ -29,7 +29,8 @@
 --   @leaving          the number of shares that a release removes. @was_held: one of them was that of a holder
 --   @removed          one of the tokens that a forced release removes
 --   @first_shares     the first waiter can share the lock. @stays: so several releases do not hand it over, but leave it shared
---   @last             in a release, the end of the last lease. In an admission, the last waiter to admit, who came at @last_came
+--   @last             in a release, the end of the last lease
+--   @admitted         above 0 if an admission has written a share
 
 -- Acquire a plain lock
 insert into tenure_locks (name, token, until_us, fence) values (KEY, TOKEN, NOW + 30000000, 0) on duplicate key update
@@ -430,7 +431,7 @@ set
 token = if(@passes, ifnull(@first, ''), token),
 until_us = if(@passes, ifnull(@now_us + @first_lease, 0), @last)
 where name = if(@passes or @shared and not @stays, KEY, null);
-set @now_us = NOW, @last = null;
+set @now_us = NOW;
 set @shared = true and (
 select until_us > @now_us and left(token, 1) = '*'
 from tenure_locks
@@ -442,12 +443,13 @@ select count(*), min(most)
 into @holders, @most
 from tenure_holders
 where name = KEY;
-select came_us, token
-into @last_came, @last
+insert into tenure_holders (name, token, until_us, most)
+select KEY, token, @now_us + lease_us, most
 from (
 select
-waiter.came_us,
 waiter.token,
+waiter.lease_us,
+waiter.most,
 min(waiter.most) over earlier lowest,
 count(*) over earlier - count(holder.token) over earlier - (holder.token is null) before_it
 from (
@@ -461,19 +463,15 @@ left join tenure_holders holder on holder.name = waiter.name and holder.token = 
 window earlier as (order by waiter.came_us, waiter.token)
 ) waiter
 where @holders + before_it < least(ifnull(@most, lowest), lowest)
-order by came_us desc, token desc
-limit 1;
-insert into tenure_holders (name, token, until_us, most)
-select name, token, @now_us + lease_us, most
-from tenure_queue
-where name = if(@last is null, null, KEY)
-and alive_us > @now_us
-and (came_us, token) <= (@last_came, @last)
 on duplicate key update until_us = values(until_us);
+set @admitted = row_count();
 delete from tenure_queue
-where name = if(@last is null, null, KEY)
-and alive_us > @now_us
-and (came_us, token) <= (@last_came, @last);
+where name = if(@admitted > 0, KEY, null)
+and @now_us + lease_us = (
+select until_us
+from tenure_holders holder
+where holder.name = KEY and holder.token = tenure_queue.token
+);
 update tenure_locks
 set until_us = ifnull((select max(until_us) from tenure_holders where name = KEY), 0)
 where name = if(@shared, KEY, null);
@@ -489,7 +487,7 @@ select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock
       from tenure_locks lock_row where lock_row.name in (KEY);
 
 -- Admit waiters, after the row is locked
-set @now_us = NOW, @last = null;
+set @now_us = NOW;
 set @shared = true and (
 select until_us > @now_us and left(token, 1) = '*'
 from tenure_locks
@@ -501,12 +499,13 @@ select count(*), min(most)
 into @holders, @most
 from tenure_holders
 where name = KEY;
-select came_us, token
-into @last_came, @last
+insert into tenure_holders (name, token, until_us, most)
+select KEY, token, @now_us + lease_us, most
 from (
 select
-waiter.came_us,
 waiter.token,
+waiter.lease_us,
+waiter.most,
 min(waiter.most) over earlier lowest,
 count(*) over earlier - count(holder.token) over earlier - (holder.token is null) before_it
 from (
@@ -520,19 +519,15 @@ left join tenure_holders holder on holder.name = waiter.name and holder.token = 
 window earlier as (order by waiter.came_us, waiter.token)
 ) waiter
 where @holders + before_it < least(ifnull(@most, lowest), lowest)
-order by came_us desc, token desc
-limit 1;
-insert into tenure_holders (name, token, until_us, most)
-select name, token, @now_us + lease_us, most
-from tenure_queue
-where name = if(@last is null, null, KEY)
-and alive_us > @now_us
-and (came_us, token) <= (@last_came, @last)
 on duplicate key update until_us = values(until_us);
+set @admitted = row_count();
 delete from tenure_queue
-where name = if(@last is null, null, KEY)
-and alive_us > @now_us
-and (came_us, token) <= (@last_came, @last);
+where name = if(@admitted > 0, KEY, null)
+and @now_us + lease_us = (
+select until_us
+from tenure_holders holder
+where holder.name = KEY and holder.token = tenure_queue.token
+);
 update tenure_locks
 set until_us = ifnull((select max(until_us) from tenure_holders where name = KEY), 0)
 where name = if(@shared, KEY, null);

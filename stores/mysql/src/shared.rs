@@ -402,6 +402,32 @@ mod tests {
         });
     }
 
+    /// A request joins the queue without the row lock, so it can appear between any two statements.
+    #[test]
+    fn rule_s20_waiter_that_appears_during_an_admission_is_counted() {
+        let join = |token: &str, came: u8| {
+            format!("insert into tenure_queue values ('lock', '{token}', {came}, 1 << 60, 9e9, 2);")
+        };
+        let clear = "delete from tenure_locks;delete from tenure_holders;delete from tenure_queue";
+        let admit = admit(b"lock", "true");
+
+        on_both(|server| {
+            with_table(server, |table| {
+                for (at, _) in admit.trim_end_matches(';').match_indices(';') {
+                    let (before, after) = admit.split_at(at + 1);
+                    let first = join("first", 2);
+                    let start = format!("{clear};{ONE_HOLDER};{first}{before}");
+                    table.query(start).unwrap();
+                    server.sql(&join("slow", 1));
+                    table.query(after.to_owned()).unwrap();
+
+                    let waiters = server.sql("select cast(token as char) from tenure_queue");
+                    assert_eq!((holders(server).len(), waiters.len()), (2, 1), "{before}");
+                }
+            });
+        });
+    }
+
     #[test]
     fn rule_s20_repeated_attempt_keeps_its_permit() {
         on_both(|server| {

@@ -43,7 +43,8 @@ const HEAD: &str = "\
 --   @leaving          the number of shares that a release removes. @was_held: one of them was that of a holder
 --   @removed          one of the tokens that a forced release removes
 --   @first_shares     the first waiter can share the lock. @stays: so several releases do not hand it over, but leave it shared
---   @last             in a release, the end of the last lease. In an admission, the last waiter to admit, who came at @last_came
+--   @last             in a release, the end of the last lease
+--   @admitted         above 0 if an admission has written a share
 ";
 
 #[test]

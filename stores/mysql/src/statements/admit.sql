@@ -1,6 +1,7 @@
 -- Grants a shared lock to the next waiters that can share it, up to 100 at once.
 --
--- The transaction has locked the row in tenure_locks.
+-- The transaction has locked the row in tenure_locks. That keeps the holders as they are, but not
+-- the queue: a request can join it at any place without that lock (@joins in acquire_shared.sql).
 --
 -- {name}       the lock
 -- {condition}  whether to admit anyone: `true`, or @grants of the preceding acquire_shared.sql
@@ -9,7 +10,7 @@
 
 -- 1. Check that the lock is held and shared. If so, remove the expired shares. Count the rest.
 
-set @now_us = {now}, @last = null;
+set @now_us = {now};
 
 set @shared = {condition} and (
   select until_us > @now_us and left(token, 1) = '*'
@@ -24,14 +25,16 @@ into @holders, @most
 from tenure_holders
 where name = {name};
 
--- 2. Find the last waiter for which there is room (rule S20). If there is none, @last stays null.
+-- 2. Each waiter for which there is room gets a share with its waiter lease (rule S20). One
+--    statement counts and inserts, because a second one could find more waiters.
 
-select came_us, token
-into @last_came, @last
+insert into tenure_holders (name, token, until_us, most)
+select {name}, token, @now_us + lease_us, most
 from (
   select
-    waiter.came_us,
     waiter.token,
+    waiter.lease_us,
+    waiter.most,
     -- The lowest limit up to this waiter. An exclusive one has 1, and so stops all behind it.
     min(waiter.most) over earlier lowest,
     -- How many new shares the waiters before it take. In rare cases one already has a share.
@@ -47,23 +50,19 @@ from (
   window earlier as (order by waiter.came_us, waiter.token)
 ) waiter
 where @holders + before_it < least(ifnull(@most, lowest), lowest)
-order by came_us desc, token desc
-limit 1;
-
--- 3. Each waiter up to that one gets a share with its waiter lease, and leaves the queue.
-
-insert into tenure_holders (name, token, until_us, most)
-select name, token, @now_us + lease_us, most
-from tenure_queue
-where name = if(@last is null, null, {name})
-  and alive_us > @now_us
-  and (came_us, token) <= (@last_came, @last)
 on duplicate key update until_us = values(until_us);
 
+set @admitted = row_count();
+
+-- 3. The waiters whose shares were just written leave the queue.
+
 delete from tenure_queue
-where name = if(@last is null, null, {name})
-  and alive_us > @now_us
-  and (came_us, token) <= (@last_came, @last);
+where name = if(@admitted > 0, {name}, null)
+  and @now_us + lease_us = (
+    select until_us
+    from tenure_holders holder
+    where holder.name = {name} and holder.token = tenure_queue.token
+  );
 
 -- 4. The lock ends with its last lease.
 
