@@ -15,7 +15,7 @@
 -- The statements of a message talk through these session variables:
 --
 --   @now_us           the time of the command, read after its row was locked
---   @locked           unused: `select .. for update` needs a target
+--   @locked           the transaction has locked all its rows: none was missing
 --   @joins, @joinsN   the attempt only joins the queue, so it does not lock the row. N is its position in the batch
 --   @token, @fence    what the row of the lock had
 --   @taken            the lock is held. @shared: by several requests. @alone: by one
@@ -52,7 +52,7 @@ select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock
 
 -- Renew an exclusive lock
 start transaction;
-select count(*) into @locked from tenure_locks force index (primary) where name in (KEY) for update;
+select count(*) = 1 into @locked from tenure_locks force index (primary) where name in (KEY) for update;
 update tenure_locks set until_us = NOW + 30000000 where name in (KEY) and token in (TOKEN);
 select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock_row.note_until_us > NOW, lock_row.note, null) as note,
       NOW as now_us, 0 as is_own, 0 as is_turn, 0 as is_full, 0 as admits, null as ahead
@@ -61,7 +61,7 @@ commit;
 
 -- Replace its token
 start transaction;
-select count(*) into @locked from tenure_locks force index (primary) where name in (KEY) for update;
+select count(*) = 1 into @locked from tenure_locks force index (primary) where name in (KEY) for update;
 update tenure_locks set token = NEW, until_us = NOW + 30000000 where name = KEY and token = TOKEN;
 select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock_row.note_until_us > NOW, lock_row.note, null) as note,
       NOW as now_us, 0 as is_own, 0 as is_turn, 0 as is_full, 0 as admits, null as ahead
@@ -252,10 +252,10 @@ commit;
 
 -- Renew a permit
 start transaction;
-select count(*) into @locked from tenure_locks force index (primary) where name in (KEY) for update;
+select count(*) = 1 into @locked from tenure_locks force index (primary) where name in (KEY) for update;
 set @now_us = NOW, @joins = false;
 update tenure_holders set until_us = NOW + 30000000 where (name = KEY and token = TOKEN) and (select left(lock_row.token, 1) = '*' from tenure_locks lock_row where lock_row.name = tenure_holders.name);
-update tenure_locks set until_us = case name when KEY then ifnull((select max(until_us) from tenure_holders where name = KEY), 0) end where name in (KEY) and left(token, 1) = '*';
+update tenure_locks set until_us = greatest(if(@locked, 0, until_us), case name when KEY then ifnull((select max(until_us) from tenure_holders where name = KEY), 0) end) where name in (KEY) and left(token, 1) = '*';
 select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock_row.note_until_us > NOW, lock_row.note, null) as note,
       NOW as now_us, left(lock_row.token, 1) = '*' and exists (select 1 from tenure_holders holder where holder.name = lock_row.name and holder.token in (TOKEN)) as is_own, 0 as is_turn, 0 as is_full, 0 as admits, null as ahead
       from tenure_locks lock_row where lock_row.name in (KEY);
@@ -462,7 +462,7 @@ limit 100
 left join tenure_holders holder on holder.name = waiter.name and holder.token = waiter.token
 window earlier as (order by waiter.came_us, waiter.token)
 ) waiter
-where @holders + before_it < least(ifnull(@most, lowest), lowest)
+where lowest > 1 and @holders + before_it < least(ifnull(@most, lowest), lowest)
 on duplicate key update until_us = values(until_us);
 set @admitted = row_count();
 delete from tenure_queue
@@ -518,7 +518,7 @@ limit 100
 left join tenure_holders holder on holder.name = waiter.name and holder.token = waiter.token
 window earlier as (order by waiter.came_us, waiter.token)
 ) waiter
-where @holders + before_it < least(ifnull(@most, lowest), lowest)
+where lowest > 1 and @holders + before_it < least(ifnull(@most, lowest), lowest)
 on duplicate key update until_us = values(until_us);
 set @admitted = row_count();
 delete from tenure_queue
@@ -732,7 +732,7 @@ commit;
 
 -- Release all shares by force
 start transaction;
-select count(*) into @locked from tenure_locks force index (primary) where name in (KEY) for update;
+select count(*) = 1 into @locked from tenure_locks force index (primary) where name in (KEY) for update;
 set @now_us = NOW, @removed = null;
 set @shared = (
 select until_us > @now_us and left(token, 1) = '*'
@@ -759,7 +759,7 @@ commit;
 
 -- Release one share by force
 start transaction;
-select count(*) into @locked from tenure_locks force index (primary) where name in (KEY) for update;
+select count(*) = 1 into @locked from tenure_locks force index (primary) where name in (KEY) for update;
 set @now_us = NOW, @removed = null;
 set @shared = (
 select until_us > @now_us and left(token, 1) = '*'
@@ -786,7 +786,7 @@ commit;
 
 -- Release all by force in a cluster
 start transaction;
-select count(*) into @locked from tenure_locks force index (primary) where name in (KEY) for update;
+select count(*) = 1 into @locked from tenure_locks force index (primary) where name in (KEY) for update;
 update tenure_locks force index (primary) set note_until_us = note_until_us ^ 1 where name in (KEY) and (true);
 set @now_us = NOW, @removed = null;
 set @shared = (

@@ -36,9 +36,8 @@ pub(crate) fn execute(table: &mut MySqlTable<'_>, commands: &[&Command<'_>]) -> 
     let admitting = states.iter().filter(|state| state.admits);
     let admitting: HashSet<&[u8]> = admitting.map(|state| &*state.key).collect();
     if !admitting.is_empty() {
-        let admit = String::from_iter(admitting.iter().map(|key| shared::admit(key, "true")));
-        let claim = claim(cluster, admitting.iter().copied(), "true");
-        let _ = table.query(begin(admitting) + &claim + &admit + "commit");
+        // If this fails, the first waiter finds the room itself.
+        let _ = admit(table, &admitting);
     }
 
     let mut answers = vec![None; commands.len()];
@@ -46,6 +45,15 @@ pub(crate) fn execute(table: &mut MySqlTable<'_>, commands: &[&Command<'_>]) -> 
         answers[position] = answer(commands[position], state);
     }
     Ok(answers)
+}
+
+/// Grants these locks to the waiters that can share them.
+pub(crate) fn admit(table: &mut MySqlTable<'_>, keys: &HashSet<&[u8]>) -> Result<(), MySqlError> {
+    let keys = || keys.iter().copied();
+    let admit = String::from_iter(keys().map(|key| shared::admit(key, "true")));
+    let claim = claim(table.connection.cluster, keys(), "true");
+    table.query(begin(keys()) + &claim + &admit + "commit")?;
+    Ok(())
 }
 
 /// Renews shared locks with a few statements, even if they have the same key. Gives no answer for a
@@ -158,7 +166,12 @@ pub(crate) fn message(commands: &[&Command<'_>], cluster: Option<Cluster>) -> St
         first_command: uses[0],
         only_joins: only_joins[uses[0]].as_deref(),
     });
-    begin_with_new_rows(&Vec::from_iter(rows)) + &sql + "commit;"
+    let mut start = begin_with_new_rows(&Vec::from_iter(rows));
+    if commands.iter().copied().any(is_share_renewal) {
+        // No row is missing now.
+        start += "set @locked = true;";
+    }
+    start + &sql + "commit;"
 }
 
 fn all(commands: &[&Command<'_>], is_kind: fn(&Command<'_>) -> bool) -> bool {
@@ -181,6 +194,10 @@ fn is_plain_release(command: &Command<'_>) -> bool {
 
 fn is_read(command: &Command<'_>) -> bool {
     matches!(command.action, Action::Read { .. })
+}
+
+pub(crate) fn is_share_renewal(command: &Command<'_>) -> bool {
+    command.sharing.is_shared() && matches!(command.action, Action::Swap { .. })
 }
 
 fn is_renewal_or_read(command: &Command<'_>) -> bool {

@@ -101,10 +101,13 @@ mod connection;
 mod error;
 mod facts;
 mod fair;
+mod inspect;
 mod key_row;
 mod link;
 mod long_key;
 pub mod named_lock;
+#[cfg(test)]
+mod orders;
 mod plain;
 mod queue;
 mod reply;

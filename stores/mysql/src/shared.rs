@@ -196,6 +196,10 @@ pub(crate) fn admit(key: &[u8], condition: &str) -> String {
 
 /// Returns statements that renew the shares of these commands, and replace their tokens if
 /// necessary.
+///
+/// They move the expiry of a lock back only if `@locked` says that the transaction has locked all
+/// rows. If one was missing, a new holder can create it meanwhile. MariaDB then reads the shares
+/// before it waits for that row, and so does not see the new one (rule S20).
 pub(crate) fn renew(commands: &[&Command<'_>]) -> String {
     let mut sql = String::new();
     for command in commands {
@@ -220,7 +224,7 @@ pub(crate) fn renew(commands: &[&Command<'_>]) -> String {
         .map(|key| format!("when {} then {} ", Hex(key), last(key)));
     format!(
         "{sql}update tenure_holders set until_us = {NOW} + {} where {};
-        update tenure_locks set until_us = case name {}end where name in ({}) and left(token, 1) = '*';",
+        update tenure_locks set until_us = greatest(if(@locked, 0, until_us), case name {}end) where name in ({}) and left(token, 1) = '*';",
         ttl_by_token(commands),
         places(commands),
         String::from_iter(last_ends),
@@ -254,20 +258,6 @@ pub(crate) fn read(command: &Command<'_>) -> String {
         ..Select::ROW
     }
     .of([command.key])
-}
-
-/// Returns the keys and tokens of all holders of these shared locks.
-pub(crate) fn holders(
-    table: &mut MySqlTable<'_>,
-    keys: &[Bytes],
-) -> Result<Vec<(Bytes, Bytes)>, MySqlError> {
-    let rows = table.query(format!(
-        "select lock_row.name, holder.token from tenure_locks lock_row join tenure_holders holder on holder.name = lock_row.name
-          where lock_row.name in ({}) and left(lock_row.token, 1) = '*' and holder.until_us > {NOW}",
-        list(keys.to_vec())
-    ))?;
-    let read = |mut row| Some((bytes(&mut row, 0)?, bytes(&mut row, 1)?));
-    Ok(rows.into_iter().filter_map(read).collect())
 }
 
 /// Returns the waiters and the limit of each of these keys.
@@ -398,32 +388,6 @@ mod tests {
                 server.sql("insert into tenure_queue values ('lock', 'dead', 1, 1, 1000000, 2), ('lock', 'alive', 2, 1 << 60, 1000000, 2)");
                 table.query(admit(b"lock", "true")).unwrap();
                 assert_eq!(holders(server), ["alive", "holder"]);
-            });
-        });
-    }
-
-    /// A request joins the queue without the row lock, so it can appear between any two statements.
-    #[test]
-    fn rule_s20_waiter_that_appears_during_an_admission_is_counted() {
-        let join = |token: &str, came: u8| {
-            format!("insert into tenure_queue values ('lock', '{token}', {came}, 1 << 60, 9e9, 2);")
-        };
-        let clear = "delete from tenure_locks;delete from tenure_holders;delete from tenure_queue";
-        let admit = admit(b"lock", "true");
-
-        on_both(|server| {
-            with_table(server, |table| {
-                for (at, _) in admit.trim_end_matches(';').match_indices(';') {
-                    let (before, after) = admit.split_at(at + 1);
-                    let first = join("first", 2);
-                    let start = format!("{clear};{ONE_HOLDER};{first}{before}");
-                    table.query(start).unwrap();
-                    server.sql(&join("slow", 1));
-                    table.query(after.to_owned()).unwrap();
-
-                    let waiters = server.sql("select cast(token as char) from tenure_queue");
-                    assert_eq!((holders(server).len(), waiters.len()), (2, 1), "{before}");
-                }
             });
         });
     }

@@ -29,7 +29,7 @@ const HEAD: &str = "\
 -- The statements of a message talk through these session variables:
 --
 --   @now_us           the time of the command, read after its row was locked
---   @locked           unused: `select .. for update` needs a target
+--   @locked           the transaction has locked all its rows: none was missing
 --   @joins, @joinsN   the attempt only joins the queue, so it does not lock the row. N is its position in the batch
 --   @token, @fence    what the row of the lock had
 --   @taken            the lock is held. @shared: by several requests. @alone: by one

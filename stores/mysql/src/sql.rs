@@ -1,5 +1,6 @@
 //! The parts that statements for all kinds of locks share, and the values of their rows.
 
+use std::collections::BTreeSet;
 use std::fmt::{self, Write as _};
 use std::ops::Deref;
 use std::time::Duration;
@@ -28,10 +29,16 @@ pub(crate) const DAY_US: u64 = 86_400_000_000;
 /// Later statements see all earlier changes, and read the clock only now. Otherwise, a renewal that
 /// has stalled on an old connection could overwrite the expiry of a later renewal with an earlier
 /// time.
+///
+/// A missing row is not locked, and another client can create it at any time. `@locked` is true
+/// only if no row was missing. The renewal of an exclusive lock need not ask, because a new row
+/// has another token.
 pub(crate) fn begin<'a>(keys: impl IntoIterator<Item = &'a [u8]>) -> String {
+    let keys = BTreeSet::from_iter(keys);
+    let count = keys.len();
     let keys = list(keys);
     format!(
-        "{BEGIN}select count(*) into @locked from tenure_locks force index (primary) where name in ({keys}) for update;"
+        "{BEGIN}select count(*) = {count} into @locked from tenure_locks force index (primary) where name in ({keys}) for update;"
     )
 }
 

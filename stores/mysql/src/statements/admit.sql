@@ -9,6 +9,9 @@
 -- README.md explains the other names in braces.
 
 -- 1. Check that the lock is held and shared. If so, remove the expired shares. Count the rest.
+--
+--    If the row was missing at the start of the transaction, it is not locked yet. A subquery in
+--    `set` locks what it reads, so do not turn this one into `select .. into`.
 
 set @now_us = {now};
 
@@ -49,7 +52,9 @@ from (
   left join tenure_holders holder on holder.name = waiter.name and holder.token = waiter.token
   window earlier as (order by waiter.came_us, waiter.token)
 ) waiter
-where @holders + before_it < least(ifnull(@most, lowest), lowest)
+-- After @stays in release_shared_batch.sql there may be no holder, and the first waiter may have
+-- changed. An exclusive one cannot use a share, so step 4 frees the lock for it.
+where lowest > 1 and @holders + before_it < least(ifnull(@most, lowest), lowest)
 on duplicate key update until_us = values(until_us);
 
 set @admitted = row_count();

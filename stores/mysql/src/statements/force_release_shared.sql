@@ -12,6 +12,9 @@
 {begin}
 
 -- 1. If the lock is held and shared, find a share to remove. If there is none, @removed stays null.
+--
+--    If the row was missing at {begin}, it is not locked yet. A subquery in `set` locks what it
+--    reads, so do not turn this one into `select .. into`.
 
 set @now_us = {now}, @removed = null;
 
