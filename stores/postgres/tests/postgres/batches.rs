@@ -210,6 +210,56 @@ fn rule_s1_commit_waits_for_the_disk_exactly_if_it_grants_or_renews_a_lock() {
     }
 }
 
+/// A trigger function. It refuses a write unless this transaction has locked or written the row of
+/// the same key in `tenure_locks`. A sweep needs no such lock, because its rows have expired.
+const REQUIRE_ROW_LOCK: &str = "create function require_row_lock() returns trigger language plpgsql as $$ begin
+      if current_query() not like '%where ctid = any%' and not exists (select from tenure_locks
+          where key = coalesce(new.key, old.key) and txid_current()::text in (xmin::text, xmax::text)) then
+        raise '% on % without the row lock', tg_op, tg_table_name;
+      end if; return coalesce(new, old);
+    end $$";
+
+/// Otherwise a write could fall between two statements of another client. Races rarely show that.
+#[test]
+fn holders_and_waiters_change_only_while_the_row_of_their_lock_is_locked() {
+    let database = Server::shared().database();
+    let (mut engine, admin) = (open(&database), database.session());
+    admin.run(CREATE_ROWS);
+    admin.run(REQUIRE_ROW_LOCK);
+    for table in ["tenure_holders", "tenure_queue"] {
+        admin.run(&format!(
+            "create trigger guard before insert or update or delete on {table} for each row execute function require_row_lock()"
+        ));
+    }
+    let [writer, next_writer] = [1, 2].map(|number| Request::new("0", Kind::Fair, number));
+    let [reader, next_reader] = [3, 4].map(|number| Request::new("0", Kind::Shared, number));
+    let neighbor = Request::new("1", Kind::Plain, 5);
+    let commands = [
+        // Waiters join the queue, keep a place, and leave.
+        writer.acquire(),
+        reader.acquire(),
+        next_reader.acquire(),
+        next_writer.acquire(),
+        next_writer.acquire(),
+        next_writer.release(),
+        // The first reader gets the lock, and admits the second one.
+        writer.release(),
+        reader.acquire(),
+        next_reader.acquire(),
+        reader.renew(),
+        reader.release(),
+    ];
+    // A batch with several keys locks its rows in another way.
+    for key_count in [1, 2] {
+        for command in commands {
+            execute(&mut engine, &[command, neighbor.acquire()][..key_count]);
+        }
+        assert_eq!(admin.number("select count(*) from tenure_holders"), 1);
+        engine.force_release(b"0", "me", None, LONG).unwrap();
+        assert_eq!(admin.number("select count(*) from tenure_holders"), 0);
+    }
+}
+
 /// Executes a command that begins before another holder's grant commits, and ends after it. Checks
 /// that this holder keeps the lock.
 fn lose_race(database: &Database<'_>, engine: &mut impl Engine, command: Command<'_>) -> Reply {
