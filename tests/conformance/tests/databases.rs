@@ -239,6 +239,7 @@ fn start_proxy(url: &str) -> (Proxy, String) {
 fn acquire_renewal_and_release_take_one_round_trip_each() {
     on_each_database(|_, database| {
         let (proxy, locks) = connect_through_proxy(database);
+        let _other = locks.lock("b").lease(10 * LONG).acquire().unwrap();
         let plain = || locks.lock("a").lease(10 * LONG);
         for request in [plain(), plain().fenced(), plain().fair(), plain().limit(2)] {
             let rounds = [(); 10].map(|()| {

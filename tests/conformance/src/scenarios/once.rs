@@ -195,6 +195,8 @@ async fn stored_result_is_no_lock_and_ends_when_it_expires_or_is_forgotten(
 async fn at_most_once_runs_again_only_after_its_own_error(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let (locks, name, began) = (client.locks(), test.name("n"), Notify::new());
+    let other = test.name("other");
+    offer(&locks, &other, ()).await?;
     let request = || locks.lock(&name).at_most_once();
     let failed = request().once(DAY, async |_| Err::<(), _>(Error::NotHeld));
     assert_eq!(failed.await, Err(Error::NotHeld));
@@ -216,6 +218,8 @@ async fn at_most_once_runs_again_only_after_its_own_error(test: TestContext) -> 
         (done.origin, offer(&locks, &name, 2_u32).await?),
         (Origin::Ran, (1, Origin::Stored))
     );
+    // The error and `forget` have removed only their own record.
+    assert_eq!(offer(&locks, &other, ()).await?, ((), Origin::Stored));
     Ok(())
 }
 
