@@ -1,4 +1,5 @@
-//! Checks that released commands and a busy client of this checkout keep one limit together.
+//! Checks that released commands and a busy client of this checkout keep one limit together, and
+//! that their writers are alone.
 
 use std::fs;
 use std::thread;
@@ -14,13 +15,15 @@ use crate::shell;
 const LIMIT: usize = 4;
 const LONG: Duration = Duration::from_secs(60);
 
-/// Each holder has a file, and counts the files.
+/// Each holder has a file, and counts the files. A writer must be alone.
 const OLD_HOLDERS: &str = r#"
-    hold='touch $HOLDERS/$$; sleep 0.02; count=$(ls $HOLDERS | wc -l); rm $HOLDERS/$$; test $count -le 4'
-    for round in $(seq 10); do
-        old run permits --limit 4 --wait 1m -c "$hold" & first=$!
-        old run permits --limit 4 --wait 1m -c "$hold"
+    hold='touch $HOLDERS/$$; sleep 0.02; count=$(ls $HOLDERS | wc -l); rm $HOLDERS/$$; test $count -le'
+    for round in $(seq 5); do
+        old run permits --limit 4 --wait 1m -c "$hold 4" & first=$!
+        old run permits --limit 4 --wait 1m -c "$hold 4" & second=$!
+        old run permits --fair --wait 1m -c "$hold 1"
         wait $first
+        wait $second
     done
 "#;
 
@@ -41,23 +44,20 @@ fn race(old_url: &str, new_url: &str) {
     let config = Config::from_url(new_url).unwrap();
     let locks = open_with(&config, tenure_conformance::open).unwrap();
     locks.ready().unwrap();
-    let permit = locks
-        .into_async()
-        .lock("permits")
-        .limit(LIMIT as u32)
-        .wait(LONG);
+    let request = locks.into_async().lock("permits").fair().wait(LONG);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .build()
         .unwrap();
 
     let hold = async |task: usize| {
-        let lock = permit.clone().acquire().await.unwrap();
+        let limit = if task == 0 { 1 } else { LIMIT };
+        let lock = request.clone().limit(limit as u32).acquire().await.unwrap();
         let file = holders.path().join(format!("task{task}"));
         fs::write(&file, "").unwrap();
         tokio::time::sleep(Duration::from_millis(20)).await;
         let count = fs::read_dir(&holders).unwrap().count();
-        assert!(count <= LIMIT, "{count} holders");
+        assert!(count <= limit, "{count} holders");
         fs::remove_file(file).unwrap();
         lock.release().await.unwrap();
     };
