@@ -57,7 +57,8 @@ pub const HEADER: &str = "Fence";
 ///
 /// The script stores the data in a Redis hash with the fields `value` and `fence`. Send the script
 /// with any Redis client, as `EVAL <text> 3 <keys> <arguments>`, using the fields of this struct.
-/// Pass the integer reply to [`WriteResult::of`].
+/// Pass the integer reply to [`WriteResult::of`]. While the lock is shared, the script writes
+/// nothing, and the server replies with the error `WRONGTYPE`.
 ///
 /// ```
 /// use tenure::fence::{FencedWrite, WriteResult};

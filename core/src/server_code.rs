@@ -6,7 +6,8 @@
 //! - A word in capitals is replaced if the call of the macro gives it a value.
 //!
 //! A comment begins with `-- `. A string stays on one line and has no backslash. Block comments and
-//! long strings do not compile.
+//! long strings do not compile. SQL's dollar quotes and `#` comments are not recognized, and
+//! `-- #include` is only a comment.
 
 /// Returns the text of a file in a directory next to the calling module. The brackets list the
 /// files that it may include.

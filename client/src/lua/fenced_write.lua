@@ -1,4 +1,5 @@
 -- Writes a value if the writer still holds its lock. Returns 1 if it did.
+-- Fails with WRONGTYPE, and writes nothing, while the lock is shared.
 --
 -- KEYS[1]  the lock
 -- KEYS[2]  its fence counter
