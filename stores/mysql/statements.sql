@@ -15,7 +15,7 @@
 -- The statements of a message talk through these session variables:
 --
 --   @now_us           the time of the command, read after its row was locked
---   @locked           the transaction has locked all its rows: none was missing
+--   @locked           the transaction has locked the rows of all its renewals: none was missing
 --   @joins, @joinsN   the attempt only joins the queue, so it does not lock the row. N is its position in the batch
 --   @token, @fence    what the row of the lock had
 --   @taken            the lock is held. @shared: by several requests. @alone: by one
@@ -475,6 +475,25 @@ where holder.name = KEY and holder.token = tenure_queue.token
 update tenure_locks
 set until_us = ifnull((select max(until_us) from tenure_holders where name = KEY), 0)
 where name = if(@shared, KEY, null);
+commit;
+
+-- Renew a permit in a batch that creates missing rows
+start transaction;
+insert into tenure_locks (name) values (KEY) on duplicate key update fence = fence;
+set @locked = true;
+set @now_us = NOW, @joins = false;
+update tenure_holders set until_us = NOW + 30000000 where (name = KEY and token = TOKEN) and (select left(lock_row.token, 1) = '*' from tenure_locks lock_row where lock_row.name = tenure_holders.name);
+update tenure_locks set until_us = greatest(if(@locked, 0, until_us), case name when KEY then ifnull((select max(until_us) from tenure_holders where name = KEY), 0) end) where name in (KEY) and left(token, 1) = '*';
+select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock_row.note_until_us > NOW, lock_row.note, null) as note,
+      NOW as now_us, left(lock_row.token, 1) = '*' and exists (select 1 from tenure_holders holder where holder.name = lock_row.name and holder.token in (TOKEN)) as is_own, 0 as is_turn, 0 as is_full, 0 as admits, null as ahead
+      from tenure_locks lock_row where lock_row.name in (KEY);
+insert into tenure_locks (name, token, until_us, fence) values (KEY, OTHER, NOW + 30000000, 0) on duplicate key update
+  token = if(until_us <= NOW and values(token) <> '' and (values(fence) = 0 or fence <= NOW + 86400000000), values(token), token),
+  fence = if(token = values(token) and values(fence) > 0, greatest(fence + 1, values(fence)), fence),
+  until_us = if(token = values(token), greatest(until_us, values(until_us)), until_us);
+select lock_row.name, lock_row.token, lock_row.until_us, lock_row.fence, if(lock_row.note_until_us > NOW, lock_row.note, null) as note,
+      NOW as now_us, 0 as is_own, 0 as is_turn, 0 as is_full, 0 as admits, null as ahead
+      from tenure_locks lock_row where lock_row.name in (KEY);
 commit;
 
 -- Keep a place in the queue

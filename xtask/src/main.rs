@@ -74,7 +74,7 @@ For everybody:
                           archive        the archive of `dist`, in an empty root folder; needs root
                           doctests       the documentation tests of all crates
                           year           a simulated year of scheduled jobs
-                          orders         each order of two sessions' statements, on MariaDB and MySQL
+                          orders         each command between the statements of another, on MariaDB and MySQL
                           balancer       two API servers of Kubernetes that fail in turn
                           mutants        break safety rules and see that the tests fail
                           databases      the scenarios of `stores` with the other runtimes; only if it is named

@@ -3,7 +3,7 @@
 //! The statements of a message talk through session variables. `statements.sql` of this crate lists
 //! them, and shows each message.
 
-use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 
 use tenure_client::engine::{Action, Bytes, Command, Reply};
 use tenure_core::store::AfterRelease;
@@ -34,7 +34,7 @@ pub(crate) fn execute(table: &mut MySqlTable<'_>, commands: &[&Command<'_>]) -> 
     let states = states(table, message(&ordered, cluster), &ordered)?;
 
     let admitting = states.iter().filter(|state| state.admits);
-    let admitting: HashSet<&[u8]> = admitting.map(|state| &*state.key).collect();
+    let admitting: BTreeSet<&[u8]> = admitting.map(|state| &*state.key).collect();
     if !admitting.is_empty() {
         // If this fails, the first waiter finds the room itself.
         let _ = admit(table, &admitting);
@@ -48,7 +48,7 @@ pub(crate) fn execute(table: &mut MySqlTable<'_>, commands: &[&Command<'_>]) -> 
 }
 
 /// Grants these locks to the waiters that can share them.
-pub(crate) fn admit(table: &mut MySqlTable<'_>, keys: &HashSet<&[u8]>) -> Result<(), MySqlError> {
+pub(crate) fn admit(table: &mut MySqlTable<'_>, keys: &BTreeSet<&[u8]>) -> Result<(), MySqlError> {
     let keys = || keys.iter().copied();
     let admit = String::from_iter(keys().map(|key| shared::admit(key, "true")));
     let claim = claim(table.connection.cluster, keys(), "true");

@@ -1,9 +1,9 @@
-//! Tries each order of two sessions' statements, in the manner of PostgreSQL's isolation tester.
+//! Runs a command between the statements of another, like PostgreSQL's isolation tester.
 //!
 //! A message is not atomic: another session can commit between any two of its statements. That
 //! window is too short for a race to hit it. So from each [start state](starts), these tests stop
 //! one [action](actions) before each of its statements, run another in a second session, and check
-//! the [rules].
+//! the [rules]. The second action runs to its end, or up to its first commit.
 //!
 //! The store's own code builds the messages and reads the replies. Only the server's clock is
 //! replaced, so that a lease can end between two statements.

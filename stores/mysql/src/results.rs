@@ -91,7 +91,7 @@ pub(crate) fn change(
 fn lock_rows(name: &[u8]) -> String {
     let lock = |table| {
         format!(
-            "select /*+ max_execution_time(100) */ count(*) into @locked from {table} where name = {} for update nowait;",
+            "select /*+ max_execution_time(100) */ count(*) into @unused from {table} where name = {} for update nowait;",
             Hex(name)
         )
     };

@@ -29,7 +29,7 @@ const HEAD: &str = "\
 -- The statements of a message talk through these session variables:
 --
 --   @now_us           the time of the command, read after its row was locked
---   @locked           the transaction has locked all its rows: none was missing
+--   @locked           the transaction has locked the rows of all its renewals: none was missing
 --   @joins, @joinsN   the attempt only joins the queue, so it does not lock the row. N is its position in the batch
 --   @token, @fence    what the row of the lock had
 --   @taken            the lock is held. @shared: by several requests. @alone: by one
@@ -143,6 +143,13 @@ fn statements_are_those_of_the_snapshot() {
         };
         messages.push((title, batch::message(&[&first, &second], None)));
     }
+    let renewal = command(three, None, swap(1));
+    let attempt = Command {
+        tokens: other,
+        ..command(alone, None, acquire(None))
+    };
+    let mixed = batch::message(&[&renewal, &attempt], None);
+    messages.push(("Renew a permit in a batch that creates missing rows", mixed));
     let waiter = AttemptParameters::of(&command(three, None, acquire(None)), queue(three));
     messages.push(("Keep a place in the queue", fair::keep_places(&[waiter])));
     messages.push((

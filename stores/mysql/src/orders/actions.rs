@@ -117,6 +117,7 @@ fn new_share(model: &Model) -> Terms {
 fn of_new_requests(model: &Model) -> Vec<Action> {
     let share = new_share(model);
     let writer = Terms::new(Name::Main, Kind::Writer);
+    // With a limit on the waiters, an attempt locks the row even to join the queue.
     let counted = Terms {
         max_waiters: Some(5),
         ..share

@@ -104,7 +104,7 @@ impl<'a> Client<'a> {
     /// Returns whether the store has confirmed the change. It does not wait for a locked row.
     fn change_result(&mut self, change: ResultChange) -> bool {
         match results::change(&mut self.table, &[(Name::Main.key().into(), change)]) {
-            Err(error) if error::is_lock_timeout(&error) || error::is_time_limit(&error) => false,
+            Err(error) if error::is_lock_timeout(&error) => false,
             changed => changed.unwrap()[0],
         }
     }

@@ -62,6 +62,10 @@ fn check_holders(client: &mut Client<'_>, name: Name) {
         return;
     };
 
+    if client.is_free(name) {
+        client.model().report("a lock with holders is free");
+    }
+
     // A refused plain attempt changes nothing, so the clock can go back afterwards.
     let now_us = client.clock.now_us();
     client.clock.set(last_end_us - 2);
@@ -74,6 +78,7 @@ fn check_holders(client: &mut Client<'_>, name: Name) {
 }
 
 /// Each waiter must get the lock when the holders release it. In the end, it must be free.
+/// The waiters poll, so this says nothing about signals.
 fn check_waiters(client: &mut Client<'_>, name: Name) {
     // Only time ends a minimum hold.
     if !client.model().in_phase(name, Phase::KeptLocked).is_empty() {

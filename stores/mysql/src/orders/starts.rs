@@ -49,7 +49,7 @@ pub(super) const SWEPT_ROW: Start = &[
 pub(super) const EXPIRED_RESULT: Start = &[Arrive(1, Plain), StoreResult, PassTime, PassTime];
 
 pub(super) const ALL: &[Start] = &[
-    // No row.
+    // No row, with fences and without.
     &[],
     &[Sweep],
     SWEPT_ROW,

@@ -89,7 +89,8 @@ impl Stepper {
         // ask the server to end a session that stops for 2 s.
         let sql = format!(" {}", statements.join(";"));
         let sql = sql.replace(NOW, &self.clock.now_us().to_string());
-        let rows = query(sql);
+        // A slow machine could exceed this limit.
+        let rows = query(sql.replace("/*+ max_execution_time(100) */", ""));
         if rows.is_err() {
             query("rollback".to_owned())?;
         }

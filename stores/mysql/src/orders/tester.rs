@@ -1,6 +1,7 @@
-//! Runs two actions on two sessions, in each order of their statements.
+//! Runs one action between any two statements of another.
 
 use std::collections::HashMap;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Mutex;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread::{self, Scope};
@@ -197,12 +198,18 @@ impl World {
             gate,
             sent: Vec::new(),
         });
-        work(&mut Client {
-            table: table(connection, &ServerClock::default()),
-            model: &self.model,
-            clock: &self.clock,
-        });
-        connection.stepper.take().unwrap().sent
+        let ended = catch_unwind(AssertUnwindSafe(|| {
+            work(&mut Client {
+                table: table(connection, &ServerClock::default()),
+                model: &self.model,
+                clock: &self.clock,
+            });
+        }));
+
+        // The gate must go even after a panic, or the tester would wait for this session.
+        let stepper = connection.stepper.take();
+        ended.unwrap_or_else(|panic| resume_unwind(panic));
+        stepper.unwrap().sent
     }
 
     fn spawn<'a>(

@@ -1,7 +1,7 @@
 -- Grants a shared lock to the next waiters that can share it, up to 100 at once.
 --
--- The transaction has locked the row in tenure_locks. That keeps the holders as they are, but not
--- the queue: a request can join it at any place without that lock (@joins in acquire_shared.sql).
+-- The transaction has locked the row in tenure_locks, if it existed. That keeps the holders as they
+-- are, but a request can still join the queue at any place (@joins in acquire_shared.sql).
 --
 -- {name}       the lock
 -- {condition}  whether to admit anyone: `true`, or @grants of the preceding acquire_shared.sql

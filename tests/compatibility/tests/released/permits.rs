@@ -1,5 +1,5 @@
-//! Checks that released commands and a busy client of this checkout keep one limit together, and
-//! that their writers are alone.
+//! Checks that released commands and a busy client of this checkout share one lock as permits,
+//! readers and writers.
 
 use std::fs;
 use std::thread;
@@ -20,7 +20,7 @@ const OLD_HOLDERS: &str = r#"
     hold='touch $HOLDERS/$$; sleep 0.02; count=$(ls $HOLDERS | wc -l); rm $HOLDERS/$$; test $count -le'
     for round in $(seq 5); do
         old run permits --limit 4 --wait 1m -c "$hold 4" & first=$!
-        old run permits --limit 4 --wait 1m -c "$hold 4" & second=$!
+        old run permits --shared --wait 1m -c "$hold 99" & second=$!
         old run permits --fair --wait 1m -c "$hold 1"
         wait $first
         wait $second
@@ -51,8 +51,12 @@ fn race(old_url: &str, new_url: &str) {
         .unwrap();
 
     let hold = async |task: usize| {
-        let limit = if task == 0 { 1 } else { LIMIT };
-        let lock = request.clone().limit(limit as u32).acquire().await.unwrap();
+        let (request, limit) = match task {
+            0 => (request.clone(), 1),
+            1 => (request.clone().shared(), usize::MAX),
+            _ => (request.clone().limit(LIMIT as u32), LIMIT),
+        };
+        let lock = request.acquire().await.unwrap();
         let file = holders.path().join(format!("task{task}"));
         fs::write(&file, "").unwrap();
         tokio::time::sleep(Duration::from_millis(20)).await;
