@@ -18,7 +18,7 @@ use crate::reply::{Answer, answer, state_for_other};
 use crate::shared::{self, Release, waiter_token};
 use crate::shared_batch;
 use crate::sql::BEGIN;
-use crate::sql::{Hex, NOW, begin, column};
+use crate::sql::{Hex, NOW, begin, column, number};
 use crate::table::MySqlTable;
 
 /// The answers to the commands of a message. `None` for a command that must be passed to
@@ -60,12 +60,17 @@ pub(crate) fn admit(table: &mut MySqlTable<'_>, keys: &BTreeSet<&[u8]>) -> Resul
 /// share that is lost.
 pub(crate) fn renew_shares(table: &mut MySqlTable<'_>, commands: &[&Command<'_>]) -> Answers {
     let keys = || commands.iter().map(|command| command.key);
-    let rows = table.query(format!(
-        "{}{}select token from tenure_holders where {};commit",
+    let mut rows = table.query(format!(
+        "{}{}select token, {NOW} from tenure_holders where {};commit",
         begin(keys()) + &claim(table.connection.cluster, keys(), "true"),
         shared::renew(commands),
         shared::places(commands),
     ))?;
+    // The client may send nothing else for months, and its deadlines need the server's time.
+    if let Some(row) = rows.first_mut() {
+        table.clock.handle_reply(number(row, 1));
+    }
+
     let renewed: HashSet<Bytes> = column(rows).collect();
     let answer = |command: &&Command<'_>| {
         let is_renewed = renewed.contains(&new_token(command));

@@ -152,10 +152,12 @@ pub(crate) fn release_all(key: &[u8], releases: &[Release]) -> String {
 mod tests {
     use std::time::Duration;
 
+    use tenure_client::internal::latest_server_time_us;
     use tenure_core::config::Sharing;
     use tenure_core::names::Names;
     use tenure_core::store::{AfterRelease, QueueOptions, TokenFactory};
-    use tenure_support::servers::mysql::on_both;
+    use tenure_support::ServerVersion;
+    use tenure_support::servers::mysql::{Server, on_both};
 
     use super::*;
     use crate::batch;
@@ -225,6 +227,23 @@ mod tests {
             })
         };
         assert_eq!(statements(50) - statements(2), 48 * 4);
+    }
+
+    /// The holder of a share may send nothing else for months, and its deadlines need that time.
+    #[test]
+    fn renewal_of_a_share_reads_the_time_of_the_server() {
+        let renew = Action::Swap {
+            old_attempt: 1,
+            new_attempt: 1,
+        };
+        with_table(&Server::start(ServerVersion::MariaDb), |table| {
+            with_commands(&[(1, TRY)], |it| batch::execute(table, it)).unwrap();
+            let now_us = latest_server_time_us(table.clock);
+            table.clock.handle_reply(3 * now_us);
+
+            with_commands(&[(1, renew)], |it| batch::renew_shares(table, it)).unwrap();
+            assert!(latest_server_time_us(table.clock) < 2 * now_us);
+        });
     }
 
     #[test]

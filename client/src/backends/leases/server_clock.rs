@@ -44,7 +44,8 @@ impl ServerClock {
             .set(self.offset.get().with_measurement(least, most));
     }
 
-    /// Returns the estimated time on the server's clock, as Unix time in microseconds.
+    /// Returns the estimated time on the server's clock, as Unix time in microseconds. The estimate
+    /// follows jumps of that clock, but misses most of a slow drift. Do not use it for deadlines.
     pub fn now_us(&self) -> i64 {
         self.offset.get().estimate + self.local_time_us()
     }
@@ -52,6 +53,13 @@ impl ServerClock {
     fn local_time_us(&self) -> i64 {
         i64::try_from(self.local.now().as_micros()).unwrap_or(i64::MAX / 4)
     }
+}
+
+/// Returns the latest time that the server can have according to its replies, as Unix time in
+/// microseconds. Its error is at most one round trip, plus the drift since the last reply.
+pub fn latest_server_time_us(clock: &ServerClock) -> i64 {
+    let (_, most) = clock.offset.get().bounds.unwrap_or_default();
+    most + clock.local_time_us()
 }
 
 impl ClockOffset {
@@ -74,9 +82,48 @@ impl ClockOffset {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicU64, Ordering};
+    use std::time::Duration;
+
     use super::*;
 
     const HOUR_US: i64 = 3_600_000_000;
+
+    #[test]
+    fn latest_time_follows_months_of_drift() {
+        for ppm in [20, -20] {
+            // The test lets time pass as suspensions.
+            let skipped_ms = Arc::new(AtomicU64::new(0));
+            let skipped = Arc::clone(&skipped_ms);
+            let skipped = move || Duration::from_millis(skipped.load(Ordering::Relaxed));
+            let clock = ServerClock {
+                local: Clock::with_suspended(skipped),
+                ..ServerClock::default()
+            };
+            let pass_ms = |ms| skipped_ms.fetch_add(ms, Ordering::Relaxed);
+            let server_us = || {
+                let local_us = clock.local_time_us();
+                HOUR_US + local_us + local_us * ppm / 1_000_000
+            };
+
+            for minute in 0..90 * 24 * 60 {
+                let sent_us = server_us();
+                clock.record_send_time();
+                pass_ms(5);
+                clock.handle_reply(server_us());
+                pass_ms(5);
+
+                let error_us = latest_server_time_us(&clock) - server_us();
+                let round_trip_us = server_us() - sent_us;
+                assert!(
+                    error_us.abs() <= round_trip_us,
+                    "{ppm} ppm, minute {minute}"
+                );
+                pass_ms(60_000);
+            }
+        }
+    }
 
     #[test]
     fn rule_s12_slow_replies_are_not_mistaken_for_a_clock_change() {
