@@ -41,8 +41,9 @@ pub trait Runtime: Send + Sync + 'static {
     ///
     /// Unlike [`now`](Runtime::now), this method does not have to check whether the computer was
     /// recently suspended. Skipping the check is faster, but the returned time may be too early. An
-    /// early send time is safe: it only makes the lease expire sooner on the client. The default
-    /// implementation calls [`now`](Runtime::now).
+    /// early send time is safe, but it shortens the lease and the timeouts of the request. So skip
+    /// the check only if the last one was a moment ago. The default implementation calls
+    /// [`now`](Runtime::now).
     fn now_for_sending(&self) -> Tick {
         self.now()
     }

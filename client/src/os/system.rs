@@ -23,6 +23,9 @@ pub const CONNECT_TIMEOUT_PER_ADDRESS: Duration = Duration::from_secs(1);
 /// clocks cannot be read at exactly the same time.
 const MIN_SUSPENSION_US: u64 = 1_000;
 
+/// How often [`Clock::now_for_sending`] checks for a suspension, in microseconds.
+const CHECK_INTERVAL_US: u64 = 100_000;
+
 /// A clock that keeps counting while the machine is suspended, and never goes back. It reads the
 /// runtime's clock and adds the duration of all suspensions.
 ///
@@ -46,6 +49,8 @@ pub struct Clock<R = Instant> {
     detected_suspension_us: AtomicU64,
     /// The highest time that this clock has returned, in microseconds.
     latest_reading_us: AtomicU64,
+    /// The time on `running_clock` from which `now_for_sending` checks for a suspension again.
+    next_check_us: AtomicU64,
 }
 
 /// A clock that is allowed to stop while the machine is suspended. Examples are [`Instant`] and the
@@ -102,6 +107,7 @@ impl<R: RunningClock> Clock<R> {
             suspended: Box::new(suspended),
             detected_suspension_us: AtomicU64::new(0),
             latest_reading_us: AtomicU64::new(0),
+            next_check_us: AtomicU64::new(0),
         }
     }
 
@@ -129,12 +135,26 @@ impl<R: RunningClock> Clock<R> {
         self.to_monotonic_tick(elapsed + suspension)
     }
 
-    /// Returns the current time, without checking whether the computer was suspended since the last
-    /// call to [`now`](Clock::now). This method is faster than `now`. Use it to implement
+    /// Returns the current time, but checks at most every 100 ms whether the computer was
+    /// suspended. So this method is faster than [`now`](Clock::now). Use it to implement
     /// [`Runtime::now_for_sending`](crate::runtime::Runtime::now_for_sending).
     pub fn now_for_sending(&self) -> Tick {
         let elapsed = micros(self.running_clock.elapsed());
+        // An idle client never calls `now`, and fast hardware looks like seconds of suspension in a
+        // week. That time must not count against the timeouts of the next request.
+        if elapsed >= self.next_check_us.load(Ordering::Acquire) {
+            return self.now_with_check(elapsed);
+        }
         self.to_monotonic_tick(elapsed + self.detected_suspension_us.load(Ordering::Relaxed))
+    }
+
+    #[cold]
+    fn now_with_check(&self, elapsed: u64) -> Tick {
+        // Other threads must not skip the check before its result is stored.
+        let now = self.now();
+        let next_check_us = elapsed.saturating_add(CHECK_INTERVAL_US);
+        self.next_check_us.store(next_check_us, Ordering::Release);
+        now
     }
 
     /// Converts `now` to a [`Tick`]. The result never decreases, even if several threads read the
@@ -257,16 +277,92 @@ fn read_clocks() -> ClockReadings {
 }
 
 /// Compares how far each clock has advanced from `start` to `now`. Returns by how much `Monotonic`
-/// lags behind the clock that has advanced the most.
+/// lags behind the other two.
+///
+/// The two lags add up. If the hardware runs fast, `MonotonicRaw` gains seconds in a week, and that
+/// must not hide a suspension.
 #[cfg(any(target_os = "linux", target_os = "android", test))]
 fn time_suspended_between(start: ClockReadings, now: ClockReadings) -> Duration {
     let [boot, raw, counted] = std::array::from_fn(|i| now[i].saturating_sub(start[i]));
-    Duration::from_nanos(boot.max(raw).saturating_sub(counted))
+    Duration::from_nanos(boot.saturating_sub(counted) + raw.saturating_sub(counted))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::{Arc, Mutex};
+
     use super::*;
+
+    const DAY: Duration = Duration::from_secs(86_400);
+
+    /// A Linux host whose hardware is 20 ppm fast, which NTP corrects.
+    #[derive(Clone, Debug, Default)]
+    struct Host(Arc<Mutex<ClockReadings>>);
+
+    impl Host {
+        fn clock(&self) -> Clock<Host> {
+            let host = self.clone();
+            let suspended = move || time_suspended_between([0; 3], *host.0.lock().unwrap());
+            Clock::with_clocks(self.clone(), suspended)
+        }
+
+        fn run(&self, time: Duration) {
+            let ns = time.as_nanos() as u64;
+            let [boot, raw, monotonic] = &mut *self.0.lock().unwrap();
+            *boot += ns;
+            *raw += ns + ns / 50_000;
+            *monotonic += ns;
+        }
+
+        fn sleep(&self, time: Duration) {
+            let [boot, ..] = &mut *self.0.lock().unwrap();
+            *boot += time.as_nanos() as u64;
+        }
+    }
+
+    impl RunningClock for Host {
+        fn elapsed(&self) -> Duration {
+            let [.., monotonic] = *self.0.lock().unwrap();
+            Duration::from_nanos(monotonic)
+        }
+    }
+
+    #[test]
+    fn request_after_an_idle_week_does_not_begin_in_the_past() {
+        let host = Host::default();
+        let clock = host.clock();
+        for _ in 0..13 {
+            host.run(7 * DAY);
+            assert_eq!(clock.now_for_sending(), clock.now());
+        }
+    }
+
+    #[test]
+    fn frequent_requests_do_not_hide_a_suspension() {
+        let host = Host::default();
+        let clock = host.clock();
+        host.sleep(DAY);
+        for _ in 0..20 {
+            clock.now_for_sending();
+            host.run(Duration::from_millis(10));
+        }
+        assert_eq!(clock.now_for_sending(), clock.now());
+    }
+
+    #[test]
+    fn rule_s12_suspension_counts_in_full_at_any_age() {
+        let sleep = Duration::from_secs(45);
+        let host = Host::default();
+        let clock = host.clock();
+        for day in 1..=90 {
+            host.run(DAY);
+            let before = clock.now();
+            if day % 30 == 0 {
+                host.sleep(sleep);
+                assert_eq!(clock.now().saturating_since(before), sleep, "day {day}");
+            }
+        }
+    }
 
     fn clocks(monotonic: u64, boot: u64, raw: u64) -> ClockReadings {
         [boot, raw, monotonic].map(|seconds| seconds * 1_000_000_000)

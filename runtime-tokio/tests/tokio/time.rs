@@ -313,6 +313,15 @@ async fn waiter_gets_a_lock_that_expired_during_a_suspension() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn suspension_of_an_idle_client_does_not_count_against_its_next_request() {
+    let machine = SuspendableMachine::new();
+    sleep(Duration::from_secs(1)).await;
+    machine.suspend(120);
+    let lock = machine.locks.acquire("a").await.unwrap();
+    assert_eq!(lock.remaining(), Duration::from_secs(27));
+}
+
+#[tokio::test(start_paused = true)]
 async fn decrease_of_the_suspended_time_is_ignored() {
     let machine = SuspendableMachine::new();
     let lock = machine.locks.acquire("a").await.unwrap();
