@@ -11,8 +11,8 @@ use tenure_core::time::Tick;
 pub(crate) type Wakers = SmallVec<[Waker; 2]>;
 
 /// Identifies a waiting future from one poll to the next. `None` until the future has registered a
-/// waker.
-pub(crate) type WatcherId = Option<u32>;
+/// waker. Ids must never repeat, and a `select!` loop can use up 32 bits in a day.
+pub(crate) type WatcherId = Option<u64>;
 
 /// The event that a future waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,8 +31,8 @@ pub(crate) enum WaitReason {
 /// same mutex, and would deadlock.
 #[derive(Debug, Default)]
 pub(crate) struct Watchers {
-    entries: Vec<(u32, WaitReason, Waker)>,
-    last_id: u32,
+    entries: Vec<(u64, WaitReason, Waker)>,
+    last_id: u64,
 }
 
 impl Watchers {
@@ -46,7 +46,7 @@ impl Watchers {
         cx: &mut Context<'_>,
     ) -> Option<Waker> {
         let id = *id.get_or_insert_with(|| {
-            self.last_id = self.last_id.wrapping_add(1);
+            self.last_id += 1;
             self.last_id
         });
         match self.entries.iter_mut().find(|entry| entry.0 == id) {
@@ -92,9 +92,9 @@ impl Watchers {
 /// each call, so nothing searches them. Wakers are returned as by [`Watchers`].
 #[derive(Debug, Default)]
 pub(crate) struct Sleepers {
-    deadlines: BTreeMap<u32, Tick>,
-    wakers: BTreeMap<(Tick, u32), Waker>,
-    last_id: u32,
+    deadlines: BTreeMap<u64, Tick>,
+    wakers: BTreeMap<(Tick, u64), Waker>,
+    last_id: u64,
 }
 
 impl Sleepers {
@@ -107,7 +107,7 @@ impl Sleepers {
         cx: &mut Context<'_>,
     ) -> Option<Waker> {
         let id = *id.get_or_insert_with(|| {
-            self.last_id = self.last_id.wrapping_add(1);
+            self.last_id += 1;
             self.last_id
         });
         let deadline = *self.deadlines.entry(id).or_insert(deadline);
@@ -142,5 +142,34 @@ pub(crate) fn replace_waker(slot: &mut Option<Waker>, cx: &mut Context<'_>) -> O
     match slot {
         Some(waker) if waker.will_wake(cx.waker()) => None,
         _ => slot.replace(cx.waker().clone()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rule_s8_future_keeps_its_waker_while_billions_of_others_come_and_go() {
+        let cx = &mut Context::from_waker(Waker::noop());
+        let mut watchers = Watchers::default();
+        let mut sleepers = Sleepers::default();
+        drop(watchers.watch(&mut None, WaitReason::End, cx));
+        drop(sleepers.watch(&mut None, Tick::ZERO, cx));
+
+        watchers.last_id = u32::MAX.into();
+        sleepers.last_id = u32::MAX.into();
+        for _ in 0..3 {
+            let [mut watcher, mut sleeper] = [None; 2];
+            drop(watchers.watch(&mut watcher, WaitReason::End, cx));
+            drop(watchers.remove(watcher));
+            drop(sleepers.watch(&mut sleeper, Tick::ZERO, cx));
+            drop(sleepers.remove(sleeper));
+        }
+
+        let mut wakers = Wakers::new();
+        watchers.take_wakers(WaitReason::End, &mut wakers);
+        sleepers.take_due_wakers(Tick::ZERO, &mut wakers);
+        assert_eq!(wakers.len(), 2);
     }
 }
