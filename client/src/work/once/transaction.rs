@@ -2,6 +2,7 @@
 //! uses the default prefix and label.
 
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::UNIX_EPOCH;
 
 use tenure_core::store::Bytes;
@@ -19,9 +20,10 @@ use crate::work::results::value::Value;
 pub struct InTransaction {
     /// The key of the record.
     pub key: Vec<u8>,
-    /// A name for the savepoint before the work. It is unique, because the work may call `once`
-    /// too.
+    /// A name for the savepoint before the work. No other running call has it, because the work
+    /// may call `once` too.
     pub savepoint: String,
+    _number: CallNumber,
     terms: Terms,
 }
 
@@ -31,10 +33,11 @@ impl InTransaction {
     /// # Errors
     /// [`Error::Misconfigured`] if the name or `keep` is not valid.
     pub fn new(name: &[u8], keep: &Keep) -> Result<InTransaction, Error> {
-        static CALLS: AtomicU64 = AtomicU64::new(0);
+        let number = CallNumber::take();
         Ok(InTransaction {
             key: Config::in_memory().key(name)?,
-            savepoint: format!("tenure_once_{}", CALLS.fetch_add(1, Ordering::Relaxed)),
+            savepoint: format!("tenure_once_{}", number.0),
+            _number: number,
             terms: Terms::new(keep, unix_ms())?,
         })
     }
@@ -60,6 +63,50 @@ impl InTransaction {
     }
 }
 
+/// A number that no other running call has. Numbers are reused, because servers keep statistics for
+/// each name of a savepoint, and have room for only a few thousand.
+#[derive(Debug)]
+struct CallNumber(u64);
+
+impl CallNumber {
+    fn take() -> CallNumber {
+        static NEXT: AtomicU64 = AtomicU64::new(0);
+        let reused = free_numbers().pop();
+        CallNumber(reused.unwrap_or_else(|| NEXT.fetch_add(1, Ordering::Relaxed)))
+    }
+}
+
+impl Drop for CallNumber {
+    fn drop(&mut self) {
+        free_numbers().push(self.0);
+    }
+}
+
+fn free_numbers() -> MutexGuard<'static, Vec<u64>> {
+    static FREE: Mutex<Vec<u64>> = Mutex::new(Vec::new());
+    FREE.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 fn unix_ms() -> u64 {
     UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn savepoints_have_only_as_many_names_as_calls_run_at_once() {
+        let call = || InTransaction::new(b"a", &Duration::from_secs(60).into()).unwrap();
+        let mut names = BTreeSet::new();
+        for _ in 0..1_300 {
+            let [outer, inner] = [call(), call()];
+            assert_ne!(outer.savepoint, inner.savepoint);
+            names.extend([outer.savepoint, inner.savepoint]);
+        }
+        assert_eq!(names.len(), 2);
+    }
 }

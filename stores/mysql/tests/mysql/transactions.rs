@@ -1,5 +1,6 @@
 //! Locks that belong to a transaction of the caller.
 
+use std::future::pending;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
@@ -12,6 +13,7 @@ use tenure_support::assert_in_time;
 use tenure_support::servers::mysql::{Server, on_both, on_shared};
 use tenure_support::wait_until;
 use tokio::runtime::Runtime;
+use tokio::sync::Notify;
 
 async fn connect(server: &Server) -> Conn {
     Conn::from_url(server.url()).await.unwrap()
@@ -434,6 +436,46 @@ fn timeouts_work_in_a_spawned_task_with_both_drivers() {
             }
         });
         runtime.block_on(task).unwrap();
+    });
+}
+
+/// Later calls reuse the names of the savepoints that a cancelled call leaves behind.
+#[test]
+fn nested_and_cancelled_calls_roll_back_only_their_own_work() {
+    async fn cancel_after_effect(transaction: &mut Transaction<'_>, id: u32) {
+        let has_effect = Notify::new();
+        let call = transaction::once(transaction, "cancelled", DAY, async |transaction| {
+            let insert = format!("insert into effects values ({id})");
+            transaction.query_drop(&insert).await?;
+            has_effect.notify_one();
+            pending::<Result<(), Failure>>().await
+        });
+        tokio::select! {
+            ended = call => panic!("{ended:?}"),
+            () = has_effect.notified() => {}
+        }
+    }
+
+    on_shared(|server| {
+        prepare(server);
+        server.sql("create table effects (id int)");
+        Runtime::new().unwrap().block_on(async {
+            let mut conn = connect(server).await;
+            let mut transaction = begin(&mut conn, IsolationLevel::RepeatableRead).await;
+            cancel_after_effect(&mut transaction, 2).await;
+            for (id, result) in [(3, Err("no")), (4, Ok(()))] {
+                let outer =
+                    transaction::once(&mut transaction, "outer", DAY, async |transaction| {
+                        cancel_after_effect(transaction, id).await;
+                        pay(transaction, DAY.into(), Err("no")).await.unwrap_err();
+                        Ok::<_, Failure>(result?)
+                    });
+                assert_eq!(outer.await.is_ok(), result.is_ok());
+            }
+            transaction.commit().await.unwrap();
+        });
+        let effects = server.sql("select cast(id as char) from effects order by id");
+        assert_eq!(effects, ["2", "4"]);
     });
 }
 

@@ -1,5 +1,6 @@
 //! Locks that belong to a transaction of the caller.
 
+use std::future::pending;
 use std::time::{Duration, Instant};
 
 use tenure_blocking::Attempt;
@@ -9,6 +10,7 @@ use tenure_postgres::{lock_id, transaction};
 use tenure_support::servers::postgres::{Database, Server};
 use tenure_support::wait_until;
 use tokio::runtime::Runtime;
+use tokio::sync::Notify;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, IsolationLevel, NoTls, Transaction};
 
@@ -332,6 +334,44 @@ fn timeout_works_in_a_spawned_task_with_sqlx() {
         }
     });
     runtime.block_on(task).unwrap();
+}
+
+/// Later calls reuse the names of the savepoints that a cancelled call leaves behind.
+#[test]
+fn nested_and_cancelled_calls_roll_back_only_their_own_work() {
+    async fn cancel_after_effect(transaction: &mut Transaction<'_>, id: u32) {
+        let has_effect = Notify::new();
+        let call = transaction::once(transaction, "cancelled", DAY, async |transaction| {
+            let insert = format!("insert into effects values ({id})");
+            transaction.batch_execute(&insert).await?;
+            has_effect.notify_one();
+            pending::<Result<(), Failure>>().await
+        });
+        tokio::select! {
+            ended = call => panic!("{ended:?}"),
+            () = has_effect.notified() => {}
+        }
+    }
+
+    let database = Server::shared().database();
+    let admin = database.session();
+    admin.run(tenure_postgres::CREATE_TABLES);
+    admin.run("create table effects (id int)");
+    Runtime::new().unwrap().block_on(async {
+        let mut client = connect(&database).await;
+        let mut transaction = client.transaction().await.unwrap();
+        cancel_after_effect(&mut transaction, 2).await;
+        for (id, result) in [(3, Err("no")), (4, Ok(()))] {
+            let outer = transaction::once(&mut transaction, "outer", DAY, async |transaction| {
+                cancel_after_effect(transaction, id).await;
+                pay(transaction, Err("no")).await.unwrap_err();
+                Ok::<_, Failure>(result?)
+            });
+            assert_eq!(outer.await.is_ok(), result.is_ok());
+        }
+        transaction.commit().await.unwrap();
+    });
+    assert_eq!(admin.run("select id from effects order by id"), ["2", "4"]);
 }
 
 #[test]
