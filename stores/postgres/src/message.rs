@@ -222,12 +222,36 @@ pub(crate) fn execute(
     statements: &[&'static str],
     values: &[Parameter],
 ) -> Result<Rows, PostgresError> {
-    let mut message = Message::new(connection, MAX_LOCK_TIMEOUT.min(timeout / 4 * 3));
+    let mut message = Message::new(connection, lock_timeout_within(timeout));
     for statement in statements {
         message.add(statement, values);
     }
     let reply = connection.message(timeout, message.sql())?;
     Ok(message.rows(reply).pop().unwrap_or_default())
+}
+
+/// Returns whether a statement finds a row, with a much shorter message than [`execute`] needs
+/// behind a pooler. The server plans it for the current size of the table, so it needs no settings
+/// for the planner. This pays only for the lookup of one key.
+pub(crate) fn finds_row(
+    connection: &PostgresConnection,
+    timeout: Duration,
+    statement: &str,
+    (word, _, value): Parameter,
+) -> Result<bool, PostgresError> {
+    let sql = format!(
+        "set transaction isolation level read committed;set local lock_timeout = {};{}",
+        lock_timeout_within(timeout).as_millis().max(1),
+        fill(statement, &[(word, value)])
+    );
+    let reply = connection.message(timeout, sql)?;
+    Ok(reply
+        .iter()
+        .any(|part| matches!(part, SimpleQueryMessage::Row(_))))
+}
+
+fn lock_timeout_within(timeout: Duration) -> Duration {
+    MAX_LOCK_TIMEOUT.min(timeout / 4 * 3)
 }
 
 /// Replaces the placeholders by their values.

@@ -199,6 +199,13 @@ const FREED: &str = concat!(
       and (asked.waiting is null or (select true from tenure_holders holder where holder.key = asked.key and holder.token = asked.waiting limit 1))"
 );
 
+/// Selects a row unless [`FREED`] would report the `KEY` for a request without a token.
+const STILL_TAKEN: &str = concat!(
+    "select 1 from tenure_locks lock where key = KEY and until_us > extract(epoch from now()) * 1e6 and (",
+    is_shared!("lock"),
+    ") is not true"
+);
+
 /// What a new client must know about the server.
 pub(crate) struct Greeting {
     /// The id of the server process that serves the client.
@@ -303,6 +310,12 @@ impl PostgresTable<'_> {
         &self,
         awaited: &[(Bytes, Option<Bytes>)],
     ) -> Result<Vec<Bytes>, PostgresError> {
+        // A standby asks this for months, so its message must be short.
+        if let [(key, None)] = awaited {
+            let value = bytes("KEY", Some(&**key));
+            let is_taken = message::finds_row(self.connection, self.timeout, STILL_TAKEN, value)?;
+            return Ok(Vec::from_iter((!is_taken).then(|| key.clone())));
+        }
         let values = [
             list("KEYS", awaited.iter().map(|(key, _)| Some(&**key))),
             list("WAITING", awaited.iter().map(|(_, token)| token.as_deref())),

@@ -182,10 +182,35 @@ fn rule_s9_poll_behind_a_pooler_reports_exactly_the_locks_that_are_free_or_share
     execute(Request::new("b", Kind::Plain, 0).release());
     assert_eq!(waiter.changes(LONG), Ok(Some(vec![Bytes::from(*b"b")])));
 
+    // A standby polls one key for months, so that message is short.
+    let since = database.server.log().len();
+    assert_eq!(waiter.changes(LONG), Ok(None));
+    let log = database.server.log();
+    let start = format!("@{} LOG:  statement: set transaction", database.name);
+    let entry = &log[since..][log[since..].find(&start).unwrap()..];
+    let (_, poll) = entry
+        .split("\n@")
+        .next()
+        .unwrap()
+        .split_once("statement: ")
+        .unwrap();
+    assert!(poll.split(';').count() == 3 && poll.len() < 260, "{poll}");
+
     // The waiting writer must join the queue now, or more readers would overtake it.
     execute(Request::new("a", Kind::Plain, 0).release());
     execute(Request::new("a", Kind::Shared, 2).acquire());
     assert_eq!(waiter.changes(LONG), Ok(Some(vec![Bytes::from(*b"a")])));
+
+    for change in [
+        "update tenure_locks set until_us = 1",
+        "delete from tenure_locks",
+    ] {
+        execute(Request::new("b", Kind::Plain, 3).acquire());
+        waiter.execute(&[Request::new("b", Kind::Plain, 4).acquire()], LONG);
+        assert_eq!(waiter.changes(LONG), Ok(None));
+        database.session().run(change);
+        assert_eq!(waiter.changes(LONG), Ok(Some(vec![Bytes::from(*b"b")])));
+    }
 }
 
 #[test]
