@@ -561,3 +561,68 @@ fn doctor_advises_the_primary_if_the_database_is_read_only() {
     check(&database.url(), || database.session().run(sql));
     mysql::on_both(|server| check(&server.url(), || server.sql("set global read_only = 1")));
 }
+
+#[test]
+#[ignore = "starts database servers: `cargo xtask verify stores`"]
+fn user_without_a_row_level_security_policy_is_advised_to_create_one() {
+    const POLICY: &str = "create policy USER on TABLE to USER using (true)";
+    const ENABLE: &str = "alter table TABLE enable row level security";
+    assert!(include_str!("../../../docs/postgres.md").contains(POLICY));
+
+    let database = postgres::Server::shared().database();
+    let administrator = database.session();
+    let on_each_table = |sql: &str| {
+        for table in ["locks", "holders", "queue", "results"] {
+            administrator.run(&sql.replace("TABLE", &format!("tenure_{table}")));
+        }
+    };
+    let run_as = |user, words: &str| {
+        let words = Vec::from_iter(words.split(' '));
+        let (status, out, err) = answer_of(&mut tenure_on(&database.url_of(user), &words));
+        (status, out + &err)
+    };
+    let assert_advises_policy = |words, expected_status| {
+        let (status, text) = run_as("monitor", words);
+        assert_eq!(status, expected_status, "{text}");
+        assert!(!text.contains("grant "), "{text}");
+        assert!(text.contains("create a row-level security"), "{text}");
+        text
+    };
+    let assert_healthy = |user| {
+        let (status, text) = run_as(user, "doctor");
+        assert_eq!(status, 0, "{text}");
+        assert!(!text.contains("row-level"), "{text}");
+    };
+
+    let locks = database.connect();
+    let request = locks.lock("held").lease(Duration::from_secs(3_600));
+    let _lock = request.acquire().unwrap();
+    administrator.run("create role maker login; create role monitor login; create role colleague");
+    on_each_table("alter table TABLE owner to maker; grant all on TABLE to monitor");
+
+    administrator.run(&ENABLE.replace("TABLE", "tenure_results"));
+    let text = assert_advises_policy("doctor", 0);
+    assert!(text.contains("rows of tenure_results, so"), "{text}");
+    assert_advises_policy("run job --once-per 1h true", 0);
+
+    // The policy of another user does not help.
+    on_each_table(ENABLE);
+    on_each_table(&POLICY.replace("USER", "colleague"));
+    let text = assert_advises_policy("doctor", 1);
+    assert!(text.contains("tenure_locks, tenure_queue"), "{text}");
+    assert_advises_policy("run free true", 77);
+    assert_advises_policy("run held true", 77);
+    assert_healthy("maker");
+
+    on_each_table(&POLICY.replace("USER", "monitor"));
+    assert_healthy("monitor");
+    let (_, text) = run_as("monitor", "status held");
+    assert!(text.contains("State:   held"), "{text}");
+
+    // A policy for all users also works.
+    on_each_table("alter policy monitor on TABLE to public");
+    assert_healthy("monitor");
+
+    administrator.run("revoke select on pg_policy from public");
+    assert_healthy("monitor");
+}

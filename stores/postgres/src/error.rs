@@ -29,6 +29,8 @@ pub(crate) enum Cause {
     IncompleteTables,
     /// The user lacks a privilege for `tenure_results`.
     ResultsDenied,
+    /// Row-level security keeps the user from writing to `tenure_results`.
+    ResultsProtected,
     /// No synchronous standby has confirmed a commit.
     NoStandby,
     /// A row or a table stayed locked.
@@ -222,6 +224,9 @@ fn of_server(error: &DbError) -> PostgresError {
     let text = format!("{advice}; PostgreSQL says: {message} ({})", code.code());
     let cause = match fault {
         _ if is_incomplete(code) => Cause::IncompleteTables,
+        _ if is_row_security(error) && message.contains("tenure_results") => {
+            Cause::ResultsProtected
+        }
         StoreFault::Denied if message.contains("tenure_results") => Cause::ResultsDenied,
         // LDAP shares its code with `pg_hba.conf`.
         StoreFault::Denied if effective_sqlstate(error) == "28000" && message.contains("LDAP") => {
@@ -267,6 +272,13 @@ fn is_incomplete(code: &SqlState) -> bool {
     *code == SqlState::UNDEFINED_TABLE || *code == SqlState::INVALID_COLUMN_REFERENCE
 }
 
+/// Returns whether row-level security has refused a statement. A missing privilege has the same
+/// code, and the server may translate the message.
+fn is_row_security(error: &DbError) -> bool {
+    *error.code() == SqlState::INSUFFICIENT_PRIVILEGE
+        && error.routine() == Some("ExecWithCheckOptions")
+}
+
 /// Returns the kind of an error of the server, and what the user can do about it.
 fn fault_and_advice(error: &DbError) -> (StoreFault, &'static str) {
     let code = error.code();
@@ -297,6 +309,10 @@ fn fault_and_advice(error: &DbError) -> (StoreFault, &'static str) {
         {
             (StoreFault::Io, POOLER_PAUSES)
         }
+        _ if is_row_security(error) => (
+            StoreFault::Denied,
+            "create a row-level security policy for this user: see docs/postgres.md",
+        ),
         _ if is(&SqlState::INSUFFICIENT_PRIVILEGE) => (
             StoreFault::Denied,
             "grant this user select, insert, update and delete on tenure_locks, tenure_holders and \

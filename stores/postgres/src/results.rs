@@ -103,6 +103,7 @@ pub(crate) fn explain(error: PostgresError) -> PostgresError {
         schema` shows";
     match error.cause {
         Cause::ResultsDenied => PostgresError::new(StoreFault::ResultsDenied, advice),
+        Cause::ResultsProtected => PostgresError::new(StoreFault::ResultsDenied, error.text),
         Cause::Locked => PostgresError::new(
             StoreFault::Busy,
             "end the transaction that has locked tenure_results, tenure_locks or a row of them",

@@ -32,6 +32,7 @@ pub(super) fn check_database(info: &StoreInfo) -> Vec<Check> {
     }
 
     checks.push(check_durability(info));
+    checks.extend(check_row_security(info));
     if info.fact("may_delete") == Some("no") {
         checks.push(Check::warn(
             "clean-up",
@@ -124,6 +125,18 @@ fn check_durability(info: &StoreInfo) -> Check {
         ),
         None => Check::ok("persistence", "locks survive a crash of the server"),
     }
+}
+
+/// Warns if PostgreSQL hides rows from this user, which it does without an error.
+fn check_row_security(info: &StoreInfo) -> Option<Check> {
+    let tables = info.fact("hidden_tables")?;
+    Some(Check::warn(
+        "row-security",
+        format!(
+            "row-level security hides the rows of {tables}, so this user can get wrong answers"
+        ),
+        "create a policy for this user on each of these tables: see docs/postgres.md",
+    ))
 }
 
 /// Warns if the server accepts only a few more connections.
