@@ -76,9 +76,9 @@ pub(crate) fn of(error: &Error) -> PostgresError {
     if let Some(error) = error.as_db_error() {
         return of_server(error);
     }
-    let cause = error.source().map(|cause| format!(": {cause}"));
-    let cause = cause.unwrap_or_default();
-    let text = error.to_string();
+
+    let cause = cause_suffix(error);
+    let text = text_without_cause(error);
     // The driver does not distinguish its errors in another way.
     let (fault, advice) = match &*text {
         "invalid configuration" if cause.contains("password") => (
@@ -106,6 +106,18 @@ pub(crate) fn of(error: &Error) -> PostgresError {
         maybe_executed: true,
         ..PostgresError::new(fault, format!("{advice}; {text}{cause}"))
     }
+}
+
+/// Returns the driver's own text for an error. Before 0.7.15, tokio-postgres appends the cause.
+pub(crate) fn text_without_cause(error: &Error) -> String {
+    let text = error.to_string();
+    let cause = cause_suffix(error);
+    text.strip_suffix(&cause).unwrap_or(&text).to_owned()
+}
+
+fn cause_suffix(error: &Error) -> String {
+    let suffix = error.source().map(|cause| format!(": {cause}"));
+    suffix.unwrap_or_default()
 }
 
 /// Converts the error of a look-up, or of a socket that could not be opened.
