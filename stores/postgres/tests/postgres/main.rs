@@ -1,6 +1,8 @@
 //! Tests on PostgreSQL. They are one program, so that they can share a server.
 
 mod batches;
+#[cfg(feature = "tls")]
+mod driver_errors;
 mod earlier_version;
 mod faults;
 mod hosts;

@@ -1,9 +1,11 @@
 //! Logins, TLS, redirects and named instances.
 
-use std::net::{Ipv4Addr, UdpSocket};
+use std::io::{self, Write as _};
+use std::net::{Ipv4Addr, Shutdown, TcpListener, UdpSocket};
 use std::process::{self, Command};
-use std::{env, thread};
+use std::{env, fs, thread};
 
+use rcgen::{CertificateParams, KeyPair, date_time_ymd};
 use tenure_blocking::{Config, open_with};
 use tenure_client::Error;
 use tenure_support::ServerVersion;
@@ -75,6 +77,57 @@ fn certificate_is_checked_as_the_settings_ask() {
         ("ca=missing.pem", "missing.pem cannot be read"),
     ] {
         assert_refused(&server, settings, ["Misconfigured", advice]);
+    }
+}
+
+#[test]
+fn certificate_outside_its_dates_is_explained() {
+    let server = SqlServer::stand_in(&[]);
+    let [chain_file, key_file] = server.certificate();
+    let key = KeyPair::generate().unwrap();
+    fs::write(key_file, key.serialize_pem()).unwrap();
+
+    for year in [2000, 3000] {
+        let mut params = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
+        params.not_before = date_time_ymd(year, 1, 1);
+        params.not_after = date_time_ymd(year + 1, 1, 1);
+        fs::write(&chain_file, params.self_signed(&key).unwrap().pem()).unwrap();
+        server.restart();
+        assert_refused(&server, &trust(&server), ["Misconfigured", "renew the"]);
+    }
+}
+
+#[test]
+fn each_kind_of_failed_handshake_is_explained() {
+    let alert = |code| vec![21, 3, 3, 0, 2, 2, code];
+    // The headers and the version, a random value, and then the session, cipher and compression.
+    let hello_of_tls_1_0: [&[u8]; 3] = [
+        &[22, 3, 1, 0, 42, 2, 0, 0, 38, 3, 1],
+        &[7; 32],
+        &[0, 0, 0x2f, 0],
+    ];
+
+    for (reply, cause) in [
+        (Vec::new(), "eof"),
+        (alert(40), "HandshakeFailure"),
+        (alert(70), "ProtocolVersion"),
+        (hello_of_tls_1_0.concat(), "incompatible"),
+    ] {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        thread::spawn(move || {
+            for mut stream in listener.incoming().flatten() {
+                let _ = stream.write_all(&reply);
+                let _ = stream.shutdown(Shutdown::Write);
+                // Unread bytes would cause a reset, which can overtake the reply.
+                let _ = io::copy(&mut stream, &mut io::sink());
+            }
+        });
+
+        let url = format!("sqlserver://tenure:secret@{address}?encrypt=strict");
+        let error = connect(&url).ready().unwrap_err().to_string();
+        assert!(error.contains("GCM cipher"), "{error}");
+        assert!(error.contains(cause), "{error}");
     }
 }
 

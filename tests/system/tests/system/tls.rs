@@ -175,6 +175,8 @@ fn error_explains_what_is_wrong_with_a_certificate() -> Outcome {
         }
         let expired = tls.server(kind, &tls.authority.expired(NAMES)?, "no")?;
         assert_refused(&tls.url(expired.port()), "has expired")?;
+        let nameless = tls.server(kind, &tls.authority.server(&[])?, "no")?;
+        assert_refused(&tls.url(nameless.port()), "no name at all")?;
         let other = tls.server(kind, &tls.authority.server(&["db.test"])?, "no")?;
         let url = tls.url(other.port());
         assert_refused(
