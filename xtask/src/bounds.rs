@@ -1,5 +1,7 @@
 //! `cargo xtask bounds`: checks a program with the oldest and the newest versions of the
 //! dependencies that Cargo accepts. The lock file of the repository hides both.
+//!
+//! With the oldest versions, it also runs the tests of errors that Tenure recognizes by their text.
 
 use std::error::Error;
 use std::path::Path;
@@ -8,11 +10,15 @@ use std::{env, fs};
 
 use toml::Table;
 
+use self::Versions::{Newest, Oldest};
 use crate::workspace;
 
 /// The other stores are left out, because their drivers would raise the oldest versions.
 const FEATURES: &str = "'blocking', 'calendar', 'macros', 'metrics', 'opentelemetry', \
     'postgres', 'serde', 'sqlite', 'tls', 'tracing'";
+
+/// The bounds that libsqlite3-sys and tokio-postgres give are too low.
+const RAISED_BOUNDS: &str = "cc = '1.1.6'\nasync-trait = '0.1.67'";
 
 /// Programs that pass the types of their own rusqlite to Tenure.
 const SQLITE_PROGRAMS: [&str; 2] = [
@@ -34,17 +40,42 @@ pub(crate) fn check(root: &Path) -> Result<(), String> {
         .ok_or("Cargo.toml has no range of versions for rusqlite")?;
     // Otherwise, Cargo can take a newer rusqlite to keep another crate older.
     let oldest_rusqlite = rusqlite.replace(">=", "=");
-    for (name, lines, versions) in [
-        ("oldest", program(root, &oldest_rusqlite), Versions::Oldest),
-        ("oldest-simulator", simulation(root), Versions::Oldest),
-        ("newest", program(root, rusqlite), Versions::Newest),
+
+    for (name, lines, versions, command) in [
+        ("oldest-errors", error_tests(root), Oldest, run_tests()),
+        (
+            "oldest",
+            program(root, &oldest_rusqlite),
+            Oldest,
+            check_types(),
+        ),
+        ("oldest-simulator", simulation(root), Oldest, check_types()),
+        ("newest", program(root, rusqlite), Newest, check_types()),
     ] {
         let target = env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into());
         let directory = root.join(target).join("bounds").join(name);
-        check_program(&directory, &lines, versions)
+        check_program(&directory, &lines, versions, command)
             .map_err(|error| format!("{}: {error}", directory.display()))?;
     }
     Ok(())
+}
+
+/// The tests have their own program, so that only the code that they need is compiled.
+fn error_tests(root: &Path) -> String {
+    let path = root.join("stores/postgres/tests/postgres/driver_errors.rs");
+    format!(
+        "tenure = {{ path = {root:?}, features = ['postgres', 'tls'] }}
+        rcgen = '0.14'
+        rustls = {{ version = '0.23', default-features = false }}
+        tempfile = '3.3'
+        tokio = '1'
+        {RAISED_BOUNDS}
+        [[test]]
+        name = 'errors'
+        path = {path:?}
+        [profile.dev]
+        debug = false"
+    )
 }
 
 /// The simulator has its own program, because it needs a newer tokio than the library.
@@ -58,9 +89,7 @@ fn program(root: &Path, rusqlite: &str) -> String {
         "tenure = {{ path = {root:?}, features = [{FEATURES}] }}
         rusqlite = '{rusqlite}'
         tokio = {{ version = '1', features = ['macros', 'rt-multi-thread'] }}
-        # The bounds that libsqlite3-sys and tokio-postgres give are too low.
-        cc = '1.1.6'
-        async-trait = '0.1.67'\n"
+        {RAISED_BOUNDS}\n"
     );
     for (index, file) in SQLITE_PROGRAMS.iter().enumerate() {
         let path = root.join(file);
@@ -69,8 +98,27 @@ fn program(root: &Path, rusqlite: &str) -> String {
     lines
 }
 
-/// Checks a package whose manifest has `lines` after `[dependencies]`.
-fn check_program(directory: &Path, lines: &str, versions: Versions) -> Result<(), Box<dyn Error>> {
+fn check_types() -> Command {
+    let mut command = Command::new("cargo");
+    command.args(["check", "--keep-going", "--target-dir=../target"]);
+    // Nothing is linked, so the C code of ring and SQLite need not be compiled.
+    command.env("CC", "true").env("AR", "true");
+    command
+}
+
+fn run_tests() -> Command {
+    let mut command = Command::new("cargo");
+    command.args(["test", "--test=errors", "--target-dir=../target"]);
+    command
+}
+
+/// Runs `check` in a package whose manifest has `lines` after `[dependencies]`.
+fn check_program(
+    directory: &Path,
+    lines: &str,
+    versions: Versions,
+    check: Command,
+) -> Result<(), Box<dyn Error>> {
     let start = "[package]\nname = 'program'\nedition = '2024'\n[workspace]\n[dependencies]\n";
     fs::create_dir_all(directory.join("src"))?;
     fs::write(directory.join("src/lib.rs"), "")?;
@@ -78,16 +126,13 @@ fn check_program(directory: &Path, lines: &str, versions: Versions) -> Result<()
 
     let mut resolve = Command::new("cargo");
     resolve.args(["generate-lockfile", "--quiet"]);
-    if let Versions::Oldest = versions {
+    if let Oldest = versions {
         // `-Zdirect-minimal-versions` would demand bounds as high as those of every driver.
         resolve
             .arg("-Zminimal-versions")
             .env("RUSTC_BOOTSTRAP", "1");
     }
-    let mut check = Command::new("cargo");
-    check.args(["check", "--keep-going", "--target-dir=../target"]);
-    // Nothing is linked, so the C code of ring and SQLite need not be compiled.
-    check.env("CC", "true").env("AR", "true");
+
     for mut command in [resolve, check] {
         if !command.current_dir(directory).status()?.success() {
             return Err(format!("`{command:?}` has failed").into());
