@@ -341,6 +341,7 @@ mod tests {
     fn frequent_requests_do_not_hide_a_suspension() {
         let host = Host::default();
         let clock = host.clock();
+        clock.now_for_sending();
         host.sleep(DAY);
         for _ in 0..20 {
             clock.now_for_sending();

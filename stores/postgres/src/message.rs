@@ -22,7 +22,7 @@ use crate::error::PostgresError;
 /// other locks of this client must wait too.
 pub(crate) const MAX_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The settings for all messages. Behind a pooler, each message begins with them.
+/// The settings for all messages. Behind a pooler, each [`Message`] begins with them.
 ///
 /// In Read Committed, each statement takes a new snapshot. So after a row is locked, the next
 /// statement sees all that the row's previous writer has committed.

@@ -199,7 +199,8 @@ const FREED: &str = concat!(
       and (asked.waiting is null or (select true from tenure_holders holder where holder.key = asked.key and holder.token = asked.waiting limit 1))"
 );
 
-/// Selects a row unless [`FREED`] would report the `KEY` for a request without a token.
+/// Selects a row unless [`FREED`] would report the `KEY` for a request without a token. It reads
+/// the time with the shortest expression.
 const STILL_TAKEN: &str = concat!(
     "select 1 from tenure_locks lock where key = KEY and until_us > extract(epoch from now()) * 1e6 and (",
     is_shared!("lock"),

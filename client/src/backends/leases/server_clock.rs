@@ -45,7 +45,7 @@ impl ServerClock {
     }
 
     /// Returns the estimated time on the server's clock, as Unix time in microseconds. The estimate
-    /// follows jumps of that clock, but misses most of a slow drift. Do not use it for deadlines.
+    /// follows jumps of that clock, but misses most of a slow drift.
     pub fn now_us(&self) -> i64 {
         self.offset.get().estimate + self.local_time_us()
     }

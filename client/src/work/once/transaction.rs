@@ -65,6 +65,8 @@ impl InTransaction {
 
 /// A number that no other running call has. Numbers are reused, because servers keep statistics for
 /// each name of a savepoint, and have room for only a few thousand.
+///
+/// A cancelled call leaves its savepoint behind. A new one with the same name hides it.
 #[derive(Debug)]
 struct CallNumber(u64);
 

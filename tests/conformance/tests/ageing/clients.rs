@@ -65,11 +65,11 @@ async fn connect(url: &str) -> Result<Locks, Failure> {
     // All servers and clients start at once, which can take longer than one call waits.
     for _ in 0..60 {
         if locks.ready().await.is_ok() {
-            break;
+            return Ok(locks);
         }
         sleep(10 * PAUSE).await;
     }
-    Ok(locks)
+    Ok(locks.ready().await.map(|()| locks)?)
 }
 
 /// Holds one lock, and keeps acquiring another.
