@@ -229,7 +229,7 @@ impl<M: Backend, R: Runtime> Shared<M, R> {
             if driver_ended {
                 self.wait_for_last_calls(call_runner);
             } else if self.may_block() {
-                self.run_calls_on_this_thread(false);
+                self.run_calls_on_this_thread(false, || true);
             }
             Arc::clone(call_runner).spawn_worker();
         }
@@ -240,10 +240,10 @@ impl<M: Backend, R: Runtime> Shared<M, R> {
         self.runtime.may_block() && !MUST_NOT_BLOCK.get()
     }
 
-    /// Uses this thread to execute the queued calls to the store. Stops after
-    /// [`MAX_CALLS_PER_CALLER`] calls or after [`MAX_CALL_TIME_PER_CALLER`]. If another thread is
-    /// using the store, `wait` decides whether this method blocks or returns.
-    fn run_calls_on_this_thread(&self, wait: bool) {
+    /// Uses this thread to execute the queued calls to the store, while `is_needed` says so. Stops
+    /// after [`MAX_CALLS_PER_CALLER`] calls or after [`MAX_CALL_TIME_PER_CALLER`]. If another thread
+    /// is using the store, `wait` decides whether this method blocks or returns.
+    fn run_calls_on_this_thread(&self, wait: bool, is_needed: impl Fn() -> bool) {
         let Some(call_runner) = &self.call_runner else {
             return;
         };
@@ -251,6 +251,7 @@ impl<M: Backend, R: Runtime> Shared<M, R> {
         let mut executed = 0;
         while executed < MAX_CALLS_PER_CALLER
             && self.runtime.now() < until
+            && is_needed()
             && call_runner.run_one_call(wait)
         {
             self.receive();

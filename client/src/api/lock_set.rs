@@ -253,11 +253,10 @@ fn end_all(locks: Vec<Lock>, end: fn(Lock)) {
     let Some(handle) = locks.first().map(|lock| Arc::clone(&lock.handle)) else {
         return;
     };
-    let count = locks.len();
+    let states = Vec::from_iter(locks.iter().map(|lock| Arc::clone(&lock.lock_state)));
     without_blocking(|| locks.into_iter().for_each(end));
     if let Ok(ops) = handle.ops() {
-        // `complete_releases` executes only a few calls, and some stores need one for each release.
-        (0..count).for_each(|_| ops.complete_releases());
+        ops.complete_releases(&states);
     }
 }
 

@@ -94,7 +94,7 @@ impl<M: Backend, R: Runtime> ClientOps for Shared<M, R> {
         // For the same reason, try to complete the release of a dropped guard on this thread, even
         // if that means waiting for the store.
         if end_action == EndAction::Drop {
-            self.complete_releases();
+            self.complete_releases(std::slice::from_ref(lock_state));
         }
     }
 
@@ -117,10 +117,29 @@ impl<M: Backend, R: Runtime> ClientOps for Shared<M, R> {
         }
     }
 
-    fn complete_releases(&self) {
-        if self.call_runner.is_some() && self.may_block() && !self.lock().driver_ended {
-            self.run_calls_on_this_thread(true);
+    fn complete_releases(&self, locks: &[Arc<LockState>]) {
+        let Some(call_runner) = &self.call_runner else {
+            return;
+        };
+        // Once these leases have ended, all queued calls are those of other threads.
+        let is_pending = || {
+            let state = self.lock();
+            let mut ids = locks.iter().rev().filter_map(|lock| lock.id());
+            !state.driver_ended && ids.any(|id| state.backend.leases().lease(id).is_some())
+        };
+        if !self.may_block() {
+            return;
         }
+
+        // Some stores need a call for each release.
+        for _ in locks {
+            if !is_pending() {
+                break;
+            }
+            self.run_calls_on_this_thread(true, is_pending);
+        }
+        // The last result can lead to another call.
+        Arc::clone(call_runner).spawn_worker();
     }
 
     fn flush(&self) {

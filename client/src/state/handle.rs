@@ -87,9 +87,9 @@ pub(crate) trait ClientOps: Send + Sync + 'static {
     /// Removes that limit, unless work on another thread keeps the lock.
     fn clear_time_limit(&self, lock_state: &LockState);
 
-    /// Executes the queued releases on this thread, even if that means waiting for the store. Does
-    /// nothing if the thread must not block.
-    fn complete_releases(&self);
+    /// Executes queued calls on this thread until these locks are released, but only a few for each
+    /// lock. That can mean waiting for the store. Does nothing if the thread must not block.
+    fn complete_releases(&self, locks: &[Arc<LockState>]);
 
     /// Sends all queued commands now, without waiting for the driver. An unfinished `release`
     /// future calls this when it is dropped, because the process could exit right after the drop.

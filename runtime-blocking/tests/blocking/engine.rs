@@ -15,7 +15,7 @@ use tenure_client::engine::{
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns settings with which no reply is late and no renewal is due during a test.
-fn config() -> Config {
+pub(crate) fn config() -> Config {
     let options = LockOptions::new().lease(Duration::from_secs(3600));
     Config::in_memory()
         .connect_timeout(TIMEOUT)

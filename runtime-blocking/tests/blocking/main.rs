@@ -2,6 +2,7 @@
 
 mod api;
 mod engine;
+mod lock_set;
 #[path = "../peer/mod.rs"]
 mod peer;
 mod schedule;
