@@ -50,11 +50,10 @@ use crate::parker;
 #[must_use = "the lock is released at once; to hold it, write `let lock = ..` or `let _lock = ..`, \
     not `let _ = ..`"]
 pub struct BlockingLock {
+    /// Dropped before the guard, whose drop hides a loss that the driver has not reported yet.
+    watches: Callbacks,
     guard: tenure_client::Lock,
     held: BlockingHeld,
-    /// Dropped after the guard, so that the callbacks still run if the drop of the guard detects a
-    /// loss.
-    watches: Callbacks,
 }
 
 impl BlockingLock {
@@ -82,7 +81,7 @@ impl BlockingLock {
     }
 
     /// Returns the same lock with an asynchronous API. Discards the callbacks of
-    /// [`on_lost`](BlockingLock::on_lost).
+    /// [`on_lost`](BlockingLock::on_lost), unless the lock is already lost.
     ///
     /// ```
     /// # fn main() -> Result<(), tenure_blocking::Error> {
@@ -109,8 +108,9 @@ impl BlockingLock {
     /// - [`Error::Misconfigured`]: this is a callback on the driver's thread, which cannot wait.
     ///   The lock is released, but the reply is not known.
     pub fn release(self) -> Result<Released, Error> {
+        self.client.check_may_wait()?;
+        // The callbacks outlive the release, which reports a loss with its exact cause.
         let BlockingLock { guard, held, .. } = self;
-        held.client.check_may_wait()?;
         held.client.wait_for(guard.release())
     }
 
@@ -120,7 +120,8 @@ impl BlockingLock {
     ///
     /// This method does not report whether the release succeeded. Close the client before the
     /// process exits, to complete the release.
-    pub fn release_unused(self) {
+    pub fn release_unused(mut self) {
+        self.watches.queue_if_lost();
         self.guard.release_unused();
     }
 
@@ -132,7 +133,8 @@ impl BlockingLock {
 
     /// Stops renewing the lock without releasing it. Nobody else can acquire it until its lease
     /// ends.
-    pub fn abandon(self) {
+    pub fn abandon(mut self) {
+        self.watches.queue_if_lost();
         self.guard.abandon();
     }
 
@@ -144,8 +146,10 @@ impl BlockingLock {
     /// it panics, nothing else is affected.
     ///
     /// If the lock comes from [`from_async`](BlockingLock::from_async), the callback runs on
-    /// whichever thread detects the loss. In a forked process the lock counts as lost, and the
-    /// callback runs at once.
+    /// whichever thread detects the loss. If you drop such a lock before its runtime has noticed
+    /// the loss, the callback is cancelled, even if `is_held` was already `false`.
+    ///
+    /// In a forked process the lock counts as lost, and the callback runs at once.
     ///
     /// ```
     /// use std::sync::Arc;
@@ -165,8 +169,8 @@ impl BlockingLock {
     /// ```
     pub fn on_lost(&self, callback: impl FnOnce(Lost) + Send + 'static) {
         let driver_thread = self.held.client.driver_thread();
-        let lost = self.held.inner.lost();
-        self.watches.add(driver_thread, lost, Box::new(callback));
+        let held = self.guard.held();
+        self.watches.add(driver_thread, held, Box::new(callback));
     }
 }
 

@@ -8,15 +8,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 
 use tenure_client::runtime::OwnerProcess;
-use tenure_client::{Lost, WaitLost};
+use tenure_client::{Error, Held, Lost, WaitLost};
 
 use crate::driver_thread::DriverThread;
 
 type Callback = Box<dyn FnOnce(Lost) + Send>;
 
-/// The callbacks of one lock. Dropping them cancels those that no loss has triggered.
+/// The callbacks of one lock. Dropping them cancels them, unless the lock is lost.
 #[derive(Debug, Default)]
-pub(crate) struct Callbacks(Mutex<Vec<Arc<LossCallback>>>);
+pub(crate) struct Callbacks(Mutex<Vec<(Arc<LossCallback>, Held)>>);
 
 /// One callback, and the future that reports the loss. It is the waker of that future.
 pub(crate) struct LossCallback {
@@ -36,16 +36,11 @@ enum CallbackState {
 }
 
 impl Callbacks {
-    pub(crate) fn add(
-        &self,
-        driver_thread: Weak<DriverThread>,
-        lost: WaitLost,
-        callback: Callback,
-    ) {
+    pub(crate) fn add(&self, driver_thread: Weak<DriverThread>, held: Held, callback: Callback) {
         let loss_callback = Arc::new(LossCallback {
             driver_thread,
             owner: OwnerProcess::current(),
-            state: Mutex::new(CallbackState::Woken(lost, callback)),
+            state: Mutex::new(CallbackState::Woken(held.lost(), callback)),
         });
         if loss_callback.is_lost() {
             // The lock is already lost, so there is nothing to cancel later. In a forked process,
@@ -53,15 +48,30 @@ impl Callbacks {
             return loss_callback.dispatch();
         }
         let mut list = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        list.push(loss_callback);
+        list.push((loss_callback, held));
+    }
+
+    /// Queues the callbacks if the lock is lost, and the driver has not reported that yet. The end
+    /// of the guard can hide such a loss.
+    pub(crate) fn queue_if_lost(&mut self) {
+        for (loss_callback, held) in self.list() {
+            // In a forked process, the error is `Forked`.
+            if let Err(Error::Lost(lost)) = held.check() {
+                loss_callback.queue_if_waiting(lost);
+            }
+        }
+    }
+
+    /// Does not lock the mutex: in a forked process it may stay locked forever.
+    fn list(&mut self) -> &[(Arc<LossCallback>, Held)] {
+        self.0.get_mut().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Drop for Callbacks {
     fn drop(&mut self) {
-        // Do not lock the mutex: in a forked process it may stay locked forever.
-        let list = self.0.get_mut().unwrap_or_else(PoisonError::into_inner);
-        for loss_callback in list.drain(..) {
+        self.queue_if_lost();
+        for (loss_callback, _) in self.list() {
             loss_callback.cancel();
         }
     }
@@ -96,16 +106,32 @@ impl LossCallback {
     }
 
     fn dispatch(self: &Arc<Self>) {
-        let this = Arc::clone(self);
-        let notify = Box::new(move || this.notify());
-        let is_dispatched =
-            (self.driver_thread.upgrade()).is_some_and(|it| it.queue_callback(notify));
-        if !is_dispatched {
+        if !self.queue() {
             self.notify();
         }
     }
 
-    /// Cancels the callback, because the lock has ended without a loss.
+    /// Asks the driver's thread to call `notify`. Returns `false` if there is no such thread.
+    fn queue(self: &Arc<Self>) -> bool {
+        let this = Arc::clone(self);
+        let notify = Box::new(move || this.notify());
+        (self.driver_thread.upgrade()).is_some_and(|it| it.queue_callback(notify))
+    }
+
+    /// Never calls the callback on this thread, which may hold a mutex that the callback needs.
+    fn queue_if_waiting(self: &Arc<Self>, lost: Lost) {
+        let _dropped_after_unlock;
+        let mut state = self.state();
+        *state = match std::mem::replace(&mut *state, CallbackState::Done) {
+            CallbackState::Waiting(wait, callback) if self.queue() => {
+                _dropped_after_unlock = wait;
+                CallbackState::Lost(lost, callback)
+            }
+            other => other,
+        };
+    }
+
+    /// Cancels the callback, unless a loss has triggered it.
     fn cancel(&self) {
         // In a forked process the mutex may stay locked forever.
         if !self.owner.is_current() {

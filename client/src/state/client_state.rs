@@ -241,7 +241,7 @@ impl<M: Backend, R: Runtime> ClientState<M, R> {
 
         // Check whether the lock has expired, because the driver may not have noticed the expiry
         // yet.
-        let check_result = self.is_observed.then(|| lock_state.check(now));
+        let check_result = (self.is_observed || self.is_draining).then(|| lock_state.check(now));
         // From here on, the guard says that the lock is not held. If blocking work keeps the lock,
         // the end is postponed instead.
         let Some((phase, began_at)) = lock_state.begin_release(end_action, &mut self.wakers) else {
@@ -251,10 +251,10 @@ impl<M: Backend, R: Runtime> ClientState<M, R> {
         // A drain waits for every guard, and reports whether one lost its lock before its work
         // ended.
         if self.is_draining {
-            let is_lost = match lock_state.check(now) {
+            let is_lost = match &check_result {
                 // A leader that steps down gets this cause too.
-                Err(Error::Lost(lost)) if lost.cause == Cause::Closed => !lock_state.is_leader(),
-                Err(Error::Lost(_)) => true,
+                Some(Err(Error::Lost(it))) if it.cause == Cause::Closed => !lock_state.is_leader(),
+                Some(Err(Error::Lost(_))) => true,
                 _ => false,
             };
             self.has_lost_lock_in_drain |= is_lost && !lock_state.has_work_ended();

@@ -11,6 +11,7 @@ use tenure_blocking::{
     Attempt, BlockingHeld, BlockingLock, BlockingLocks, BlockingRequest, Cause, Config, Error,
     LockOptions, Lost, RunError, Wait,
 };
+use tenure_support::wait_until;
 
 const LEASE: Duration = Duration::from_secs(30);
 const HOUR: Duration = Duration::from_secs(3600);
@@ -251,6 +252,7 @@ fn loss_callback_of_a_released_lock_is_never_called() {
         |lock: BlockingLock| lock.release().map(drop).unwrap(),
         |lock: BlockingLock| drop(lock),
         |lock: BlockingLock| lock.abandon(),
+        |lock: BlockingLock| lock.release_unused(),
         |lock: BlockingLock| drop(lock.into_async()),
     ] {
         let (sender, losses) = loss_channel();
@@ -262,6 +264,62 @@ fn loss_callback_of_a_released_lock_is_never_called() {
         let received = losses.recv_timeout(TIMEOUT);
         assert_eq!(received, Err(RecvTimeoutError::Disconnected));
     }
+}
+
+#[test]
+fn rule_s8_loss_callback_runs_if_the_holder_sees_the_loss_first() {
+    for end in [
+        |lock: BlockingLock| drop(lock),
+        |lock: BlockingLock| drop(lock.release()),
+        |lock: BlockingLock| lock.release_unused(),
+        |lock: BlockingLock| lock.abandon(),
+    ] {
+        // The callback of another lock keeps the driver from running.
+        let locks = tenure_blocking::memory();
+        let barrier = Arc::new(Barrier::new(2));
+        let in_driver = Arc::clone(&barrier);
+        let other = acquire_short(&locks);
+        other.on_lost(move |_| {
+            in_driver.wait();
+            in_driver.wait();
+        });
+        barrier.wait();
+
+        let (sender, losses) = loss_channel();
+        let lock = locks.lock("b").lease(SHORT).acquire().unwrap();
+        lock.on_lost(send_loss(sender));
+        wait_until("the lock has expired", || !lock.is_held());
+        end(lock);
+        barrier.wait();
+
+        let (lost, thread) = losses.recv_timeout(TIMEOUT).unwrap();
+        assert!(matches!(lost.cause, Cause::Expired { .. }));
+        assert_eq!(thread, "tenure-driver");
+    }
+}
+
+/// The caller of `drop` may hold a mutex that the callback needs.
+#[test]
+fn loss_callback_without_a_driver_thread_does_not_run_in_the_drop() {
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.enable_time().build().unwrap();
+    let acquiring = async {
+        tenure_tokio::memory()
+            .lock("a")
+            .lease(SHORT)
+            .acquire()
+            .await
+    };
+    let lock = BlockingLock::from_async(runtime.block_on(acquiring).unwrap());
+    let (sender, losses) = loss_channel();
+    lock.on_lost(send_loss(sender));
+    wait_until("the lock has expired", || !lock.is_held());
+
+    // After a stall, the lock was lost from the start, and `on_lost` has called the callback.
+    let _ = losses.try_recv();
+    drop(lock);
+    let received = losses.recv_timeout(TIMEOUT);
+    assert_eq!(received, Err(RecvTimeoutError::Disconnected));
 }
 
 #[test]

@@ -322,6 +322,20 @@ async fn suspension_of_an_idle_client_does_not_count_against_its_next_request() 
 }
 
 #[tokio::test(start_paused = true)]
+async fn drain_reports_a_loss_that_the_work_sees_before_the_driver() {
+    let machine = SuspendableMachine::new();
+    let mut draining = None;
+    let ran = machine.locks.lock("a").run(|held| {
+        draining = Some(machine.locks.drain(100 * LEASE));
+        machine.suspend(120);
+        assert!(!held.is_held());
+        async {}
+    });
+    assert!(ran.await.is_err());
+    assert!(!draining.unwrap().await.finished);
+}
+
+#[tokio::test(start_paused = true)]
 async fn decrease_of_the_suspended_time_is_ignored() {
     let machine = SuspendableMachine::new();
     let lock = machine.locks.acquire("a").await.unwrap();
