@@ -77,3 +77,11 @@ pub(crate) fn json(run: &LastRun) -> Value {
     }
     json.into()
 }
+
+/// Describes a run that has begun and never ended.
+pub(crate) fn interruption(name: &str, run: &LastRun) -> String {
+    let who_and_when = who_and_when(run);
+    format!(
+        "`{name}` began {who_and_when} with --at-most-once, and was interrupted; check its effect"
+    )
+}

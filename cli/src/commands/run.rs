@@ -174,7 +174,7 @@ fn run_with_lock(
     let mut keep = period.clone().map(Keep::from).or(args.once.map(Keep::from));
     let job = schedule
         .zip(period)
-        .map(|(args, period)| ScheduledJob::new(args, period, messages));
+        .map(|(args, period)| ScheduledJob::new(args, period, messages, event_log));
     let mut job = job.transpose()?;
 
     let store = SelectedStore::find(&StoreArgs {

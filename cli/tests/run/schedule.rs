@@ -96,6 +96,42 @@ fn sigterm_ends_the_command_and_the_loop_and_at_most_once_then_skips_the_period(
 }
 
 #[test]
+fn waiting_replica_reports_an_interruption_after_the_period_and_runs_the_next_one() {
+    let store = Redis::start();
+    let files = MarkerFiles::new();
+    // In this time zone, the next minute begins in seven to eight seconds.
+    let began = Instant::now();
+    let offset = (UNIX_EPOCH.elapsed().unwrap().as_secs() + 8) % 60;
+    let start = |log: &str, job: &str| {
+        let arguments = [
+            "schedule",
+            "a",
+            "--once-per=1m",
+            "--at-most-once",
+            "-c",
+            job,
+        ];
+        let tenure = Tenure::without_store(&arguments).env("TENURE_STORE", store.url());
+        let tenure = tenure.env("TZ", format!("AAA0:00:{offset:02}"));
+        tenure.start_with_stderr(&files.path(log))
+    };
+
+    let job = format!(": >{}; exec sleep 100", files.path_string("began"));
+    let first = start("a", &job);
+    files.wait_for("began");
+    let second = start("b", "true");
+    wait_for_message(&files, "b", "scheduling");
+    assert_in_time!(began.elapsed() < Duration::from_secs(5));
+
+    wait_for_message(&files, "b", "is held back");
+    stop(first);
+    wait_for_message(&files, "b", "status 0");
+    stop(second);
+    let log = files.read("b");
+    assert!(log.contains("was interrupted; check its effect\n"), "{log}");
+}
+
+#[test]
 fn late_start_is_skipped_on_request() {
     let (store, files) = (&Redis::start(), MarkerFiles::new());
     let late = replica(store, &files, "a", "--start-within=1h", "");

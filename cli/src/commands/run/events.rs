@@ -6,12 +6,14 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::time::SystemTime;
 
 use rustix::io::Errno;
+use tenure::once::LastRun;
 
 use super::args::RunArgs;
 use super::{FLUSH_TIMEOUT, RunResult, signals};
 use crate::exit::{CANNOT_WRITE, ExitError};
+use crate::last_run;
 use crate::output::{JsonObject, LineWriter, Timestamp};
-use crate::text::escape_unprintable;
+use crate::text::{escape_unprintable, unescaped_label};
 
 /// Writes the events of a run. The first event is `acquired`, `refused` or `skipped`, unless the
 /// run fails earlier. The last event is `exit`.
@@ -84,6 +86,18 @@ impl EventLog {
                 None => object,
                 Some(signal) => object.text("signal", &signals::short_name(signal)),
             }
+        });
+    }
+
+    /// Reports the run whose record has kept the command from running.
+    pub(super) fn report_skip(&self, run: &LastRun) {
+        self.report("skipped", |object| {
+            let object = object.boolean("succeeded", run.succeeded);
+            let object = match &run.label {
+                Some(label) => object.text("ran_by", &unescaped_label(label)),
+                None => object,
+            };
+            last_run::times(run).fold(object, |object, (key, time)| object.text(key, &time))
         });
     }
 }

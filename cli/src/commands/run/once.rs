@@ -25,7 +25,7 @@ use super::waiting::WaitResult;
 use super::{RunEvent, RunResult};
 use crate::exit::{self, ExitError};
 use crate::last_run;
-use crate::text::{escape_unprintable, unescaped_label};
+use crate::text::escape_unprintable;
 
 /// A run whose success is remembered.
 pub(super) struct OnceRun<'a> {
@@ -225,27 +225,17 @@ pub(super) fn report_skip(
     messages: &Messages,
     event_log: &EventLog,
 ) -> Result<RunResult, ExitError> {
-    event_log.report("skipped", |object| {
-        let object = object.boolean("succeeded", run.succeeded);
-        let object = match &run.label {
-            Some(label) => object.text("ran_by", &unescaped_label(label)),
-            None => object,
-        };
-        last_run::times(run).fold(object, |object, (key, time)| object.text(key, &time))
-    });
+    event_log.report_skip(run);
     let name = escape_unprintable(args.name.as_bytes());
-    let who_and_when = last_run::who_and_when(run);
     if !run.succeeded {
-        let text = format!(
-            "`{name}` began {who_and_when} with --at-most-once, and was interrupted; check its \
-             effect, and allow another run with tenure release --force"
-        );
+        let text = last_run::interruption(&name, run)
+            + ", and allow another run with tenure release --force";
         return Err(ExitError::new(exit::INTERRUPTED, "interrupted", text));
     }
     print_routine_message(
         args,
         messages,
-        &format!("`{name}` already ran {who_and_when}"),
+        &format!("`{name}` already ran {}", last_run::who_and_when(run)),
     );
     Ok(RunResult::SKIPPED)
 }

@@ -7,15 +7,17 @@ use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use rustix::process::getpid;
-use tenure::once::{Keep, Period, Plan, Schedule, ScheduledRun};
+use tenure::once::{Keep, LastRun, Period, Plan, Schedule, ScheduledRun};
 use tenure::{Error, Held};
 use tenure_client::internal::{Admission, Clocks, NotDue, Span, Step, Timetable, admit};
 
 use super::args::ScheduleArgs;
+use super::events::EventLog;
 use super::messages::Messages;
 use super::waiting::{WaitResult, handle_signal};
 use super::{RunEvent, RunResult, command, program, signals};
 use crate::exit::{self, ExitError, ProcessExit};
+use crate::last_run;
 use crate::output::{Timestamp, format_duration};
 use crate::store::SelectedStore;
 use crate::text::escape_unprintable;
@@ -30,6 +32,7 @@ pub(super) struct ScheduledJob<'a> {
     timetable: Timetable,
     name: String,
     messages: &'a Messages,
+    event_log: &'a EventLog,
     started_at: Instant,
     /// Whether the current request has led to a run.
     is_admitted: bool,
@@ -46,6 +49,7 @@ impl<'a> ScheduledJob<'a> {
         args: &'a ScheduleArgs,
         period: Period,
         messages: &'a Messages,
+        event_log: &'a EventLog,
     ) -> Result<ScheduledJob<'a>, ExitError> {
         let mut schedule = Schedule::new(period.clone())
             .attempts(args.attempts)
@@ -59,6 +63,7 @@ impl<'a> ScheduledJob<'a> {
             timetable: Timetable::new(schedule)?,
             name: escape_unprintable(args.run.name.as_bytes()),
             messages,
+            event_log,
             started_at: Instant::now(),
             is_admitted: false,
             last_error: None,
@@ -141,7 +146,13 @@ impl<'a> ScheduledJob<'a> {
         held: &Held,
     ) -> Result<Option<WaitResult>, Error> {
         let now = || clocks(self.started_at);
-        Ok(match admit(&mut self.timetable, plan, held, now).await? {
+        let report = |run: &LastRun| {
+            self.event_log.report_skip(run);
+            self.messages
+                .print(&last_run::interruption(&self.name, run));
+        };
+        let admission = admit(&mut self.timetable, plan, held, now, report).await?;
+        Ok(match admission {
             Admission::Run(run) => {
                 self.report_start(&run);
                 None

@@ -16,7 +16,7 @@ use crate::types::options::OnDrain;
 use crate::work::once::plan::{Claim, Plan, may_have_stopped_at_loss, replay};
 use crate::work::once::unused_lock::UnusedLock;
 use crate::work::results::keep::Keep;
-use crate::work::results::record::Record;
+use crate::work::results::record::{LastRun, Record};
 
 #[cfg(feature = "calendar")] // repeated, so that the reference of `tenure` shows it
 impl Request {
@@ -162,7 +162,15 @@ impl Scheduler {
                 return Ok(None);
             }
         };
-        match admit(&mut self.timetable, &mut plan, &lock, || clocks(ops)).await? {
+        match admit(
+            &mut self.timetable,
+            &mut plan,
+            &lock,
+            || clocks(ops),
+            |_| (),
+        )
+        .await?
+        {
             Admission::Run(run) => Ok(Some((plan, lock.into_lock(), run))),
             Admission::Done(_) | Admission::NotDue(_) => Ok(None),
         }
@@ -182,6 +190,8 @@ pub enum Admission {
 
 /// Takes the place of [`Plan::begin`] in a loop: tells the timetable what the store knows.
 ///
+/// If a run was interrupted and its period is over, tells the observers and `report_interruption`.
+///
 /// # Errors
 /// If the store fails or the lock is lost. The job must not run then.
 pub async fn admit(
@@ -189,14 +199,23 @@ pub async fn admit(
     plan: &mut Plan,
     held: &Held,
     clocks: impl Fn() -> Clocks,
+    report_interruption: impl FnOnce(&LastRun),
 ) -> Result<Admission, Error> {
+    let mut found = plan.find_under(held).await?;
+
     // If the period has ended during the wait, use the lock for the current one. After a release,
     // the next wait could be just as long, and the job would never run.
     if let Some(keep) = timetable.catch_up(clocks())? {
+        // The next run replaces this record, so nobody else can report it.
+        if let Some(interrupted) = found.filter(|record| !record.run.succeeded) {
+            drop(replay::<()>(plan, &interrupted));
+            report_interruption(&interrupted.run);
+        }
         *plan = plan.with_keep(keep)?;
+        found = plan.find_under(held).await?;
     }
 
-    if let Some(record) = plan.find_under(held).await? {
+    if let Some(record) = found {
         drop(replay::<()>(plan, &record));
         timetable.handle_record(clocks(), &record.run);
         return Ok(Admission::Done(record));

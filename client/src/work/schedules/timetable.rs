@@ -23,8 +23,8 @@ const LONG_PAUSE: Duration = Duration::from_secs(3_600);
 /// The replica whose run has failed pauses half as long again, but at most this much longer. If the
 /// fault is its own, another replica then makes the next attempt.
 const MAX_HANDICAP: Duration = Duration::from_secs(60);
-/// If its run fails after the end of its period, a replica waits this long before it asks for the
-/// next one. Otherwise, a host on which the job hangs would keep it from the waiting replicas.
+/// If its last run has failed, a replica waits this long before it asks for the next period.
+/// Otherwise, a broken host that is a little faster would keep the job from the other replicas.
 const MAX_YIELD: Duration = Duration::from_secs(1);
 
 /// A reading of both clocks of a host.
@@ -69,10 +69,8 @@ pub struct Timetable {
     attempts: u32,
     /// The steady time of the next request. `Duration::MAX` if the period needs none.
     request_at: Duration,
-    /// Whether the last run of this replica has failed after the end of the period.
-    has_failed_late: bool,
-    /// Whether this replica had such a late failure in the period before.
-    previous_period_failed_late: bool,
+    /// Whether the last run of this replica has failed, and it has not yielded since.
+    must_yield: bool,
     /// How long this replica has let the others go first in the period.
     yielded: Duration,
 }
@@ -96,8 +94,7 @@ impl Timetable {
             period: UNIX_EPOCH..UNIX_EPOCH,
             attempts: 0,
             request_at: Duration::ZERO,
-            has_failed_late: false,
-            previous_period_failed_late: false,
+            must_yield: false,
             yielded: Duration::ZERO,
         })
     }
@@ -131,14 +128,13 @@ impl Timetable {
         self.period = self.schedule.period.around(now.wall)?;
         self.attempts = 0;
 
-        // If no other replica took over the last time, more pauses would only add up.
+        // If it is too late for this period, the others get their chance in the next one.
+        let time_to_start = self.schedule.start_within.saturating_sub(self.delay(now));
         self.yielded = Duration::ZERO;
-        if self.has_failed_late && !self.previous_period_failed_late {
+        if !time_to_start.is_zero() && mem::take(&mut self.must_yield) {
             // There may be no other replica, so most of the time for a start must remain.
-            let time_to_start = self.schedule.start_within.saturating_sub(self.delay(now));
             self.yielded = MAX_YIELD.min(time_to_start.min(self.time_left(now)) / 4);
         }
-        self.previous_period_failed_late = mem::take(&mut self.has_failed_late);
         self.request_at = now.steady + self.yielded;
         Ok(())
     }
@@ -173,11 +169,11 @@ impl Timetable {
     /// Notes how a run of this replica has ended, and returns what follows.
     pub fn end_run(&mut self, now: Clocks, has_succeeded: bool) -> NotDue {
         self.attempts += 1;
+        self.must_yield = !has_succeeded;
         if has_succeeded {
             self.finish_period();
             return NotDue::Done;
         }
-        self.has_failed_late = now.wall >= self.period.end;
         self.pause_or_give_up(now, MAX_HANDICAP)
     }
 

@@ -1,13 +1,15 @@
 //! Tests of the loop for scheduled jobs, in virtual time.
 
+mod model;
 mod year;
 
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use tenure_client::once::{Period, Schedule};
+use tenure_client::once::{NoResult, Period, Schedule};
 use tenure_client::runtime::connect_with;
-use tenure_client::{Config, Error, LockOptions, Locks};
+use tenure_client::{Config, Error, Event, LockOptions, Locks, Observer};
 use tenure_sim::{Client, ServerHandle, ServerModel, Sim, World};
 
 const HOUR: u64 = 3_600;
@@ -29,12 +31,33 @@ fn hourly() -> Schedule {
 
 /// Starts a process whose clock is `ahead` by this many seconds. The server need not be up.
 fn boot(world: &World, ahead: u64) -> (Client, Locks) {
+    boot_with(world, ahead, |config| config)
+}
+
+fn boot_with(world: &World, ahead: u64, adjust: impl Fn(Config) -> Config) -> (Client, Locks) {
     let client = world.client();
     client.set_wall_clock(world.now() + secs(NEW_YEAR + ahead));
-    let config = Config::from_url("redis://db/").unwrap();
+    let config = adjust(Config::from_url("redis://db/").unwrap());
     let (locks, driver) = connect_with(client.runtime(), &config).unwrap();
     client.spawn(driver);
     (client, locks)
+}
+
+fn is_interruption(event: &Event<'_>) -> bool {
+    let interrupted = Error::NoResult(NoResult::Interrupted);
+    matches!(event, Event::Once { error, .. } if *error == Some(&interrupted))
+}
+
+/// Counts the reports of interrupted runs.
+#[derive(Default)]
+struct Interruptions(AtomicU32);
+
+impl Observer for Interruptions {
+    fn event(&self, event: &Event<'_>) {
+        if is_interruption(event) {
+            self.0.fetch_add(1, Ordering::Relaxed);
+        }
+    }
 }
 
 /// The true time of a start, the hour of its period, and its attempt.
@@ -49,6 +72,7 @@ struct Service {
     job: fn(usize) -> (u64, bool),
     starts: Arc<Mutex<Vec<(Start, Client)>>>,
     ends: Arc<Mutex<Vec<Result<(), Error>>>>,
+    interruptions: Arc<Interruptions>,
 }
 
 impl Service {
@@ -62,12 +86,14 @@ impl Service {
             job,
             starts: Arc::default(),
             ends: Arc::default(),
+            interruptions: Arc::default(),
         }
     }
 
     fn replica(&self, ahead: u64) -> (Client, Locks) {
         let (world, job) = (self.sim.world(), self.job);
-        let (client, locks) = boot(&world, ahead);
+        let observe = |config: Config| config.observe(self.interruptions.clone());
+        let (client, locks) = boot_with(&world, ahead, observe);
         let (starts, ends, host) = (self.starts.clone(), self.ends.clone(), client.clone());
         let request = locks.lock("job").options(self.options.clone());
         let running = request.schedule(self.schedule.clone(), move |_, run| {
@@ -187,12 +213,53 @@ fn single_replica_loses_no_period_by_yielding() {
 }
 
 #[test]
-fn single_replica_whose_runs_all_hang_yields_only_once() {
-    let mut service = Service::new(hourly(), |_| (DAY, true));
-    service.options = LockOptions::new().time_limit(secs(HOUR));
+fn replica_whose_run_had_no_retry_leaves_the_next_period_to_others() {
+    let limit = |time| LockOptions::new().time_limit(secs(time));
+    for (schedule, options) in [
+        (hourly().attempts(1), limit(100)),
+        (hourly(), limit(100).at_most_once()),
+        (hourly().start_within(secs(5)), limit(HOUR + 100)),
+    ] {
+        let mut service = Service::new(schedule, |_| (DAY, true));
+        service.options = options;
+        let (broken, _) = service.replica(0);
+        service.run_until(1);
+        let (other, _) = service.replica(0);
+        service.set_latency(&other, Duration::from_millis(50));
+
+        service.run_until(2 * HOUR + 50);
+        let starts = service.starts.lock().unwrap();
+        let hosts = Vec::from_iter(starts.iter().take(2).map(|it| it.1.id()));
+        assert_eq!(hosts, [broken.id(), other.id()]);
+    }
+}
+
+#[test]
+fn healthy_replica_gets_the_period_after_each_failure_of_a_faster_one() {
+    let mut service = Service::new(hourly().attempts(1), |index| (1, index % 2 == 1));
+    let (broken, _) = service.replica(0);
+    broken.set_wall_clock(secs(NEW_YEAR) + Duration::from_millis(50));
+    service.run_until(1);
+    let (healthy, _) = service.replica(0);
+
+    service.run_until(30 * HOUR - 100);
+    let starts = service.starts.lock().unwrap();
+    let hosts = Vec::from_iter(starts.iter().map(|it| it.1.id()));
+    assert_eq!(hosts, [broken.id(), healthy.id()].repeat(15));
+}
+
+#[test]
+fn waiting_replica_reports_a_run_whose_lease_ends_in_the_next_period() {
+    let mut service = Service::new(hourly(), |index| ([DAY, 1][index], true));
+    service.options = LockOptions::new().at_most_once();
     service.replica(0);
-    service.run_until(3 * HOUR + 100);
-    service.assert_starts(1, &[0, 1, 2, 3].map(|hour| (hour * HOUR, hour as i64, 1)));
+    service.replica(0);
+    service.run_until(HOUR - 5);
+    service.crash();
+
+    service.run_until(HOUR + 100);
+    assert_eq!(service.interruptions.0.load(Ordering::Relaxed), 1);
+    service.assert_starts(30, &[(0, 0, 1), (HOUR, 1, 1)]);
 }
 
 #[test]
