@@ -18,7 +18,8 @@
 //!
 //! After each input or request, call `poll_op` and `poll_event` until they return `None`, and then
 //! call `deadline`. It is safe to poll later, but doing so delays the operations and events. A
-//! `Lease` ignores any call that does not apply to its current state.
+//! `Lease` ignores any call that does not apply to its current state. The driver must also
+//! [time out each operation](#what-your-driver-must-do).
 //!
 //! ```
 //! use core::time::Duration;
@@ -45,6 +46,27 @@
 //! assert!(!lease.is_held_at(start + Duration::from_secs(27)));
 //! # Ok::<(), tenure_core::error::ConfigError>(())
 //! ```
+//!
+//! # What your driver must do
+//!
+//! If you drive a `Lease` yourself, for example without an allocator, follow the
+//! [rules for time and sleeping](crate#without-driver), and also these:
+//!
+//! - **Time out every operation yourself.** `deadline` does not cover a missing reply. After
+//!   [`reply_timeout`](Lease::reply_timeout), reset the connection, report
+//!   [`Outcome::Unanswered`], and call [`handle_connection_down`](Lease::handle_connection_down).
+//!   Otherwise, one lost reply can lose the lock, or leave a request waiting forever. After you
+//!   reconnect, call [`handle_connection_up`](Lease::handle_connection_up).
+//! - **Give each attempt its own token:** a random secret for the request, plus the attempt number.
+//!   Otherwise, a delayed command can change the lock that a later attempt holds.
+//! - **Compare the token and write in one command or script.** In the repository, `docs/wire.md`
+//!   lists the commands for each server. On Redis, renew with a script: `SET .. IFEQ` can lose the
+//!   key or crash Redis 8.6.
+//! - **After a loss, stop the work, and then call [`release`](Lease::release).** Keep driving the
+//!   lease until its state is [`State::Done`].
+//!
+//! `examples/event-loops/src/bin/no_alloc/lock.rs` in the repository is such a driver, on fixed
+//! buffers. It is safe to copy.
 
 mod act;
 mod attempts;
@@ -336,7 +358,8 @@ impl Lease {
         half_of_time_left.max(self.timing().reply_timeout())
     }
 
-    /// Returns the time at which to call [`handle_timeout`](Lease::handle_timeout).
+    /// Returns the time at which to call [`handle_timeout`](Lease::handle_timeout). It does not
+    /// include the [timeout of a reply](Lease::reply_timeout), for which the driver needs a timer.
     #[cfg_attr(not(target_os = "none"), inline(always))]
     pub fn deadline(&self) -> Deadline {
         use DeadlineReason::{

@@ -1,0 +1,20 @@
+-- Replaces the token in KEYS[1] if it is that of one of the attempts in ARGV[4..].
+-- Returns the attempt that it has found. 0 stands for no token, and -1 for another request.
+local prefix, ttl_ms, new = ARGV[1], ARGV[2], ARGV[3]
+
+local token = redis.call('GET', KEYS[1])
+local found = '-1'
+if not token then
+  found = '0'
+elseif token:sub(1, #prefix) == prefix then
+  found = token:sub(#prefix + 1)
+end
+
+for index = 4, #ARGV do
+  if found == ARGV[index] and new == '0' then
+    redis.call('DEL', KEYS[1])
+  elseif found == ARGV[index] then
+    redis.call('SET', KEYS[1], prefix .. new, 'PX', ttl_ms)
+  end
+end
+return tonumber(found)

@@ -1,0 +1,232 @@
+//! Tests the lock on a fake clock, with a real server whose replies can get lost.
+
+use std::collections::VecDeque;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::TcpStream;
+
+use tenure_core::error::{Failure, ServerError};
+use tenure_core::lease::Cause;
+use tenure_core::names::Token;
+use tenure_core::resp::{Limits, Scanner};
+use tenure_support::{Server, ServerVersion, wait_until};
+
+use super::*;
+
+const KEY: &str = "lock:pump";
+/// The server counts in real time, so no key expires during a test.
+const LEASE: Duration = Duration::from_secs(600);
+
+/// Its clock stands still while the server works. It moves only a few bytes at a time.
+struct TestBoard {
+    now: Tick,
+    server: BufReader<TcpStream>,
+    command: Vec<u8>,
+    reply: VecDeque<u8>,
+    /// Bit `n` is set if the reply to the `n`-th command from now gets lost.
+    lost_replies: u64,
+}
+
+impl Board for TestBoard {
+    fn now(&mut self) -> Tick {
+        self.now
+    }
+
+    fn random(&mut self) -> [u8; 16] {
+        tenure_event_loops::secret().unwrap()
+    }
+
+    fn connect(&mut self) -> Poll<Result<(), ConnectionFault>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn write(&mut self, bytes: &[u8]) -> Poll<Result<usize, ConnectionFault>> {
+        let count = bytes.len().min(100);
+        self.command.extend(&bytes[..count]);
+        if let Ok(Some(_)) = Scanner::new(Limits::DEFAULT).scan(&self.command) {
+            self.execute();
+        }
+        Poll::Ready(Ok(count))
+    }
+
+    fn read(&mut self, buffer: &mut [u8]) -> Poll<Result<usize, ConnectionFault>> {
+        let Some(byte) = self.reply.pop_front() else {
+            return Poll::Pending;
+        };
+        buffer[0] = byte;
+        Poll::Ready(Ok(1))
+    }
+
+    fn abort(&mut self) {
+        self.command.clear();
+        self.reply.clear();
+    }
+}
+
+impl TestBoard {
+    fn new(server: &Server) -> TestBoard {
+        TestBoard {
+            now: Tick::ZERO,
+            server: BufReader::new(TcpStream::connect(server.addr()).unwrap()),
+            command: Vec::new(),
+            reply: VecDeque::new(),
+            lost_replies: 0,
+        }
+    }
+
+    fn execute(&mut self) {
+        let command = std::mem::take(&mut self.command);
+        self.server.get_mut().write_all(&command).unwrap();
+        let mut reply = String::new();
+        self.server.read_line(&mut reply).unwrap();
+        if self.lost_replies & 1 == 0 {
+            self.reply.extend(reply.bytes());
+        }
+        self.lost_replies = self.lost_replies.rotate_right(1);
+    }
+
+    /// Returns the next event that is not just a warning, or `None` when the lock is done.
+    fn next_event(&mut self, lock: &mut Lock) -> Option<LeaseEvent> {
+        let limit = self.now + 2 * LEASE;
+        while !lock.is_done() {
+            assert!(self.now < limit, "the loop hangs");
+            match lock.poll(self) {
+                None => self.now = self.now + Duration::from_millis(50),
+                Some(LeaseEvent::RenewalFailed(_) | LeaseEvent::NoLongerHeld) => {}
+                event => return event,
+            }
+        }
+        None
+    }
+
+    fn acquire(&mut self) -> Lock {
+        let mut lock = request(self, Wait::Forever);
+        let event = self.next_event(&mut lock);
+        assert!(
+            matches!(event, Some(LeaseEvent::Acquired { .. })),
+            "{event:?}"
+        );
+        lock
+    }
+
+    fn try_once(&mut self) -> LeaseEvent {
+        let mut lock = request(self, Wait::Now);
+        self.next_event(&mut lock).unwrap()
+    }
+
+    fn finish(&mut self, mut lock: Lock) {
+        lock.release(self);
+        while self.next_event(&mut lock).is_some() {}
+    }
+}
+
+fn request(board: &mut impl Board, wait: Wait) -> Lock {
+    Lock::new(board, KEY, LeaseConfig::new(LEASE).build().unwrap(), wait)
+}
+
+fn servers() -> impl Iterator<Item = Server> {
+    let kinds = ServerVersion::selected().into_iter();
+    kinds.map(|kind| Server::start(kind, &[]).unwrap())
+}
+
+fn token(server: &Server) -> Option<Vec<u8>> {
+    server.client().unwrap().get(KEY).unwrap()
+}
+
+#[test]
+fn lock_is_acquired_renewed_and_released_whichever_of_five_replies_get_lost() {
+    for server in servers() {
+        for lost_replies in 0..1 << 5 {
+            let mut board = TestBoard::new(&server);
+            board.lost_replies = lost_replies;
+            let mut lock = board.acquire();
+
+            let event = board.next_event(&mut lock);
+            assert!(
+                matches!(event, Some(LeaseEvent::Renewed { .. })),
+                "{event:?}"
+            );
+            assert!(lock.is_held(&mut board));
+            let rival = TestBoard::new(&server).try_once();
+            assert!(matches!(rival, LeaseEvent::HeldByOther { .. }));
+
+            board.finish(lock);
+            assert_eq!(token(&server), None, "{lost_replies:b}");
+        }
+    }
+}
+
+#[test]
+fn lock_without_replies_is_lost_while_the_work_has_time_to_stop() {
+    for server in servers() {
+        let mut board = TestBoard::new(&server);
+        let mut lock = board.acquire();
+        board.lost_replies = u64::MAX;
+
+        let Some(LeaseEvent::Lost(loss)) = board.next_event(&mut lock) else {
+            panic!("the lock is not lost");
+        };
+        assert!(board.now < loss.stop_by && loss.stop_by < Tick::ZERO + LEASE);
+        assert!(!lock.is_held(&mut board) && token(&server).is_some());
+        board.finish(lock);
+    }
+}
+
+#[test]
+fn request_without_replies_fails_and_removes_its_tokens() {
+    for server in servers() {
+        let mut board = TestBoard::new(&server);
+        board.lost_replies = u64::MAX;
+        let mut lock = request(&mut board, Wait::Forever);
+        let failed = LeaseEvent::Failed(Failure::TooManyUnanswered);
+        assert_eq!(board.next_event(&mut lock), Some(failed));
+        board.finish(lock);
+        assert_eq!(token(&server), None);
+    }
+}
+
+#[test]
+fn old_holder_leaves_the_key_of_its_successor_alone() {
+    for server in servers() {
+        let mut board = TestBoard::new(&server);
+        let mut lock = board.acquire();
+        server.client().unwrap().del(KEY).unwrap();
+        let _successor = TestBoard::new(&server).acquire();
+        let successor = token(&server);
+
+        let Some(LeaseEvent::Lost(loss)) = board.next_event(&mut lock) else {
+            panic!("the lock is not lost");
+        };
+        assert_eq!(loss.cause, Cause::Replaced);
+        board.finish(lock);
+        assert_eq!(token(&server), successor);
+    }
+}
+
+#[test]
+fn shared_lock_counts_as_held_and_other_errors_are_reported() {
+    for server in servers() {
+        let mut admin = server.client().unwrap();
+        admin.ok(&["ZADD", KEY, "1", "reader"]).unwrap();
+        let event = TestBoard::new(&server).try_once();
+        assert!(matches!(event, LeaseEvent::HeldByOther { .. }), "{event:?}");
+
+        admin.config_set("requirepass", "secret").unwrap();
+        let denied = LeaseEvent::Failed(Failure::Server(ServerError::NoAuth));
+        assert_eq!(TestBoard::new(&server).try_once(), denied);
+    }
+}
+
+#[test]
+fn lock_on_a_socket_writes_a_token_of_tenure_that_expires() {
+    for server in servers() {
+        let board = &mut TcpBoard(TcpHost::new(server.addr()).unwrap());
+        let mut lock = request(board, Wait::Forever);
+        wait_until("the lock is held", || {
+            lock.poll(board);
+            lock.is_held(board)
+        });
+        assert_eq!(Token::label_of(&token(&server).unwrap()), Some("board"));
+        let ttl = server.client().unwrap().pttl(KEY).unwrap().unwrap();
+        assert!(LEASE / 2 < ttl && ttl <= LEASE);
+    }
+}
