@@ -32,10 +32,7 @@ impl fmt::Display for Error {
             Error::Invalid(error) => error.fmt(f),
             Error::Held(holder) => write!(f, "the lock is held by {holder}"),
             Error::TimedOut(holder) => write!(f, "timed out; the lock is held by {holder}"),
-            Error::Failed(report) => match &report.text {
-                Some(text) => write!(f, "{} ({text})", report.failure),
-                None => report.failure.fmt(f),
-            },
+            Error::Failed(report) => report.fmt(f),
             Error::Lost(cause) => write!(f, "the lock was lost: {cause}"),
         }
     }

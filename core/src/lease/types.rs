@@ -201,6 +201,14 @@ pub struct Loss {
     pub stop_by: Tick,
 }
 
+impl core::fmt::Display for Loss {
+    fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
+        write!(f, "the lock was lost: {}", self.cause)
+    }
+}
+
+impl core::error::Error for Loss {}
+
 /// What has happened to the key of a lock that was lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyLoss {

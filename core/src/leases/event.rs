@@ -51,8 +51,9 @@ pub enum EventKind {
     /// reports only `Lost`.
     NoLongerHeld,
     /// The lock was lost. Stop the work, and then call
-    /// [`drop_guard`](super::LeaseTable::drop_guard). Until then, the lease stays in the table, and
-    /// the client does not delete the key.
+    /// [`Driver::release`](crate::driver::Driver::release), or
+    /// [`drop_guard`](super::LeaseTable::drop_guard) if you use the table directly. Until then, the
+    /// lease stays in the table, and the client does not delete the key.
     Lost {
         /// Why the lock was lost, and by when the work has to stop.
         lost: Loss,
@@ -102,6 +103,17 @@ impl ErrorReport {
         ErrorReport { failure, text }
     }
 }
+
+impl fmt::Display for ErrorReport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.text {
+            Some(text) => write!(f, "{} ({text})", self.failure),
+            None => self.failure.fmt(f),
+        }
+    }
+}
+
+impl core::error::Error for ErrorReport {}
 
 impl Holder {
     /// A holder about which nothing is known.

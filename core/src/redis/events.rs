@@ -36,6 +36,22 @@ pub enum ConnectionEvent {
     HostFailed(Box<str>),
 }
 
+impl fmt::Display for ConnectionEvent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            ConnectionEvent::Up(_) => f.write_str("connected"),
+            ConnectionEvent::Down(fault) => write!(f, "disconnected: {fault}"),
+            ConnectionEvent::NoNotifications(reason) => write!(f, "waiters will poll: {reason}"),
+            ConnectionEvent::Risk(risk) => risk.fmt(f),
+            ConnectionEvent::ConnectFailed { fault, text } => match text {
+                Some(text) => write!(f, "{fault} ({text})"),
+                None => fault.fmt(f),
+            },
+            ConnectionEvent::HostFailed(text) => write!(f, "the connection failed: {text}"),
+        }
+    }
+}
+
 /// Why a server does not notify clients when a lock is released.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]

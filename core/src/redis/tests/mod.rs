@@ -4,6 +4,7 @@ mod capabilities;
 mod clock;
 mod driver;
 mod fencing;
+mod messages;
 mod min_hold;
 mod notifications;
 mod outages;

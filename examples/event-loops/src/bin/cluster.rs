@@ -210,7 +210,7 @@ impl Cluster {
             }
             EventKind::Renewed { .. } => self.renewed += 1,
             // The lock is still held, and the client retries.
-            EventKind::RenewalFailed(report) => eprintln!("{report:?}"),
+            EventKind::RenewalFailed(report) => eprintln!("{report}"),
             EventKind::Released { confirmed } => self.released += usize::from(*confirmed),
             kind => return Err(io::Error::other(format!("{kind:?}"))),
         }

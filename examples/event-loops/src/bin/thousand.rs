@@ -49,7 +49,7 @@ fn main() -> Result<(), Box<dyn Error>> {
                     }
                 }
                 // The lock is still held, and the client retries.
-                EventKind::RenewalFailed(report) => eprintln!("{report:?}"),
+                EventKind::RenewalFailed(report) => eprintln!("{report}"),
                 EventKind::Released { .. } => released += 1,
                 EventKind::Lost { lost: loss, .. } => {
                     println!("lost: {:?}", loss.cause);
