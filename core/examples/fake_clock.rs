@@ -1,7 +1,7 @@
 //! The core on a fake clock, without a socket, a runtime or a server.
 //!
-//! A scripted server grants a lease of 30 s, and then falls silent. The client tries to renew the
-//! lease, and reports the loss while the work still has time to stop.
+//! A scripted Valkey server grants a lease of 30 s, renews it once, and then falls silent. The
+//! client reports the loss while the work still has time to stop.
 //!
 //! `cargo run -p tenure-core --example fake_clock`
 
@@ -14,11 +14,8 @@ use tenure_core::names::Names;
 use tenure_core::redis::{Output, RedisClient, RedisConfig};
 use tenure_core::time::Tick;
 
-/// All that the server ever says, in RESP: its version, and that the key had no value.
-const REPLIES: [&[u8]; 2] = [
-    b"%2\r\n+server\r\n+valkey\r\n+version\r\n+9.0\r\n",
-    b"_\r\n",
-];
+/// The second in which the server stops replying.
+const OUTAGE: u64 = 10;
 
 fn main() -> Result<(), ConfigError> {
     run(|line| println!("{line}"))
@@ -40,7 +37,6 @@ fn run(mut print: impl FnMut(String)) -> Result<(), ConfigError> {
     };
     client.leases_mut().acquire(Tick::ZERO, &request)?;
 
-    let mut replies = REPLIES.into_iter();
     for second in 0..=30 {
         // The client knows only the time that it is given.
         let now = Tick::from_duration(Duration::from_secs(second));
@@ -53,11 +49,12 @@ fn run(mut print: impl FnMut(String)) -> Result<(), ConfigError> {
                 Output::Connect => client.handle_connect_failed(now, "the server is down"),
                 Output::Transmit(bytes) => {
                     print(format!("{second:2} s  send {}", as_words(bytes)));
+                    let reply = reply_to(bytes);
                     let length = bytes.len();
                     client.handle_transmitted(now, length);
 
-                    if let Some(reply) = replies.next() {
-                        client.receive_buffer()[..reply.len()].copy_from_slice(reply);
+                    if second < OUTAGE {
+                        client.receive_buffer()[..reply.len()].copy_from_slice(&reply);
                         client.received(now, reply.len());
                     }
                 }
@@ -68,6 +65,16 @@ fn run(mut print: impl FnMut(String)) -> Result<(), ConfigError> {
         }
     }
     Ok(())
+}
+
+/// The scripted server. `SET .. GET` returns what the key held before.
+fn reply_to(command: &[u8]) -> Vec<u8> {
+    let text = String::from_utf8_lossy(command);
+    match text.lines().find(|line| line.starts_with("tn1")) {
+        None => "%2\r\n+server\r\n+valkey\r\n+version\r\n+9.0\r\n".into(),
+        Some(token) if text.contains("IFEQ") => format!("${}\r\n{token}\r\n", token.len()).into(),
+        Some(_) => "_\r\n".into(),
+    }
 }
 
 /// Leaves out the framing of RESP, and shortens the holder's token.
@@ -90,6 +97,7 @@ fn as_words(command: &[u8]) -> String {
 fn describe(event: EventKind) -> String {
     match event {
         EventKind::Acquired { .. } => "acquired".to_owned(),
+        EventKind::Renewed { .. } => "renewed".to_owned(),
         EventKind::Lost { lost, .. } => format!("lost: {}", lost.cause),
         other => format!("{other:?}"),
     }

@@ -147,7 +147,7 @@ impl Capabilities {
                 is_at_least((9, 0)).then_some(CommandForm::Delifeq),
             ),
             // Do not use `SET .. IFEQ`, because the server could be Redis 8.6, where this command
-            // is not safe. Release locks with a script, because every server supports scripts.
+            // is not safe. Release locks with a script, which more servers support than `DELEX`.
             ServerKind::Unknown => (false, None),
         };
         Capabilities {
