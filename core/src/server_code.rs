@@ -23,9 +23,10 @@ macro_rules! __server_code {
                 $((stringify!($word), $value),)*
             ],
         };
-        // The first pass only measures.
-        const LENGTH: usize = SOURCE.compact::<0>().length;
-        const BYTES: [u8; LENGTH] = SOURCE.compact().bytes;
+        // The compiler evaluates constants slowly, so there is one pass, into a large buffer. Only
+        // the copy becomes part of the program.
+        const BUFFER: $crate::internal::Compact<16_384> = SOURCE.compact();
+        const BYTES: [u8; BUFFER.length] = *BUFFER.bytes.first_chunk().unwrap();
         const TEXT: &str = match ::core::str::from_utf8(&BYTES) {
             Ok(text) => text,
             Err(_) => unreachable!(),
@@ -57,9 +58,9 @@ pub struct Source {
 /// The text for the server.
 #[derive(Debug)]
 pub struct Compact<const N: usize> {
-    /// The first `N` bytes of the text.
+    /// The text, followed by zeros.
     pub bytes: [u8; N],
-    /// The length of the whole text.
+    /// The length of the text.
     pub length: usize,
     last: u8,
     /// The space or line break that stands for all white space since the last byte.
@@ -70,7 +71,8 @@ impl Source {
     /// Returns the text for the server.
     ///
     /// # Panics
-    /// If the file includes an unknown fragment, or has a comment or string of an unsupported kind.
+    /// If the file includes an unknown fragment, or has a comment or string of an unsupported kind,
+    /// or if the text is longer than `N` bytes.
     pub const fn compact<const N: usize>(&self) -> Compact<N> {
         let mut output = Compact {
             bytes: [0; N],
@@ -92,8 +94,8 @@ impl Source {
                 ([b'-', b'-'] | [b'-', b'-', b' ', ..], _) => {}
                 ([b'-', b'-', ..], _) => panic!("an unknown fragment, or no space after `--`"),
                 ([b'\n'], _) => output.gap = Some(b'\n'),
-                ([b' ' | b'\t' | b'\r'], _) if output.gap.is_some() => {}
-                ([b' ' | b'\t' | b'\r'], _) => output.gap = Some(b' '),
+                ([b' ' | b'\t' | b'\r', ..], _) if output.gap.is_some() => {}
+                ([b' ' | b'\t' | b'\r', ..], _) => output.gap = Some(b' '),
                 _ => output.push_code(piece, self.language),
             }
         }
@@ -127,20 +129,24 @@ impl<const N: usize> Compact<N> {
     }
 
     const fn push(&mut self, byte: u8) {
-        if self.length < N {
-            self.bytes[self.length] = byte;
-        }
+        self.bytes[self.length] = byte;
         self.length += 1;
         self.last = byte;
     }
 }
 
-/// Returns the length of the comment, string, word or other byte at the start of the text.
+/// Returns the length of the comment, string, word, spaces or other byte at the start of the text.
 const fn first_piece_length(text: &[u8]) -> usize {
+    let length = text.len();
     let mut end = 1;
     match text {
+        [b' ', ..] => {
+            while end < length && text[end] == b' ' {
+                end += 1;
+            }
+        }
         [b'-', b'-', ..] => {
-            while end < text.len() && !matches!(text[end], b'\r' | b'\n') {
+            while end < length && !matches!(text[end], b'\r' | b'\n') {
                 end += 1;
             }
         }
@@ -155,7 +161,7 @@ const fn first_piece_length(text: &[u8]) -> usize {
             panic!("a block comment, a long string, or code that is not ASCII")
         }
         [first, ..] if is_in_word(*first) => {
-            while end < text.len() && is_in_word(text[end]) {
+            while end < length && is_in_word(text[end]) {
                 end += 1;
             }
         }
@@ -174,11 +180,15 @@ const fn needs_no_space(byte: u8) -> bool {
 }
 
 const fn are_equal(left: &[u8], right: &[u8]) -> bool {
+    let length = left.len();
+    if length != right.len() {
+        return false;
+    }
     let mut at = 0;
-    while at < left.len() && at < right.len() && left[at] == right[at] {
+    while at < length && left[at] == right[at] {
         at += 1;
     }
-    at == left.len() && at == right.len()
+    at == length
 }
 
 #[cfg(test)]

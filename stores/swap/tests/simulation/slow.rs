@@ -12,6 +12,7 @@ use tenure_client::internal::{Progress, open_in_virtual_time};
 use tenure_client::{Attempt, Capabilities, Config, LockOptions, Locks, StoreFault};
 use tenure_core::config::Sharing;
 use tenure_sim::{Sim, World};
+use tenure_support::seeds;
 use tenure_swap::{Clock, Operation, Output, Records, first_connection};
 
 use crate::rivals::process;
@@ -217,10 +218,11 @@ pub(crate) async fn reader(server: Server, lease: Duration) -> Process {
 
 #[test]
 fn sudden_delay_beside_busy_readers_costs_no_lock() {
-    for (round_trip, reads_after_conflict, seeds) in
+    for (round_trip, reads_after_conflict, seed_count) in
         [(1_500, false, 5), (1_000, true, 5), (1_500, true, 30)]
     {
-        for (seed, rival_lease) in (0..seeds).zip([1, 3, 6, 10, 30].map(secs).into_iter().cycle()) {
+        let rival_leases = [1, 3, 6, 10, 30].map(secs).into_iter().cycle();
+        for (seed, rival_lease) in seeds(seed_count).zip(rival_leases) {
             with_seeded_client(seed, |world, locks, store| async move {
                 let lock = locks.lock("job").shared().acquire().await.unwrap();
                 let server = store.lock().unwrap().server.clone();

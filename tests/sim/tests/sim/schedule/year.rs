@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use tenure_client::once::{Period, Schedule};
 use tenure_sim::{Client, ServerHandle, ServerModel, Sim, World};
+use tenure_support::runs_all_seeds;
 
 use crate::schedule::{DAY, HOUR, NEW_YEAR, boot, secs, since_new_year};
 
@@ -215,7 +216,10 @@ fn simulate(days: Range<u64>) {
 #[test]
 fn jobs_have_one_success_in_each_period_around_both_changes_of_summer_time() {
     simulate(87..91);
-    simulate(298..305);
+    // Without optimization, this week takes a quarter of a minute.
+    if runs_all_seeds() {
+        simulate(298..305);
+    }
 }
 
 #[test]
