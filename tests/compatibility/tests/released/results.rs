@@ -62,11 +62,12 @@ fn released_commands_work_beside_results_in_databases() {
 }
 
 /// The clocks went back by an hour 20 minutes ago, and the job's minute came again 10 minutes ago.
+/// The zone is a file, because a yearly rule in `TZ` cannot say that around New Year.
 const AUTUMN: &str = r#"
     set -x
-    change=$(($(date +%s) - 1200 + 3600))
-    day=$(($(date -u -d @$change +%-j) - 1))
-    export TZ=AAA0BBB,$(((day + 180) % 365)),$day/$(date -u -d @$change +%H:%M:%S)
+    change=$(date -u -d '20 minutes ago' '+%Y %b %d %H:%M:%Su')
+    printf 'Zone Autumn 0 1 BBB %s\n0 - AAA\n' "$change" | PATH=$PATH:/usr/sbin zic -d . -
+    export TZ=$PWD/Autumn
     period="$(date -u -d '10 minutes ago' +%M) * * * *"
     for client in old new old new; do $client run job --once-per "$period" -- echo $client; done
 "#;
