@@ -64,6 +64,6 @@ mod tests {
     #[test]
     fn command_that_hangs_is_ended() {
         let error = run("sleep 1000".as_ref(), 1, Duration::from_millis(50)).unwrap_err();
-        assert_eq!(error.to_string(), "no end within 50ms");
+        assert_eq!(error.to_string(), "timed out after 50ms");
     }
 }

@@ -24,7 +24,7 @@ pub(super) fn within(
     let (sender, result) = channel();
     let thread = thread::Builder::new().name("tenure-password".to_owned());
     thread.spawn(move || drop(sender.send(work())))?;
-    let timed_out = |_| io::Error::other(format!("no end within {limit:?}"));
+    let timed_out = |_| io::Error::other(format!("timed out after {limit:?}"));
     result.recv_timeout(limit).map_err(timed_out)?
 }
 

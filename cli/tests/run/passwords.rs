@@ -226,7 +226,7 @@ fn pipes_are_read_once_and_not_for_ever() {
     scene.check(
         Tenure::run(&scene.redis, &["a", "--", "sh", "-c", &script]),
         64,
-        "no end within 50ms",
+        "timed out after 50ms",
     );
 }
 

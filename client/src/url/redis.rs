@@ -286,7 +286,7 @@ fn socket(host: &str, path: &str) -> Result<Endpoint, String> {
     Ok(Endpoint::Unix { path })
 }
 
-/// Parses hosts that commas separate.
+/// Parses a comma-separated list of hosts.
 fn hosts(list: &str) -> Result<Vec<Host>, String> {
     refuse_invisible(list)?;
     if list.contains(',') && list.contains('=') {

@@ -59,8 +59,8 @@ impl ProcessTree {
         Some(self.running.is_empty())
     }
 
-    /// Begins to bring `signal` to the other groups of the last search. The caller has just sent it
-    /// to the groups of the guard and the command.
+    /// Starts sending `signal` to the other process groups that the last search found. The caller
+    /// has just sent it to the groups of the guard and the command.
     pub(super) fn signal_other_groups(&mut self, signal: Signal) {
         self.delivery = Some((signal, Delivery::new(&self.running, &self.roots)));
         self.signal_due_groups();

@@ -151,7 +151,8 @@ impl LoginGate {
         self.choose((), timeout)
     }
 
-    /// Has the provider called, but rarely during an outage. Returns a ticket for its answer.
+    /// Requests a call to the provider, but rarely during an outage. Returns a ticket for its
+    /// answer.
     fn ask(&self) -> u64 {
         // Kubernetes asks only if it needs a new token.
         let may_skip = self.url.kind() != kinds::KUBERNETES && self.logins.newest().is_some();

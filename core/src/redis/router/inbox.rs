@@ -291,8 +291,8 @@ impl Interceptor for Inbox {
     ) {
         let current = mem::take(&mut self.current);
 
-        // Another form means that an earlier reply has decided, and that only a later command was
-        // redirected.
+        // If the follow-up uses a different command form, an earlier reply caused it. The redirect
+        // then belongs to a later command of the old exchange, so ignore it.
         let mut redirect = None;
         if next.form == previous.form {
             redirect = current.redirect;
