@@ -9,17 +9,8 @@ use crate::{conda, links};
 
 const MDBOOK: &str = "mdbook=0.5";
 
-/// Pages outside the book that only point to another one. Released messages or rustdoc cite them.
-const POINTERS: [&str; 8] = [
-    "architecture",
-    "codec",
-    "decisions/0023-time-and-fences-without-a-clock-in-the-store",
-    "fairness",
-    "fencing",
-    "lease-states",
-    "operations",
-    "outcomes",
-];
+/// Pages outside the book that only point to another one. Released messages cite them.
+const POINTERS: [&str; 1] = ["operations"];
 
 /// Writes the manual into `target/book`.
 pub(crate) fn build(root: &Path) -> Result<(), Box<dyn std::error::Error>> {
