@@ -25,18 +25,19 @@ use crate::types::patience;
 
 /// The bounds of the pause between two calls. It doubles until a login succeeds.
 const PAUSE: [Duration; 2] = [Duration::from_millis(10), Duration::from_secs(1)];
-/// How long a connection waits for the provider if it expects nothing new. A file takes less.
+/// How long a connection waits for the provider if it expects no new credentials. This is long
+/// enough to read a file.
 const BRIEF_WAIT: Duration = Duration::from_millis(20);
-/// The shortest time before a call that no connection has asked for.
+/// The minimum delay before a background refresh, which no connection asked for.
 const MIN_REFRESH: Duration = Duration::from_millis(100);
 /// The time between calls while the provider has nothing better than expired credentials.
 const EXPIRED_REFRESH: Duration = Duration::from_secs(5);
 /// The time limit of a call doubles after each timeout, up to this or the connect timeout.
 const MAX_CALL_TIME: Duration = Duration::from_secs(60);
-/// The addresses of a cluster's nodes can change without end.
+/// Limits the remembered servers, because a cluster's nodes can keep getting new addresses.
 const MAX_SERVERS: usize = 8_192;
 
-/// Why a login with another user is not used.
+/// The error for a login whose user differs from `fixed_user`.
 pub(crate) const USER_IS_FIXED: &str =
     "name the database in the URL; another user could get another one, with other locks";
 
@@ -55,11 +56,12 @@ pub(crate) enum NoLogin {
 #[derive(Clone)]
 pub(crate) struct Logins {
     provider: Option<Provider>,
-    /// The user of the URL, if it selects the locks. Empty if the URL has none.
+    /// The URL's user, if the user determines which locks the client sees. Empty if the URL has no
+    /// user.
     pub(crate) fixed_user: Option<Arc<str>>,
-    /// The schedule that the URL selects for all refusals of access.
+    /// The retry schedule for all `Denied` refusals, if the URL sets one.
     schedule: Option<Schedule>,
-    /// When the clock of this client began, on that of the first client in its succession.
+    /// How much later this client's clock started than the first client's in its succession.
     offset: Duration,
     state: Arc<Mutex<State>>,
 }
@@ -73,7 +75,7 @@ struct State {
     /// The number of calls that have ended.
     answers: u64,
     is_asked: bool,
-    /// Whether the last call had only just ended when the next one was asked for.
+    /// Whether the last answer was still recent when a connection requested the next call.
     is_fresh: bool,
     pause: Duration,
     has_logged_in: bool,
@@ -107,7 +109,8 @@ impl Logins {
         }
     }
 
-    /// Goes on from what the last client in `succession` has learned, and takes its place.
+    /// Copies the login state from the last client in `succession`, and registers this client as
+    /// the last one.
     pub(crate) fn inherit(mut self, succession: Option<&Succession>) -> Logins {
         let Some(slot) = succession.map(Succession::get::<Mutex<Option<(Instant, Logins)>>>) else {
             return self;
@@ -155,7 +158,8 @@ impl Logins {
             .is_some_and(|(user, fixed)| user != fixed)
     }
 
-    /// Has the provider called, unless a call is running. Returns a ticket for `poll_answer`.
+    /// Asks the task to call the provider, unless a call is already running. Returns a ticket for
+    /// `poll_answer`.
     pub(crate) fn ask(&self) -> u64 {
         let mut state = self.lock();
         state.is_asked = true;
@@ -185,8 +189,9 @@ impl Logins {
 
     /// Returns how long a connection that has this `timeout` waits for the answer of the provider.
     ///
-    /// An outdated password can lock the account, so it waits long. But a provider that is down
-    /// must not delay every connection, and one that has just answered has no news.
+    /// The wait is normally long, because an outdated password can lock the account. It is brief
+    /// after an error, so that a provider that is down does not delay every connection. It is also
+    /// brief after a recent answer, because the provider would return the same credentials.
     pub(crate) fn time_for_answer(&self, timeout: Duration) -> Duration {
         let state = self.lock();
         match state.newest {
@@ -254,7 +259,8 @@ impl Logins {
         state.servers.values_mut().for_each(Refusals::reset_grace);
     }
 
-    /// Records a refusal that delays no login. Returns whether the refusals have begun recently.
+    /// Records a refused request, without delaying any login. Returns whether the first refusal
+    /// since the last success was recent.
     pub(crate) fn handle_refused_request(&self, now: Tick) -> bool {
         let mut state = self.lock();
         let server = state.server("");
@@ -269,7 +275,8 @@ impl Logins {
         state.server(server).handle_accepted(login, is_newest);
     }
 
-    /// Returns whether the refusal is temporary. The URL can overrule `schedule`.
+    /// Records that `server` refused `login`, and returns whether the refusal is temporary. For a
+    /// `Denied` refusal, the URL can override `schedule`.
     pub(crate) fn handle_refused(
         &self,
         now: Tick,
@@ -287,7 +294,7 @@ impl Logins {
         self.is_refusal_temporary(now, server)
     }
 
-    /// Takes the result of a call.
+    /// Records the provider's answer, and wakes the connections that wait for it.
     pub(crate) fn handle_answer(&self, answer: Result<Credentials, String>) {
         let mut state = self.lock();
         let answer = match answer {
@@ -323,7 +330,7 @@ impl Logins {
             let runtime = &*runtime;
             let mut limit = connect_timeout;
             if !provider.can_be_cancelled {
-                // The next call would only run beside this one.
+                // A timeout does not stop this call, so a retry would only run in parallel.
                 limit = limit.max(MAX_CALL_TIME);
             }
 

@@ -12,7 +12,7 @@ use futures_util::future::BoxFuture;
 use super::value::Credentials;
 use crate::types::debug::opaque_debug;
 
-/// A thread cannot be cancelled, so a function that hangs must not get ever more of them.
+/// Limits the threads that a hanging provider can tie up, because a thread cannot be cancelled.
 const MAX_THREADS: usize = 16;
 /// The message of a panic is left out, because it can contain the secret.
 const PANICKED: &str = "the provider has panicked";

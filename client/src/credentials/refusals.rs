@@ -8,17 +8,17 @@ use tenure_core::time::Tick;
 use super::value::Login;
 use crate::types::patience::{GRACE, PAUSE};
 
-/// The slow schedule, in seconds after the first refusal: once while a lease can still be saved,
-/// and once just before the end of `GRACE`.
+/// The first retries of the slow schedule, in seconds after the first refusal. One is early enough
+/// to save a lease, and the other is just before `GRACE` ends.
 const SLOW_RETRIES: [u64; 2] = [5, 290];
-/// The time between its later repeats, so that no hour has more than three failures.
+/// The time between later slow retries, so that a login fails at most three times in any hour.
 const SLOW_PAUSE: Duration = Duration::from_secs(3_601);
-/// The longest time for which a slow repeat without an answer holds back the next one.
+/// The longest time that an unanswered slow retry delays the next retry.
 const MAX_UNANSWERED_DELAY: Duration = Duration::from_secs(30);
 /// A provider may alternate between a few logins, or return a new one each time.
 const MAX_REMEMBERED: usize = 8;
 
-/// When a refused login is repeated.
+/// How soon the client retries a refused login.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Schedule {
     Quick,
@@ -26,7 +26,7 @@ pub(crate) enum Schedule {
     Slow,
 }
 
-/// What a server has said to a login.
+/// The error with which a server refused a login.
 #[derive(Clone, Debug)]
 pub(crate) struct Refusal {
     pub(crate) fault: StoreFault,
@@ -57,12 +57,13 @@ struct Refused {
     refusal: Refusal,
     /// When it was last refused or sent.
     tried_at: Tick,
-    /// When its slow schedule has begun, and the next repeat in it.
+    /// The start of its slow schedule, and the time of the next slow retry.
     slow: Option<(Tick, Tick)>,
 }
 
 impl Refused {
-    /// `timeout` is that of the connection, which is short if a lease is about to end.
+    /// Returns the earliest time for a retry. `timeout` is the connection's timeout, which is short
+    /// if a lease is about to end.
     fn allowed_at(&self, timeout: Duration) -> Tick {
         let slow = self.slow.map_or(Tick::ZERO, |(_, next)| next);
         slow.max(self.tried_at + PAUSE.min(timeout / 2))
@@ -76,8 +77,8 @@ impl Refusals {
         refused.map_or(Tick::ZERO, |it| it.allowed_at(timeout))
     }
 
-    /// Returns the login to send now, or why there is none. While the server does not know the
-    /// `newest` one yet, that is the one before it.
+    /// Returns the login to send now, or why there is none. If `newest` was refused and its retry
+    /// is not due yet, falls back to the last accepted login.
     pub(super) fn choose(
         &mut self,
         now: Tick,
@@ -145,7 +146,7 @@ impl Refusals {
         // Other errors say nothing about the login.
         if was_accepted && refusal.fault == StoreFault::Denied {
             self.accepted = None;
-            // The server has changed, so it may now know a login that came too early.
+            // The server's accounts changed, so it may now accept a login that it refused earlier.
             self.refused.clear();
         }
 
@@ -185,7 +186,8 @@ mod tests {
     use super::*;
     use crate::Credentials;
 
-    /// From which second on a file has, or a server accepts, a login. Both begin with `a:old`.
+    /// Changes to the login that a file contains or a server accepts, as (second, new login). Both
+    /// begin with `a:old`.
     type Changes<'a> = &'a [(u64, &'a str)];
 
     const HOURS: u64 = 5 * 3_600;

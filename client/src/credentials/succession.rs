@@ -1,4 +1,5 @@
-//! Links clients that replace each other, as in a loop that has no connection between its runs.
+//! Shares state between clients that replace each other, as in a loop that disconnects between its
+//! runs.
 
 use std::any::Any;
 use std::sync::{Arc, Mutex, PoisonError};

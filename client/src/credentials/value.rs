@@ -35,8 +35,8 @@ impl Credentials {
         }
     }
 
-    /// Returns credentials with an access token. A store that knows no tokens gets it as the
-    /// password.
+    /// Returns credentials with an access token. If the store does not support tokens, the client
+    /// sends it as the password.
     pub fn token(token: impl Into<String>) -> Credentials {
         Credentials {
             is_token: true,
@@ -50,7 +50,7 @@ impl Credentials {
         self
     }
 
-    /// Says for how much longer these credentials work. The client asks for new ones after half of
+    /// Sets how much longer these credentials are valid. The client asks for new ones after half of
     /// this time. By default, it asks only when it connects.
     pub fn valid_for(mut self, time: Duration) -> Credentials {
         self.valid_for = Some(time);
@@ -78,7 +78,7 @@ impl fmt::Debug for Credentials {
 pub(crate) struct Login(pub(crate) Option<Credentials>);
 
 impl Login {
-    /// Returns the user, unless it is left to the URL.
+    /// Returns the user, or `None` if the URL's user applies.
     pub(crate) fn user(&self) -> Option<&str> {
         self.0.as_ref()?.user.as_deref()
     }

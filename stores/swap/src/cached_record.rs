@@ -39,13 +39,13 @@ pub(crate) struct CachedRecord<V> {
     pub(crate) own_holders: Vec<Vec<u8>>,
     /// The tokens of this client in the queue.
     pub(crate) own_waiters: Vec<Vec<u8>>,
-    /// The place of the first of them at the last attempt.
+    /// The place of this client's first waiter at the last attempt.
     pub(crate) place: Option<Place>,
-    /// The holders because of which the last attempt was refused.
+    /// The tokens that held the lock at the last attempt, if that attempt was refused.
     pub(crate) awaited: Option<Vec<Vec<u8>>>,
     /// A request that still waits makes its next attempt before this time.
     awaited_until: Moment,
-    /// When to stop watching for the last refused request, which may not wait at all.
+    /// When the last refused request stops needing a watch. That request might not be waiting.
     watched_until: Option<Moment>,
     /// Whether the last attempt was that of a fair request.
     pub(crate) is_fair: bool,
@@ -53,7 +53,7 @@ pub(crate) struct CachedRecord<V> {
     pub(crate) lacks_place: bool,
     /// Since when a gap has postponed the commands of this client.
     pub(crate) postponed_since: Option<Moment>,
-    /// Whether something has happened to a token of this client that its request does not know yet.
+    /// Whether a change affects one of this client's tokens, and its request is not notified yet.
     pub(crate) has_news: bool,
 }
 
@@ -62,19 +62,20 @@ pub(crate) struct CachedRecord<V> {
 pub(crate) struct End {
     /// The entry has certainly ended at this time.
     pub(crate) at: Moment,
-    /// What its timer says. This is only reported to callers.
+    /// The end according to the entry's timer. This is only reported to callers.
     estimate: Moment,
-    /// Whether this client has written the entry. If so, the timer cannot tell it anything.
+    /// Whether this client wrote the entry. If so, it knows the end without querying the timer.
     is_own: bool,
-    /// The entry was written after the client's previous look, so it lasts at least until then.
+    /// The earliest possible end: the time when the client last saw the record without this entry,
+    /// plus the entry's duration.
     earliest: Moment,
     /// Whether the entry has probably ended.
     is_overdue: bool,
 }
 
 impl End {
-    /// Returns the end of an entry whose write id is new to this client. Its holder began to count
-    /// earlier, so it stops earlier.
+    /// Returns the end of an entry whose write id is new to this client. The holder started
+    /// counting the duration before `now`, so it stops relying on the entry before this end.
     fn after(now: Moment, entry: &Entry) -> End {
         let at = now + entry.duration();
         End {
@@ -103,8 +104,8 @@ impl End {
 }
 
 impl<V> CachedRecord<V> {
-    /// Takes over a state that was received at `now`. `is_prompt` says that it was written just
-    /// before.
+    /// Updates the cache with a state that was received at `now`. `is_prompt` means that the state
+    /// was written just before `now`.
     pub(crate) fn load(
         &mut self,
         loaded: Loaded<V>,
@@ -185,7 +186,7 @@ impl<V> CachedRecord<V> {
     }
 
     fn forget_times_of_removed_entries(&mut self) {
-        // Each entry has an end. So without a surplus of ends, nothing was removed.
+        // Each entry has one item in `ends`. If there are no extra items, no entry was removed.
         if self.ends.len() <= self.entries().count() {
             return;
         }
@@ -251,8 +252,8 @@ impl<V> CachedRecord<V> {
         holders.map(|holder| holder.value.clone()).collect()
     }
 
-    /// Records an attempt. The engine does not learn when a request stops waiting, except that its
-    /// attempts stop.
+    /// Records an attempt. The engine is not notified when a request stops waiting: it only sees
+    /// that the attempts stop.
     pub(crate) fn handle_attempt(&mut self, now: Moment, is_fair: bool, is_refused: bool) {
         self.is_fair = is_fair;
         self.awaited = is_refused.then(|| self.holder_tokens());
@@ -291,8 +292,8 @@ impl<V> CachedRecord<V> {
     }
 
     /// Returns whether the lock must be watched. For a short hold, a watch would only echo this
-    /// client's own writes. Its release may have had to wait for the last batch, which took
-    /// `batch_time`.
+    /// client's own writes. The limit for a short hold grows with `batch_time`, the duration of the
+    /// last batch, because that batch may have delayed the release.
     pub(crate) fn needs_watch(&self, now: Moment, batch_time: Duration) -> bool {
         let is_new = self
             .confirmed_at
@@ -302,16 +303,16 @@ impl<V> CachedRecord<V> {
         is_wanted && self.is_in_use(now) && !is_short_hold && !self.is_far_back()
     }
 
-    /// Returns whether this client only waits, and so far back in the queue that it does not watch.
+    /// Returns whether this client is not a holder, and is too far back in the queue to watch.
     pub(crate) fn is_far_back(&self) -> bool {
         let only_waits = self.own_holders.is_empty() && !self.own_waiters.is_empty();
         only_waits && self.is_fair && self.place.is_some_and(|place| !place.needs_watch())
     }
 
-    /// Returns once whether the requests of this client must look at the lock again.
+    /// Returns whether this client's requests must check the lock again, and clears that flag.
     ///
-    /// A renewal is no reason for that. A waiter in the queue is woken only at its turn, because
-    /// each of its attempts is a write.
+    /// A renewal wakes no request. A waiter in the queue is woken only at its turn, because each of
+    /// its attempts is a write.
     pub(crate) fn take_news(&mut self) -> bool {
         let has_chance = self.awaited.as_ref().is_some_and(|awaited| {
             let holders = self.holder_tokens();

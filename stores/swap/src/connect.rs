@@ -71,8 +71,8 @@ pub async fn first_connection<T, F: Future<Output = Result<T, StoreError>>>(
                     continue;
                 };
 
-                // Only the first attempt of an address counts. While it is silent, further ones
-                // are needed, even if some of them fail. After a success, the count is not used.
+                // Only an address's first attempt counts. While it is unanswered, retries must
+                // continue, even if some of them fail. After a success, the count is not used.
                 let is_first_for_address = attempt.number < addresses;
                 if is_first_for_address {
                     failed_addresses += 1;

@@ -23,7 +23,7 @@ impl Deadline {
         }
     }
 
-    /// Restarts the timeout. Renewals wait for the batch, so it lasts at most two timeouts.
+    /// Restarts the timeout. A batch is limited to two timeouts, because renewals must wait for it.
     pub(crate) fn handle_reply(&self, now: Moment) {
         let elapsed = now.saturating_since(self.started_at).min(self.timeout);
         self.last_reply_us

@@ -27,9 +27,9 @@ const DAY: Duration = Duration::from_micros(DAY_US);
 /// to wait after the epoch.
 const MIN_TIME_SINCE_EPOCH: Duration = DAY.saturating_mul(365);
 
-/// Every write goes to all waiters. So a waiter keeps its place for one more waiter lease for each
-/// of this many waiters before it, and writes only when its last one, or the last quarter of that
-/// time, has begun.
+/// A waiter's entry lasts one extra waiter lease for every this many waiters ahead of it. This
+/// saves writes, each of which is sent to all waiters. The waiter renews its entry only during the
+/// last waiter lease or the last quarter of the duration, whichever is longer.
 const WAITERS_PER_EXTRA_LEASE: usize = 3;
 /// This limits how long dead waiters stay in the queue.
 const MAX_EXTRA_LEASES: usize = 11;
@@ -40,8 +40,8 @@ pub(crate) struct Draft<'a, V> {
     now: Moment,
     /// How long ago the operations were started.
     delay: Duration,
-    /// The same moment as Unix time. Fences come from it. For all other purposes of [`Record`], any
-    /// number would do.
+    /// `now` as Unix time, from which fences are made. For everything else, [`Record`] would work
+    /// with any value.
     wall_time: WallTime,
     /// The wall time before it was adjusted to the last fence.
     real_wall_time: WallTime,
@@ -157,8 +157,8 @@ impl<'a, V: Clone> Draft<'a, V> {
 
         // A write would disturb the renewals of another program, so waiters do not queue behind it.
         if self.cached.foreign_holder(self.now).is_none() {
-            // A grant always starts its entry anew. A waiter does so only when its place is about
-            // to end, because every write goes to all waiters.
+            // A grant always restarts its entry's duration. A waiter restarts its entry only when
+            // it is about to expire, because every write is sent to all waiters.
             let is_due = |token: &&[u8]| {
                 let entry = find(&self.cached.stored.queue, token);
                 entry.is_none_or(|it| {
@@ -171,7 +171,7 @@ impl<'a, V: Clone> Draft<'a, V> {
             ];
             self.store(before, record, &restarted);
 
-            // From this time, other clients see when the next renewal is late, and leave it a gap.
+            // Other clients use `started_at_us` to detect a late renewal, and leave a gap for it.
             let mut holders = self.cached.stored.holders.iter_mut();
             let own = holders.find(|it| Some(&it.value) == granted_token.as_ref());
             debug_assert_eq!(own.is_some(), granted_token.is_some(), "a grant is written");
@@ -190,7 +190,7 @@ impl<'a, V: Clone> Draft<'a, V> {
         ] {
             own.extend(token.filter(|token| !own.contains(token)));
         }
-        // A renewal removes no token, and a batch can have one for each holder.
+        // Skip the scan after a renewal: it removes no token, and a batch can renew every holder.
         let is_renewal = matches!(
             (command.action, &reply),
             (Action::Swap { old_attempt, new_attempt }, Reply::Granted { .. })
@@ -239,7 +239,7 @@ impl<'a, V: Clone> Draft<'a, V> {
             sharing: entry.sharing(),
         };
 
-        // The stored order counts. So each waiter has joined before the one behind it.
+        // Keep the stored order: make each waiter older than the one behind it.
         let mut least_age = Duration::ZERO;
         let mut queue = Vec::from_iter(stored.queue.iter().rev().map(|entry| {
             let joined_at = cached.joined_at.get(&*entry.value);
@@ -269,8 +269,8 @@ impl<'a, V: Clone> Draft<'a, V> {
         }
     }
 
-    /// Once all leases have ended, other programs may take the lock. So none of these leases can be
-    /// renewed.
+    /// Returns the holders, or none if all their leases have ended. Other programs may then take
+    /// the lock, so these leases must not be renewed.
     fn current_holders(&self) -> &[Entry] {
         let holders = &self.cached.stored.holders;
         let is_running = |holder| self.cached.is_running(holder, self.now);
@@ -281,11 +281,11 @@ impl<'a, V: Clone> Draft<'a, V> {
         }
     }
 
-    /// Converts a changed record back. An entry keeps its write id if its end has not changed, and
-    /// its token is not `restarted`.
+    /// Converts a changed record back to its stored form. An entry keeps its write id if its end
+    /// has not changed, and its token is not in `restarted`.
     ///
-    /// The end alone cannot tell, because a renewal can lead to the same end that this client has
-    /// assumed for an entry that it just read.
+    /// Comparing the ends is not enough to detect a renewal. If this client just read the entry,
+    /// the new end can equal the end that it assumed.
     fn store(&mut self, before: &Record, mut after: Record, restarted: &[Option<&[u8]>]) {
         if after == *before && !has_restarted_entry(&after, restarted) {
             return;

@@ -1,4 +1,4 @@
-//! Makes an [`Engine`] of a store.
+//! Implements [`Engine`] on top of a store.
 //!
 //! The thread that calls the engine polls the futures. A thread of the engine runs their sockets,
 //! timers and background tasks on a private tokio runtime. So the store works with every runtime,
@@ -34,7 +34,7 @@ pub trait Server: SwapStore {
     /// How many commands a batch has at most. All of them fail together if their time is up.
     const MAX_BATCH_SIZE: usize;
 
-    /// Whether a command that is denied says nothing about other locks.
+    /// Whether permissions can differ per lock, so that a denial applies only to that lock.
     const HAS_RIGHTS_PER_LOCK: bool = false;
 
     /// Drops the connection and its watches, and opens a new one. The store calls `notifier` for
@@ -102,14 +102,15 @@ pub struct SwapEngine<S: SwapStore> {
     records: Records<S, SystemClock>,
     clock: SystemClock,
     notifier: ChangeNotifier,
-    /// Set from a timeout until the next connection. Each further call would wait just as long.
+    /// The timeout error that calls return until the next connection. Without it, each call would
+    /// wait for its own timeout.
     silence: Option<StoreError>,
-    /// The runtime, from its first use on. Its thread ends when the sender is dropped.
+    /// The runtime, which starts on first use. Its thread ends when the sender is dropped.
     runtime: Option<(Handle, oneshot::Sender<()>)>,
 }
 
 impl<S: Server> SwapEngine<S> {
-    /// The store must use the same clock for its changes.
+    /// Creates an engine. The store must use the same `clock` to timestamp its changes.
     pub fn new(store: S, clock: SystemClock) -> SwapEngine<S> {
         SwapEngine {
             records: Records::new(store, clock.clone()),
@@ -231,7 +232,8 @@ impl<S: Server> Engine for SwapEngine<S> {
         let notifier = self.notifier.clone();
         let is_first = self.runtime.is_none();
         self.call(timeout, async |store| store.open(notifier).await)?;
-        // No lock is held yet. A short job would end before the sweep, however often it runs.
+        // Wait briefly for the sweep while no lock is held yet. Otherwise, a short job would exit
+        // before the sweep finishes, on every run.
         if is_first {
             self.block_on(async |records| {
                 let _ = tokio::time::timeout(timeout / 10, records.store.wait_for_sweep()).await;

@@ -72,7 +72,7 @@ pub struct Timer {
     /// How long it runs.
     #[prost(uint64, tag = "3")]
     pub length_us: u64,
-    /// Says which clients can ask for it.
+    /// Determines which clients can query the timer.
     #[prost(uint64, tag = "4")]
     pub scope: u64,
 }

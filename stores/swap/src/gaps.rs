@@ -1,16 +1,16 @@
-//! When a client leaves a record alone, so that a holder can renew.
+//! Gaps: periods in which clients do not write a record, so that a late holder can renew.
 //!
 //! A renewal needs a round trip or two in which nobody else writes. So while a holder is late, all
-//! others stop writing at the same times. These gaps are few, because the holder may be dead. They
-//! follow from the wall time, since a new process has no other common clock. A wrong clock only
-//! misplaces a gap.
+//! others stop writing at the same times. There are only a few gaps, because the holder may be
+//! dead. Clients compute them from the wall time, the only clock that a new process shares with the
+//! others. A wrong clock only shifts a gap.
 //!
 //! With a lease of 30 s, the gaps begin 9 and 15 s after the last renewal, and last 4.5 s or until
-//! the holder has renewed. A holder whose delay has just jumped cannot ask for more time, so all
-//! holders get that much.
+//! the holder has renewed. All holders get gaps this long, because a holder whose latency suddenly
+//! rises cannot ask for more time.
 //!
-//! Nothing sleeps in a gap. A refusal is returned without its write, and the client repeats any
-//! other command later.
+//! The engine does not sleep during a gap. It returns a refusal without writing the record, and the
+//! client retries any other command later.
 
 use std::time::Duration;
 
@@ -27,22 +27,23 @@ const STEPS_PER_GAP: u32 = 3;
 /// A renewal is late by this many steps when the gaps begin.
 const GAPS: [u32; 2] = [2, 6];
 
-/// How often in a gap a client looks whether the holder has renewed.
+/// How many times per gap a client checks whether the holder has renewed.
 pub(crate) const LOOKS_PER_GAP: u32 = 30;
 
-/// If this client should leave the record alone now, returns the longest that the gap can be.
+/// Returns the maximum length of the current gap, if this client should not write now.
 pub(crate) fn current<V>(cached: &CachedRecord<V>, now: WallTime) -> Option<Duration> {
     steps_ahead(cached, now, 0)
 }
 
-/// Returns whether a gap lasts, or begins within one step. No waiter joins the queue then, because
-/// after a short wait it could not leave until the gap is over.
+/// Returns whether a gap is in progress, or begins within one step. No waiter joins the queue then:
+/// if it soon stopped waiting, it could not leave the queue until the gap is over.
 pub(crate) fn is_near<V>(cached: &CachedRecord<V>, now: WallTime) -> bool {
     (0..=1).any(|ahead| steps_ahead(cached, now, ahead).is_some())
 }
 
-/// Records that a command is postponed, unless this client has waited for a whole gap. The gaps of
-/// several holders can follow each other, so the client then writes for one step.
+/// Returns whether to postpone a command, and records when the wait began. After waiting for a
+/// whole gap, the client may write for one step, because several holders' gaps can follow each
+/// other.
 pub(crate) fn try_postpone<V>(cached: &mut CachedRecord<V>, now: Moment, gap: Duration) -> bool {
     let cycle = gap + gap / STEPS_PER_GAP;
     cached
@@ -56,7 +57,8 @@ fn steps_ahead<V>(cached: &CachedRecord<V>, now: WallTime, ahead: u32) -> Option
     let own = own_lateness(cached, now);
     let mut longest = None;
     for (holder, steps) in late_holders(cached, now) {
-        // A holder waits for one gap at most, and not for those that have waited together with it.
+        // A holder waits for one gap at most. It does not wait for holders that are about as late
+        // as itself, such as those that waited through the same gap.
         let gives_way = own < f64::from(STEPS_PER_GAP) && steps > own + 1.0;
         if gives_way && is_in_gap((steps as u32).saturating_add(ahead)) {
             longest = longest.max(Some(step(holder) * STEPS_PER_GAP));
@@ -131,8 +133,8 @@ pub(crate) fn is_urgent<V>(cached: &CachedRecord<V>, now: Moment) -> bool {
         || waiters.any(|it| ends_within(it, it.turn_length() / 2))
 }
 
-/// Returns whether the operation claims a turn, or concerns a lease that may not outlast the gap.
-/// It writes at once, because a later write would cut the gap in two.
+/// Returns whether the operation claims a turn, or concerns a lease that may end during the gap.
+/// Such an operation writes at once, because a later write would split the gap in two.
 pub(crate) fn cannot_wait<V>(
     cached: &CachedRecord<V>,
     operation: Operation<'_>,

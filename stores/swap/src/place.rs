@@ -8,16 +8,17 @@ use std::time::Duration;
 use crate::time::Moment;
 
 const WATCHERS_WHILE_MOVING: usize = 8;
-/// A queue that stands has few writes. When it starts to move, these waiters keep the lock in use
-/// until the others notice.
+/// More waiters watch a slow or stalled queue, because it has few writes. When it speeds up, they
+/// keep the lock in use until the others notice.
 const WATCHERS_WHILE_STANDING: usize = 32;
 /// The assumed time for each turn, until the waiter has measured it.
 const SHORT_TURN: Duration = Duration::from_millis(8);
-/// A queue moves fast from this many turns between two attempts, until a turn takes `LONG_TURN`.
+/// A queue counts as fast once it advances this many turns between two attempts. It stops counting
+/// as fast when the estimated time per turn reaches `LONG_TURN`.
 const MIN_TURNS: u32 = 8;
 const LONG_TURN: Duration = Duration::from_millis(200);
 
-/// What an attempt has found.
+/// A waiter's position in the queue, as seen by an attempt.
 #[derive(Clone, Copy)]
 pub(crate) struct Place {
     ahead: usize,
@@ -57,8 +58,9 @@ impl Place {
         }
     }
 
-    /// Returns when a third of the waiters ahead will be gone, if no watch will tell. A turn takes
-    /// at least as long as a look, so a slow store gets fewer reads.
+    /// Returns the estimated time until a third of the waiters ahead are gone. Returns `None` if
+    /// the waiter needs a watch, or the queue is not moving fast. Each turn counts as at least
+    /// `look_time`, so a slow store gets fewer reads.
     pub(crate) fn next_look(self, look_time: Duration) -> Option<Duration> {
         if self.needs_watch() {
             return None;

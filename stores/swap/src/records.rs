@@ -53,8 +53,8 @@ struct Group<'a> {
     key: &'a [u8],
     /// Each operation, with its position in the batch.
     operations: Vec<(usize, Operation<'a>)>,
-    /// Whether the record was read during this batch. A result that needs no write counts only
-    /// then.
+    /// Whether the record was read during this batch. A result that needs no write is valid only if
+    /// it was.
     is_current: bool,
 }
 
@@ -82,21 +82,21 @@ enum Plan<'a, V> {
     Finish(Outputs),
 }
 
-/// What holds once a write has succeeded.
+/// The state and the outputs that apply once a write has succeeded.
 struct AfterWrite<V> {
     cached: CachedRecord<V>,
     /// The outputs of the operations. Without outputs, the operations follow in the next round.
     outputs: Option<Outputs>,
 }
 
-/// An entry for whose timer the store is asked.
+/// An entry whose timer the client queries in the store.
 struct TimedEntry<'a> {
     key: &'a [u8],
     write_id: u64,
     is_overdue: bool,
 }
 
-/// The state of a batch, which outlives its timeout.
+/// The state of a batch. It remains available after a timeout cancels the rounds.
 struct Batch {
     outputs: Vec<Option<Result<Output, StoreError>>>,
     /// Whether writes are on their way.
@@ -203,8 +203,8 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         outputs.map(|it| it.unwrap_or_else(no_reply)).collect()
     }
 
-    /// Each round starts from what the client knows. So without contention, a command is one
-    /// request.
+    /// Runs rounds of reads and writes until all groups finish. Each round starts from the cached
+    /// records, so without contention a command needs one request.
     async fn run_rounds(
         &mut self,
         mut groups: Vec<Group<'_>>,
@@ -244,7 +244,7 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
             }
 
             // A group returns to `groups` after a conflict, or if only its empty record was
-            // written. A pause may follow only if all that return are refusals with a conflict.
+            // written. Pause only if every returning group had a conflict and only refusals.
             let mut may_pause = to_read.is_empty();
             let mut results = Vec::new();
             if !writes.is_empty() {
@@ -291,7 +291,8 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
                 return (groups.iter()).for_each(|group| batch.fail(group, error.clone()));
             }
 
-            // Holders try again at once. Waiters that only keep their places make room for them.
+            // Holders retry at once. Waiters that only keep their places pause, so that the holders
+            // can write.
             if may_pause && !groups.is_empty() {
                 let round_time = self.now().saturating_since(began_at);
                 let limit = round_time.max(FIRST_PAUSE) * (1 << conflicts.min(5));
@@ -338,7 +339,8 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         let random = || self.clock.random();
         let old = self.cached.entry(group.key.to_vec()).or_default();
 
-        // What it knows is probably out of date, and a long record is costly to send in vain.
+        // Far back in the queue, the cached record is probably out of date. Read it first, because
+        // sending a long record only to get a conflict is expensive.
         if old.is_far_back() && !group.is_current {
             return Ok(Plan::Read);
         }
@@ -365,7 +367,8 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         // A late holder needs a gap in the writes of others to renew. Shortly before a gap, only
         // a waiter that would join the queue holds back.
         let gap = gaps::current(old, wall_time);
-        // In a mixed group, a refusal may be due to another operation, which is not written.
+        // All outputs must be refusals. Otherwise, a refusal could be caused by another operation
+        // in the group, whose change is not written.
         let is_refused = outputs.iter().all(is_refusal);
         let joins = is_refused && draft.cached.own_waiters.len() > old.own_waiters.len();
         let is_left_alone = match gap {
@@ -377,7 +380,8 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
             if !group.is_current {
                 return Ok(Plan::Read);
             }
-            // A refusal is true without its write. `changes` wakes a waiter that lacks its place.
+            // A refusal is valid even without a write. If the waiter could not join the queue,
+            // `changes` wakes it later.
             if is_refused {
                 old.handle_attempt(now, draft.cached.is_fair, draft.cached.awaited.is_some());
                 old.lacks_place = joins;
@@ -412,9 +416,9 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         let old = &self.cached[write.key];
         let mut outputs = Some(outputs);
 
-        // A write that creates a record can be late: meanwhile, a record with a higher fence may
-        // have come and gone. So an empty record comes first, and the fence depends on its version
-        // (rule S14). The operations follow in the next round.
+        // A write that creates a record can arrive late, after a record with a higher fence was
+        // created and deleted. So write an empty record first, and make the write of the fence
+        // conditional on its version (rule S14). The operations follow in the next round.
         if !old.exists && cached.stored.fence.is_some() {
             debug_assert!(old.stored == Stored::default(), "a missing record is empty");
             write.holders = Holders::Same;
@@ -453,7 +457,7 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         Ok(Plan::Write(write, Box::new(AfterWrite { cached, outputs })))
     }
 
-    /// Takes over a record that was just read. Returns the group, unless it has failed.
+    /// Caches a record that was just read. Returns the group, unless it has failed.
     fn load<'a>(
         &mut self,
         mut group: Group<'a>,
@@ -605,7 +609,8 @@ fn hasten_next_attempt(operation: &Operation<'_>, output: &mut Output, pause: Op
     }
 }
 
-/// The store has answered, so the client keeps its connection.
+/// Returns the error for a group that has no time for another round. It is `Busy` because the store
+/// did answer, so the client keeps its connection.
 fn contended() -> StoreError {
     let text = "try again; the server is slow, or other clients keep changing this lock";
     StoreError::new(StoreFault::Busy, text)

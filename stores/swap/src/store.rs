@@ -44,8 +44,8 @@ pub trait SwapStore: Send + 'static {
         at_least: Duration,
     ) -> impl Future<Output = Result<Timer, StoreError>> + Send;
 
-    /// Like [`timer`](SwapStore::timer), for a place in the queue. It may run much too long,
-    /// because a dead waiter costs only its turn.
+    /// Like [`timer`](SwapStore::timer), for a place in the queue. The timer may run much longer
+    /// than requested, because a dead waiter delays the others only during its own turn.
     fn waiter_timer(
         &mut self,
         at_least: Duration,
@@ -63,14 +63,14 @@ pub trait SwapStore: Send + 'static {
         async { false }
     }
 
-    /// Returns whether the timer has run out on the server's clock, even if that is no proof yet.
-    /// The answer is only reported to callers. Default: `false`.
+    /// Returns whether the timer has expired by the server's clock, even if that does not yet prove
+    /// that it has ended. The answer is only reported to callers. Default: `false`.
     fn is_overdue(&self, _timer: &Timer) -> bool {
         false
     }
 
-    /// Returns the time that each timer has left. Zero needs a proof that the timer has ended. Any
-    /// other value can be an estimate.
+    /// Returns the time that each timer has left. The store may return zero only if the timer has
+    /// certainly ended. Any other value can be an estimate.
     fn time_left(
         &mut self,
         timers: &[Timer],
@@ -80,7 +80,7 @@ pub trait SwapStore: Send + 'static {
     fn wall_time(&self) -> u64;
 
     /// Returns by how much [`wall_time`](SwapStore::wall_time) may differ between clients. A record
-    /// stays for this long after its fence.
+    /// is kept until the wall time exceeds its fence by this much.
     fn wall_time_allowance(&self) -> Duration;
 
     /// Starts to collect the changes of a record that follow this version.

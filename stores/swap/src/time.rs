@@ -84,7 +84,7 @@ impl Sub<Duration> for WallTime {
     }
 }
 
-/// Returns a duration in microseconds, or the highest number.
+/// Returns a duration in microseconds, saturating at `u64::MAX`.
 pub fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
