@@ -27,22 +27,22 @@ pub(crate) fn life() -> Result<(), u8> {
         reply: Some(b":0\r\n"),
     };
     let lock = &mut Lock::new(board, "k", timing.map_err(|_| 1)?, Wait::Now);
-    let event = board.last_event_in(1, lock);
+    let event = last_event_in(1, lock);
     check(matches!(event, Some(LeaseEvent::Acquired { .. })), 2)?;
 
-    board.reply = Some(b":1\r\n");
-    let event = board.last_event_in(60, lock);
+    lock.board.reply = Some(b":1\r\n");
+    let event = last_event_in(60, lock);
     check(matches!(event, Some(LeaseEvent::Renewed { .. })), 3)?;
-    check(lock.is_held(board), 4)?;
+    check(lock.is_held(), 4)?;
 
-    board.reply = None;
-    let event = board.last_event_in(21, lock);
+    lock.board.reply = None;
+    let event = last_event_in(21, lock);
     check(matches!(event, Some(LeaseEvent::Lost(_))), 5)?;
-    check(!lock.is_held(board), 6)?;
+    check(!lock.is_held(), 6)?;
 
-    board.reply = Some(b":1\r\n");
-    lock.release(board);
-    board.last_event_in(1, lock);
+    lock.board.reply = Some(b":1\r\n");
+    lock.release();
+    last_event_in(1, lock);
     check(lock.is_done(), 7)
 }
 
@@ -50,15 +50,13 @@ fn check(holds: bool, step: u8) -> Result<(), u8> {
     if holds { Ok(()) } else { Err(step) }
 }
 
-impl Scripted {
-    fn last_event_in(&mut self, seconds: u32, lock: &mut Lock) -> Option<LeaseEvent> {
-        let mut last = None;
-        for _ in 0..100 * seconds {
-            self.now = self.now + Duration::from_millis(10);
-            last = lock.poll(self).or(last);
-        }
-        last
+fn last_event_in(seconds: u32, lock: &mut Lock<'_, Scripted>) -> Option<LeaseEvent> {
+    let mut last = None;
+    for _ in 0..100 * seconds {
+        lock.board.now = lock.board.now + Duration::from_millis(10);
+        last = lock.poll().or(last);
     }
+    last
 }
 
 impl Board for Scripted {

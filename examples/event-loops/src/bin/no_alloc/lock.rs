@@ -22,18 +22,19 @@ const MAX_KEY_LENGTH: usize = 128;
 const BUFFER_SIZE: usize = SWAP.len() + MAX_KEY_LENGTH + 320;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// If many boards share a server, let this delay grow after each failure.
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 const ON_REPLICA: Failure = Failure::Server(ServerError::ReadOnly);
 
 /// A clock, random bytes and one connection. No method may block.
 pub(crate) trait Board {
-    /// Reads a clock that never goes back, and that runs while the board sleeps.
+    /// Reads a clock that never wraps or goes back, and that runs while the board sleeps.
     fn now(&mut self) -> Tick;
     /// Returns new bytes, which differ between boards and after each reset.
     fn random(&mut self) -> [u8; 16];
     /// Starts or continues to connect. That includes TLS and the login, if the server needs them.
     fn connect(&mut self) -> Poll<Result<(), ConnectionFault>>;
-    /// Takes some of the bytes, and returns their number.
+    /// Takes some of the bytes, and returns their number. They must go out without another call.
     fn write(&mut self, bytes: &[u8]) -> Poll<Result<usize, ConnectionFault>>;
     /// Returns the number of bytes that have arrived. Zero is the end of the connection.
     fn read(&mut self, buffer: &mut [u8]) -> Poll<Result<usize, ConnectionFault>>;
@@ -42,7 +43,9 @@ pub(crate) trait Board {
 }
 
 /// One request for a lock. Create a new one to acquire the lock again.
-pub(crate) struct Lock {
+pub(crate) struct Lock<'a, B> {
+    /// Each lock needs its own connection, or it could take another's reply for a grant.
+    pub(crate) board: &'a mut B,
     lease: Lease,
     key: &'static str,
     /// In hexadecimal digits.
@@ -71,14 +74,14 @@ struct Exchange {
     received: usize,
 }
 
-impl Lock {
+impl<'a, B: Board> Lock<'a, B> {
     /// With Tenure's default prefix, the lock `pump` has the key `lock:pump`.
     pub(crate) fn new(
-        board: &mut impl Board,
+        board: &'a mut B,
         key: &'static str,
         timing: Timing,
         wait: Wait,
-    ) -> Lock {
+    ) -> Lock<'a, B> {
         assert!(key.len() <= MAX_KEY_LENGTH, "the key is too long");
         // An earlier request may have left a reply on the connection.
         board.abort();
@@ -91,6 +94,7 @@ impl Lock {
         let secret = u128::from_le_bytes(board.random());
         let digit = |index| b"0123456789abcdef"[(secret >> (4 * index)) as usize % 16];
         Lock {
+            board,
             lease,
             key,
             secret: core::array::from_fn(digit),
@@ -100,13 +104,13 @@ impl Lock {
     }
 
     /// Ask before each step of the work.
-    pub(crate) fn is_held(&self, board: &mut impl Board) -> bool {
-        self.lease.is_held_at(board.now())
+    pub(crate) fn is_held(&mut self) -> bool {
+        self.lease.is_held_at(self.board.now())
     }
 
     /// Call this when the work has stopped, also after a loss.
-    pub(crate) fn release(&mut self, board: &mut impl Board) {
-        self.lease.release(board.now());
+    pub(crate) fn release(&mut self) {
+        self.lease.release(self.board.now());
     }
 
     pub(crate) fn is_done(&self) -> bool {
@@ -114,17 +118,18 @@ impl Lock {
     }
 
     /// Takes one step. Call this every few milliseconds, until [`is_done`](Lock::is_done).
-    pub(crate) fn poll(&mut self, board: &mut impl Board) -> Option<LeaseEvent> {
+    pub(crate) fn poll(&mut self) -> Option<LeaseEvent> {
         // The lease has room for few events, so they go first.
         if !self.lease.has_events() {
+            let now = self.board.now();
             self.link = match self.link {
-                Link::Down { retry_at } if board.now() < retry_at => self.link,
-                Link::Down { .. } => self.begin_to_connect(board.now()),
-                Link::Connecting { until } => self.connect(board, until),
-                Link::Idle => self.begin_exchange(board.now()),
-                Link::Busy(exchange) => self.continue_exchange(board, exchange),
+                Link::Down { retry_at } if now < retry_at => self.link,
+                Link::Down { .. } => self.begin_to_connect(now),
+                Link::Connecting { until } => self.connect(until),
+                Link::Idle => self.begin_exchange(now),
+                Link::Busy(exchange) => self.continue_exchange(exchange),
             };
-            self.lease.handle_timeout(board.now());
+            self.lease.handle_timeout(self.board.now());
         }
         self.lease.poll_event()
     }
@@ -134,25 +139,26 @@ impl Lock {
         Link::Connecting { until }
     }
 
-    fn connect(&mut self, board: &mut impl Board, until: Tick) -> Link {
-        let fault = match board.connect() {
+    fn connect(&mut self, until: Tick) -> Link {
+        let fault = match self.board.connect() {
             Poll::Ready(Ok(())) => {
-                self.lease.handle_connection_up(board.now());
+                self.lease.handle_connection_up(self.board.now());
                 return Link::Idle;
             }
             Poll::Ready(Err(fault)) => fault,
-            Poll::Pending if board.now() < until => return self.link,
+            Poll::Pending if self.board.now() < until => return self.link,
             Poll::Pending => ConnectionFault::ConnectTimedOut,
         };
         let failure = Failure::Connection(fault);
-        self.lease.handle_connection_failed(board.now(), failure);
-        self.disconnect(board)
+        self.lease
+            .handle_connection_failed(self.board.now(), failure);
+        self.disconnect()
     }
 
-    fn disconnect(&mut self, board: &mut impl Board) -> Link {
-        board.abort();
-        self.lease.handle_connection_down(board.now());
-        let retry_at = board.now() + RECONNECT_DELAY;
+    fn disconnect(&mut self) -> Link {
+        self.board.abort();
+        self.lease.handle_connection_down(self.board.now());
+        let retry_at = self.board.now() + RECONNECT_DELAY;
         Link::Down { retry_at }
     }
 
@@ -172,45 +178,42 @@ impl Lock {
         })
     }
 
-    fn continue_exchange(&mut self, board: &mut impl Board, mut exchange: Exchange) -> Link {
+    fn continue_exchange(&mut self, mut exchange: Exchange) -> Link {
         let seq = exchange.op.seq;
-        let fault = match self.transfer(board, &mut exchange) {
+        let fault = match self.transfer(&mut exchange) {
             Poll::Ready(Ok(outcome)) => {
-                self.lease.handle_outcome(board.now(), seq, outcome);
+                self.lease.handle_outcome(self.board.now(), seq, outcome);
                 return match outcome {
                     // After a failover, a new connection may reach the primary.
-                    Outcome::Failed { failure, .. } if failure == ON_REPLICA => {
-                        self.disconnect(board)
-                    }
+                    Outcome::Failed { failure, .. } if failure == ON_REPLICA => self.disconnect(),
                     _ => Link::Idle,
                 };
             }
             Poll::Ready(Err(fault)) => fault,
-            Poll::Pending if board.now() < exchange.until => return Link::Busy(exchange),
+            Poll::Pending if self.board.now() < exchange.until => return Link::Busy(exchange),
             Poll::Pending => ConnectionFault::ReplyOverdue,
         };
         let outcome = Outcome::Unanswered {
             maybe_executed: exchange.written > 0,
             failure: Failure::Connection(fault),
         };
-        self.lease.handle_outcome(board.now(), seq, outcome);
-        self.disconnect(board)
+        self.lease.handle_outcome(self.board.now(), seq, outcome);
+        self.disconnect()
     }
 
     /// Writes the rest of the command, and reads its reply.
-    fn transfer(
-        &mut self,
-        board: &mut impl Board,
-        exchange: &mut Exchange,
-    ) -> Poll<Result<Outcome, ConnectionFault>> {
+    fn transfer(&mut self, exchange: &mut Exchange) -> Poll<Result<Outcome, ConnectionFault>> {
         while exchange.written < exchange.length {
-            match ready!(board.write(&self.buffer[exchange.written..exchange.length]))? {
+            match ready!(
+                self.board
+                    .write(&self.buffer[exchange.written..exchange.length])
+            )? {
                 0 => return Poll::Pending,
                 count => exchange.written += count,
             }
         }
         while exchange.received < self.buffer.len() {
-            match ready!(board.read(&mut self.buffer[exchange.received..]))? {
+            match ready!(self.board.read(&mut self.buffer[exchange.received..]))? {
                 0 => return Poll::Ready(Err(ConnectionFault::Closed)),
                 count => exchange.received += count,
             }

@@ -28,24 +28,25 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut lock = Lock::new(board, "lock:pump", timing, Wait::Forever);
 
     let mut steps_left = 2_000;
+    let mut result = Ok(());
     while !lock.is_done() {
-        if let Some(event) = lock.poll(board) {
-            println!("{event:?}");
-            if let LeaseEvent::Lost(_) = event {
-                // Switch the outputs off first.
-                lock.release(board);
-            }
+        match lock.poll() {
+            Some(LeaseEvent::Lost(loss)) => result = Err(loss.into()),
+            Some(LeaseEvent::Failed(failure)) => result = Err(failure.to_string().into()),
+            Some(event) => println!("{event:?}"),
+            None => {}
         }
-        if lock.is_held(board) {
+
+        if steps_left == 0 || result.is_err() {
+            // Switch the outputs off first. A repeated release does nothing.
+            lock.release();
+        } else if lock.is_held() {
             // Do one short step of the work.
             steps_left -= 1;
-            if steps_left == 0 {
-                lock.release(board);
-            }
         }
         std::thread::sleep(Duration::from_millis(5));
     }
-    Ok(())
+    result
 }
 
 struct TcpBoard(TcpHost);

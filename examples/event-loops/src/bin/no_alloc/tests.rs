@@ -15,8 +15,9 @@ use super::*;
 const KEY: &str = "lock:pump";
 /// The server counts in real time, so no key expires during a test.
 const LEASE: Duration = Duration::from_secs(600);
+const ROUND_TRIP: Duration = Duration::from_secs(1);
 
-/// Its clock stands still while the server works. It moves only a few bytes at a time.
+/// Its clock does not depend on the speed of the server. It moves only a few bytes at a time.
 struct TestBoard {
     now: Tick,
     server: BufReader<TcpStream>,
@@ -24,6 +25,8 @@ struct TestBoard {
     reply: VecDeque<u8>,
     /// Bit `n` is set if the reply to the `n`-th command from now gets lost.
     lost_replies: u64,
+    /// Whether a lost reply could still arrive on this connection.
+    is_reply_overdue: bool,
 }
 
 impl Board for TestBoard {
@@ -59,6 +62,7 @@ impl Board for TestBoard {
     fn abort(&mut self) {
         self.command.clear();
         self.reply.clear();
+        self.is_reply_overdue = false;
     }
 }
 
@@ -70,37 +74,31 @@ impl TestBoard {
             command: Vec::new(),
             reply: VecDeque::new(),
             lost_replies: 0,
+            is_reply_overdue: false,
         }
     }
 
     fn execute(&mut self) {
+        assert!(
+            !self.is_reply_overdue,
+            "a late reply could answer this command"
+        );
         let command = std::mem::take(&mut self.command);
         self.server.get_mut().write_all(&command).unwrap();
         let mut reply = String::new();
         self.server.read_line(&mut reply).unwrap();
-        if self.lost_replies & 1 == 0 {
+        self.now = self.now + ROUND_TRIP;
+
+        self.is_reply_overdue = self.lost_replies & 1 == 1;
+        if !self.is_reply_overdue {
             self.reply.extend(reply.bytes());
         }
         self.lost_replies = self.lost_replies.rotate_right(1);
     }
 
-    /// Returns the next event that is not just a warning, or `None` when the lock is done.
-    fn next_event(&mut self, lock: &mut Lock) -> Option<LeaseEvent> {
-        let limit = self.now + 2 * LEASE;
-        while !lock.is_done() {
-            assert!(self.now < limit, "the loop hangs");
-            match lock.poll(self) {
-                None => self.now = self.now + Duration::from_millis(50),
-                Some(LeaseEvent::RenewalFailed(_) | LeaseEvent::NoLongerHeld) => {}
-                event => return event,
-            }
-        }
-        None
-    }
-
-    fn acquire(&mut self) -> Lock {
+    fn acquire(&mut self) -> Lock<'_, TestBoard> {
         let mut lock = request(self, Wait::Forever);
-        let event = self.next_event(&mut lock);
+        let event = next_event(&mut lock);
         assert!(
             matches!(event, Some(LeaseEvent::Acquired { .. })),
             "{event:?}"
@@ -109,18 +107,31 @@ impl TestBoard {
     }
 
     fn try_once(&mut self) -> LeaseEvent {
-        let mut lock = request(self, Wait::Now);
-        self.next_event(&mut lock).unwrap()
-    }
-
-    fn finish(&mut self, mut lock: Lock) {
-        lock.release(self);
-        while self.next_event(&mut lock).is_some() {}
+        next_event(&mut request(self, Wait::Now)).unwrap()
     }
 }
 
-fn request(board: &mut impl Board, wait: Wait) -> Lock {
+fn request<B: Board>(board: &mut B, wait: Wait) -> Lock<'_, B> {
     Lock::new(board, KEY, LeaseConfig::new(LEASE).build().unwrap(), wait)
+}
+
+/// Returns the next event that is not just a warning, or `None` when the lock is done.
+fn next_event(lock: &mut Lock<'_, TestBoard>) -> Option<LeaseEvent> {
+    let limit = lock.board.now + 2 * LEASE;
+    while !lock.is_done() {
+        assert!(lock.board.now < limit, "the loop hangs");
+        match lock.poll() {
+            None => lock.board.now = lock.board.now + Duration::from_millis(50),
+            Some(LeaseEvent::RenewalFailed(_) | LeaseEvent::NoLongerHeld) => {}
+            event => return event,
+        }
+    }
+    None
+}
+
+fn finish(mut lock: Lock<'_, TestBoard>) {
+    lock.release();
+    while next_event(&mut lock).is_some() {}
 }
 
 fn servers() -> impl Iterator<Item = Server> {
@@ -140,18 +151,30 @@ fn lock_is_acquired_renewed_and_released_whichever_of_five_replies_get_lost() {
             board.lost_replies = lost_replies;
             let mut lock = board.acquire();
 
-            let event = board.next_event(&mut lock);
+            let event = next_event(&mut lock);
             assert!(
                 matches!(event, Some(LeaseEvent::Renewed { .. })),
                 "{event:?}"
             );
-            assert!(lock.is_held(&mut board));
+            assert!(lock.is_held());
             let rival = TestBoard::new(&server).try_once();
             assert!(matches!(rival, LeaseEvent::HeldByOther { .. }));
 
-            board.finish(lock);
+            finish(lock);
             assert_eq!(token(&server), None, "{lost_replies:b}");
         }
+    }
+}
+
+#[test]
+fn validity_counts_from_before_the_command() {
+    for server in servers() {
+        let mut board = TestBoard::new(&server);
+        // As if an earlier request had been dropped.
+        board.is_reply_overdue = true;
+        let mut lock = board.acquire();
+        lock.board.now = lock.board.now + (LEASE * 9 / 10 - ROUND_TRIP);
+        assert!(!lock.is_held());
     }
 }
 
@@ -160,14 +183,14 @@ fn lock_without_replies_is_lost_while_the_work_has_time_to_stop() {
     for server in servers() {
         let mut board = TestBoard::new(&server);
         let mut lock = board.acquire();
-        board.lost_replies = u64::MAX;
+        lock.board.lost_replies = u64::MAX;
 
-        let Some(LeaseEvent::Lost(loss)) = board.next_event(&mut lock) else {
+        let Some(LeaseEvent::Lost(loss)) = next_event(&mut lock) else {
             panic!("the lock is not lost");
         };
-        assert!(board.now < loss.stop_by && loss.stop_by < Tick::ZERO + LEASE);
-        assert!(!lock.is_held(&mut board) && token(&server).is_some());
-        board.finish(lock);
+        assert!(lock.board.now < loss.stop_by && loss.stop_by < Tick::ZERO + LEASE);
+        assert!(!lock.is_held() && token(&server).is_some());
+        finish(lock);
     }
 }
 
@@ -178,8 +201,8 @@ fn request_without_replies_fails_and_removes_its_tokens() {
         board.lost_replies = u64::MAX;
         let mut lock = request(&mut board, Wait::Forever);
         let failed = LeaseEvent::Failed(Failure::TooManyUnanswered);
-        assert_eq!(board.next_event(&mut lock), Some(failed));
-        board.finish(lock);
+        assert_eq!(next_event(&mut lock), Some(failed));
+        finish(lock);
         assert_eq!(token(&server), None);
     }
 }
@@ -190,14 +213,14 @@ fn old_holder_leaves_the_key_of_its_successor_alone() {
         let mut board = TestBoard::new(&server);
         let mut lock = board.acquire();
         server.client().unwrap().del(KEY).unwrap();
-        let _successor = TestBoard::new(&server).acquire();
+        TestBoard::new(&server).acquire();
         let successor = token(&server);
 
-        let Some(LeaseEvent::Lost(loss)) = board.next_event(&mut lock) else {
+        let Some(LeaseEvent::Lost(loss)) = next_event(&mut lock) else {
             panic!("the lock is not lost");
         };
         assert_eq!(loss.cause, Cause::Replaced);
-        board.finish(lock);
+        finish(lock);
         assert_eq!(token(&server), successor);
     }
 }
@@ -222,8 +245,8 @@ fn lock_on_a_socket_writes_a_token_of_tenure_that_expires() {
         let board = &mut TcpBoard(TcpHost::new(server.addr()).unwrap());
         let mut lock = request(board, Wait::Forever);
         wait_until("the lock is held", || {
-            lock.poll(board);
-            lock.is_held(board)
+            lock.poll();
+            lock.is_held()
         });
         assert_eq!(Token::label_of(&token(&server).unwrap()), Some("board"));
         let ttl = server.client().unwrap().pttl(KEY).unwrap().unwrap();
