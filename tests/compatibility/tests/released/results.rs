@@ -66,7 +66,7 @@ fn released_commands_work_beside_results_in_databases() {
 const AUTUMN: &str = r#"
     set -x
     change=$(date -u -d '20 minutes ago' '+%Y %b %d %H:%M:%Su')
-    printf 'Zone Autumn 0 1 BBB %s\n0 - AAA\n' "$change" | PATH=$PATH:/usr/sbin zic -d . -
+    printf 'Zone Autumn 1 - BBB %s\n0 - AAA\n' "$change" | PATH=$PATH:/usr/sbin zic -d . -
     export TZ=$PWD/Autumn
     period="$(date -u -d '10 minutes ago' +%M) * * * *"
     for client in old new old new; do $client run job --once-per "$period" -- echo $client; done
