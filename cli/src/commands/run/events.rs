@@ -89,7 +89,7 @@ impl EventLog {
         });
     }
 
-    /// Reports the run whose record has kept the command from running.
+    /// Reports the run whose record has kept the command from running in its period.
     pub(super) fn report_skip(&self, run: &LastRun) {
         self.report("skipped", |object| {
             let object = object.boolean("succeeded", run.succeeded);
