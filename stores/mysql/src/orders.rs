@@ -78,7 +78,7 @@ fn try_pairs_on(kind: ServerVersion, starts: &[Start], selection: Selection) {
     let mut violations = Vec::new();
 
     for start in starts {
-        let state = tester.reach(*start);
+        let state = tester.reach(start);
         let actions = actions::possible(&state.model);
         for first in &actions {
             for second in &actions {
