@@ -76,6 +76,9 @@ struct Exchange {
 
 impl<'a, B: Board> Lock<'a, B> {
     /// With Tenure's default prefix, the lock `pump` has the key `lock:pump`.
+    ///
+    /// # Panics
+    /// If the key is longer than [`MAX_KEY_LENGTH`].
     pub(crate) fn new(
         board: &'a mut B,
         key: &'static str,
@@ -108,7 +111,8 @@ impl<'a, B: Board> Lock<'a, B> {
         self.lease.is_held_at(self.board.now())
     }
 
-    /// Call this when the work has stopped, also after a loss.
+    /// Call this when the work has stopped, also after a loss. If the server is unreachable, the
+    /// release is retried for about one lease.
     pub(crate) fn release(&mut self) {
         self.lease.release(self.board.now());
     }

@@ -30,11 +30,13 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut steps_left = 2_000;
     let mut result = Ok(());
     while !lock.is_done() {
-        match lock.poll() {
-            Some(LeaseEvent::Lost(loss)) => result = Err(loss.into()),
-            Some(LeaseEvent::Failed(failure)) => result = Err(failure.to_string().into()),
-            Some(event) => println!("{event:?}"),
-            None => {}
+        if let Some(event) = lock.poll() {
+            println!("{event:?}");
+            match event {
+                LeaseEvent::Lost(loss) => result = Err(loss.into()),
+                LeaseEvent::Failed(failure) => result = Err(failure.into()),
+                _ => {}
+            }
         }
 
         if steps_left == 0 || result.is_err() {
