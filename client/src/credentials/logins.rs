@@ -191,7 +191,7 @@ impl Logins {
     ///
     /// The wait is normally long, because an outdated password can lock the account. It is brief
     /// after an error, so that a provider that is down does not delay every connection. It is also
-    /// brief after a recent answer, because the provider would return the same credentials.
+    /// brief after a recent answer, because the credentials are probably still the same.
     pub(crate) fn time_for_answer(&self, timeout: Duration) -> Duration {
         let state = self.lock();
         match state.newest {

@@ -66,7 +66,7 @@ pub(crate) struct End {
     estimate: Moment,
     /// Whether this client wrote the entry. If so, it knows the end without querying the timer.
     is_own: bool,
-    /// The earliest possible end: the time when the client last saw the record without this entry,
+    /// An early estimate of the end: when the client last saw the record without this entry,
     /// plus the entry's duration.
     earliest: Moment,
     /// Whether the entry has probably ended.

@@ -34,7 +34,7 @@ pub trait Server: SwapStore {
     /// How many commands a batch has at most. All of them fail together if their time is up.
     const MAX_BATCH_SIZE: usize;
 
-    /// Whether permissions can differ per lock, so that a denial applies only to that lock.
+    /// Whether the client treats a denied command as concerning only its own lock.
     const HAS_RIGHTS_PER_LOCK: bool = false;
 
     /// Drops the connection and its watches, and opens a new one. The store calls `notifier` for

@@ -14,7 +14,7 @@ const WATCHERS_WHILE_STANDING: usize = 32;
 /// The assumed time for each turn, until the waiter has measured it.
 const SHORT_TURN: Duration = Duration::from_millis(8);
 /// A queue counts as fast once it advances this many turns between two attempts. It stops counting
-/// as fast when the estimated time per turn reaches `LONG_TURN`.
+/// as fast at the latest when the estimated time per turn reaches `LONG_TURN`.
 const MIN_TURNS: u32 = 8;
 const LONG_TURN: Duration = Duration::from_millis(200);
 

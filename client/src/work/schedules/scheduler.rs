@@ -162,15 +162,8 @@ impl Scheduler {
                 return Ok(None);
             }
         };
-        match admit(
-            &mut self.timetable,
-            &mut plan,
-            &lock,
-            || clocks(ops),
-            |_| (),
-        )
-        .await?
-        {
+        let now = || clocks(ops);
+        match admit(&mut self.timetable, &mut plan, &lock, now, |_| ()).await? {
             Admission::Run(run) => Ok(Some((plan, lock.into_lock(), run))),
             Admission::Done(_) | Admission::NotDue(_) => Ok(None),
         }
