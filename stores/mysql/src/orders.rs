@@ -39,8 +39,9 @@ fn rule_s20_waiter_can_join_during_a_release() {
 #[test]
 fn rule_s20_row_can_appear_during_a_renewal() {
     try_pairs(&[starts::SWEPT_ROW], |first, second| {
-        first.is_only(|op| matches!(op, Op::Renew(_) | Op::Rotate(_)))
-            && second.is_only(|op| matches!(op, Op::Arrive(_)))
+        let renews = matches!(first, Action::RenewAndGiveUp(_))
+            || first.is_only(|op| matches!(op, Op::Renew(_) | Op::Rotate(_)));
+        renews && second.is_only(|op| matches!(op, Op::Arrive(_)))
     });
 }
 

@@ -41,6 +41,9 @@ impl Op {
 #[derive(Clone, Debug)]
 pub(super) enum Action {
     Batch(Vec<Op>),
+    /// Renews shares, and does not ask again about a lost one. That second message would repair
+    /// the expiry of the lock, and so hide what the first one has done.
+    RenewAndGiveUp([Id; 2]),
     KeepPlace(Id),
     /// The second message of an earlier batch.
     Admit,
@@ -78,6 +81,7 @@ impl Action {
     fn requests(&self) -> Vec<Id> {
         match self {
             Action::Batch(ops) => ops.iter().filter_map(|op| op.request()).collect(),
+            Action::RenewAndGiveUp(ids) => ids.to_vec(),
             Action::KeepPlace(id) | Action::StoreResult(id) => vec![*id],
             _ => Vec::new(),
         }
@@ -203,5 +207,11 @@ fn with_two_names(model: &Model) -> Vec<Action> {
         [Op::Release(other), main_arrives],
         [other_arrives, main_arrives],
     ];
-    Vec::from(batches.map(|ops| Action::Batch(ops.into())))
+    let mut actions = Vec::from(batches.map(|ops| Action::Batch(ops.into())));
+
+    let is_share = |id: Id| model.requests[id].terms.kind.is_shared();
+    if is_share(main) && is_share(other) {
+        actions.push(Action::RenewAndGiveUp([main, other]));
+    }
+    actions
 }

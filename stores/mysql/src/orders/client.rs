@@ -3,7 +3,7 @@
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
-use tenure_client::engine::{Bytes, Command, Reply, ResultChange};
+use tenure_client::engine::{Bytes, Command, KeyHolder, KeyState, Reply, ResultChange};
 use tenure_core::names::Names;
 use tenure_core::store::{self, AfterRelease, QueueOptions, TokenFactory, Waiter};
 
@@ -51,6 +51,7 @@ impl<'a> Client<'a> {
                 self.send(batch::renew_shares, &ops);
             }
             Action::Batch(ops) => _ = self.send(batch::execute, &ops),
+            Action::RenewAndGiveUp(ids) => _ = self.send(renew_once, &ids.map(Op::Renew)),
             Action::KeepPlace(id) => _ = self.send(batch::keep_places, &[Op::Attempt(id)]),
             Action::Admit => batch::admit(&mut self.table, &[key].into()).unwrap(),
             Action::ForceRelease(holder) => {
@@ -278,6 +279,15 @@ impl Sent {
             sharing: request.terms.kind.sharing(),
         }
     }
+}
+
+/// Treats a renewal without an answer as refused, so that it is not repeated.
+fn renew_once(table: &mut MySqlTable<'_>, renewals: &[&Command<'_>]) -> batch::Answers {
+    let mut answers = batch::renew_shares(table, renewals)?;
+    for answer in &mut answers {
+        answer.get_or_insert(Reply::Refused(KeyState::new(KeyHolder::Unknown)).into());
+    }
+    Ok(answers)
 }
 
 fn names() -> Names {
