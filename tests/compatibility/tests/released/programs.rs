@@ -161,8 +161,14 @@ fn programs_of_the_eighth_release_run_without_deprecation_warnings() {
 }
 
 #[test]
+#[ignore = "an earlier release"]
 fn programs_of_the_ninth_release_run_without_deprecation_warnings() {
     run_programs_since_0_1_1("ninth", &checkout(RELEASES[8]));
+}
+
+#[test]
+fn programs_of_the_tenth_release_run_without_deprecation_warnings() {
+    run_programs_since_0_1_1("tenth", &checkout(RELEASES[9]));
 }
 
 fn run_programs_since_0_1_1(name: &'static str, old: &Path) {
@@ -178,6 +184,11 @@ fn run_programs_since_0_1_1(name: &'static str, old: &Path) {
         "tls",
     ] {
         package.add("bin", name, &loops.join(format!("bin/{name}.rs")));
+    }
+    // Releases before 0.1.6 lack this program.
+    let no_alloc = loops.join("bin/no_alloc/main.rs");
+    if no_alloc.exists() {
+        package.add("bin", "no_alloc", &no_alloc);
     }
     package.add_kits_and_examples(old);
     package.add("test", "once", &old.join("tests/attribute/once.rs"));
