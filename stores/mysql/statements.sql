@@ -289,7 +289,10 @@ and token in (TOKEN, WAITING)
 and (token <> WAITING or until_us > @now_us);
 select min(until_us) into @oldest from tenure_holders where name = KEY;
 delete from tenure_holders where name = if(@oldest <= if(@taken, @now_us, 0), KEY, null) and until_us <= if(@taken, @now_us, 0);
-set @last = if(@shared, ifnull((select max(until_us) from tenure_holders where name = KEY), 0), 0);
+select if(@shared, ifnull(max(until_us), 0), 0)
+into @last
+from tenure_holders
+where name = KEY;
 set @passes = if(@shared,
 @last = 0 and (@taken or @leaving > 0),
 @taken and @token = WAITING);
@@ -420,7 +423,10 @@ and token in (TOKEN,OTHER, WAITING,OTHER_WAITING)
 and (token not in (WAITING,OTHER_WAITING) or until_us > @now_us);
 select min(until_us) into @oldest from tenure_holders where name = KEY;
 delete from tenure_holders where name = if(@oldest <= if(@taken, @now_us, 0), KEY, null) and until_us <= if(@taken, @now_us, 0);
-set @last = if(@shared, ifnull((select max(until_us) from tenure_holders where name = KEY), 0), 0);
+select if(@shared, ifnull(max(until_us), 0), 0)
+into @last
+from tenure_holders
+where name = KEY;
 set @passes = not @stays and if(@shared,
 @last = 0 and (@taken or @leaving > 0),
 @taken and @token in (WAITING,OTHER_WAITING));
@@ -733,7 +739,10 @@ and token in (TOKEN, WAITING)
 and (token <> WAITING or until_us > @now_us);
 select min(until_us) into @oldest from tenure_holders where name = KEY;
 delete from tenure_holders where name = if(@oldest <= if(@taken, @now_us, 0), KEY, null) and until_us <= if(@taken, @now_us, 0);
-set @last = if(@shared, ifnull((select max(until_us) from tenure_holders where name = KEY), 0), 0);
+select if(@shared, ifnull(max(until_us), 0), 0)
+into @last
+from tenure_holders
+where name = KEY;
 set @passes = if(@shared,
 @last = 0 and (@taken or @leaving > 0),
 @taken and @token = WAITING);

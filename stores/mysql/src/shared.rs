@@ -144,7 +144,6 @@ pub(crate) fn release(key: &[u8], release: &Release) -> String {
             ("join", &join(key, release.next.as_ref(), "true")),
             ("first", &first(key)),
             ("remove_ended", &remove_ended(key, "if(@taken, @now_us, 0)")),
-            ("last_lease_end", &last(key)),
             ("select", &select.of([key])),
         ],
     )
@@ -161,7 +160,7 @@ pub(crate) fn remove_ended(key: &[u8], until: &str) -> String {
 }
 
 /// Returns the end of the last lease, as SQL.
-pub(crate) fn last(key: &[u8]) -> String {
+fn last(key: &[u8]) -> String {
     let name = Hex(key);
     format!("ifnull((select max(until_us) from tenure_holders where name = {name}), 0)")
 }

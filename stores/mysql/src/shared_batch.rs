@@ -12,7 +12,7 @@ use tenure_core::internal::server_code;
 use crate::key_row::Select;
 use crate::plain::new_token;
 use crate::queue::{first, join};
-use crate::shared::{Release, admit, has_place, last, remove_ended, waiter_token};
+use crate::shared::{Release, admit, has_place, remove_ended, waiter_token};
 use crate::sql::{Hex, fill, list, micros};
 
 /// Returns whether this is an attempt for a share that takes no place in the queue, and has no
@@ -142,7 +142,6 @@ pub(crate) fn release_all(key: &[u8], releases: &[Release]) -> String {
             ("join", &join(key, head.next.as_ref(), "true")),
             ("first", &first(key)),
             ("remove_ended", &remove_ended(key, "if(@taken, @now_us, 0)")),
-            ("last_lease_end", &last(key)),
             ("admit", &admit(key, "true")),
         ],
     )

@@ -47,8 +47,13 @@ where name = if(@shared, {name}, null)
 {remove_ended}
 
 -- 4. The lock passes on if its last share is gone, or if it was handed over to this request.
+--
+--    Do not use a subquery for @last. If MariaDB interrupts it, the other shares seem to be gone.
 
-set @last = if(@shared, {last_lease_end}, 0);
+select if(@shared, ifnull(max(until_us), 0), 0)
+into @last
+from tenure_holders
+where name = {name};
 
 set @passes = if(@shared,
   @last = 0 and (@taken or @leaving > 0),

@@ -61,7 +61,10 @@ where name = if(@shared, {name}, null)
 -- 5. Unless @stays, the lock passes on if its last share is gone, or if it was handed over to one
 --    of the requests.
 
-set @last = if(@shared, {last_lease_end}, 0);
+select if(@shared, ifnull(max(until_us), 0), 0)
+into @last
+from tenure_holders
+where name = {name};
 
 set @passes = not @stays and if(@shared,
   @last = 0 and (@taken or @leaving > 0),
