@@ -8,9 +8,10 @@ use mysql_async::Row;
 
 use crate::sql::{list, value};
 
-/// Selects the rows for [`Cluster::of`]. A `select` would fail on a server without these variables.
+/// Selects the rows for [`Cluster::of`] and [`settings`]. A `select` would fail on a server without
+/// these variables.
 pub(crate) const FIND_CLUSTER: &str = "show variables where variable_name in
-  ('wsrep_on', 'wsrep_provider', 'group_replication_group_name', 'group_replication_single_primary_mode')";
+  ('wsrep_on', 'wsrep_provider', 'group_replication_group_name', 'group_replication_single_primary_mode', 'group_replication_consistency')";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Cluster {
@@ -22,10 +23,7 @@ pub(crate) enum Cluster {
 impl Cluster {
     /// Reads the names and values of variables. `None` if only one server accepts writes.
     pub(crate) fn of(variables: &[(String, String)]) -> Option<Cluster> {
-        let get = |name| {
-            let found = variables.iter().find(|variable| variable.0 == name);
-            found.map_or("", |(_, value)| value.as_str())
-        };
+        let get = |name| value_of(variables, name);
         if get("wsrep_on") == "ON" && !matches!(get("wsrep_provider"), "" | "none") {
             return Some(Cluster::Galera);
         }
@@ -35,10 +33,7 @@ impl Cluster {
     }
 
     pub(crate) fn of_rows(rows: &mut [Row]) -> Option<Cluster> {
-        let variables = rows
-            .iter_mut()
-            .filter_map(|row| value(row, 0).zip(value(row, 1)));
-        Cluster::of(&Vec::from_iter(variables))
+        Cluster::of(&read_variables(rows))
     }
 
     /// Returns the name and the value of the fact for `tenure doctor`.
@@ -49,16 +44,40 @@ impl Cluster {
         };
         ("several_writers", name)
     }
+}
 
-    /// Returns the statement that lets a session see all that other nodes have confirmed.
-    ///
-    /// Galera must not repeat statements itself. It would then forget that it has rolled back the
-    /// earlier statements of the message, and confirm them.
-    pub(crate) fn settings(self) -> &'static str {
-        match self {
-            Cluster::Galera => "set session wsrep_sync_wait = 7, wsrep_retry_autocommit = 0",
-            Cluster::Group => "set session group_replication_consistency = 'BEFORE'",
+/// Returns the names and values in the rows of [`FIND_CLUSTER`].
+pub(crate) fn read_variables(rows: &mut [Row]) -> Vec<(String, String)> {
+    rows.iter_mut()
+        .filter_map(|row| value(row, 0).zip(value(row, 1)))
+        .collect()
+}
+
+fn value_of<'a>(variables: &'a [(String, String)], name: &str) -> &'a str {
+    let found = variables.iter().find(|variable| variable.0 == name);
+    found.map_or("", |(_, value)| value.as_str())
+}
+
+/// Returns the statement that lets a session see all that other nodes have confirmed, if it needs
+/// one.
+pub(crate) fn settings(variables: &[(String, String)]) -> Option<&'static str> {
+    let get = |name| value_of(variables, name);
+    let has_group = !get("group_replication_group_name").is_empty();
+    match Cluster::of(variables) {
+        // With `wsrep_dirty_reads`, reads and transactions would ignore `wsrep_sync_wait`.
+        //
+        // Galera must not repeat statements itself. It would then forget that it has rolled back
+        // the earlier statements of the message, and confirm them.
+        Some(Cluster::Galera) => Some(
+            "set session wsrep_sync_wait = 7, wsrep_dirty_reads = 0, wsrep_retry_autocommit = 0",
+        ),
+        Some(Cluster::Group) => Some("set session group_replication_consistency = 'BEFORE'"),
+        // This is the default of MySQL 8.0. In a planned switch, the new primary then accepts
+        // writes before it has applied all those of the old one (rule S20).
+        None if has_group && get("group_replication_consistency") == "EVENTUAL" => {
+            Some("set session group_replication_consistency = 'BEFORE_ON_PRIMARY_FAILOVER'")
         }
+        None => None,
     }
 }
 
@@ -109,5 +128,19 @@ mod tests {
         };
         assert_eq!(group("a", "OFF"), Some(Cluster::Group));
         assert_eq!(group("a", "ON").or(group("", "OFF")), None);
+    }
+
+    #[test]
+    fn session_waits_for_the_backlog_of_a_new_single_primary() {
+        let of = |group: &str, consistency: &str| {
+            let variables = [
+                ("group_replication_group_name", group),
+                ("group_replication_single_primary_mode", "ON"),
+                ("group_replication_consistency", consistency),
+            ];
+            settings(&variables.map(|(name, value)| (name.into(), value.into())))
+        };
+        assert!(of("a", "EVENTUAL").unwrap().contains("PRIMARY_FAILOVER"));
+        assert_eq!(of("a", "AFTER").or(of("", "EVENTUAL")), None);
     }
 }

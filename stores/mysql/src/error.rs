@@ -178,6 +178,10 @@ fn fault_and_advice(error: &ServerError) -> (StoreFault, &'static str) {
 
         // A failover, a restore or an upgrade may be under way.
         1290 | 1792 | 1836 => (StoreFault::Io, READ_ONLY),
+        3781..=3783 | 3796 | 3797 => (
+            StoreFault::Io,
+            "check that this node of the group is online, and does not lag",
+        ),
         3032 => (StoreFault::Io, "turn off offline_mode on the server"),
         // The client connects again, and then creates the tables.
         1146 => (
