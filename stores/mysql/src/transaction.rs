@@ -32,6 +32,10 @@
 //! the same node. The first call in a process checks for such a cluster, and so does one call a
 //! minute after it. If one is found, the process prints one warning on standard error.
 //!
+//! If several nodes of Group Replication write, **call these functions only before the first write
+//! of a transaction.** [`once`] is such a write. They set savepoints, and the server forgets a
+//! conflict that occurs just before a savepoint. The nodes would then commit different data.
+//!
 //! # Cancellation
 //!
 //! If the future of [`lock`] is dropped, the server continues to wait, and the transaction may
@@ -124,7 +128,9 @@ pub async fn lock_with(
 /// stored, even if you commit. Effects outside this database can repeat.
 ///
 /// Call this before the transaction reads anything. Otherwise, from MariaDB 11.6.2 on, a caller
-/// that has waited gets error 1020 instead of the result. Retry its transaction.
+/// that has waited gets error 1020 instead of the result. Retry its transaction. With several
+/// primaries of Group Replication, **never call it after a write:** see
+/// [clusters](self#clusters-with-several-writers).
 ///
 /// This function [locks](lock) the name until the transaction ends. The work must use InnoDB
 /// tables, and no statement that commits, such as `create table`.
@@ -139,9 +145,12 @@ pub async fn lock_with(
 /// The error of the work or of a statement. [`Misconfigured`](tenure_client::Error::Misconfigured)
 /// if the name or `keep` is not valid, and [`NoResult`](tenure_client::Error::NoResult).
 ///
+/// If the work cannot be undone, you get the driver's error instead of the work's. **After an error
+/// of the driver, roll back:** a commit can succeed without your earlier writes.
+///
 /// # Cancellation
-/// If the future is dropped, roll the transaction back. A commit would keep a part of the work
-/// without a record.
+/// If the future is dropped or the work panics, roll the transaction back. A commit would keep a
+/// part of the work without a record.
 pub async fn once<T: Value, E: From<tenure_client::Error> + From<Error>>(
     transaction: &mut Transaction<'_>,
     name: impl AsRef<[u8]>,

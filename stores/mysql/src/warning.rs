@@ -28,7 +28,15 @@ pub(crate) fn claim_due_check() -> bool {
 
 /// Prints the warning if the check has found a cluster, once for each process.
 pub(crate) fn report(cluster: Option<Cluster>) {
-    if cluster.is_some() {
-        WARNING.call_once(|| _ = writeln!(stderr(), "tenure: warning: {}", Risk::LocalToNode));
-    }
+    let further_risk = match cluster {
+        None => return,
+        Some(Cluster::Galera) => "",
+        Some(Cluster::Group) => {
+            ". While several nodes write, use transaction locks and transaction::once only before \
+             the first write of a transaction, or the nodes can commit different data"
+        }
+    };
+    // A closed standard error must not fail the caller's transaction.
+    let risk = Risk::LocalToNode;
+    WARNING.call_once(|| _ = writeln!(stderr(), "tenure: warning: {risk}{further_risk}"));
 }

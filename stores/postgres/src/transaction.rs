@@ -149,9 +149,12 @@ pub async fn lock_with(
 /// The error of the work or of a statement. [`Misconfigured`](tenure_client::Error::Misconfigured)
 /// if the name or `keep` is not valid, and [`NoResult`](tenure_client::Error::NoResult).
 ///
+/// If the work cannot be undone, you get the driver's error instead of the work's. **After an error
+/// of the driver, roll back:** a commit can succeed without your earlier writes.
+///
 /// # Cancellation
-/// If the future is dropped, roll the transaction back. A commit would keep a part of the work
-/// without a record.
+/// If the future is dropped or the work panics, roll the transaction back. A commit would keep a
+/// part of the work without a record.
 pub async fn once<T: Value, E: From<tenure_client::Error> + From<Error>>(
     // Exclusive, because a rollback to the savepoint would also undo statements that run at the
     // same time.

@@ -10,6 +10,8 @@ mod results;
 mod session_faults;
 #[path = "databases/session_waits.rs"]
 mod session_waits;
+#[path = "databases/transactions.rs"]
+mod transactions;
 
 use std::env;
 use std::process::{self, Command};

@@ -6,6 +6,13 @@
 //!
 //! Galera can end a transaction between two statements of a message, without an error. So each
 //! message checks at its end that the transaction is open, and writes a record only if it is.
+//!
+//! If Group Replication has just rolled a transaction back, a `savepoint` hides that. A commit
+//! would then send the undone rows to the other nodes. Only the loss of an earlier savepoint shows
+//! the rollback, so one is set before the claim, and released after the work.
+//!
+//! Each savepoint is released by its own name. If it only ends with an earlier one, MySQL gets
+//! slower with each call in the transaction.
 
 use tenure_client::once::{InTransaction, Value};
 
@@ -20,18 +27,27 @@ pub(crate) const CHECK_TRANSACTION: &str =
 /// Locks the row, and selects its record unless it has expired. A missing row is inserted as an
 /// expired one, so that no gap is locked. Only `for update` sees the latest record with
 /// `repeatable read`.
+///
+/// The time of an expired row is changed, to 0 or 1. If nothing was written before the savepoint,
+/// Galera would undo failed work on this node only.
 pub(crate) fn claim_sql(call: &InTransaction) -> [String; 3] {
     let savepoint = &call.savepoint;
     let name = Hex(&stored(&call.key)).to_string();
     [
         format!(
-            "insert into tenure_results (name, value, until_us) values ({name}, '', 0) on duplicate key update until_us = until_us"
+            "savepoint {savepoint}_claim;
+            insert into tenure_results (name, value, until_us) values ({name}, '', 0) on duplicate key update until_us = if(until_us > {NOW}, until_us, until_us = 0)"
         ),
-        format!(
-            "select value from tenure_results where name = {name} and until_us > {NOW} for update"
-        ),
+        format!("select value from tenure_results where name = {name} and until_us > 1 for update"),
         format!("savepoint {savepoint}; savepoint {savepoint}_open; {CHECK_TRANSACTION}"),
     ]
+}
+
+/// Changes the row of an earlier period by a microsecond, for the reason that [`claim_sql`] gives.
+pub(crate) fn touch_sql(call: &InTransaction) -> String {
+    let name = stored(&call.key);
+    let name = Hex(&name);
+    format!("update tenure_results set until_us = until_us ^ 1 where name = {name}")
 }
 
 /// Writes the record. The first statement fails if the server has rolled the transaction back, and
@@ -43,13 +59,17 @@ pub(crate) fn store_sql(call: &InTransaction, value: &impl Value) -> String {
     format!(
         "release savepoint {savepoint}_open;
         update tenure_results set value = {}, until_us = {NOW} + {keep_us} where name = {} /*M! and @@in_transaction */;
-        release savepoint {savepoint}",
+        release savepoint {savepoint}; release savepoint {savepoint}_claim",
         Hex(&record),
         Hex(&name)
     )
 }
 
-/// Undoes the work.
-pub(crate) fn undo_sql(call: &InTransaction) -> String {
-    format!("rollback to savepoint {}", call.savepoint)
+/// Undoes the work. The first message can be repeated. The second shows a hidden rollback.
+pub(crate) fn undo_sql(call: &InTransaction) -> [String; 2] {
+    let savepoint = &call.savepoint;
+    [
+        format!("rollback to savepoint {savepoint}"),
+        format!("release savepoint {savepoint}; release savepoint {savepoint}_claim"),
+    ]
 }

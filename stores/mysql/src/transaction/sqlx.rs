@@ -92,6 +92,7 @@ pub async fn delete_expired(pool: &MySqlPool) -> Result<u64, Error> {
 async fn warn_of_cluster(transaction: &mut Transaction<'_, MySql>) -> Result<(), Error> {
     if warning::claim_due_check() {
         let rows = transaction.fetch_all(FIND_CLUSTER).await?;
+        // A row that cannot be decoded costs only the warning. The statement has succeeded.
         let variables = rows.iter().filter_map(|row| {
             row.try_get_unchecked(0)
                 .ok()

@@ -40,10 +40,18 @@ pub(crate) fn store_sql(call: &InTransaction, value: &impl Value) -> String {
     )
 }
 
-/// Undoes the work, and unlocks the row.
+/// Undoes the work, and unlocks the row. This can be repeated.
+pub(crate) fn roll_back_sql(call: &InTransaction) -> String {
+    format!("rollback to savepoint {}", call.savepoint)
+}
+
+/// Like [`roll_back_sql`], and ends the savepoint.
 pub(crate) fn undo_sql(call: &InTransaction) -> String {
-    let savepoint = &call.savepoint;
-    format!("rollback to savepoint {savepoint}; release savepoint {savepoint}")
+    format!(
+        "{}; release savepoint {}",
+        roll_back_sql(call),
+        call.savepoint
+    )
 }
 
 fn literal(value: &[u8]) -> String {

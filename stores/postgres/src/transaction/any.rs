@@ -37,7 +37,7 @@ use tenure_client::once::{InTransaction, Keep, Once, Value};
 use tenure_client::{Attempt, HoldTimer, TransactionLockOptions};
 
 use crate::decode::hex;
-use crate::results::in_transaction::{claim_sql, record_sql, store_sql, undo_sql};
+use crate::results::in_transaction::{claim_sql, record_sql, roll_back_sql, store_sql, undo_sql};
 use crate::session::lock_id;
 
 /// The kind of store that observers see.
@@ -48,6 +48,9 @@ const CHECK_TRANSACTION: &str =
 
 /// Runs SQL in a transaction of your driver. The statements have no parameters, and contain names
 /// and results only as digits.
+///
+/// If your wrapper gives up on a statement, as after a timeout, do not commit. [`once`] cannot tell
+/// that from the end of the connection, and its undo may not have been sent.
 pub trait Statements {
     /// The error of the driver.
     type Error: Display;
@@ -158,16 +161,42 @@ pub async fn once<S: Statements, T: Value, E: From<tenure_client::Error> + From<
         transaction.execute(&undo_sql(&call)).await?;
         return Ok(record.replay()?);
     }
-    let error = match work(transaction).await {
-        Ok(value) => match transaction.execute(&store_sql(&call, &value)).await {
-            Ok(()) => return Ok(InTransaction::ran(value)),
-            Err(error) => error.into(),
-        },
-        Err(error) => error,
+
+    match work(transaction).await {
+        Ok(value) => {
+            let error = match transaction.execute(&store_sql(&call, &value)).await {
+                Ok(()) => return Ok(InTransaction::ran(value)),
+                Err(error) => E::from(error),
+            };
+            // Even if this fails, the caller gets an error of the driver, and must roll back.
+            let _ = undo::<S, E>(transaction, &call).await;
+            Err(error)
+        }
+        Err(error) => {
+            // After a failed undo, a commit can silently become a rollback.
+            undo::<S, E>(transaction, &call).await?;
+            Err(error)
+        }
+    }
+}
+
+/// Undoes the work. Also succeeds if the connection has ended, because nothing can commit then.
+async fn undo<S: Statements, E: From<S::Error>>(
+    transaction: &mut S,
+    call: &InTransaction,
+) -> Result<(), E> {
+    // sqlx may send nothing, and return the error of a statement that the work has dropped. So the
+    // rollback is sent twice. The release is not: it may have run despite an error.
+    let has_answered = transaction.execute(&roll_back_sql(call)).await.is_ok();
+    let Err(failure) = transaction.execute(&undo_sql(call)).await.map_err(E::from) else {
+        return Ok(());
     };
-    // If this fails, the transaction cannot commit.
-    let _ = transaction.execute(&undo_sql(&call)).await;
-    Err(error)
+
+    // Even an aborted transaction accepts an empty statement.
+    if has_answered || transaction.execute(";").await.is_ok() {
+        return Err(failure);
+    }
+    Ok(())
 }
 
 /// Runs `before`, and returns the value of `select`.

@@ -400,3 +400,65 @@ fn expired_records_are_deleted_on_request() {
     }
     assert_eq!(admin.number("select count(*) from tenure_results"), 1);
 }
+
+/// sqlx returns the error of a dropped statement instead of sending the next one.
+#[cfg(feature = "sqlx")]
+#[test]
+fn work_that_gives_up_on_a_failing_statement_is_undone_alone() {
+    use sqlx::{Connection as _, Executor as _, PgConnection};
+
+    let database = Server::shared().database();
+    let admin = database.session();
+    admin.run(tenure_postgres::CREATE_TABLES);
+    admin.run("create table effects (id int primary key)");
+    let test = async {
+        let rival = connect(&database).await;
+        rival
+            .batch_execute("begin; insert into effects values (3)")
+            .await?;
+        let is_blocked =
+            "select 1 from pg_locks where pg_backend_pid() = any(pg_blocking_pids(pid))";
+
+        let mut connection = PgConnection::connect(&database.url()).await?;
+        let mut open = connection.begin().await?;
+        open.execute("insert into effects values (1)").await?;
+        let once = transaction::sqlx::once(&mut open, "a", DAY, async |open| {
+            open.execute("insert into effects values (2)").await?;
+            tokio::select! {
+                ended = open.execute("insert into effects values (3)") => panic!("{ended:?}"),
+                () = async { while rival.execute(is_blocked, &[]).await.unwrap() == 0 {} } => {}
+            }
+            rival.batch_execute("commit").await?;
+            Err::<(), Failure>("too slow".into())
+        });
+        assert_eq!(once.await.unwrap_err().to_string(), "too slow");
+        Ok::<_, Failure>(open.commit().await?)
+    };
+    Runtime::new().unwrap().block_on(test).unwrap();
+    assert_eq!(admin.run("select id from effects order by id"), ["1", "3"]);
+}
+
+#[test]
+fn failed_undo_replaces_the_error_of_the_work_unless_the_connection_has_ended() {
+    let database = Server::shared().database();
+    database.session().run(tenure_postgres::CREATE_TABLES);
+    let error_after = async |sql| {
+        let mut client = connect(&database).await;
+        let mut open = client.transaction().await.unwrap();
+        open.batch_execute("savepoint own").await.unwrap();
+        let once = transaction::once(&mut open, "a", DAY, async |open| {
+            let _ = open.batch_execute(sql).await;
+            Err::<(), Failure>("declined".into())
+        });
+        once.await.unwrap_err()
+    };
+    Runtime::new().unwrap().block_on(async {
+        assert!(
+            error_after("release savepoint own")
+                .await
+                .is::<tokio_postgres::Error>()
+        );
+        let error = error_after("select pg_terminate_backend(pg_backend_pid())").await;
+        assert_eq!(error.to_string(), "declined");
+    });
+}
