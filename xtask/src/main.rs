@@ -75,6 +75,7 @@ For everybody:
                           doctests       the documentation tests of all crates
                           year           a simulated year of scheduled jobs
                           orders         each command between the statements of another, on MariaDB and MySQL
+                          failovers      planned switches to a lagging node, and Group Replication with two primaries
                           ageing         clients whose clocks drift, on every real store
                           balancer       two API servers of Kubernetes that fail in turn
                           mutants        break safety rules and see that the tests fail

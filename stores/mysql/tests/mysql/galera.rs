@@ -12,9 +12,12 @@ use tenure_blocking::{BlockingLocks, BlockingRequest, Error, Risk};
 use tenure_mysql::transaction;
 use tenure_support::clients::is_refused;
 use tenure_support::servers::mysql::{Server, galera, on_shared};
-use tenure_support::wait::LONG;
+use tenure_support::wait::{LONG, wait_until};
 use tenure_support::witness::{Witness, random};
 use tokio::runtime::Runtime;
+
+use crate::caller::CREATE_EFFECTS;
+use crate::cluster::{self, on_all_nodes};
 
 /// Long enough that no lock expires during a test.
 const LEASE: Duration = Duration::from_secs(600);
@@ -25,6 +28,7 @@ fn nodes() -> MutexGuard<'static, [Server; 2]> {
     let nodes = NODES.get_or_init(|| {
         let nodes = galera();
         nodes[0].sql(tenure_mysql::CREATE_TABLES);
+        nodes[0].sql(CREATE_EFFECTS);
         nodes[1].sql("set wsrep_sync_wait = 1; select 1 from tenure_locks");
         Mutex::new(nodes)
     });
@@ -134,8 +138,46 @@ fn work_in_a_transaction_commits_on_one_node() {
             );
         }
     });
-    let paid = nodes[0].sql("select count(*) from payments group by order_id");
+    let paid = on_all_nodes(&nodes, "select count(*) from payments group by order_id");
     assert_eq!(paid, ["1"; ORDERS as usize]);
+}
+
+#[test]
+fn rule_s25_failed_work_is_undone_on_all_nodes() {
+    cluster::check_failed_work_after_old_records(&nodes());
+}
+
+#[test]
+fn failed_work_does_not_hide_an_abort() {
+    cluster::check_abort_during_failing_work(&nodes());
+}
+
+#[test]
+fn work_commits_once_whenever_a_rival_commits() {
+    cluster::check_rival_before_each_statement(&nodes());
+}
+
+#[test]
+fn lagging_node_with_dirty_reads_does_not_call_a_held_lock_free() {
+    let nodes = nodes();
+    nodes[1].sql("set global wsrep_dirty_reads = 1");
+    let theirs = nodes[1].connect_by(&format!("{}&reply_timeout=2s", nodes[1].url()));
+    theirs.ready().unwrap();
+    nodes[1].sql("set global wsrep_dirty_reads = 0");
+
+    let mut lag = nodes[1].session();
+    lag.sql("flush tables with read lock");
+    let _held = nodes[0]
+        .connect()
+        .lock("dirty")
+        .lease(LEASE)
+        .acquire()
+        .unwrap();
+    theirs.inspect("dirty").unwrap_err();
+    lag.sql("unlock tables");
+    wait_until("the node has caught up", || {
+        matches!(theirs.inspect("dirty"), Ok(Some(_)))
+    });
 }
 
 #[test]
@@ -151,9 +193,11 @@ fn other_node_sees_each_grant_and_release_at_once() {
     }
 }
 
+/// Makes the next test take transaction locks at this URL, and nothing else.
+const VARIABLE: &str = "TENURE_TRANSACTION_URL";
+
 #[test]
 fn transaction_locks_warn_once_in_a_cluster() {
-    const VARIABLE: &str = "TENURE_TRANSACTION_URL";
     if let Ok(url) = env::var(VARIABLE) {
         return Runtime::new().unwrap().block_on(async {
             let mut conn = Conn::from_url(url).await.unwrap();
@@ -162,22 +206,24 @@ fn transaction_locks_warn_once_in_a_cluster() {
             assert!(transaction::try_lock(&mut open, "b").await.unwrap());
         });
     }
-    let warnings = |server: &Server| {
-        let output = Command::new(env::current_exe().unwrap())
-            .args([
-                "--exact",
-                "galera::transaction_locks_warn_once_in_a_cluster",
-            ])
-            .env(VARIABLE, server.url())
-            .output()
-            .unwrap();
-        assert!(output.status.success(), "{output:?}");
-        let text = String::from_utf8_lossy(&output.stderr);
-        text.matches(&Risk::LocalToNode.to_string()).count()
-    };
-    assert_eq!(warnings(&nodes()[0]), 1);
+    let warning = format!("tenure: warning: {}\n", Risk::LocalToNode);
+    assert_eq!(warnings_of_transaction_locks(&nodes()[0]), warning);
     on_shared(|server| {
         server.sql(tenure_mysql::CREATE_TABLES);
-        assert_eq!(warnings(server), 0);
+        assert_eq!(warnings_of_transaction_locks(server), "");
     });
+}
+
+/// Returns what a new process prints when it takes two transaction locks.
+pub(crate) fn warnings_of_transaction_locks(server: &Server) -> String {
+    let output = Command::new(env::current_exe().unwrap())
+        .args([
+            "--exact",
+            "galera::transaction_locks_warn_once_in_a_cluster",
+        ])
+        .env(VARIABLE, server.url())
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stderr).unwrap()
 }

@@ -1,7 +1,7 @@
 //! Imitations of MaxScale, ProxySQL and TiDB. None of these products runs here: a relay in front of
 //! a real MariaDB applies the rule that each test names.
 
-mod relay;
+pub(crate) mod relay;
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -20,7 +20,7 @@ use tokio::runtime::Runtime;
 
 use relay::{Relay, Route};
 
-fn start_mariadb(id: u32) -> (Server, SocketAddr) {
+pub(crate) fn start_mariadb(id: u32) -> (Server, SocketAddr) {
     let address = free_address();
     let options = vec![
         format!("--bind-address={}", address.ip()),
@@ -35,7 +35,7 @@ fn config(relay: &Relay) -> Config {
     Config::from_url(&format!("{}?tls=off", relay.url())).unwrap()
 }
 
-fn connect(relay: &Relay) -> BlockingLocks {
+pub(crate) fn connect(relay: &Relay) -> BlockingLocks {
     open_with(&config(relay), tenure_mysql::open).unwrap()
 }
 

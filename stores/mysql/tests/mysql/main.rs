@@ -1,10 +1,14 @@
 //! Tests on MariaDB and MySQL. They are one program, so that they can share a server.
 
+mod caller;
+mod cluster;
 mod earlier_version;
 mod faults;
 mod galera;
 mod granting;
+mod group;
 mod imitations;
+mod interruptions;
 mod leases;
 mod other_driver;
 mod sessions;
@@ -16,3 +20,4 @@ mod tls;
 #[cfg(feature = "tls")]
 mod tokens;
 mod transactions;
+mod undo;

@@ -1,6 +1,7 @@
 //! Starts MariaDB and MySQL.
 
 mod galera;
+mod group;
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -17,6 +18,7 @@ use tenure_blocking::{BlockingLocks, Config, open_with};
 use tokio::runtime::{Builder, Runtime};
 
 pub use self::galera::galera;
+pub use self::group::group;
 use crate::Folder;
 use crate::installed::{InstalledServer, Manifest, ServerVersion};
 use crate::process::{Launch, Process, Signal};

@@ -9,7 +9,7 @@ use std::thread;
 const COM_QUERY: u8 = 3;
 
 /// What happens to a message.
-pub(super) enum Route {
+pub(crate) enum Route {
     /// This text goes to the primary.
     Primary(String),
     Replica,
@@ -18,17 +18,17 @@ pub(super) enum Route {
 }
 
 /// Gets the earlier messages of a connection, and the new one.
-pub(super) type Rule = fn(&[String], &str) -> Route;
+pub(crate) type Rule = fn(&[String], &str) -> Route;
 
 /// Listens until it is dropped. Only a user without a password can log in.
-pub(super) struct Relay {
+pub(crate) struct Relay {
     address: SocketAddr,
     messages: Arc<Mutex<Vec<String>>>,
     is_stopped: Arc<AtomicBool>,
 }
 
 impl Relay {
-    pub(super) fn start(primary: SocketAddr, replica: SocketAddr, rule: Rule) -> Relay {
+    pub(crate) fn start(primary: SocketAddr, replica: SocketAddr, rule: Rule) -> Relay {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let relay = Relay {
             address: listener.local_addr().unwrap(),
@@ -47,12 +47,12 @@ impl Relay {
         relay
     }
 
-    pub(super) fn url(&self) -> String {
+    pub(crate) fn url(&self) -> String {
         format!("mysql://root@{}/tenure", self.address)
     }
 
     /// Returns the messages of all connections since the last call.
-    pub(super) fn take_messages(&self) -> Vec<String> {
+    pub(crate) fn take_messages(&self) -> Vec<String> {
         std::mem::take(&mut self.messages.lock().unwrap())
     }
 }
