@@ -33,8 +33,9 @@
 //! minute after it. If one is found, the process prints one warning on standard error.
 //!
 //! If several nodes of Group Replication write, **call these functions only before the first write
-//! of a transaction.** [`once`] is such a write. They set savepoints, and the server forgets a
-//! conflict that occurs just before a savepoint. The nodes would then commit different data.
+//! of a transaction.** [`once`] is such a write, so no call may follow it or be nested in it. They
+//! set savepoints, and the server forgets a conflict that occurs just before a savepoint. The nodes
+//! would then commit different data.
 //!
 //! # Cancellation
 //!
@@ -146,7 +147,9 @@ pub async fn lock_with(
 /// if the name or `keep` is not valid, and [`NoResult`](tenure_client::Error::NoResult).
 ///
 /// If the work cannot be undone, you get the driver's error instead of the work's. **After an error
-/// of the driver, roll back:** a commit can succeed without your earlier writes.
+/// of the driver, roll back:** a commit can succeed without your earlier writes. In a nested call,
+/// the outer work must pass such an error on. After a failed undo, this function rolls back the
+/// whole transaction, and writes fail with error 1792 until you end it.
 ///
 /// # Cancellation
 /// If the future is dropped or the work panics, roll the transaction back. A commit would keep a

@@ -28,15 +28,15 @@ pub(crate) fn claim_due_check() -> bool {
 
 /// Prints the warning if the check has found a cluster, once for each process.
 pub(crate) fn report(cluster: Option<Cluster>) {
-    let further_risk = match cluster {
+    let group_risk = match cluster {
         None => return,
         Some(Cluster::Galera) => "",
         Some(Cluster::Group) => {
-            ". While several nodes write, use transaction locks and transaction::once only before \
-             the first write of a transaction, or the nodes can commit different data"
+            "while several nodes write, use transaction locks and transaction::once only before \
+             the first write of a transaction, or the nodes can commit different data. Also, "
         }
     };
     // A closed standard error must not fail the caller's transaction.
     let risk = Risk::LocalToNode;
-    WARNING.call_once(|| _ = writeln!(stderr(), "tenure: warning: {risk}{further_risk}"));
+    WARNING.call_once(|| _ = writeln!(stderr(), "tenure: warning: {group_risk}{risk}"));
 }

@@ -150,7 +150,8 @@ pub async fn lock_with(
 /// if the name or `keep` is not valid, and [`NoResult`](tenure_client::Error::NoResult).
 ///
 /// If the work cannot be undone, you get the driver's error instead of the work's. **After an error
-/// of the driver, roll back:** a commit can succeed without your earlier writes.
+/// of the driver, roll back:** a commit can succeed without your earlier writes. In a nested call,
+/// the outer work must pass such an error on.
 ///
 /// # Cancellation
 /// If the future is dropped or the work panics, roll the transaction back. A commit would keep a

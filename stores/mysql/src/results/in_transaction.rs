@@ -11,8 +11,9 @@
 //! would then send the undone rows to the other nodes. Only the loss of an earlier savepoint shows
 //! the rollback, so one is set before the claim, and released after the work.
 //!
-//! Each savepoint is released by its own name. If it only ends with an earlier one, MySQL gets
-//! slower with each call in the transaction.
+//! After the work, each savepoint is released by its own name. If it only ends with an earlier one,
+//! MySQL gets slower with each call in the transaction. A replay saves that round trip, and leaves
+//! its savepoints for the next call to replace.
 
 use tenure_client::once::{InTransaction, Value};
 

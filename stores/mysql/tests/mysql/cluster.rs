@@ -61,18 +61,30 @@ pub(crate) fn check_failed_work_after_old_records(nodes: &[Server; 2]) {
     fail(DAY.into());
 }
 
-pub(crate) fn check_abort_during_failing_work(nodes: &[Server; 2]) {
-    let mut caller: Caller = Caller::begin(&nodes[1]);
-    let result = caller.once("aborted", DAY, |_| {
-        commit_on_first_node(nodes, "aborted");
-        Err("declined".into())
-    });
-    let error = result.unwrap_err();
-    assert!(error.is::<mysql::Error>(), "{error}");
+/// The caller must get an error with the text `expected`, also through an outer call.
+pub(crate) fn check_abort_during_failing_work(nodes: &[Server; 2], expected: &str) {
+    for name in ["alone", "nested"] {
+        let fail = |caller: &mut Caller| {
+            caller.once(name, DAY, |_| {
+                commit_on_first_node(nodes, name);
+                Err("declined".into())
+            })
+        };
+        let mut caller: Caller = Caller::begin(&nodes[1]);
+        let result = match name {
+            "alone" => fail(&mut caller),
+            _ => caller.once("outer", DAY, fail),
+        };
+        let error = result.unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
 
-    caller.write("later").unwrap_err();
-    caller.run("commit").unwrap();
-    assert_eq!([count(nodes, "aborted"), count(nodes, "later")], [1, 0]);
+        caller.write("later").unwrap_err();
+        caller.run("commit").unwrap();
+        assert_eq!(
+            [name, "outer", "later"].map(|it| count(nodes, it)),
+            [1, 0, 0]
+        );
+    }
 }
 
 /// The caller commits whatever `once` has returned.

@@ -149,7 +149,7 @@ fn rule_s25_failed_work_is_undone_on_all_nodes() {
 
 #[test]
 fn failed_work_does_not_hide_an_abort() {
-    cluster::check_abort_during_failing_work(&nodes());
+    cluster::check_abort_during_failing_work(&nodes(), "ERROR 1213");
 }
 
 #[test]
@@ -162,7 +162,7 @@ fn lagging_node_with_dirty_reads_does_not_call_a_held_lock_free() {
     let nodes = nodes();
     nodes[1].sql("set global wsrep_dirty_reads = 1");
     let theirs = nodes[1].connect_by(&format!("{}&reply_timeout=2s", nodes[1].url()));
-    theirs.ready().unwrap();
+    wait_until("it is connected", || theirs.ready().is_ok());
     nodes[1].sql("set global wsrep_dirty_reads = 0");
 
     let mut lag = nodes[1].session();

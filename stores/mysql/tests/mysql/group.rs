@@ -22,7 +22,7 @@ fn rule_s25_work_in_a_transaction_commits_on_one_of_two_primaries() {
 
     cluster::check_failed_work_after_old_records(&nodes);
     cluster::check_rival_before_each_statement(&nodes);
-    cluster::check_abort_during_failing_work(&nodes);
+    cluster::check_abort_during_failing_work(&nodes, "ERROR");
     let states = "select member_state from performance_schema.replication_group_members";
     assert_eq!(cluster::on_all_nodes(&nodes, states), ["ONLINE"; 2]);
 
@@ -60,7 +60,7 @@ fn switch_to_a_lagging_primary(consistency: &str) {
         )
     };
     thread::scope(|scope| {
-        // The new primary applies its backlog first. What the old one writes meanwhile is another.
+        // The new primary applies its backlog first. Meanwhile, writes form a second backlog.
         let [first_backlog, second_backlog] = ["early", "late"].map(|it| block(&nodes, it));
         old.sql("insert into early values ()");
         scope.spawn(|| old.sql(&format!("select group_replication_set_as_primary('{id}')")));
@@ -69,7 +69,12 @@ fn switch_to_a_lagging_primary(consistency: &str) {
         });
         old.sql("insert into late values ()");
         let second = permit(&stays).acquire().unwrap();
-        let plain = moves.lock("plain").lease(LEASE).acquire().unwrap();
+        let plain = moves
+            .lock("plain")
+            .lease(LEASE)
+            .renew_every(Duration::from_secs(1))
+            .acquire()
+            .unwrap();
         drop(first_backlog);
         wait_until("the new primary is writable", || {
             admin.sql("select @@super_read_only") == ["0"]
@@ -77,7 +82,7 @@ fn switch_to_a_lagging_primary(consistency: &str) {
 
         routers[1].divert(Some(addresses[1]));
         let third = permit(&moves).wait(Duration::from_secs(8)).acquire();
-        assert!(third.is_err(), "three holders");
+        assert!(third.expect_err("three holders").is_retryable());
         assert!(plain.is_held());
 
         // The client has given up on these sessions, or soon will.

@@ -49,8 +49,8 @@ const CHECK_TRANSACTION: &str =
 /// Runs SQL in a transaction of your driver. The statements have no parameters, and contain names
 /// and results only as digits.
 ///
-/// If your wrapper gives up on a statement, as after a timeout, do not commit. [`once`] cannot tell
-/// that from the end of the connection, and its undo may not have been sent.
+/// If your wrapper gives up on a statement, as after a timeout, it must remember that and not
+/// commit. [`once`] cannot tell it from a closed connection, and may return the error of the work.
 pub trait Statements {
     /// The error of the driver.
     type Error: Display;
