@@ -150,6 +150,7 @@ pub async fn lock_with(
 /// of the driver, roll back:** a commit can succeed without your earlier writes. In a nested call,
 /// the outer work must pass such an error on. After a failed undo, this function rolls back the
 /// whole transaction, and writes fail with error 1792 until you end it.
+/// Your own wrapper of a driver has [further duties](any::Statements).
 ///
 /// # Cancellation
 /// If the future is dropped or the work panics, roll the transaction back. A commit would keep a

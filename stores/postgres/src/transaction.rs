@@ -152,6 +152,7 @@ pub async fn lock_with(
 /// If the work cannot be undone, you get the driver's error instead of the work's. **After an error
 /// of the driver, roll back:** a commit can succeed without your earlier writes. In a nested call,
 /// the outer work must pass such an error on.
+/// Your own wrapper of a driver has [further duties](any::Statements).
 ///
 /// # Cancellation
 /// If the future is dropped or the work panics, roll the transaction back. A commit would keep a
