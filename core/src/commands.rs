@@ -238,11 +238,7 @@ impl Capabilities {
         match (form, error) {
             // One command of a release has removed the holder's token. The lease must know that
             // before the release is repeated.
-            (_, ServerError::Moved | ServerError::TryAgain)
-                if self.follows_redirects && maybe_executed =>
-            {
-                return failure_reply(Failure::Server(ServerError::TryAgain), true);
-            }
+            _ if maybe_executed => return server_failure(true),
             (_, ServerError::Moved | ServerError::TryAgain) if self.follows_redirects => {
                 return ParsedReply::Resend(form);
             }
@@ -256,7 +252,7 @@ impl Capabilities {
                 return server_failure(true);
             }
             (CommandForm::Script(_), _) => {
-                return server_failure(maybe_executed || may_have_written(error));
+                return server_failure(may_have_written(error));
             }
 
             (SetWithGet, NoPerm) => self.can_read_keys = false,
@@ -302,7 +298,7 @@ impl Capabilities {
                 self.tracking = Tracking::Off;
                 return server_failure(false);
             }
-            _ => return server_failure(maybe_executed),
+            _ => return server_failure(false),
         }
 
         // Choose the commands again, without that feature.

@@ -68,8 +68,11 @@ impl Lease {
 
             // If a release does not find the holder's token, the lock normally counts as lost. A
             // repeated release is an exception, because the first try may have removed the token.
+            // A loss that was known before is reported in any case (rule S8).
             Outcome::Released { was_held } => {
-                if was_held || self.attempts_to_clean_up.may_have_been_removed {
+                let is_loss_known = self.hold().is_some_and(|hold| hold.key_loss.is_some());
+                let is_removed = was_held || self.attempts_to_clean_up.may_have_been_removed;
+                if is_removed && !is_loss_known {
                     Input::TokenRemoved
                 } else {
                     Input::TokenNotFound

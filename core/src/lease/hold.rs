@@ -156,7 +156,11 @@ impl Lease {
     /// The `Lost` event is emitted when the current operation completes, but no later than
     /// [`Timing::reply_timeout`](crate::config::Timing::reply_timeout) after this call. If the
     /// lease has already run out, this call does nothing, because the key may simply have expired.
+    /// The same holds after an unanswered release, which may have removed the key.
     pub fn handle_key_loss(&mut self, key_loss: KeyLoss, now: Tick) {
+        if self.attempts_to_clean_up.may_have_been_removed {
+            return;
+        }
         let is_valid = self.validity_end().is_some_and(|end| now < end);
         match &mut self.phase {
             LeasePhase::Granted(hold) if is_valid && hold.key_loss.is_none() => {

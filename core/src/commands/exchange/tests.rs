@@ -10,6 +10,7 @@ use crate::error::ConnectionFault;
 use crate::leases::{EventKind, Holder, LeaseId, LeaseRequest, Options};
 use crate::names::Names;
 use crate::resp::Value;
+use crate::store::Reply;
 
 /// Sends the operations of a lease table, as a driver does. Each test supplies the replies.
 struct TestDriver {
@@ -177,4 +178,64 @@ fn rule_s5_lock_is_acquired_even_if_the_follow_up_read_gets_no_reply() {
         matches!(event.kind, EventKind::Acquired { .. }),
         "{event:?}"
     );
+}
+
+/// After an unanswered attempt, a release has a command for each of two tokens.
+#[test]
+fn rule_s8_release_is_no_loss_if_only_its_second_command_fails() {
+    for (native_command, error) in [
+        (
+            Some(CommandForm::Delex),
+            &b"WRONGTYPE a reader has the key"[..],
+        ),
+        (Some(CommandForm::Delex), b"ERR a reader has the key"),
+        (None, b"NOSCRIPT"),
+    ] {
+        let (mut driver, id) = TestDriver::with_request(Wait::Forever);
+        driver.capabilities.native_release_command = native_command;
+        let unanswered = driver.operations_awaiting_reply.pop().unwrap();
+        let closed = Failure::Connection(ConnectionFault::Closed);
+        unanswered.handle_no_reply(
+            NOW,
+            &mut driver.leases,
+            &mut driver.partial_reply,
+            true,
+            closed,
+        );
+        driver.send_all();
+        driver.reply_with(&[Value::Null]);
+
+        driver.leases.release(NOW, id);
+        let op = driver.leases.poll_op(NOW).unwrap();
+        // The server has known the script until now.
+        driver
+            .capabilities
+            .scripts
+            .handle_reply(crate::commands::Script::of(&op), None);
+        driver
+            .operations_awaiting_reply
+            .push(Exchange::new(&driver.capabilities, op));
+        driver.reply_with(&[Value::Int(1), Value::Error(error)]);
+
+        let later = NOW + Duration::from_secs(3);
+        driver.leases.handle_timeout(later);
+        let retry = driver.operations_awaiting_reply.pop().map(|it| it.op);
+        let retry = retry.or_else(|| driver.leases.poll_op(later)).unwrap();
+        driver
+            .leases
+            .handle_reply(later, &retry, later, Reply::released(false));
+        let end = core::iter::from_fn(|| driver.leases.poll_event())
+            .last()
+            .unwrap();
+        assert!(
+            matches!(
+                end.kind,
+                EventKind::Released {
+                    confirmed: true,
+                    ..
+                }
+            ),
+            "{end:?}"
+        );
+    }
 }

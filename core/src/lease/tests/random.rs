@@ -32,6 +32,8 @@ struct LeaseUnderTest {
     ended_lock_count: u32,
     /// Whether the lock was lost and its guard still exists.
     is_lost: bool,
+    /// Whether `NoLongerHeld` has announced a loss.
+    is_loss_known: bool,
     /// Whether the caller has dropped the guard or the future.
     guard_dropped: bool,
     /// Whether the request or lock is ending. If `true`, the only operation that the `Lease` may
@@ -67,6 +69,7 @@ impl LeaseUnderTest {
             request_failures: 0,
             ended_lock_count: 0,
             is_lost: false,
+            is_loss_known: false,
             guard_dropped: false,
             allows_only_cleanup: false,
             cleaned_up_attempts: Vec::new(),
@@ -236,6 +239,7 @@ impl LeaseUnderTest {
                     assert_eq!((self.grants, self.ended_lock_count), (1, 0), "{event:?}");
                 }
                 LeaseEvent::NoLongerHeld => {
+                    self.is_loss_known = true;
                     assert_eq!((self.grants, self.ended_lock_count), (1, 0), "{event:?}");
                     assert!(!self.lease.is_held_at(Tick::ZERO));
                 }
@@ -247,6 +251,9 @@ impl LeaseUnderTest {
                         loss.stop_by >= self.now
                             || !matches!(loss.cause, Cause::Gone | Cause::Replaced)
                     );
+                }
+                LeaseEvent::Released { .. } if self.is_loss_known => {
+                    panic!("S8: a known loss has ended as {event:?}");
                 }
                 LeaseEvent::Released { .. } | LeaseEvent::Abandoned => {
                     self.ended_lock_count += 1;

@@ -444,6 +444,34 @@ fn rule_s8_loss_is_reported_even_if_the_lookup_of_its_cause_gets_no_reply() {
     );
 }
 
+/// Releases the lock, loses the reply, and returns the number of the repeated release.
+fn release_twice(lease: &mut Lease) -> u32 {
+    lease.release(START);
+    let seq = next_op(lease).seq;
+    lease.handle_outcome(START, seq, no_reply(true));
+    next_op(lease).seq
+}
+
+#[test]
+fn rule_s8_retried_release_reports_a_loss_that_was_known_before() {
+    let mut lease = held_lease();
+    lease.handle_key_loss(KeyLoss::Gone, START);
+    assert_eq!(lease.poll_event(), Some(LeaseEvent::NoLongerHeld));
+    let seq = release_twice(&mut lease);
+    lease.handle_outcome(START, seq, Outcome::Released { was_held: false });
+    assert!(matches!(lease.poll_event(), Some(LeaseEvent::Lost(_))));
+}
+
+#[test]
+fn rule_s8_retried_release_that_finds_no_key_and_times_out_reports_no_loss() {
+    let mut lease = held_lease();
+    release_twice(&mut lease);
+    lease.handle_key_loss(KeyLoss::Gone, START);
+    lease.handle_timeout(START + lease.reply_timeout());
+    let unconfirmed = LeaseEvent::Released { confirmed: false };
+    assert_eq!(lease.poll_event(), Some(unconfirmed));
+}
+
 #[test]
 fn rule_s8_retried_release_reports_no_loss_if_the_first_try_may_have_deleted_the_key() {
     let failure = Failure::Server(ServerError::NoPerm);
