@@ -102,6 +102,20 @@ fn rule_s26_start_whose_reply_was_lost_is_undone_after_the_outage() {
 }
 
 #[test]
+fn rule_s26_time_limit_does_not_end_the_undo_of_work_that_has_failed_in_time() {
+    simulate(|world, server, [a, b]| async move {
+        let limited = options().at_most_once().time_limit(5 * SECOND);
+        let work = async { a.cut_off(&world, &server, 35).await.and(Err(FAILURE)) };
+        assert_eq!(a.once(limited, work).await, Err(FAILURE));
+        world.sleep(MINUTE).await;
+        assert_eq!(
+            b.once(options(), async { Ok(2) }).await,
+            Ok((2, Origin::Ran))
+        );
+    });
+}
+
+#[test]
 fn result_replaces_the_interruption_that_a_retry_has_seen() {
     simulate(|world, server, [a, b]| async move {
         let options = options().at_most_once();
