@@ -210,6 +210,12 @@ impl<V> CachedRecord<V> {
         self.end(entry).at > now
     }
 
+    /// Returns whether the lease of any holder may still run at this time.
+    pub(crate) fn is_held(&self, at: Moment) -> bool {
+        let mut holders = self.stored.holders.iter().chain(&self.foreign);
+        holders.any(|holder| self.is_running(holder, at))
+    }
+
     /// Returns the holder that is another program, unless its lease has ended.
     pub(crate) fn foreign_holder(&self, now: Moment) -> Option<&Entry> {
         (self.foreign.as_ref()).filter(|entry| self.is_running(entry, now))

@@ -213,6 +213,8 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
     ) {
         let mut conflicts = 0;
         let mut has_paused = false;
+        // The start of the previous round, which has read the records of `groups`.
+        let mut read_at = deadline.started_at;
 
         while !groups.is_empty() {
             let mut to_read = Vec::new();
@@ -228,7 +230,7 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
 
             // Once the time is up, a group can still finish, but it gets no further read or write.
             for group in mem::take(&mut groups) {
-                match self.plan(&group, deadline).await {
+                match self.plan(&group, read_at, deadline).await {
                     Ok(Plan::Finish(outputs)) => {
                         debug_assert!(group.is_current, "an output needs a write or a read");
                         batch.finish(&group, outputs);
@@ -287,6 +289,7 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
             }
 
             // The next round must know which entries have ended in the records that were loaded.
+            read_at = began_at;
             if let Err(error) = self.ask_timers(&groups).await {
                 return (groups.iter()).for_each(|group| batch.fail(group, error.clone()));
             }
@@ -332,6 +335,7 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
     async fn plan<'a>(
         &mut self,
         group: &Group<'a>,
+        read_at: Moment,
         deadline: &Deadline,
     ) -> Result<Plan<'a, S::Version>, StoreError> {
         let wall_time = WallTime::from_micros(self.store.wall_time());
@@ -357,7 +361,9 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
 
         // Without a write, no swap checks the copy. So the outputs count only if it is current.
         if draft.cached.stored == old.stored {
-            if !group.is_current {
+            // A lease that has ended only since the read may have been renewed meanwhile.
+            let has_just_ended = old.is_held(read_at) && !old.is_held(now);
+            if !group.is_current || has_just_ended {
                 return Ok(Plan::Read);
             }
             *old = draft.cached;

@@ -531,6 +531,21 @@ fn overdue_lock_has_no_time_left_and_is_taken_after_one_lease_of_watching() {
 }
 
 #[test]
+fn rule_s27_lock_that_is_renewed_during_a_slow_read_is_not_reported_as_free() {
+    simulate(|world, server| async move {
+        let [mut holder, mut observer] = [(); 2].map(|()| Process::new(&server));
+        assert!(holder.acquires().await && !observer.remaining().await.is_zero());
+        world.sleep(LEASE - secs(3)).await;
+        observer.records.store.link().delay = secs(2);
+        world.spawn(async move {
+            holder.world.sleep(ms(2_500)).await;
+            assert!(holder.renew().await.unwrap());
+        });
+        assert!(!observer.remaining().await.is_zero());
+    });
+}
+
+#[test]
 fn holder_that_is_seen_to_renew_is_not_overdue_whatever_the_clock_says() {
     simulate(|_, server| async move {
         server.state().clock_ahead = 2 * LEASE;
