@@ -34,13 +34,18 @@ pub(crate) const MAX_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) const SETTINGS: &str = "set transaction isolation level read committed; set local jit = off; set local enable_seqscan = off; \
     set local enable_bitmapscan = off; set local plan_cache_mode = force_generic_plan";
 
+/// Only a warning shows that somebody has cancelled the wait of a commit for its standby.
+///
+/// This follows `lock_timeout`, because all versions recognize a stuck message by its start.
+const SEND_WARNINGS: &str = "; set local client_min_messages = warning";
+
 /// Returns the statements that apply the settings to the whole session.
 pub(crate) fn session_settings() -> String {
     let settings = SETTINGS.replace(
         "set transaction",
         "set session characteristics as transaction",
     );
-    settings.replace("set local", "set")
+    (settings + SEND_WARNINGS).replace("set local", "set")
 }
 
 /// Ends the server processes of this user whose messages have waited for a standby for so long that
@@ -168,6 +173,9 @@ impl<'a> Message<'a> {
             "set local lock_timeout = {}",
             self.lock_timeout.as_millis().max(1)
         );
+        if self.connection.prepared.is_none() {
+            sql.push_str(SEND_WARNINGS);
+        }
         if !self.preparations.is_empty() {
             let _ = write!(sql, "; do $p$ begin {} end $p$", self.preparations);
         }

@@ -390,6 +390,7 @@ fn missing_standby_is_named_and_leaves_no_waiting_process() {
     admin.run(CREATE_ROWS);
     execute(&mut engine, &[requests[0].acquire()]);
     admin.run("alter role tenure set synchronous_commit = on");
+    admin.run("alter role tenure set client_min_messages = error");
     engine.open(LONG).unwrap();
     let replies = engine.execute(
         &[requests[1].acquire(), requests[0].release()],
