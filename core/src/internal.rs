@@ -7,6 +7,7 @@ pub use crate::commands::scripts::EXTEND_FENCE_COUNTER;
 use crate::error::{Failure, StoreFault};
 use crate::leases::LeaseTable;
 pub use crate::leases::ended_wait::EndedWait;
+use crate::queries::{Queries, QueryId};
 pub use crate::reconnect::longest_reconnect_delay;
 use crate::redis::{NodeId, RedisClient};
 pub use crate::server_code::{Compact, Language, Source};
@@ -46,6 +47,11 @@ pub fn may_close_normally(client: &RedisClient, node: Option<NodeId>) -> bool {
 /// Returns whether a connection has a command without a reply that could take a lock.
 pub fn has_unanswered_attempt(client: &RedisClient, node: Option<NodeId>) -> bool {
     client.has_unanswered_attempt(node)
+}
+
+/// Returns whether a query has sent a step that releases a lock by force, or forgets a result.
+pub fn has_sent_removal(queries: &Queries, id: QueryId) -> bool {
+    queries.is_unanswered_force_release(id, false)
 }
 
 /// Returns whether a connection stays in use after this fault. After `Denied`, that depends on the

@@ -222,9 +222,10 @@ impl Locks {
     /// ```
     ///
     /// # Errors
-    /// Returns [`Error::OutcomeUnknown`] if the command was sent but no reply arrived. The lock may
-    /// or may not have been released, and the client does not try again. All other errors are the
-    /// same as for [`inspect`](Locks::inspect), and mean that the lock was not released.
+    /// Returns [`Error::OutcomeUnknown`] if the command got no reply, or an error that can follow
+    /// its commit. The lock may or may not have been released, and the client does not try again.
+    /// All other errors are the same as for [`inspect`](Locks::inspect), and mean that the lock was
+    /// not released.
     pub fn force_release(&self, name: impl AsRef<[u8]>) -> ForceRelease {
         let name = name.into();
         ForceRelease(QueryFuture::new(&self.handle, Query::ForceRelease { name }))

@@ -143,7 +143,10 @@ impl LeaseTable {
         let error_report = |failure| ErrorReport {
             failure,
             text: match failure {
-                Failure::Server(_) | Failure::Connection(_) | Failure::Replicas(_) => {
+                Failure::Server(_)
+                | Failure::Connection(_)
+                | Failure::Replicas(_)
+                | Failure::TooManyUnanswered => {
                     last_seen.and_then(|last_seen| last_seen.error_text.clone())
                 }
                 _ => None,

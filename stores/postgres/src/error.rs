@@ -247,34 +247,57 @@ fn of_server(error: &DbError) -> PostgresError {
         _ => Cause::Other,
     };
 
-    let ended = matches!(
-        error.parsed_severity(),
-        Some(Severity::Fatal | Severity::Panic)
-    );
+    // Only PostgreSQL's `ERROR` proves a rollback. Any other error may have ended the connection
+    // after the commit (rule S5). That includes those of PgBouncer, which lack this field.
+    let is_rolled_back = error.parsed_severity() == Some(Severity::Error);
+    let is_unsent = PoolerRefusal::of(error).is_some();
     PostgresError {
-        // The connection may have ended after the commit (rule S5).
-        maybe_executed: ended,
+        maybe_executed: !is_rolled_back && !is_unsent,
         cause,
         ..PostgresError::new(fault, text)
     }
 }
 
-/// Returns the SQLSTATE that PostgreSQL would send for this error. PgBouncer uses one for all its
-/// errors.
+/// Why PgBouncer has passed nothing on to the server.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PoolerRefusal {
+    Login,
+    NoDatabase,
+    NoTls,
+    NoServer,
+    FullPool,
+}
+
+impl PoolerRefusal {
+    /// PgBouncer uses one SQLSTATE for all its errors, so only their text tells them apart.
+    fn of(error: &DbError) -> Option<PoolerRefusal> {
+        if *error.code() != SqlState::PROTOCOL_VIOLATION {
+            return None;
+        }
+        let text = error.message();
+        let has_any = |all: &[&str]| all.iter().any(|words| text.contains(words));
+        let lacks_database = text.starts_with("database ") && text.ends_with("does not exist");
+
+        if has_any(&["authentication failed", "no such user"]) {
+            Some(PoolerRefusal::Login)
+        } else if lacks_database || text.starts_with("no such database") {
+            Some(PoolerRefusal::NoDatabase)
+        } else if text.starts_with("SSL required") {
+            Some(PoolerRefusal::NoTls)
+        } else if has_any(&["cannot connect to server", "server_login_retry"]) {
+            Some(PoolerRefusal::NoServer)
+        } else {
+            (text == "query_wait_timeout").then_some(PoolerRefusal::FullPool)
+        }
+    }
+}
+
+/// Returns the SQLSTATE that PostgreSQL would send for this error.
 fn effective_sqlstate(error: &DbError) -> &str {
-    match (error.code().code(), error.message()) {
-        ("08P01", text)
-            if text.contains("authentication failed") || text.starts_with("no such user") =>
-        {
-            "28000"
-        }
-        ("08P01", text)
-            if text.starts_with("no such database")
-                || text.starts_with("database ") && text.ends_with("does not exist") =>
-        {
-            "3D000"
-        }
-        (code, _) => code,
+    match PoolerRefusal::of(error) {
+        Some(PoolerRefusal::Login) => "28000",
+        Some(PoolerRefusal::NoDatabase) => "3D000",
+        _ => error.code().code(),
     }
 }
 
@@ -295,6 +318,7 @@ fn is_row_security(error: &DbError) -> bool {
 fn fault_and_advice(error: &DbError) -> (StoreFault, &'static str) {
     let code = error.code();
     let is = |one: &SqlState| code == one;
+    let refusal = PoolerRefusal::of(error);
     // The order matters: an arm that also tests the message comes before the one for its code.
     match effective_sqlstate(error).as_bytes() {
         _ if is(&SqlState::QUERY_CANCELED) => (
@@ -311,16 +335,8 @@ fn fault_and_advice(error: &DbError) -> (StoreFault, &'static str) {
             "add schema=NAME to the URL: that of the existing locks to share them, or another one \
              for separate locks",
         ),
-        b"08P01" if error.message().starts_with("SSL required") => {
-            (StoreFault::WrongSettings, NEEDS_TLS)
-        }
-        b"08P01"
-            if ["cannot connect to server", "server_login_retry"]
-                .iter()
-                .any(|words| error.message().contains(words)) =>
-        {
-            (StoreFault::Io, POOLER_PAUSES)
-        }
+        _ if refusal == Some(PoolerRefusal::NoTls) => (StoreFault::WrongSettings, NEEDS_TLS),
+        _ if refusal == Some(PoolerRefusal::NoServer) => (StoreFault::Io, POOLER_PAUSES),
         _ if is_row_security(error) => (
             StoreFault::Denied,
             "create a row-level security policy for this user: see docs/postgres.md",

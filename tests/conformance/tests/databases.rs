@@ -2,6 +2,8 @@
 
 #[path = "databases/load.rs"]
 mod load;
+#[path = "databases/lost_replies.rs"]
+mod lost_replies;
 #[path = "databases/result_batches.rs"]
 mod result_batches;
 #[path = "databases/results.rs"]

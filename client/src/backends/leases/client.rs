@@ -9,7 +9,9 @@ use std::time::Duration;
 use tenure_core::commands::Risk;
 use tenure_core::connection::ServerInfo;
 use tenure_core::error::{ConfigError, ConnectionFault, Failure, StoreFault};
-use tenure_core::internal::{keeps_connection, note_connection_error, note_failure};
+use tenure_core::internal::{
+    has_sent_removal, keeps_connection, note_connection_error, note_failure,
+};
 use tenure_core::lease::OpKind;
 use tenure_core::leases::{LeaseId, LeaseRequest, LeaseTable, Op};
 use tenure_core::names::Names;
@@ -544,8 +546,11 @@ impl<E: Engine> EngineClient<E> {
         let text = error.text.as_bytes();
         let queries = &mut self.queries;
         match error.fault {
-            // The client reopens the store and retries the query. It does not retry a forced
-            // release that the store may already have executed.
+            // A retry, by the client or by its caller, could remove the next holder (rule S5).
+            _ if error.maybe_executed && fault.is_temporary() && has_sent_removal(queries, id) => {
+                queries.finish_with_error(id, Failure::OutcomeUnknown, text)
+            }
+            // The client reopens the store and retries the query.
             StoreFault::Io => queries.handle_no_reply(id, error.maybe_executed, fault),
             _ => queries.finish_with_error(id, Failure::Connection(fault), text),
         }

@@ -1,12 +1,14 @@
 //! Errors in the middle of a message. A relay in front of MariaDB decides where they strike.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use tenure_blocking::Attempt;
+use tenure_blocking::{Attempt, BlockingLocks, Error};
+use tenure_support::wait::LONG;
 use tenure_support::wait_until;
 
-use crate::imitations::relay::{Relay, Route};
+use crate::imitations::relay::{Relay, Route, Rule};
 use crate::imitations::{connect, start_mariadb};
 
 const LEASE: Duration = Duration::from_secs(600);
@@ -57,4 +59,85 @@ fn rule_s20_interrupted_release_of_a_reader_admits_no_writer() {
         assert!(matches!(writer, Attempt::Held(_)), "after a {cause}");
         stays.renew_now().unwrap();
     }
+}
+
+/// Imitates an error that follows the commit. Galera sends 1180 if it loses its cluster then.
+fn fail_after_commit<const CODE: u16>(_: &[String], message: &str) -> Route {
+    let signal =
+        format!("signal sqlstate 'HY000' set mysql_errno = {CODE}, message_text = 'its words'");
+    after_commit(message, &signal)
+}
+
+fn after_commit(message: &str, statement: &str) -> Route {
+    if !message.contains("start transaction") {
+        return Route::Primary(message.to_owned());
+    }
+    Route::Primary(format!("{message};{statement}"))
+}
+
+fn assert_quotes_server_once(error: &Error) {
+    let text = error.to_string();
+    assert!(text.contains("the server says: its words"), "{text}");
+    assert_eq!(text.matches("says").count(), 1, "{text}");
+    assert!(!text.contains("did not reply"), "{text}");
+}
+
+#[test]
+fn rule_s5_outcome_of_a_forced_release_is_unknown_after_a_late_error() {
+    let (server, address) = start_mariadb(1);
+    let direct = server.connect();
+    let force_release = |locks: &BlockingLocks| {
+        direct.lock("a").lease(LEASE).acquire().unwrap().abandon();
+        let error = locks.force_release("a").unwrap_err();
+        wait_until("the lock is free", || direct.inspect("a") == Ok(None));
+        assert!(matches!(error, Error::OutcomeUnknown(_)), "{error}");
+        error
+    };
+
+    // With a short lease, the client waits for less than a second.
+    let relay = Relay::start(address, address, |_, message| {
+        let seconds = if message.contains("set note =") { 3 } else { 0 };
+        after_commit(message, &format!("do sleep({seconds})"))
+    });
+    let locks = connect(&relay);
+    let _short = locks
+        .lock("b")
+        .lease(Duration::from_secs(3))
+        .acquire()
+        .unwrap();
+    force_release(&locks);
+
+    for rule in [fail_after_commit::<1180> as Rule, fail_after_commit::<1969>] {
+        let relay = Relay::start(address, address, rule);
+        assert_quotes_server_once(&force_release(&connect(&relay)));
+    }
+}
+
+#[test]
+fn rule_s5_wait_goes_on_after_a_failed_commit_and_names_a_lasting_failure() {
+    static HAS_FAILED: AtomicBool = AtomicBool::new(false);
+    let (server, address) = start_mariadb(1);
+    let acquire = |relay: &Relay| {
+        connect(relay)
+            .lock("a")
+            .limit(2)
+            .lease(LEASE)
+            .wait(LONG)
+            .acquire()
+    };
+
+    let relay = Relay::start(address, address, |earlier, message| {
+        if message.contains("start transaction") && !HAS_FAILED.swap(true, Ordering::Relaxed) {
+            return fail_after_commit::<1180>(earlier, message);
+        }
+        Route::Primary(message.to_owned())
+    });
+    acquire(&relay).unwrap().release().unwrap();
+    assert!(HAS_FAILED.load(Ordering::Relaxed));
+    wait_until("no permit is left", || {
+        server.sql("select 1 from tenure_holders").is_empty()
+    });
+
+    let relay = Relay::start(address, address, fail_after_commit::<1180>);
+    assert_quotes_server_once(&acquire(&relay).unwrap_err());
 }

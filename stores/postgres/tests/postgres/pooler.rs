@@ -12,7 +12,7 @@ use tenure_support::clients::{ENDLESS, Waiter};
 use tenure_support::process::Process;
 use tenure_support::race::race;
 use tenure_support::servers::postgres::{
-    Database, Server, connect, connect_without_polls, pgbouncer,
+    Database, Server, Session, connect, connect_without_polls, pgbouncer,
 };
 use tenure_support::wait::LONG;
 use tenure_support::wait_until;
@@ -338,4 +338,75 @@ fn missing_standby_is_named_behind_a_pooler_which_gets_no_cancel_request() {
             .contains("canceling the wait for synchronous replication and terminating")
     });
     assert!(!server.log().contains("due to user request"));
+}
+
+fn open_engine(url: &str) -> impl Engine + use<> {
+    let mut engine = tenure_postgres::engine(&Config::from_url(url).unwrap()).unwrap();
+    engine.open(LONG).unwrap();
+    engine
+}
+
+#[test]
+fn command_was_not_executed_if_the_pooler_had_no_connection_for_it() {
+    let server = Server::start(&[]);
+    let database = server.database();
+    let pooler = Pooler::start_with(&database, |settings| {
+        settings + "default_pool_size = 1\nquery_wait_timeout = 2\n"
+    });
+    let mut engines = [(); 3].map(|()| open_engine(&pooler.url)).into_iter();
+    let mut force_release = || {
+        let mut engine = engines.next().unwrap();
+        engine.force_release(b"a", "me", None, LONG).unwrap_err()
+    };
+
+    let other = Session::open(&pooler.url);
+    other.run("begin");
+    let error = force_release();
+    assert!(
+        !error.maybe_executed && error.text.contains("query_wait_timeout"),
+        "{error:?}"
+    );
+
+    server.kill();
+    // This command makes the pooler find out that it cannot connect.
+    force_release();
+    let error = force_release();
+    assert!(
+        !error.maybe_executed && error.text.contains("server_login_retry"),
+        "{error:?}"
+    );
+}
+
+#[test]
+fn rule_s1_cancelled_wait_for_the_standby_is_no_grant_even_without_warnings() {
+    // Released clients recognize a stuck commit by this text, so it must not change.
+    const CANCEL: &str = "select pg_cancel_backend(pid) from pg_stat_activity where wait_event = 'SyncRep' and query ~ \
+        '^(set transaction isolation level read committed; set local jit = off; set local enable_seqscan = off; \
+        set local enable_bitmapscan = off; set local plan_cache_mode = force_generic_plan;)?set local lock_timeout = [0-9]+;'";
+    let server = Server::start(&[
+        "synchronous_standby_names=nobody",
+        "synchronous_commit=local",
+        "client_min_messages=error",
+    ]);
+    let database = server.database();
+    let admin = database.session();
+    admin.run(tenure_postgres::CREATE_TABLES);
+    admin.run("alter role tenure set synchronous_commit = on");
+    let pooler = Pooler::start(&database);
+
+    for (key, url) in [("direct", &database.url()), ("pooled", &pooler.url)] {
+        let mut engine = open_engine(url);
+        let request = Request::new(key, Kind::Plain, 1);
+        thread::scope(|scope| {
+            scope.spawn(|| wait_until("the commit waits", || !admin.run(CANCEL).is_empty()));
+            let error = engine
+                .execute(&[request.acquire()], LONG)
+                .remove(0)
+                .unwrap_err();
+            assert!(
+                error.maybe_executed && error.text.contains("standby"),
+                "{error:?}"
+            );
+        });
+    }
 }
