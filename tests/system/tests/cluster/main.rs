@@ -10,6 +10,7 @@ mod migrations;
 mod nodes;
 mod restart;
 mod sentinels;
+mod switches;
 
 use std::time::Duration;
 
