@@ -40,6 +40,7 @@ impl MySqlTable<'_> {
         let rows = self.query(format!(
             "{}select 'other_tables', count(*) from information_schema.tables
               where table_schema = database() and table_name not in {TABLES};
+            show global variables like 'log_bin';
             {STANDBYS}; show global status like 'Threads_connected'",
             variables.concat()
         ))?;

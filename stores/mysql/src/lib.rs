@@ -84,7 +84,8 @@
 //!
 //! With the default settings, a crash of the server loses no locks. With
 //! `innodb_flush_log_at_trx_commit=2`, a power failure can lose the locks of the last second. With
-//! `0`, a crash of the server process can do so too.
+//! `0`, a crash of the server process can do so too. A server with a binary log also needs
+//! `sync_binlog=1`, which is not MariaDB's default.
 //!
 //! After a failover to an asynchronous replica, the newest locks may be missing there. Use
 //! [fencing tokens](tenure_client::LockOptions::fenced) to protect data that two clients must not

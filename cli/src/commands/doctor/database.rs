@@ -117,11 +117,15 @@ fn check_durability(info: &StoreInfo) -> Check {
         info.fact(setting.name)
             .is_some_and(|value| setting.unsafe_values.contains(&value))
     });
-    match unsafe_setting {
-        Some(setting) => Check::warn(
+    // With a binary log, the recovery rolls back the last commits if that log lacks them.
+    let has_unsynced_log =
+        info.fact("log_bin") == Some("ON") && info.fact("sync_binlog") != Some("1");
+    let fix = unsafe_setting.map(|setting| (setting.name, setting.safe_value));
+    match fix.or(has_unsynced_log.then_some(("sync_binlog", "1"))) {
+        Some((name, value)) => Check::warn(
             "persistence",
             "after a crash, the server may have forgotten the latest locks",
-            format!("set {} to {}", setting.name, setting.safe_value),
+            format!("set {name} to {value}"),
         ),
         None => Check::ok("persistence", "locks survive a crash of the server"),
     }
@@ -211,5 +215,9 @@ mod tests {
         let setting = "innodb_flush_log_at_trx_commit";
         assert_eq!(problems(&[(setting, "1")]), Vec::<&str>::new());
         assert_eq!(problems(&[(setting, "2")]), ["persistence"]);
+        let with_log = |log, sync| problems(&[("log_bin", log), ("sync_binlog", sync)]);
+        assert_eq!(with_log("ON", "0"), ["persistence"]);
+        assert_eq!(with_log("ON", "1"), Vec::<&str>::new());
+        assert_eq!(with_log("OFF", "0"), Vec::<&str>::new());
     }
 }
