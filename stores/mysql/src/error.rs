@@ -113,9 +113,11 @@ fn of_server(error: &ServerError) -> MySqlError {
         "{advice}; the server says: {} ({})",
         error.message, error.code
     );
+    // A node of Galera that is cut off during a commit fails it, but the others may complete it.
+    let is_failed_commit = error.code == 1180 && !is_conflict(error);
     MySqlError {
         // The session may have ended after the commit (rule S5).
-        maybe_executed: ends_session(error.code),
+        maybe_executed: ends_session(error.code) || is_failed_commit,
         server: Some(error.clone()),
         ..MySqlError::new(fault, text)
     }
@@ -178,6 +180,7 @@ fn fault_and_advice(error: &ServerError) -> (StoreFault, &'static str) {
 
         // A failover, a restore or an upgrade may be under way.
         1290 | 1792 | 1836 => (StoreFault::Io, READ_ONLY),
+        1180 => (StoreFault::Io, "check the server and its cluster"),
         3781..=3783 | 3796 | 3797 => (
             StoreFault::Io,
             "check that this node of the group is online, and does not lag",
@@ -385,7 +388,10 @@ mod tests {
                 message: format!("Got error {number} - '..' during COMMIT"),
                 state: "HY000".to_owned(),
             };
-            assert_eq!(is_undone(&of_server(&error)), is_repeated);
+            let error = of_server(&error);
+            assert_eq!(is_undone(&error), is_repeated);
+            assert_eq!(error.maybe_executed, !is_repeated);
+            assert!(error.fault.is_temporary());
         }
     }
 }
