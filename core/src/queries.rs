@@ -479,7 +479,7 @@ impl Queries {
         self.schedule(id);
     }
 
-    /// Ends a query with an error, because the store has refused the query and executed nothing.
+    /// Ends a query with an error, and does not retry it.
     pub fn finish_with_error(&mut self, id: QueryId, failure: Failure, text: &[u8]) {
         self.finish(id, Err(ErrorReport::new(failure, text)));
     }

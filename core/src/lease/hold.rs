@@ -156,7 +156,7 @@ impl Lease {
     /// The `Lost` event is emitted when the current operation completes, but no later than
     /// [`Timing::reply_timeout`](crate::config::Timing::reply_timeout) after this call. If the
     /// lease has already run out, this call does nothing, because the key may simply have expired.
-    /// The same holds after an unanswered release, which may have removed the key.
+    /// It also does nothing after an unanswered release, which may have removed the key.
     pub fn handle_key_loss(&mut self, key_loss: KeyLoss, now: Tick) {
         if self.attempts_to_clean_up.may_have_been_removed {
             return;

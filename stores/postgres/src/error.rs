@@ -248,7 +248,7 @@ fn of_server(error: &DbError) -> PostgresError {
     };
 
     // Only PostgreSQL's `ERROR` proves a rollback. Any other error may have ended the connection
-    // after the commit (rule S5). That includes those of PgBouncer, which lack this field.
+    // after the commit (rule S5). That includes those of PgBouncer, which have no parsed severity.
     let is_rolled_back = error.parsed_severity() == Some(Severity::Error);
     let is_unsent = PoolerRefusal::of(error).is_some();
     PostgresError {

@@ -546,7 +546,8 @@ impl<E: Engine> EngineClient<E> {
         let text = error.text.as_bytes();
         let queries = &mut self.queries;
         match error.fault {
-            // A retry, by the client or by its caller, could remove the next holder (rule S5).
+            // A retry, by the client or by its caller, could remove the next holder (rule S5). A
+            // permanent fault invites no retry, and keeps its kind, such as a missing permission.
             _ if error.maybe_executed && fault.is_temporary() && has_sent_removal(queries, id) => {
                 queries.finish_with_error(id, Failure::OutcomeUnknown, text)
             }

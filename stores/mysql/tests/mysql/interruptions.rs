@@ -79,7 +79,7 @@ fn assert_quotes_server_once(error: &Error) {
     let text = error.to_string();
     assert!(text.contains("the server says: its words"), "{text}");
     assert_eq!(text.matches("says").count(), 1, "{text}");
-    assert!(!text.contains("did not reply"), "{text}");
+    assert!(!text.contains("reply"), "{text}");
 }
 
 #[test]
@@ -96,7 +96,11 @@ fn rule_s5_outcome_of_a_forced_release_is_unknown_after_a_late_error() {
 
     // With a short lease, the client waits for less than a second.
     let relay = Relay::start(address, address, |_, message| {
-        let seconds = if message.contains("set note =") { 3 } else { 0 };
+        let seconds = if message.contains("set note =") {
+            60
+        } else {
+            0
+        };
         after_commit(message, &format!("do sleep({seconds})"))
     });
     let locks = connect(&relay);
@@ -114,7 +118,7 @@ fn rule_s5_outcome_of_a_forced_release_is_unknown_after_a_late_error() {
 }
 
 #[test]
-fn rule_s5_wait_goes_on_after_a_failed_commit_and_names_a_lasting_failure() {
+fn rule_s5_wait_continues_after_a_failed_commit_and_names_a_lasting_failure() {
     static HAS_FAILED: AtomicBool = AtomicBool::new(false);
     let (server, address) = start_mariadb(1);
     let acquire = |relay: &Relay| {

@@ -37,6 +37,7 @@ impl Load {
             held: Vec::new(),
         };
         load.write();
+        assert_in_time!(load.records.len() == 1);
         load
     }
 
@@ -50,10 +51,10 @@ impl Load {
             unconfirmed => println!("{job}: {unconfirmed:?}"),
         }
 
-        let request = request(&format!("lock{number}")).fenced();
+        let request = request(&format!("lock{number}"));
         let request = match number % 4 {
             0 => request,
-            1 => request.fair(),
+            1 => request.fair().fenced(),
             2 => request.shared(),
             _ => request.limit(1),
         };
@@ -66,6 +67,7 @@ impl Load {
             .iter()
             .for_each(|it| send(it, "CLIENT PAUSE 3000 WRITE"));
         (0..12).for_each(|_| self.write());
+        assert_in_time!(self.records.len() == self.held.len());
         let key_count = |server: &Server| server.client().unwrap().keys().unwrap().len();
         assert_in_time!(replicas.iter().all(|it| key_count(it) < key_count(primary)));
     }
@@ -141,7 +143,7 @@ fn forced_promotion_of_a_lagging_replica_loses_records_and_locks() {
         new.promote().unwrap();
         send(old, &format!("REPLICAOF 127.0.0.1 {}", new.port()));
     });
-    assert!(losses.records > 0 && losses.locks > 0, "{losses:?}");
+    assert_in_time!(losses.records > 0 && losses.locks > 0, "{losses:?}");
 }
 
 #[test]
@@ -157,12 +159,19 @@ fn cluster_failover_to_a_lagging_replica_loses_nothing() {
     }
 }
 
-/// Starts two replicas, with the timeout that the manual advises.
+/// Starts two replicas, with the timeout that the manual advises, and the default for a failover.
 fn start_sentinels(kind: ServerVersion) -> Sentinels {
-    Sentinels::setup(kind)
+    let all = Sentinels::setup(kind)
         .down_after(Duration::from_secs(5))
         .start()
-        .unwrap()
+        .unwrap();
+    for sentinel in all.sentinels() {
+        send(
+            sentinel,
+            &format!("SENTINEL SET {} failover-timeout 180000", Sentinels::NAME),
+        );
+    }
+    all
 }
 
 #[test]

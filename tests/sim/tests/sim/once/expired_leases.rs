@@ -82,8 +82,13 @@ fn rule_s25_result_is_stored_after_an_outage_beyond_the_lease() {
 
 #[test]
 fn rule_s26_start_whose_reply_was_lost_is_undone_after_the_outage() {
-    simulate(|world, server, [a, b]| async move {
-        let outcome = a.spawn(options().at_most_once().wait(SECOND), forbidden());
+    lose_reply_to_start(options());
+    lose_reply_to_start(options().time_limit(5 * SECOND));
+}
+
+fn lose_reply_to_start(first: LockOptions) {
+    simulate(move |world, server, [a, b]| async move {
+        let outcome = a.spawn(first.at_most_once().wait(SECOND), forbidden());
         // The write of the start is the fourth command.
         world.sleep(6 * LATENCY + LATENCY / 2).await;
         a.client.link(&server, |link| link.holds_replies = true);
