@@ -24,6 +24,10 @@ const PAGES: [&str; 3] = [
     "docs/monitoring.md",
 ];
 
+/// By default, systemd gives up on a unit that starts more often than this within the interval.
+const START_BURST: u32 = 5;
+const START_INTERVAL_SECONDS: u32 = 10;
+
 /// Calls the argument for Alembic, which is in the file `sys.argv[1]`.
 const CHECK_ALEMBIC_FILTER: &str = "import sys
 keeps = eval(f'dict({open(sys.argv[1]).read()})')['include_name']
@@ -85,6 +89,9 @@ fn check_blocks(page: &str, folder: &Path) -> io::Result<()> {
     fs::create_dir_all(folder)?;
     let blocks = page.split("```").skip(1).step_by(2);
     for (language, text) in blocks.filter_map(|block| block.split_once('\n')) {
+        if let Some(why) = why_restarts_end(text) {
+            return Err(io::Error::other(format!("{why}\n\n{text}")));
+        }
         let (name, tool): (&str, &[&str]) = match language {
             "crontab" => ("crontab", &["crontab", "-n"]),
             // A unit begins with a comment that names its file.
@@ -127,6 +134,19 @@ fn check_blocks(page: &str, folder: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Returns why a supervisor with this file gives up on a program that keeps failing at once.
+fn why_restarts_end(file: &str) -> Option<&'static str> {
+    let setting = |name: &str| file.lines().find_map(|line| line.strip_prefix(name));
+    let pause = setting("RestartSec=").and_then(|seconds| seconds.parse::<u32>().ok());
+    if setting("Restart=").is_some() && pause.unwrap_or(0) * START_BURST <= START_INTERVAL_SECONDS {
+        return Some("raise RestartSec, or the unit reaches the start limit of systemd");
+    }
+    if setting("autorestart=").is_some() && setting("startsecs=") != Some("0") {
+        return Some("set startsecs=0, or supervisord gives up after a few quick failures");
+    }
+    None
+}
+
 fn install_from_debian(program: &str, package: &str) -> io::Result<()> {
     let is_missing = || installed::programs(program).next().is_none();
     if is_missing() && apt::is_available() {
@@ -143,5 +163,22 @@ fn install_from_debian(program: &str, package: &str) -> io::Result<()> {
             "install {package}, and put {program} on the PATH"
         ))),
         false => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quick_restarts_are_refused() {
+        for file in [
+            "Restart=always",
+            "Restart=always\nRestartSec=2",
+            "autorestart=true",
+        ] {
+            assert!(why_restarts_end(file).is_some(), "{file}");
+        }
+        assert_eq!(why_restarts_end("Restart=always\nRestartSec=3"), None);
     }
 }
