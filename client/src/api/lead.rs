@@ -46,18 +46,23 @@ impl Request {
     /// # use tenure_client as tenure;
     /// use tokio::sync::watch;
     ///
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), tenure::Error> {
+    /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
+    /// # async fn main() -> Result<(), tenure::Error> {
     /// # let locks = tenure_tokio::memory();
     /// let (shutdown_sender, shutdown) = watch::channel(false);
-    /// # shutdown_sender.send_replace(true);
     /// let mut stop = shutdown.clone();
     /// let stopped = stop.wait_for(|is_shutdown| *is_shutdown);
     /// let scheduler = locks.lock("scheduler").lead(stopped, |term| {
     ///     let shutdown = shutdown.clone();
+    /// #   let mut sender = Some(shutdown_sender.clone());
     ///     async move {
     ///         println!("term {:?} begins", term.fence());
     ///         while !*shutdown.borrow() {
+    /// #           let sender = sender.take().expect("the first round lets other tasks run");
+    /// #           tokio::spawn(async move { sender.send_replace(true) });
     ///             // ... start what is due ...
+    ///             // The loop must await, or it cannot be cancelled when the lock is lost.
+    ///             tokio::time::sleep(std::time::Duration::from_secs(1)).await;
     ///         }
     ///     }
     /// });
@@ -112,7 +117,7 @@ impl Request {
     /// let (name, mut terms) = (String::from("web-1"), 0);
     /// let work = async move |_term| {
     ///     terms += 1;
-    ///     println!("{name} leads, for the {terms}. time");
+    ///     println!("{name} begins term {terms}");
     /// };
     /// locks.lock("scheduler").lead_mut(stop, work).await?;
     /// # Ok(()) }
