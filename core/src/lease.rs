@@ -62,6 +62,7 @@
 //! - **Compare the token and write in one command or script.** In the repository, `docs/wire.md`
 //!   lists the commands for each server. On Redis, renew with a script: `SET .. IFEQ` can lose the
 //!   key or crash Redis 8.6.
+//! - **In a release, keep the key** for the [rest](Lease::remaining_min_hold_time) of `min_hold`.
 //! - **After a loss, stop the work, and then call [`release`](Lease::release).** Keep driving the
 //!   lease until its state is [`State::Done`].
 //!

@@ -16,6 +16,8 @@ use tenure_core::time::Tick;
 const SWAP: &str = include_str!("swap.lua");
 /// The attempt that stands for a missing key in that script.
 const FREE: u32 = 0;
+/// The attempt that keeps a released lock taken until its minimum hold time ends.
+const RELEASED: u32 = u32::MAX;
 /// A token continues with the secret and the attempt. `tenure status` shows the label `board`.
 const TOKEN_START: &[u8] = b"tn1:p:0:board.";
 const MAX_KEY_LENGTH: usize = 128;
@@ -33,6 +35,9 @@ pub(crate) trait Board {
     /// Returns new bytes, which differ between boards and after each reset.
     fn random(&mut self) -> [u8; 16];
     /// Starts or continues to connect. That includes TLS and the login, if the server needs them.
+    ///
+    /// Behind a proxy, wait for the reply to the login or to a `PING`. A proxy accepts connections
+    /// while its server is down, and seven unanswered attempts end any wait.
     fn connect(&mut self) -> Poll<Result<(), ConnectionFault>>;
     /// Takes some of the bytes, and returns their number. They must go out without another call.
     fn write(&mut self, bytes: &[u8]) -> Poll<Result<usize, ConnectionFault>>;
@@ -176,7 +181,7 @@ impl<'a, B: Board> Lock<'a, B> {
             sent_at: now,
             // The deadline of the lease does not cover a missing reply.
             until: now + self.lease.reply_timeout(),
-            length: self.encode(op.kind),
+            length: self.encode(op.kind, now),
             written: 0,
             received: 0,
         })
@@ -233,7 +238,8 @@ impl<'a, B: Board> Lock<'a, B> {
     }
 
     /// Writes the command into the buffer, and returns its length.
-    fn encode(&mut self, kind: OpKind) -> usize {
+    fn encode(&mut self, kind: OpKind, now: Tick) -> usize {
+        let mut ttl_ms = self.lease.timing().lease_ms();
         let (new, expected): (u32, &[u32]) = match kind {
             OpKind::Acquire { attempt } => (attempt, &[FREE]),
             OpKind::Renew { attempt } => (attempt, &[attempt]),
@@ -241,7 +247,16 @@ impl<'a, B: Board> Lock<'a, B> {
                 (attempt, &[old])
             }
             OpKind::Read { .. } => (FREE, &[]),
-            OpKind::Release => (FREE, self.lease.attempts_to_clean_up().as_slice()),
+            OpKind::Release => {
+                let attempts = self.lease.attempts_to_clean_up();
+                match self.lease.remaining_min_hold_time(now) {
+                    Some(rest) => {
+                        ttl_ms = rest.as_millis() as u64 + 1;
+                        (RELEASED, attempts.holder_token_attempts())
+                    }
+                    None => (FREE, attempts.as_slice()),
+                }
+            }
         };
         let prefix = [TOKEN_START, &self.secret, b"."];
         let start = [
@@ -250,7 +265,7 @@ impl<'a, B: Board> Lock<'a, B> {
             Arg::Int(1),
             self.key.into(),
             Arg::Parts(&prefix),
-            self.lease.timing().lease_ms().into(),
+            ttl_ms.into(),
             Arg::Int(new.into()),
         ];
 
@@ -273,7 +288,7 @@ impl<'a, B: Board> Lock<'a, B> {
             (_, Some(error)) => {
                 return Ok(Outcome::Failed {
                     failure: Failure::Server(error),
-                    // The write is the script's last command, but a proxy can fail after it.
+                    // The script changes the token last, but a proxy can fail after it.
                     maybe_executed: error == ServerError::UpstreamFailure,
                 });
             }

@@ -253,3 +253,58 @@ fn lock_on_a_socket_writes_a_token_of_tenure_that_expires() {
         assert!(LEASE / 2 < ttl && ttl <= LEASE);
     }
 }
+
+#[test]
+fn release_keeps_the_lock_for_its_minimum_hold_time_even_if_it_is_retried() {
+    for server in servers() {
+        for lost_replies in [0, 0b10] {
+            let mut board = TestBoard::new(&server);
+            board.lost_replies = lost_replies;
+            let timing = LeaseConfig::new(LEASE).min_hold(3 * LEASE).build().unwrap();
+            let mut lock = Lock::new(&mut board, KEY, timing, Wait::Now);
+            next_event(&mut lock);
+            lock.release();
+            let end = next_event(&mut lock);
+            assert!(matches!(end, Some(LeaseEvent::Released { .. })), "{end:?}");
+            finish(lock);
+
+            let mut admin = server.client().unwrap();
+            let ttl = admin.pttl(KEY).unwrap().expect("the key stays");
+            assert!(2 * LEASE < ttl && ttl <= 3 * LEASE, "{ttl:?}");
+            admin.del(KEY).unwrap();
+        }
+    }
+}
+
+#[test]
+fn full_server_renews_a_lock_but_grants_none() {
+    for server in servers() {
+        let mut board = TestBoard::new(&server);
+        let mut lock = board.acquire();
+        server
+            .client()
+            .unwrap()
+            .config_set("maxmemory", "1")
+            .unwrap();
+        let event = next_event(&mut lock);
+        assert!(
+            matches!(event, Some(LeaseEvent::Renewed { .. })),
+            "{event:?}"
+        );
+
+        finish(lock);
+        let full = LeaseEvent::Failed(Failure::Server(ServerError::OutOfMemory));
+        assert_eq!(board.try_once(), full);
+    }
+}
+
+/// Every server adds to an error that a script raises, and Redis 6.2 hides its code that way.
+#[test]
+fn script_returns_the_error_for_a_shared_lock_unchanged() {
+    for server in servers() {
+        let mut admin = server.client().unwrap();
+        admin.ok(&["ZADD", KEY, "1", "reader"]).unwrap();
+        let reply = admin.cmd(&["EVAL", include_str!("swap.lua"), "1", KEY]);
+        assert_eq!(reply.unwrap(), admin.cmd(&["GET", KEY]).unwrap());
+    }
+}
