@@ -9,7 +9,7 @@ use tenure_client::{Error, Lost, Released, RunError};
 
 use crate::client::SharedClient;
 use crate::driver_thread::on_driver_thread;
-use crate::on_lost::Callbacks;
+use crate::on_lost::{Callbacks, LossCheck};
 use crate::parker;
 
 /// A lock that is held until it is released, dropped or lost.
@@ -51,9 +51,11 @@ use crate::parker;
     not `let _ = ..`"]
 pub struct BlockingLock {
     /// Dropped before the guard, whose drop hides a loss that the driver has not reported yet.
-    watches: Callbacks,
+    loss_check: LossCheck,
     guard: tenure_client::Lock,
     held: BlockingHeld,
+    /// Dropped after the release, because a callback may own a channel whose end lets `main` exit.
+    watches: Callbacks,
 }
 
 impl BlockingLock {
@@ -61,6 +63,7 @@ impl BlockingLock {
         BlockingLock {
             held: BlockingHeld::new(guard.held(), client),
             guard,
+            loss_check: LossCheck::default(),
             watches: Callbacks::default(),
         }
     }
@@ -121,7 +124,7 @@ impl BlockingLock {
     /// This method does not report whether the release succeeded. Close the client before the
     /// process exits, to complete the release.
     pub fn release_unused(mut self) {
-        self.watches.queue_if_lost();
+        self.loss_check.queue_if_lost();
         self.guard.release_unused();
     }
 
@@ -134,7 +137,7 @@ impl BlockingLock {
     /// Stops renewing the lock without releasing it. Nobody else can acquire it until its lease
     /// ends.
     pub fn abandon(mut self) {
-        self.watches.queue_if_lost();
+        self.loss_check.queue_if_lost();
         self.guard.abandon();
     }
 
@@ -169,8 +172,10 @@ impl BlockingLock {
     /// ```
     pub fn on_lost(&self, callback: impl FnOnce(Lost) + Send + 'static) {
         let driver_thread = self.held.client.driver_thread();
-        let held = self.guard.held();
-        self.watches.add(driver_thread, held, Box::new(callback));
+        let lost = self.held.inner.lost();
+        if let Some(waiting) = self.watches.add(driver_thread, lost, Box::new(callback)) {
+            self.loss_check.add(waiting, self.guard.held());
+        }
     }
 }
 

@@ -267,6 +267,24 @@ fn loss_callback_of_a_released_lock_is_never_called() {
 }
 
 #[test]
+fn loss_callback_is_dropped_after_the_release() {
+    struct ReportsAtDrop(BlockingHeld, Sender<bool>);
+
+    impl Drop for ReportsAtDrop {
+        fn drop(&mut self) {
+            let _ = self.1.send(self.0.is_held());
+        }
+    }
+
+    let lock = tenure_blocking::memory().acquire("a").unwrap();
+    let (sender, was_held) = channel();
+    let owned = ReportsAtDrop(lock.held(), sender);
+    lock.on_lost(move |_| drop(owned));
+    drop(lock);
+    assert_eq!(was_held.recv_timeout(TIMEOUT), Ok(false));
+}
+
+#[test]
 fn rule_s8_loss_callback_runs_if_the_holder_sees_the_loss_first() {
     for end in [
         |lock: BlockingLock| drop(lock),
