@@ -90,8 +90,8 @@ impl fmt::Display for NoResult {
                 "its stored result does not fit the type that the caller expects"
             }
             NoResult::Interrupted => {
-                "it was interrupted, and may run at most once; check its effect, and forget the \
-                 run to allow another"
+                "it was interrupted, and may run at most once; check its effect. To allow \
+                 another run, forget this one, but only if it is still the last"
             }
         })
     }

@@ -142,6 +142,12 @@ impl Plan {
         Plan::new(self.request.clone(), keep)
     }
 
+    /// Returns whether this record keeps the work from running.
+    #[cfg(feature = "calendar")]
+    pub(crate) fn is_met_by(&self, record: &Record) -> bool {
+        self.terms.is_met_by(record)
+    }
+
     /// Returns the period to which the call belongs.
     #[cfg(feature = "calendar")]
     pub fn period(&self) -> Option<&Span> {

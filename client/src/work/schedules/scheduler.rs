@@ -199,12 +199,13 @@ pub async fn admit(
     // If the period has ended during the wait, use the lock for the current one. After a release,
     // the next wait could be just as long, and the job would never run.
     if let Some(keep) = timetable.catch_up(clocks())? {
-        // The next run replaces this record, so nobody else can report it.
-        if let Some(interrupted) = found.filter(|record| !record.run.succeeded) {
+        *plan = plan.with_keep(keep)?;
+        // The next run replaces the record of an earlier period, so nobody else can report it.
+        let earlier = found.filter(|record| !plan.is_met_by(record));
+        if let Some(interrupted) = earlier.filter(|record| !record.run.succeeded) {
             drop(replay::<()>(plan, &interrupted));
             report_interruption(&interrupted.run);
         }
-        *plan = plan.with_keep(keep)?;
         found = plan.find_under(held).await?;
     }
 

@@ -249,6 +249,24 @@ fn healthy_replica_gets_the_period_after_each_failure_of_a_faster_one() {
 }
 
 #[test]
+fn replica_that_has_waited_since_an_earlier_period_reports_an_interruption_once() {
+    let mut service = Service::new(hourly(), |index| ([HOUR + 100, DAY][index], false));
+    service.options = LockOptions::new().at_most_once();
+    let (first, _) = service.replica(0);
+    service.run_until(10);
+    service.replica(0);
+    service.replica(0);
+
+    // One of the two waiters runs the next period, and only the other one survives.
+    service.run_until(HOUR + 200);
+    service.assert_starts(5, &[(0, 0, 1), (HOUR + 100, 1, 1)]);
+    first.kill();
+    service.crash();
+    service.run_until(HOUR + 240);
+    assert_eq!(service.interruptions.0.load(Ordering::Relaxed), 1);
+}
+
+#[test]
 fn waiting_replica_reports_a_run_whose_lease_ends_in_the_next_period() {
     let mut service = Service::new(hourly(), |index| ([DAY, 1][index], true));
     service.options = LockOptions::new().at_most_once();
@@ -260,6 +278,10 @@ fn waiting_replica_reports_a_run_whose_lease_ends_in_the_next_period() {
     service.run_until(HOUR + 100);
     assert_eq!(service.interruptions.0.load(Ordering::Relaxed), 1);
     service.assert_starts(30, &[(0, 0, 1), (HOUR, 1, 1)]);
+
+    // The record is now that of the new period, so forgetting it would repeat the job.
+    let advice = NoResult::Interrupted.to_string();
+    assert!(advice.contains("only if it is still the last"), "{advice}");
 }
 
 #[test]
