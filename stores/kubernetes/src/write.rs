@@ -50,10 +50,14 @@ pub(crate) async fn swap_one(
             return Ok(Swapped::Done { version, revision });
         }
         Ok(None) => None,
-        // The server checks the right to create, and the quota, before it looks for the Lease.
+        // The server checks the right to create, the quota and its admission rules before it looks
+        // for the Lease.
         Err(error)
             if !write.version.exists()
-                && matches!(error.fault, StoreFault::Denied | StoreFault::Full) =>
+                && matches!(
+                    error.fault,
+                    StoreFault::Denied | StoreFault::Full | StoreFault::Unsupported
+                ) =>
         {
             Some(error)
         }

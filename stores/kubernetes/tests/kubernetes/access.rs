@@ -121,6 +121,36 @@ fn locks_work_without_the_rights_to_delete_list_and_watch() {
 }
 
 #[test]
+fn lease_that_obeys_an_admission_policy_is_used() {
+    let namespace = namespace();
+    let name = &namespace.name;
+    crate::write_lease(&namespace, "job", "");
+    namespace.kubectl(&["label", "lease", "job", "team=billing"]);
+    let head = format!("apiVersion: admissionregistration.k8s.io/v1, metadata: {{name: {name}}}");
+    namespace.server.apply(&format!(
+        r#"{{{head}, kind: ValidatingAdmissionPolicy, spec: {{
+          matchConstraints: {{
+            namespaceSelector: {{matchLabels: {{kubernetes.io/metadata.name: {name}}}}},
+            resourceRules: [{{apiGroups: ['*'], apiVersions: ['*'], operations: [CREATE, UPDATE], resources: [leases]}}]}},
+          validations: [{{expression: "has(object.metadata.labels) && 'team' in object.metadata.labels", message: name a team}}]}}}}"#
+    ));
+    namespace.server.apply(&format!(
+        "{{{head}, kind: ValidatingAdmissionPolicyBinding, spec: {{policyName: {name}, validationActions: [Deny]}}}}"
+    ));
+
+    let locks = connect(&namespace.url());
+    let mut names = (0..).map(|number| format!("other-{number}"));
+    wait_until("the policy is enforced", || {
+        let attempt = locks.try_acquire(names.next().unwrap());
+        attempt.is_err_and(|error| error.to_string().contains("name a team"))
+    });
+    let lock = hold(&connect(&namespace.url()), "job");
+    lock.renew_now().unwrap();
+    assert_in_time!(lock.release().unwrap().confirmed);
+    assert_eq!(namespace.field("job", ".metadata.labels.team"), "billing");
+}
+
+#[test]
 fn used_up_quota_is_named_and_ends_no_lock() {
     let namespace = namespace();
     let locks = connect(&namespace.url());
