@@ -345,6 +345,8 @@ impl LoginAttempt {
             StoreFault::Denied => true,
             // A proxy has its own errors for a server that is away.
             StoreFault::Unknown => gate.logins.has_logged_in(),
+            // Settings that have worked can work again: a restore may be replacing the database.
+            StoreFault::WrongSettings if gate.logins.has_logged_in() => true,
             // A certificate and its key are not replaced at the same instant.
             StoreFault::WrongSettings => gate.certificate_files().next().is_some(),
             _ => false,
