@@ -45,6 +45,12 @@ pub(crate) fn json(store: &dyn Store, words: &str) -> Value {
 }
 
 on_redis_and_sqlite! {
+    fn success_after_a_forced_release_does_not_blame_the_store(store) {
+        let job = tenure(store, "run a --once 30d --pass-store --on-lost ignore", Some("$T release a --force"));
+        let (_, _, err) = parts(job.env("T", env!("CARGO_BIN_EXE_tenure")).output());
+        assert!(err.contains("the lock was lost first") && !err.contains("doctor"), "{err}");
+    }
+
     fn only_a_success_is_remembered_until_it_is_forgotten(store) {
         let markers = MarkerFiles::new();
         let words = format!("run a --once 30d --label first --events {}", markers.path_string("events"));

@@ -262,6 +262,7 @@ fn of_server(error: &DbError) -> PostgresError {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum PoolerRefusal {
     Login,
+    HbaFile,
     NoDatabase,
     NoTls,
     NoServer,
@@ -280,6 +281,8 @@ impl PoolerRefusal {
 
         if has_any(&["authentication failed", "no such user"]) {
             Some(PoolerRefusal::Login)
+        } else if has_any(&["login rejected", "no authentication method"]) {
+            Some(PoolerRefusal::HbaFile)
         } else if lacks_database || text.starts_with("no such database") {
             Some(PoolerRefusal::NoDatabase)
         } else if text.starts_with("SSL required") {
@@ -319,6 +322,9 @@ fn fault_and_advice(error: &DbError) -> (StoreFault, &'static str) {
     let code = error.code();
     let is = |one: &SqlState| code == one;
     let refusal = PoolerRefusal::of(error);
+    // The server may translate the message, and a pooler may leave out the routine.
+    let is_from =
+        |routine, words| error.routine() == Some(routine) || error.message().contains(words);
     // The order matters: an arm that also tests the message comes before the one for its code.
     match effective_sqlstate(error).as_bytes() {
         _ if is(&SqlState::QUERY_CANCELED) => (
@@ -326,7 +332,7 @@ fn fault_and_advice(error: &DbError) -> (StoreFault, &'static str) {
             "raise statement_timeout, or check why the server is slow",
         ),
         _ if is(&SqlState::READ_ONLY_SQL_TRANSACTION) => (StoreFault::Io, READ_ONLY),
-        b"42501" if error.message().contains("for database") => (
+        b"42501" if is_from("CheckMyDatabase", "for database") => (
             StoreFault::Denied,
             "grant this user connect on the database",
         ),
@@ -336,6 +342,10 @@ fn fault_and_advice(error: &DbError) -> (StoreFault, &'static str) {
              for separate locks",
         ),
         _ if refusal == Some(PoolerRefusal::NoTls) => (StoreFault::WrongSettings, NEEDS_TLS),
+        _ if refusal == Some(PoolerRefusal::HbaFile) => (
+            StoreFault::Denied,
+            "allow this client in the auth_hba_file of PgBouncer",
+        ),
         _ if refusal == Some(PoolerRefusal::NoServer) => (StoreFault::Io, POOLER_PAUSES),
         _ if is_row_security(error) => (
             StoreFault::Denied,
@@ -371,7 +381,7 @@ fn fault_and_advice(error: &DbError) -> (StoreFault, &'static str) {
             "use a shorter name, or run the SQL from `tenure schema` on PostgreSQL 14 or newer",
         ),
         _ if is(&SqlState::DISK_FULL) => (StoreFault::Full, "make room on the disk of the server"),
-        _ if is(&SqlState::TOO_MANY_CONNECTIONS) && error.message().contains(" for role ") => (
+        b"53300" if is_from("InitializeSessionUserId", " for role ") => (
             StoreFault::Io,
             "raise the limits of this user, with `alter user .. connection limit`",
         ),

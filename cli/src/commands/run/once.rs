@@ -166,6 +166,7 @@ impl<'a> OnceRun<'a> {
                 Ok(Err(error @ Error::Unavailable(_))) => {
                     format!("{error}; check the store with tenure doctor")
                 }
+                Ok(Err(Error::Lost(_))) => "the lock was lost first".to_owned(),
                 _ => "check the store with tenure doctor".to_owned(),
             };
             messages.print_even_if_quiet(&format!(

@@ -1,5 +1,6 @@
 //! Tests that the client survives server faults, or reports them with advice on what to do.
 
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -9,7 +10,7 @@ use tenure_support::assert_in_time;
 use tenure_support::clients::assert_denied_requests_fail_alone;
 use tenure_support::servers::postgres::{Database, Server, connect};
 use tenure_support::wait::LONG;
-use tenure_support::wait_until;
+use tenure_support::{Proxy, free_address, wait_until};
 
 const LEASE: Duration = Duration::from_secs(6);
 
@@ -455,4 +456,52 @@ fn denied_request_fails_no_other() {
     database.session().run(grant);
     let locks = connect(&database.url_of("plain_only"), "reply_timeout=30s").unwrap();
     assert_denied_requests_fail_alone(&locks, &admin);
+}
+
+#[test]
+fn database_that_is_dropped_and_created_again_is_an_outage() {
+    let database = Server::shared().database();
+    let locks = database.connect_with(FAST_RECONNECT).unwrap();
+    let admin = database.server.session("tenure", "postgres");
+    admin.run(&format!("drop database {} with (force)", database.name));
+    wait_until("the error names the database", || {
+        let error = locks.try_acquire("a").unwrap_err();
+        assert!(error.is_retryable(), "{error}");
+        error.to_string().contains("does not exist")
+    });
+
+    let waiting = spawn_waiter(&locks, "a");
+    admin.run(&format!("create database {}", database.name));
+    assert_in_time!(waiting.join().unwrap().unwrap());
+}
+
+/// A proxy changes a word of each message, because a translation needs an installed locale.
+#[test]
+fn advice_does_not_depend_on_the_language_of_the_server() {
+    let address = free_address();
+    let server = Server::start(&[
+        "listen_addresses=127.0.0.1",
+        &format!("port={}", address.port()),
+    ]);
+    server.session("tenure", "postgres").run(
+        "create user limited connection limit 0; create user stranger;
+        revoke connect on database postgres from public",
+    );
+    let proxy = Proxy::start(address).unwrap();
+    proxy.filter(|| {
+        Arc::new(|_, bytes| {
+            if let Some(at) = bytes.windows(5).position(|word| word == b" for ") {
+                bytes[at + 2] = b'u';
+            }
+        })
+    });
+
+    for (user, advice) in [
+        ("limited", "connection limit"),
+        ("stranger", "connect on the database"),
+    ] {
+        let url = format!("postgres://{user}@{}/postgres", proxy.addr());
+        let text = connect(&url, "").unwrap_err().to_string();
+        assert!(text.contains(" fur ") && text.contains(advice), "{text}");
+    }
 }

@@ -12,7 +12,7 @@ use tenure_support::clients::{ENDLESS, Waiter};
 use tenure_support::process::Process;
 use tenure_support::race::race;
 use tenure_support::servers::postgres::{
-    Database, Server, Session, connect, connect_without_polls, pgbouncer,
+    Database, Server, Session, connect, connect_without_polls, new_folder, pgbouncer, write_private,
 };
 use tenure_support::wait::LONG;
 use tenure_support::wait_until;
@@ -409,4 +409,24 @@ fn rule_s1_cancelled_wait_for_the_standby_is_no_grant_even_without_warnings() {
             );
         });
     }
+}
+
+#[test]
+fn login_that_the_hba_file_of_the_pooler_refuses_is_denied() {
+    let database = Server::shared().database();
+    let folder = new_folder();
+    let [users, rules] = ["users", "rules"].map(|name| folder.path().join(name));
+    write_private(&users, "\"tenure\" \"\"\n");
+    write_private(&rules, "local all other trust\n");
+    let pooler = Pooler::start_with(&database, |settings| {
+        let files = format!(
+            "auth_file = {}\nauth_hba_file = {}\n",
+            users.display(),
+            rules.display()
+        );
+        settings.replace("auth_type = any", "auth_type = hba") + &files
+    });
+    let error = connect(&pooler.url, "").unwrap_err();
+    assert!(matches!(error, Error::Denied(_)), "{error}");
+    assert!(error.to_string().contains("auth_hba_file"), "{error}");
 }
