@@ -15,12 +15,13 @@
 --   MOST, WAITERS    the limits for holders (4294967295: none) and for waiters
 --   PLACES           the position of each key in the setting tenure.locked, which has a 1 for each locked row
 --   ALWAYS, WAITS    whether a row is needed even if its lock is held, and whether to wait for it, for at most MS
---   RELEASES         whether the replacement is a release
+--   RELEASE(S)       whether the replacement is a release
 --   ONLY, NOTE       the only token to remove by force, and who removes it
 --   RECORD, KEEP     a result of `once`, and for how many microseconds to keep it
 
 -- The settings
 set transaction isolation level read committed; set local jit = off; set local enable_seqscan = off; set local enable_bitmapscan = off; set local plan_cache_mode = force_generic_plan;
+set local client_min_messages = warning;
 
 -- Row locks
 insert into tenure_locks (key) select asked.key from unnest(KEYS, ALWAYS) asked (key, always)
@@ -46,13 +47,13 @@ from unnest(KEYS, ALWAYS) with ordinality asked (key, always, place) left join l
 
 -- Acquire or release a plain lock, and renew an exclusive one
 with clock as materialized (
-select (extract(epoch from statement_timestamp()) * 1000000)::bigint as now_us, nullif(current_setting('tenure.locked', true), '')::varbit as locked
+select (extract(epoch from statement_timestamp()) * 1000000)::bigint as now_us, current_setting('tenure.locked')::varbit as locked
 ),
 request as materialized (
 select
 asked.*,
 lock.*,
-coalesce(get_bit(clock.locked, asked.place::int), 1) = 1
+get_bit(clock.locked, asked.place::int) = 1
 and case
 when asked.old_token is null then coalesce(lock.until_us, 0) <= clock.now_us
 else lock.token = asked.old_token
@@ -82,19 +83,9 @@ else (extract(epoch from clock_timestamp()) * 1000000)::bigint + ttl_us
 end,
 new_fence
 from clock, request
-where case
-when matches is not true then false
-when old_token is null or clock.locked is not null then true
-else exists (select from tenure_locks where key = asked_key for update)
-end
+where matches
 on conflict (key, slot) do update
 set token = excluded.token, until_us = excluded.until_us, fence = excluded.fence
-where nullif(current_setting('tenure.locked', true), '') is not null
-or exists (
-select from request
-where (request.token, request.until_us, request.fence)
-is not distinct from (existing.token, existing.until_us, existing.fence)
-)
 returning 1
 )
 select
@@ -111,7 +102,7 @@ end
 from clock, (select count(*) > 0 as has_written from written) outcome, request
 order by ordinal;
 
--- Acquire a plain lock without a fence, as a single command
+-- Acquire a plain lock as a single command, without and with a fence
 with written as (
 insert into tenure_locks as existing (key, token, until_us)
 select KEY, NEW, (extract(epoch from statement_timestamp()) * 1000000)::bigint + TTL
@@ -127,14 +118,43 @@ exists (select from written) as is_replaced,
 null as new_fence
 from (select (extract(epoch from statement_timestamp()) * 1000000)::bigint as now_us) clock
 left join tenure_locks lock on lock.key = KEY;
+with written as (
+insert into tenure_locks as existing (key, token, until_us, fence)
+select KEY, NEW, (extract(epoch from statement_timestamp()) * 1000000)::bigint + TTL, greatest((extract(epoch from statement_timestamp()) * 1000000)::bigint, FLOOR + 1)
+where FLOOR <= (extract(epoch from statement_timestamp()) * 1000000)::bigint + 86400000000
+and not exists (select from tenure_locks where key = KEY and until_us > (extract(epoch from statement_timestamp()) * 1000000)::bigint)
+on conflict (key, slot) do update
+set token = excluded.token, until_us = excluded.until_us,
+fence = greatest(existing.fence + 1, excluded.fence)
+where existing.fence <= (extract(epoch from statement_timestamp()) * 1000000)::bigint + 86400000000 and existing.until_us <= (extract(epoch from statement_timestamp()) * 1000000)::bigint
+returning fence, set_config('tenure.durable', 'on', true)
+)
+select
+encode(lock.token, 'hex') as token, lock.until_us, lock.fence,
+encode(case when lock.note_until_us > clock.now_us then lock.note end, 'hex') as note, clock.now_us,
+exists (select from written) as is_replaced,
+(select fence from written) as new_fence
+from (select (extract(epoch from statement_timestamp()) * 1000000)::bigint as now_us) clock
+left join tenure_locks lock on lock.key = KEY;
 
--- Release a plain lock, as a single command
+-- Remove or replace a token, as a single command
 update tenure_locks set token = null, until_us = 0
 from (select (extract(epoch from statement_timestamp()) * 1000000)::bigint as now_us) clock
 where key = KEY and token = OLD
 returning encode(OLD, 'hex') as token, until_us, fence,
   encode(case when note_until_us > now_us then note end, 'hex') as note, now_us,
   true as is_replaced, pg_notify('tenure_released', encode(key, 'hex'));
+update tenure_locks
+set token = NEW, until_us = case when RELEASE = 1 then now_us else (extract(epoch from clock_timestamp()) * 1000000)::bigint end + TTL
+from (select (extract(epoch from statement_timestamp()) * 1000000)::bigint as now_us) clock
+where token = OLD and key = KEY
+returning encode(OLD, 'hex') as token, until_us, fence,
+encode(case when note_until_us > now_us then note end, 'hex') as note, now_us,
+true as is_replaced, null as new_fence,
+case
+when RELEASE = 1 then pg_notify('tenure_released', encode(key, 'hex'))::text
+else set_config('tenure.durable', 'on', true)
+end;
 
 -- Read a lock
 with clock as materialized (select (extract(epoch from statement_timestamp()) * 1000000)::bigint as now_us),

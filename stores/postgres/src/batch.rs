@@ -145,7 +145,7 @@ impl Batch<'_> {
         let mut has_timed_out = false;
         for (layout, result) in layouts.iter().zip(results) {
             match result {
-                // A single release has not found its token. Its grant may still be committing, so
+                // A single command has not found its token. Its grant may still be committing, so
                 // the second round trip waits for the row.
                 Ok(rows) if layout.marks.is_none() && rows[0].is_empty() => {}
                 Ok(rows) => {
@@ -283,9 +283,8 @@ fn add_row_locks(
     waiting: Waiting,
 ) -> Option<usize> {
     // One statement is atomic without locks, and takes half the time.
-    let is_one_statement =
-        matches!(commands, [command] if plain::is_plain(command)) && waiting == Waiting::OrFail;
-    if is_one_statement {
+    let is_one_statement = matches!(commands, [command] if plain::has_short_statement(command));
+    if is_one_statement && waiting == Waiting::OrFail {
         return None;
     }
 

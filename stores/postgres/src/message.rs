@@ -37,7 +37,7 @@ pub(crate) const SETTINGS: &str = "set transaction isolation level read committe
 /// Only a warning shows that somebody has cancelled the wait of a commit for its standby.
 ///
 /// This follows `lock_timeout`, because all versions recognize a stuck message by its start.
-const SEND_WARNINGS: &str = "; set local client_min_messages = warning";
+pub(crate) const SEND_WARNINGS: &str = "set local client_min_messages = warning";
 
 /// Returns the statements that apply the settings to the whole session.
 pub(crate) fn session_settings() -> String {
@@ -45,7 +45,7 @@ pub(crate) fn session_settings() -> String {
         "set transaction",
         "set session characteristics as transaction",
     );
-    (settings + SEND_WARNINGS).replace("set local", "set")
+    format!("{settings}; {SEND_WARNINGS}").replace("set local", "set")
 }
 
 /// Ends the server processes of this user whose messages have waited for a standby for so long that
@@ -174,7 +174,7 @@ impl<'a> Message<'a> {
             self.lock_timeout.as_millis().max(1)
         );
         if self.connection.prepared.is_none() {
-            sql.push_str(SEND_WARNINGS);
+            let _ = write!(sql, "; {SEND_WARNINGS}");
         }
         if !self.preparations.is_empty() {
             let _ = write!(sql, "; do $p$ begin {} end $p$", self.preparations);

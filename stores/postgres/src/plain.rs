@@ -13,15 +13,18 @@ use crate::message::{Message, bytes, flags, list, number, numbers};
 use crate::table::{day, durable, is_shared, micros, now, signed, statement, write_time};
 
 /// Replaces the tokens of different keys. Selects the state before the change, whether the token
-/// was replaced, and the new fencing token.
-///
-/// If the message has [locked no rows](crate::row_locks), there must be only one key, and it is
-/// replaced only if its row has not changed since the statement began.
+/// was replaced, and the new fencing token. Changes only [locked rows](crate::row_locks).
 pub(crate) const REPLACE: &str = statement!("replace_tokens.sql", STATE = state!("request"));
 
 /// Writes a token if the lock is free, and leaves the fencing token as it is. Selects the same
 /// columns as `REPLACE`.
 pub(crate) const ACQUIRE_ONE: &str = statement!("acquire_plain.sql", STATE = state!("lock"));
+
+/// Like `ACQUIRE_ONE`, with a new fencing token.
+pub(crate) const ACQUIRE_FENCED: &str = statement!("acquire_fenced.sql", STATE = state!("lock"));
+
+/// Replaces a token by another one. Selects the same row as `RELEASE_ONE`, or none.
+pub(crate) const SWAP_ONE: &str = statement!("swap_token.sql");
 
 /// Removes a token, and notifies waiting clients. Selects the removed token with the rest of the
 /// new state, or no row if the key does not have this token.
@@ -45,15 +48,17 @@ pub(crate) const READ: &str = concat!(
     select ", state!("found"), " from clock left join found on true"
 );
 
-/// Returns whether a command is one of this module.
-pub(crate) fn is_plain(command: &Command<'_>) -> bool {
+/// Returns whether a command has a statement that needs no row lock in advance.
+pub(crate) fn has_short_statement(command: &Command<'_>) -> bool {
     match command.action {
         Action::Acquire { queue, .. } => queue.is_none(),
-        Action::Swap { .. } => !command.sharing.is_shared(),
+        Action::Swap { .. } => !command.sharing.is_shared() && command.fence.is_none(),
         Action::Read { .. } => true,
-        Action::Release { after_release, .. } => {
-            !matches!(after_release, AfterRelease::HandOver { .. })
-        }
+        Action::Release {
+            attempts,
+            after_release,
+            ..
+        } => attempts.len() <= 1 && !matches!(after_release, AfterRelease::HandOver { .. }),
     }
 }
 
@@ -149,19 +154,24 @@ pub(crate) fn add_replacements(message: &mut Message<'_>, all: &[Replacement<'_>
 
 /// Like [`add_replacements`], for the only command of a message that has locked no rows.
 ///
-/// The server takes longer to set up `REPLACE` than to execute it, so the two most common commands
-/// have shorter statements.
+/// The server takes longer to set up `REPLACE` than to execute it, so these statements are short.
 pub(crate) fn add_single_command(message: &mut Message<'_>, all: &[Replacement<'_>]) -> usize {
-    let (statement, one) = match all {
-        [one] if one.old.is_none() && one.floor.is_none() => (ACQUIRE_ONE, one),
-        [one] if one.new.is_none() => (RELEASE_ONE, one),
-        _ => return add_replacements(message, all),
+    let [one] = all else {
+        unreachable!("a command with a short statement replaces one token");
+    };
+    let statement = match (&one.old, &one.new) {
+        (None, _) if one.floor.is_some() => ACQUIRE_FENCED,
+        (None, _) => ACQUIRE_ONE,
+        (Some(_), Some(_)) => SWAP_ONE,
+        (Some(_), None) => RELEASE_ONE,
     };
     let values = [
         bytes("KEY", Some(one.key)),
         bytes("OLD", one.old.as_ref().map(Token::as_bytes)),
         bytes("NEW", one.new.as_ref().map(Token::as_bytes)),
         number("TTL", Some(micros(one.ttl))),
+        number("FLOOR", one.floor.map(signed)),
+        number("RELEASE", Some(u8::from(one.is_release))),
     ];
     message.add(statement, &values)
 }

@@ -20,7 +20,7 @@ const HEAD: &str = "\
 --   MOST, WAITERS    the limits for holders (4294967295: none) and for waiters
 --   PLACES           the position of each key in the setting tenure.locked, which has a 1 for each locked row
 --   ALWAYS, WAITS    whether a row is needed even if its lock is held, and whether to wait for it, for at most MS
---   RELEASES         whether the replacement is a release
+--   RELEASE(S)       whether the replacement is a release
 --   ONLY, NOTE       the only token to remove by force, and who removes it
 --   RECORD, KEEP     a result of `once`, and for how many microseconds to keep it
 ";
@@ -28,7 +28,7 @@ const HEAD: &str = "\
 #[test]
 fn statements_are_those_of_the_snapshot() {
     let commands: [(&str, &[&str]); 17] = [
-        ("The settings", &[message::SETTINGS]),
+        ("The settings", &[message::SETTINGS, message::SEND_WARNINGS]),
         ("Row locks", &[row_locks::CREATE, row_locks::MARK]),
         (
             "Row locks, if a row was skipped",
@@ -39,12 +39,12 @@ fn statements_are_those_of_the_snapshot() {
             &[plain::REPLACE],
         ),
         (
-            "Acquire a plain lock without a fence, as a single command",
-            &[plain::ACQUIRE_ONE],
+            "Acquire a plain lock as a single command, without and with a fence",
+            &[plain::ACQUIRE_ONE, plain::ACQUIRE_FENCED],
         ),
         (
-            "Release a plain lock, as a single command",
-            &[plain::RELEASE_ONE],
+            "Remove or replace a token, as a single command",
+            &[plain::RELEASE_ONE, plain::SWAP_ONE],
         ),
         ("Read a lock", &[plain::READ]),
         ("Acquire a fair lock", &[fair::ACQUIRE]),

@@ -1,7 +1,7 @@
 -- Replaces tokens: acquires and releases plain locks, and renews exclusive ones.
 --
 -- The setting tenure.locked has a bit for each key: 1 if the transaction has locked its row. The
--- other keys are not changed. Without the setting, no row is locked, and only one key is allowed.
+-- other keys are not changed.
 --
 -- Each parameter is an array with one element for each replacement:
 --
@@ -18,14 +18,14 @@
 -- 1. Read each lock, and decide.
 
 with clock as materialized (
-  select NOW as now_us, nullif(current_setting('tenure.locked', true), '')::varbit as locked
+  select NOW as now_us, current_setting('tenure.locked')::varbit as locked
 ),
 
 request as materialized (
   select
     asked.*,
     lock.*,
-    coalesce(get_bit(clock.locked, asked.place::int), 1) = 1
+    get_bit(clock.locked, asked.place::int) = 1
       and case
         when asked.old_token is null then coalesce(lock.until_us, 0) <= clock.now_us
         -- The token also counts after its lease has ended, because nobody has replaced it.
@@ -62,21 +62,9 @@ written as (
     end,
     new_fence
   from clock, request
-  where case
-    when matches is not true then false
-    when old_token is null or clock.locked is not null then true
-    -- A row that was deleted since the statement began is not inserted again.
-    else exists (select from tenure_locks where key = asked_key for update)
-  end
+  where matches
   on conflict (key, slot) do update
   set token = excluded.token, until_us = excluded.until_us, fence = excluded.fence
-  -- A row that was not locked in advance must still be as step 1 has read it.
-  where nullif(current_setting('tenure.locked', true), '') is not null
-    or exists (
-      select from request
-      where (request.token, request.until_us, request.fence)
-        is not distinct from (existing.token, existing.until_us, existing.fence)
-    )
   returning 1
 )
 

@@ -73,6 +73,13 @@ impl Request {
         self.command(Action::Acquire { attempt: 1, queue })
     }
 
+    fn acquire_above(&self, floor: u64) -> Command<'_> {
+        Command {
+            fence: Some(floor),
+            ..self.acquire()
+        }
+    }
+
     fn renew(&self) -> Command<'_> {
         self.command(Action::Swap {
             old_attempt: 1,
@@ -195,6 +202,9 @@ fn rule_s1_commit_waits_for_the_disk_exactly_if_it_grants_or_renews_a_lock() {
     for kind in KINDS {
         let [holder, other] = [1, 2].map(|number| Request::new("a", kind, number));
         let writer = Request::new("a", Kind::Fair, 3);
+        assert_eq!(settings(&[holder.acquire_above(0)]), ["on"], "{kind:?}");
+        assert_eq!(settings(&[holder.renew()]), ["on"], "{kind:?}");
+        assert_eq!(settings(&[holder.release()]), ["off"], "{kind:?}");
         assert_eq!(
             settings(&[holder.acquire(), writer.acquire(), writer.release()]),
             ["on"],
@@ -330,6 +340,31 @@ fn rule_s3_single_release_leaves_the_token_of_the_next_holder() {
 }
 
 #[test]
+fn rule_s3_single_renewal_leaves_the_token_of_the_next_holder() {
+    let database = Server::shared().database();
+    let mut engine = open(&database);
+    let request = Request::new("0", Kind::Plain, 1);
+    assert_eq!(execute(&mut engine, &[request.acquire()]), [GRANTED]);
+    let reply = lose_race(&database, &mut engine, request.renew());
+    assert!(matches!(reply, Reply::Refused(_)), "{reply:?}");
+}
+
+#[test]
+fn rule_s14_fence_ahead_of_the_clock_grows_alone_and_in_a_batch() {
+    let database = Server::shared().database();
+    let mut engine = open(&database);
+    let [request, neighbor] = ["0", "1"].map(|key| Request::new(key, Kind::Plain, 1));
+    let floor = engine.unix_time_us() + 3_600_000_000;
+    let commands = [request.acquire_above(floor), neighbor.acquire()];
+    for (step, key_count) in (1..).zip([1, 2, 1]) {
+        let replies = execute(&mut engine, &commands[..key_count]);
+        let fence = Some(floor + step);
+        assert_eq!(replies[0], Reply::Granted { fence });
+        execute(&mut engine, &[request.release()]);
+    }
+}
+
+#[test]
 fn rule_s3_release_by_token_leaves_the_token_of_the_next_holder() {
     let database = Server::shared().database();
     let mut engine = open(&database);
@@ -365,10 +400,13 @@ fn single_commands_use_short_statements_and_keep_the_fence() {
 
     // A refusal only reads, so it does not wait for the row.
     admin.run("begin; select 1 from tenure_locks for update");
-    let replies = execute(&mut engine, &[other.acquire()]);
-    assert!(matches!(replies[0], Reply::Refused(_)), "{replies:?}");
+    for attempt in [other.acquire(), other.acquire_above(0)] {
+        let replies = execute(&mut engine, &[attempt]);
+        assert!(matches!(replies[0], Reply::Refused(_)), "{replies:?}");
+    }
     admin.run("rollback");
 
+    assert_eq!(execute(&mut engine, &[holder.renew()]), [GRANTED]);
     assert_eq!(
         execute(&mut engine, &[holder.release()]),
         [Reply::released(true)]

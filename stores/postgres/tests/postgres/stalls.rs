@@ -22,8 +22,7 @@ const BLOCKED_COUNT: &str = "select count(*) from pg_stat_activity where datname
 
 #[test]
 fn rule_s1_stalled_renewal_does_not_shorten_a_later_one() {
-    // A single plain renewal only replaces a row that has not changed. All other renewals lock the
-    // row first.
+    // A single plain renewal is one update. All other renewals lock the row first.
     for is_shared in [false, true] {
         let database = Server::shared().database();
         let locks = connect(&database.url(), "reply_timeout=1s").unwrap();
@@ -33,7 +32,7 @@ fn rule_s1_stalled_renewal_does_not_shorten_a_later_one() {
         let lock = request.lease(10 * LONG).acquire().unwrap();
         session.run(STALL_ONCE);
         session.run(
-            "create trigger stall before insert on tenure_locks execute function stall_once()",
+            "create trigger stall before update on tenure_locks execute function stall_once()",
         );
         // The first renewal stalls. The client repeats it on a new connection.
         wait_until("it is renewed", || lock.renew_now().is_ok());
