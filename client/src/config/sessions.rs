@@ -43,7 +43,8 @@ impl Config {
     /// on MySQL, MariaDB and SQL Server, 100 ms on Oracle, and 500 ms on PostgreSQL.
     ///
     /// A longer time saves statements. But another client can then have a lock for that long before
-    /// its holder knows of the loss. Renewals check the session too.
+    /// its holder knows of the loss. Renewals check the session too. On PostgreSQL, the check sends
+    /// no statement.
     ///
     /// The time counts as at least 25 ms and at most a day. It has no effect on leases.
     pub fn check_every(mut self, interval: Duration) -> Config {

@@ -193,7 +193,8 @@ fn set_up_own_file(conn: &Connection, table: &SqliteTable) -> Result<(), SetupEr
     match (application, version) {
         (APPLICATION, version) if version > VERSION => {
             return Err(unusable(
-                "use a newer version of Tenure, which created this file",
+                "use a newer version of Tenure, or another path if another program has set the \
+                 user_version of this file",
             ));
         }
         (APPLICATION, _) => {}
