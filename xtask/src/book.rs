@@ -37,7 +37,7 @@ pub(crate) fn build(root: &Path) -> Result<(), Box<dyn std::error::Error>> {
 
     for page in pages {
         if summary.contains(&format!("({page}.md)")) {
-            redirect_links_out_of_the_book(&root.join(format!("target/book/{page}.html")))?;
+            redirect_links_out_of_the_book(root, page)?;
         } else if page != "SUMMARY" && !page.starts_with("internals/") && !POINTERS.contains(&page)
         {
             complaints.push(format!("docs/SUMMARY.md lacks {page}.md"));
@@ -52,8 +52,14 @@ pub(crate) fn build(root: &Path) -> Result<(), Box<dyn std::error::Error>> {
 
 /// The book has no HTML for other files of the repository, so its links lead to the files
 /// themselves.
-fn redirect_links_out_of_the_book(page: &Path) -> io::Result<()> {
-    let html = fs::read_to_string(page)?;
+fn redirect_links_out_of_the_book(root: &Path, name: &str) -> io::Result<()> {
+    let page = root.join(format!("target/book/{name}.html"));
+    let sources = match name.split_once('/') {
+        Some((directory, _)) => format!("../../../docs/{directory}"),
+        None => "../../docs".to_owned(),
+    };
+
+    let html = fs::read_to_string(&page)?;
     let mut redirected = html.clone();
     let tags = html.split("<a href=\"").skip(1);
     for link in tags.filter_map(|rest| rest.split('"').next()) {
@@ -61,7 +67,7 @@ fn redirect_links_out_of_the_book(page: &Path) -> io::Result<()> {
         if path.is_empty() || path.contains("://") || page.with_file_name(path).is_file() {
             continue;
         }
-        let source = format!("../../docs/{}", link.replace(".html", ".md"));
+        let source = format!("{sources}/{}", link.replace(".html", ".md"));
         redirected = redirected.replace(&format!("\"{link}\""), &format!("\"{source}\""));
     }
     fs::write(page, redirected)
