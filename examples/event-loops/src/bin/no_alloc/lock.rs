@@ -251,7 +251,7 @@ impl<'a, B: Board> Lock<'a, B> {
                 let attempts = self.lease.attempts_to_clean_up();
                 match self.lease.remaining_min_hold_time(now) {
                     Some(rest) => {
-                        ttl_ms = rest.as_millis() as u64 + 1;
+                        ttl_ms = (rest.as_micros() as u64).div_ceil(1_000);
                         (RELEASED, attempts.holder_token_attempts())
                     }
                     None => (FREE, attempts.as_slice()),
