@@ -36,6 +36,12 @@ impl MySqlError {
         matches!(self.code(), Some(1045 | 1698))
     }
 
+    /// Returns whether the client has given up its login, as over TLS. The server counts that
+    /// towards `max_connect_errors`, and then blocks all programs of this host.
+    pub(crate) fn is_aborted_handshake(&self) -> bool {
+        self.fault == StoreFault::WrongSettings && self.server.is_none()
+    }
+
     /// Returns whether no server has said anything.
     pub(crate) fn is_unreachable(&self) -> bool {
         self.fault == StoreFault::Io && self.server.is_none()

@@ -328,6 +328,7 @@ impl LoginAttempt {
     }
 
     /// Notes that the coming refusal is about the password, on a server that can lock the account.
+    /// Also call this for a wrong setting whose retries can make the server block this host.
     pub fn note_risk_of_lockout(&self) {
         self.may_lock.store(true, Ordering::Relaxed);
     }
@@ -341,12 +342,13 @@ impl LoginAttempt {
     #[must_use]
     pub fn handle_failure(&self, fault: StoreFault, text: &str) -> StoreFault {
         let gate = &self.gate;
+        let may_lock = self.may_lock.load(Ordering::Relaxed);
         let is_refusal = match fault {
             StoreFault::Denied => true,
             // A proxy has its own errors for a server that is away.
             StoreFault::Unknown => gate.logins.has_logged_in(),
             // Settings that have worked can work again: a restore may be replacing the database.
-            StoreFault::WrongSettings if gate.logins.has_logged_in() => true,
+            StoreFault::WrongSettings if gate.logins.has_logged_in() && !may_lock => true,
             // A certificate and its key are not replaced at the same instant.
             StoreFault::WrongSettings => gate.certificate_files().next().is_some(),
             _ => false,
@@ -354,7 +356,7 @@ impl LoginAttempt {
         if !is_refusal {
             return fault;
         }
-        let schedule = if self.may_lock.load(Ordering::Relaxed) {
+        let schedule = if may_lock && fault != StoreFault::WrongSettings {
             Schedule::Slow
         } else {
             Schedule::Quick

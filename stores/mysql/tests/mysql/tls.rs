@@ -2,9 +2,11 @@
 
 use std::fs;
 
-use tenure_blocking::{BlockingLocks, Config, open_with};
-use tenure_support::ServerVersion;
+use tenure_blocking::{BlockingLocks, Config, Error, open_with};
 use tenure_support::servers::mysql::Server;
+use tenure_support::{Proxy, ServerVersion, wait_until};
+
+use crate::imitations::start_mariadb;
 
 #[test]
 fn server_certificate_is_checked() {
@@ -48,5 +50,21 @@ fn server_certificate_is_checked() {
         connect("127.0.0.1", &format!("{ca}&server_name=localhost"))
             .ready()
             .unwrap();
+        assert_loss_of_tls_is_final(&server, port);
     }
+}
+
+/// Retries would abort one handshake after another, until the server blocks the host.
+fn assert_loss_of_tls_is_final(server: &Server, port: u16) {
+    let proxy = Proxy::start(([127, 0, 0, 1], port).into()).unwrap();
+    let locks = server.connect_by(&format!(
+        "mysql://app:secret@{}/tenure?tls=encrypt-only",
+        proxy.addr()
+    ));
+    locks.ready().unwrap();
+    let (_without_tls, address) = start_mariadb(1);
+    proxy.divert(Some(address));
+    wait_until("the error is final", || {
+        matches!(locks.try_acquire("a"), Err(Error::Misconfigured(_)))
+    });
 }
