@@ -127,6 +127,7 @@ fn leader_and_standby_live_through_rotations_in_the_store_file() {
             scene.wait_until(|| scene.files.read(log)[length..].contains("logged in again"));
         }
     }
+    assert!(scene.logs().contains("WRONGPASS"), "{}", scene.logs());
     assert_eq!(scene.command("GET lock:a"), token);
     leader.signal(Signal::TERM);
     assert_eq!(ending_signal(leader.wait_for_all()), Some(15));
