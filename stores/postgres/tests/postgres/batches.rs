@@ -80,7 +80,7 @@ impl Request {
         }
     }
 
-    fn renew(&self) -> Command<'_> {
+    pub(crate) fn renew(&self) -> Command<'_> {
         self.command(Action::Swap {
             old_attempt: 1,
             new_attempt: 1,
@@ -116,14 +116,14 @@ const OLD_HOLDER: &str =
 const GRANTED: Reply = Reply::Granted { fence: None };
 const WHOLE_LIFE: [Reply; 3] = [GRANTED, GRANTED, Reply::released(true)];
 
-fn open(database: &Database<'_>) -> impl Engine + use<> {
+pub(crate) fn open(database: &Database<'_>) -> impl Engine + use<> {
     let config = Config::from_url(&database.url()).unwrap();
     let mut engine = tenure_postgres::engine(&config).unwrap();
     engine.open(LONG).unwrap();
     engine
 }
 
-fn execute(engine: &mut impl Engine, commands: &[Command<'_>]) -> Vec<Reply> {
+pub(crate) fn execute(engine: &mut impl Engine, commands: &[Command<'_>]) -> Vec<Reply> {
     let replies = engine.execute(commands, LONG);
     replies.into_iter().map(Result::unwrap).collect()
 }

@@ -8,6 +8,8 @@ use tenure_support::servers::postgres::{Server, connect};
 use tenure_support::wait::LONG;
 use tenure_support::wait_until;
 
+use crate::batches::{Kind, Request, execute, open};
+
 /// A trigger function. Its first call waits until the test releases the advisory lock 1, even if
 /// the client cancels it.
 const STALL_ONCE: &str = "create sequence calls; select pg_advisory_lock(1);
@@ -42,6 +44,35 @@ fn rule_s1_stalled_renewal_does_not_shorten_a_later_one() {
         session.run(RESUME);
         assert!(expiry() >= confirmed_expiry);
     }
+}
+
+#[test]
+fn rule_s1_stalled_batch_does_not_shorten_a_later_renewal() {
+    let database = Server::shared().database();
+    let session = database.session();
+    let requests = ["a", "b"].map(|key| Request::new(key, Kind::Plain, 1));
+    let renew = || {
+        execute(
+            &mut open(&database),
+            &requests.each_ref().map(Request::renew),
+        )
+    };
+    let expiry = || session.number("select min(until_us) from tenure_locks");
+    execute(
+        &mut open(&database),
+        &requests.each_ref().map(Request::acquire),
+    );
+    session.run(STALL_ONCE);
+    session.run("create trigger stall before update on tenure_locks execute function stall_once()");
+
+    std::thread::scope(|scope| {
+        scope.spawn(renew);
+        wait_until("the batch stalls", || session.number(BLOCKED_COUNT) == 1);
+        renew();
+        let confirmed_expiry = expiry();
+        session.run(RESUME);
+        assert!(expiry() > confirmed_expiry);
+    });
 }
 
 #[test]
