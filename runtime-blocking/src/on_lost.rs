@@ -18,7 +18,7 @@ type Callback = Box<dyn FnOnce(Lost) + Send>;
 #[derive(Debug, Default)]
 pub(crate) struct Callbacks(Mutex<Vec<Arc<LossCallback>>>);
 
-/// The same callbacks. Dropping this triggers them if the lock is lost.
+/// Triggers the callbacks of a lost lock when it is dropped.
 #[derive(Debug, Default)]
 pub(crate) struct LossCheck(Mutex<Vec<(Arc<LossCallback>, Held)>>);
 
