@@ -9,7 +9,7 @@ use tenure_client::{Error, Lost, Released, RunError};
 
 use crate::client::SharedClient;
 use crate::driver_thread::on_driver_thread;
-use crate::on_lost::{Callbacks, LossCheck};
+use crate::on_lost::Callbacks;
 use crate::parker;
 
 /// A lock that is held until it is released, dropped or lost.
@@ -50,9 +50,8 @@ use crate::parker;
 #[must_use = "the lock is released at once; to hold it, write `let lock = ..` or `let _lock = ..`, \
     not `let _ = ..`"]
 pub struct BlockingLock {
-    /// Dropped before the guard, whose drop hides a loss that the driver has not reported yet.
-    loss_check: LossCheck,
-    guard: tenure_client::Lock,
+    /// `None` only inside a method that consumes the lock.
+    guard: Option<tenure_client::Lock>,
     held: BlockingHeld,
     /// Dropped after the release, because a callback may own a channel whose end lets `main` exit.
     watches: Callbacks,
@@ -62,8 +61,7 @@ impl BlockingLock {
     pub(crate) fn new(guard: tenure_client::Lock, client: Arc<SharedClient>) -> BlockingLock {
         BlockingLock {
             held: BlockingHeld::new(guard.held(), client),
-            guard,
-            loss_check: LossCheck::default(),
+            guard: Some(guard),
             watches: Callbacks::default(),
         }
     }
@@ -93,9 +91,9 @@ impl BlockingLock {
     /// assert!(lock.is_held());
     /// # Ok(()) }
     /// ```
-    pub fn into_async(self) -> tenure_client::Lock {
+    pub fn into_async(mut self) -> tenure_client::Lock {
         self.client.allow_async_callers();
-        self.guard
+        self.take_guard()
     }
 
     /// Returns a read-only view that can be cloned and sent to other threads.
@@ -110,11 +108,11 @@ impl BlockingLock {
     /// - [`Error::Forked`]: this is a forked process, where nothing is released.
     /// - [`Error::Misconfigured`]: this is a callback on the driver's thread, which cannot wait.
     ///   The lock is released, but the reply is not known.
-    pub fn release(self) -> Result<Released, Error> {
+    pub fn release(mut self) -> Result<Released, Error> {
         self.client.check_may_wait()?;
         // The callbacks outlive the release, which reports a loss with its exact cause.
-        let BlockingLock { guard, held, .. } = self;
-        held.client.wait_for(guard.release())
+        let guard = self.take_guard();
+        self.client.wait_for(guard.release())
     }
 
     /// Releases the lock and ignores its [minimum hold time](crate::LockOptions::min_hold). Call
@@ -124,21 +122,21 @@ impl BlockingLock {
     /// This method does not report whether the release succeeded. Close the client before the
     /// process exits, to complete the release.
     pub fn release_unused(mut self) {
-        self.loss_check.queue_if_lost();
-        self.guard.release_unused();
+        self.watches.queue_if_lost();
+        self.take_guard().release_unused();
     }
 
     /// Releases after work: see [`BlockingRequest::run`](crate::BlockingRequest::run).
-    pub(crate) fn finish<T>(self, result: T) -> Result<T, RunError<T>> {
-        let BlockingLock { guard, held, .. } = self;
-        held.client.wait_for(guard.finish(result))
+    pub(crate) fn finish<T>(mut self, result: T) -> Result<T, RunError<T>> {
+        let guard = self.take_guard();
+        self.client.wait_for(guard.finish(result))
     }
 
     /// Stops renewing the lock without releasing it. Nobody else can acquire it until its lease
     /// ends.
     pub fn abandon(mut self) {
-        self.loss_check.queue_if_lost();
-        self.guard.abandon();
+        self.watches.queue_if_lost();
+        self.take_guard().abandon();
     }
 
     /// Calls `callback` once if the lock is lost before it is released, dropped or abandoned. If
@@ -172,10 +170,19 @@ impl BlockingLock {
     /// ```
     pub fn on_lost(&self, callback: impl FnOnce(Lost) + Send + 'static) {
         let driver_thread = self.held.client.driver_thread();
-        let lost = self.held.inner.lost();
-        if let Some(waiting) = self.watches.add(driver_thread, lost, Box::new(callback)) {
-            self.loss_check.add(waiting, self.guard.held());
-        }
+        let held = self.held.inner.clone();
+        self.watches.add(driver_thread, held, Box::new(callback));
+    }
+
+    fn take_guard(&mut self) -> tenure_client::Lock {
+        self.guard.take().expect("a lock is consumed only once")
+    }
+}
+
+impl Drop for BlockingLock {
+    fn drop(&mut self) {
+        // The drop of the guard would hide a loss that the driver has not reported yet.
+        self.watches.queue_if_lost();
     }
 }
 

@@ -16,11 +16,7 @@ type Callback = Box<dyn FnOnce(Lost) + Send>;
 
 /// The callbacks of one lock. Dropping them cancels those that no loss has triggered.
 #[derive(Debug, Default)]
-pub(crate) struct Callbacks(Mutex<Vec<Arc<LossCallback>>>);
-
-/// Triggers the callbacks of a lost lock when it is dropped.
-#[derive(Debug, Default)]
-pub(crate) struct LossCheck(Mutex<Vec<(Arc<LossCallback>, Held)>>);
+pub(crate) struct Callbacks(Mutex<Vec<(Arc<LossCallback>, Held)>>);
 
 /// One callback, and the future that reports the loss. It is the waker of that future.
 pub(crate) struct LossCallback {
@@ -40,40 +36,17 @@ enum CallbackState {
 }
 
 impl Callbacks {
-    /// Returns the callback, unless the lock is already lost.
-    pub(crate) fn add(
-        &self,
-        driver_thread: Weak<DriverThread>,
-        lost: WaitLost,
-        callback: Callback,
-    ) -> Option<Arc<LossCallback>> {
+    pub(crate) fn add(&self, driver_thread: Weak<DriverThread>, held: Held, callback: Callback) {
         let loss_callback = Arc::new(LossCallback {
             driver_thread,
             owner: OwnerProcess::current(),
-            state: Mutex::new(CallbackState::Woken(lost, callback)),
+            state: Mutex::new(CallbackState::Woken(held.lost(), callback)),
         });
         if loss_callback.is_lost() {
             // The lock is already lost, so there is nothing to cancel later. In a forked process,
             // this point is reached without locking a mutex of the client.
-            loss_callback.dispatch();
-            return None;
+            return loss_callback.dispatch();
         }
-        let mut list = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        list.push(Arc::clone(&loss_callback));
-        Some(loss_callback)
-    }
-}
-
-impl Drop for Callbacks {
-    fn drop(&mut self) {
-        for loss_callback in without_locking(&mut self.0) {
-            loss_callback.cancel();
-        }
-    }
-}
-
-impl LossCheck {
-    pub(crate) fn add(&self, loss_callback: Arc<LossCallback>, held: Held) {
         let mut list = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         list.push((loss_callback, held));
     }
@@ -81,24 +54,26 @@ impl LossCheck {
     /// Queues the callbacks if the lock is lost, and the driver has not reported that yet. The end
     /// of the guard can hide such a loss.
     pub(crate) fn queue_if_lost(&mut self) {
-        for (loss_callback, held) in without_locking(&mut self.0) {
+        for (loss_callback, held) in self.list() {
             // In a forked process, the error is `Forked`.
             if let Err(Error::Lost(lost)) = held.check() {
                 loss_callback.queue_if_waiting(lost);
             }
         }
     }
-}
 
-impl Drop for LossCheck {
-    fn drop(&mut self) {
-        self.queue_if_lost();
+    /// Does not lock the mutex: in a forked process it may stay locked forever.
+    fn list(&mut self) -> &[(Arc<LossCallback>, Held)] {
+        self.0.get_mut().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// In a forked process, the mutex may stay locked forever.
-fn without_locking<T>(list: &mut Mutex<Vec<T>>) -> &[T] {
-    list.get_mut().unwrap_or_else(PoisonError::into_inner)
+impl Drop for Callbacks {
+    fn drop(&mut self) {
+        for (loss_callback, _) in self.list() {
+            loss_callback.cancel();
+        }
+    }
 }
 
 impl LossCallback {
