@@ -45,12 +45,6 @@ pub(crate) fn json(store: &dyn Store, words: &str) -> Value {
 }
 
 on_redis_and_sqlite! {
-    fn success_after_a_forced_release_does_not_blame_the_store(store) {
-        let job = tenure(store, "run a --once 30d --pass-store --on-lost ignore", Some("$T release a --force"));
-        let (_, _, err) = parts(job.env("T", env!("CARGO_BIN_EXE_tenure")).output());
-        assert!(err.contains("the lock was lost first") && !err.contains("doctor"), "{err}");
-    }
-
     fn only_a_success_is_remembered_until_it_is_forgotten(store) {
         let markers = MarkerFiles::new();
         let words = format!("run a --once 30d --label first --events {}", markers.path_string("events"));
@@ -217,14 +211,29 @@ fn success_keeps_its_status_if_the_store_then_stays_away_beyond_the_lease() {
     });
 }
 
+/// Starts a server on which only a renewal or the write of a record can find a loss.
+fn redis_without_notifications() -> Redis {
+    Redis::with_arguments(&[
+        "--user", "default", "on", "nopass", "~*", "+@all", "-client",
+    ])
+}
+
 #[test]
 fn success_does_not_hide_a_loss_during_the_command() {
-    // Without notifications, only the write of the record can find the loss.
-    let store = Redis::with_arguments(&[
-        "--user", "default", "on", "nopass", "~*", "+@all", "-client",
-    ]);
+    let store = redis_without_notifications();
     let (status, err) = succeed_after(&store, "--once 1h --lease 1h", || store.delete("a"));
     assert_eq!(status, Some(76), "{err}");
+}
+
+#[test]
+fn success_after_a_forced_release_does_not_blame_the_store() {
+    let store = redis_without_notifications();
+    let (status, err) = succeed_after(&store, "--once 1h --lease 1h", || {
+        assert_eq!(tenure(&store, "release a --force", None).code(), Some(0));
+    });
+    assert_eq!(status, Some(76), "{err}");
+    assert!(err.contains("the lock was lost first"), "{err}");
+    assert!(!err.contains("doctor"), "{err}");
 }
 
 #[test]
