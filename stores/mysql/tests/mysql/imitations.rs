@@ -31,7 +31,7 @@ pub(crate) fn start_mariadb(id: u32) -> (Server, SocketAddr) {
     (Server::start_with(ServerVersion::MariaDb, options), address)
 }
 
-fn config(relay: &Relay) -> Config {
+pub(crate) fn config(relay: &Relay) -> Config {
     Config::from_url(&format!("{}?tls=off", relay.url())).unwrap()
 }
 

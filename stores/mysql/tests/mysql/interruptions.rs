@@ -4,23 +4,26 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use tenure_blocking::{Attempt, BlockingLocks, Error};
-use tenure_support::wait::LONG;
-use tenure_support::wait_until;
+use tenure_blocking::{Attempt, BlockingLocks, Error, open_with};
+use tenure_support::wait::{LONG, eventually};
+use tenure_support::{assert_in_time, wait_until};
 
 use crate::imitations::relay::{Relay, Route, Rule};
-use crate::imitations::{connect, start_mariadb};
+use crate::imitations::{config, connect, start_mariadb};
 
 const LEASE: Duration = Duration::from_secs(600);
 
-/// Slows down the first search of a connection for the last share, without changing its result.
-fn delay_last_share(earlier: &[String], message: &str) -> Route {
+/// Set for one message. A slow retry could keep the row locked after the last `kill`.
+static SHOULD_DELAY: AtomicBool = AtomicBool::new(false);
+
+/// Slows down a search for the last share, without changing its result.
+fn delay_last_share(_: &[String], message: &str) -> Route {
     const PLACE: &str = "if(@shared, ifnull(";
     const SLOW: &str = "if(@shared + benchmark(2000000000, rand()), ifnull(";
-    if earlier.iter().any(|earlier| earlier.contains(PLACE)) {
-        return Route::Primary(message.to_owned());
+    if message.contains(PLACE) && SHOULD_DELAY.swap(false, Ordering::Relaxed) {
+        return Route::Primary(message.replace(PLACE, SLOW));
     }
-    Route::Primary(message.replace(PLACE, SLOW))
+    Route::Primary(message.to_owned())
 }
 
 #[test]
@@ -42,6 +45,7 @@ fn rule_s20_interrupted_release_of_a_reader_admits_no_writer() {
             .shared()
             .acquire()
             .unwrap();
+        SHOULD_DELAY.store(true, Ordering::Relaxed);
         thread::scope(|scope| {
             let release = scope.spawn(|| leaves.release());
             if cause == "kill" {
@@ -54,6 +58,8 @@ fn rule_s20_interrupted_release_of_a_reader_admits_no_writer() {
                 });
             }
         });
+        assert!(!SHOULD_DELAY.load(Ordering::Relaxed));
+        server.sql("set global max_statement_time = 0");
 
         let writer = server.connect().try_acquire(cause).unwrap();
         assert!(matches!(writer, Attempt::Held(_)), "after a {cause}");
@@ -75,6 +81,12 @@ fn after_commit(message: &str, statement: &str) -> Route {
     Route::Primary(format!("{message};{statement}"))
 }
 
+/// A timeout would replace the server's error.
+fn connect_with_long_timeouts(relay: &Relay) -> BlockingLocks {
+    let config = config(relay).connect_timeout(LONG).reply_timeout(LONG);
+    open_with(&config, tenure_mysql::open).unwrap()
+}
+
 fn assert_quotes_server_once(error: &Error) {
     let text = error.to_string();
     assert!(text.contains("the server says: its words"), "{text}");
@@ -89,7 +101,11 @@ fn rule_s5_outcome_of_a_forced_release_is_unknown_after_a_late_error() {
     let force_release = |locks: &BlockingLocks| {
         direct.lock("a").lease(LEASE).acquire().unwrap().abandon();
         let error = locks.force_release("a").unwrap_err();
-        wait_until("the lock is free", || direct.inspect("a") == Ok(None));
+        let is_free = eventually(LONG, || direct.inspect("a") == Ok(None));
+        // On a stalled machine, the client can give up before it has sent the command.
+        let was_unsent = !is_free && matches!(error, Error::Unavailable(_));
+        assert_in_time!(!was_unsent, "{error}");
+        assert!(is_free, "{error}");
         assert!(matches!(error, Error::OutcomeUnknown(_)), "{error}");
         error
     };
@@ -113,7 +129,7 @@ fn rule_s5_outcome_of_a_forced_release_is_unknown_after_a_late_error() {
 
     for rule in [fail_after_commit::<1180> as Rule, fail_after_commit::<1969>] {
         let relay = Relay::start(address, address, rule);
-        assert_quotes_server_once(&force_release(&connect(&relay)));
+        assert_quotes_server_once(&force_release(&connect_with_long_timeouts(&relay)));
     }
 }
 
@@ -122,7 +138,7 @@ fn rule_s5_wait_continues_after_a_failed_commit_and_names_a_lasting_failure() {
     static HAS_FAILED: AtomicBool = AtomicBool::new(false);
     let (server, address) = start_mariadb(1);
     let acquire = |relay: &Relay| {
-        connect(relay)
+        connect_with_long_timeouts(relay)
             .lock("a")
             .limit(2)
             .lease(LEASE)

@@ -34,13 +34,14 @@ fn wait_for(server: &Server, statement: &str) {
 /// Makes `victim` lose a deadlock. It must run [`LOCK_FIRST`], and then [`LOCK_SECOND`].
 fn assert_deadlock_is_returned(server: &Server, victim: impl FnOnce() -> Failure + Send) {
     let mut rival = server.session();
-    // The server rolls back the transaction that has written less.
     rival.sql("begin");
+    // This comes first, because the process list can still show a statement after its reply.
+    rival.sql(LOCK_SECOND);
+    // The server rolls back the transaction that has written less.
     rival.sql(&format!(
         "insert into effects values {}",
         ["()"; 100].join(",")
     ));
-    rival.sql(LOCK_SECOND);
     thread::scope(|scope| {
         let victim = scope.spawn(victim);
         wait_for(server, LOCK_SECOND);
@@ -129,8 +130,11 @@ fn assert_savepoints_are_released(statements: &str) {
 /// sqlx returns the error of an earlier statement instead of sending the next one.
 #[cfg(feature = "sqlx")]
 mod with_sqlx {
+    use std::sync::mpsc;
+
     use sqlx::{Connection as _, Executor as _, MySqlConnection};
     use tenure_mysql::transaction::sqlx::once;
+    use tenure_support::wait::LONG;
     use tokio::sync::Notify;
 
     use super::*;
@@ -164,6 +168,7 @@ mod with_sqlx {
             rival.sql("begin");
             rival.sql(LOCK_FIRST);
             let give_up = Notify::new();
+            let (sender, has_given_up) = mpsc::channel();
             let caller = async || {
                 let mut connection = MySqlConnection::connect(&server.url()).await?;
                 let mut open = connection.begin().await?;
@@ -173,10 +178,10 @@ mod with_sqlx {
                     open.execute("insert into effects (text) values ('work')")
                         .await?;
                     tokio::select! {
-                        biased;
-                        () = give_up.notified() => Err::<(), Failure>("too slow".into()),
+                        () = give_up.notified() => sender.send(())?,
                         ended = open.execute(FAIL) => panic!("{ended:?}"),
                     }
+                    Err::<(), Failure>("too slow".into())
                 });
                 assert_eq!(call.await.unwrap_err().to_string(), "too slow");
                 Ok::<_, Failure>(open.commit().await?)
@@ -185,6 +190,7 @@ mod with_sqlx {
                 scope.spawn(|| Runtime::new().unwrap().block_on(caller()).unwrap());
                 wait_for(server, FAIL);
                 give_up.notify_one();
+                has_given_up.recv_timeout(LONG).unwrap();
                 rival.sql("commit");
             });
             assert_eq!(server.sql("select text from effects"), ["own"]);

@@ -501,7 +501,9 @@ fn advice_does_not_depend_on_the_language_of_the_server() {
         ("stranger", "connect on the database"),
     ] {
         let url = format!("postgres://{user}@{}/postgres", proxy.addr());
-        let text = connect(&url, "").unwrap_err().to_string();
+        let text = connect(&url, "connect_timeout=30s")
+            .unwrap_err()
+            .to_string();
         assert!(text.contains(" fur ") && text.contains(advice), "{text}");
     }
 }

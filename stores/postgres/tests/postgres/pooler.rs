@@ -351,7 +351,7 @@ fn command_was_not_executed_if_the_pooler_had_no_connection_for_it() {
     let server = Server::start(&[]);
     let database = server.database();
     let pooler = Pooler::start_with(&database, |settings| {
-        settings + "default_pool_size = 1\nquery_wait_timeout = 2\n"
+        settings + "default_pool_size = 1\nadmin_users = tenure\n"
     });
     let mut engines = [(); 3].map(|()| open_engine(&pooler.url)).into_iter();
     let mut force_release = || {
@@ -361,6 +361,11 @@ fn command_was_not_executed_if_the_pooler_had_no_connection_for_it() {
 
     let other = Session::open(&pooler.url);
     other.run("begin");
+    // An earlier limit would also apply to the logins above.
+    let console = pooler
+        .url
+        .replace(&format!("/{}", database.name), "/pgbouncer");
+    Session::open(&console).run("set query_wait_timeout = 2");
     let error = force_release();
     assert!(
         !error.maybe_executed && error.text.contains("query_wait_timeout"),
