@@ -167,8 +167,14 @@ fn programs_of_the_ninth_release_run_without_deprecation_warnings() {
 }
 
 #[test]
+#[ignore = "an earlier release"]
 fn programs_of_the_tenth_release_run_without_deprecation_warnings() {
     run_programs_since_0_1_1("tenth", &checkout(RELEASES[9]));
+}
+
+#[test]
+fn programs_of_the_eleventh_release_run_without_deprecation_warnings() {
+    run_programs_since_0_1_1("eleventh", &checkout(RELEASES[10]));
 }
 
 fn run_programs_since_0_1_1(name: &'static str, old: &Path) {
