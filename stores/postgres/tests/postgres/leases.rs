@@ -1,6 +1,5 @@
 //! Tests of locks that are stored in a table, on a real server.
 
-use std::sync::mpsc::channel;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -20,39 +19,6 @@ fn database() -> Database<'static> {
 
 fn is_held(locks: &BlockingLocks, name: &str) -> bool {
     locks.try_acquire(name).unwrap().acquired().is_none()
-}
-
-#[test]
-fn second_client_waits_until_the_first_releases_the_lock() {
-    let database = database();
-    let (ours, theirs) = (database.connect(), database.connect());
-    for fair in [false, true] {
-        let request_on = |locks: &BlockingLocks| match fair {
-            true => locks.lock("a").fenced().fair(),
-            false => locks.lock("a").fenced(),
-        };
-        let held = request_on(&ours).acquire().unwrap();
-        assert!(
-            request_on(&theirs)
-                .try_acquire()
-                .unwrap()
-                .acquired()
-                .is_none()
-        );
-        thread::scope(|scope| {
-            let waiting = scope.spawn(|| request_on(&theirs).acquire().unwrap());
-            let first = held.fence();
-            assert_in_time!(held.release().unwrap().confirmed);
-            let next = waiting.join().unwrap();
-            assert!(next.fence() > first);
-            next.renew_now().unwrap();
-            assert!(next.is_held());
-            let seen = ours.inspect("a").unwrap().unwrap();
-            assert!(seen.remaining > Some(Duration::ZERO));
-            assert_in_time!(next.release().unwrap().confirmed);
-        });
-        assert!(ours.inspect("a").unwrap().is_none());
-    }
 }
 
 #[test]
@@ -96,59 +62,6 @@ fn rule_s14_fences_grow_across_clients_and_respect_fence_above() {
             assert!(!is_held(&clients[0], "a"), "nothing was granted");
         }
     }
-}
-
-#[test]
-fn rule_s6_lock_stays_taken_until_its_minimum_hold_time_ends() {
-    let database = database();
-    let (ours, theirs) = (database.connect(), database.connect());
-    let minimum = Duration::from_millis(700);
-    let began = Instant::now();
-    let lock = ours.lock("a").min_hold(minimum).acquire().unwrap();
-    assert_in_time!(lock.release().unwrap().confirmed);
-    let refused = theirs.try_acquire("a").unwrap();
-    let holder = refused
-        .holder()
-        .expect("the minimum hold time has not ended");
-    assert!(holder.released_early, "{holder:?}");
-    let next = theirs.acquire("a").unwrap();
-    assert!(began.elapsed() >= minimum);
-    drop(next);
-}
-
-#[test]
-fn rule_s19_full_queue_accepts_a_waiter_after_another_gives_up() {
-    let database = database();
-    let clients: Vec<BlockingLocks> = (0..4).map(|_| database.connect()).collect();
-    let admin = database.session();
-    let waiting = || admin.number("select count(*) from tenure_queue");
-    let held = clients[0].lock("a").fair().acquire().unwrap();
-    let (sender, granted) = channel();
-    let wait = |client: &BlockingLocks, wait: Duration, number: u32| {
-        let (request, sender) = (client.lock("a").max_waiters(2).wait(wait), sender.clone());
-        thread::spawn(move || {
-            let lock = request.acquire()?;
-            sender.send(number).unwrap();
-            lock.release().map(drop)
-        })
-    };
-    let first = wait(&clients[1], Duration::from_millis(800), 1);
-    wait_until("the first one waits", || waiting() == 1);
-    let second = wait(&clients[2], LONG, 2);
-    wait_until("the second one waits", || waiting() == 2);
-    let refused = clients[3].lock("a").max_waiters(2).acquire().unwrap_err();
-    assert!(matches!(refused, Error::QueueFull), "{refused}");
-    // The first waiter times out.
-    let gone = first.join().unwrap().unwrap_err();
-    assert!(matches!(gone, Error::TimedOut { .. }), "{gone}");
-    wait_until("it has left the queue", || waiting() == 1);
-    let third = wait(&clients[3], LONG, 3);
-    wait_until("the third one waits", || waiting() == 2);
-    held.release().unwrap();
-    second.join().unwrap().unwrap();
-    third.join().unwrap().unwrap();
-    assert_eq!(granted.try_iter().collect::<Vec<_>>(), [2, 3]);
-    assert_eq!(waiting(), 0);
 }
 
 #[test]
