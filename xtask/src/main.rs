@@ -23,6 +23,7 @@ mod python;
 mod recipes;
 mod small;
 mod steps;
+mod stress;
 mod test;
 mod toolchain;
 mod verify;
@@ -43,17 +44,24 @@ For everybody:
   test [--all-features] [--on SERVERS]
                         run the tests that need no database server, by default on the newest Redis or Valkey that is
                         installed, or else on redis-8.6; with --all-features, in the build that `verify` uses too
+  stress [--test PROGRAM | --lib] NAME... [--on SERVERS]
+                        run the tests with NAME in their name 20 times, while the machine is busy; needs cargo-nextest
   verify [PART]... [--on SERVERS]
                         run the slow tests and the other checks, or these parts of them
-                          ci             the parts that CI runs for every commit:
-                            lint           format, clippy, documentation, generated pages, and the Python code of the stand-ins
+                          sources        format, the pages that xtask writes, the manual and its links, and the Python code
+                          generated      the files that tests write; CI begins with these two parts
+                          ci             the other parts that CI runs for every commit:
+                            lint           clippy
                             no-std         the core without a standard library
                             oldest-rust    the library with its default features, on the oldest Rust
-                            book           the manual and its links
                             searches       every interleaving of a few leases
                             histories      new random histories in the simulated world
-                            compatibility  the API, programs and rights of the newest release, and data of every format
-                            stores         the scenarios and races on every store, and all tests that need a database, etcd or Kubernetes
+                            compatibility  the API, command and rights of the newest release, and data of every format
+                            stores         random commands, the scenarios, a short race, and the tests that need a database or etcd
+                          slow           the parts that every release needs too:
+                            rustdoc        the documentation of all crates
+                            programs       the programs of the newest release
+                            slow-stores    long races, busy clients, changing logins, and the scenarios and tests on Kubernetes
                             rough          delays, loads and faults together, on every store
                             networks       partitions, name servers and firewalls in network namespaces; needs root
                             cluster        migrations and failovers on real clusters and behind real sentinels
@@ -146,6 +154,8 @@ fn run(arguments: &[String]) -> Result<(), String> {
         }
         ["test"] => test::test(&root, builds::QUICK, selected.as_deref()),
         ["test", "--all-features"] => test::test(&root, builds::FULL, selected.as_deref()),
+        ["stress"] => Err("stress needs the name of a test".into()),
+        ["stress", arguments @ ..] => stress::stress(&root, arguments, selected.as_deref()),
         ["verify", parts @ ..] => verify::verify(&root, parts, selected.as_deref()),
         ["bounds"] => bounds::check(&root),
         ["deny"] => deny::check(&root),

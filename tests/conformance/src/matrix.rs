@@ -149,8 +149,8 @@ impl Combination {
     /// Returns the part of `cargo xtask verify` that runs this, or `None` for `cargo xtask test`.
     #[must_use]
     pub fn group(&self) -> Option<&'static str> {
-        // CI runs `stores` for every commit. There, each store has one runtime, and all of them
-        // occur.
+        // In `stores`, each store has one runtime, and all of them occur. `slow-stores` takes over
+        // the share of Kubernetes.
         let runtime_in_stores = match *self {
             Combination::Simulated(_) | Combination::Model => return None,
             Combination::Server(..) | Combination::Memory(_) | Combination::File(_) => {

@@ -22,7 +22,7 @@ whose lock must expire or outlive its lease asks for the short one.
 | command | runs the scenarios |
 |---|---|
 | `cargo xtask test` | in the simulation, and with tokio and threads in memory, on SQLite and on one Redis |
-| `cargo xtask verify stores` | on each database, cluster and set of sentinels, on etcd and on Kubernetes, each with one fixed runtime |
+| `cargo xtask verify stores slow-stores` | on each database, cluster and set of sentinels, on etcd and on Kubernetes, each with one fixed runtime |
 | `cargo xtask verify runtimes` | with the other runtimes in memory, on SQLite and on one version of Redis or Valkey |
 | `cargo xtask verify databases` | on the stores of `stores`, with their other runtimes |
 

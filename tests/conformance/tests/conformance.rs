@@ -1,7 +1,7 @@
 //! Defines one test for each scenario, runtime and store.
 //!
 //! `cargo xtask test` covers the default runtimes. The other tests are marked as ignored, and
-//! `cargo xtask verify stores runtimes databases` runs them.
+//! `cargo xtask verify stores slow-stores runtimes databases` runs them.
 
 use std::process::ExitCode;
 

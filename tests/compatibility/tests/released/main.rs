@@ -1,5 +1,5 @@
 //! Checks that what was written against a release keeps working:
-//! `cargo xtask verify compatibility`.
+//! `cargo xtask verify compatibility programs`.
 
 mod api;
 mod command;
