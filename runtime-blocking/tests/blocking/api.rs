@@ -510,3 +510,19 @@ fn store_in_memory_accepts_the_longest_timeouts() {
     // The last handle waits for the release, for at most the reply timeout.
     drop(locks);
 }
+
+#[test]
+fn run_or_skip_works_only_under_a_free_lock_and_releases_it() {
+    let locks = tenure_blocking::memory();
+    let is_taken = || Ok::<_, Error>(locks.try_acquire("a")?.acquired().is_none());
+    let run_both = || {
+        let one = locks.lock("a").run_or_skip(|_| is_taken());
+        let several = locks.lock_all(["a", "b"]).run_or_skip(|_| is_taken());
+        [one.unwrap(), several.unwrap()]
+    };
+    assert_eq!(run_both(), [Some(true); 2]);
+
+    let _lock = locks.try_acquire("a").unwrap().acquired().unwrap();
+    assert_eq!(run_both(), [None; 2]);
+    assert!(locks.try_acquire("b").unwrap().acquired().is_some());
+}
