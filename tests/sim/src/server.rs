@@ -66,6 +66,8 @@ pub(crate) struct Server {
     pub(crate) started: Tick,
     pub(crate) replicas: Vec<Replica>,
     pub(crate) role: Role,
+    /// The shortest lease for which a client has asked.
+    pub(crate) shortest_lease_ms: Option<u64>,
 }
 
 pub(crate) enum Role {
@@ -116,10 +118,17 @@ pub struct Executed {
 }
 
 impl Server {
+    /// Notes the argument of a command that has the lease in milliseconds.
+    fn note_lease(&mut self, ms: Option<&Vec<u8>>) {
+        let ms = ms.and_then(|ms| str::from_utf8(ms).ok()?.parse().ok());
+        self.shortest_lease_ms = self.shortest_lease_ms.into_iter().chain(ms).min();
+    }
+
     pub(crate) fn new(server_model: ServerModel, clock: MachineClock) -> Server {
         Server {
             server_model,
             keys: Keys::default(),
+            shortest_lease_ms: None,
             clock,
             server_mode: ServerMode::Normal,
             frozen: false,
@@ -265,7 +274,10 @@ impl Server {
             (b"RPUSH", [key, elements @ ..]) if !elements.is_empty() => {
                 self.keys.push(key, elements.len())
             }
-            (b"SET", args) => self.keys.set(self.server_model, args, now_ms),
+            (b"SET", args) => {
+                self.note_lease(args.last());
+                self.keys.set(self.server_model, args, now_ms)
+            }
             (b"GET", [key]) => self.keys.get(key),
             (b"GETRANGE", [key, start, end]) => self.keys.get_range(key, start, end),
             (b"PTTL", [key]) => self.keys.pttl(key, now_ms),

@@ -106,9 +106,11 @@ impl Server {
             return self.change_result(now_ms, keys, arguments);
         }
         if script.sha == commands::ACQUIRE_FENCED.sha {
+            self.note_lease(arguments.get(1));
             return self.acquire_fenced(now, keys, arguments);
         }
         if script.sha == commands::ACQUIRE_FAIR.sha {
+            self.note_lease(arguments.get(1));
             return self.acquire_fair(now, keys, arguments);
         }
         if script.sha == commands::HAND_OVER.sha {

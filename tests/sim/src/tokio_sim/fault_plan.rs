@@ -24,7 +24,7 @@ const MAX_TIMERS: u64 = 8;
 pub(super) enum Action {
     Crash(&'static str),
     Start(&'static str),
-    /// Lets the coming pause begin early, when the timers of the replica have fired this often.
+    /// Stops the replica ahead of its pause or crash, when its timers have fired this often.
     ArmPause(&'static str, u64),
     Pause(&'static str),
     Resume(&'static str),
@@ -77,15 +77,19 @@ impl FaultPlan {
             let longest = MAX_FAULT * self.lease;
             let end = self.duration.min(start + rng.duration_up_to(longest));
             let choice = rng.next_u64();
+            // Planned times fall between two turns, so they never hit work within one.
+            let armed_at = start.saturating_sub(self.lease).max(previous_end);
+            let timers = 1 + choice / 3 % MAX_TIMERS;
             let (what, steps) = match choice % 3 {
-                0 => (
-                    "is down",
-                    vec![(start, Action::Crash(name)), (end, Action::Start(name))],
-                ),
+                0 => {
+                    let mut steps = vec![(start, Action::Crash(name)), (end, Action::Start(name))];
+                    // The other half of the crashes can hit a replica that waits for the server.
+                    if choice > u64::MAX / 2 {
+                        steps.insert(0, (armed_at, Action::ArmPause(name, timers)));
+                    }
+                    ("is down", steps)
+                }
                 1 => {
-                    // Planned times fall between two turns, so they never hit work within one.
-                    let armed_at = start.saturating_sub(self.lease).max(previous_end);
-                    let timers = 1 + choice / 3 % MAX_TIMERS;
                     let steps = vec![
                         (armed_at, Action::ArmPause(name, timers)),
                         (start, Action::Pause(name)),

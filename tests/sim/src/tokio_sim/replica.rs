@@ -82,6 +82,7 @@ impl Replica {
         self.change(|faults| {
             faults.crash_count += 1;
             faults.is_paused = false;
+            faults.timers_until_pause = None;
             faults.has_failed = false;
         });
     }
@@ -144,7 +145,7 @@ impl Replica {
         };
         self.faults().timers_until_pause = Some(left - 1);
         if left == 1 {
-            self.log_fault("stops at an `await`, ahead of its pause");
+            self.log_fault("stops at an `await`, ahead of its pause or crash");
             self.stop();
         }
     }

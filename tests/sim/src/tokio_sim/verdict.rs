@@ -3,6 +3,7 @@
 use std::any::Any;
 use std::cell::Cell;
 use std::io::{self, Write};
+use std::time::Duration;
 
 use super::{Replica, TokioSim, panics};
 
@@ -38,12 +39,31 @@ impl TokioSim {
         }
     }
 
+    /// Warns if faults that are scaled to `lease` could hardly have ended a lock.
+    pub(super) fn warn_of_harmless_faults(&self, lease: Duration) {
+        let shortest = self.state().server.server.shortest_lease_ms;
+        match shortest.map(Duration::from_millis) {
+            None => warn(
+                "no replica has asked the simulated server for a lock",
+                "Let the service use the `Locks` or the host that the test passes to it.",
+            ),
+            Some(shortest) if shortest >= 2 * lease => warn(
+                &format!("the faults are too short for the service's lease of {shortest:?}"),
+                &format!("Pass that lease to `FaultTest::new`, or let the service use {lease:?}."),
+            ),
+            Some(_) => {}
+        }
+    }
+
     fn record_failure(&self, who: &str, what: &str, is_expected: fn(&Verdict) -> bool) {
         self.timeline.note_fault(self.now(), who, what);
         match &mut self.state().verdict {
             Some(verdict) if is_expected(verdict) => {}
             Some(verdict) => drop(verdict.first_failure.get_or_insert(format!("{who} {what}"))),
-            None => warn(&format!("{who} {what}")),
+            None => warn(
+                &format!("{who} {what}"),
+                "This alone does not fail the simulation. With `tenure_sim::FaultTest`, it does.",
+            ),
         }
     }
 }
@@ -92,10 +112,8 @@ impl Replica {
     }
 }
 
-fn warn(failure: &str) {
+fn warn(failure: &str, advice: &str) {
     if !HAS_WARNED.replace(true) {
-        let advice =
-            "This alone does not fail the simulation. With `tenure_sim::FaultTest`, it does.";
         // The test harness hides what `eprintln!` prints in a test that passes.
         let _ = writeln!(io::stderr(), "warning: {failure}\n  {advice}");
     }

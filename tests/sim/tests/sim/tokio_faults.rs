@@ -14,13 +14,14 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::Command;
 use std::time::Duration;
 
+use tenure_client::Locks;
 use tenure_sim::TokioSim;
 
 const SECOND: Duration = Duration::from_secs(1);
 const LEASE: Duration = Duration::from_secs(3);
 const LIMIT: Duration = Duration::from_secs(1000);
 /// Finds each mistake. If it stops doing so, the tests that count seeds print the others.
-const KNOWN_SEED: u64 = 0;
+const KNOWN_SEED: u64 = 13;
 
 fn network(seed: u64) -> (TokioSim, turmoil::Sim<'static>) {
     let mut builder = turmoil::Builder::new();
@@ -40,6 +41,11 @@ fn on_both(test: impl AsyncFnOnce(TokioSim) + Copy + 'static) {
         Ok(())
     });
     network.run().unwrap();
+}
+
+/// Keeps `FaultTest` from warning of a service that needs no lock.
+async fn ask_once(locks: &Locks) {
+    let _ = locks.lock("job").lease(LEASE).try_acquire().await;
 }
 
 /// Returns the first line of the panic of `test`, if it panics.

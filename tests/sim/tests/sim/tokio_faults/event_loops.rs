@@ -27,19 +27,21 @@ enum Mistake {
     Spins,
     KeepsFirstFence,
     NeverAsksAgain,
+    KeepsLostLock,
     NoFence,
 }
 
 use Mistake::*;
 
 /// Each mistake, and how many of 20 seeds must show it.
-const MISTAKES: [(Mistake, usize); 7] = [
+const MISTAKES: [(Mistake, usize); 8] = [
     (Flag, 18),
     (SleepsTooLong, 18),
     (LongWork, 18),
     (Spins, 18),
     (KeepsFirstFence, 15),
     (NeverAsksAgain, 15),
+    (KeepsLostLock, 15),
     (NoFence, 5),
 ];
 
@@ -48,6 +50,20 @@ fn driver<H: Host>(host: H) -> Driver<H> {
         host,
         RedisConfig::new(Names::new("lock:", "board").unwrap()),
     )
+}
+
+/// Keeps `FaultTest` from warning of a loop that needs no lock, or only a long lease.
+fn ask_once(host: SimHost) -> Driver<SimHost> {
+    let mut driver = driver(host);
+    let lock = driver.acquire("job", LeaseConfig::new(LEASE), Wait::Now, Options::NONE);
+    loop {
+        match driver.step() {
+            Step::Lock(_) => break driver.release(lock.unwrap()),
+            Step::Sleep(sleep) => driver.host_mut().sleep(sleep),
+            _ => {}
+        }
+    }
+    driver
 }
 
 fn lead(
@@ -84,7 +100,9 @@ fn lead(
                 EventKind::Acquired { fence, .. } => grant = Some(fence),
                 EventKind::Lost { .. } | EventKind::Failed(_) => {
                     grant = None;
-                    driver.release(lock);
+                    if !has(KeepsLostLock) {
+                        driver.release(lock);
+                    }
                     if !has(NeverAsksAgain) {
                         lock = driver.acquire("counter", lease, Wait::Forever, options)?;
                     }
@@ -107,6 +125,7 @@ struct Row {
     writes: u64,
     leader_since: Duration,
     hand_overs: u32,
+    ends: u32,
 }
 
 /// Returns whether the leader goes on.
@@ -134,7 +153,11 @@ fn add_one(row: &Mutex<Row>, fence: Option<u64>) -> bool {
 
 fn check(mistake: Option<Mistake>, seed: u64) -> TokioSim {
     let row = Mutex::new(Row::default());
-    let program = |host| lead(host, mistake, |fence| add_one(&row, fence));
+    let program = |host| {
+        let end = lead(host, mistake, |fence| add_one(&row, fence));
+        row.lock().unwrap().ends += 1;
+        end
+    };
     let sim = FaultTest::new(LEASE).run_loop(seed, program);
     let row = row.lock().unwrap();
     assert!(row.counter == row.writes, "an update was lost");
@@ -144,6 +167,7 @@ fn check(mistake: Option<Mistake>, seed: u64) -> TokioSim {
         "the leader changes without a fault"
     );
     assert!(row.hand_overs == 3, "a replica cannot lead any more");
+    assert!(row.ends == 3, "a replica cannot shut down");
     sim
 }
 
@@ -224,7 +248,8 @@ fn destructor_that_waits_for_a_time_ends_at_a_crash() {
         }
     }
 
-    let program = |_| -> Result<(), ConfigError> {
+    let program = |host| -> Result<(), ConfigError> {
+        ask_once(host);
         let _waits = Waits;
         loop {
             spend(SECOND);
@@ -256,8 +281,11 @@ fn replica_that_blocks_on_the_mutex_of_another_fails() {
 
 #[test]
 fn errors_and_panics_of_a_loop_are_reported_unless_they_are_expected() {
-    let fails = |_| Err::<(), _>("no power");
-    let panics = |_| -> Result<(), &str> { panic!("no power") };
+    let fails = |host| {
+        ask_once(host);
+        Err::<(), _>("no power")
+    };
+    let panics = |host| -> Result<(), &str> { panic!("{}", fails(host).unwrap_err()) };
     let test = || FaultTest::new(LEASE);
 
     let failure = failure_of(|| drop(test().run_loop(0, fails))).unwrap();
@@ -305,7 +333,7 @@ fn destructor_that_releases_and_waits_ends_at_a_crash() {
     }
 
     let program = |host| -> Result<(), ConfigError> {
-        let mut driver = driver(host);
+        let mut driver = ask_once(host);
         let lease = LeaseConfig::new(1_000 * SECOND);
         let lock = driver.acquire("a", lease, Wait::Forever, Options::NONE)?;
         let mut holder = Releases(driver, lock);

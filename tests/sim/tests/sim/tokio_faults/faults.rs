@@ -9,7 +9,7 @@ use tenure_client::{Config, Error, Locks};
 use tenure_sim::{FaultTest, TokioSim};
 use tokio::time::{sleep, timeout};
 
-use crate::tokio_faults::{LEASE, LIMIT, SECOND, network, on_both};
+use crate::tokio_faults::{LEASE, LIMIT, SECOND, ask_once, network, on_both};
 
 /// Counts one step every second.
 async fn step(steps: Arc<AtomicU32>) -> Result<(), Error> {
@@ -85,7 +85,7 @@ fn earlier_pause_does_not_let_work_run_after_a_loss() {
 
 async fn attempt(locks: Locks, count: usize) -> Result<(), Error> {
     for _ in 0..count {
-        let _ = locks.try_acquire("job").await;
+        ask_once(&locks).await;
     }
     Ok(())
 }

@@ -1,6 +1,7 @@
 //! Mistakes in work of 20 ms, with a database that takes 5 ms. The test is that of the manual.
 
 use std::panic::catch_unwind;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use tenure_client::{Error, Held, Locks, Request};
 use tenure_sim::{FaultTest, check_seeds};
 use tokio::time::{Instant, sleep};
 
-use crate::tokio_faults::{KNOWN_SEED, LEASE, SECOND};
+use crate::tokio_faults::{KNOWN_SEED, LEASE, SECOND, ask_once};
 
 const CALL: Duration = Duration::from_millis(5);
 const WORK: Duration = Duration::from_millis(20);
@@ -231,6 +232,35 @@ fn two_hundred_seeds_pass_after_each_fix() {
     }
 }
 
+/// The job marks its row as running, and skips a row with that mark. So one crash stops it for good.
+fn crash_stops_the_job(seed: u64) -> bool {
+    let is_running = Arc::new(AtomicBool::new(false));
+    let database = Database::default();
+    let sim = FaultTest::new(LEASE).run::<(), Error, _>(seed, |locks| {
+        let is_running = Arc::clone(&is_running);
+        let database = database.clone();
+        async move {
+            loop {
+                if let Ok(lock) = locks.lock("job").lease(LEASE).fenced().acquire().await
+                    && !is_running.swap(true, Ordering::Relaxed)
+                {
+                    database.increment(lock.fence()).await?;
+                    is_running.store(false, Ordering::Relaxed);
+                }
+                sleep(SECOND / 2).await;
+            }
+        }
+    });
+    database.0.lock().unwrap().written_at + 2 * LEASE <= sim.now()
+}
+
+#[test]
+fn half_of_the_seeds_find_short_work_that_cannot_recover_from_a_crash() {
+    let seeds = Vec::from_iter((0..20).filter(|seed| crash_stops_the_job(*seed)));
+    println!("{seeds:?}");
+    assert!(seeds.len() >= 10, "{seeds:?}");
+}
+
 /// The simulation guesses from tokio's wake-ups when a timer has fired. If a new tokio wakes at
 /// other times, the pauses begin in the long sleep, or as planned.
 #[test]
@@ -238,9 +268,10 @@ fn pauses_begin_at_the_timers_of_a_service_and_last_at_most_three_leases() {
     let pauses = Arc::new(Mutex::new(Vec::new()));
     let mut planned = 0;
     for seed in 0..10 {
-        let sim = FaultTest::new(LEASE).run(seed, |_locks| {
+        let sim = FaultTest::new(LEASE).run(seed, |locks| {
             let pauses = Arc::clone(&pauses);
             async move {
+                ask_once(&locks).await;
                 for time in [CALL, CALL, CALL, SECOND / 3].into_iter().cycle() {
                     let began_at = Instant::now();
                     sleep(time).await;

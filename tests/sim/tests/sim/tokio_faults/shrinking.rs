@@ -8,7 +8,7 @@ use tenure_sim::{FaultTest, check_and_shrink, check_seeds};
 use tokio::time::sleep;
 
 use crate::tokio_faults::short_work::{Mistake, check};
-use crate::tokio_faults::{LEASE, SECOND, network};
+use crate::tokio_faults::{LEASE, SECOND, ask_once, network};
 
 fn message_of(test: impl FnOnce()) -> String {
     let panic = catch_unwind(AssertUnwindSafe(test)).unwrap_err();
@@ -40,13 +40,16 @@ fn report_of_a_deadlock_says_that_it_needs_no_fault() {
     );
 }
 
+async fn idle(locks: Locks) -> Result<(), Error> {
+    ask_once(&locks).await;
+    pending().await
+}
+
 #[test]
 fn first_failure_is_the_verdict_and_only_the_new_call_repeats_a_seed() {
     let fail = |calls: &mut u32, later: fn()| {
         *calls += 1;
-        FaultTest::new(LEASE)
-            .duration(5 * LEASE)
-            .run(1, |_| pending::<Result<(), Error>>());
+        FaultTest::new(LEASE).duration(5 * LEASE).run(1, idle);
         assert!(*calls > 1, "the first call");
         later();
     };
@@ -66,7 +69,8 @@ fn first_failure_is_the_verdict_and_only_the_new_call_repeats_a_seed() {
 
 #[test]
 fn service_logs_under_the_name_of_its_replica_and_reads_the_common_time() {
-    let service = async |_: Locks| {
+    let service = async |locks: Locks| {
+        ask_once(&locks).await;
         sleep(SECOND).await;
         tenure_sim::log(format_args!(
             "wakes in second {}",
@@ -89,8 +93,6 @@ fn service_logs_under_the_name_of_its_replica_and_reads_the_common_time() {
 #[test]
 #[should_panic = "this thread runs no `FaultTest`"]
 fn time_of_a_simulation_that_is_gone_cannot_be_read() {
-    FaultTest::new(LEASE)
-        .duration(LEASE)
-        .run(1, |_| pending::<Result<(), Error>>());
+    FaultTest::new(LEASE).duration(LEASE).run(1, idle);
     tenure_sim::now();
 }

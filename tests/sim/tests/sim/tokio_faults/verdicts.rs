@@ -3,19 +3,26 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::thread;
 
-use tenure_client::{Error, Locks};
+use tenure_client::{Error, Locks, Request};
 use tenure_sim::{FaultTest, TokioSim, check_seeds};
 use tokio::time::sleep;
 
-use crate::tokio_faults::{LEASE, LIMIT, SECOND, is_child, network, on_both, run_child};
+use crate::tokio_faults::{LEASE, LIMIT, SECOND, ask_once, is_child, network, on_both, run_child};
 
 async fn detach_a_panic(locks: Locks) -> Result<(), Error> {
-    tokio::spawn(locks.lock("x").run(async |_| panic!("a failed assertion")));
+    tokio::spawn(
+        locks
+            .lock("x")
+            .lease(LEASE)
+            .run(async |_| panic!("a failed assertion")),
+    );
     Ok(())
 }
 
-async fn fail(_: Locks) -> Result<(), Error> {
+async fn fail(locks: Locks) -> Result<(), Error> {
+    ask_once(&locks).await;
     Err(Error::NotHeld)
 }
 
@@ -78,9 +85,12 @@ fn service_restarts_after_an_expected_error_or_panic() {
     let starts = |test: FaultTest, end: fn() -> Result<(), Error>| {
         let count = Arc::new(AtomicU32::new(0));
         let shared = Arc::clone(&count);
-        let service = move |_| {
+        let service = move |locks| {
             shared.fetch_add(1, Ordering::Relaxed);
-            async move { end() }
+            async move {
+                ask_once(&locks).await;
+                end()
+            }
         };
         assert_eq!(failures(&test, service), [None, None]);
         count.load(Ordering::Relaxed)
@@ -131,4 +141,45 @@ fn tokio_sim_only_warns_of_an_error() {
         sim.replica("a").start(fail);
         sleep(SECOND).await;
     });
+}
+
+/// Three replicas compete for a lock of this kind, with many seeds.
+fn compete(kind: fn(Request) -> Request) {
+    let service = move |locks: Locks| async move {
+        loop {
+            let _ = kind(locks.lock("job")).run(|_| sleep(SECOND)).await;
+        }
+    };
+    check_seeds(0..3, |seed| {
+        drop(short_test().run::<(), Error, _>(seed, service))
+    });
+}
+
+#[test]
+fn faults_that_cannot_end_a_lock_get_one_warning() {
+    let cases: [(fn(), &str); 5] = [
+        (|| compete(|it| it), "lease of 30s"),
+        (
+            || compete(|it| it.fenced().lease(10 * SECOND)),
+            "lease of 10s",
+        ),
+        (|| compete(|it| it.limit(2)), "lease of 30s"),
+        (
+            || drop(short_test().run(0, async |_| Ok::<_, Error>(()))),
+            "no replica",
+        ),
+        (|| compete(|it| it.lease(LEASE)), ""),
+    ];
+    if is_child() {
+        // Like a test, each thread warns once.
+        return cases
+            .iter()
+            .for_each(|(run, _)| thread::spawn(*run).join().unwrap());
+    }
+    let stderr = run_child("faults_that_cannot_end_a_lock_get_one_warning", "");
+    let warnings = Vec::from_iter(stderr.lines().filter(|it| it.starts_with("warning: ")));
+    assert_eq!(warnings.len(), 4, "{stderr}");
+    for (warning, (_, cause)) in warnings.iter().zip(cases) {
+        assert!(warning.contains(cause), "{stderr}");
+    }
 }
