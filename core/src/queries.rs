@@ -258,8 +258,7 @@ pub struct Queries {
 impl Queries {
     /// Creates an empty table of queries. A query fails if it has no result after `timeout`.
     ///
-    /// For a list query, the timeout starts again after each page of results. But once a lost
-    /// connection has forced the query to start over, its deadline stays fixed.
+    /// For a list query, the timeout starts again after each page of results.
     pub fn new(names: Names, timeout: Duration) -> Queries {
         Queries {
             names,
@@ -337,6 +336,12 @@ impl Queries {
         self.pending
             .get(&id)
             .is_some_and(|pending| pending.list.is_some())
+    }
+
+    /// Returns whether this query lists locks, and has never started over.
+    pub(crate) fn is_first_pass_of_list(&self, id: QueryId) -> bool {
+        let list = self.pending.get(&id).and_then(|it| it.list.as_ref());
+        list.is_some_and(|list| list.restart_count == 0)
     }
 
     /// Returns which servers a query scans. `None` unless it lists locks.
@@ -469,13 +474,10 @@ impl Queries {
             return self.finish(id, Ok(answer));
         };
         pending.step = AnyStep::Lock(next_step);
-        // Extend the deadline after each step, unless a lost connection has forced the query to
-        // start over. A query that keeps starting over must eventually time out.
-        if list.restart_count == 0 {
-            self.deadlines.remove(&(pending.deadline, id));
-            pending.deadline = pending.deadline.max(now + self.timeout);
-            self.deadlines.insert((pending.deadline, id));
-        }
+        // Extend the deadline after each step. `MAX_RESTARTS` ends a list that keeps starting over.
+        self.deadlines.remove(&(pending.deadline, id));
+        pending.deadline = pending.deadline.max(now + self.timeout);
+        self.deadlines.insert((pending.deadline, id));
         self.schedule(id);
     }
 

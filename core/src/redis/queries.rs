@@ -23,7 +23,7 @@ impl RedisClient {
     ///
     /// If there is no connection, the query waits for one. The timeout of a query is the sum of the
     /// connect timeout and the reply timeout. For a list query, each page of results restarts the
-    /// timeout, unless a lost connection has forced the query to start over.
+    /// timeout.
     ///
     /// If the connection is lost, the client retries read-only queries. A query that releases a
     /// lock is retried only if it has not been sent yet. Otherwise it fails with

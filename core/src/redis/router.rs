@@ -427,6 +427,12 @@ impl Router {
                 }
                 self.handle_redirected_op(now, tables, exchange, redirect);
             }
+            // The list starts over, and waits for a new map.
+            Message::QueryRedirected(id, Redirect::Moved(..)) if tables.queries.is_list(id) => {
+                self.discovery.answered_at = None;
+                let fault = ConnectionFault::Handshake(ServerError::TryAgain);
+                tables.queries.handle_no_reply(id, false, fault);
+            }
             Message::QueryRedirected(query, redirect) => {
                 if self.record_redirect(now, tables, Request::of_query(query), redirect) {
                     tables.queries.schedule(query);

@@ -79,7 +79,7 @@ pub(super) struct Discovery {
     /// failed.
     first_sources: BTreeMap<NodeId, Option<Outage>>,
     first_maps: FirstMaps,
-    /// When the last map has arrived.
+    /// When the last map has arrived. `None` if a list has found it out of date.
     pub(super) answered_at: Option<Tick>,
     /// The node that has sent the last map.
     answered_by: Option<NodeId>,

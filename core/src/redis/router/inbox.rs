@@ -183,6 +183,10 @@ impl Inbox {
         tables: &Tables,
     ) {
         let is_read = matches!(tables.queries.step(id), Some(QueryStep::Read { .. }));
+        // After a failover, all keys of the node have moved. A list starts over only once, because
+        // a node that imports a slot says `MOVED` too.
+        let starts_over =
+            matches!(redirect, Redirect::Moved(..)) && tables.queries.is_first_pass_of_list(id);
         // Four commands read a key: its token, its shared holders, its fence and its TTL.
         match reply.remaining_replies % 4 {
             1 if is_read => {}
@@ -190,7 +194,7 @@ impl Inbox {
             // of the fence.
             _ if is_read && reply.remaining_replies >= 4 && !tables.queries.is_list(id) => {}
             // A list skips a key that has left the node.
-            position if tables.queries.is_list(id) && is_read => {
+            position if tables.queries.is_list(id) && is_read && !starts_over => {
                 reply.value = if position == 0 {
                     Value::Int(-2)
                 } else {

@@ -3,6 +3,7 @@
 mod addresses;
 mod credentials;
 mod idle;
+mod lists;
 mod memory;
 mod partitions;
 mod seeds;
