@@ -105,7 +105,7 @@ impl Lease {
 
         let is_out_of_memory = failure == Failure::Server(ServerError::OutOfMemory);
         let is_on_replica =
-            matches!(failure, Failure::Server(ServerError::ReadOnly)) && !maybe_executed;
+            matches!(failure, Failure::Server(error) if error.is_from_replica()) && !maybe_executed;
 
         // A server that is out of memory refuses the attempt, but this request may be in the
         // server's queue anyway. An earlier release by this process may have added the request to
@@ -245,6 +245,11 @@ impl Lease {
             // write. So the client no longer has to delete the old token.
             OpKind::ReplaceOldToken { old, .. } if failure.is_unconfirmed_write() => {
                 self.attempts_to_clean_up.remove(old)
+            }
+            // On the primary, this attempt has replaced the earlier shares of the request. Without
+            // room for more, a long wait for a replica would end early.
+            OpKind::Acquire { .. } if failure.is_unconfirmed_write() => {
+                self.attempts_to_clean_up.forget_oldest()
             }
             _ => {}
         }

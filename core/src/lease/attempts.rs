@@ -61,8 +61,8 @@ impl AttemptsToCleanUp {
     }
 
     /// Makes room, so that the hiccups of a long wait do not add up. Call this when another holder
-    /// has the lock: none of these attempts has it then, and the oldest are the least likely to
-    /// arrive late.
+    /// or a newer attempt has the lock: none of these attempts has it then, and the oldest are the
+    /// least likely to arrive late.
     pub(super) fn forget_oldest(&mut self) {
         while self.len > KEPT_AFTER_REFUSAL {
             self.remove(self.attempts[0]);

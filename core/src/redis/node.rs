@@ -300,7 +300,7 @@ impl Node {
             // A replica grants and renews nothing, and a new connection may reach the new primary
             // (rule S7). The replies that have already arrived still count.
             let error = reply.value.error().map(ServerError::of);
-            if error == Some(ServerError::ReadOnly) {
+            if error.is_some_and(ServerError::is_from_replica) {
                 self.pending_fault = Some((ConnectionFault::BecameReplica, Vec::new()));
             }
 

@@ -159,7 +159,7 @@ fn make_list(client: &mut Client, key: &str) -> Result<(), Failure> {
 }
 
 const REDIS_REFUSALS: &[Refusal] = &[
-    (ServerEvent::PrimaryDown, "MASTERDOWN"),
+    (ServerEvent::PrimaryDown, "replica"),
     (ServerEvent::Busy, "BUSY"),
     (ServerEvent::ReadOnly, "READONLY"),
     (ServerEvent::OutOfMemory, "OOM"),

@@ -9,7 +9,7 @@ use super::world::{ConnectResult, World, ms, timing};
 use crate::config::Wait;
 use crate::error::{ConnectionFault, Failure, ServerError};
 use crate::lease::Cause;
-use crate::leases::{EventKind, Holder};
+use crate::leases::{EventKind, Holder, Options};
 
 #[test]
 fn rule_s1_validity_starts_when_the_command_is_sent() {
@@ -614,6 +614,52 @@ fn rule_s7_client_reconnects_with_backoff_if_the_server_is_a_replica() {
     world.server.command_error = None;
     world.run(ms(2_000));
     assert!(world.is_held(id));
+}
+
+/// With `replica-serve-stale-data no`, a script gets `MASTERDOWN` in place of `READONLY`.
+#[test]
+fn rule_s7_holder_and_single_attempt_leave_a_replica_that_is_not_in_sync() {
+    for is_holder in [true, false] {
+        let mut world = World::new(Server::redis());
+        world.run(ms(30));
+        let id = world.acquire("a", timing(ms(30_000)), Wait::Now);
+        if is_holder {
+            world.run(ms(30));
+        }
+
+        let attempts_before = world.connect_attempts;
+        world.server.command_error = Some("MASTERDOWN Link with MASTER is down.");
+        for _ in 0..60_000 {
+            world.run(ms(1));
+            // The same address now leads to the new primary.
+            if world.connect_attempts > attempts_before {
+                world.server.command_error = None;
+            }
+        }
+        assert!(world.is_held(id), "{:?}", world.last_event(id));
+    }
+}
+
+/// With `cluster-allow-reads-when-down yes`, a script runs until its first write.
+#[test]
+fn rule_s10_waiter_outlasts_a_cluster_that_allows_only_reads() {
+    for error in [
+        "ERR Script attempted to execute a write command while the cluster is down and readonly",
+        "ERR Script attempted to access keys while the cluster is down script: 2ba7",
+    ] {
+        let mut world = World::new(Server::redis());
+        world.run(ms(30));
+        world.server.command_error = Some(error);
+        let options = Options {
+            fence_above: Some(0),
+            ..Options::NONE
+        };
+        let id = world.acquire_with(options, "a", timing(ms(30_000)), Wait::Forever);
+        world.run(ms(10_000));
+        world.server.command_error = None;
+        world.run(ms(2_000));
+        assert!(world.is_held(id), "{:?}", world.events_of(id));
+    }
 }
 
 #[test]

@@ -68,16 +68,24 @@ fn waiter_gets_the_lock_after_the_server_was_frozen() -> Outcome {
 fn temporary_server_error_is_retried_and_named_on_timeout() -> Outcome {
     on_board(async |rig| {
         let timing = LeaseConfig::new(HOUR).renew_every(SOON / 2);
-        for (fault, error) in [
-            (ServerFault::OutOfMemory, ServerError::OutOfMemory),
-            (ServerFault::NoReplicas, ServerError::NoReplicas),
-            (ServerFault::PrimaryDown, ServerError::MasterDown),
+        // After `MASTERDOWN`, the client reconnects, and the handshake shows a replica.
+        let replica = Failure::Connection(ConnectionFault::Handshake(ServerError::ReadOnly));
+        for (fault, failure) in [
+            (
+                ServerFault::OutOfMemory,
+                Failure::Server(ServerError::OutOfMemory),
+            ),
+            (
+                ServerFault::NoReplicas,
+                Failure::Server(ServerError::NoReplicas),
+            ),
+            (ServerFault::PrimaryDown, replica),
         ] {
             let locks = rig.locks("board");
             let kept = locks.lock("b").timing(timing).acquire().await?;
             fault.enter(&rig.server.borrow())?;
             let next = rig.tasks.spawn(ask(locks, PLAIN).acquire());
-            fail(locks.lock("c").wait(SOON), Failure::Server(error)).await?;
+            fail(locks.lock("c").wait(SOON), failure).await?;
             fault.leave(&rig.server.borrow())?;
             release([next.await?, kept]).await?;
         }

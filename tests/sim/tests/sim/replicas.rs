@@ -106,6 +106,28 @@ fn rule_s16_confirmed_lock_survives_a_failover() {
     });
 }
 
+#[test]
+fn rule_s16_reader_and_permit_wait_for_a_missing_replica_and_take_one_share() {
+    for options in [options().shared(), options().limit(2)] {
+        simulate(|test| {
+            let options = options.clone().wait(10 * LEASE);
+            async move {
+                let (_, locks) = test.client(&test.server).await;
+                test.server.freeze_replica(0);
+                let (world, server) = (test.world.clone(), test.server.clone());
+                test.world.spawn(async move {
+                    world.sleep(6 * LEASE).await;
+                    server.thaw_replica(0);
+                });
+
+                let lock = locks.lock("n").options(options).acquire().await.unwrap();
+                assert!(lock.release().await.unwrap().confirmed);
+                assert!(locks.inspect("n").await.unwrap().is_none());
+            }
+        });
+    }
+}
+
 /// The primary has a new token that the replica never receives. After the failover, the key
 /// contains the previous token again.
 #[test]
