@@ -12,6 +12,9 @@
 //! | release before the minimum hold time ends | script: compare, `SET PX` or `DEL` | same | same |
 //! | release | `DELEX key IFEQ token` | `DELIFEQ key token` | script: compare, `DEL` |
 //!
+//! Ruvio gets the commands of an older Redis. From version 0.3, it gets `SET .. IFEQ` without
+//! `GET`, and `DELEX`. It has no fences, fair or shared locks.
+//!
 //! In the handshake, the server reports its kind and version, and the client chooses its commands
 //! to match. The report can be wrong, for example behind a proxy. If the server refuses a command,
 //! the client sends an alternative command. The fallback costs only one extra round trip, because
@@ -98,6 +101,14 @@ pub struct Capabilities {
     supports_set_nx_get: bool,
     /// Whether the server supports `SET .. IFEQ`.
     supports_set_ifeq: bool,
+    /// Whether `SET .. IFEQ` can be combined with `GET`.
+    supports_set_ifeq_get: bool,
+    /// Whether the server supports `GETRANGE`.
+    supports_getrange: bool,
+    /// Whether the patterns of `SCAN` can have classes and escapes.
+    supports_full_patterns: bool,
+    /// Whether scripts can call `TIME`, which fences and queues need.
+    supports_time: bool,
     /// The native command that releases a lock. `None` if the client uses a script instead.
     native_release_command: Option<CommandForm>,
     /// Whether an operation is repeated after `MOVED`, `ASK` or `TRYAGAIN`. The router then decides
@@ -146,14 +157,21 @@ impl Capabilities {
                 is_at_least((8, 1)),
                 is_at_least((9, 0)).then_some(CommandForm::Delifeq),
             ),
+            ServerKind::Ruvio if is_at_least((0, 3)) => (true, Some(CommandForm::Delex)),
+            ServerKind::Ruvio => (false, None),
             // Do not use `SET .. IFEQ`, because the server could be Redis 8.6, where this command
             // is not safe. Release locks with a script, which more servers support than `DELEX`.
             ServerKind::Unknown => (false, None),
         };
+        let has_all_commands = info.server_kind != ServerKind::Ruvio;
         Capabilities {
             can_read_keys: true,
             supports_set_nx_get: true,
             supports_set_ifeq,
+            supports_set_ifeq_get: has_all_commands,
+            supports_getrange: has_all_commands,
+            supports_full_patterns: has_all_commands,
+            supports_time: has_all_commands,
             native_release_command,
             follows_redirects: false,
             confirmed_at: None,
@@ -206,7 +224,8 @@ impl Capabilities {
             {
                 None
             }
-            _ if self.can_read_keys => Some(CommandForm::SetWithGet),
+            OpKind::Acquire { .. } if self.can_read_keys => Some(CommandForm::SetWithGet),
+            _ if self.can_read_keys && self.supports_set_ifeq_get => Some(CommandForm::SetWithGet),
             _ => Some(CommandForm::Set),
         };
         native_form.unwrap_or_else(|| self.script(op))

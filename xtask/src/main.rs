@@ -62,6 +62,7 @@ For everybody:
                             rustdoc        the documentation of all crates
                             programs       the programs of the newest release
                             slow-stores    long races, busy clients, changing logins, and the scenarios and tests on Kubernetes
+                            ruvio          the scenarios, the command and a race on a real Ruvio
                             rough          delays, loads and faults together, on every store
                             networks       partitions, name servers and firewalls in network namespaces; needs root
                             cluster        migrations and failovers on real clusters and behind real sentinels
@@ -94,6 +95,7 @@ For everybody:
                         find or fetch the servers
   servers sql           find or fetch MariaDB, MySQL, Galera, etcd and Kubernetes, and find or install PostgreSQL, PgBouncer,
                         and the stand-ins for SQL Server and Oracle
+  servers ruvio         build Ruvio from its crate
 
 When a step fails or a table is out of date:
   outcomes [--check]    make docs/internals/outcomes.md from tests/outcomes.toml, or check both
@@ -163,6 +165,7 @@ fn run(arguments: &[String]) -> Result<(), String> {
         ["book"] => book::build(&root).map_err(|error| error.to_string()),
         ["servers"] => fetch::servers(selected.as_deref().unwrap_or(&ServerVersion::ALL)),
         ["servers", "sql"] => fetch::databases(),
+        ["servers", "ruvio"] => fetch::ruvio(),
         ["outcomes"] => outcomes(&root, false),
         ["outcomes", "--check"] => outcomes(&root, true),
         ["mutants", arguments @ ..] => mutants::run(&root, arguments),

@@ -28,6 +28,8 @@ pub enum ServerKind {
     /// Another server, or a server that did not report its kind.
     #[default]
     Unknown,
+    /// Ruvio.
+    Ruvio,
 }
 
 /// The role of a server among other servers.
@@ -63,6 +65,7 @@ pub(super) fn server_info(
                 info.server_kind = match value.as_bytes() {
                     Some(b"redis") => ServerKind::Redis,
                     Some(b"valkey") => ServerKind::Valkey,
+                    Some(b"ruvio") => ServerKind::Ruvio,
                     _ => ServerKind::Unknown,
                 };
             }

@@ -106,7 +106,11 @@ impl ListProgress {
         } else if key_count > PREFERRED_PAGE_SIZE {
             self.scan_count = (self.scan_count / 2).max(PREFERRED_PAGE_SIZE);
         }
-        for key in keys {
+        // A server's pattern can match more keys than those with the prefix.
+        for key in keys
+            .into_iter()
+            .filter(|key| key.starts_with(&self.key_prefix))
+        {
             // Skip keys that are not locks. Also skip duplicates, because a scan can return a key
             // twice.
             let is_new = |name: &Vec<u8>| !self.found_locks.contains_key(name);

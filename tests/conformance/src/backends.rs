@@ -8,6 +8,7 @@ mod file;
 #[cfg(feature = "kubernetes")]
 mod kubernetes;
 mod model;
+mod ruvio;
 mod sessions;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -32,6 +33,7 @@ pub use file::InFile;
 #[cfg(feature = "kubernetes")]
 pub use kubernetes::InKubernetes;
 pub(crate) use model::Model;
+pub(crate) use ruvio::InRuvio;
 pub use sessions::{InSessions, SessionServer};
 
 /// A real server.

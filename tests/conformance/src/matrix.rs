@@ -8,8 +8,8 @@ use tenure_support::ServerVersion;
 
 use crate::backend::Backend;
 use crate::backends::{
-    Database, Deployed, Deployment, InDatabase, InEtcd, InFile, InSessions, Memory, RealServer,
-    SessionServer,
+    Database, Deployed, Deployment, InDatabase, InEtcd, InFile, InRuvio, InSessions, Memory,
+    RealServer, SessionServer,
 };
 use crate::runtime::RuntimeKind;
 use crate::stores::Store;
@@ -35,6 +35,8 @@ pub enum Combination {
     Etcd(RuntimeKind),
     /// In the Leases of Kubernetes.
     Kubernetes(RuntimeKind),
+    /// On a real Ruvio. It is a dialect of Redis, and so has no column in the matrix.
+    Ruvio(RuntimeKind),
     /// In the simulation, on this server model or in memory.
     Simulated(Option<ServerModel>),
     /// In the simulation, on a model of a database. It has only the rough conditions.
@@ -117,6 +119,7 @@ impl Combination {
             | Combination::File(kind)
             | Combination::Etcd(kind)
             | Combination::Kubernetes(kind)
+            | Combination::Ruvio(kind)
             | Combination::Database(kind, _)
             | Combination::Sessions(kind, _) => kind.name,
             Combination::Simulated(_) | Combination::Model => "simulated",
@@ -140,6 +143,7 @@ impl Combination {
             Combination::Model => "model".to_owned(),
             Combination::Etcd(_) => "etcd".to_owned(),
             Combination::Kubernetes(_) => "Kubernetes".to_owned(),
+            Combination::Ruvio(_) => "Ruvio".to_owned(),
             Combination::Database(_, database) => database.name().to_owned(),
             Combination::Sessions(_, server) => format!("{} sessions", server.name()),
             Combination::Simulated(Some(server_model)) => format!("{server_model:?}"),
@@ -153,6 +157,7 @@ impl Combination {
         // the share of Kubernetes.
         let runtime_in_stores = match *self {
             Combination::Simulated(_) | Combination::Model => return None,
+            Combination::Ruvio(_) => return Some("ruvio"),
             Combination::Server(..) | Combination::Memory(_) | Combination::File(_) => {
                 return (!DEFAULT_RUNTIMES.contains(&self.runtime())).then_some("runtimes");
             }
@@ -186,6 +191,7 @@ impl Combination {
             Combination::Memory(_)
             | Combination::File(_)
             | Combination::Database(..)
+            | Combination::Ruvio(_)
             | Combination::Simulated(_)
             | Combination::Model => true,
         }
@@ -195,7 +201,13 @@ impl Combination {
     #[must_use]
     pub fn can(&self, need: Need) -> bool {
         let store = self.kind_of_store();
+        let is_ruvio = matches!(self, Combination::Ruvio(_));
         match need {
+            // Its scripts have no clock, and it has no notifications.
+            Need::Fences | Need::Queues | Need::Shared | Need::Push if is_ruvio => false,
+            Need::Notice => !is_ruvio && self.can(Need::Force),
+            // No command makes it refuse writes for a while.
+            Need::Server | Need::Redis if is_ruvio => false,
             // Scenarios share these servers.
             Need::Server | Need::Redis if matches!(self, Combination::Deployed(..)) => false,
             Need::Fences => store.capabilities().fences,
@@ -228,6 +240,7 @@ impl Combination {
         match *self {
             Combination::Server(..)
             | Combination::Deployed(..)
+            | Combination::Ruvio(_)
             | Combination::Simulated(Some(_)) => Store::Redis,
             Combination::Memory(_) | Combination::Simulated(None) => Store::Memory,
             Combination::File(_) => Store::File,
@@ -305,6 +318,7 @@ impl Combination {
             #[cfg(not(feature = "kubernetes"))]
             Combination::Kubernetes(_) => return Err("enable the feature `kubernetes`".into()),
             Combination::Deployed(kind, how, server) => (kind, Deployed::shared(how, server)?),
+            Combination::Ruvio(kind) => (kind, Arc::new(InRuvio::start()?)),
             Combination::Server(kind, server) => (kind, Arc::new(RealServer::start(server)?)),
         };
         (kind.run)(Box::new(move |runtime| run(runtime, backend)))

@@ -37,5 +37,6 @@ needs! {
     OneRequest: "a command is always one request, so a test can hold back exactly its reply",
     Server: "a server, which tests can restart, freeze and flush",
     Redis: "Lua scripts and a memory limit",
+    Notice: "a holder learns of a forced release long before its next renewal",
     Push: "clients learn at once of changes that another program makes",
 }

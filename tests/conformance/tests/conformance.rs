@@ -1,12 +1,12 @@
 //! Defines one test for each scenario, runtime and store.
 //!
 //! `cargo xtask test` covers the default runtimes. The other tests are marked as ignored, and
-//! `cargo xtask verify stores slow-stores runtimes databases` runs them.
+//! `cargo xtask verify stores slow-stores ruvio runtimes databases` runs them.
 
 use std::process::ExitCode;
 
 use libtest_mimic::{Arguments, Trial};
-use tenure_conformance::{Need, matrix, rough, round_trips, scenarios};
+use tenure_conformance::{Need, matrix, rough, round_trips, runtimes, scenarios};
 use tenure_support::retry::verdict;
 
 fn main() -> ExitCode {
@@ -14,7 +14,8 @@ fn main() -> ExitCode {
     // nextest starts one process for each test. Defining all the others would take longer than most
     // tests do.
     let only = arguments.filter.as_ref().filter(|_| arguments.exact);
-    for combination in matrix::all() {
+    let ruvio = matrix::Combination::Ruvio(runtimes::REAL[0]);
+    for combination in matrix::all().into_iter().chain([ruvio]) {
         let is_needed = only.is_none_or(|name| name.starts_with(&combination.name()));
         if !is_needed || !combination.is_selected() {
             continue;

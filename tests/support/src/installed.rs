@@ -293,6 +293,17 @@ pub fn etcd_3_5() -> Option<PathBuf> {
     programs("etcd-3.5").next().or_else(unpacked)
 }
 
+/// The version of the crate `ruvio` that the tests use.
+pub const RUVIO_VERSION: &str = "0.2.10";
+
+/// Returns the folder into which `cargo xtask servers ruvio` installs that server.
+///
+/// # Errors
+/// If the user has no cache folder.
+pub fn ruvio_folder() -> io::Result<PathBuf> {
+    Ok(folder()?.join(format!("ruvio-{RUVIO_VERSION}")))
+}
+
 /// Returns the library of Galera: the one that `cargo xtask servers sql` has fetched, or the
 /// installed one.
 #[must_use]

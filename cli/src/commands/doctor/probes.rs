@@ -32,7 +32,6 @@ const NAME_PREFIX: &str = "tenure-doctor";
 /// The lease of all locks in this module. If this process is killed, its locks expire after this
 /// time.
 const LEASE: Duration = Duration::from_secs(5);
-const NOT_SUPPORTED: &str = "not supported by session locks";
 /// The number of measured round trips.
 const ROUND_TRIP_COUNT: usize = 50;
 /// On a slow store, the measurement ends after this time, to leave time for the other checks.
@@ -120,7 +119,10 @@ impl<'a> Probe<'a> {
                 }
             }
         }
-        let wake_ups = check_notifications(config, self);
+        let wake_ups = match self.server.server_kind {
+            ServerKind::Ruvio => self.not_supported("wake-ups"),
+            _ => check_notifications(config, self),
+        };
         let [inspect, fences, at_least, list, force_release] = self.check_optional_features();
         let once = self.check_once(config);
         // These run last. If a database refuses them, it also refuses their repeated clean-ups,
@@ -197,8 +199,12 @@ impl<'a> Probe<'a> {
     /// `docs/permissions.md`.
     fn check_optional_features(&self) -> [Check; 5] {
         let name = &self.name;
+        let to_read = match self.server.server_kind {
+            ServerKind::Ruvio => "+get +pttl",
+            _ => "+getrange +pttl",
+        };
         [
-            self.check_feature("inspect", "+getrange +pttl", || {
+            self.check_feature("inspect", to_read, || {
                 self.locks.inspect(name).map(|_| true)
             }),
             // The server keeps a fence counter for each lock name for one day. Use a fixed name, so
@@ -214,7 +220,7 @@ impl<'a> Probe<'a> {
                 let request = self.locks.lock(format!("{name}:at-least"));
                 release(request.options(options).wait(LEASE).acquire()?)
             }),
-            self.check_feature("list", "+scan +getrange +pttl", || {
+            self.check_feature("list", &format!("+scan {to_read}"), || {
                 self.locks.list(name).map(|_| true)
             }),
             self.check_feature(
@@ -251,7 +257,7 @@ impl<'a> Probe<'a> {
 
     fn check_once(&self, config: &Config) -> Check {
         if !self.locks.capabilities().once {
-            return Check::ok("once", NOT_SUPPORTED);
+            return self.not_supported("once");
         }
         let info = (config.store_kind() == "postgres").then(|| self.locks.store_info().ok());
         if info
@@ -301,10 +307,18 @@ impl<'a> Probe<'a> {
                 "not confirmed",
                 self.redis_advice(&permission_advice(permissions)),
             ),
-            Err(error) if is_unsupported(&error) => Check::ok(name, NOT_SUPPORTED),
+            Err(error) if is_unsupported(&error) => self.not_supported(name),
             Err(error) => Check::warn(name, message(&error), advice_for(&error, permissions))
                 .caused_by(&error),
         }
+    }
+
+    fn not_supported(&self, name: &'static str) -> Check {
+        let by = match self.server.server_kind {
+            ServerKind::Ruvio => "Ruvio",
+            _ => "session locks",
+        };
+        Check::ok(name, format!("not supported by {by}"))
     }
 
     /// Returns `advice` on Redis and Valkey, and general advice on the other stores.
@@ -332,6 +346,7 @@ impl<'a> Probe<'a> {
             ServerKind::Redis if has_version((8, 4)) => "+set +delex +eval +evalsha +get +pexpire",
             ServerKind::Valkey if has_version((9, 0)) => "+set +delifeq",
             ServerKind::Valkey if has_version((8, 1)) => "+set +eval +evalsha +get +del",
+            ServerKind::Ruvio if has_version((0, 3)) => "+set +delex",
             _ => "+set +eval +evalsha +get +pexpire +del",
         }
     }

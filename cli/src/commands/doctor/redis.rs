@@ -23,11 +23,11 @@ pub(super) fn check_server(
     request_and_reply_times: (SystemTime, SystemTime),
     confirming: u64,
 ) -> Vec<Check> {
-    let mut checks = vec![
-        check_version(info, server),
-        check_lock_commands(server),
-        check_clock(info, request_and_reply_times),
-    ];
+    let mut checks = vec![check_version(info, server), check_lock_commands(server)];
+    // Ruvio has no `TIME`.
+    if server.server_kind != ServerKind::Ruvio {
+        checks.push(check_clock(info, request_and_reply_times));
+    }
     if info.refused.iter().any(|(fact, _)| &**fact != "TIME") {
         checks.push(Check::warn(
             "server",
@@ -42,7 +42,7 @@ pub(super) fn check_server(
     checks.extend(check_replication(info, confirming));
     checks.extend(check_eviction(info));
     checks.extend(check_memory_for_results(info));
-    checks.extend(check_persistence(info));
+    checks.extend(check_persistence(info).or_else(|| check_durability(info)));
     checks
 }
 
@@ -73,7 +73,8 @@ pub(super) fn enough_confirmations(replicas: u64) -> u64 {
 }
 
 fn check_version(info: &StoreInfo, server: &ServerInfo) -> Check {
-    let exact_version = info.fact("valkey_version").or(info.fact("redis_version"));
+    let mut facts = ["valkey_version", "ruvio_version", "redis_version"].into_iter();
+    let exact_version = facts.find_map(|name| info.fact(name));
     let short_version = server
         .version
         .map(|(major, minor)| format!("{major}.{minor}"));
@@ -109,6 +110,7 @@ fn check_lock_commands(server: &ServerInfo) -> Check {
         ServerKind::Redis if has_version((8, 4)) => ("a script", "DELEX"),
         ServerKind::Valkey if has_version((9, 0)) => ("SET IFEQ", "DELIFEQ"),
         ServerKind::Valkey if has_version((8, 1)) => ("SET IFEQ", "a script"),
+        ServerKind::Ruvio if has_version((0, 3)) => ("SET IFEQ", "DELEX"),
         _ => ("a script", "a script"),
     };
     let text = format!("renews with {renewal}, releases with {release}");
@@ -225,6 +227,22 @@ fn check_persistence(info: &StoreInfo) -> Option<Check> {
     })
 }
 
+/// Checks what Ruvio has in place of an append-only file.
+fn check_durability(info: &StoreInfo) -> Option<Check> {
+    let durability = info.fact("ruvio_durability")?;
+    if !matches!(durability, "memory" | "snapshot") {
+        return Some(Check::ok("persistence", format!("durability {durability}")));
+    }
+    Some(Check::warn(
+        "persistence",
+        format!(
+            "the server can forget locks and results when it restarts: durability {durability}"
+        ),
+        "restart it with --durability always, while no lock is held; that restart can still lose \
+         all its data",
+    ))
+}
+
 /// Returns the error message for the first query that the server refused. Skips `TIME`, which
 /// [`check_clock`] reports separately.
 fn first_error_message(info: &StoreInfo) -> String {
@@ -239,6 +257,7 @@ fn software_name(server_kind: ServerKind) -> &'static str {
     match server_kind {
         ServerKind::Redis => "Redis",
         ServerKind::Valkey => "Valkey",
+        ServerKind::Ruvio => "Ruvio",
         _ => "unknown server",
     }
 }

@@ -9,7 +9,7 @@ use crate::commands::CommandForm::{
 };
 use crate::commands::ParsedReply::{self, Resend};
 use crate::commands::{Capabilities, Script, Tracking, confirm, failure_reply, refusal_reply};
-use crate::error::{Failure, ServerError};
+use crate::error::{ConnectionFault, Failure, ServerError, StoreFault};
 use crate::fence::FenceFault;
 use crate::lease::{KeyLoss, Lease, OpKind, Outcome};
 use crate::leases::{LeaseTable, Op};
@@ -172,12 +172,29 @@ impl ReplyReader<'_> {
             return form.fallback_reply(op.kind).map(ParsedReply::Reply);
         }
         match error {
+            Some(ServerError::Other) if !self.capabilities.supports_time && needs_time(&op) => {
+                Some(self.explain_missing_time())
+            }
             _ if op.kind == OpKind::Release => {
                 self.parse_release(value, remaining_replies, details)
             }
             Some(error) => Some(self.capabilities.handle_error(form, &op, error, false)),
             None => Some(self.parse_refusal(value)),
         }
+    }
+
+    /// Gives the cause of a failed script, which Ruvio does not name. No such script has written
+    /// anything, so there is nothing to release.
+    fn explain_missing_time(&mut self) -> ParsedReply {
+        let op = &self.exchange.op;
+        if op.kind == OpKind::Release {
+            return ParsedReply::Reply(Reply::released(false));
+        }
+        let text = b"use a plain lock; Ruvio has no fences or queues, which `fenced`, `fair`, \
+            `shared`, `limit`, `lead` and a wait for several locks need";
+        self.leases.set_error_text(op.id, text);
+        let fault = ConnectionFault::Store(StoreFault::Unsupported);
+        failure_reply(Failure::Connection(fault), false)
     }
 
     /// Interprets a reply that is neither a grant nor an error.
@@ -539,6 +556,10 @@ impl ReplyReader<'_> {
         }
         None
     }
+}
+
+fn needs_time(op: &Op) -> bool {
+    op.fair || op.fenced
 }
 
 fn is_renewal(kind: OpKind) -> bool {

@@ -7,6 +7,7 @@
 -- ARGV[2]  optional: the new result. Without it, the result is removed
 -- ARGV[3]  optional: its TTL in ms
 
+--#include fragments/ruvio.lua
 if ARGV[1] == '' then
   return redis.call('DEL', KEYS[2])
 end

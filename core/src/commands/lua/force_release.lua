@@ -6,6 +6,7 @@
 -- ARGV[1]  the label of the caller
 -- ARGV[2]  optional: the only token to remove
 
+--#include fragments/ruvio.lua
 local holder = redis.pcall('GET', KEYS[1])
 local wrong_type = false
 if type(holder) == 'table' then -- an error

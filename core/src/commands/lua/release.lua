@@ -3,6 +3,7 @@
 -- KEYS[1]  the lock
 -- ARGV[1]  the token
 
+--#include fragments/ruvio.lua
 --#include fragments/read_holder.lua
 if holder == ARGV[1] then
   return redis.call('DEL', KEYS[1])

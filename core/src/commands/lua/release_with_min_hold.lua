@@ -7,6 +7,7 @@
 -- ARGV[3]    how many of the tokens, from the first, count as holding the lock
 -- ARGV[4..]  all tokens of the request
 
+--#include fragments/ruvio.lua
 --#include fragments/read_holder.lua
 if holder == ARGV[1] then
   return 1 -- The command is repeated.

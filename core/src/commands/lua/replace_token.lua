@@ -5,6 +5,7 @@
 -- ARGV[2]  the TTL in ms
 -- ARGV[3]  the new token
 
+--#include fragments/ruvio.lua
 --#include fragments/read_holder.lua
 if holder == ARGV[1] then
   redis.call('SET', KEYS[1], ARGV[3], 'PX', ARGV[2])

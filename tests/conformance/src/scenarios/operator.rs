@@ -18,7 +18,7 @@ scenarios! {
     inspect_warns_about_keys_that_tenure_did_not_write: [Keys];
     list_returns_all_locks_with_a_prefix: [List];
     list_omits_keys_without_a_valid_lock_name: [Keys, List];
-    rule_s8_force_release_wakes_a_waiter_and_tells_the_holder_who_did_it: [Force];
+    rule_s8_force_release_wakes_a_waiter_and_tells_the_holder_who_did_it: [Force, Notice];
     rule_s8_client_can_force_release_its_own_lock: [Force];
     rule_s8_release_by_token_frees_the_lock_and_notifies_the_holder: [Force];
     rule_s3_token_releases_only_the_lock_it_was_issued_for: [Force];
@@ -217,7 +217,10 @@ async fn rule_s8_release_by_token_frees_the_lock_and_notifies_the_holder(
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let name = test.name("n");
     let options = || test.options().lease(LONG);
-    for options in [options(), options().fenced(), options().fair()] {
+    let mut kinds = vec![options()];
+    kinds.extend(test.can(Need::Fences).then(|| options().fenced()));
+    kinds.extend(test.can(Need::Queues).then(|| options().fair()));
+    for options in kinds {
         let guard = a.acquire_free(&name, options).await?;
         let token = guard.held().token().ok_or("no token")?;
         let removed = b
@@ -379,7 +382,7 @@ async fn held_since_does_not_include_the_wait(test: TestContext) -> Outcome {
         check("plain", &a, plain.clone()),
         check("local", &b, plain.clone())
     )?;
-    if !test.can(Need::Session) {
+    if test.can(Need::Queues) {
         tokio::try_join!(
             check("fair", &a, plain.clone().fair()),
             check("shared", &a, plain.limit(1))

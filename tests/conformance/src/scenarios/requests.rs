@@ -395,10 +395,11 @@ async fn rule_s11_store_refuses_exactly_what_it_says_it_lacks(test: TestContext)
     };
     // A server that supports replicas has none here.
     let replicas = (!says.replicas).then(|| (false, test.options().replicas(1, SOON), "replicas"));
+    // These needs follow from what the store says, except that only a server can reveal Ruvio.
     let requests = [
-        (says.fences, test.options().fenced(), "`fenced`"),
-        (says.queues, test.options().fair(), "`fair`"),
-        (says.shared_locks, test.options().shared(), "`shared`"),
+        (test.can(Need::Fences), test.options().fenced(), "`fenced`"),
+        (test.can(Need::Queues), test.options().fair(), "`fair`"),
+        (test.can(Need::Shared), test.options().shared(), "`shared`"),
         (says.min_hold, test.options().min_hold(SOON), "`min_hold`"),
     ];
     for (is_supported, options, word) in requests.into_iter().chain(replicas) {
@@ -412,7 +413,7 @@ async fn rule_s11_store_refuses_exactly_what_it_says_it_lacks(test: TestContext)
         .locks()
         .acquire_all([test.name("1"), test.name("2")])
         .await;
-    check(says.queues, several.err(), "several locks");
+    check(test.can(Need::Queues), several.err(), "several locks");
 
     let name = test.name("n");
     let guard = a.acquire_free(&name, test.options()).await?;

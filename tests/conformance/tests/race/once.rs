@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use mysql_async::prelude::Queryable as _;
 use tenure_client::once::Origin;
 use tenure_support::process::{Signal, signal};
+use tenure_support::servers::redis::ruvio::Ruvio;
 use tenure_support::witness::random;
 use tenure_support::{Cluster, eventually};
 
@@ -50,6 +51,9 @@ pub(crate) fn trials() -> Vec<Trial> {
         }));
     }
     trials.extend(swap_trials(NAME, check));
+    // Ruvio has only plain locks, so this is its only race.
+    let on_ruvio = || check(&Ruvio::start("memory")?.url());
+    trials.push(named_trial(format!("ruvio::{NAME}"), on_ruvio).with_ignored_flag(true));
     trials
 }
 

@@ -7,6 +7,7 @@ pub mod faults;
 pub mod model;
 pub mod monitor;
 mod replica;
+pub mod ruvio;
 pub mod sentinels;
 pub mod tenure;
 

@@ -1,5 +1,7 @@
-//! Imitations of Kvrocks, Dragonfly and Redis 6.0. None of these servers runs here: a relay in
-//! front of a real Redis applies the rules that each test names.
+//! Imitations of Kvrocks, Dragonfly, Redis 6.0 and Ruvio 0.3. None of these servers runs here: a
+//! relay in front of a real Redis applies the rules that each test names.
+
+use std::time::Duration;
 
 use tenure_blocking::{BlockingLocks, Error};
 use tenure_support::servers::redis::client::Reply;
@@ -14,12 +16,15 @@ type Outcome = Result<(), Failure>;
 type Rule = fn(&ReceivedCommand, &mut Client) -> Reply;
 
 fn with_imitation(rule: Rule, test: impl FnOnce(&BlockingLocks) -> Outcome) -> Outcome {
+    let (_server, relay) = start_relay(Handshake::with_hello(Hello::Unknown), rule)?;
+    test(&tenure_blocking::connect(&relay.url())?)
+}
+
+fn start_relay(handshake: Handshake, rule: Rule) -> Result<(Server, ScriptedServer), Failure> {
     let server = Server::start(ServerVersion::selected()[0], &[])?;
     let mut real = server.client()?;
-    let handshake = Handshake::with_hello(Hello::Unknown);
     let reply = move |command: &_| ScriptedReply::Bytes(encode(&rule(command, &mut real)));
-    let relay = ScriptedServer::start(handshake, reply)?;
-    test(&tenure_blocking::connect(&relay.url())?)
+    Ok((server, ScriptedServer::start(handshake, reply)?))
 }
 
 fn encode(reply: &Reply) -> Vec<u8> {
@@ -136,4 +141,56 @@ fn imitated_redis_6_0_is_named_as_too_old() -> Outcome {
         }
         Ok(())
     })
+}
+
+/// Ruvio 0.3 has `DELEX`, and `SET .. IFEQ` without `GET`. Its Lua has a table `ruvio` in place of
+/// `redis`, and the error of a script has no details.
+fn ruvio(command: &ReceivedCommand, real: &mut Client) -> Reply {
+    let mut arguments = command.args.clone();
+    if command.is("EVAL") {
+        arguments[1] = [b"local ruvio,redis=redis,nil ", &*arguments[1]].concat();
+    }
+    // The real server may be too old for these two commands.
+    if let Some(at) = arguments.iter().position(|word| word == b"IFEQ") {
+        let expected = arguments.drain(at..at + 2).nth(1);
+        let is_equal = real.get(&command.arg(1)).unwrap() == expected;
+        if command.has("GET") {
+            return Reply::Error("ERR syntax error".into());
+        } else if command.is("DELEX") {
+            return Reply::Int(i64::from(is_equal && real.del(&command.arg(1)).unwrap()));
+        } else if !is_equal {
+            return Reply::Nil;
+        }
+    }
+    match real.cmd(&arguments).unwrap() {
+        Reply::Error(_) if command.is("EVAL") => Reply::Error("ERR Error running script".into()),
+        reply => reply,
+    }
+}
+
+#[test]
+fn imitated_ruvio_0_3_needs_scripts_only_for_results() -> Outcome {
+    let handshake = Handshake {
+        server: "ruvio".into(),
+        version: "0.3.4".into(),
+        ..Handshake::default()
+    };
+    let (server, relay) = start_relay(handshake, ruvio)?;
+    let locks = tenure_blocking::connect(&relay.url())?;
+
+    let lock = locks.acquire("a")?;
+    lock.renew_now()?;
+    assert_in_time!(lock.release()?.confirmed);
+    let lost = locks.acquire("a")?;
+    server.client()?.set("lock:a", "another holder", None)?;
+    assert!(matches!(lost.renew_now(), Err(Error::Lost(_))));
+    assert!(!relay.commands().iter().any(|command| command.is("EVAL")));
+
+    for value in [1_u32, 2] {
+        let once = locks.once("b", Duration::from_secs(600), |_| Ok::<_, Error>(value))?;
+        assert_eq!(once.value, 1);
+    }
+    let error = locks.lock("c").fenced().try_acquire().unwrap_err();
+    assert!(error.to_string().contains("Ruvio has no fences"), "{error}");
+    Ok(())
 }
