@@ -59,7 +59,7 @@ use list::ListProgress;
 pub(crate) use list::ListedServers;
 pub use results::{ResultChange, ResultStep};
 
-/// The maximum number of times that a list query restarts after losing the connection.
+/// The maximum number of times that a list query starts over, as after a lost connection.
 const MAX_RESTARTS: u8 = 3;
 
 /// A query.

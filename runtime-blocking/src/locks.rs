@@ -246,7 +246,8 @@ impl BlockingLocks {
         self.client.wait_for(self.inner.store_info())
     }
 
-    /// Returns what the store supports. This does not contact the server.
+    /// Returns what the store supports. This does not contact the server, so it cannot know that
+    /// Ruvio lacks fences, queues and shared locks.
     #[must_use]
     pub fn capabilities(&self) -> Capabilities {
         self.inner.capabilities()

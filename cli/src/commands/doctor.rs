@@ -166,7 +166,7 @@ const SOCKET_ADVICE: &str =
 const ADVICE_BY_TEXT: [(&str, &str); 5] = [
     (
         "run the 'cluster",
-        "allow +cluster|slots +asking for this user",
+        "allow +cluster|slots +asking for this user, or on Ruvio +cluster",
     ),
     (
         "the cluster is down",

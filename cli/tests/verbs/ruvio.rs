@@ -85,3 +85,37 @@ fn doctor_warns_only_of_the_default_durability() {
         assert_eq!((status, &*problems), (0, expected), "{report:#}");
     }
 }
+
+#[test]
+#[ignore = "starts Ruvio: `cargo xtask verify ruvio`"]
+fn ruvio_accepts_the_permissions_that_doctor_and_the_manual_name() {
+    let server = Ruvio::start("always").unwrap();
+    let mut admin = server.client().unwrap();
+    let mut allow = |rules: &str| {
+        let line = format!("ACL SETUSER app on >secret {rules}");
+        admin.ok(&Vec::from_iter(line.split(' '))).unwrap();
+    };
+    let url = server.url().replace("//", "//app:secret@");
+    let doctor = || answer_of(&mut tenure_on(&url, &["doctor"])).1;
+
+    allow("~lock:* -@all +set");
+    let report = doctor();
+    let words = report.split([' ', ',', ';', '\n']);
+    let advised = Vec::from_iter(words.filter(|word| word.starts_with('+')));
+    allow(&advised.join(" "));
+    assert!(!doctor().contains("for this user"), "{report}");
+
+    let page = include_str!("../../../docs/permissions.md");
+    let (_, rules) = page.split_once("Ruvio takes `").unwrap();
+    allow(rules.split('`').next().unwrap());
+    assert!(!doctor().contains("for this user"));
+
+    admin
+        .ok(&["ACL", "SETUSER", "default", "resetpass", ">secret"])
+        .unwrap();
+    let (_, report, _) = output_of(&mut tenure_on(&server.url(), &["doctor"]));
+    assert!(
+        report.contains("add the password") && !report.contains("allow +"),
+        "{report}"
+    );
+}

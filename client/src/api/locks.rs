@@ -284,7 +284,8 @@ impl Locks {
         GetStoreInfo(QueryFuture::new(&self.handle, Query::StoreInfo))
     }
 
-    /// Returns what the store supports. This does not contact the server.
+    /// Returns what the store supports. This does not contact the server, so it cannot know that
+    /// Ruvio lacks fences, queues and shared locks.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

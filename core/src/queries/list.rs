@@ -62,8 +62,8 @@ impl ListProgress {
         }
     }
 
-    /// Starts over after the connection was lost, and returns the first step. Discards partial
-    /// results, because the client may reconnect to a different server.
+    /// Starts over after a lost connection or a redirect, and returns the first step. Discards
+    /// partial results, because the client may reach a different server.
     pub(super) fn restart(&mut self) -> QueryStep {
         *self = ListProgress {
             restart_count: self.restart_count + 1,

@@ -70,7 +70,10 @@ fn check_map(config: &Config, info: &StoreInfo) -> Vec<Check> {
     checks.push(check_slots(covered, &Vec::from_iter(open)));
 
     checks.extend(check_settings(&nodes, replicas_of_url(config).into()));
-    checks.push(failover::check_cluster_timeout(info));
+    // The shards of Ruvio are one process, so they have no failover.
+    if !nodes.iter().any(Node::is_ruvio) {
+        checks.push(failover::check_cluster_timeout(info));
+    }
     checks
 }
 

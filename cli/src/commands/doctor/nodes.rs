@@ -2,7 +2,7 @@
 
 use std::thread;
 
-use tenure::{Config, Error};
+use tenure::{Config, Error, ServerKind};
 
 use super::checked_store::{CheckedStore, Examination};
 use super::facts;
@@ -20,6 +20,11 @@ pub(super) struct Node<'a> {
 impl Node<'_> {
     pub(super) fn fact(&self, name: &str) -> Option<&str> {
         self.answer.as_ref().ok()?.info.fact(name)
+    }
+
+    pub(super) fn is_ruvio(&self) -> bool {
+        let answer = self.answer.as_ref();
+        answer.is_ok_and(|it| it.server.server_kind == ServerKind::Ruvio)
     }
 }
 

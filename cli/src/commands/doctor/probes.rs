@@ -300,6 +300,12 @@ impl<'a> Probe<'a> {
         permissions: &str,
         operation: impl FnOnce() -> Result<bool, Error>,
     ) -> Check {
+        // No permission would help, and Ruvio does not know `+time`.
+        if self.server.server_kind == ServerKind::Ruvio
+            && ["fences", "fair", "shared"].contains(&name)
+        {
+            return self.not_supported(name);
+        }
         match operation() {
             Ok(true) => Check::ok(name, "allowed"),
             Ok(false) => Check::warn(
@@ -313,6 +319,7 @@ impl<'a> Probe<'a> {
         }
     }
 
+    /// Passes the check of a feature that the store lacks.
     fn not_supported(&self, name: &'static str) -> Check {
         let by = match self.server.server_kind {
             ServerKind::Ruvio => "Ruvio",

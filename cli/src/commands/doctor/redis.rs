@@ -29,14 +29,17 @@ pub(super) fn check_server(
         checks.push(check_clock(info, request_and_reply_times));
     }
     if info.refused.iter().any(|(fact, _)| &**fact != "TIME") {
+        let settings = match server.server_kind {
+            ServerKind::Ruvio => "the durability and maxmemory-policy",
+            _ => "replication, maxmemory-policy and appendonly",
+        };
         checks.push(Check::warn(
             "server",
             format!(
                 "this user has no permission to read the settings: {}",
                 first_error_message(info)
             ),
-            "allow +info for this user, or check replication, maxmemory-policy and appendonly \
-             yourself",
+            format!("allow +info for this user, or check {settings} yourself"),
         ));
     }
     checks.extend(check_replication(info, confirming));
@@ -102,8 +105,8 @@ fn check_version(info: &StoreInfo, server: &ServerInfo) -> Check {
     }
 }
 
-/// Reports which commands the client uses to renew and release locks on this server. `docs/wire.md`
-/// lists the same commands.
+/// Reports which commands the client uses to renew and release locks on this server.
+/// `Capabilities::of` in the core chooses them.
 fn check_lock_commands(server: &ServerInfo) -> Check {
     let has_version = |minimum| server.version.is_some_and(|version| version >= minimum);
     let (renewal, release) = match server.server_kind {

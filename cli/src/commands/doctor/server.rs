@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use tenure::Error;
+use tenure::{Error, ServerError, StoreInfo};
 use tenure_client::internal::replicas_of_url;
 
 use super::checked_store::{CheckedStore, Examination};
@@ -45,6 +45,11 @@ pub(super) fn check(store: &SelectedStore, report: &Report) -> Result<(), Error>
     Ok(())
 }
 
+fn lacks_password(info: &StoreInfo) -> bool {
+    let mut errors = info.refused.iter();
+    errors.any(|(_, text)| ServerError::of(text.as_bytes()) == ServerError::NoAuth)
+}
+
 impl CheckedStore {
     /// Asks again if that can help: a cluster then uses another node, and a slow sentinel has had
     /// time to answer.
@@ -73,6 +78,12 @@ impl CheckedStore {
             && !probe.can_commit()
         {
             found = self.examine_patiently();
+        }
+
+        // Ruvio answers the handshake without a login, and then refuses every command.
+        if found.as_ref().is_ok_and(|it| lacks_password(&it.info)) {
+            let fix = "add the password to the URL";
+            return checks.push(Check::fail("server", "the server requires a password", fix));
         }
 
         let info = found.as_ref().ok().map(|found| &found.info);

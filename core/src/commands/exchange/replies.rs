@@ -191,7 +191,7 @@ impl ReplyReader<'_> {
             return ParsedReply::Reply(Reply::released(false));
         }
         let text = b"use a plain lock; Ruvio has no fences or queues, which `fenced`, `fair`, \
-            `shared`, `limit`, `lead` and a wait for several locks need";
+            `max_waiters`, `shared`, `limit`, `lead` and a wait for several locks need";
         self.leases.set_error_text(op.id, text);
         let fault = ConnectionFault::Store(StoreFault::Unsupported);
         failure_reply(Failure::Connection(fault), false)

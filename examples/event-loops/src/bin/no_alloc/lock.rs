@@ -26,7 +26,10 @@ const BUFFER_SIZE: usize = SWAP.len() + MAX_KEY_LENGTH + 320;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// If many boards share a server, let this delay grow after each failure.
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
-const ON_REPLICA: Failure = Failure::Server(ServerError::ReadOnly);
+const ON_REPLICA: [Failure; 2] = [
+    Failure::Server(ServerError::ReadOnly),
+    Failure::Server(ServerError::MasterDown),
+];
 
 /// A clock, random bytes and one connection. No method may block.
 pub(crate) trait Board {
@@ -194,7 +197,9 @@ impl<'a, B: Board> Lock<'a, B> {
                 self.lease.handle_outcome(self.board.now(), seq, outcome);
                 return match outcome {
                     // After a failover, a new connection may reach the primary.
-                    Outcome::Failed { failure, .. } if failure == ON_REPLICA => self.disconnect(),
+                    Outcome::Failed { failure, .. } if ON_REPLICA.contains(&failure) => {
+                        self.disconnect()
+                    }
                     _ => Link::Idle,
                 };
             }
