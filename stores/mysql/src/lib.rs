@@ -99,6 +99,7 @@ mod batch;
 mod budget;
 mod cluster;
 mod connection;
+mod echo;
 mod error;
 mod facts;
 mod fair;

@@ -28,12 +28,14 @@
 
 use std::io;
 
-use mysql_async::Error;
 use mysql_async::prelude::Queryable;
+use mysql_async::{Error, Row};
 use tenure_client::internal::TransactionRequest;
 use tenure_client::{Attempt, HoldTimer, TransactionLockOptions};
 
+use crate::echo;
 use crate::session::SessionLockName;
+use crate::sql::value;
 
 /// The kind of store that observers see.
 const STORE: &str = "mysql_named_lock";
@@ -69,8 +71,13 @@ pub async fn unlock(
 }
 
 async fn ask(connection: &mut impl Queryable, sql: String) -> Result<bool, Error> {
-    let reply: Option<Option<i64>> = connection.query_first(sql).await?;
-    Ok(is_success(reply.flatten())?)
+    let number = echo::next();
+    let row: Option<Row> = connection.query_first(format!("{sql}, {number}")).await?;
+    let mut row = row.ok_or_else(echo::missing)?;
+    if value(&mut row, 1) != Some(number) {
+        return Err(echo::missing().into());
+    }
+    Ok(is_success(value(&mut row, 0))?)
 }
 
 fn lock_sql(name: &[u8], wait_ms: u32) -> String {
@@ -103,7 +110,7 @@ pub mod sqlx {
     use tenure_client::internal::TransactionRequest;
     use tenure_client::{Attempt, HoldTimer, TransactionLockOptions};
 
-    use super::{STORE, is_success, lock_sql, unlock_sql};
+    use super::{STORE, echo, is_success, lock_sql, unlock_sql};
 
     /// Locks a name with a time limit and observers: see [`lock_with`](super::lock_with).
     ///
@@ -135,7 +142,12 @@ pub mod sqlx {
     }
 
     async fn ask(connection: &mut MySqlConnection, sql: String) -> Result<bool, Error> {
+        let number = echo::next();
+        let sql = format!("{sql}, {number}");
         let row = connection.fetch_one(AssertSqlSafe(sql)).await?;
+        if row.try_get_unchecked(1).ok() != Some(number) {
+            return Err(echo::missing().into());
+        }
         Ok(is_success(row.try_get_unchecked(0)?)?)
     }
 }

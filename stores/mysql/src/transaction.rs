@@ -42,20 +42,25 @@
 //! If the future of [`lock`] is dropped, the server continues to wait, and the transaction may
 //! still get the lock. Roll it back. The server gives up after `innodb_lock_wait_timeout`, 50 s by
 //! default. To set another limit, use [`lock_with`].
+//!
+//! **With `mysql_async`, drop the transaction and its connection after any dropped call.** That
+//! rolls it back. A call of `rollback` can fail, or leave the driver one reply behind, even in its
+//! pool. With sqlx, a dropped `ping` does that. These functions fail on such a connection and close
+//! it, also after the work of [`once`] has dropped a statement. A commit then fails.
 
 pub mod any;
 #[cfg(feature = "sqlx")]
 pub mod sqlx;
 
 use mysql_async::prelude::Queryable;
-use mysql_async::{Conn, Error, Transaction};
+use mysql_async::{Conn, Error, Row, Transaction};
 use tenure_client::once::{Keep, Once, Value};
 use tenure_client::{Attempt, HoldTimer, TransactionLockOptions};
 
 use crate::cluster::{Cluster, FIND_CLUSTER};
 use crate::results::Sweep;
 use crate::sql::value;
-use crate::{connection, warning};
+use crate::{connection, echo, warning};
 
 /// Locks a name until the transaction ends. Waits while another transaction has locked it.
 ///
@@ -136,6 +141,9 @@ pub async fn lock_with(
 /// This function [locks](lock) the name until the transaction ends. The work must use InnoDB
 /// tables, and no statement that commits, such as `create table`.
 ///
+/// **Put a timeout around the whole transaction, not inside the work.** A dropped statement can
+/// break the driver's connection. With sqlx, this call may then never return, and keep its lock.
+///
 /// The record is in the table `tenure_results`, which [`CREATE_TABLES`](crate::CREATE_TABLES)
 /// creates. A client with the default prefix can [show](tenure_client::Locks::last_run) and
 /// [forget](tenure_client::Locks::forget) it. Clients with leases also delete expired records;
@@ -154,7 +162,7 @@ pub async fn lock_with(
 ///
 /// # Cancellation
 /// If the future is dropped or the work panics, roll the transaction back. A commit would keep a
-/// part of the work without a record.
+/// part of the work without a record. With `mysql_async`, [drop the connection](self#cancellation).
 pub async fn once<T: Value, E: From<tenure_client::Error> + From<Error>>(
     transaction: &mut Transaction<'_>,
     name: impl AsRef<[u8]>,
@@ -189,17 +197,47 @@ async fn warn_of_cluster(transaction: &mut Transaction<'_>) -> Result<(), Error>
     Ok(())
 }
 
+/// Returns the rows of a message.
+async fn read(transaction: &mut Transaction<'_>, sql: &str) -> Result<Vec<Row>, Error> {
+    // The driver also says this after a dropped statement, so that its pool discards the
+    // connection. Another statement would clear that mark.
+    if transaction.is_disconnected() {
+        return Err(end_session(transaction).await);
+    }
+    connection::read(transaction, sql, &mut false).await
+}
+
+async fn end_session(transaction: &mut Transaction<'_>) -> Error {
+    for sql in echo::END_SESSION {
+        let _ = transaction.query_drop(sql).await;
+    }
+    echo::missing().into()
+}
+
 impl any::Statements for Transaction<'_> {
     type Error = Error;
     const QUERY_TAKES_SEVERAL: bool = true;
 
     async fn execute(&mut self, sql: &str) -> Result<(), Error> {
-        connection::read(self, sql, &mut false).await.map(drop)
+        read(self, sql).await.map(drop)
     }
 
     async fn query(&mut self, sql: &str) -> Result<Option<Vec<u8>>, Error> {
-        let mut rows = connection::read(self, sql, &mut false).await?;
+        let mut rows = read(self, sql).await?;
         Ok(rows.first_mut().and_then(|row| value(row, 0)))
+    }
+
+    async fn execute_checked(&mut self, sql: &str) -> Result<(), Error> {
+        self.query_checked(sql).await.map(drop)
+    }
+
+    async fn query_checked(&mut self, sql: &str) -> Result<Option<Vec<u8>>, Error> {
+        let number = echo::next();
+        let mut rows = read(self, &echo::before(number, sql)).await?;
+        if rows.first_mut().and_then(|row| value(row, 0)) != Some(number) {
+            return Err(end_session(self).await);
+        }
+        Ok(rows.get_mut(1).and_then(|row| value(row, 0)))
     }
 
     fn error_code(error: &Error) -> Option<u16> {

@@ -21,6 +21,9 @@
 //!
 //! To limit a wait, use [`lock_with`]. If [`Connection::set_call_timeout`] ends a wait instead, the
 //! server may still grant the lock, so roll back afterwards.
+//!
+//! With a call timeout, a signal can also end a call, with "stream operation failed". **Close the
+//! connection then.** The driver stays one reply behind, so a later call can report a false grant.
 
 use oracledb::{Connection, DB_TYPE_NUMBER, Error};
 use tenure_client::internal::TransactionRequest;

@@ -23,6 +23,9 @@
 //!
 //! If the future of [`lock`] is dropped, the server waits for up to 20 s more, and the transaction
 //! may still get the lock. Roll it back, or close the connection.
+//!
+//! If [`cancel_query`](Client::cancel_query) fails, **close the connection.** The driver can stay
+//! one reply behind, so a later call can report a false grant.
 
 use std::fmt;
 use std::time::Duration;

@@ -1,5 +1,7 @@
 //! Tests of faults that only databases have, on each kind of database.
 
+#[path = "databases/dropped_calls.rs"]
+mod dropped_calls;
 #[path = "databases/load.rs"]
 mod load;
 #[path = "databases/lost_replies.rs"]

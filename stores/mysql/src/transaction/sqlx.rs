@@ -11,7 +11,7 @@
 //! # }
 //! ```
 
-use ::sqlx::mysql::MySqlDatabaseError;
+use ::sqlx::mysql::{MySqlConnection, MySqlDatabaseError, MySqlRow};
 use ::sqlx::{AssertSqlSafe, Error, Executor as _, MySql, MySqlPool, Row as _, Transaction};
 use tenure_client::once::{Keep, Once, Value};
 use tenure_client::{Attempt, HoldTimer, TransactionLockOptions};
@@ -19,7 +19,7 @@ use tenure_client::{Attempt, HoldTimer, TransactionLockOptions};
 use super::any;
 use crate::cluster::{Cluster, FIND_CLUSTER};
 use crate::results::Sweep;
-use crate::warning;
+use crate::{echo, warning};
 
 /// Locks a name until the transaction ends: see [`lock`](super::lock).
 ///
@@ -103,6 +103,23 @@ async fn warn_of_cluster(transaction: &mut Transaction<'_, MySql>) -> Result<(),
     Ok(())
 }
 
+/// Returns the first row of a message. Ends the session if the reply is an old one.
+async fn read_checked(
+    connection: &mut MySqlConnection,
+    sql: &str,
+) -> Result<Option<MySqlRow>, Error> {
+    let number = echo::next();
+    let sql = AssertSqlSafe(echo::before(number, sql));
+    let mut rows = connection.fetch_all(sql).await?.into_iter();
+    if rows.next().and_then(|row| row.try_get_unchecked(0).ok()) == Some(number) {
+        return Ok(rows.next());
+    }
+    for sql in echo::END_SESSION {
+        let _ = connection.execute(sql).await;
+    }
+    Err(echo::missing().into())
+}
+
 impl any::Statements for Transaction<'_, MySql> {
     type Error = Error;
     const QUERY_TAKES_SEVERAL: bool = true;
@@ -114,6 +131,15 @@ impl any::Statements for Transaction<'_, MySql> {
     async fn query(&mut self, sql: &str) -> Result<Option<Vec<u8>>, Error> {
         let rows = self.fetch_all(AssertSqlSafe(sql)).await?;
         rows.first().map(|row| row.try_get(0)).transpose()
+    }
+
+    async fn execute_checked(&mut self, sql: &str) -> Result<(), Error> {
+        read_checked(self, sql).await.map(drop)
+    }
+
+    async fn query_checked(&mut self, sql: &str) -> Result<Option<Vec<u8>>, Error> {
+        let row = read_checked(self, sql).await?;
+        row.map(|row| row.try_get(0)).transpose()
     }
 
     fn error_code(error: &Error) -> Option<u16> {

@@ -9,10 +9,10 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
-use mysql_async::{Conn, TxOpts};
+use mysql_async::{Conn, Transaction, TxOpts};
 use tenure_blocking::{BlockingLocks, Config, Error, Event, Observer, Risk, open_with};
 use tenure_client::TransactionLockOptions;
-use tenure_mysql::transaction;
+use tenure_mysql::transaction::{self, any::Statements};
 use tenure_support::servers::mysql::Server;
 use tenure_support::wait::LONG;
 use tenure_support::{Proxy, ServerVersion, Side, assert_in_time, free_address, wait_until};
@@ -140,6 +140,40 @@ fn imitated_proxysql_refuses_no_message() {
         let rest = message.strip_prefix("do 0;").unwrap_or("select");
         assert!(rest.starts_with("select"), "{message}");
     }
+}
+
+/// With `transaction_persistent = 0`, that rule applies inside a transaction too.
+#[test]
+fn imitated_proxysql_keeps_transaction_locks_on_the_primary_with_few_round_trips() {
+    let (server, address) = start_mariadb(1);
+    server.sql(tenure_mysql::CREATE_TABLES);
+    let relay = Relay::start(address, address, |_, message| {
+        match begins_with(message, "select") && message.contains("tenure_") {
+            true => Route::Error(1290, "this message has reached a replica"),
+            false => Route::Primary(message.to_owned()),
+        }
+    });
+    let url = format!("{}?prefer_socket=false", relay.url());
+
+    Runtime::new().unwrap().block_on(async {
+        let mut conn = Conn::from_url(&url).await.unwrap();
+        let mut open = conn.start_transaction(TxOpts::default()).await.unwrap();
+        transaction::lock(&mut open, "a").await.unwrap();
+        assert!(transaction::try_lock(&mut open, "b").await.unwrap());
+        let work = async |_: &mut Transaction<'_>| anyhow::Ok(7_u32);
+        transaction::once(&mut open, "c", LONG, work).await.unwrap();
+
+        // The application's own SQL goes to the server as it is.
+        let own = "select 'a; release savepoint tenure'";
+        let value = Statements::query(&mut open, own).await.unwrap();
+        assert_eq!(value.unwrap(), b"a; release savepoint tenure");
+        open.commit().await.unwrap();
+
+        let messages = relay.take_messages();
+        assert!(messages.iter().any(|it| it == own), "{messages:?}");
+        let ours = messages.iter().filter(|it| it.contains("tenure_"));
+        assert_eq!(ours.count(), 4, "{messages:?}");
+    });
 }
 
 /// TiDB executes `/*T! .. */`, reads without a lock for `skip locked`, and has no `select .. into`.
