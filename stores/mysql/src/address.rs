@@ -39,6 +39,8 @@ pub(crate) struct Address {
     /// Whether the server offered no TLS the last time. The driver can only find out by abandoning
     /// a handshake, and a server blocks hosts that do so too often in a row.
     lacks_tls: bool,
+    /// Whether the last login without TLS was refused for a reason that TLS can remove.
+    was_refused: bool,
 }
 
 impl Address {
@@ -119,6 +121,7 @@ impl Address {
             encrypted,
             is_tls_optional: mode == TlsMode::Prefer,
             lacks_tls: false,
+            was_refused: false,
         })
     }
 
@@ -166,7 +169,7 @@ impl Address {
         attempt: &LoginAttempt,
     ) -> Result<(Conn, &'static str), MySqlError> {
         let addresses = address.map(|it| vec![it]);
-        // If this login fails, the next one tries TLS again.
+        // If no server answers, the next login tries TLS again.
         let mut lacks_tls = mem::take(&mut self.lacks_tls);
         if !lacks_tls && let Some(encrypted) = &self.encrypted {
             let settings = self
@@ -194,9 +197,16 @@ impl Address {
                 .resolved_ips(addresses),
         )
         .await;
-        let conn = conn.map_err(|error| error::of(&error))?;
-        self.lacks_tls = lacks_tls;
-        Ok((conn, self.plain.socket().map_or("none", |_| "socket")))
+        let conn = conn.map_err(|error| error::of(&error));
+
+        // A server that has got TLS meanwhile may demand it. One more look is enough, because only
+        // a successful login resets the server's count of abandoned handshakes.
+        let is_refused = conn.as_ref().is_err_and(MySqlError::may_need_tls);
+        let is_first_refusal = is_refused && !self.was_refused;
+        let is_unreachable = conn.as_ref().is_err_and(MySqlError::is_unreachable);
+        self.was_refused = is_refused;
+        self.lacks_tls = lacks_tls && !is_first_refusal && !is_unreachable;
+        Ok((conn?, self.plain.socket().map_or("none", |_| "socket")))
     }
 
     #[cfg(test)]
@@ -220,4 +230,33 @@ async fn quicker_address(mut addresses: Vec<SocketAddr>) -> SocketAddr {
         }
     }
     future::pending().await
+}
+
+#[cfg(all(test, feature = "_tls"))]
+mod tests {
+    use tenure_support::servers::mysql::Server;
+    use tenure_support::wait::LONG;
+    use tenure_support::{Proxy, ServerVersion, free_address};
+
+    use super::*;
+
+    /// A server blocks every program of a host that abandons 100 handshakes in a row.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn retries_of_a_refused_login_abandon_no_handshake_with_a_server_without_tls() {
+        let port = free_address().port();
+        let options = vec!["--bind-address=127.0.0.1".into(), format!("--port={port}")];
+        let _server = Server::start_with(ServerVersion::MariaDb, options);
+
+        // A wrong password can also mean that the user needs TLS, which is worth a second look.
+        for (login, database, abandoned) in [("root", "missing", 1), ("root:wrong", "tenure", 2)] {
+            let proxy = Proxy::start(([127, 0, 0, 1], port).into()).unwrap();
+            let mut address =
+                Address::parse(&format!("mysql://{login}@{}/{database}", proxy.addr()));
+            let attempt = address.logins.begin(LONG).unwrap();
+            for _ in 0..10 {
+                assert!(address.log_in(&attempt).await.is_err());
+            }
+            assert_eq!(proxy.counts().connections, 10 + abandoned, "{login}");
+        }
+    }
 }

@@ -42,6 +42,12 @@ impl MySqlError {
         self.fault == StoreFault::WrongSettings && self.server.is_none()
     }
 
+    /// Returns whether a refused login could succeed with TLS. If an account requires it, the
+    /// server only says that the password is wrong.
+    pub(crate) fn may_need_tls(&self) -> bool {
+        self.is_wrong_password() || self.code() == Some(3159)
+    }
+
     /// Returns whether no server has said anything.
     pub(crate) fn is_unreachable(&self) -> bool {
         self.fault == StoreFault::Io && self.server.is_none()
