@@ -27,6 +27,8 @@ pub(crate) struct PostgresError {
 pub(crate) enum Cause {
     /// A table or its primary key is missing.
     IncompleteTables,
+    /// The database does not exist.
+    NoDatabase,
     /// The user lacks a privilege for `tenure_results`.
     ResultsDenied,
     /// Row-level security keeps the user from writing to `tenure_results`.
@@ -236,6 +238,7 @@ fn of_server(error: &DbError) -> PostgresError {
     let text = format!("{advice}; PostgreSQL says: {message} ({})", code.code());
     let cause = match fault {
         _ if is_incomplete(code) => Cause::IncompleteTables,
+        _ if effective_sqlstate(error) == "3D000" => Cause::NoDatabase,
         _ if is_row_security(error) && message.contains("tenure_results") => {
             Cause::ResultsProtected
         }
@@ -267,6 +270,7 @@ enum PoolerRefusal {
     NoTls,
     NoServer,
     FullPool,
+    Shutdown,
 }
 
 impl PoolerRefusal {
@@ -289,6 +293,8 @@ impl PoolerRefusal {
             Some(PoolerRefusal::NoTls)
         } else if has_any(&["cannot connect to server", "server_login_retry"]) {
             Some(PoolerRefusal::NoServer)
+        } else if text == "server shutting down" {
+            Some(PoolerRefusal::Shutdown)
         } else {
             (text == "query_wait_timeout").then_some(PoolerRefusal::FullPool)
         }
@@ -347,6 +353,10 @@ fn fault_and_advice(error: &DbError) -> (StoreFault, &'static str) {
             "allow this client in the auth_hba_file of PgBouncer",
         ),
         _ if refusal == Some(PoolerRefusal::NoServer) => (StoreFault::Io, POOLER_PAUSES),
+        _ if refusal == Some(PoolerRefusal::FullPool) => (
+            StoreFault::Io,
+            "check whether the pool of PgBouncer is full or paused, or its server is down",
+        ),
         _ if is_row_security(error) => (
             StoreFault::Denied,
             "create a row-level security policy for this user: see docs/postgres.md",

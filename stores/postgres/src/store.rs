@@ -117,6 +117,14 @@ impl Postgres {
         self.address.learnt.had_tables.load(Ordering::Relaxed)
     }
 
+    /// Since 1.22, PgBouncer can report a missing database after the login. If this client has used
+    /// that database, a restore may be replacing it.
+    fn allow_for_restore(&self, error: &mut PostgresError) {
+        if error.cause == Cause::NoDatabase && self.had_tables() {
+            error.fault = StoreFault::Io;
+        }
+    }
+
     /// Connects, creates the tables if they are missing, and subscribes to notifications.
     fn connect(&mut self, timeout: Duration) -> Result<PostgresConnection, PostgresError> {
         let until = Instant::now() + timeout;
@@ -128,7 +136,10 @@ impl Postgres {
             timeout: until.saturating_duration_since(Instant::now()),
         };
 
-        let mut greeting = table.greet()?;
+        let mut greeting = table.greet().map_err(|mut error| {
+            self.allow_for_restore(&mut error);
+            error
+        })?;
         if greeting.is_read_only {
             return Err(error::read_only());
         }
@@ -203,6 +214,7 @@ impl Postgres {
     fn handle_error(&mut self, error: &mut PostgresError) {
         self.has_missed_standby |= error.cause == Cause::NoStandby;
         if self.is_pooled {
+            self.allow_for_restore(error);
             error::explain_for_pooler(error);
         }
         if error.cause == Cause::IncompleteTables {

@@ -2,6 +2,7 @@
 //! notifications do not work.
 
 use std::fs;
+use std::path::PathBuf;
 use std::thread;
 use std::time::Duration;
 
@@ -20,13 +21,14 @@ use tokio_postgres::NoTls;
 
 use crate::batches::{Kind, Request};
 
-struct Pooler {
+pub(crate) struct Pooler {
     _process: Process,
     url: String,
+    pub(crate) socket: PathBuf,
 }
 
 impl Pooler {
-    fn start(database: &Database<'_>) -> Pooler {
+    pub(crate) fn start(database: &Database<'_>) -> Pooler {
         Pooler::start_with(database, |settings| settings)
     }
 
@@ -45,6 +47,7 @@ impl Pooler {
         Pooler {
             _process: pgbouncer(&change(settings)),
             url: database.url().replace(&name, &format!(":{port}{name}")),
+            socket: folder.join(format!(".s.PGSQL.{port}")),
         }
     }
 
@@ -369,6 +372,10 @@ fn command_was_not_executed_if_the_pooler_had_no_connection_for_it() {
     let error = force_release();
     assert!(
         !error.maybe_executed && error.text.contains("query_wait_timeout"),
+        "{error:?}"
+    );
+    assert!(
+        error.text.contains("pool of PgBouncer is full"),
         "{error:?}"
     );
 
