@@ -144,12 +144,15 @@ fn resolve_tls(settings: &mut Settings, variable: Environment<'_>) -> Result<(),
     Ok(())
 }
 
-/// Applies `PGSSLMODE`, if it is set.
+/// Applies `PGSSLMODE`, if it is set or implied.
 fn take_mode_from_variable(
     settings: &mut Settings,
     variable: Environment<'_>,
 ) -> Result<(), String> {
-    let Some(mode) = variable("PGSSLMODE") else {
+    // In libpq, the authorities of the system make this mode the default.
+    let trusts_system = variable("PGSSLROOTCERT").is_some_and(|file| file == "system");
+    let default = trusts_system.then(|| "verify-full".to_owned());
+    let Some(mode) = variable("PGSSLMODE").or(default) else {
         return Ok(());
     };
     settings.set(

@@ -282,6 +282,10 @@ fn checks_that_a_url_asks_for_are_never_weakened() {
         ("mysql://h?require_ssl=false&ca=a", "verify-full"),
         ("mysql://h?server_name=a", "verify-full"),
         ("mysql://h?verify_ca=true", "verify-full"),
+        (
+            "mysql://h?ssl-mode=REQUIRED&ca=a&verify_identity=true",
+            "verify-full",
+        ),
         ("mysql://h?require_ssl=true&verify_ca=false", "encrypt-only"),
         ("mysql://h?ssl-mode=REQUIRED", "encrypt-only"),
         ("mysql://h?ssl-mode=REQUIRED&ssl-ca=a", "verify-chain"),
@@ -296,6 +300,9 @@ fn checks_that_a_url_asks_for_are_never_weakened() {
         "tls=verify-full ca=a",
     );
     assert_settings("postgres://h", &variables, "tls=prefer ca=none");
+    let variables = [("PGSSLROOTCERT", "system")];
+    assert_settings("postgres://h", &variables, "tls=verify-full ca=none");
+    assert_settings("postgres://h?tls=off", &variables, "tls=off");
 }
 
 #[test]

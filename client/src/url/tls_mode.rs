@@ -152,6 +152,7 @@ fn requested(settings: &Settings, default: TlsMode) -> TlsMode {
     let mode = match words.map(mode).max().unwrap_or(default) {
         TlsMode::Prefer if has_details(settings) => TlsMode::VerifyFull,
         TlsMode::EncryptOnly if asks_for_checks(settings) => TlsMode::VerifyFull,
+        TlsMode::VerifyChain if is("verify_identity", "true") => TlsMode::VerifyFull,
         mode => mode,
     };
     if is("verify_ca", "false") {
