@@ -77,6 +77,12 @@ pub(super) fn find_store_url(args: &StoreArgs) -> Result<Option<(String, StoreSo
     }
     if let Some(path) = non_empty_variable("TENURE_STORE_FILE")? {
         let path = PathBuf::from(path);
+        // Other messages show the path, and a URL or a connection string can contain a password.
+        if path.to_string_lossy().contains([':', '=']) && !path.exists() {
+            return Err(ExitError::usage(
+                "TENURE_STORE_FILE names no file that can be read; for a URL, use TENURE_STORE",
+            ));
+        }
         return Ok(Some((read_url(&path)?, StoreSource::File(path))));
     }
     let folder = match non_empty_variable("TENURE_CONFIG_DIR")? {

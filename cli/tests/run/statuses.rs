@@ -395,6 +395,8 @@ fn verbose_option_prints_which_store_is_used() {
 fn invalid_store_is_a_usage_error() {
     for tenure in [
         Tenure::without_store(&["run", "a", "true"]).env("TENURE_STORE_FILE", "/no/such/file"),
+        Tenure::without_store(&["run", "a", "true"]).env("TENURE_STORE_FILE", "redis://:s3cret@h"),
+        Tenure::without_store(&["doctor"]).env("TENURE_STORE_FILE", "host=h password=s3cret"),
         Tenure::with_url("ftp://s3cret@h/", &["a", "true"]),
         Tenure::with_url(":s3cret", &["a", "true"]),
     ] {

@@ -45,6 +45,9 @@ async fn read(url: &DatabaseUrl) -> Result<Config, String> {
     }
     // The library would repeat a write whose outcome is unknown.
     config.default_retry = false;
+    if config.cluster_url.scheme().is_none() {
+        return Err("add https:// to the server in the kubeconfig; it has no scheme".to_owned());
+    }
     choose_login(&mut config.auth_info);
     // Like kubectl, reach this machine without the proxy of the environment.
     if is_local(&config) && (has_variable("HTTPS_PROXY") || has_variable("https_proxy")) {

@@ -57,6 +57,7 @@ fn mistakes_fail_at_once_and_name_their_cause() {
             "or the certificate",
         ),
         (good.replace(&login, plugin), "?", "/no/plugin"),
+        (good.replace("https://", ""), "?", "it has no scheme"),
         (
             good.replace("ca.crt", "other.crt"),
             "?",
