@@ -39,8 +39,10 @@ pub(crate) struct Address {
     /// Whether the server offered no TLS the last time. The driver can only find out by abandoning
     /// a handshake, and a server blocks hosts that do so too often in a row.
     lacks_tls: bool,
-    /// Whether the last login without TLS was refused for a reason that TLS can remove.
-    was_refused: bool,
+    /// The server's number for the error of the last login without TLS.
+    last_refusal: Option<u16>,
+    /// How many such logins in a row have ended like the last one.
+    same_results: u32,
 }
 
 impl Address {
@@ -121,7 +123,8 @@ impl Address {
             encrypted,
             is_tls_optional: mode == TlsMode::Prefer,
             lacks_tls: false,
-            was_refused: false,
+            last_refusal: None,
+            same_results: 0,
         })
     }
 
@@ -199,13 +202,18 @@ impl Address {
         .await;
         let conn = conn.map_err(|error| error::of(&error));
 
-        // A server that has got TLS meanwhile may demand it. One more look is enough, because only
-        // a successful login resets the server's count of abandoned handshakes.
-        let is_refused = conn.as_ref().is_err_and(MySqlError::may_need_tls);
-        let is_first_refusal = is_refused && !self.was_refused;
-        let is_unreachable = conn.as_ref().is_err_and(MySqlError::is_unreachable);
-        self.was_refused = is_refused;
-        self.lacks_tls = lacks_tls && !is_first_refusal && !is_unreachable;
+        // A server that has got TLS meanwhile may demand it. Look again after the 1st, 2nd, 4th, ..
+        // refusal only, because nothing but a login resets the count of abandoned handshakes.
+        let error = conn.as_ref().err();
+        let refusal = error.and_then(MySqlError::code);
+        if mem::replace(&mut self.last_refusal, refusal) != refusal {
+            self.same_results = 0;
+        }
+        self.same_results = self.same_results.saturating_add(1);
+        let is_due = self.same_results.is_power_of_two();
+        let may_have_tls =
+            error.is_some_and(|it| it.is_unreachable() || is_due && it.may_need_tls());
+        self.lacks_tls = lacks_tls && !may_have_tls;
         Ok((conn?, self.plain.socket().map_or("none", |_| "socket")))
     }
 
@@ -242,21 +250,22 @@ mod tests {
 
     /// A server blocks every program of a host that abandons 100 handshakes in a row.
     #[tokio::test(flavor = "multi_thread")]
-    async fn retries_of_a_refused_login_abandon_no_handshake_with_a_server_without_tls() {
+    async fn retries_of_a_refused_login_rarely_abandon_a_handshake_with_a_server_without_tls() {
         let port = free_address().port();
         let options = vec!["--bind-address=127.0.0.1".into(), format!("--port={port}")];
         let _server = Server::start_with(ServerVersion::MariaDb, options);
 
-        // A wrong password can also mean that the user needs TLS, which is worth a second look.
-        for (login, database, abandoned) in [("root", "missing", 1), ("root:wrong", "tenure", 2)] {
+        // A wrong password can also mean that the user needs TLS, so the client looks again after
+        // refusals 1, 2, 4, 8 and 16.
+        for (login, database, abandoned) in [("root", "missing", 1), ("root:wrong", "tenure", 6)] {
             let proxy = Proxy::start(([127, 0, 0, 1], port).into()).unwrap();
             let mut address =
                 Address::parse(&format!("mysql://{login}@{}/{database}", proxy.addr()));
             let attempt = address.logins.begin(LONG).unwrap();
-            for _ in 0..10 {
+            for _ in 0..30 {
                 assert!(address.log_in(&attempt).await.is_err());
             }
-            assert_eq!(proxy.counts().connections, 10 + abandoned, "{login}");
+            assert_eq!(proxy.counts().connections, 30 + abandoned, "{login}");
         }
     }
 }

@@ -53,7 +53,7 @@ impl MySqlError {
         self.fault == StoreFault::Io && self.server.is_none()
     }
 
-    fn code(&self) -> Option<u16> {
+    pub(crate) fn code(&self) -> Option<u16> {
         self.server.as_ref().map(|error| error.code)
     }
 }
