@@ -144,7 +144,8 @@ pub mod sqlx {
     async fn ask(connection: &mut MySqlConnection, sql: String) -> Result<bool, Error> {
         let number = echo::next();
         let sql = format!("{sql}, {number}");
-        let row = connection.fetch_one(AssertSqlSafe(sql)).await?;
+        let row = connection.fetch_optional(AssertSqlSafe(sql)).await?;
+        let row = row.ok_or_else(echo::missing)?;
         if row.try_get_unchecked(1).ok() != Some(number) {
             return Err(echo::missing().into());
         }

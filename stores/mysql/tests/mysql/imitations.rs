@@ -158,6 +158,7 @@ fn imitated_proxysql_keeps_transaction_locks_on_the_primary_with_few_round_trips
     Runtime::new().unwrap().block_on(async {
         let mut conn = Conn::from_url(&url).await.unwrap();
         let mut open = conn.start_transaction(TxOpts::default()).await.unwrap();
+        relay.take_messages();
         transaction::lock(&mut open, "a").await.unwrap();
         assert!(transaction::try_lock(&mut open, "b").await.unwrap());
         let work = async |_: &mut Transaction<'_>| anyhow::Ok(7_u32);
@@ -167,12 +168,11 @@ fn imitated_proxysql_keeps_transaction_locks_on_the_primary_with_few_round_trips
         let own = "select 'a; release savepoint tenure'";
         let value = Statements::query(&mut open, own).await.unwrap();
         assert_eq!(value.unwrap(), b"a; release savepoint tenure");
-        open.commit().await.unwrap();
 
-        let messages = relay.take_messages();
-        assert!(messages.iter().any(|it| it == own), "{messages:?}");
-        let ours = messages.iter().filter(|it| it.contains("tenure_"));
-        assert_eq!(ours.count(), 4, "{messages:?}");
+        // Once a minute, a call also checks for a cluster.
+        let mut messages = relay.take_messages();
+        messages.retain(|it| !begins_with(it, "show"));
+        assert_eq!(messages[4..], [own], "{messages:?}");
     });
 }
 

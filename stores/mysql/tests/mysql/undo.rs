@@ -3,12 +3,15 @@
 use std::thread;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
+use mysql_async::prelude::Queryable as _;
 use mysql_async::{Conn, Transaction, TxOpts};
 use tenure_client::once::{Keep, Period};
-use tenure_mysql::transaction::any;
+use tenure_mysql::transaction::{self, any};
 use tenure_support::servers::mysql::{Server, on_shared};
 use tenure_support::{Failure, wait_until};
 use tokio::runtime::Runtime;
+use tokio::sync::Barrier;
 
 use crate::caller::{CREATE_EFFECTS, Caller};
 
@@ -64,6 +67,55 @@ fn deadlock_is_the_error_of_the_work_with_and_without_error_codes() {
         prepare(server);
         assert_deadlock_is_returned(server, || victim::<true>(server));
         assert_deadlock_is_returned(server, || victim::<false>(server));
+    });
+}
+
+/// The error follows the row with the number of the message.
+#[test]
+fn deadlock_in_the_wait_for_a_lock_keeps_its_code() {
+    on_shared(|server| {
+        prepare(server);
+        Runtime::new().unwrap().block_on(async {
+            let cross = async |own: &str, other: &str, barrier: &Barrier| {
+                let mut conn = Conn::from_url(server.url()).await.unwrap();
+                let mut open = conn.start_transaction(TxOpts::default()).await.unwrap();
+                transaction::lock(&mut open, own).await.unwrap();
+                barrier.wait().await;
+                let error = transaction::lock(&mut open, other).await.err();
+                open.rollback().await.unwrap();
+                error.map(|error| <Transaction<'_> as any::Statements>::error_code(&error))
+            };
+            let barrier = Barrier::new(2);
+            let codes = tokio::join!(cross("a", "b", &barrier), cross("b", "a", &barrier));
+            assert_eq!(codes.0.xor(codes.1), Some(Some(1213)));
+        });
+    });
+}
+
+/// Also through a wrapper that forwards only `execute` and `query`.
+#[test]
+fn nothing_commits_after_the_work_has_dropped_a_statement() {
+    on_shared(|server| {
+        prepare(server);
+        // The statement waits for this row, so its reply comes only after the drop.
+        let mut rival = server.session();
+        for result in [Ok(()), Err("too slow")] {
+            rival.sql(&format!("begin; {LOCK_FIRST}"));
+            Runtime::new().unwrap().block_on(async {
+                let mut conn = Conn::from_url(server.url()).await.unwrap();
+                let open = conn.start_transaction(TxOpts::default()).await.unwrap();
+                let mut recorder = Recorder(open, Vec::new());
+                let work = async |Recorder(open, _): &mut Recorder<'_>| {
+                    open.query_drop("insert into effects values ()").await?;
+                    assert!(open.query_drop(LOCK_FIRST).now_or_never().is_none());
+                    thread::scope(|scope| drop(scope.spawn(|| rival.sql("rollback"))));
+                    Ok::<_, Failure>(result?)
+                };
+                assert!(any::once(&mut recorder, "a", DAY, work).await.is_err());
+                assert!(recorder.0.commit().await.is_err());
+            });
+            assert!(server.sql("select 1 from effects").is_empty());
+        }
     });
 }
 

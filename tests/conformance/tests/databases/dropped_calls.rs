@@ -22,6 +22,7 @@ const WRITE: &str = "insert into effects values (1)";
 enum Dropped {
     Lock,
     TryLock,
+    /// This call waits on the server.
     LockWith,
     Once,
     FailingOnce,
@@ -87,6 +88,7 @@ macro_rules! test_of_driver {
             }
 
             let mut open = begin(connection).await.unwrap();
+            let brief = no_wait().wait(Duration::from_millis(20));
             let mut has_work_dropped = false;
             let work = async |open: &mut Transaction<'_>| {
                 match case.dropped {
@@ -102,7 +104,7 @@ macro_rules! test_of_driver {
                 match case.dropped {
                     Dropped::Lock => drop(calls::lock(&mut open, name).await),
                     Dropped::TryLock => drop(calls::try_lock(&mut open, name).await),
-                    Dropped::LockWith => drop(calls::lock_with(&mut open, name, &no_wait()).await),
+                    Dropped::LockWith => drop(calls::lock_with(&mut open, "held", &brief).await),
                     Dropped::Statement(sql) => drop(run(&mut open, sql).await),
                     _ => drop(calls::once(&mut open, name, KEEP, work).await),
                 }
