@@ -78,10 +78,13 @@ pub(super) fn find_store_url(args: &StoreArgs) -> Result<Option<(String, StoreSo
     if let Some(path) = non_empty_variable("TENURE_STORE_FILE")? {
         let path = PathBuf::from(path);
         // Other messages show the path, and a URL or a connection string can contain a password.
-        if path.to_string_lossy().contains([':', '=']) && !path.exists() {
-            return Err(ExitError::usage(
-                "TENURE_STORE_FILE names no file that can be read; for a URL, use TENURE_STORE",
-            ));
+        if path.to_string_lossy().contains([':', '='])
+            && let Err(error) = fs::metadata(&path)
+        {
+            return Err(ExitError::usage(format!(
+                "TENURE_STORE_FILE names no file that can be read: {error}; for a URL, use \
+                 TENURE_STORE"
+            )));
         }
         return Ok(Some((read_url(&path)?, StoreSource::File(path))));
     }

@@ -393,6 +393,9 @@ fn verbose_option_prints_which_store_is_used() {
 
 #[test]
 fn invalid_store_is_a_usage_error() {
+    let like_url = Tenure::without_store(&["doctor"]).env("TENURE_STORE_FILE", "/dev/null/a:b");
+    assert!(stderr(&like_url.output()).contains("Not a directory"));
+
     for tenure in [
         Tenure::without_store(&["run", "a", "true"]).env("TENURE_STORE_FILE", "/no/such/file"),
         Tenure::without_store(&["run", "a", "true"]).env("TENURE_STORE_FILE", "redis://:s3cret@h"),
