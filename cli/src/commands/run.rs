@@ -29,6 +29,7 @@ mod waiting;
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
+use std::io::SeekFrom;
 use std::os::unix::ffi::OsStrExt as _;
 use std::sync::atomic::AtomicBool;
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -36,7 +37,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use signal_hook::consts::{SIGCHLD, SIGCONT, SIGTSTP};
 use tenure::blocking::{Attempt, BlockingLock, BlockingLocks};
 use tenure::once::Keep;
 use tenure::{Capabilities, Error, Holder, Inspection, LockOptions, Lost, Released};
@@ -166,7 +166,7 @@ fn run_with_lock(
     // replaced.
     let (mut sender, mut inbox) = channel();
     let signal_sender = Arc::new(Mutex::new(sender.clone()));
-    signals::spawn_signal_thread(Arc::clone(&signal_sender))
+    let terminal_signals = signals::spawn_signal_thread(Arc::clone(&signal_sender))
         .map_err(|error| process_or_thread_error(&error))?;
 
     // `keep` says how long a success is remembered. A schedule sets it anew for each run.
@@ -181,6 +181,10 @@ fn run_with_lock(
         is_quiet: args.quiet,
         ..args.store.clone()
     })?;
+    // This comes only now, because the URL or the password may have been read from the terminal.
+    terminal_signals
+        .catch(args.foreground)
+        .map_err(|error| process_or_thread_error(&error))?;
     let store = store.with_linked_clients();
     if let Some(job) = &job {
         job.introduce(&store)?;
@@ -205,6 +209,8 @@ fn run_with_lock(
         .is_leader_mode
         .then(|| connect(Arc::clone(&signal_sender), Arc::default()));
     let leader = leader.transpose()?;
+    // A file that is partly read belongs to the caller, such as a `while read` loop.
+    let owns_input = command::seek_input(SeekFrom::Current(0)) == Some(0);
 
     loop {
         if let Some(job) = &mut job {
@@ -260,6 +266,10 @@ fn run_with_lock(
             }
             let name = escape_unprintable(args.name.as_bytes());
             messages.print(&format!("waiting to lead `{name}` again"));
+        }
+        // With `psql < job.sql`, the next run would read nothing, and succeed.
+        if owns_input {
+            command::seek_input(SeekFrom::Start(0));
         }
         // A failed write of this run must not keep the next one from starting.
         if let Err(error) = event_log.check_for_write_errors() {
@@ -445,7 +455,7 @@ fn run_cleanup(
             Ok(RunEvent::Released(name, released)) => {
                 result.released.insert(name, released);
             }
-            Ok(RunEvent::Signal(SIGCHLD | SIGCONT | SIGTSTP)) => {}
+            Ok(RunEvent::Signal(signal)) if signals::is_job_control(signal) => {}
             Ok(RunEvent::Signal(signal)) => {
                 result.signal = result.signal.or(Some(signal));
                 patience = patience.interrupted_after(started_at.elapsed());

@@ -7,6 +7,7 @@ mod events;
 mod guard_process;
 mod harness;
 mod history;
+mod job_control;
 mod lead;
 mod leftovers;
 mod loss;

@@ -367,3 +367,42 @@ fn failed_write_of_an_event_gives_one_warning_and_does_not_end_the_loop() {
     stop(replica);
     assert_eq!(files.read("log").matches("not written").count(), 1);
 }
+
+/// Starts a shell script, in which `$LOOP` is a schedule whose job fails, and so runs again.
+fn loop_in_script(store: &dyn Store, files: &MarkerFiles, job: &str, script: &str) -> Run {
+    files.write("job", &format!("{job}; echo >>runs; exit 1"));
+    files.write("input", "a\nb\nc\n");
+    let tenure = env!("CARGO_BIN_EXE_tenure");
+    let mut command = tenure_support::clean_command("setsid");
+    command
+        .args(["bash", "-c", script])
+        .current_dir(files.path(""));
+    command.env("TENURE_STORE", store.url());
+    let schedule = "schedule a --once-per 1d --retry-after=1s -- sh job";
+    command.env("LOOP", format!("{tenure} {schedule}"));
+    Run::start_session(command)
+}
+
+#[test]
+fn each_run_reads_its_input_file_from_the_start() {
+    let store = Redis::start();
+    let files = MarkerFiles::new();
+    let _loop = loop_in_script(&store, &files, "cat >>read", "$LOOP <input");
+    wait_until("two runs have ended", || files.read("runs").len() >= 2);
+    assert!(files.read("read").starts_with("a\nb\nc\na\nb\nc\n"));
+}
+
+#[test]
+fn loop_does_not_rewind_the_list_that_its_caller_reads() {
+    let store = Redis::start();
+    let files = MarkerFiles::new();
+    files.write("runs", "");
+    let script = "while read line; do
+            echo $line >>read
+            if [ $line = a ]; then $LOOP <&0 & fi
+            until [ $(wc -l <runs) -ge 2 ]; do sleep 0.01; done
+        done <input; touch done";
+    let _loop = loop_in_script(&store, &files, ":", script);
+    files.wait_for("done");
+    assert_eq!(files.read("read"), "a\nb\nc\n");
+}

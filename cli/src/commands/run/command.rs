@@ -1,5 +1,8 @@
 //! Starts the command, and detects when a child process stops or ends.
 
+use std::fs::File;
+use std::io::{self, Seek as _, SeekFrom};
+use std::os::fd::AsFd as _;
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 
@@ -83,6 +86,14 @@ pub(super) fn spawn(
         .spawn()
         .map_err(|error| explain_spawn_error(&error, program, args))?;
     Ok(Pid::from_child(&child))
+}
+
+/// Seeks in standard input, if that is a file, and returns the new position. All runs of the
+/// command share this position.
+pub(super) fn seek_input(to: SeekFrom) -> Option<u64> {
+    let mut input = File::from(io::stdin().as_fd().try_clone_to_owned().ok()?);
+    input.metadata().ok().filter(|it| it.is_file())?;
+    input.seek(to).ok()
 }
 
 /// Returns how the command has ended, if it has. Does not reap it, so its ID stays reserved.

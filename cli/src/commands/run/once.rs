@@ -8,7 +8,6 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Instant;
 
-use signal_hook::consts::{SIGCHLD, SIGCONT, SIGTSTP};
 use tenure::blocking::{BlockingLock, BlockingLocks};
 use tenure::once::{Keep, LastRun, Period, Plan};
 use tenure::{Error, LockOptions};
@@ -21,6 +20,7 @@ use super::patience::Patience;
 use super::refusal::print_routine_message;
 use super::release::release_all_without_min_hold;
 use super::schedule::ScheduledJob;
+use super::signals::is_job_control;
 use super::waiting::WaitResult;
 use super::{RunEvent, RunResult};
 use crate::exit::{self, ExitError};
@@ -263,7 +263,7 @@ impl MainThread<'_> {
                 (Ok(RunEvent::Woken) | Err(_), _) => {}
                 (Ok(event), _) => {
                     if let RunEvent::Signal(signal) = event
-                        && !matches!(signal, SIGCHLD | SIGCONT | SIGTSTP)
+                        && !is_job_control(signal)
                     {
                         let (_, at) = interruption.get_or_insert((signal, Instant::now()));
                         patience = patience.interrupted_after(at.elapsed());

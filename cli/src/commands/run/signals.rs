@@ -10,16 +10,20 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::{SigSet, Signal as NixSignal};
 use signal_hook::consts::{
-    SIGCHLD, SIGCONT, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGTSTP, SIGUSR1, SIGUSR2,
+    SIGCHLD, SIGCONT, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGTSTP, SIGTTIN, SIGTTOU, SIGUSR1, SIGUSR2,
 };
-use signal_hook::iterator::Signals;
+use signal_hook::iterator::{Handle, Signals};
 
 use super::RunEvent;
+use super::terminal::Terminal;
 use crate::interrupt::with_signals_blocked;
 
 /// The signals that `tenure` forwards to the command. If no command is running, these signals end
 /// or suspend `tenure` itself.
 const FORWARDED_SIGNALS: [i32; 7] = [SIGTERM, SIGINT, SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2, SIGTSTP];
+
+/// The terminal sends these to a group in the background, if any of its processes uses it.
+const TERMINAL_SIGNALS: [i32; 2] = [SIGTTIN, SIGTTOU];
 
 /// For this long, a repeated TERM or INT counts as the same request. `timeout` signals both its
 /// child and its group, and `make` passes on a signal that its whole group has received.
@@ -32,11 +36,18 @@ pub(super) fn received_shutdown() -> Option<i32> {
     SHUTDOWN.get().copied()
 }
 
+/// Returns whether a signal concerns only job control or a child, and so interrupts nothing.
+pub(super) fn is_job_control(signal: i32) -> bool {
+    matches!(signal, SIGCHLD | SIGCONT | SIGTSTP | SIGTTIN | SIGTTOU)
+}
+
 /// Starts a thread that sends an event for every signal.
 ///
 /// A parent process such as `nohup` can start `tenure` with some of the [`FORWARDED_SIGNALS`]
 /// ignored. The [`ignored_signals`] stay ignored, both in `tenure` and in the command.
-pub(super) fn spawn_signal_thread(sender: Arc<Mutex<Sender<RunEvent>>>) -> io::Result<()> {
+pub(super) fn spawn_signal_thread(
+    sender: Arc<Mutex<Sender<RunEvent>>>,
+) -> io::Result<TerminalSignals> {
     let ignored = ignored_signals();
     let handled = FORWARDED_SIGNALS
         .into_iter()
@@ -49,6 +60,7 @@ pub(super) fn spawn_signal_thread(sender: Arc<Mutex<Sender<RunEvent>>>) -> io::R
         .into_iter()
         .filter_map(|signal| NixSignal::try_from(signal).ok());
     to_unblock.collect::<SigSet>().thread_unblock()?;
+    let thread = signals.handle();
     thread::Builder::new()
         .name("tenure-signals".to_owned())
         .spawn(move || {
@@ -66,7 +78,30 @@ pub(super) fn spawn_signal_thread(sender: Arc<Mutex<Sender<RunEvent>>>) -> io::R
                 }
             }
         })?;
-    Ok(())
+    Ok(TerminalSignals { thread, ignored })
+}
+
+/// The signals that are not caught from the start.
+pub(super) struct TerminalSignals {
+    thread: Handle,
+    ignored: Vec<i32>,
+}
+
+impl TerminalSignals {
+    /// Makes events of TTIN and TTOU too, which would suspend `tenure` without its command.
+    ///
+    /// Afterwards, `tenure` must not read the terminal. In the background, the system would send
+    /// TTIN and repeat that call without end.
+    pub(super) fn catch(self, shares_group_with_command: bool) -> io::Result<()> {
+        // The terminal then suspends both processes, and the parent must see by which signal.
+        if shares_group_with_command && Terminal::open().is_some() {
+            return Ok(());
+        }
+        TERMINAL_SIGNALS
+            .into_iter()
+            .filter(|signal| !self.ignored.contains(signal))
+            .try_for_each(|signal| self.thread.add_signal(signal))
+    }
 }
 
 /// Drops the second copy of a request to stop, which would kill the command without its grace.
@@ -100,8 +135,8 @@ pub(super) fn short_name(signal: i32) -> String {
     }
 }
 
-/// Returns the signals in [`FORWARDED_SIGNALS`] that this process ignores. Without `/proc`, it
-/// detects only HUP.
+/// Returns the [`FORWARDED_SIGNALS`] and [`TERMINAL_SIGNALS`] that this process ignores. Without
+/// `/proc`, it detects only HUP.
 fn ignored_signals() -> Vec<i32> {
     let Ok(status) = fs::read_to_string("/proc/self/status") else {
         return Vec::from_iter(child_survives_hup().then_some(SIGHUP));
@@ -110,7 +145,8 @@ fn ignored_signals() -> Vec<i32> {
     let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
     let mask = mask.unwrap_or_default();
     let is_ignored = |signal: &i32| mask >> (signal - 1) & 1 == 1;
-    FORWARDED_SIGNALS.into_iter().filter(is_ignored).collect()
+    let signals = FORWARDED_SIGNALS.into_iter().chain(TERMINAL_SIGNALS);
+    signals.filter(is_ignored).collect()
 }
 
 /// Returns whether HUP is ignored, which a child inherits. `sigaction` would need unsafe code.

@@ -20,7 +20,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender};
 use std::time::{Duration, Instant};
 
-use signal_hook::consts::{SIGCHLD, SIGCONT, SIGTSTP};
 use tenure::blocking::{BlockingLock, BlockingLocks};
 use tenure::{Cause, Error, Lost};
 
@@ -36,6 +35,7 @@ use super::release::{
     account_for_late_replies, is_time_limit, release_all, release_all_without_min_hold,
     report_release_results, rest_of_lease,
 };
+use super::signals::is_job_control;
 use super::terminal::Terminal;
 use super::tree::ProcessTree;
 use super::{CleanupResult, RunEvent, RunResult, process_or_thread_error, run_cleanup};
@@ -272,7 +272,7 @@ impl Supervisor<'_> {
     fn handle_events_before_start(&self) -> Option<FinishedCommand> {
         for event in self.inbox.try_iter() {
             match event {
-                RunEvent::Signal(SIGCHLD | SIGCONT | SIGTSTP) => {}
+                RunEvent::Signal(signal) if is_job_control(signal) => {}
                 RunEvent::Signal(signal) => {
                     return Some(FinishedCommand {
                         was_started: false,

@@ -5,14 +5,17 @@ use std::fs::File;
 use std::io::{IsTerminal as _, stdin, stdout};
 
 use nix::sys::signal::{SigSet, Signal as NixSignal};
-use rustix::process::{Pid, getpgid, getpgrp, getsid};
+use nix::unistd;
+use rustix::io::Errno;
+use rustix::process::{Pid, getpgid, getpgrp, getsid, test_kill_process_group};
 use rustix::termios::{tcgetpgrp, tcsetpgrp};
+use signal_hook::consts::SIGTSTP;
 
 /// The controlling terminal of this process.
 pub(super) struct Terminal {
     device: File,
-    /// Whether `tenure` has moved the command's process group to the foreground.
-    is_given_to_command: bool,
+    /// The command's process group, if `tenure` has moved it to the foreground.
+    given_to: Option<Pid>,
 }
 
 impl Terminal {
@@ -25,7 +28,7 @@ impl Terminal {
             .ok()?;
         Some(Terminal {
             device,
-            is_given_to_command: false,
+            given_to: None,
         })
     }
 
@@ -42,13 +45,15 @@ impl Terminal {
     /// Makes `group` the foreground process group of the terminal. Does nothing if `tenure` itself
     /// is in the background.
     pub(super) fn give_to_command(&mut self, group: Pid) {
-        if !self.is_given_to_command && self.is_tenure_in_foreground() {
-            self.is_given_to_command = tcsetpgrp(&self.device, group).is_ok();
+        if self.given_to.is_none() && self.is_tenure_in_foreground() {
+            // Another `tenure` in this process group may just have given the terminal away.
+            let result = set_foreground(&self.device, group);
+            self.given_to = result.is_ok().then_some(group);
         }
     }
 
     pub(super) fn is_given_to_command(&self) -> bool {
-        self.is_given_to_command
+        self.given_to.is_some()
     }
 
     /// Returns whether `tenure` is in the foreground process group of the terminal.
@@ -59,16 +64,17 @@ impl Terminal {
     /// Moves `tenure` back to the foreground of the terminal. Does nothing unless `tenure` has
     /// given the terminal to the command.
     pub(super) fn take_back_from_command(&mut self) {
-        if !self.is_given_to_command {
+        let Some(given_to) = self.given_to.take() else {
             return;
+        };
+        // The shell takes the terminal when the caller of `tenure` ends or is suspended. It would
+        // exit if it lost the terminal at its prompt.
+        let is_taken = tcgetpgrp(&self.device).is_ok_and(|group| {
+            group != given_to && test_kill_process_group(group) != Err(Errno::SRCH)
+        });
+        if !is_taken {
+            let _ = set_foreground(&self.device, getpgrp());
         }
-        self.is_given_to_command = false;
-        // `tenure` is in the background now, so `tcsetpgrp` would suspend it with SIGTTOU. Block
-        // that signal during the call.
-        let mask = SigSet::from(NixSignal::SIGTTOU);
-        let _ = mask.thread_block();
-        let _ = tcsetpgrp(&self.device, getpgrp());
-        let _ = mask.thread_unblock();
     }
 }
 
@@ -76,6 +82,33 @@ impl Drop for Terminal {
     fn drop(&mut self) {
         self.take_back_from_command();
     }
+}
+
+/// Gives the terminal to `group`. In the background, the system would send TTOU and repeat the call
+/// without end, so that signal is blocked meanwhile.
+fn set_foreground(terminal: &File, group: Pid) -> Result<(), Errno> {
+    let mask = SigSet::from(NixSignal::SIGTTOU);
+    let _ = mask.thread_block();
+    let result = tcsetpgrp(terminal, group);
+    let _ = mask.thread_unblock();
+    result
+}
+
+/// Returns whether TSTP, TTIN or TTOU should suspend this process. Without a terminal, there is no
+/// job control. In the foreground, the last two are late or come from another program.
+pub(super) fn should_suspend(signal: i32) -> bool {
+    let applies = |terminal: Terminal| {
+        signal == SIGTSTP || (!terminal.is_tenure_in_foreground() && is_job_of_parent())
+    };
+    Terminal::open().is_some_and(applies) && shell_can_resume_this_process()
+}
+
+/// Returns whether the parent waits for the suspension of this process, as a shell does. Nobody
+/// waits for a process inside a script, so CONT could come before it has suspended itself.
+fn is_job_of_parent() -> bool {
+    let parent = Some(unistd::getppid());
+    unistd::getsid(parent) == unistd::getsid(None)
+        && unistd::getpgid(parent) != unistd::getpgid(None)
 }
 
 /// Returns whether a shell could resume this process if it were suspended. This is assumed to be

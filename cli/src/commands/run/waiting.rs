@@ -6,7 +6,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use signal_hook::consts::{SIGCHLD, SIGCONT, SIGTSTP};
+use signal_hook::consts::{SIGTSTP, SIGTTIN, SIGTTOU};
 use signal_hook::low_level::emulate_default_handler;
 use tenure::blocking::{Attempt, BlockingLock, BlockingLocks, BlockingRequest, BlockingRequestAll};
 use tenure::once::LastRun;
@@ -19,7 +19,8 @@ use super::outage::{Retries, despite_outage};
 use super::overdue::retry_while_overdue;
 use super::polling::{HELD_BACK_DELAY, Polling, WaitKind};
 use super::refusal::{HolderInfo, Refusal};
-use super::terminal::shell_can_resume_this_process;
+use super::signals::is_job_control;
+use super::terminal::should_suspend;
 use super::{RunEvent, process_or_thread_error};
 use crate::duration::WaitLimit;
 use crate::exit::{ExitError, is_refusal_of_the_system};
@@ -213,9 +214,10 @@ fn wait_for_attempts(
 /// Handles a signal that arrives during the wait. Fails if the signal ends the wait.
 pub(super) fn handle_signal(signal: i32) -> Result<(), WaitResult> {
     match signal {
-        // Suspend this process only if a shell can resume it.
-        SIGTSTP if shell_can_resume_this_process() => drop(emulate_default_handler(SIGTSTP)),
-        SIGTSTP | SIGCHLD | SIGCONT => {}
+        SIGTSTP | SIGTTIN | SIGTTOU if should_suspend(signal) => {
+            drop(emulate_default_handler(SIGTSTP))
+        }
+        _ if is_job_control(signal) => {}
         _ => return Err(WaitResult::Interrupted(signal)),
     }
     Ok(())

@@ -28,7 +28,9 @@ use std::sync::mpsc::RecvTimeoutError;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, getpid};
-use signal_hook::consts::{SIGCHLD, SIGCONT, SIGINT, SIGKILL, SIGQUIT, SIGTERM, SIGTSTP};
+use signal_hook::consts::{
+    SIGCHLD, SIGCONT, SIGINT, SIGKILL, SIGQUIT, SIGTERM, SIGTSTP, SIGTTIN, SIGTTOU,
+};
 use tenure::{Error, Lost};
 
 use super::{FinishedCommand, Supervisor};
@@ -177,7 +179,9 @@ impl<'a> RunningCommand<'a> {
         match event {
             Ok(RunEvent::Signal(SIGCHLD)) => self.handle_child_status_changes(),
             Ok(RunEvent::Signal(SIGCONT)) => self.resume(),
-            Ok(RunEvent::Signal(SIGTSTP)) => self.suspend_command_and_self(),
+            Ok(RunEvent::Signal(signal @ (SIGTSTP | SIGTTIN | SIGTTOU))) => {
+                self.suspend_command_and_self(signal)
+            }
             Ok(RunEvent::Signal(signal)) => self.forward_signal(signal),
             Ok(RunEvent::Lost(name, lost)) => self.handle_loss(&name, &lost),
             Ok(RunEvent::StoreProblem(store_problem)) => self.store_problem = store_problem,

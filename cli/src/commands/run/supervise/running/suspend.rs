@@ -8,7 +8,8 @@
 //!
 //! - The command is suspended first, for example by Ctrl-Z while it has the terminal. The shell
 //!   watches only `tenure`, so [`RunningCommand::handle_command_stop`] follows the command.
-//! - `tenure` receives TSTP, which [`RunningCommand::suspend_command_and_self`] handles.
+//! - `tenure` receives TSTP, TTIN or TTOU, which [`RunningCommand::suspend_command_and_self`]
+//!   handles.
 //!
 //! Both end with CONT, which [`RunningCommand::resume`] handles.
 
@@ -22,7 +23,7 @@ use tenure::Error;
 
 use super::RunningCommand;
 use crate::commands::run::group::SignalTarget;
-use crate::commands::run::terminal::{Terminal, shell_can_resume_this_process};
+use crate::commands::run::terminal::{Terminal, shell_can_resume_this_process, should_suspend};
 
 impl RunningCommand<'_> {
     /// Called when a signal such as TSTP has suspended the command. If `tenure` runs in a shell
@@ -67,13 +68,13 @@ impl RunningCommand<'_> {
         let _ = kill_current_process_group(Signal::STOP);
     }
 
-    /// Handles TSTP: suspends the command and `tenure`.
-    pub(super) fn suspend_command_and_self(&mut self) {
-        // With --foreground, the terminal has also sent TSTP to the command. So do nothing here.
+    /// Handles TSTP, TTIN and TTOU: suspends the command and `tenure`.
+    pub(super) fn suspend_command_and_self(&mut self, signal: i32) {
+        // With --foreground, the terminal has also signalled the command. So do nothing here.
         // Once the command is suspended, `handle_command_stop` will suspend `tenure` too.
         let waits_for_command_to_suspend =
             self.supervisor.args.foreground && self.terminal.is_some();
-        if waits_for_command_to_suspend || !shell_can_resume_this_process() {
+        if waits_for_command_to_suspend || !should_suspend(signal) {
             return;
         }
 
