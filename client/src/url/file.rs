@@ -10,17 +10,15 @@ const SYNTAX: &str =
     "allowed are sqlite:path, sqlite:/path and sqlite:///path, with parameters after a `?`";
 
 pub(super) fn parse(input: &Input<'_>) -> Result<Url, String> {
+    if input.rest.to_ascii_lowercase().starts_with("data source=") {
+        return Err(advice_for_dotnet(input.rest));
+    }
     let (path, query) = input.rest.split_once('?').unwrap_or((input.rest, ""));
     // Names of files can contain unusual spaces, but a copied path does not end with one on
     // purpose.
     refuse_invisible(&String::from_iter(path.chars().next_back()))?;
     if path.contains('#') {
         return Err("the URL contains `#`; write `#` in a path as %23".into());
-    }
-    if path.to_ascii_lowercase().starts_with("data source=") {
-        return Err(format!(
-            "write only the path of the file, without `Data Source=`; {SYNTAX}"
-        ));
     }
 
     let pairs = pairs::of_query(query)?;
@@ -84,6 +82,18 @@ pub(super) fn parse(input: &Input<'_>) -> Result<Url, String> {
         location: StoreLocation::File { path, table: None },
         settings,
     })
+}
+
+/// Shows the whole URL, because the other settings of such a string would become part of the path.
+fn advice_for_dotnet(text: &str) -> String {
+    let first = pairs::of_dotnet(text)
+        .ok()
+        .and_then(|mut all| all.remove(0).value);
+    let path = first.unwrap_or("PATH".into()).replace("%2F", "/");
+    format!(
+        "this is a connection string of .NET; write sqlite:{path}, or \
+         sqlite:{path}?table=__distributed_locks to share the locks of EricksonLopez.DistributedLock"
+    )
 }
 
 /// Returns the path in what follows `sqlite:`, or `None` if it may begin with a host.

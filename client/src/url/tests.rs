@@ -497,7 +497,15 @@ fn url_errors_explain_the_problem_without_showing_the_password() {
         ),
         ("postgres://Host=h;Password=hunter2", "no `//` after"),
         ("postgres://h?ca=a&tls=prefer", "checks nothing"),
-        ("sqlite:Data Source=a.db", "only the path"),
+        ("sqlite:Data Source=a.db", "write sqlite:a.db,"),
+        (
+            "sqlite:Data Source=app.db;Cache=Shared",
+            "sqlite:app.db?table=__distributed_locks ",
+        ),
+        (
+            "sqlite:data source='/a;b#.db';Mode=c",
+            "sqlite:/a%3Bb%23.db,",
+        ),
         ("memory:x", "nothing can follow"),
         ("sqlite:", "names no file"),
         ("sqlite:a/", "names no file"),
