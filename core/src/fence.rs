@@ -101,8 +101,7 @@ impl core::fmt::Display for FenceFault {
             }
             FenceFault::CounterTooHigh => {
                 "the last fencing token of this lock is more than a day ahead of the server's \
-                 clock; correct the clock, or delete the helper key `..:fence` of the lock and \
-                 pass the highest token used so far to fence_above"
+                 clock; correct the clock, or see docs/safety.md#what-fences-guarantee"
             }
             FenceFault::InvalidCounter => {
                 "the helper key `..:fence` of this lock does not contain a fencing token; delete \

@@ -26,7 +26,7 @@ pub(crate) fn of_status(status: &Status, host: &str) -> StoreError {
     let (fault, advice) = match status.code() {
         _ if has("database space exceeded") => (
             StoreFault::Full,
-            "run etcdctl compact, defrag and alarm disarm, and start etcd with \
+            "run etcdctl compact --physical, defrag and alarm disarm, and start etcd with \
              --auto-compaction-retention",
         ),
         _ if has("authentication failed") || needs_login(status) => {

@@ -169,12 +169,13 @@ fn check_slots(covered: u64, open_lists: &[&str]) -> Check {
                  there",
                 Vec::from_iter(open).join(", ")
             ),
-            "wait for the migration to end; if it was interrupted, run redis-cli --cluster fix",
+            "wait for the migration to end; if it was interrupted, follow \
+             docs/replicas.md#moving-a-slot",
         ),
         missing => Check::fail(
             "slots",
             format!("{missing} of {SLOT_COUNT} have no primary, so their locks do not work"),
-            "assign them, for example with redis-cli --cluster fix",
+            "assign them to a primary",
         ),
     }
 }

@@ -8,7 +8,7 @@ use super::Check;
 /// report it.
 const DEFAULT_QUOTA: u64 = 2 << 30;
 const MAKE_ROOM: &str =
-    "run etcdctl compact, defrag and alarm disarm, or raise --quota-backend-bytes";
+    "run etcdctl compact --physical, defrag and alarm disarm, or raise --quota-backend-bytes";
 
 pub(super) fn check(info: &StoreInfo) -> Vec<Check> {
     let version = info.fact("server_version");
