@@ -9,8 +9,8 @@ use tenure_support::{clean_command, wait_until};
 use crate::harness::{MarkerFiles, Run, SqliteFile, Store as _};
 use crate::terminal::{TENURE, TerminalProgram};
 
-/// Says who it is, and works until the test writes to the pipe `end`.
-const JOB: &str = "mkfifo end; echo $$ $PPID >new; mv new ids; exec cat end";
+/// Says who it is, and works until that file is removed.
+const JOB: &str = "echo $$ $PPID >new; mv new ids; while [ -e ids ]; do (sleep 0.01); done";
 const AWAIT_JOB: &str = "until [ -e ids ]; do sleep 0.01; done";
 const ASK: &str = "echo asks; read answer; echo got $answer";
 
@@ -42,7 +42,7 @@ impl Scene {
     /// Lets the job end, and waits for the end of `tenure`.
     fn end_job(&self) {
         let [_, tenure] = ids(&self.files);
-        self.files.write("end", "");
+        fs::remove_file(self.files.path("ids")).unwrap();
         wait_until("tenure has ended", || matches!(&*state(tenure), "" | "Z"));
     }
 
@@ -97,6 +97,29 @@ fn pager_in_the_background_suspends_the_job_with_tenure() {
         scene.answer();
         scene.end_job();
     }
+}
+
+#[test]
+fn pager_in_the_background_does_not_suspend_a_nested_run_without_its_job() {
+    let script = format!("{AWAIT_JOB}; echo $$ >new; mv new pager; exec </dev/tty; {ASK}");
+    let line = "$T run a --pass-store -- $T run b -- sh job | sh script &";
+    let scene = Scene::start(&script, line);
+    scene.files.wait_for("pager");
+    let pager = scene.files.read("pager").trim().parse().unwrap();
+    wait_until("the pager is suspended", || state(pager) == "T");
+
+    // A suspended run could not end.
+    scene.end_job();
+}
+
+#[test]
+fn caller_gets_the_terminal_back_from_another_group_of_the_job() {
+    // The inner shell gives the terminal to its own job, which outlives it.
+    let job = "bash -c 'set -m; sh -c \"kill -KILL $$; exec sh job\"; :'";
+    let script = format!("$T run a -- {job}; {ASK}");
+    let mut scene = Scene::start(&script, "sh script");
+    scene.terminal.wait_for("asks");
+    scene.answer();
 }
 
 #[test]

@@ -11,6 +11,8 @@ use rustix::process::{Pid, getpgid, getpgrp, getsid, test_kill_process_group};
 use rustix::termios::{tcgetpgrp, tcsetpgrp};
 use signal_hook::consts::SIGTSTP;
 
+use super::tree::belongs_to_shell;
+
 /// The controlling terminal of this process.
 pub(super) struct Terminal {
     device: File,
@@ -70,7 +72,8 @@ impl Terminal {
         // The shell takes the terminal when the caller of `tenure` ends or is suspended. It would
         // exit if it lost the terminal at its prompt.
         let is_taken = tcgetpgrp(&self.device).is_ok_and(|group| {
-            group != given_to && test_kill_process_group(group) != Err(Errno::SRCH)
+            let exists = test_kill_process_group(group) != Err(Errno::SRCH);
+            group != given_to && exists && belongs_to_shell(group) != Some(false)
         });
         if !is_taken {
             let _ = set_foreground(&self.device, getpgrp());

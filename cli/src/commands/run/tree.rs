@@ -27,6 +27,13 @@ pub(super) struct ProcessTree {
     delivery: Option<(Signal, Delivery)>,
 }
 
+/// Returns whether a process group of this session is a shell, or one of a shell's jobs. Returns
+/// `None` if `/proc` cannot be used.
+pub(super) fn belongs_to_shell(group: Pid) -> Option<bool> {
+    let table = procfs::read_table(&HashSet::from([procfs::own_session()?]))?;
+    Some(rules::belongs_to_shell(&table, group.as_raw_pid()))
+}
+
 impl ProcessTree {
     pub(super) fn new(guard: Pid, command: Option<Pid>) -> ProcessTree {
         ProcessTree {
@@ -107,6 +114,12 @@ impl ProcessTree {
     pub(super) fn outside_the_group(&self) -> impl DoubleEndedIterator<Item = &Process> {
         let running = self.running.iter();
         running.filter(|process| process.group != self.roots.guard)
+    }
+
+    /// Returns whether the last search found a group that neither the guard nor the command leads.
+    pub(super) fn has_other_groups(&self) -> bool {
+        self.outside_the_group()
+            .any(|process| Some(process.group) != self.roots.command)
     }
 
     /// Returns the processes that a stop has spared, or that `tenure` has no permission to kill.

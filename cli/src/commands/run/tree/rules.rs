@@ -68,6 +68,17 @@ pub(super) fn find_members(table: &[Process], roots: &Roots) -> Members {
     }
 }
 
+/// Returns whether a group leads its session, or has a parent in it. What an ended command has left
+/// behind has neither.
+pub(super) fn belongs_to_shell(table: &[Process], group: i32) -> bool {
+    let has_shell = |member: &Process| {
+        let is_parent = |it: &Process| it.id == member.parent && it.session == member.session;
+        member.session == group || table.iter().any(|it| is_parent(it) && it.group != group)
+    };
+    let mut members = table.iter().filter(|it| it.group == group && !it.has_ended);
+    members.any(has_shell)
+}
+
 /// Returns whether a child has started a new session, or runs under `nohup` in a group of its own.
 fn has_detached(child: &Process, parent: &Process) -> bool {
     let has_new_session = child.session != parent.session;
