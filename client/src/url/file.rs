@@ -89,6 +89,7 @@ fn advice_for_dotnet(text: &str) -> String {
     let first = pairs::of_dotnet(text)
         .ok()
         .and_then(|mut all| all.remove(0).value);
+    let first = first.filter(|path| !path.is_empty());
     let path = first.unwrap_or("PATH".into()).replace("%2F", "/");
     format!(
         "this is a connection string of .NET; write sqlite:{path}, or \
