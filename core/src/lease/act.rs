@@ -105,7 +105,7 @@ impl Lease {
 
         let is_out_of_memory = failure == Failure::Server(ServerError::OutOfMemory);
         let is_on_replica =
-            matches!(failure, Failure::Server(error) if error.is_from_replica()) && !maybe_executed;
+            matches!(failure, Failure::Server(ServerError::ReadOnly)) && !maybe_executed;
 
         // A server that is out of memory refuses the attempt, but this request may be in the
         // server's queue anyway. An earlier release by this process may have added the request to

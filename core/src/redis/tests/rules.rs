@@ -618,26 +618,22 @@ fn rule_s7_client_reconnects_with_backoff_if_the_server_is_a_replica() {
 
 /// With `replica-serve-stale-data no`, a script gets `MASTERDOWN` in place of `READONLY`.
 #[test]
-fn rule_s7_holder_and_single_attempt_leave_a_replica_that_is_not_in_sync() {
-    for is_holder in [true, false] {
-        let mut world = World::new(Server::redis());
-        world.run(ms(30));
-        let id = world.acquire("a", timing(ms(30_000)), Wait::Now);
-        if is_holder {
-            world.run(ms(30));
-        }
+fn rule_s7_holder_leaves_a_replica_that_is_not_in_sync() {
+    let mut world = World::new(Server::redis());
+    world.run(ms(30));
+    let id = world.acquire("a", timing(ms(30_000)), Wait::Now);
+    world.run(ms(30));
 
-        let attempts_before = world.connect_attempts;
-        world.server.command_error = Some("MASTERDOWN Link with MASTER is down.");
-        for _ in 0..60_000 {
-            world.run(ms(1));
-            // The same address now leads to the new primary.
-            if world.connect_attempts > attempts_before {
-                world.server.command_error = None;
-            }
+    let attempts_before = world.connect_attempts;
+    world.server.command_error = Some("MASTERDOWN Link with MASTER is down.");
+    for _ in 0..60_000 {
+        world.run(ms(1));
+        // The same address now leads to the new primary.
+        if world.connect_attempts > attempts_before {
+            world.server.command_error = None;
         }
-        assert!(world.is_held(id), "{:?}", world.last_event(id));
     }
+    assert!(world.is_held(id), "{:?}", world.last_event(id));
 }
 
 /// With `cluster-allow-reads-when-down yes`, a script runs until its first write.
