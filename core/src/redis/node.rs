@@ -298,9 +298,10 @@ impl Node {
             let reply = &*reply;
 
             // A replica grants and renews nothing, and a new connection may reach the new primary
-            // (rule S7). The replies that have already arrived still count.
+            // (rule S7). The replies that have already arrived still count. A replica that serves
+            // no stale data answers a script with `MASTERDOWN`.
             let error = reply.value.error().map(ServerError::of);
-            if error.is_some_and(ServerError::is_from_replica) {
+            if matches!(error, Some(ServerError::ReadOnly | ServerError::MasterDown)) {
                 self.pending_fault = Some((ConnectionFault::BecameReplica, Vec::new()));
             }
 
