@@ -173,8 +173,14 @@ fn programs_of_the_tenth_release_run_without_deprecation_warnings() {
 }
 
 #[test]
+#[ignore = "an earlier release"]
 fn programs_of_the_eleventh_release_run_without_deprecation_warnings() {
     run_programs_since_0_1_1("eleventh", &checkout(RELEASES[10]));
+}
+
+#[test]
+fn programs_of_the_twelfth_release_run_without_deprecation_warnings() {
+    run_programs_since_0_1_1("twelfth", &checkout(RELEASES[11]));
 }
 
 fn run_programs_since_0_1_1(name: &'static str, old: &Path) {
