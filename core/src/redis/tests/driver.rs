@@ -24,6 +24,13 @@ struct Board {
     unflushed: Vec<u8>,
     /// How many bytes `write` takes before it needs a flush.
     room: usize,
+    /// Whether `write` returns zero instead of `Pending`, as smoltcp does.
+    refuses_with_zero: bool,
+    /// How long a modem refuses bytes after a silence of `MODEM_SLEEPS_AFTER`.
+    waking_micros: u64,
+    /// Until then, `write` takes nothing.
+    refuses_until: u64,
+    last_write_at: u64,
     /// The bytes that have reached the server, and that it has not executed yet.
     commands: Vec<u8>,
     pending_reply: Vec<u8>,
@@ -44,6 +51,7 @@ struct Board {
 }
 
 const WRAP: u64 = 1 << 32;
+const MODEM_SLEEPS_AFTER: u64 = 1_000_000;
 
 impl Board {
     fn new() -> Board {
@@ -52,6 +60,10 @@ impl Board {
             server: Server::redis(),
             unflushed: Vec::new(),
             room: usize::MAX,
+            refuses_with_zero: false,
+            waking_micros: 0,
+            refuses_until: 0,
+            last_write_at: 0,
             commands: Vec::new(),
             pending_reply: Vec::new(),
             blocked_until: 0,
@@ -78,7 +90,9 @@ impl Board {
     }
 
     fn sleep(&mut self, sleep: Sleep) {
+        let refusal = Duration::from_micros(self.refuses_until.saturating_sub(self.micros));
         let span = match self.blocked_until.saturating_sub(self.micros) {
+            _ if sleep.wants_write && !refusal.is_zero() => sleep.at_most.min(refusal),
             _ if sleep.wants_write || !(self.replies.is_empty() || self.holds_replies) => ms(0),
             _ if self.pending_reply.is_empty() => sleep.at_most,
             left => sleep.at_most.min(Duration::from_micros(left)),
@@ -149,9 +163,17 @@ impl Host for Board {
 
     fn write(&mut self, bytes: &[u8]) -> Poll<Result<usize, Self::Error>> {
         assert!(self.is_open);
-        if self.unflushed.len() >= self.room {
-            return Poll::Pending;
+        if self.waking_micros > 0 && self.micros > self.last_write_at + MODEM_SLEEPS_AFTER {
+            self.refuses_until = self.micros + self.waking_micros;
+            self.last_write_at = self.refuses_until;
         }
+        if self.unflushed.len() >= self.room || self.micros < self.refuses_until {
+            return match self.refuses_with_zero {
+                true => Poll::Ready(Ok(0)),
+                false => Poll::Pending,
+            };
+        }
+        self.last_write_at = self.micros;
         self.when_ready(|board| {
             board.unflushed.push(bytes[0]);
             Ok(1)
@@ -174,6 +196,7 @@ impl Host for Board {
         self.commands.clear();
         self.pending_reply.clear();
         self.blocked_until = 0;
+        self.refuses_until = 0;
         self.replies.clear();
         self.is_open = false;
         self.aborts += 1;
@@ -461,6 +484,131 @@ fn full_buffer_of_the_host_is_flushed() {
     let id = request(&mut driver, Wait::Now, Options::NONE);
     steps(&mut driver, 1_000);
     assert!(driver.is_held(id));
+}
+
+#[test]
+fn write_of_zero_bytes_means_a_full_buffer() {
+    let mut driver = driver();
+    driver.host_mut().room = 1;
+    driver.host_mut().refuses_with_zero = true;
+    let id = request(&mut driver, Wait::Now, Options::NONE);
+    steps(&mut driver, 1_000);
+    assert!(driver.is_held(id) && driver.host().aborts == 0);
+}
+
+/// Returns a connected driver whose socket takes no more bytes until it is aborted.
+fn driver_with_dead_socket() -> Driver<Board> {
+    let (mut driver, id) = holder(Options::NONE);
+    driver.release(id);
+    steps(&mut driver, 1_000);
+    driver.host_mut().refuses_until = u64::MAX;
+    driver
+}
+
+#[test]
+fn socket_that_takes_nothing_for_30_seconds_is_replaced() {
+    for refuses_with_zero in [false, true] {
+        let mut driver = driver_with_dead_socket();
+        driver.host_mut().refuses_with_zero = refuses_with_zero;
+        let id = request(&mut driver, Wait::Forever, Options::NONE);
+        steps(&mut driver, 29_900);
+        assert_eq!(driver.host().aborts, 0);
+        assert!(matches!(
+            &steps(&mut driver, 5_000)[..],
+            [
+                Step::Connection(ConnectionEvent::HostFailed(text)),
+                Step::Connection(ConnectionEvent::Down(_)),
+                ..
+            ] if text.contains("no bytes for 30 s")
+        ));
+        assert!(driver.is_held(id) && driver.host().aborts == 1);
+    }
+}
+
+#[test]
+fn socket_that_takes_nothing_is_replaced_although_each_request_waits_for_less() {
+    let mut driver = driver_with_dead_socket();
+    request(&mut driver, Wait::Now, Options::NONE);
+    let failed = events(&mut driver, 29_900);
+    assert!(matches!(failed[..], [EventKind::Failed(_)]));
+    assert_eq!(driver.host().aborts, 0);
+    steps(&mut driver, 200);
+    assert_eq!(driver.host().aborts, 1);
+    let id = request(&mut driver, Wait::Now, Options::NONE);
+    steps(&mut driver, 1_000);
+    assert!(driver.is_held(id));
+}
+
+#[test]
+fn modem_that_needs_seconds_to_wake_up_keeps_its_lock() {
+    for (lease_ms, waking_ms) in [(10_000, 1_500), (30_000, 4_000), (30_000, 8_000)] {
+        let mut driver = driver();
+        let lease = LeaseConfig::new(ms(lease_ms));
+        let request = driver.acquire("a", lease, Wait::Now, Options::NONE);
+        steps(&mut driver, 1_000);
+        driver.host_mut().waking_micros = waking_ms * 1_000;
+        steps(&mut driver, 300_000);
+        assert!(driver.is_held(request.unwrap()), "{lease_ms} {waking_ms}");
+        assert_eq!(driver.host().aborts, 0);
+    }
+}
+
+#[test]
+fn validity_counts_from_the_first_byte_that_the_socket_takes() {
+    let mut driver = driver_with_dead_socket();
+    request(&mut driver, Wait::Forever, Options::NONE);
+    steps(&mut driver, 8_000);
+    driver.host_mut().refuses_until = 0;
+    driver.host_mut().is_ready = false;
+    let first_byte_at = driver.now();
+    let [EventKind::Acquired { valid_until, .. }] = events(&mut driver, 1_000)[..] else {
+        panic!("not acquired")
+    };
+    let timing = LeaseConfig::new(ms(30_000)).build().unwrap();
+    assert_eq!(valid_until, first_byte_at + timing.validity());
+}
+
+#[test]
+fn refusal_of_a_cancelled_request_does_not_end_a_healthy_connection() {
+    let (mut driver, id) = holder(Options::NONE);
+    driver.release(id);
+    steps(&mut driver, 5_000);
+    driver.host_mut().waking_micros = 8_000_000;
+    for _ in 0..5 {
+        let id = request(&mut driver, Wait::Forever, Options::NONE);
+        steps(&mut driver, 7_000);
+        driver.cancel(id);
+        steps(&mut driver, 60_000);
+    }
+    assert!(driver.is_idle() && driver.host().aborts == 0);
+}
+
+#[test]
+fn socket_that_became_writable_during_a_pause_is_tried_before_its_timeout() {
+    let mut driver = driver_with_dead_socket();
+    let id = request(&mut driver, Wait::Forever, Options::NONE);
+    steps(&mut driver, 1_000);
+    driver.host_mut().refuses_until = 0;
+    driver.host_mut().micros += 60_000_000;
+    driver.host_mut().is_ready = false;
+    steps(&mut driver, 1_000);
+    assert!(driver.is_held(id) && driver.host().aborts == 0);
+}
+
+#[test]
+fn reply_timeout_applies_after_a_refusal_and_during_one() {
+    let mut driver = driver_with_dead_socket();
+    driver.host_mut().holds_replies = true;
+    request(&mut driver, Wait::Forever, Options::NONE);
+    steps(&mut driver, 1_000);
+    // The socket takes the first bytes of the request, and then refuses the rest.
+    driver.host_mut().refuses_until = 0;
+    steps(&mut driver, 1);
+    driver.host_mut().refuses_until = u64::MAX;
+    steps(&mut driver, 4_900);
+    assert_eq!(driver.host().aborts, 0);
+    steps(&mut driver, 200);
+    assert_eq!(driver.host().aborts, 1);
 }
 
 #[test]
