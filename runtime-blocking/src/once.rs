@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tenure_client::internal::{as_work_of, replay};
+use tenure_client::internal::{as_work_of, replay, watch_losses};
 use tenure_client::once::{Claim, History, Jobs, Keep, LastRun, Once, Plan, Value};
 use tenure_client::{Error, Lock};
 
@@ -127,8 +127,7 @@ pub(crate) fn run_claimed<T: Value, E>(
         });
         return Err(error);
     }
-    let result = as_work_of(&lock, || {
-        work(BlockingHeld::new(lock.held(), client.clone()))
-    });
+    let held = BlockingHeld::new(lock.held(), client.clone());
+    let result = watch_losses(plan, || as_work_of(&lock, || work(held)));
     Ok(client.wait_for_steps(plan.conclude(lock, result)))
 }

@@ -2,6 +2,7 @@
 
 use crate::api::lock::Held;
 use crate::api::work_scope::as_work_of;
+use crate::state::losses::LossWatch;
 use crate::types::error::Error;
 
 impl Held {
@@ -41,13 +42,20 @@ impl Held {
     {
         // The work is first, so that what it owns is dropped under the lock even if it never runs.
         let work_and_keeper = (work, Keeper::new(self));
-        move || {
+        let run = move || {
             let whole = work_and_keeper;
             let held = &whole.1.0;
             held.check()?;
             let result = as_work_of(held, || (whole.0)(held));
             held.loss()
                 .map_or(Ok(result), |lost| Err(Error::FinishedAfterLoss(lost)))
+        };
+
+        // On whichever thread it runs, this is a part of the caller's work (rule S26).
+        let watch = LossWatch::current();
+        move || match watch {
+            Some(watch) => watch.around(run),
+            None => run(),
         }
     }
 }

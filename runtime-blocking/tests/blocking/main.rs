@@ -3,6 +3,7 @@
 mod api;
 mod engine;
 mod lock_set;
+mod other_locks;
 #[path = "../peer/mod.rs"]
 mod peer;
 mod schedule;

@@ -7,6 +7,7 @@ mod kit_paused;
 mod lead;
 mod lock_set;
 mod observer;
+mod other_locks;
 mod shared;
 mod time;
 mod work;
