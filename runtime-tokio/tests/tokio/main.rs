@@ -6,6 +6,7 @@ mod custom_transport;
 mod kit_paused;
 mod lead;
 mod lock_set;
+mod loops;
 mod observer;
 mod other_locks;
 mod shared;
