@@ -4,6 +4,7 @@ mod api;
 mod blocked_workers;
 mod custom_transport;
 mod kit_paused;
+mod large_work;
 mod lead;
 mod lock_set;
 mod loops;
