@@ -4,6 +4,7 @@
 mod async_functions;
 mod blocking;
 mod futures;
+mod generated;
 mod lifecycle;
 mod names;
 mod once;
