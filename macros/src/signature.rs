@@ -38,8 +38,21 @@ pub(crate) fn parameters(signature: &Signature) -> Vec<Ident> {
     names.0
 }
 
+/// Returns whether the tokens name this variable, also in a format string.
+pub(crate) fn may_use(tokens: TokenStream, name: &str) -> bool {
+    tokens.into_iter().any(|token| match token {
+        TokenTree::Ident(ident) => ident == name,
+        TokenTree::Group(group) => may_use(group.stream(), name),
+        TokenTree::Literal(literal) => {
+            let text = literal.to_string().replace("{{", "");
+            text.contains(&format!("{{{name}}}")) || text.contains(&format!("{{{name}:"))
+        }
+        TokenTree::Punct(_) => false,
+    })
+}
+
 /// Returns whether the name occurs anywhere in the tokens.
-pub(crate) fn mentions(tokens: TokenStream, name: &str) -> bool {
+fn mentions(tokens: TokenStream, name: &str) -> bool {
     tokens.into_iter().any(|token| match token {
         TokenTree::Ident(ident) => ident == name,
         TokenTree::Group(group) => mentions(group.stream(), name),

@@ -1,11 +1,15 @@
 //! Tests of what `#[locked]` does around the body: refusals, losses, cancellation, and the order in
 //! which values are dropped.
 
+use std::fmt;
 use std::future::pending;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tenure::{Config, Error, Event, LockOptions, Locks, ObservedLock, Observer, Wait, locked};
+use tenure::blocking::BlockingLocks;
+use tenure::{
+    Config, Error, Event, LockOptions, Locks, ObservedLock, Observer, Wait, locked, once,
+};
 use tokio::time::Instant;
 
 const LONG_WAIT: Duration = Duration::from_secs(7);
@@ -168,10 +172,7 @@ async fn write(
 }
 
 #[locked("row:{tx.id}", locks = locks)]
-fn write_on_a_thread(
-    locks: &tenure::blocking::BlockingLocks,
-    tx: Transaction,
-) -> Result<u32, Error> {
+fn write_on_a_thread(locks: &BlockingLocks, tx: Transaction) -> Result<u32, Error> {
     Ok(tx.id)
 }
 
@@ -201,6 +202,55 @@ async fn parameters_are_dropped_before_the_lock_is_released() {
     let locks = tenure::blocking::memory_config(&config).unwrap();
     write_on_a_thread(&locks, tx()).unwrap();
     assert_eq!(log.take(), "row:{tx.id}, dropped, released");
+}
+
+/// A parameter that logs its name when it is dropped.
+struct Named(&'static str, Log);
+
+impl Drop for Named {
+    fn drop(&mut self) {
+        self.1.add(self.0);
+    }
+}
+
+impl fmt::Display for Named {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.0)
+    }
+}
+
+#[locked("a", locks = locks)]
+async fn drop_locked(locks: &Locks, _a: Named, b: Named, c: Named) -> Result<String, Error> {
+    Ok(format!("{c}") + b.0)
+}
+
+#[once("b", keep = "1h", locks = locks)]
+async fn drop_once(locks: &Locks, _a: Named, (_b, _c): (Named, Named)) -> Result<(), Error> {
+    Ok(())
+}
+
+#[locked("c", locks = locks)]
+fn drop_on_a_thread(locks: &BlockingLocks, _a: Named, _b: Named, _c: Named) -> Result<(), Error> {
+    Ok(())
+}
+
+#[tokio::test]
+async fn last_parameter_is_dropped_first_as_without_the_attribute() {
+    let log = Log::default();
+    let named = |name| Named(name, log.clone());
+
+    let locks = tenure::memory();
+    let call = drop_locked(&locks, named("a"), named("b"), named("c"));
+    call.await.unwrap();
+    assert_eq!(log.take(), "c, b, a");
+
+    let call = drop_once(&locks, named("a"), (named("b"), named("c")));
+    call.await.unwrap();
+    assert_eq!(log.take(), "c, b, a");
+
+    let locks = tenure::blocking::memory();
+    drop_on_a_thread(&locks, named("a"), named("b"), named("c")).unwrap();
+    assert_eq!(log.take(), "c, b, a");
 }
 
 fn is_send<T: Send>(_: &T) {}
