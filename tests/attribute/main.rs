@@ -8,3 +8,4 @@ mod generated;
 mod lifecycle;
 mod names;
 mod once;
+mod stacked;
