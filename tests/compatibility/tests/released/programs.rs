@@ -8,7 +8,9 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::Duration;
 
-use tenure_compatibility::{RELEASES, cargo_in, checkout, output, repository, work_folder};
+use tenure_compatibility::{
+    RELEASES, cargo_in, checkout, new_package, output, repository, work_folder,
+};
 use tenure_support::{Server, ServerVersion, key_of};
 
 /// How long a program may stay silent.
@@ -181,6 +183,21 @@ fn programs_of_the_eleventh_release_run_without_deprecation_warnings() {
 #[test]
 fn programs_of_the_twelfth_release_run_without_deprecation_warnings() {
     run_programs_since_0_1_1("twelfth", &checkout(RELEASES[11]));
+}
+
+/// `cargo check` is not enough, because the compiler reaches its limit when it lays out a future.
+#[test]
+fn transaction_lock_below_five_spans_compiles_with_the_default_recursion_limit() {
+    let folder = work_folder().join("programs/spans");
+    let tenure = dependency("tenure", &repository(), &["mysql"]);
+    let others = r#"
+mysql_async = { version = "0.37", default-features = false }
+tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
+tracing = "0.1"
+"#;
+    let main = include_str!("../../programs/spans.rs");
+    new_package(&folder, &(tenure + others), main);
+    output(cargo_in(&folder).arg("build"));
 }
 
 fn run_programs_since_0_1_1(name: &'static str, old: &Path) {
