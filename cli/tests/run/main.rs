@@ -2,6 +2,7 @@
 
 mod advice;
 mod container;
+mod deadline;
 mod descendants;
 mod events;
 mod guard_process;

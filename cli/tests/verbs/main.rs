@@ -9,6 +9,7 @@ mod help_texts;
 mod installed_files;
 #[cfg(feature = "kubernetes")]
 mod kubernetes;
+mod long_jobs;
 mod refused_threads;
 mod ruvio;
 mod selected_locks;

@@ -1,0 +1,213 @@
+//! The guard process kills a job whose locks expire while `tenure` is suspended, and no other job.
+
+use std::fs;
+use std::io::Write as _;
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use rustix::process::Signal;
+use tenure_support::{assert_in_time, clean_command, wait_until};
+
+use crate::harness::{MarkerFiles, Redis, Run, SqliteFile, Store, Tenure};
+use crate::schedule::{replica, wait_for_message};
+use crate::terminal::{TENURE, TerminalProgram};
+
+/// The guard process has a tenth of this time to kill the job before a rival can begin.
+const LONG_LEASE: &str = "--lease=10s";
+const SHORT_LEASE: &str = "--lease=4s";
+const TWO_SHORT_LEASES: Duration = Duration::from_secs(8);
+
+/// Appends to the file `$1.log`, which is the witness of the lock `$1`, until `stop` exists.
+const WORK: &str = "echo $$ >$1.id; until [ -e stop ]; do echo job >>$1.log; sleep 0.02; done";
+
+fn files() -> MarkerFiles {
+    let files = MarkerFiles::new();
+    files.write("work", WORK);
+    files
+}
+
+/// Starts `tenure`, and returns once the job works. `job` is a shell line.
+fn start(store: &dyn Store, files: &MarkerFiles, arguments: &str, job: &str) -> Run {
+    let job = format!("cd {}; {job}", files.path_string(""));
+    let arguments = Vec::from_iter(arguments.split(' ').chain(["sh", "-c", &job]));
+    let tenure = Tenure::without_store(&arguments).env("TENURE_STORE", store.url());
+    let run = tenure.start_with_stderr(&files.path("messages"));
+    files.wait_for("a.log");
+    run
+}
+
+fn is_alive(files: &MarkerFiles, name: &str) -> bool {
+    let id = files.read(&format!("{name}.id"));
+    let stat = fs::read_to_string(format!("/proc/{}/stat", id.trim()));
+    stat.is_ok_and(|stat| !stat.contains(") Z "))
+}
+
+/// Lets a rival wait for the lock, and checks that the job has not written after it.
+#[track_caller]
+fn assert_rival_is_alone(store: &dyn Store, files: &MarkerFiles, name: &str) {
+    let log = format!("{name}.log");
+    let work = format!("echo rival >>{}", files.path_string(&log));
+    let rival = Tenure::run(store, &[name, "--wait=1m", "sh", "-c", &work]);
+    assert_eq!(rival.code(), Some(0));
+
+    let has_overlapped = || files.read(&log).contains("rival\njob");
+    wait_until("the job has ended or written", || {
+        has_overlapped() || !is_alive(files, name)
+    });
+    assert!(!has_overlapped(), "`{name}` has two holders");
+}
+
+/// Checks that the job still writes after two leases.
+#[track_caller]
+fn assert_job_outlasts_two_leases(files: &MarkerFiles) {
+    let until = Instant::now() + TWO_SHORT_LEASES;
+    let mut length = usize::MAX;
+    wait_until("the job has ended, or has written after two leases", || {
+        if Instant::now() >= until {
+            length = length.min(files.read("a.log").len());
+        }
+        files.read("a.log").len() > length || !is_alive(files, "a")
+    });
+
+    // A stall of the machine can cost the lock. Only the guard process kills without a message.
+    let messages = files.read("messages");
+    assert_in_time!(
+        is_alive(files, "a") || !messages.contains("in time"),
+        "{messages}"
+    );
+    assert!(is_alive(files, "a"), "{messages}");
+}
+
+fn stop_and_resume(store: &dyn Store, options: &str, job: &str) {
+    let files = files();
+    let run = start(store, &files, &format!("run {options} {LONG_LEASE}"), job);
+    run.signal(Signal::STOP);
+    assert_rival_is_alone(store, &files, "a");
+
+    run.signal(Signal::CONT);
+    assert_eq!(run.wait_for_all().code(), Some(76));
+    assert!(files.read("messages").contains("was lost"));
+}
+
+#[test]
+fn rule_s4_job_of_a_stopped_tenure_ends_before_the_next_holder_begins() {
+    stop_and_resume(&Redis::start(), "a", "exec sh work a");
+}
+
+#[test]
+fn deadline_reaches_work_under_timeout_and_counts_every_lock() {
+    stop_and_resume(&SqliteFile::new(), "b --also=a", "timeout 100 sh work a; :");
+}
+
+#[test]
+fn deadline_reaches_a_command_in_the_foreground() {
+    stop_and_resume(&Redis::start(), "a --foreground", "exec sh work a");
+}
+
+#[test]
+fn rule_s4_ctrl_z_on_parallel_runs_gives_no_second_holder() {
+    let store = Redis::start();
+    let files = files();
+    // As under `make -j2`, both runs have the terminal as their input.
+    let run = |name| format!("{TENURE} run {name} {LONG_LEASE} -- sh work {name} <&3");
+    let [a, b] = ["a", "b"].map(run);
+    let script = format!("exec 3<&0; {a} & a=$!; {b} & wait $!; b=$?; wait $a; echo ended $? $b");
+    files.write("script", &script);
+    let mut terminal = TerminalProgram::shell(&store);
+    terminal.press(&format!("cd {}; sh script\n", files.path_string("")));
+    files.wait_for("a.log");
+    files.wait_for("b.log");
+
+    terminal.press("\u{1a}");
+    terminal.wait_for("Stopped");
+    std::thread::scope(|scope| {
+        for name in ["a", "b"] {
+            scope.spawn(|| assert_rival_is_alone(&store, &files, name));
+        }
+    });
+    terminal.press("fg\n");
+    terminal.wait_for("ended 76 76");
+}
+
+#[test]
+fn job_that_ignores_a_loss_has_no_deadline() {
+    let store = Redis::start();
+    let files = files();
+    let arguments = format!("run a {SHORT_LEASE} --on-lost=ignore");
+    let run = start(&store, &files, &arguments, "exec sh work a");
+    run.signal(Signal::STOP);
+    assert_job_outlasts_two_leases(&files);
+}
+
+#[test]
+fn service_of_a_job_that_has_ended_in_time_is_spared() {
+    let store = Redis::start();
+    let files = files();
+    // The job ends once it has suspended `tenure`.
+    let job = "sh work a & kill -STOP $PPID";
+    let _run = start(&store, &files, &format!("run a {SHORT_LEASE}"), job);
+    assert_job_outlasts_two_leases(&files);
+}
+
+#[test]
+fn job_may_use_a_grace_that_is_longer_than_its_lease() {
+    let store = SqliteFile::new();
+    let files = files();
+    let arguments = format!("run a {SHORT_LEASE} --grace=1h");
+    let run = start(&store, &files, &arguments, "trap '' TERM; exec sh work a");
+    run.signal(Signal::TERM);
+    assert_job_outlasts_two_leases(&files);
+}
+
+#[test]
+fn job_keeps_its_grace_after_the_time_limit() {
+    let store = Redis::start();
+    let files = files();
+    // The lock `a` is still renewed after `b` has reached the limit.
+    let arguments = "run a --also=b --lease=20s --time-limit=3s --grace=1h";
+    let run = start(&store, &files, arguments, "trap '' TERM; exec sh work a");
+    wait_for_message(&files, "messages", "the time limit");
+    assert_job_outlasts_two_leases(&files);
+    files.write("stop", "");
+    assert_eq!(run.wait_for_all().code(), Some(124));
+}
+
+#[test]
+fn blocked_standard_error_costs_no_job() {
+    let store = Redis::start();
+    let files = files();
+    let (_unread, mut pipe) = std::io::pipe().unwrap();
+    rustix::io::ioctl_fionbio(&pipe, true).unwrap();
+    while pipe.write(&[0; 4_096]).is_ok() {}
+    rustix::io::ioctl_fionbio(&pipe, false).unwrap();
+
+    let mut command = clean_command("setsid");
+    command.args(["sh", "-c", "exec \"$@\" 2>&0 </dev/null", "sh", TENURE]);
+    command.args(["run", "a", SHORT_LEASE, "--verbose", "sh", "work", "a"]);
+    command.env("TENURE_STORE", store.url());
+    command.current_dir(files.path(""));
+    let _run = Run::start_session_with_input(command, Stdio::from(pipe));
+    files.wait_for("a.log");
+    assert_job_outlasts_two_leases(&files);
+}
+
+#[test]
+fn later_term_of_a_leader_outlasts_two_leases() {
+    let store = Redis::start();
+    let files = files();
+    let job = "if [ -e a.log ]; then exec sh work a; fi; : >a.log; exec sleep 100";
+    let _leader = start(&store, &files, &format!("lead a {SHORT_LEASE}"), job);
+    store.delete("a");
+    wait_until("the second term works", || !files.read("a.log").is_empty());
+    assert_job_outlasts_two_leases(&files);
+}
+
+#[test]
+fn later_run_of_a_schedule_outlasts_two_leases() {
+    let store = SqliteFile::new();
+    let files = files();
+    let job = "[ $(wc -l <runs) -gt 1 ] && exec sh work a";
+    let _loop = replica(&store, &files, "messages", SHORT_LEASE, job);
+    files.wait_for("a.log");
+    assert_job_outlasts_two_leases(&files);
+}
