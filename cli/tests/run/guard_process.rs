@@ -236,3 +236,16 @@ fn command_outside_the_group_is_killed_without_pidfd() {
         run.wait_for_all();
     }
 }
+
+/// Until it has left the group of `tenure`, the terminal could suspend it before its first step.
+#[test]
+fn guard_process_starts_with_the_terminal_signals_blocked() {
+    let store = Redis::start();
+    let run = start_stubborn_run(&store, &MarkerFiles::new(), &[]);
+    let status = fs::read_to_string(format!("/proc/{}/status", guard_pid(&run))).unwrap();
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigBlk:"));
+    let mask = u64::from_str_radix(mask.unwrap().trim(), 16).unwrap();
+    for signal in [Signal::TTIN, Signal::TTOU] {
+        assert_eq!(mask >> (signal.as_raw() - 1) & 1, 1, "{signal:?}");
+    }
+}
