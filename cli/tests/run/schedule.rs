@@ -406,3 +406,19 @@ fn loop_does_not_rewind_the_list_that_its_caller_reads() {
     files.wait_for("done");
     assert_eq!(files.read("read"), "a\nb\nc\n");
 }
+
+#[test]
+fn loop_does_not_rewind_a_list_that_its_caller_reads_later() {
+    let store = Redis::start();
+    let files = MarkerFiles::new();
+    files.write("runs", "");
+    let job = ": >started; until [ -e read ]; do sleep 0.01; done";
+    let script = "exec <input; $LOOP <&0 &
+        until [ -e started ]; do sleep 0.01; done
+        read line; echo $line >>read
+        until [ $(wc -l <runs) -ge 2 ]; do sleep 0.01; done
+        cat >>read; touch done";
+    let _loop = loop_in_script(&store, &files, job, script);
+    files.wait_for("done");
+    assert_eq!(files.read("read"), "a\nb\nc\n");
+}
