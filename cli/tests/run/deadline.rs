@@ -104,6 +104,22 @@ fn deadline_reaches_a_command_in_the_foreground() {
     stop_and_resume(&Redis::start(), "a --foreground", "exec sh work a");
 }
 
+/// A shell plays a `tenure` that is suspended before it has named the command to its guard.
+#[test]
+fn deadline_reaches_a_command_that_has_only_just_started() {
+    let files = files();
+    let script = format!(
+        "set -m; mkfifo pipe; (exec -a tenure-guard {TENURE} tenure-guard <pipe) & exec 3>pipe
+        sh work a & until [ -e a.log ]; do :; done; echo +1 >&3; exec sleep 100"
+    );
+    let mut command = clean_command("setsid");
+    command.args(["bash", "-c", &script]);
+    command.current_dir(files.path(""));
+    let _session = Run::start_session(command);
+    files.wait_for("a.log");
+    wait_until("the job has ended", || !is_alive(&files, "a"));
+}
+
 #[test]
 fn rule_s4_ctrl_z_on_parallel_runs_gives_no_second_holder() {
     let store = Redis::start();
