@@ -52,7 +52,7 @@ pub(crate) fn may_use(tokens: TokenStream, name: &str) -> bool {
 }
 
 /// Returns whether the name occurs anywhere in the tokens.
-fn mentions(tokens: TokenStream, name: &str) -> bool {
+pub(crate) fn mentions(tokens: TokenStream, name: &str) -> bool {
     tokens.into_iter().any(|token| match token {
         TokenTree::Ident(ident) => ident == name,
         TokenTree::Group(group) => mentions(group.stream(), name),

@@ -253,6 +253,18 @@ async fn last_parameter_is_dropped_first_as_without_the_attribute() {
     assert_eq!(log.take(), "c, b, a");
 }
 
+#[locked("a", locks = locks, wait = "0s", busy = Ok(name))]
+async fn greet(locks: &Locks, name: String) -> Result<String, Error> {
+    Ok("Hello {name}".to_owned())
+}
+
+#[tokio::test]
+async fn text_with_braces_takes_no_parameter_from_busy() {
+    let locks = tenure::memory();
+    let _taken = locks.acquire("a").await.unwrap();
+    assert_eq!(greet(&locks, "Ann".into()).await.unwrap(), "Ann");
+}
+
 fn is_send<T: Send>(_: &T) {}
 
 #[test]
