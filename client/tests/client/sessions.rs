@@ -103,8 +103,8 @@ impl Server {
     }
 }
 
-/// A session on the simulated server.
-struct FakeSession {
+/// A session on the simulated server. With `POLLS`, its waiters poll by trying to lock.
+struct FakeSession<const POLLS: bool = false> {
     server: Server,
     id: u32,
     idle_timeout: Option<Duration>,
@@ -112,6 +112,12 @@ struct FakeSession {
 
 impl FakeSession {
     fn new(server: &Server) -> FakeSession {
+        FakeSession::on(server)
+    }
+}
+
+impl<const POLLS: bool> FakeSession<POLLS> {
+    fn on(server: &Server) -> Self {
         FakeSession {
             server: server.clone(),
             id: 0,
@@ -160,8 +166,10 @@ impl FakeSession {
     }
 }
 
-impl Session for FakeSession {
+impl<const POLLS: bool> Session for FakeSession<POLLS> {
     type Name = Bytes;
+
+    const OWNERS_READS_ALL_LOCKS: bool = POLLS;
 
     fn open(&mut self, _: Duration) -> Result<(), StoreError> {
         let mut state = self.server.state();
@@ -200,8 +208,8 @@ impl Session for FakeSession {
         })
     }
 
-    fn duplicate(&self) -> Option<FakeSession> {
-        Some(FakeSession::new(&self.server))
+    fn duplicate(&self) -> Option<Self> {
+        (!POLLS).then(|| FakeSession::on(&self.server))
     }
 
     /// The simulated server cannot cancel a wait.
@@ -258,10 +266,10 @@ impl Session for FakeSession {
 
 /// A process with a client. Each method does one step of the driver's work, so that a test controls
 /// the order of the steps.
-struct Process {
+struct Process<const POLLS: bool = false> {
     server: Server,
     leases: LeaseTable,
-    engine: SessionLocks<FakeSession>,
+    engine: SessionLocks<FakeSession<POLLS>>,
     request_count: u8,
     /// The timeout of each call to the engine.
     timeout: Duration,
@@ -269,10 +277,16 @@ struct Process {
 
 impl Process {
     fn new(server: &Server) -> Process {
-        Process::with_engine(server, SessionLocks::new(FakeSession::new(server)))
+        Process::on(server)
+    }
+}
+
+impl<const POLLS: bool> Process<POLLS> {
+    fn on(server: &Server) -> Self {
+        Process::with_engine(server, SessionLocks::new(FakeSession::on(server)))
     }
 
-    fn with_engine(server: &Server, mut engine: SessionLocks<FakeSession>) -> Process {
+    fn with_engine(server: &Server, mut engine: SessionLocks<FakeSession<POLLS>>) -> Self {
         engine.open(LEASE).unwrap();
         Process {
             server: server.clone(),
@@ -288,10 +302,14 @@ impl Process {
     }
 
     fn request(&mut self, name: &str, wait: Wait) -> LeaseId {
+        self.request_with_lease(name, wait, LEASE)
+    }
+
+    fn request_with_lease(&mut self, name: &str, wait: Wait, lease: Duration) -> LeaseId {
         self.request_count = self.request_count.wrapping_add(1);
         let request = LeaseRequest {
             name: name.as_bytes(),
-            timing: LeaseConfig::new(LEASE).build().unwrap(),
+            timing: LeaseConfig::new(lease).build().unwrap(),
             wait,
             options: Options::default(),
             secret: [self.request_count; 16],
@@ -361,6 +379,13 @@ impl Process {
             Err(_) => self.reopen(),
         }
         self.execute_due_commands();
+    }
+
+    /// Tells the engine whether a request still waits for this name, as the client does.
+    fn report_awaited(&mut self, name: &str) {
+        let end = self.leases.wait_ends(name.as_bytes()).max();
+        let time_left = end.map(|end| end.saturating_since(self.now()));
+        self.engine.set_awaited(name.as_bytes(), time_left);
     }
 
     /// Advances the clock in small steps. After each step, the client can renew its leases.
@@ -567,6 +592,55 @@ fn lock_that_is_granted_after_a_cancellation_is_released() {
 }
 
 #[test]
+fn rule_s6_lock_that_a_poll_may_have_got_is_claimed_or_released() {
+    use StatementFault::{ExecutedWithError, NotExecuted};
+    for fault in [None, Some(ExecutedWithError), Some(NotExecuted)] {
+        for is_cancelled in [false, true] {
+            let server = Server::new();
+            let mut holder = Process::new(&server);
+            let held = holder.acquire("a");
+            let mut process = Process::<true>::on(&server);
+            // With this lock, the session outlasts an error.
+            let other = process.acquire("other");
+            let waiter = process.request("a", Wait::Forever);
+            process.report_awaited("a");
+            process.check_changes();
+
+            holder.leases.drop_guard(holder.now(), held);
+            holder.execute_due_commands();
+            server.state().fault = fault;
+            let changed = process.engine.changes(LEASE).unwrap();
+            assert_eq!(changed, Some(vec![Bytes::from("a")]), "{fault:?}");
+
+            if is_cancelled {
+                process.leases.cancel(process.now(), waiter);
+                process.report_awaited("a");
+            }
+            process.leases.handle_key_changed(process.now(), b"a");
+            process.advance(LEASE / 50);
+            assert!(process.holds(other));
+            assert_eq!(process.holds(waiter), !is_cancelled, "{fault:?}");
+            assert_eq!(server.is_locked(b"a"), !is_cancelled, "{fault:?}");
+        }
+    }
+}
+
+#[test]
+fn waiter_asks_for_the_holder_again_when_its_answer_is_15_s_old() {
+    let server = Server::new();
+    server.state().locked.insert("a".into(), (u32::MAX, 1));
+    let mut process = Process::<true>::on(&server);
+    process.request_with_lease("a", Wait::Forever, 10 * LEASE);
+    // An attempt takes one statement, and the question for the holder a second one.
+    for (seconds, statements) in [(1, 1), (13, 1), (1, 2), (14, 1), (1, 2)] {
+        server.advance(Duration::from_secs(seconds));
+        server.state().statements_executed = 0;
+        process.execute_due_commands();
+        assert_eq!(server.state().statements_executed, statements);
+    }
+}
+
+#[test]
 fn extra_session_loses_only_its_own_locks_and_is_closed_when_idle() {
     let server = Server::new();
     let (mut process, waiter, grant) = process_in_queue(&server);
@@ -732,10 +806,15 @@ fn attempts_that_repeat_a_name_need_no_further_statements() {
 /// server has locked the name of every held lock.
 #[test]
 fn held_locks_exist_on_the_server_despite_random_failures() {
+    check_random_failures::<false>();
+    check_random_failures::<true>();
+}
+
+fn check_random_failures<const POLLS: bool>() {
     const NAME_COUNT: u64 = 3;
     for seed in 1..60_u64 {
         let server = Server::new();
-        let mut processes: Vec<Process> = (0..3).map(|_| Process::new(&server)).collect();
+        let mut processes: Vec<Process<POLLS>> = (0..3).map(|_| Process::on(&server)).collect();
         let mut requests: Vec<(usize, LeaseId, u64)> = Vec::new();
         let mut random = seed;
         let mut random_below = |end: u64| {
@@ -780,6 +859,9 @@ fn held_locks_exist_on_the_server_despite_random_failures() {
                 }
                 _ => process.check_changes(),
             }
+            if POLLS {
+                (0..NAME_COUNT).for_each(|name| process.report_awaited(&name.to_string()));
+            }
             server.advance(MILLISECOND * random_below(1_000) as u32);
             let running = processes.iter_mut().enumerate();
             let running = running.filter(|(index, _)| *index != frozen_index);
@@ -801,6 +883,7 @@ fn held_locks_exist_on_the_server_despite_random_failures() {
         for (index, id, _) in requests {
             let process = &mut processes[index];
             process.leases.drop_guard(process.now(), id);
+            (0..NAME_COUNT).for_each(|name| process.report_awaited(&name.to_string()));
         }
         processes
             .iter_mut()

@@ -1,7 +1,7 @@
 //! The engine for session locks. A session lock belongs to a database session, and the server
 //! releases the lock when the session ends.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fmt::{self, Debug};
 use std::iter::zip;
 use std::sync::mpsc::RecvTimeoutError;
@@ -14,7 +14,10 @@ use tenure_core::store::{Action, Command, KeyHolder, KeyState, Reply};
 use tenure_core::time::Tick;
 
 use super::in_parallel::in_parallel;
-use super::one_session::{OneSession, Replies, WantedLock, reply_without_lock};
+use super::known_holders::KnownHolders;
+use super::one_session::{
+    Holders, OneSession, Replies, WantedLock, holder_for_display, reply_without_lock,
+};
 use super::session::{Owner, Session};
 use super::session_wait::SessionWait;
 use crate::backends::leases::engine_trait::{
@@ -59,6 +62,10 @@ pub struct SessionLocks<S: Session> {
     template: Option<S>,
     /// The keys whose last attempt was refused, unless it is known that no request waits for them.
     awaited: HashMap<Bytes, Awaited>,
+    /// Empty, unless [`Session::OWNERS_READS_ALL_LOCKS`] is set.
+    known_holders: KnownHolders,
+    /// The keys for which the next commands include a single attempt. Empty on the same condition.
+    single_attempts: HashSet<Bytes>,
     /// No wait starts before this time.
     polls_until: Tick,
     /// The keys that the next call of [`Engine::changes`] reports.
@@ -95,6 +102,8 @@ impl<S: Session> SessionLocks<S> {
             sessions: vec![OneSession::new(session)],
             waits: Vec::new(),
             awaited: HashMap::new(),
+            known_holders: KnownHolders::default(),
+            single_attempts: HashSet::new(),
             polls_until: Tick::ZERO,
             changed: Vec::new(),
             must_check: false,
@@ -356,15 +365,55 @@ impl<S: Session> SessionLocks<S> {
 
     /// Answers a command for a key that is in the server's queue. As long as the wait runs, the
     /// lock is taken.
-    fn reply_while_in_queue(&self, command: &Command<'_>) -> Reply {
+    fn reply_while_in_queue(&mut self, command: &Command<'_>, timeout: Duration) -> Reply {
         if let Some(reply) = reply_without_lock(command) {
             return reply;
         }
-        let holder = match self.awaited.get(command.key) {
+        let mut holder = match self.awaited.get(command.key) {
             Some(awaited) => awaited.holder.clone(),
             None => KeyHolder::Unknown,
         };
+        // The holder that the waiter knows may be long gone.
+        if self.single_attempts.remove(command.key) {
+            if let Ok(Some(owner @ Owner::OtherSession { .. })) = self.owner(command.key, timeout) {
+                holder = holder_for_display(&owner);
+            }
+        }
         Reply::Refused(KeyState::new(holder))
+    }
+
+    fn owner(&mut self, key: &[u8], timeout: Duration) -> Result<Option<Owner>, StoreError> {
+        let main = self.main_session(timeout)?;
+        let at = self.session_of(key).unwrap_or(main);
+        Ok(self.sessions[at].owners(&[key], timeout)?.pop())
+    }
+
+    /// Returns the holders that these commands need not ask for. A waiter only has to learn whether
+    /// it can have the lock, so it asks at its first attempt, and then when the answer is old.
+    fn reusable_holders<'a>(&mut self, commands: &[&Command<'a>]) -> Holders<'a> {
+        for command in commands {
+            let is_first = matches!(command.action, Action::Acquire { attempt: 1, .. });
+            if is_first || self.single_attempts.contains(command.key) {
+                self.known_holders.remove(command.key);
+            }
+        }
+        let now = self.now();
+        let known = |command: &&Command<'a>| {
+            let holder = self.known_holders.get(command.key, now)?;
+            Some((command.key, holder.clone()))
+        };
+        commands.iter().filter_map(known).collect()
+    }
+
+    /// Remembers the other session that the server has just named in its refusal of a waiter.
+    fn remember_holder(&mut self, key: &[u8], reply: &Reply) {
+        let is_wanted = S::OWNERS_READS_ALL_LOCKS && !self.single_attempts.contains(key);
+        if let (true, Reply::Refused(state)) = (is_wanted, reply) {
+            if matches!(state.holder, KeyHolder::Token(_)) && self.session_of(key).is_none() {
+                let now = self.now();
+                self.known_holders.insert(key, state.holder.clone(), now);
+            }
+        }
     }
 
     /// Records whether an attempt has found its lock taken.
@@ -401,10 +450,25 @@ impl<S: Session> SessionLocks<S> {
         keys
     }
 
+    /// Returns the locks that a poll may take: a request still waits, and no session has them.
+    fn wanted_locks(&self, keys: Vec<Bytes>) -> Vec<WantedLock> {
+        let now = self.now();
+        let wanted = |key: Bytes| {
+            let Awaited { until, lease, .. } = self.awaited[&key];
+            (until > now && self.session_of(&key).is_none()).then_some(WantedLock { key, lease })
+        };
+        keys.into_iter().filter_map(wanted).collect()
+    }
+
     /// Checks each session, and polls the awaited keys that are not in the server's queue.
     fn check_sessions(&mut self, timeout: Duration) -> Result<(), StoreError> {
-        let polled = self.keys_to_poll();
-        let main = if polled.is_empty() {
+        // A poll asks for the owners of its keys. If that is costly, it tries to lock them instead.
+        let mut polled = self.keys_to_poll();
+        let mut wanted = Vec::new();
+        if S::OWNERS_READS_ALL_LOCKS {
+            wanted = self.wanted_locks(mem::take(&mut polled));
+        }
+        let main = if polled.is_empty() && wanted.is_empty() {
             None
         } else {
             Some(self.main_session(timeout)?)
@@ -416,12 +480,24 @@ impl<S: Session> SessionLocks<S> {
         let is_awaited = |key: &[u8]| self.awaited.contains_key(key);
         let mut checks = Vec::new();
         for (at, (session, timeout)) in zip(&mut self.sessions, timeouts).enumerate() {
-            let polled = if main == Some(at) { &polled[..] } else { &[] };
-            if session.needs_check() || !polled.is_empty() {
-                checks.push(move || (at, session.check(polled, is_awaited, pause, timeout)));
+            let is_main = main == Some(at);
+            let polled = if is_main { &polled[..] } else { &[] };
+            let wanted = if is_main { &wanted[..] } else { &[] };
+            if session.needs_check() || is_main {
+                checks.push(move || {
+                    session.poll_for_locks(wanted, timeout);
+                    (at, session.check(polled, is_awaited, pause, timeout))
+                });
             }
         }
         let mut results: HashMap<_, _> = in_parallel(checks).into_iter().collect();
+
+        // These keys stay awaited until they are claimed, or the next check would unlock them.
+        for WantedLock { key, .. } in wanted {
+            if self.session_of(&key).is_some() {
+                self.changed.push(key);
+            }
+        }
 
         // Close the sessions that have failed or have long been idle, but keep one. Go backwards,
         // so that a removal does not move the sessions that are still to come.
@@ -477,6 +553,7 @@ impl<S: Session> Engine for SessionLocks<S> {
                 for_server.push(command);
             }
         }
+        let known = self.reusable_holders(&for_server);
         let server_replies = if for_server.is_empty() {
             Vec::new()
         } else {
@@ -484,7 +561,7 @@ impl<S: Session> Engine for SessionLocks<S> {
                 &for_server,
                 |command| command.key,
                 timeout,
-                OneSession::execute,
+                |session, commands, timeout| session.execute(commands, &known, timeout),
             )
         };
 
@@ -497,7 +574,7 @@ impl<S: Session> Engine for SessionLocks<S> {
         let mut replies = Vec::with_capacity(commands.len());
         for (command, is_local) in zip(commands, is_local) {
             let reply = if is_local {
-                Ok(self.reply_while_in_queue(command))
+                Ok(self.reply_while_in_queue(command, timeout))
             } else if let Some(reply) = server_replies.next() {
                 reply
             } else {
@@ -505,9 +582,13 @@ impl<S: Session> Engine for SessionLocks<S> {
             };
             if let (Action::Acquire { .. }, Ok(reply)) = (command.action, &reply) {
                 self.record_attempt(command, reply);
+                if !is_local && !known.contains_key(command.key) {
+                    self.remember_holder(command.key, reply);
+                }
             }
             replies.push(reply);
         }
+        self.single_attempts.clear();
         replies
     }
 
@@ -530,9 +611,7 @@ impl<S: Session> Engine for SessionLocks<S> {
         _: Option<&[u8]>,
         timeout: Duration,
     ) -> Result<Option<Bytes>, StoreError> {
-        let main = self.main_session(timeout)?;
-        let at = self.session_of(key).unwrap_or(main);
-        let text = match self.sessions[at].owners(&[key], timeout)?.pop() {
+        let text = match self.owner(key, timeout)? {
             Some(Owner::OtherSession {
                 kill_session_sql, ..
             }) => &format!(
@@ -588,6 +667,12 @@ impl<S: Session> Engine for SessionLocks<S> {
                     }
                 }
             }
+        }
+    }
+
+    fn announce_single_attempt(&mut self, key: &[u8]) {
+        if S::OWNERS_READS_ALL_LOCKS {
+            self.single_attempts.insert(key.into());
         }
     }
 

@@ -7,6 +7,7 @@ mod earlier_version;
 mod faults;
 mod hosts;
 mod leases;
+mod neighbours;
 mod newer_pooler;
 mod pooler;
 mod schemas;
