@@ -47,3 +47,25 @@ fn error_names_a_binary_log_of_statements() {
         "{error}"
     );
 }
+
+#[test]
+fn login_on_mariadb_does_not_list_the_tables_of_its_database() {
+    let server = Server::start(ServerVersion::MariaDb);
+    server.connect().ready().unwrap();
+    server.sql("set global log_output = 'TABLE', general_log = 1");
+    server.connect().ready().unwrap();
+    server.sql("set global general_log = 0");
+
+    let statements = server.sql(
+        "select argument from mysql.general_log where argument like '%information_schema.tables%'",
+    );
+    assert!(!statements.is_empty());
+    for statement in statements {
+        // The plan counts the directories whose files the server lists.
+        let plan = server
+            .sql(&format!("explain format=json {statement}"))
+            .concat();
+        assert!(!plan.contains(r#""scanned_databases": 1"#), "{plan}");
+        assert!(plan.contains(r#""scanned_databases": 0"#), "{plan}");
+    }
+}
