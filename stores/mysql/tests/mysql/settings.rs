@@ -56,9 +56,10 @@ fn login_on_mariadb_does_not_list_the_tables_of_its_database() {
     server.connect().ready().unwrap();
     server.sql("set global general_log = 0");
 
-    let statements = server.sql(
-        "select argument from mysql.general_log where argument like '%information_schema.tables%'",
-    );
+    let messages = server.sql("select argument from mysql.general_log");
+    let statements = messages.iter().flat_map(|message| message.split(';'));
+    let statements =
+        Vec::from_iter(statements.filter(|it| it.contains("information_schema.tables")));
     assert!(!statements.is_empty());
     for statement in statements {
         // The plan counts the directories whose files the server lists.
