@@ -54,6 +54,7 @@ usage: tenure-bench [COMMAND]
             [postgres] [mariadb] [mysql] [durable] [not-durable] [0ms] [2ms]
               what locks in a database cost, beside SQL written by hand; the arguments select
               workloads, servers, durability and the added round-trip time (default: all)
+  neighbours  what a call costs a database server, alone and beside the data of other programs
   start-up    what `tenure run` costs, beside `flock`; needs `cargo build --release -p tenure-cli`";
 
 #[global_allocator]
@@ -78,6 +79,8 @@ fn main() -> ExitCode {
         ["web"] => compare::web(),
         #[cfg(feature = "databases")]
         ["databases", ref choices @ ..] => databases::compare(choices),
+        #[cfg(feature = "databases")]
+        ["neighbours"] => databases::neighbours::compare(),
         ["start-up"] => on_the_newest(startup::compare),
         // This program starts itself with these arguments, usually under valgrind.
         [valgrind::REPEAT, group, name, times, address] => {

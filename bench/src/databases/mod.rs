@@ -1,5 +1,6 @@
 //! Compares locks in a database with `select 1`, and with locks written by hand on the same driver.
 
+pub(crate) mod neighbours;
 pub(crate) mod permits;
 pub(crate) mod server;
 

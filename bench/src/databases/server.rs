@@ -64,19 +64,7 @@ impl Server {
 
     /// Returns the CPU time that the server has used, with its child processes.
     pub(crate) fn cpu_time(&self) -> BenchResult<Duration> {
-        let children = fs::read_to_string(format!("/proc/{0}/task/{0}/children", self.pid))?;
-        let own = self.pid.to_string();
-        let mut ticks = 0;
-        for pid in children.split_whitespace().chain([&*own]) {
-            // A child that has ended counts for its parent.
-            let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-            let (_, fields) = stat.rsplit_once(')').unwrap_or_default();
-            // The user and system times of the process, and those of its ended children.
-            for field in fields.split_whitespace().skip(11).take(4) {
-                ticks += field.parse::<u64>()?;
-            }
-        }
-        Ok(Duration::from_millis(10 * ticks))
+        cpu_time(self.pid)
     }
 
     /// Returns a URL through which each round trip takes `delay` longer.
@@ -101,6 +89,23 @@ impl Server {
             [&self.folder, &relay_folder].map(|path| path.to_string_lossy().replace('/', "%2F"));
         Ok(self.url.replace(&direct, &relayed))
     }
+}
+
+/// Returns the CPU time that a process has used, with its children.
+pub(crate) fn cpu_time(pid: u32) -> BenchResult<Duration> {
+    let children = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children"))?;
+    let own = pid.to_string();
+    let mut ticks = 0;
+    for pid in children.split_whitespace().chain([&*own]) {
+        // A child that has ended counts for its parent.
+        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+        let (_, fields) = stat.rsplit_once(')').unwrap_or_default();
+        // The user and system times of the process, and those of its ended children.
+        for field in fields.split_whitespace().skip(11).take(4) {
+            ticks += field.parse::<u64>()?;
+        }
+    }
+    Ok(Duration::from_millis(10 * ticks))
 }
 
 /// Connects a client to the server, and delays the replies.
