@@ -422,3 +422,13 @@ fn loop_does_not_rewind_a_list_that_its_caller_reads_later() {
     files.wait_for("done");
     assert_eq!(files.read("read"), "a\nb\nc\n");
 }
+
+#[test]
+fn later_runs_can_write_to_an_input_that_is_open_for_writing() {
+    let store = Redis::start();
+    let files = MarkerFiles::new();
+    let job = "cat >/dev/null; echo more >&0";
+    let _loop = loop_in_script(&store, &files, job, "$LOOP <>input");
+    wait_until("two runs have ended", || files.read("runs").len() >= 2);
+    assert!(files.read("input").contains("more\nmore\n"));
+}
