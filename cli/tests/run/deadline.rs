@@ -12,8 +12,6 @@ use crate::harness::{MarkerFiles, Redis, Run, SqliteFile, Store, Tenure};
 use crate::schedule::{replica, wait_for_message};
 use crate::terminal::{TENURE, TerminalProgram};
 
-/// The guard process has a tenth of this time to kill the job before a rival can begin.
-const LONG_LEASE: &str = "--lease=10s";
 const SHORT_LEASE: &str = "--lease=4s";
 const TWO_SHORT_LEASES: Duration = Duration::from_secs(8);
 
@@ -42,7 +40,8 @@ fn is_alive(files: &MarkerFiles, name: &str) -> bool {
     stat.is_ok_and(|stat| !stat.contains(") Z "))
 }
 
-/// Lets a rival wait for the lock, and checks that the job has not written after it.
+/// Lets a rival wait for the lock, and checks that the job has not written after it. With the
+/// default lease, the guard process has 3 s to kill the job.
 #[track_caller]
 fn assert_rival_is_alone(store: &dyn Store, files: &MarkerFiles, name: &str) {
     let log = format!("{name}.log");
@@ -80,7 +79,7 @@ fn assert_job_outlasts_two_leases(files: &MarkerFiles) {
 
 fn stop_and_resume(store: &dyn Store, options: &str, job: &str) {
     let files = files();
-    let run = start(store, &files, &format!("run {options} {LONG_LEASE}"), job);
+    let run = start(store, &files, &format!("run {options}"), job);
     run.signal(Signal::STOP);
     assert_rival_is_alone(store, &files, "a");
 
@@ -125,7 +124,7 @@ fn rule_s4_ctrl_z_on_parallel_runs_gives_no_second_holder() {
     let store = Redis::start();
     let files = files();
     // As under `make -j2`, both runs have the terminal as their input.
-    let run = |name| format!("{TENURE} run {name} {LONG_LEASE} -- sh work {name} <&3");
+    let run = |name| format!("{TENURE} run {name} -- sh work {name} <&3");
     let [a, b] = ["a", "b"].map(run);
     let script = format!("exec 3<&0; {a} & a=$!; {b} & wait $!; b=$?; wait $a; echo ended $? $b");
     files.write("script", &script);
@@ -166,6 +165,15 @@ fn service_of_a_job_that_has_ended_in_time_is_spared() {
 }
 
 #[test]
+fn workers_of_a_command_that_was_killed_are_not_spared() {
+    let store = Redis::start();
+    let files = files();
+    let job = "sh work a & kill -STOP $PPID; kill -KILL $$";
+    let _leader = start(&store, &files, &format!("lead a {SHORT_LEASE}"), job);
+    wait_until("the worker has ended", || !is_alive(&files, "a"));
+}
+
+#[test]
 fn job_may_use_a_grace_that_is_longer_than_its_lease() {
     let store = SqliteFile::new();
     let files = files();
@@ -179,13 +187,14 @@ fn job_may_use_a_grace_that_is_longer_than_its_lease() {
 fn job_keeps_its_grace_after_the_time_limit() {
     let store = Redis::start();
     let files = files();
-    // The lock `a` is still renewed after `b` has reached the limit.
-    let arguments = "run a --also=b --lease=20s --time-limit=3s --grace=1h";
-    let run = start(&store, &files, arguments, "trap '' TERM; exec sh work a");
+    // The first deadline is at 13.5 s. The renewal at 9 s gives the job until 21.5 s.
+    let events = files.path_string("events");
+    let arguments = format!("run a --lease=15s --time-limit=10s --grace=1h --events={events}");
+    let run = start(&store, &files, &arguments, "trap '' TERM; exec sh work a");
     wait_for_message(&files, "messages", "the time limit");
-    assert_job_outlasts_two_leases(&files);
-    files.write("stop", "");
     assert_eq!(run.wait_for_all().code(), Some(124));
+    // Only `tenure` reports its KILL, and it sends that at the end of the grace.
+    assert_in_time!(files.read("events").contains(r#""killed""#));
 }
 
 #[test]
@@ -199,7 +208,8 @@ fn blocked_standard_error_costs_no_job() {
 
     let mut command = clean_command("setsid");
     command.args(["sh", "-c", "exec \"$@\" 2>&0 </dev/null", "sh", TENURE]);
-    command.args(["run", "a", SHORT_LEASE, "--verbose", "sh", "work", "a"]);
+    command.args(["run", "a", SHORT_LEASE, "--verbose", "--events=messages"]);
+    command.args(["sh", "work", "a"]);
     command.env("TENURE_STORE", store.url());
     command.current_dir(files.path(""));
     let _run = Run::start_session_with_input(command, Stdio::from(pipe));
