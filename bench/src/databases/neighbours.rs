@@ -110,8 +110,8 @@ impl Subject<'_> {
         add_neighbour: impl FnOnce(),
     ) -> BenchResult<()> {
         let holder = (self.connect)()?;
-        let names = (0..10).map(|name| name.to_string());
-        let _held = holder.lock_all(names).lease(LEASE).acquire()?;
+        let hold = |name: u8| holder.lock(name.to_string()).lease(LEASE).acquire();
+        let _held = (0..10).map(hold).collect::<Result<Vec<_>, _>>()?;
         let locks = (self.connect)()?;
         let measure = || -> BenchResult<Vec<f64>> {
             let costs = workloads.iter().map(|(_, it)| self.measure(&locks, *it));
