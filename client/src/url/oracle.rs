@@ -312,7 +312,11 @@ fn add(pairs: &mut Vec<Pair>, name: &str, value: impl AsRef<[u8]>) {
     let name = name.to_owned();
     let value = Some(encode(value.as_ref()));
     if value.as_deref() != Some("") {
-        pairs.push(Pair { name, value });
+        pairs.push(Pair {
+            name,
+            value,
+            bare_value: String::new(),
+        });
     }
 }
 

@@ -9,6 +9,8 @@ pub(super) struct Pair {
     pub(super) name: String,
     /// Percent-encoded. `None` if there is no `=`.
     pub(super) value: Option<String>,
+    /// The value as it was written, in which a separator may be a mistake. Empty if it was quoted.
+    pub(super) bare_value: String,
 }
 
 /// How a value of a list is written.
@@ -25,6 +27,10 @@ impl Pair {
         let pair = Pair {
             name: name.trim().to_owned(),
             value: Some(encode(value.as_bytes())),
+            bare_value: match quoting {
+                Quoting::Quoted => String::new(),
+                Quoting::Bare => value.to_owned(),
+            },
         };
         if pair.is_password() {
             return Ok(pair);
@@ -77,6 +83,7 @@ pub(super) fn of_query(query: &str) -> Result<Vec<Pair>, String> {
         let pair = Pair {
             name: String::from_utf8_lossy(&decode_leniently(name)).into_owned(),
             value: value.map(str::to_owned),
+            bare_value: value.unwrap_or_default().to_owned(),
         };
         // Released URLs have passwords with these characters.
         if pair.is_password() {
