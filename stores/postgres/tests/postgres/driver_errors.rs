@@ -35,8 +35,9 @@ fn unsupported_authentication_is_denied() {
 
 #[test]
 fn server_without_the_required_tls_is_a_wrong_setting() {
-    let expected = ["Misconfigured", "turn on TLS"];
+    let expected = ["Misconfigured", "on the server, or write tls=off"];
     assert_error(Mock::NoTls, "sslmode=require", expected);
+    assert_error(Mock::NoTls, "tls=off", NO_PASSWORD);
 }
 
 #[test]
