@@ -8,9 +8,7 @@ use rustix::process::{Resource, Rlimit, Signal, getpid, kill_current_process_gro
 use signal_hook::consts::SIGKILL;
 use signal_hook::low_level::emulate_default_handler;
 use tenure::{ConnectionFault, Error, Failure, Reason, ServerError, StoreFault, UnsuitableServer};
-use tenure_client::internal::{
-    AFTER_ADDRESS, NO_CONNECTION_THREAD, NO_RUNTIME_THREAD, SYSTEM_GIVES_NO,
-};
+use tenure_client::internal::{AFTER_ADDRESS, NO_THREAD, SYSTEM_GIVES_NO};
 
 pub(crate) const SUCCESS: u8 = 0;
 /// The job has not succeeded within `--done-within`.
@@ -167,17 +165,12 @@ pub(crate) fn is_refusal_of_the_system(error: &Error) -> bool {
         Reason::Failure {
             failure: Failure::Connection(ConnectionFault::Store(_)),
             text: Some(text),
-        } => is_advice_on_threads(text),
+        } => text.starts_with(NO_THREAD),
         Reason::Failure {
             text: Some(text), ..
         } => lacks_thread_for_lookup(text),
         _ => false,
     }
-}
-
-/// Returns whether a text of a store begins with the advice for a refused thread.
-pub(crate) fn is_advice_on_threads(text: &str) -> bool {
-    text.starts_with(NO_RUNTIME_THREAD) || text.starts_with(NO_CONNECTION_THREAD)
 }
 
 /// Returns whether the system has refused the thread that looks up the name of a host.

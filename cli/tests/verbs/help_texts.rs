@@ -154,3 +154,10 @@ fn command_that_is_not_found_gets_a_hint() {
         assert!(err.lines().any(|line| line.ends_with(end)), "{err}");
     }
 }
+
+#[test]
+fn help_shows_the_whole_path_of_a_store_file_that_is_missing() {
+    let mut help = tenure(&["run", "--help"]);
+    let (_, out, _) = output_of(help.env("TENURE_STORE_FILE", "a;b"));
+    assert!(out.contains("none; a;b"), "{out}");
+}

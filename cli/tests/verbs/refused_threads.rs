@@ -42,8 +42,9 @@ fn check_statuses(url: &str) {
             let (status, out, err) = run_with_threads(*count, url, line);
             let is_refused =
                 status == 71 && (err.contains("thread") || err.contains("os error 11"));
+            let has_worked = status == 0 && !out.contains("thread");
             assert!(
-                status == 0 || is_refused,
+                has_worked || is_refused,
                 "{line}, {count} threads: {status} {out}{err}"
             );
             status == 0

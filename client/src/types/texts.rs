@@ -4,10 +4,8 @@
 /// The start of a [`Reason::Input`](crate::Reason::Input) if the system refuses a runtime a thread
 /// or a socket.
 pub const SYSTEM_GIVES_NO: &str = "the system gives no";
-/// The start of a store's error if the system refuses the thread of its runtime.
-pub const NO_RUNTIME_THREAD: &str = "raise the limit for threads";
-/// The start of a store's error if the system refuses the thread of a connection.
-pub const NO_CONNECTION_THREAD: &str = "raise the limit on threads";
+/// The start of a store's error if the system refuses the thread of its runtime or a connection.
+pub const NO_THREAD: &str = "raise the limit on threads";
 /// The start of the fact about a host that accepts writes, but is not the chosen primary.
 pub const HOST_IS_SECOND_PRIMARY: &str = "second primary";
 /// The start of the fact about a host that has not answered.

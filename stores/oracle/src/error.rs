@@ -7,7 +7,7 @@ use std::io;
 use oracledb::{Error, ErrorKind};
 use tenure_client::StoreFault::{self, Busy, Denied, Full, Io, Unknown, Unusable, WrongSettings};
 use tenure_client::engine::StoreError;
-use tenure_client::internal::NO_CONNECTION_THREAD;
+use tenure_client::internal::NO_THREAD;
 
 const UNREACHABLE: &str = "check that the server is running and can be reached";
 const NOT_PRIMARY: &str = "connect to the primary database, and open it for writing";
@@ -129,7 +129,7 @@ pub(crate) fn too_many_threads(count: usize) -> StoreError {
 }
 
 pub(crate) fn no_thread(error: io::Error) -> StoreError {
-    StoreError::new(Io, format!("{NO_CONNECTION_THREAD}; {error}"))
+    StoreError::new(Io, format!("{NO_THREAD}; {error}"))
 }
 
 /// The driver panics if a server asks for something that it lacks.

@@ -14,7 +14,7 @@ use tenure_client::engine::{
     Bytes, ChangeNotifier, Command, Engine, KeyInfo, PollingSettings, QueueInfo, Reply,
     ResultChange, StoreError,
 };
-use tenure_client::internal::{NO_RUNTIME_THREAD, Progress, dial};
+use tenure_client::internal::{NO_THREAD, Progress, dial};
 use tenure_client::{Capabilities, StoreFault, system};
 use tenure_core::time::Tick;
 use tokio::runtime::{Builder, Handle};
@@ -128,7 +128,7 @@ impl<S: Server> SwapEngine<S> {
         let (handle, _) = match &mut self.runtime {
             Some(runtime) => runtime,
             none => none.insert(start_runtime().map_err(|error| {
-                let text = format!("{NO_RUNTIME_THREAD}; {error}");
+                let text = format!("{NO_THREAD}; {error}");
                 StoreError::new(StoreFault::Io, text)
             })?),
         };

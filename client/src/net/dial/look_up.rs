@@ -15,7 +15,7 @@ use tenure_core::error::StoreFault;
 
 use crate::os::process::OwnerProcess;
 use crate::types::store_error::StoreError;
-use crate::types::texts::NO_CONNECTION_THREAD;
+use crate::types::texts::NO_THREAD;
 
 /// An answer lasts four times as long as it has taken, up to this time. So a quick one is not
 /// reused.
@@ -75,7 +75,7 @@ pub async fn look_up(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
 pub fn explain_error(error: &io::Error) -> Option<StoreError> {
     let text = match error.get_ref()?.downcast_ref()? {
         Failed::Resolver(text) => format!("{ADVICE}; {text}"),
-        Failed::NoThread(text) => format!("{NO_CONNECTION_THREAD}; {text}"),
+        Failed::NoThread(text) => format!("{NO_THREAD}; {text}"),
     };
     Some(StoreError::new(StoreFault::Io, text))
 }

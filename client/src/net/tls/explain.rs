@@ -131,7 +131,7 @@ fn explain_certificate_error(error: &CertificateError, name: &str) -> String {
         _ if is_variant(error, "InvalidPurpose") => "is not a server certificate",
         CertificateError::Other(OtherError(other)) => match &*other.to_string() {
             IS_AUTHORITY => {
-                "is self-signed as an authority (CA:TRUE); set ca to it (in psql: sslrootcert; not \
+                "is self-signed as an authority (CA:TRUE); set ca to it (sslrootcert in psql, not \
                  possible on MySQL), or add tls=encrypt-only, which also accepts an impostor"
             }
             OLD_VERSION => {
