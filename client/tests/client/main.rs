@@ -1,5 +1,6 @@
 //! The tests of this crate that can share a process.
 
+mod dashboard;
 mod engine;
 mod layers;
 mod sessions;
