@@ -113,13 +113,16 @@ async fn rule_s5_lock_survives_a_lost_reply_to_its_renewal(test: TestContext) ->
         .acquire_free(&name, test.options().lease(LEASE * 4))
         .await?;
     let token = test.token(&name);
-    let remaining = || Ok::<_, Failure>(test.read_key(&name)?.and_then(|(_, left)| left));
+    let remaining = || test.read_key(&name).ok()??.1;
     for _ in 0..3 {
         test.sleep(SOON).await;
-        let (before, valid) = (remaining()?, guard.held().remaining());
+        // The time that remains shrinks again after a renewal, but the later expiry lasts. The
+        // clock is read so that a stall cannot feign a renewal. The margin covers rounding.
+        let old_expiry = remaining().ok_or("the lock has no expiry")? + test.now() + SOON / 10;
+        let valid = guard.held().remaining();
         client.inject_fault(NetworkFault::HoldReplies(true))?;
         let cutting = async {
-            let is_renewed = || remaining().is_ok_and(|left| left > before);
+            let is_renewed = || test.now() + remaining().unwrap_or_default() > old_expiry;
             test.until("the renewal", is_renewed).await?;
             // A renewal extends the validity only when its reply arrives.
             assert!(guard.held().remaining() <= valid);
