@@ -641,6 +641,20 @@ fn waiter_asks_for_the_holder_again_when_its_answer_is_15_s_old() {
 }
 
 #[test]
+fn long_lease_of_a_waiter_does_not_extend_a_lock_that_the_same_statement_grants() {
+    let server = Server::new();
+    server.state().locked.insert("a".into(), (u32::MAX, 1));
+    let mut process = Process::<true>::on(&server);
+    process.request_with_lease("a", Wait::Forever, 100 * LEASE);
+    server.advance(Duration::from_secs(1));
+    process.acquire("b");
+
+    // The process freezes.
+    server.advance(10 * LEASE);
+    assert!(!server.is_locked(b"b"));
+}
+
+#[test]
 fn extra_session_loses_only_its_own_locks_and_is_closed_when_idle() {
     let server = Server::new();
     let (mut process, waiter, grant) = process_in_queue(&server);

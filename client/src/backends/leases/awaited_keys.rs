@@ -58,7 +58,8 @@ impl AwaitedKeys {
         leases: &LeaseTable,
         calls: &CallQueue<impl Engine>,
     ) {
-        if is_poll_due || self.0.len() <= FEW_KEYS {
+        // Without a waiter, the next poll is far off, and other checks could take locks meanwhile.
+        if is_poll_due || self.0.len() <= FEW_KEYS || !leases.has_waiters_in_backoff() {
             self.0.retain(|key| {
                 let is_awaited = leases.wait_ends(key).next().is_some();
                 if !is_awaited {

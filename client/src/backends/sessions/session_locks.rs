@@ -365,21 +365,33 @@ impl<S: Session> SessionLocks<S> {
 
     /// Answers a command for a key that is in the server's queue. As long as the wait runs, the
     /// lock is taken.
-    fn reply_while_in_queue(&mut self, command: &Command<'_>, timeout: Duration) -> Reply {
+    fn reply_while_in_queue(&self, command: &Command<'_>) -> Reply {
         if let Some(reply) = reply_without_lock(command) {
             return reply;
         }
-        let mut holder = match self.awaited.get(command.key) {
+        let holder = match self.awaited.get(command.key) {
             Some(awaited) => awaited.holder.clone(),
             None => KeyHolder::Unknown,
         };
-        // The holder that the waiter knows may be long gone.
-        if self.single_attempts.remove(command.key) {
-            if let Ok(Some(owner @ Owner::OtherSession { .. })) = self.owner(command.key, timeout) {
-                holder = holder_for_display(&owner);
+        Reply::Refused(KeyState::new(holder))
+    }
+
+    /// Asks who holds the keys of single attempts that are in the server's queue. The holder that
+    /// their waiter knows may be long gone.
+    fn update_holders_in_queue(&mut self, timeout: Duration) {
+        let keys = self.single_attempts.iter();
+        let keys = Vec::from_iter(keys.filter(|key| self.is_in_queue(key)).cloned());
+        if keys.is_empty() {
+            return;
+        }
+        let keys = Vec::from_iter(keys.iter().map(|key| &**key));
+        let owners = self.on_sessions(&keys, |key| key, timeout, owner_of_each);
+        for (key, owner) in zip(keys, owners) {
+            let awaited = self.awaited.get_mut(key);
+            if let (Some(awaited), Ok(owner @ Owner::OtherSession { .. })) = (awaited, owner) {
+                awaited.holder = holder_for_display(&owner);
             }
         }
-        Reply::Refused(KeyState::new(holder))
     }
 
     fn owner(&mut self, key: &[u8], timeout: Duration) -> Result<Option<Owner>, StoreError> {
@@ -542,6 +554,7 @@ impl<S: Session> Engine for SessionLocks<S> {
         self.finish_waits(timeout, |key| {
             commands.iter().any(|command| command.key == key)
         });
+        self.update_holders_in_queue(timeout);
 
         // A key that is in the server's queue is taken, so its commands need no statement.
         let mut is_local = Vec::with_capacity(commands.len());
@@ -574,7 +587,7 @@ impl<S: Session> Engine for SessionLocks<S> {
         let mut replies = Vec::with_capacity(commands.len());
         for (command, is_local) in zip(commands, is_local) {
             let reply = if is_local {
-                Ok(self.reply_while_in_queue(command, timeout))
+                Ok(self.reply_while_in_queue(command))
             } else if let Some(reply) = server_replies.next() {
                 reply
             } else {
@@ -706,6 +719,18 @@ impl<S: Session> Engine for SessionLocks<S> {
 
     fn unix_time_us(&self) -> u64 {
         self.now().as_micros()
+    }
+}
+
+/// Returns one result for each key. If the statement fails, each key gets its error.
+fn owner_of_each<S: Session>(
+    session: &mut OneSession<S>,
+    keys: &[&[u8]],
+    timeout: Duration,
+) -> Vec<Result<Owner, StoreError>> {
+    match session.owners(keys, timeout) {
+        Ok(owners) => owners.into_iter().map(Ok).collect(),
+        Err(error) => vec![Err(error); keys.len()],
     }
 }
 
