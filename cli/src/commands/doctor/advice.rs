@@ -5,7 +5,7 @@ use tenure::{Config, ConnectionFault, Error, Failure, Reason, ServerError, Unsui
 use super::{Check, connection};
 use crate::exit;
 
-const NEUTRAL_ADVICE: &str = "fix this problem, and run tenure doctor again";
+pub(super) const NEUTRAL_ADVICE: &str = "fix this problem, and run tenure doctor again";
 const SOCKET_ADVICE: &str =
     "check that the server is running, and check the path and the permissions of its socket";
 

@@ -2,7 +2,7 @@
 
 use std::thread;
 
-use tenure::{Config, Error, ServerKind};
+use tenure::{Config, Error, ServerKind, StoreInfo};
 
 use super::checked_store::{CheckedStore, Examination};
 use super::facts;
@@ -58,10 +58,22 @@ fn ask<'a>(config: &Config, address: &'a str, slots: &str) -> Node<'a> {
     let store = CheckedStore::connect(config.for_node(host, port));
     Node {
         address,
-        slot_count: slots
-            .trim_matches(|c: char| !c.is_ascii_digit())
-            .parse()
-            .unwrap_or(0),
+        slot_count: slot_count(slots),
         answer: store.and_then(|store| store.examine()),
     }
+}
+
+/// Returns the settings of a client for each primary. Only a cluster has any.
+pub(super) fn primaries(config: &Config, info: &StoreInfo) -> Vec<Config> {
+    let primaries = facts::with_prefix(info, "node ").filter(|(_, slots)| slot_count(slots) > 0);
+    let for_node = |(address, _)| {
+        let (host, port) = facts::split_address(address);
+        config.for_node(host, port)
+    };
+    primaries.map(for_node).collect()
+}
+
+fn slot_count(fact: &str) -> u64 {
+    let digits = fact.trim_matches(|c: char| !c.is_ascii_digit());
+    digits.parse().unwrap_or(0)
 }

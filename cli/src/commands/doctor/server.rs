@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use tenure::{Error, ServerError, StoreInfo};
 use tenure_client::internal::replicas_of_url;
 
+use super::advice::NEUTRAL_ADVICE;
 use super::checked_store::{CheckedStore, Examination};
 use super::probes::Probe;
 use super::report::Report;
@@ -91,8 +92,8 @@ impl CheckedStore {
         checks.extend(info.into_iter().flat_map(connection::check_hosts));
         match &found {
             Err(error) => {
-                let fix = "fix this problem, and run tenure doctor again";
-                checks.push(Check::fail("server", error.to_string(), fix).caused_by(error));
+                let check = Check::fail("server", error.to_string(), NEUTRAL_ADVICE);
+                checks.push(check.caused_by(error));
                 return cluster::explain_failure(&self.config, checks);
             }
             Ok(found) => checks.extend(self.check_facts(found)),
