@@ -1,7 +1,9 @@
 //! Tests of session locks on a simulated database server, whose sessions end and whose replies get
 //! lost. Each test controls the clock.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::iter;
 use std::slice;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, mpsc};
 use std::time::Duration;
@@ -107,7 +109,9 @@ impl Server {
 struct FakeSession<const POLLS: bool = false> {
     server: Server,
     id: u32,
+    /// The idle timeout that the next statement sets, and the one that the last has set.
     idle_timeout: Option<Duration>,
+    sent_idle_timeout: Cell<Option<Duration>>,
 }
 
 impl FakeSession {
@@ -122,6 +126,7 @@ impl<const POLLS: bool> FakeSession<POLLS> {
             server: server.clone(),
             id: 0,
             idle_timeout: None,
+            sent_idle_timeout: Cell::new(None),
         }
     }
 
@@ -139,6 +144,7 @@ impl<const POLLS: bool> FakeSession<POLLS> {
         state.statements_executed += 1;
         state.now = state.now + state.round_trip;
         let error = |fault| Err(StoreError::new(fault, "on purpose"));
+        self.sent_idle_timeout.set(self.idle_timeout);
         let end = self
             .idle_timeout
             .map_or(Tick::MAX, |limit| state.now + limit);
@@ -203,9 +209,17 @@ impl<const POLLS: bool> Session for FakeSession<POLLS> {
             assert!(*count == 1 || !is_own, "a name is locked twice");
             is_own
         };
-        self.execute(timeout, |state| {
+
+        // `OWNERS_READS_ALL_LOCKS` demands that only a grant changes the idle timeout.
+        let wanted_timeout = self.idle_timeout;
+        if POLLS && names.iter().all(|name| self.server.is_locked(name)) {
+            self.idle_timeout = self.sent_idle_timeout.get();
+        }
+        let granted = self.execute(timeout, |state| {
             names.iter().map(|name| lock(state, name)).collect()
-        })
+        });
+        self.idle_timeout = wanted_timeout;
+        granted
     }
 
     fn duplicate(&self) -> Option<Self> {
@@ -306,6 +320,12 @@ impl<const POLLS: bool> Process<POLLS> {
     }
 
     fn request_with_lease(&mut self, name: &str, wait: Wait, lease: Duration) -> LeaseId {
+        let id = self.add_request(name, wait, lease);
+        self.execute_due_commands();
+        id
+    }
+
+    fn add_request(&mut self, name: &str, wait: Wait, lease: Duration) -> LeaseId {
         self.request_count = self.request_count.wrapping_add(1);
         let request = LeaseRequest {
             name: name.as_bytes(),
@@ -315,9 +335,7 @@ impl<const POLLS: bool> Process<POLLS> {
             secret: [self.request_count; 16],
             requested_at_ms: 0,
         };
-        let id = self.leases.acquire(self.now(), &request).unwrap();
-        self.execute_due_commands();
-        id
+        self.leases.acquire(self.now(), &request).unwrap()
     }
 
     fn acquire(&mut self, name: &str) -> LeaseId {
@@ -647,7 +665,14 @@ fn long_lease_of_a_waiter_does_not_extend_a_lock_that_the_same_statement_grants(
     let mut process = Process::<true>::on(&server);
     process.request_with_lease("a", Wait::Forever, 100 * LEASE);
     server.advance(Duration::from_secs(1));
-    process.acquire("b");
+    process.add_request("b", Wait::Now, LEASE);
+
+    let now = process.now();
+    process.leases.handle_timeout(now);
+    let ops = Vec::from_iter(iter::from_fn(|| process.leases.poll_op(now)));
+    let commands = Vec::from_iter(ops.iter().filter_map(|op| process.leases.command(op)));
+    assert_eq!(process.engine.execute(&commands, LEASE).len(), 2);
+    assert!(server.is_locked(b"b"));
 
     // The process freezes.
     server.advance(10 * LEASE);
