@@ -123,8 +123,9 @@ fn deadline_reaches_a_command_that_has_only_just_started() {
 fn rule_s4_ctrl_z_on_parallel_runs_gives_no_second_holder() {
     let store = Redis::start();
     let files = files();
-    // As under `make -j2`, both runs have the terminal as their input.
-    let run = |name| format!("{TENURE} run {name} -- sh work {name} <&3");
+    // As under `make -j2`, both runs have the terminal as their input. The job needs bash, because
+    // dash cannot stop while a child of its `vfork` is stopped.
+    let run = |name| format!("{TENURE} run {name} -- bash work {name} <&3");
     let [a, b] = ["a", "b"].map(run);
     let script = format!("exec 3<&0; {a} & a=$!; {b} & wait $!; b=$?; wait $a; echo ended $? $b");
     files.write("script", &script);
