@@ -3,9 +3,11 @@
 //! Each has a directory among the servers, with a manifest in which it replaces the usual version.
 
 use std::collections::BTreeSet;
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::{fs, io};
 
 use tenure_support::Folder;
 use tenure_support::installed::{self, InstalledServer, Manifest, ServerVersion};
@@ -65,12 +67,15 @@ impl Version {
         Ok(installed::folder()?.join(name))
     }
 
-    /// Copies the server to a place that every user can read. PostgreSQL refuses to run as root.
-    pub(crate) fn public_copy(&self) -> io::Result<Folder> {
-        let copy = Folder::new()?;
-        let files = self.directory()?.join("files/.");
-        run(Command::new("cp").arg("-a").arg(files).arg(copy.path()))?;
-        Ok(copy)
+    /// Installs PostgreSQL where every user can read it, because it refuses to run as root. A copy
+    /// would not work: its programs contain their path.
+    pub(crate) fn install_for_everybody(&self) -> io::Result<Folder> {
+        let folder = Folder::new()?;
+        fs::set_permissions(folder.path(), Permissions::from_mode(0o755))?;
+        run(self
+            .micromamba(&folder.path().join("files"))?
+            .arg("--offline"))?;
+        Ok(folder)
     }
 
     fn fetch(&self) -> io::Result<()> {
@@ -94,21 +99,30 @@ impl Version {
     fn download(&self, files: &Path) -> io::Result<()> {
         let number = self.number;
         println!("  fetching {} {number}", self.store());
-        let package = match self.database {
+        match self.database {
+            Database::Postgres => run(self.micromamba(files)?.arg("--download-only")),
+            Database::MySql => run(&mut self.micromamba(files)?),
             Database::MariaDb(suite) => {
                 let temporary = Folder::new()?;
                 let apt = Apt::new(temporary.path())?;
                 apt.update(&BTreeSet::from([suite]))?;
-                return apt.unpack_package(&format!("mariadb-server=1:{number}.*"), suite, files);
+                apt.unpack_package(&format!("mariadb-server=1:{number}.*"), suite, files)
             }
-            Database::MySql => format!("mysql-server={number}"),
-            // With this prefix, a copy uses the time zones of the system.
-            Database::Postgres => format!("postgresql={number} --relocate-prefix=/usr"),
+        }
+    }
+
+    /// Returns a command that installs the server, and keeps its packages beside the servers.
+    fn micromamba(&self, files: &Path) -> io::Result<Command> {
+        let packages = match self.database {
+            // The package of PostgreSQL 12 needs the time zones, but does not say so.
+            Database::Postgres => "tzdata postgresql",
+            _ => "mysql-server",
         };
-        let arguments = format!("create --quiet --yes --channel=conda-forge {package} --prefix");
-        run(Command::new("micromamba")
-            .args(arguments.split(' '))
-            .arg(files))
+        let line = format!("create -qy -c conda-forge {packages}={}", self.number);
+        let mut command = Command::new("micromamba");
+        command.args(line.split(' ')).arg("--prefix").arg(files);
+        command.env("CONDA_PKGS_DIRS", installed::folder()?.join("packages"));
+        Ok(command)
     }
 
     /// Returns the entry for the manifest. The tests search the `PATH` for PostgreSQL instead.
