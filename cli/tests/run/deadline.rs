@@ -175,6 +175,16 @@ fn workers_of_a_command_that_was_killed_are_not_spared() {
 }
 
 #[test]
+fn workers_of_a_command_that_exits_at_term_are_not_spared() {
+    let store = Redis::start();
+    let files = files();
+    let job = "trap 'kill -STOP $PPID; exit' TERM; (trap '' TERM; exec sh work a) & wait";
+    let run = start(&store, &files, "run a --grace=1h", job);
+    run.signal(Signal::TERM);
+    assert_rival_is_alone(&store, &files, "a");
+}
+
+#[test]
 fn job_may_use_a_grace_that_is_longer_than_its_lease() {
     let store = SqliteFile::new();
     let files = files();
