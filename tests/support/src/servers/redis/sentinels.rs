@@ -204,7 +204,7 @@ impl SentinelsSetup {
         self
     }
 
-    /// Starts everything. Returns when each sentinel knows the other sentinels and all replicas.
+    /// Starts everything. Returns when each sentinel reaches the others, and knows all replicas.
     ///
     /// # Errors
     /// If a server does not start, or the sentinels do not find each other.
@@ -228,6 +228,11 @@ impl SentinelsSetup {
         for mut client in all.running() {
             wait_until("the other sentinels", || {
                 Ok(client.info("sentinel")?.contains(&complete))
+            });
+            // A coordinated failover asks for votes only once, and only on open connections.
+            wait_until("the connections to the other sentinels", || {
+                let others = client.ok(&["SENTINEL", "SENTINELS", Sentinels::NAME])?;
+                Ok(!others.text().contains("disconnected"))
             });
         }
         Ok(all)
