@@ -22,6 +22,7 @@ use crate::operation::{Operation, Output};
 use crate::store::{Holders, Write};
 use crate::time::{Moment, WallTime, micros};
 
+const MILLISECOND: Duration = Duration::from_millis(1);
 const DAY: Duration = Duration::from_micros(DAY_US);
 /// The time for [`Record`] is at least this long after the epoch, so that every waiter has begun
 /// to wait after the epoch.
@@ -87,8 +88,11 @@ impl<'a, V: Clone> Draft<'a, V> {
             Operation::Inspect => {
                 let mut info = before.inspect(time);
                 // Callers see that the leases have probably ended, even before that is certain.
+                // Zero means only that, so a short estimate must not be rounded down to it.
                 if self.cached.is_overdue(self.now) {
                     info.remaining = info.remaining.and(Some(Duration::ZERO));
+                } else {
+                    info.remaining = info.remaining.map(|left| left.max(MILLISECOND));
                 }
                 Output::Info(info, before.inspect_queue(time))
             }

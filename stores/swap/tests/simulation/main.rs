@@ -531,6 +531,15 @@ fn overdue_lock_has_no_time_left_and_is_taken_after_one_lease_of_watching() {
 }
 
 #[test]
+fn lock_with_less_than_a_millisecond_left_by_an_estimate_is_not_overdue() {
+    simulate(|_, server| async move {
+        server.state().estimate = Some(Duration::from_micros(900));
+        assert!(Process::new(&server).acquires().await);
+        assert_eq!(Process::new(&server).remaining().await, ms(1));
+    });
+}
+
+#[test]
 fn rule_s27_lock_that_is_renewed_during_a_slow_read_is_not_reported_as_free() {
     simulate(|world, server| async move {
         let [mut holder, mut observer] = [(); 2].map(|()| Process::new(&server));

@@ -37,6 +37,8 @@ pub(crate) struct State {
     pub(crate) has_early_timers: bool,
     /// Makes timers seem overdue earlier.
     pub(crate) clock_ahead: Duration,
+    /// The time that a running timer seems to have left. By default, it is random.
+    pub(crate) estimate: Option<Duration>,
     pub(crate) requests: u32,
     pub(crate) conflicts: u32,
 }
@@ -334,9 +336,10 @@ impl SwapStore for Connection {
     async fn time_left(&mut self, timers: &[Timer]) -> Result<Vec<Duration>, StoreError> {
         let (world, has_timers) = (&self.server.world, !self.server.state().has_no_timers);
         let has_ended = |timer: &Timer| has_timers && world.now().as_micros() > timer.id.into();
+        let estimate = self.server.state().estimate;
         let left = |timer| match has_ended(timer) {
             true => Duration::ZERO,
-            false if has_timers => ms(1) + world.up_to(secs(60)),
+            false if has_timers => estimate.unwrap_or_else(|| ms(1) + world.up_to(secs(60))),
             false => Duration::MAX,
         };
         Ok(timers.iter().map(left).collect())
