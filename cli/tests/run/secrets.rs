@@ -33,7 +33,8 @@ fn passwords_urls_and_tokens_are_never_shown() {
     assert_eq!(output.status.code(), Some(0), "{output:?}");
     // The command lines of other processes can contain bytes that are not UTF-8.
     let printed = String::from_utf8_lossy(&output.stdout);
-    let (command_lines, environment) = printed.split_once("environment:").unwrap();
+    // The script is among the command lines, so only a whole line marks their end.
+    let (command_lines, environment) = printed.split_once("\nenvironment:\n").unwrap();
     assert!(
         command_lines.contains("tenure run a --verbose"),
         "{command_lines}"

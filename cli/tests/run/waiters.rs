@@ -2,6 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use tenure_support::wait_until;
+
 use crate::harness::{MarkerFiles, Redis, Run, Store as _, TIMEOUT, Tenure, eventually};
 
 /// A server with the user `app`, on which another program holds the lock `a`.
@@ -37,8 +39,15 @@ impl Scene {
 
     /// Starts `tenure`, and waits until it knows that the lock is taken.
     fn start_waiter(&self, arguments: &str) -> Run {
+        self.command("CONFIG RESETSTAT");
         let run = self.start(&format!("{arguments} -v"));
         self.wait_for_message("is held");
+
+        // Another thread prints that message, and can be quicker than the first attempt.
+        wait_until("the server has seen an attempt", || {
+            let statistics = self.command("INFO commandstats");
+            statistics.contains("cmdstat_set:") || statistics.contains("cmdstat_eval")
+        });
         run
     }
 

@@ -133,11 +133,10 @@ fn watch_reports_a_change_of_holder() {
 #[test]
 fn watch_reports_an_unreachable_store_and_reconnects() {
     let mut server = server();
-    let url = format!("{}?connect_timeout=100ms&reply_timeout=200ms", server.url());
     let arguments = ["watch", "--interval", "20ms", "--json"];
     let mut client = server.client().unwrap();
     client.set(&key_of("a"), "x", None).unwrap();
-    let mut watch = WatchCommand::start(&mut tenure_on(&url, &arguments));
+    let mut watch = WatchCommand::start(&mut tenure_on(&server.url(), &arguments));
     assert_eq!(watch.next_event()["event"], "held");
     server.kill();
     let event = watch.next_event();
