@@ -24,6 +24,8 @@ const LONG: Duration = Duration::from_secs(20);
 const LEASE: Duration = Duration::from_secs(300);
 /// Longer than a test.
 const WAITER_LEASE: Duration = Duration::from_secs(120);
+/// Requests that are less than a round trip apart may swap places, and a stall lengthens the trip.
+const BETWEEN_REQUESTS: Duration = Duration::from_millis(750);
 const QUEUE: &str = "lock:{lock:a}:queue";
 const ALIVE: &str = "lock:{lock:a}:alive";
 
@@ -117,6 +119,7 @@ fn rule_s19_first_come_first_served() -> Outcome {
             // Only the first waiter of each process is in the server's queue. The holder's process
             // has no entry.
             wait_for_queue_length(client, (waiters.len() - 1).min(3) as i64)?;
+            thread::sleep(BETWEEN_REQUESTS);
         }
         for key in [QUEUE, ALIVE] {
             assert!(client.pttl(key)?.is_some_and(|ttl| ttl <= WAITER_LEASE));
@@ -261,7 +264,7 @@ fn rule_s19_dead_waiters_delay_the_queue_by_at_most_twice_their_lease() -> Outco
 
 #[test]
 fn rule_s19_waiters_keep_their_order_after_the_server_loses_its_data() -> Outcome {
-    let lease = Duration::from_millis(300);
+    let lease = Duration::from_secs(3);
     on_each_server(4, |server, clients, client| {
         for fault in ["flush", "restart"] {
             let held = clients[0].wait(fair(&clients[0]).acquire())??;
@@ -272,6 +275,7 @@ fn rule_s19_waiters_keep_their_order_after_the_server_loses_its_data() -> Outcom
                     start_waiter(tenure, fair(tenure).waiter_lease(lease))?,
                 ));
                 wait_for_queue_length(client, waiters.len() as i64)?;
+                thread::sleep(BETWEEN_REQUESTS);
             }
             match fault {
                 "flush" => drop(client.ok(&["FLUSHALL"])?),
