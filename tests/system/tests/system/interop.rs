@@ -11,6 +11,8 @@ use tenure_client::{Error, Wait};
 use tenure_support::wait::GROWING_WAITS;
 use tenure_support::{Client, Failure, Reply, Server, ServerVersion, TestClient};
 
+use crate::parallel::on_all_kinds;
+
 type Outcome = Result<(), Failure>;
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -133,14 +135,7 @@ type Test = fn(Case, &Server, &TestClient, &mut Client, &str) -> Outcome;
 
 /// Runs all cases on each kind of server. The servers run in parallel.
 fn on_each_server(test: Test) -> Outcome {
-    std::thread::scope(|scope| {
-        let kinds = ServerVersion::selected().into_iter();
-        let runs: Vec<_> = kinds
-            .map(|kind| scope.spawn(move || run_cases(test, kind)))
-            .collect();
-        let mut ended = runs.into_iter().map(|run| run.join());
-        ended.try_for_each(|ended| ended.map_err(|_| Failure::from("it panicked"))?)
-    })
+    on_all_kinds(|kind| run_cases(test, kind))
 }
 
 fn run_cases(test: Test, kind: ServerVersion) -> Outcome {

@@ -15,6 +15,7 @@ mod lead;
 mod min_hold;
 mod notifications;
 mod operator;
+mod parallel;
 mod paused_process;
 mod permissions;
 mod refused_results;

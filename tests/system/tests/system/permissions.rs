@@ -10,6 +10,8 @@ use tenure_support::{
     Cut, Failure, Observed, Proxy, Server, ServerVersion, Side, TestClient, eventually, key_of,
 };
 
+use crate::parallel::on_all_kinds;
+
 type Outcome = Result<(), Failure>;
 
 const NAME: &str = "orders";
@@ -99,18 +101,7 @@ fn use_all_lock_commands(
 
 #[test]
 fn documented_rights_are_sufficient_and_each_is_necessary() -> Outcome {
-    let checks: Vec<_> = ServerVersion::selected()
-        .into_iter()
-        .map(|kind| {
-            std::thread::spawn(move || {
-                check_sufficient_and_necessary(kind).map_err(|why| format!("{kind}: {why}"))
-            })
-        })
-        .collect();
-    for check in checks {
-        check.join().map_err(|_| "a check panicked")??;
-    }
-    Ok(())
+    on_all_kinds(check_sufficient_and_necessary)
 }
 
 fn check_sufficient_and_necessary(kind: ServerVersion) -> Outcome {

@@ -13,6 +13,8 @@ use tenure_support::{
     key_of,
 };
 
+use crate::parallel::on_all_kinds;
+
 type Outcome = Result<(), Failure>;
 
 /// Longer than any test, so that a key is gone only if the client has deleted it.
@@ -24,24 +26,13 @@ const SOON: Duration = Duration::from_secs(15);
 
 /// Runs a test on each kind of server in parallel, with a primary, a replica, and a client of the
 /// primary.
-fn on_each_server(
-    test: impl Fn(&Server, &Server, &TestClient) -> Outcome + Copy + Send + 'static,
-) -> Outcome {
-    let tests: Vec<_> = ServerVersion::selected()
-        .into_iter()
-        .map(|kind| {
-            std::thread::spawn(move || {
-                let server = Server::start(kind, &[])?;
-                let replica = server.start_replica()?;
-                let tenure = TestClient::connect(&server.url(), "me")?;
-                test(&server, &replica, &tenure).inspect_err(|_| println!("on {kind}"))
-            })
-        })
-        .collect();
-    for test in tests {
-        test.join().map_err(|_| "a test panicked")??;
-    }
-    Ok(())
+fn on_each_server(test: impl Fn(&Server, &Server, &TestClient) -> Outcome + Sync) -> Outcome {
+    on_all_kinds(|kind| {
+        let server = Server::start(kind, &[])?;
+        let replica = server.start_replica()?;
+        let tenure = TestClient::connect(&server.url(), "me")?;
+        test(&server, &replica, &tenure)
+    })
 }
 
 fn options() -> LockOptions {
