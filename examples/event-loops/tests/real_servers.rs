@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use tenure_support::assert_in_time;
 use tenure_support::servers::redis::faults::ServerFault;
 use tenure_support::{
-    Authority, Cluster, Cut, Failure, Proxy, Server, ServerVersion, Side, eventually, key_of,
-    out_of_time, wait_until,
+    Authority, Cluster, Cut, Failure, Proxy, Reply, Server, ServerVersion, Side, eventually,
+    key_of, out_of_time, wait_until,
 };
 
 type Outcome = Result<(), Failure>;
@@ -243,8 +243,16 @@ fn own_connection_keeps_a_lease_between_other_commands() -> Outcome {
         assert_eq!(first.end()?, 0);
         second.wait_for_line("held")?;
         assert_eq!(second.end()?, 0);
-        let journal = client.ok(&["LRANGE", "journal", "0", "-1"])?.text();
-        assert_eq!(journal, "of the first of the first, too of the second");
+
+        let journal = client.ok(&["LRANGE", "journal", "0", "-1"])?;
+        let mut lines = Vec::from_iter(journal.parts().iter().map(Reply::text));
+        lines.dedup();
+        assert_eq!(
+            lines,
+            ["of the first", "of the first, too", "of the second"]
+        );
+        // The program appends a line again if the reply is late.
+        assert_in_time!(journal.parts().len() == lines.len(), "{}", journal.text());
     }
     Ok(())
 }

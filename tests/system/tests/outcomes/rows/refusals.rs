@@ -10,7 +10,7 @@ use tenure_client::{
 use super::Test;
 use tenure_support::servers::redis::faults::{load_slowly, moved_away};
 use tenure_support::servers::redis::tenure::{LONG, TestClient, key_of};
-use tenure_support::{Failure, Server, ServerVersion};
+use tenure_support::{Failure, Server, ServerVersion, assert_in_time};
 
 pub(super) const ALL: &[(&str, Test)] = &[
     ("loading-at-acquire", loading_at_acquire),
@@ -40,6 +40,7 @@ fn assert_fails_until_recovery(
         let Error::Unavailable(Reason::Failure { failure, .. }) = &error else {
             return Err(format!("{error:?}").into());
         };
+        assert_in_time!(*failure != ClientFailure::NoReply);
         assert_eq!(*failure, ClientFailure::Server(expected));
         assert!(error.to_string().contains(code), "{error}");
         assert!(error.is_retryable());
