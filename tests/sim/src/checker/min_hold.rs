@@ -16,9 +16,13 @@ const DRIFT: f64 = 0.1;
 /// The tolerance for events that the checker sees a little late.
 const TOLERANCE: Duration = Duration::from_millis(5);
 
-/// The keys that must stay taken.
 #[derive(Default)]
-pub(super) struct KeptTaken(BTreeMap<Vec<u8>, KeptKey>);
+pub(super) struct KeptTaken {
+    /// The keys that must stay taken.
+    keys: BTreeMap<Vec<u8>, KeptKey>,
+    /// When the release of a request has failed after its write.
+    failed_at: BTreeMap<u64, Tick>,
+}
 
 #[derive(Clone, Copy)]
 struct KeptKey {
@@ -58,6 +62,14 @@ pub(super) fn executed(ledger: &mut Ledger, command: &SentCommand, reply: &Serve
         (LockCommand::KeepLocked { key, ms, tokens }, ServerReply::Int(1)) => tokens
             .first()
             .and_then(|token| check_release(ledger, key, token, now, ms)),
+        (LockCommand::KeepLocked { tokens, .. }, ServerReply::Error(text))
+            if text.ends_with("after the write") =>
+        {
+            if let Some(id) = tokens.first().and_then(|it| ledger.traffic.request_of(it)) {
+                ledger.min_hold.failed_at.entry(id).or_insert(now);
+            }
+            None
+        }
         (LockCommand::Acquire { key, .. } | LockCommand::AcquireFair { key, .. }, _)
             if parsed.wrote(reply) =>
         {
@@ -106,15 +118,15 @@ fn check_release(
     let until = min_hold_end.min(now + taken.mul_f64(1.0 - DRIFT).saturating_sub(TOLERANCE));
     let client = request.client;
 
-    // A repeated release does not change the placeholder.
-    let before = ledger.min_hold.0.get(key);
+    // A repeated release does not change the placeholder, even if the first one has failed.
+    let before = ledger.min_hold.keys.get(key);
     if before.is_none_or(|kept| kept.request != id) {
         let kept = KeptKey {
             request: id,
-            since: now,
+            since: ledger.min_hold.failed_at.get(&id).copied().unwrap_or(now),
             until,
         };
-        ledger.min_hold.0.insert(key.to_vec(), kept);
+        ledger.min_hold.keys.insert(key.to_vec(), kept);
     }
 
     // If the server has lost the last token, it may have the token of an earlier attempt of the
@@ -131,7 +143,7 @@ fn check_release(
 }
 
 fn check_grant(ledger: &Ledger, key: &[u8], command: &SentCommand, now: Tick) -> Option<String> {
-    let KeptKey { since, until, .. } = *ledger.min_hold.0.get(key)?;
+    let KeptKey { since, until, .. } = *ledger.min_hold.keys.get(key)?;
     let name = String::from_utf8_lossy(key);
     let excused = ledger.broken_since(&name, command.client, since);
     (now < until && !excused)

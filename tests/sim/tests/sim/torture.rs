@@ -234,6 +234,52 @@ fn checker_accepts_a_slow_clock_only_without_the_clock_assumption() {
     assert!(violations.is_empty(), "{violations:?}");
 }
 
+/// A release with a minimum hold time fails after its write. Before the client repeats it, the
+/// server's clock is set forward, so the lock becomes free too early. Returns the violations.
+fn shortened_minimum_hold(is_step_declared: bool) -> Vec<String> {
+    let mut sim = Sim::new(8);
+    let world = sim.world();
+    let server = world.server("db", ServerModel::Redis8);
+    let client = world.client();
+    let checker = Checker::new(&world, &server, Assumptions::ALL.without(Assumption::A1));
+    sim.block_on(async move {
+        let locks = connect(&checker, &client, &server).await;
+        let acquire = async |min_hold| {
+            let spec = RequestSpec {
+                min_hold,
+                ..RequestSpec::try_once(Duration::from_secs(5))
+            };
+            let checked = checker.register(&client, "n", spec);
+            checked.started(false);
+            let request = locks.lock("n").options(checked.options());
+            checked.acquired(request.acquire().await.unwrap())
+        };
+
+        let first = acquire(Duration::from_secs(20)).await;
+        server.fail_next_script();
+        drop(first);
+        world.sleep(Duration::from_millis(5)).await;
+        if is_step_declared {
+            checker.assumption_broken(Assumption::A1, Scope::Server);
+        }
+        server.step_clock(10_000);
+
+        world.sleep(Duration::from_secs(11)).await;
+        let _second = acquire(Duration::ZERO).await;
+        checker.violations()
+    })
+}
+
+#[test]
+fn rule_s6_checker_accepts_a_short_minimum_hold_only_after_a_step_of_the_clock() {
+    let violations = shortened_minimum_hold(false);
+    assert!(
+        violations[0].contains("minimum hold time"),
+        "{violations:?}"
+    );
+    assert_eq!(shortened_minimum_hold(true), Vec::<String>::new());
+}
+
 /// Holds a lock during an outage of length `actual`, while the checker expects one of length
 /// `declared`. Returns the violations.
 fn outage(actual: Duration, declared: Duration) -> Vec<String> {
