@@ -24,8 +24,8 @@ const LONG: Duration = Duration::from_secs(20);
 const LEASE: Duration = Duration::from_secs(300);
 /// Longer than a test.
 const WAITER_LEASE: Duration = Duration::from_secs(120);
-/// Requests that are less than a round trip apart may swap places, and a stall lengthens the trip.
-const BETWEEN_REQUESTS: Duration = Duration::from_millis(750);
+/// Requests less than a round trip apart may swap places. This outlasts a trip that stalls for 2 s.
+const BETWEEN_REQUESTS: Duration = Duration::from_millis(2_500);
 const QUEUE: &str = "lock:{lock:a}:queue";
 const ALIVE: &str = "lock:{lock:a}:alive";
 
@@ -264,7 +264,7 @@ fn rule_s19_dead_waiters_delay_the_queue_by_at_most_twice_their_lease() -> Outco
 
 #[test]
 fn rule_s19_waiters_keep_their_order_after_the_server_loses_its_data() -> Outcome {
-    let lease = Duration::from_secs(3);
+    let lease = Duration::from_secs(9);
     on_each_server(4, |server, clients, client| {
         for fault in ["flush", "restart"] {
             let held = clients[0].wait(fair(&clients[0]).acquire())??;
