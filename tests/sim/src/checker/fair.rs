@@ -116,7 +116,7 @@ impl Queues {
                 }
                 // A script that fails after its writes may have granted the lock, which removes the
                 // waiter from the queue.
-                ServerReply::Error(text) if text.ends_with("after the write") => {
+                _ if reply.is_fault_after_write() => {
                     self.waiting.remove(&ms);
                     Ok(())
                 }

@@ -62,9 +62,7 @@ pub(super) fn executed(ledger: &mut Ledger, command: &SentCommand, reply: &Serve
         (LockCommand::KeepLocked { key, ms, tokens }, ServerReply::Int(1)) => tokens
             .first()
             .and_then(|token| check_release(ledger, key, token, now, ms)),
-        (LockCommand::KeepLocked { tokens, .. }, ServerReply::Error(text))
-            if text.ends_with("after the write") =>
-        {
+        (LockCommand::KeepLocked { tokens, .. }, _) if reply.is_fault_after_write() => {
             if let Some(id) = tokens.first().and_then(|it| ledger.traffic.request_of(it)) {
                 ledger.min_hold.failed_at.entry(id).or_insert(now);
             }

@@ -23,6 +23,9 @@ pub(crate) struct KeyEntry {
     pub(crate) expires: Option<u64>,
 }
 
+/// The error of a script that a test makes fail. Its writes stay, because scripts do not roll back.
+pub(super) const FAULT_AFTER_WRITE: &str = "ERR Error running script: a fault after the write";
+
 /// A reply before it is encoded as RESP2 or RESP3.
 #[derive(Clone, PartialEq)]
 pub(crate) enum ServerReply {
@@ -48,6 +51,11 @@ impl ServerReply {
     pub(crate) fn is_redirect(&self) -> bool {
         let codes = ["MOVED ", "ASK ", "TRYAGAIN "];
         matches!(self, ServerReply::Error(text) if codes.iter().any(|code| text.starts_with(code)))
+    }
+
+    /// Returns whether a script has failed after its writes.
+    pub(crate) fn is_fault_after_write(&self) -> bool {
+        matches!(self, ServerReply::Error(text) if text == FAULT_AFTER_WRITE)
     }
 }
 

@@ -17,7 +17,7 @@ use tenure_core::internal::EXTEND_FENCE_COUNTER;
 use tenure_core::time::Tick;
 
 use super::Server;
-use super::keys::{KeyValue, NOT_A_NUMBER, ServerReply, number};
+use super::keys::{FAULT_AFTER_WRITE, KeyValue, NOT_A_NUMBER, ServerReply, number};
 
 impl Server {
     pub(crate) fn evalsha(
@@ -158,10 +158,7 @@ impl Server {
 
     pub(crate) fn fail_if_injected(&mut self, reply: ServerReply) -> ServerReply {
         if std::mem::take(&mut self.script_fails) {
-            // Scripts do not roll back.
-            return ServerReply::Error(
-                "ERR Error running script: a fault after the write".to_owned(),
-            );
+            return ServerReply::Error(FAULT_AFTER_WRITE.to_owned());
         }
         reply
     }
