@@ -3,7 +3,7 @@
 --
 -- Each message is one transaction: the settings, the row locks, the commands, and the end. A single plain command
 -- needs no row locks. Forced releases and results leave out the end, so they wait for the disk.
--- Words in capitals are parameters:
+-- A read is first executed with nulls, to wait for its tables. Words in capitals are parameters:
 --
 --   KEY, KEYS        the key of a lock, and the keys of a batch
 --   TOKEN, NEW, OLD  the token to write, and the token that the key must have. Without OLD, the lock must be free

@@ -88,14 +88,14 @@ pub(crate) fn add(message: &mut Message<'_>, keys: &[(&[u8], bool)], waiting: Wa
         flags("ALWAYS", keys.iter().map(|(_, always)| *always)),
         number("WAITS", Some(u8::from(waiting == Waiting::OrFail))),
     ];
-    match waiting {
-        Waiting::OrSkip(time) => message.add_unprepared(
-            WAIT,
-            &[values[0].clone(), number("MS", Some(time.as_millis()))],
-        ),
-        Waiting::Skip | Waiting::OrFail => drop(message.add(CREATE, &values)),
+    if let Waiting::OrSkip(time) = waiting {
+        let ms = number("MS", Some(time.as_millis()));
+        message.add_unprepared(WAIT, &[values[0].clone(), ms]);
+        return message.add(MARK, &values);
     }
-    message.add(MARK, &values)
+    // This write has already waited for the table when `MARK` begins.
+    message.add(CREATE, &values);
+    message.add_once(MARK, &values)
 }
 
 /// Returns the value `KEY` for the key at this place. It is null if the row was skipped, so that a

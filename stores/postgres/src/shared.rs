@@ -100,6 +100,9 @@ pub(crate) fn force_release(
         bytes("NOTE", Some(note.as_bytes())),
         bytes("ONLY", expected_token),
     ];
-    let rows = execute(connection, timeout, &[LOCK_ONE, FORCE_RELEASE], &values)?;
+    let rows = execute(connection, timeout, |message| {
+        message.add(LOCK_ONE, &values);
+        message.add(FORCE_RELEASE, &values)
+    })?;
     Ok(rows.first().and_then(|row| hex(row.get(0))))
 }

@@ -15,7 +15,7 @@ use crate::connection::PostgresConnection;
 use crate::decode::hex;
 use crate::error::{self, PostgresError};
 use crate::key_row::{PostgresKeyRow, state};
-use crate::message::{self, Parameter, Rows, bytes, list};
+use crate::message::{self, Message, Parameter, Rows, bytes, list};
 
 /// The statements that create the table for [results](crate::results). Locks work without it.
 macro_rules! create_results {
@@ -321,7 +321,9 @@ impl PostgresTable<'_> {
             list("KEYS", awaited.iter().map(|(key, _)| Some(&**key))),
             list("WAITING", awaited.iter().map(|(_, token)| token.as_deref())),
         ];
-        Ok(keys_of(self.execute(FREED, &values)?))
+        // After a wrong answer, a waiter only makes one more attempt.
+        let poll = |message: &mut Message<'_>| message.add_once(FREED, &values);
+        message::execute(self.connection, self.timeout, poll).map(keys_of)
     }
 
     /// Executes a statement that does not use the tables.
@@ -335,7 +337,7 @@ impl PostgresTable<'_> {
         sql: &'static str,
         values: &[Parameter],
     ) -> Result<Rows, PostgresError> {
-        message::execute(self.connection, self.timeout, &[sql], values)
+        message::execute(self.connection, self.timeout, |it| it.add(sql, values))
     }
 }
 

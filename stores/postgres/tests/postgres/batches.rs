@@ -87,6 +87,10 @@ impl Request {
         })
     }
 
+    pub(crate) fn read(&self) -> Command<'_> {
+        self.command(Action::Read { attempt: 1 })
+    }
+
     pub(crate) fn release(&self) -> Command<'_> {
         let after_release = match self.kind {
             Kind::Plain => AfterRelease::Delete,
@@ -117,8 +121,11 @@ const GRANTED: Reply = Reply::Granted { fence: None };
 const WHOLE_LIFE: [Reply; 3] = [GRANTED, GRANTED, Reply::released(true)];
 
 pub(crate) fn open(database: &Database<'_>) -> impl Engine + use<> {
-    let config = Config::from_url(&database.url()).unwrap();
-    let mut engine = tenure_postgres::engine(&config).unwrap();
+    open_url(&database.url())
+}
+
+pub(crate) fn open_url(url: &str) -> impl Engine + use<> {
+    let mut engine = tenure_postgres::engine(&Config::from_url(url).unwrap()).unwrap();
     engine.open(LONG).unwrap();
     engine
 }

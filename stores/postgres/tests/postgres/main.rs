@@ -10,6 +10,7 @@ mod leases;
 mod neighbours;
 mod newer_pooler;
 mod pooler;
+mod rebuilds;
 mod schemas;
 mod sessions;
 mod shared;

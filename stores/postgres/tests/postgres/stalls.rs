@@ -20,7 +20,7 @@ const STALL_ONCE: &str = "create sequence calls; select pg_advisory_lock(1);
     end $$;";
 /// Lets the stalled statement continue, and waits for its commit.
 const RESUME: &str = "select pg_advisory_unlock(1); select pg_advisory_lock(1)";
-const BLOCKED_COUNT: &str = "select count(*) from pg_stat_activity where datname = current_database() and wait_event_type = 'Lock'";
+pub(crate) const BLOCKED_COUNT: &str = "select count(*) from pg_stat_activity where datname = current_database() and wait_event_type = 'Lock'";
 
 #[test]
 fn rule_s1_stalled_renewal_does_not_shorten_a_later_one() {
