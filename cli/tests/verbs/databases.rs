@@ -194,6 +194,27 @@ fn run_and_doctor_work_on_every_database() {
     }
 }
 
+/// If one database replicates the other, a row with the same key would stop the replication.
+#[test]
+#[ignore = "starts database servers: `cargo xtask verify stores`"]
+fn doctor_leaves_no_equal_keys_in_two_databases() {
+    for kind in Database::ALL {
+        let [source, target] = [(); 2].map(|()| {
+            let database = InDatabase::new(kind).unwrap();
+            let (status, out, _) = answer_of(&mut tenure_on(&database.url(), &["doctor"]));
+            assert_eq!(status, 0, "{out}");
+            let key = match kind {
+                Database::PostgreSql => "key",
+                _ => "hex(name)",
+            };
+            let keys = database.run(&format!("select {key} from tenure_locks"));
+            keys.unwrap()
+        });
+        assert!(!source.is_empty());
+        assert!(!source.iter().any(|key| target.contains(key)), "{source:?}");
+    }
+}
+
 #[test]
 #[ignore = "starts database servers: `cargo xtask verify stores`"]
 fn run_with_many_locks_on_a_distant_database_leaves_none_taken() {
