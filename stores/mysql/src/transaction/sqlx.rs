@@ -55,7 +55,7 @@ pub async fn lock_with(
     options: &TransactionLockOptions,
 ) -> Result<Attempt<HoldTimer>, Error> {
     warn_of_cluster(transaction).await?;
-    any::lock_with(transaction, name, options).await
+    any::lock_in_steps(transaction, name.as_ref(), options, any::MAX_WAIT_MS).await
 }
 
 /// Runs `work` exactly once, together with this transaction: see [`once`](super::once).

@@ -11,6 +11,8 @@ use tenure_client::TransactionLockOptions;
 use tenure_mysql::transaction::any;
 use tenure_support::servers::mysql::{Server, on_shared};
 
+use crate::transactions::limit_of_wait;
+
 const DAY: Duration = Duration::from_secs(86_400);
 
 /// The obvious adapter.
@@ -128,5 +130,20 @@ fn once_with_a_lent_connection_is_send_if_the_work_is_a_function() {
         let task = async move { any::once(&mut Lent(&mut db), "a", DAY, pay).await };
         let paid = std::thread::spawn(|| run(task)).join().unwrap();
         assert_eq!(paid.unwrap().value, 7);
+    });
+}
+
+/// Without `error_code`, the end of the statement would be an error.
+#[test]
+fn wrapper_without_error_codes_waits_for_hours_in_one_statement() {
+    on_shared(|server| {
+        server.sql(tenure_mysql::CREATE_TABLES);
+        let limit = limit_of_wait(server, || {
+            let mut db = begin::<false>(server);
+            let options = TransactionLockOptions::new();
+            let attempt = run(any::lock_with(&mut Lent(&mut db), "a", &options));
+            assert!(attempt.unwrap().acquired().is_some());
+        });
+        assert_eq!(limit, 9 * 3_600_000);
     });
 }

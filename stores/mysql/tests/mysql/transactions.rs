@@ -373,6 +373,53 @@ fn timeout_keeps_the_transaction_with_its_locks() {
     });
 }
 
+/// Returns the limit of the statement that waits for a transaction lock, in milliseconds.
+pub(crate) fn limit_of_wait(server: &Server, wait: impl FnOnce() + Send) -> u64 {
+    let mut holder = server.session();
+    holder.sql("begin; select '' from tenure_transactions for update");
+    let sql = "select info from information_schema.processlist
+        where db = database() and id <> connection_id() and info like '%max_execution_time(%'";
+
+    std::thread::scope(|scope| {
+        scope.spawn(wait);
+        wait_until("it waits", || !server.sql(sql).is_empty());
+        let statement = server.sql(sql).remove(0);
+        holder.sql("commit");
+        let (_, rest) = statement.split_once("max_execution_time(").unwrap();
+        rest.split_once(')').unwrap().0.parse().unwrap()
+    })
+}
+
+/// A backup's `flush tables with read lock` waits for this statement, and blocks all writes.
+#[cfg(feature = "sqlx")]
+#[test]
+fn one_statement_waits_for_at_most_50_seconds_with_both_drivers() {
+    use sqlx::{Connection as _, MySqlConnection};
+
+    let options = TransactionLockOptions::new();
+    on_shared(|server| {
+        prepare(server);
+        let runtime = Runtime::new().unwrap();
+        let with_mysql_async = async {
+            let mut conn = connect(server).await;
+            let mut waiter = conn.start_transaction(TxOpts::default()).await.unwrap();
+            let attempt = transaction::lock_with(&mut waiter, "a", &options).await;
+            assert!(attempt.unwrap().acquired().is_some());
+        };
+        let limit = limit_of_wait(server, || runtime.block_on(with_mysql_async));
+        assert_eq!(limit, 50_000);
+
+        let with_sqlx = async {
+            let mut conn = MySqlConnection::connect(&server.url()).await.unwrap();
+            let mut waiter = conn.begin().await.unwrap();
+            let attempt = transaction::sqlx::lock_with(&mut waiter, "a", &options).await;
+            assert!(attempt.unwrap().acquired().is_some());
+        };
+        let limit = limit_of_wait(server, || runtime.block_on(with_sqlx));
+        assert_eq!(limit, 50_000);
+    });
+}
+
 #[test]
 fn named_lock_outlasts_a_commit_and_excludes_session_locks() {
     let options = TransactionLockOptions::new().wait(Duration::ZERO);
