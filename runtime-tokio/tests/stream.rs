@@ -2,14 +2,17 @@
 
 #![cfg(unix)]
 
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind, IoSlice};
 use std::os::unix::net::UnixListener;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use signal_hook::consts::SIGPIPE;
+use tenure_client::internal::dial::tokio::Resetter;
 use tenure_client::runtime::{Endpoint, Runtime as _, Stream as _};
 use tenure_tokio::TokioRuntime;
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::{TcpListener, TcpStream};
 
 /// SIGPIPE would end a program that does not ignore it.
 #[tokio::test]
@@ -28,5 +31,21 @@ async fn writing_to_a_closed_connection_raises_no_signal() {
     drop(peer);
     let error = stream.try_write(b"more").unwrap_err();
     assert_eq!(error.kind(), ErrorKind::BrokenPipe);
+    assert!(!raised.load(Ordering::SeqCst));
+}
+
+/// hyper and rustls write several parts at once, for etcd, Kubernetes and PostgreSQL.
+#[tokio::test]
+async fn writing_parts_to_a_closed_connection_of_a_driver_raises_no_signal() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let stream = TcpStream::connect(listener.local_addr().unwrap()).await;
+    let mut socket = Resetter::default().add(stream.unwrap());
+    let raised = Arc::new(AtomicBool::new(false));
+    signal_hook::flag::register(SIGPIPE, Arc::clone(&raised)).unwrap();
+    drop(listener.accept().await.unwrap());
+
+    let parts = [IoSlice::new(b"head"), IoSlice::new(b"body")];
+    let is_broken = |error: io::Error| error.kind() == ErrorKind::BrokenPipe;
+    while !socket.write_vectored(&parts).await.is_err_and(is_broken) {}
     assert!(!raised.load(Ordering::SeqCst));
 }
