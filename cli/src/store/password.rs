@@ -127,10 +127,14 @@ fn parse_json(text: &str, validity: Duration) -> Option<Credentials> {
     if let Some(user) = object.get("username").or(object.get("user")) {
         credentials = credentials.user(user.as_str()?);
     }
-    Some(credentials.valid_for(match object.get("expires_in") {
-        Some(seconds) => Duration::from_secs(seconds.as_u64()?).min(validity),
-        None => validity,
-    }))
+    // Some services give the seconds as a text, and scripts often compute a fraction.
+    let seconds: f64 = match &object["expires_in"] {
+        Value::Null => f64::INFINITY,
+        Value::String(text) => text.parse().ok()?,
+        number => number.as_f64()?,
+    };
+    let lifetime = Duration::try_from_secs_f64(seconds.min(validity.as_secs_f64()));
+    Some(credentials.valid_for(lifetime.ok()?))
 }
 
 impl fmt::Display for PasswordSource {
@@ -141,6 +145,31 @@ impl fmt::Display for PasswordSource {
                 write!(f, "the password file {path}")
             }
             Self::Command(_) => f.write_str("the password command"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lifetime_can_be_a_text_a_fraction_or_null() {
+        let hour = Duration::from_secs(3_600);
+        for (lifetime, ms) in [
+            ("3599", Some(3_599_000)),
+            (r#""3599""#, Some(3_599_000)),
+            ("3599.5", Some(3_599_500)),
+            ("null", Some(3_600_000)),
+            ("18446744073709551615", Some(3_600_000)),
+            ("-1", None),
+            (r#""soon""#, None),
+            ("true", None),
+        ] {
+            let text = format!(r#"{{"password": "a", "expires_in": {lifetime}}}"#);
+            let login = |ms| Credentials::password("a").valid_for(Duration::from_millis(ms));
+            let found = format!("{:?}", parse(&text, hour).ok());
+            assert_eq!(found, format!("{:?}", ms.map(login)), "{lifetime}");
         }
     }
 }
