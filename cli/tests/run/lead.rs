@@ -25,6 +25,23 @@ fn written_fences(markers: &MarkerFiles) -> Vec<u64> {
         .collect()
 }
 
+#[test]
+fn standby_warns_of_a_missing_command_at_its_start() {
+    let store = Redis::start();
+    let markers = MarkerFiles::new();
+    let _leader = Tenure::lead(&store, &["a", "sh", "-c", &fence_script(&markers)]).start();
+    markers.wait_for("terms");
+
+    let standby = Tenure::lead(&store, &["a", "/no/such/command"]);
+    let _standby = standby.start_with_stderr(&markers.path("log"));
+    let warns = || {
+        markers
+            .read("log")
+            .contains("`/no/such/command` is missing")
+    };
+    assert!(eventually(TIMEOUT, warns), "{}", markers.read("log"));
+}
+
 on_redis_and_sqlite! {
     fn leader_restarts_the_command_after_losing_its_lock(store) {
         let markers = MarkerFiles::new();

@@ -16,7 +16,7 @@ use super::schedule::ScheduledJob;
 use super::store_observer::StoreObserver;
 use super::{
     RunContext, RunEvent, RunResult, SharedSender, acquire_and_run, command, once,
-    process_or_thread_error, signals,
+    process_or_thread_error, program, signals,
 };
 use crate::exit::{self, ExitError};
 use crate::store::{SelectedStore, StoreArgs};
@@ -48,6 +48,7 @@ pub(super) fn lead(
     let mut runner = Runner::new(args, messages, event_log, |store| {
         let store = store.description();
         messages.print(&format!("asking to lead `{name}` with {store}"));
+        program::warn_if_missing(args, messages);
         Ok(())
     })?;
     let (locks, observer) = runner.connect_to(Arc::clone(&runner.current_sender))?;

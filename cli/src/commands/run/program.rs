@@ -10,14 +10,23 @@ use std::path::{Path, PathBuf};
 use rustix::io::Errno;
 
 use super::args::RunArgs;
+use super::messages::Messages;
 use crate::exit::{CANNOT_RUN, ExitError, NOT_FOUND, OS_ERROR};
 use crate::text::escape_unprintable;
 
 /// How many bytes of a script's first line Linux reads.
 const MAX_FIRST_LINE: u64 = 256;
 
+/// Warns of a command that would not start later, when nobody may be watching.
+pub(super) fn warn_if_missing(args: &RunArgs, messages: &Messages) {
+    if let Some(program) = missing_program(args) {
+        let text = format!("warning: the command `{program}` is missing, which will end this loop");
+        messages.print(&text);
+    }
+}
+
 /// Returns the name of the program if there is no such file.
-pub(super) fn missing_program(args: &RunArgs) -> Option<String> {
+fn missing_program(args: &RunArgs) -> Option<String> {
     let program = args.program_and_arguments().into_iter().next()?;
     let exists = candidates(&program)?.iter().any(|path| path.exists());
     (!exists).then(|| escape_unprintable(program.as_bytes()))

@@ -83,11 +83,7 @@ impl<'a> ScheduledJob<'a> {
             span.end_text(),
             span.zone_name(),
         ));
-        if let Some(program) = program::missing_program(&self.args.run) {
-            let text =
-                format!("warning: the command `{program}` is missing, which will end this loop");
-            self.messages.print(&text);
-        }
+        program::warn_if_missing(&self.args.run, self.messages);
         Ok(())
     }
 
