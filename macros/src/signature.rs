@@ -1,6 +1,6 @@
 //! Reads the signature of a function.
 
-use proc_macro2::{Ident, TokenStream, TokenTree};
+use proc_macro2::{Delimiter, Ident, TokenStream, TokenTree};
 use quote::ToTokens;
 use syn::visit_mut::{self, VisitMut};
 use syn::{FnArg, PatIdent, ReturnType, Signature, Type, TypeParamBound, TypePath};
@@ -38,16 +38,26 @@ pub(crate) fn parameters(signature: &Signature) -> Vec<Ident> {
     names.0
 }
 
-/// Returns whether the tokens name this variable, also in a format string.
-pub(crate) fn may_use(tokens: TokenStream, name: &str) -> bool {
-    tokens.into_iter().any(|token| match token {
-        TokenTree::Ident(ident) => ident == name,
-        TokenTree::Group(group) => may_use(group.stream(), name),
-        TokenTree::Literal(literal) => {
-            let text = literal.to_string().replace("{{", "");
-            text.contains(&format!("{{{name}}}")) || text.contains(&format!("{{{name}:"))
-        }
-        TokenTree::Punct(_) => false,
+/// Returns whether the tokens name this variable, also in a format string. Only a text among the
+/// arguments of a macro can be one, and `are_arguments` says whether these tokens are.
+pub(crate) fn may_use(tokens: TokenStream, name: &str, are_arguments: bool) -> bool {
+    let mut follows_bang = false;
+    tokens.into_iter().any(|token| {
+        let is_found = match &token {
+            TokenTree::Ident(ident) => ident == name,
+            // `macro_rules!` puts what it was given into an invisible group.
+            TokenTree::Group(group) if group.delimiter() == Delimiter::None => {
+                may_use(group.stream(), name, are_arguments)
+            }
+            TokenTree::Group(group) => may_use(group.stream(), name, follows_bang),
+            TokenTree::Literal(literal) if are_arguments => {
+                let text = literal.to_string().replace("{{", "");
+                text.contains(&format!("{{{name}}}")) || text.contains(&format!("{{{name}:"))
+            }
+            _ => false,
+        };
+        follows_bang = matches!(token, TokenTree::Punct(punct) if punct.as_char() == '!');
+        is_found
     })
 }
 

@@ -265,6 +265,24 @@ async fn text_with_braces_takes_no_parameter_from_busy() {
     assert_eq!(greet(&locks, "Ann".into()).await.unwrap(), "Ann");
 }
 
+#[locked("a", locks = locks, options = options)]
+async fn route(locks: &Locks, options: LockOptions) -> Result<String, Error> {
+    Ok(format!("GET {}", String::from("/orders/{options}")))
+}
+
+#[once("b", keep = "1h", locks = state.0, spawn_with = tokio::spawn)]
+async fn spawned_route(state: &(Locks,)) -> Result<String, Error> {
+    Ok("/orders/{state}".to_owned())
+}
+
+#[tokio::test]
+async fn plain_text_with_braces_uses_no_parameter() {
+    let state = (tenure::memory(),);
+    let text = route(&state.0, LockOptions::new()).await.unwrap();
+    assert_eq!(text, "GET /orders/{options}");
+    assert_eq!(spawned_route(&state).await.unwrap(), "/orders/{state}");
+}
+
 fn is_send<T: Send>(_: &T) {}
 
 #[test]
