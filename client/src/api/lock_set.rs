@@ -133,9 +133,8 @@ impl RequestAll {
                     // If the error lasts, the wait for that lock reports it.
                     result => result.unwrap_or(None),
                 };
-                // Unlike `is_held`, this reports no loss to work that never gets the lock.
-                let is_valid = |lock: &Lock| !lock.remaining().is_zero();
-                if locks.0.len() < self.names.len() || locks.0.iter().all(is_valid) {
+                // `is_held` would report a loss to work that never gets the lock.
+                if locks.0.len() < self.names.len() || locks.0.iter().all(|it| it.is_valid()) {
                     break;
                 }
                 locks.keep_first(0);
