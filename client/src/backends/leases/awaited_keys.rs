@@ -3,6 +3,7 @@
 use std::collections::HashSet;
 
 use tenure_core::leases::LeaseTable;
+use tenure_core::time::Tick;
 
 use super::engine_trait::{Bytes, Engine};
 use super::queue::{CallQueue, Urgency};
@@ -20,7 +21,7 @@ pub(super) struct AwaitedKeys(HashSet<Bytes>);
 
 impl AwaitedKeys {
     /// Reports how long a key is awaited, after an attempt was refused. Without `may_wait`, the
-    /// store must not wait for it.
+    /// store only remembers its holder.
     pub(super) fn handle_refusal(
         &mut self,
         key: Bytes,
@@ -28,15 +29,14 @@ impl AwaitedKeys {
         leases: &LeaseTable,
         calls: &CallQueue<impl Engine>,
     ) {
-        let until = if may_wait {
-            leases.wait_ends(&key).take(MAX_REQUESTS).max()
-        } else {
-            None
-        };
+        let mut until = leases.wait_ends(&key).take(MAX_REQUESTS).max();
         if until.is_some() {
             self.0.insert(key.clone());
         }
-        let urgency = if until.is_some() && self.0.len() <= FEW_KEYS {
+        if !may_wait {
+            until = until.map(|_| Tick::ZERO);
+        }
+        let urgency = if may_wait && until.is_some() && self.0.len() <= FEW_KEYS {
             Urgency::AtOnce
         } else {
             Urgency::WithNextCall

@@ -14,7 +14,6 @@ use tenure_core::store::{Action, Command, KeyHolder, KeyState, Reply};
 use tenure_core::time::Tick;
 
 use super::in_parallel::in_parallel;
-use super::known_holders::KnownHolders;
 use super::one_session::{
     Holders, OneSession, Replies, WantedLock, holder_for_display, reply_without_lock,
 };
@@ -44,6 +43,8 @@ const PAUSE_AT_CONNECTION_LIMIT: Duration = Duration::from_secs(60);
 /// tries to connect in that time.
 const TIME_TO_FREE_CONNECTION: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// For this long, a waiter needs no new name of the holder. It shows that only when it times out.
+const MAX_HOLDER_AGE: Duration = Duration::from_secs(15);
 
 /// An [`Engine`] whose locks belong to a [`Session`].
 ///
@@ -62,9 +63,8 @@ pub struct SessionLocks<S: Session> {
     template: Option<S>,
     /// The keys whose last attempt was refused, unless it is known that no request waits for them.
     awaited: HashMap<Bytes, Awaited>,
-    /// Empty, unless [`Session::OWNERS_READS_ALL_LOCKS`] is set.
-    known_holders: KnownHolders,
-    /// The keys for which the next commands include a single attempt. Empty on the same condition.
+    /// The keys for which the next commands include a single attempt. Empty, unless
+    /// [`Session::OWNERS_READS_ALL_LOCKS`] is set.
     single_attempts: HashSet<Bytes>,
     /// No wait starts before this time.
     polls_until: Tick,
@@ -82,8 +82,12 @@ struct Awaited {
     since: Tick,
     /// When the last request gives up. It is in the past until `Engine::set_awaited` has told it.
     until: Tick,
+    /// `false` if the requests poll by themselves.
+    is_polled: bool,
     lease: Duration,
     holder: KeyHolder,
+    /// Until then, the refusal of a waiter names `holder` without asking the server.
+    holder_known_until: Tick,
 }
 
 impl<S: Session> SessionLocks<S> {
@@ -102,7 +106,6 @@ impl<S: Session> SessionLocks<S> {
             sessions: vec![OneSession::new(session)],
             waits: Vec::new(),
             awaited: HashMap::new(),
-            known_holders: KnownHolders::default(),
             single_attempts: HashSet::new(),
             polls_until: Tick::ZERO,
             changed: Vec::new(),
@@ -405,42 +408,42 @@ impl<S: Session> SessionLocks<S> {
     fn reusable_holders<'a>(&mut self, commands: &[&Command<'a>]) -> Holders<'a> {
         for command in commands {
             let is_first = matches!(command.action, Action::Acquire { attempt: 1, .. });
-            if is_first || self.single_attempts.contains(command.key) {
-                self.known_holders.remove(command.key);
+            let must_ask = is_first || self.single_attempts.contains(command.key);
+            if let (true, Some(awaited)) = (must_ask, self.awaited.get_mut(command.key)) {
+                awaited.holder_known_until = Tick::ZERO;
             }
         }
         let now = self.now();
         let known = |command: &&Command<'a>| {
-            let holder = self.known_holders.get(command.key, now)?;
-            Some((command.key, holder.clone()))
+            let awaited = self.awaited.get(command.key)?;
+            (now < awaited.holder_known_until).then(|| (command.key, awaited.holder.clone()))
         };
         commands.iter().filter_map(known).collect()
     }
 
-    /// Remembers the other session that the server has just named in its refusal of a waiter.
-    fn remember_holder(&mut self, key: &[u8], reply: &Reply) {
-        let is_wanted = S::OWNERS_READS_ALL_LOCKS && !self.single_attempts.contains(key);
-        if let (true, Reply::Refused(state)) = (is_wanted, reply) {
-            if matches!(state.holder, KeyHolder::Token(_)) && self.session_of(key).is_none() {
-                let now = self.now();
-                self.known_holders.insert(key, state.holder.clone(), now);
-            }
-        }
-    }
-
-    /// Records whether an attempt has found its lock taken.
-    fn record_attempt(&mut self, command: &Command<'_>, reply: &Reply) {
+    /// Records whether an attempt has found its lock taken. `is_holder_reused` says that a refusal
+    /// has its holder from this record.
+    fn record_attempt(&mut self, command: &Command<'_>, reply: &Reply, is_holder_reused: bool) {
         let Reply::Refused(state) = reply else {
             self.awaited.remove(command.key);
             return;
         };
         let now = self.now();
         let earlier = self.awaited.get(command.key);
+        let is_worth_keeping = S::OWNERS_READS_ALL_LOCKS
+            && matches!(state.holder, KeyHolder::Token(_))
+            && self.session_of(command.key).is_none();
         let awaited = Awaited {
             since: earlier.map_or(now, |earlier| earlier.since),
             until: earlier.map_or(now, |earlier| earlier.until),
+            is_polled: true,
             lease: command.ttl,
             holder: state.holder.clone(),
+            holder_known_until: match earlier {
+                Some(earlier) if is_holder_reused => earlier.holder_known_until,
+                _ if is_worth_keeping => now + MAX_HOLDER_AGE,
+                _ => Tick::ZERO,
+            },
         };
         self.awaited.insert(command.key.into(), awaited);
     }
@@ -448,14 +451,14 @@ impl<S: Session> SessionLocks<S> {
     /// Returns the awaited keys that no wait covers.
     fn keys_to_poll(&self) -> Vec<Bytes> {
         let mut keys = Vec::new();
-        for key in self.awaited.keys() {
+        for (key, awaited) in &self.awaited {
             let is_covered = if self.sessions.is_empty() {
                 // Polling would open a further session, while one for this key is being opened.
                 self.has_wait(key)
             } else {
                 self.is_in_queue(key)
             };
-            if !is_covered {
+            if awaited.is_polled && !is_covered {
                 keys.push(key.clone());
             }
         }
@@ -594,10 +597,7 @@ impl<S: Session> Engine for SessionLocks<S> {
                 break;
             };
             if let (Action::Acquire { .. }, Ok(reply)) = (command.action, &reply) {
-                self.record_attempt(command, reply);
-                if !is_local && !known.contains_key(command.key) {
-                    self.remember_holder(command.key, reply);
-                }
+                self.record_attempt(command, reply, is_local || known.contains_key(command.key));
             }
             replies.push(reply);
         }
@@ -669,7 +669,10 @@ impl<S: Session> Engine for SessionLocks<S> {
         let now = self.now();
         self.must_check = true;
         match (time_left, self.awaited.get_mut(key)) {
-            (Some(time_left), Some(awaited)) => awaited.until = now + time_left,
+            (Some(time_left), Some(awaited)) => {
+                awaited.until = now + time_left;
+                awaited.is_polled = !time_left.is_zero();
+            }
             // The refusal is out of date, so the request needs another attempt.
             (Some(_), None) => self.changed.push(key.into()),
             (None, _) => {
