@@ -37,9 +37,10 @@ impl MySqlTable<'_> {
         ];
         let variables =
             variables.map(|name| format!("select '{name}', cast(@@global.{name} as char);"));
+        let tables = TABLES.join(", ");
         let rows = self.query(format!(
             "{}select 'other_tables', count(*) from information_schema.tables
-              where table_schema = database() and table_name not in {TABLES};
+              where table_schema = database() and table_name not in ({tables});
             show global variables like 'log_bin';
             {STANDBYS}; show global status like 'Threads_connected'",
             variables.concat()

@@ -388,19 +388,16 @@ impl<S: Session> SessionLocks<S> {
             return;
         }
         let keys = Vec::from_iter(keys.iter().map(|key| &**key));
-        let owners = self.on_sessions(&keys, |key| key, timeout, owner_of_each);
+        let ask = |one: &mut OneSession<S>, keys: &[&[u8]], timeout| {
+            for_each_key(keys.len(), one.owners(keys, timeout))
+        };
+        let owners = self.on_sessions(&keys, |key| key, timeout, ask);
         for (key, owner) in zip(keys, owners) {
             let awaited = self.awaited.get_mut(key);
             if let (Some(awaited), Ok(owner @ Owner::OtherSession { .. })) = (awaited, owner) {
                 awaited.holder = holder_for_display(&owner);
             }
         }
-    }
-
-    fn owner(&mut self, key: &[u8], timeout: Duration) -> Result<Option<Owner>, StoreError> {
-        let main = self.main_session(timeout)?;
-        let at = self.session_of(key).unwrap_or(main);
-        Ok(self.sessions[at].owners(&[key], timeout)?.pop())
     }
 
     /// Returns the holders that these commands need not ask for. A waiter only has to learn whether
@@ -607,9 +604,11 @@ impl<S: Session> Engine for SessionLocks<S> {
 
     fn inspect(&mut self, keys: &[Bytes], timeout: Duration) -> Result<Vec<KeyInfo>, StoreError> {
         let keys: Vec<&[u8]> = keys.iter().map(|key| &**key).collect();
-        self.on_sessions(&keys, |key| key, timeout, inspect_each)
-            .into_iter()
-            .collect()
+        let inspect = |one: &mut OneSession<S>, keys: &[&[u8]], timeout| {
+            for_each_key(keys.len(), one.inspect(keys, timeout))
+        };
+        let found = self.on_sessions(&keys, |key| key, timeout, inspect);
+        found.into_iter().collect()
     }
 
     fn list(&mut self, _: &[u8], _: Duration) -> Result<Vec<Bytes>, StoreError> {
@@ -624,7 +623,9 @@ impl<S: Session> Engine for SessionLocks<S> {
         _: Option<&[u8]>,
         timeout: Duration,
     ) -> Result<Option<Bytes>, StoreError> {
-        let text = match self.owner(key, timeout)? {
+        let main = self.main_session(timeout)?;
+        let at = self.session_of(key).unwrap_or(main);
+        let text = match self.sessions[at].owners(&[key], timeout)?.pop() {
             Some(Owner::OtherSession {
                 kill_session_sql, ..
             }) => &format!(
@@ -725,27 +726,14 @@ impl<S: Session> Engine for SessionLocks<S> {
     }
 }
 
-/// Returns one result for each key. If the statement fails, each key gets its error.
-fn owner_of_each<S: Session>(
-    session: &mut OneSession<S>,
-    keys: &[&[u8]],
-    timeout: Duration,
-) -> Vec<Result<Owner, StoreError>> {
-    match session.owners(keys, timeout) {
-        Ok(owners) => owners.into_iter().map(Ok).collect(),
-        Err(error) => vec![Err(error); keys.len()],
-    }
-}
-
-/// Returns one result for each key. If the statement fails, each key gets its error.
-fn inspect_each<S: Session>(
-    session: &mut OneSession<S>,
-    keys: &[&[u8]],
-    timeout: Duration,
-) -> Vec<Result<KeyInfo, StoreError>> {
-    match session.inspect(keys, timeout) {
+/// Returns one result for each of `count` keys. If their statement has failed, each gets its error.
+fn for_each_key<T: Clone>(
+    count: usize,
+    found: Result<Vec<T>, StoreError>,
+) -> Vec<Result<T, StoreError>> {
+    match found {
         Ok(found) => found.into_iter().map(Ok).collect(),
-        Err(error) => vec![Err(error); keys.len()],
+        Err(error) => vec![Err(error); count],
     }
 }
 
