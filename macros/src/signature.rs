@@ -38,13 +38,12 @@ pub(crate) fn parameters(signature: &Signature) -> Vec<Ident> {
     names.0
 }
 
-/// Returns whether the tokens name this variable, also in a format string. Only a text among the
-/// arguments of a macro can be one, and `are_arguments` says whether these tokens are.
+/// Returns whether a text among the arguments of a macro may format this variable. `are_arguments`
+/// says whether the tokens themselves are such arguments.
 pub(crate) fn may_use(tokens: TokenStream, name: &str, are_arguments: bool) -> bool {
     let mut follows_bang = false;
     tokens.into_iter().any(|token| {
         let is_found = match &token {
-            TokenTree::Ident(ident) => ident == name,
             // `macro_rules!` puts what it was given into an invisible group.
             TokenTree::Group(group) if group.delimiter() == Delimiter::None => {
                 may_use(group.stream(), name, are_arguments)
