@@ -380,10 +380,14 @@ pub(crate) fn limit_of_wait(server: &Server, wait: impl FnOnce() + Send) -> u64 
     let sql = "select info from information_schema.processlist
         where db = database() and id <> connection_id() and info like '%max_execution_time(%'";
 
-    std::thread::scope(|scope| {
+    std::thread::scope(move |scope| {
         scope.spawn(wait);
-        wait_until("it waits", || !server.sql(sql).is_empty());
-        let statement = server.sql(sql).remove(0);
+        let mut statement = None;
+        wait_until("it waits", || {
+            statement = server.sql(sql).pop();
+            statement.is_some()
+        });
+        let statement = statement.unwrap();
         holder.sql("commit");
         let (_, rest) = statement.split_once("max_execution_time(").unwrap();
         rest.split_once(')').unwrap().0.parse().unwrap()
