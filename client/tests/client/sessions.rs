@@ -240,6 +240,12 @@ impl<const POLLS: bool> Session for FakeSession<POLLS> {
         Ok(self.try_lock(slice::from_ref(name), timeout)?[0])
     }
 
+    /// Like PostgreSQL, this shows only that the session lives, and that nobody else has the name.
+    fn confirm_wait(&mut self, name: &Bytes, timeout: Duration) -> Result<bool, StoreError> {
+        let owners = self.owners(slice::from_ref(name), timeout)?;
+        Ok(!matches!(owners[0], Owner::OtherSession { .. }))
+    }
+
     fn unlock(&mut self, names: &[Bytes], timeout: Duration) -> Result<(), StoreError> {
         let is_own = |state: &ServerState, name| {
             let owner = state.locked.get(name);
@@ -607,6 +613,23 @@ fn lock_that_is_granted_after_a_cancellation_is_released() {
     assert!(server.is_locked(b"a"));
     process.check_changes();
     assert!(!server.is_locked(b"a"));
+}
+
+#[test]
+fn rule_s1_grant_of_a_wait_is_not_used_after_an_unlock_without_a_reply() {
+    let server = Server::new();
+    let (mut process, waiter, grant) = process_in_queue(&server);
+    grant();
+    // With this lock, the session outlasts an error.
+    let other = process.acquire("other");
+    process.leases.cancel(process.now(), waiter);
+    process.engine.set_awaited(b"a", None);
+    server.state().fault = Some(StatementFault::ExecutedWithError);
+    process.check_changes();
+    assert!(process.holds(other) && !server.is_locked(b"a"));
+
+    let next = process.request("a", Wait::Now);
+    assert_eq!(process.holds(next), server.is_locked(b"a"));
 }
 
 #[test]

@@ -117,6 +117,8 @@ mod results;
 mod retry;
 mod schema;
 mod session;
+#[cfg(test)]
+mod session_counts;
 mod shared;
 mod shared_batch;
 mod signal;

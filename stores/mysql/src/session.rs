@@ -149,7 +149,11 @@ impl MySqlSession {
             .iter()
             .map(|name| format!(", {} a", expression(&name.literal())));
         let columns: String = columns.collect();
-        let mut sql = format!("select connection_id(){columns}, {IS_READ_ONLY} a");
+        // With the parentheses, the connection adds no statement for a proxy. Sessions refuse one.
+        // `IS_READ_ONLY` would cost the server more than the lock itself.
+        let mut sql = format!(
+            "(select connection_id(){columns}, @@global.read_only a, @@global.innodb_read_only a)"
+        );
         let sets_idle_timeout = self.applied_idle_timeout != Some(self.idle_timeout);
         if sets_idle_timeout {
             sql = format!("set session wait_timeout = {}; {sql}", self.idle_timeout);
@@ -163,7 +167,9 @@ impl MySqlSession {
         if sets_idle_timeout {
             self.applied_idle_timeout = Some(self.idle_timeout);
         }
-        if number(&mut row, 1 + names.len()) != 0 {
+
+        let is_on = |text: String| text != "0" && !text.eq_ignore_ascii_case("OFF");
+        if (1..=2).any(|at| value(&mut row, names.len() + at).is_some_and(is_on)) {
             // Another server may be the primary now. Its clients do not see the locks of this
             // session.
             self.close();
@@ -226,14 +232,24 @@ impl Session for MySqlSession {
         names: &[SessionLockName],
         timeout: Duration,
     ) -> Result<Vec<bool>, StoreError> {
+        Ok(self.try_lock_or_find_owners(names, timeout)?.0)
+    }
+
+    fn try_lock_or_find_owners(
+        &mut self,
+        names: &[SessionLockName],
+        timeout: Duration,
+    ) -> Result<(Vec<bool>, Vec<Owner>), StoreError> {
         // The server would grant a lock to the same session twice, and it may treat two names as
-        // the same.
+        // the same. So only a free name is locked. A taken one gives the negated id of its owner.
         let mut row = self.query(timeout, names, |name| {
-            format!("if(is_used_lock({name}) = connection_id(), 0, get_lock({name}, 0))")
+            format!("coalesce(-is_used_lock({name}), get_lock({name}, 0))")
         })?;
-        Ok((1..=names.len())
-            .map(|at| number(&mut row, at) == 1)
-            .collect())
+        let own = number(&mut row, 0);
+        let results = Vec::from_iter((1..=names.len()).map(|at| number(&mut row, at)));
+        let granted = results.iter().map(|result| *result == 1);
+        let taken = results.iter().filter(|result| **result < 0);
+        Ok((granted.collect(), taken.map(|id| owner(-id, own)).collect()))
     }
 
     fn duplicate(&self) -> Option<MySqlSession> {
@@ -296,15 +312,8 @@ impl Session for MySqlSession {
     ) -> Result<Vec<Owner>, StoreError> {
         let mut row = self.query(timeout, names, |name| format!("is_used_lock({name})"))?;
         let own = number(&mut row, 0);
-        let owner = |at| match number(&mut row, at) {
-            0 => Owner::Nobody,
-            id if id == own => Owner::ThisSession,
-            id => Owner::OtherSession {
-                label: format!("connection={id}"),
-                kill_session_sql: format!("kill {id}"),
-            },
-        };
-        Ok((1..=names.len()).map(owner).collect())
+        let ids = (1..=names.len()).map(|at| number(&mut row, at));
+        Ok(ids.map(|id| owner(id, own)).collect())
     }
 
     fn facts(&mut self, timeout: Duration) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
@@ -324,6 +333,18 @@ impl Session for MySqlSession {
 
     fn now(&self) -> Tick {
         self.clock.now()
+    }
+}
+
+/// Reads a result of `is_used_lock`, in the session with the id `own`.
+fn owner(id: i64, own: i64) -> Owner {
+    match id {
+        0 => Owner::Nobody,
+        _ if id == own => Owner::ThisSession,
+        _ => Owner::OtherSession {
+            label: format!("connection={id}"),
+            kill_session_sql: format!("kill {id}"),
+        },
     }
 }
 

@@ -100,38 +100,28 @@ impl PostgresConnection {
         })
     }
 
-    /// Prepares statements whose parameters have the same types, in one round trip. This does not
-    /// work with a pooler.
+    /// Prepares statements in one round trip. This does not work with a pooler.
     pub(crate) fn prepare(
         &self,
         timeout: Duration,
         statements: &'static [&str],
-        types: &'static [Type],
     ) -> Result<Vec<Statement>, PostgresError> {
         let client = self.client()?;
         self.run(timeout, async move {
-            try_join_all(
-                statements
-                    .iter()
-                    .map(|sql| client.prepare_typed(sql, types)),
-            )
-            .await
+            try_join_all(statements.iter().map(|sql| client.prepare(sql))).await
         })
     }
 
-    /// Executes a prepared statement and returns its rows.
+    /// Executes a prepared statement with three parameters, and returns its rows.
     pub(crate) fn query_prepared(
         &self,
         timeout: Duration,
         statement: Statement,
-        params: Vec<Param>,
+        (first, second, third): (impl ToSql + Sync + Send + 'static, String, String),
     ) -> Result<Vec<Row>, PostgresError> {
         let client = self.client()?;
         self.run(timeout, async move {
-            let params = params
-                .iter()
-                .map(|(value, _)| &**value as &(dyn ToSql + Sync));
-            client.query(&statement, &params.collect::<Vec<_>>()).await
+            client.query(&statement, &[&first, &second, &third]).await
         })
     }
 

@@ -154,8 +154,14 @@ fn breaks(released: &Path, current: &Path) -> String {
         report += &format!("changed or removed: {signature}\n");
     }
     let hidden = signatures_of(current, hidden_items(current));
-    // The simulator overrides these methods of `Runtime`, so they cannot stand anywhere else.
-    let hidden = BTreeSet::from_iter(hidden.into_iter().filter(|it| !it.contains("::simulated_")));
+    // Our crates override these methods of public traits, so they cannot stand anywhere else.
+    let methods = [
+        "::simulated_",
+        "::try_lock_or_find_owners",
+        "::confirm_wait",
+    ];
+    let can_move = |item: &String| !methods.iter().any(|method| item.contains(method));
+    let hidden = BTreeSet::from_iter(hidden.into_iter().filter(can_move));
     for signature in hidden.difference(&signatures(released)) {
         report += &format!("new and hidden, so it belongs in `internal`: {signature}\n");
     }
