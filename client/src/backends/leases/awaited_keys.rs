@@ -59,7 +59,9 @@ impl AwaitedKeys {
         calls: &CallQueue<impl Engine>,
     ) {
         // Without a waiter, the next poll is far off, and other checks could take locks meanwhile.
-        if is_poll_due || self.0.len() <= FEW_KEYS || !leases.has_waiters_in_backoff() {
+        // With `polling_only`, no poll may ever be due, so the number of keys counts too.
+        let is_due = is_poll_due || self.0.len() > 2 * leases.len();
+        if is_due || self.0.len() <= FEW_KEYS || !leases.has_waiters_in_backoff() {
             self.0.retain(|key| {
                 let is_awaited = leases.wait_ends(key).next().is_some();
                 if !is_awaited {

@@ -437,9 +437,9 @@ impl<S: Session> SessionLocks<S> {
             lease: command.ttl,
             holder: state.holder.clone(),
             holder_known_until: match earlier {
+                _ if !is_worth_keeping => Tick::ZERO,
                 Some(earlier) if is_holder_reused => earlier.holder_known_until,
-                _ if is_worth_keeping => now + MAX_HOLDER_AGE,
-                _ => Tick::ZERO,
+                _ => now + MAX_HOLDER_AGE,
             },
         };
         self.awaited.insert(command.key.into(), awaited);
