@@ -1,13 +1,13 @@
 //! Tells the guard process for how long the locks are valid, because `tenure` can be suspended
 //! without its command.
 //!
-//! After each renewal, the pipe gets a line with `+` and the microseconds that are left. The thread
-//! that has renewed the lock writes it, so a busy main thread costs no job.
+//! After each renewal, the pipe gets the time that is left. The thread that has renewed the lock
+//! writes it, so a busy main thread costs no job.
 //!
 //! It is a duration, because the two processes can see different clocks, as under `faketime`. A
 //! delay can then only make the deadline later, so it never ends a job whose locks are valid.
 
-use std::io::{self, ErrorKind, Write as _};
+use std::io::{self, ErrorKind};
 use std::process::ChildStdin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -15,6 +15,8 @@ use std::time::{Duration, Instant};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tenure::Error;
 use tenure::blocking::BlockingHeld;
+
+use super::guard_message::GuardMessage;
 
 /// On macOS, `poll` refuses to wait for more than 24 days.
 const MAX_WAIT: Duration = Duration::from_secs(86_400);
@@ -42,8 +44,8 @@ impl DeadlineSender {
             && let Some(time) = watch.locks.iter().map(time_left).min()
         {
             // If the pipe is full, the guard process is suspended, and has earlier lines to read.
-            let line = format!("+{}\n", time.as_micros() + 1);
-            let _ = (&*watch.pipe).write_all(line.as_bytes());
+            let rounded_up = time.saturating_add(Duration::from_micros(1));
+            let _ = GuardMessage::TimeLeft(rounded_up).send(&watch.pipe);
         }
     }
 
@@ -66,17 +68,17 @@ fn time_left(lock: &BlockingHeld) -> Duration {
     }
 }
 
-/// The side of the guard process: the other lines of its standard input. They end when `tenure`
+/// The side of the guard process: the other messages on its standard input. They end when `tenure`
 /// dies, or at the deadline.
-pub(super) struct LinesUntilDeadline {
+pub(super) struct MessagesUntilDeadline {
     deadline: Option<Instant>,
 }
 
-impl LinesUntilDeadline {
-    pub(super) fn from_input() -> io::Result<LinesUntilDeadline> {
+impl MessagesUntilDeadline {
+    pub(super) fn from_input() -> io::Result<MessagesUntilDeadline> {
         // A read of half a line must not outlast the deadline.
         rustix::io::ioctl_fionbio(io::stdin(), true)?;
-        Ok(LinesUntilDeadline { deadline: None })
+        Ok(MessagesUntilDeadline { deadline: None })
     }
 
     pub(super) fn cancel_deadline(&mut self) {
@@ -106,19 +108,17 @@ impl LinesUntilDeadline {
     }
 }
 
-impl Iterator for LinesUntilDeadline {
-    type Item = String;
+impl Iterator for MessagesUntilDeadline {
+    type Item = GuardMessage;
 
-    fn next(&mut self) -> Option<String> {
+    fn next(&mut self) -> Option<GuardMessage> {
         loop {
-            let line = self.read_line()?;
-            // A list that a full pipe has cut short can come before the `+`.
-            let Some((_, micros)) = line.split_once('+') else {
-                return Some(line);
-            };
-            if let Ok(micros) = micros.parse() {
-                let deadline = Instant::now() + Duration::from_micros(micros);
-                self.deadline = self.deadline.max(Some(deadline));
+            match GuardMessage::parse(&self.read_line()?) {
+                Some(GuardMessage::TimeLeft(time)) => {
+                    self.deadline = self.deadline.max(Some(Instant::now() + time));
+                }
+                Some(message) => return Some(message),
+                None => {}
             }
         }
     }
