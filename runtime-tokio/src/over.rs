@@ -2,11 +2,12 @@
 
 use std::any::Any;
 use std::future::Future;
-use std::io::{self, ErrorKind};
+use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
-use std::task::{Context, Poll, Waker, ready};
+use std::task::{Context, Poll};
 
+use tenure_client::internal::BufferedWriter;
 use tenure_client::runtime::{Endpoint, Runtime, Stream, Tick, connect_with};
 use tenure_client::system;
 use tenure_client::{Config, Error, Locks};
@@ -102,7 +103,10 @@ where
         endpoint: &Endpoint,
     ) -> impl Future<Output = io::Result<TokioOverStream<T>>> + Send + 'static {
         let dial = (self.dial)(endpoint.clone());
-        async move { Ok(TokioOverStream::new(dial.await?)) }
+        async move {
+            let writer = BufferedWriter::new(dial.await?, T::poll_write, T::poll_flush);
+            Ok(TokioOverStream(writer))
+        }
     }
 
     fn timer(&self) -> TokioTimer {
@@ -122,121 +126,36 @@ where
     }
 }
 
-/// The maximum number of bytes that one write adds to the buffer.
-const MAX_BUFFERED: usize = 64 * 1024;
-
 /// A connection that the caller has opened.
-///
-/// Callers of the client write without a task that could be woken, and such a connection cannot
-/// report whether it accepts bytes. So this buffers the bytes that the connection does not accept,
-/// and the driver writes them later.
 #[derive(Debug)]
-pub struct TokioOverStream<T> {
-    io: T,
-    /// Bytes to write. Those before `written` are already written.
-    buffer: Vec<u8>,
-    written: usize,
-    /// Whether the connection may contain bytes that need a flush.
-    needs_flush: bool,
-    /// An error of a write that had already reported success. The next read returns it.
-    write_error: Option<io::Error>,
-}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> TokioOverStream<T> {
-    fn new(io: T) -> TokioOverStream<T> {
-        TokioOverStream {
-            io,
-            buffer: Vec::new(),
-            written: 0,
-            needs_flush: false,
-            write_error: None,
-        }
-    }
-
-    fn write_or_buffer(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        // No task needs to be woken, because the driver writes the rest with its own waker.
-        let mut cx = Context::from_waker(Waker::noop());
-        match self.poll_flush_buffer(&mut cx) {
-            Poll::Ready(flushed) => flushed?,
-            Poll::Pending => return Err(ErrorKind::WouldBlock.into()),
-        }
-        self.needs_flush = true;
-        match Pin::new(&mut self.io).poll_write(&mut cx, bytes) {
-            Poll::Ready(Ok(n)) => {
-                // These bytes count as written, so an error can only be reported by the next read.
-                let _ = self.poll_flush_keeping_error(&mut cx);
-                Ok(n)
-            }
-            Poll::Ready(Err(error)) => Err(error),
-            Poll::Pending => {
-                let taken = bytes.len().min(MAX_BUFFERED);
-                self.buffer.extend_from_slice(&bytes[..taken]);
-                Ok(taken)
-            }
-        }
-    }
-
-    /// Writes the buffered bytes, and flushes the connection.
-    fn poll_flush_buffer(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while let Some(rest) = self
-            .buffer
-            .get(self.written..)
-            .filter(|rest| !rest.is_empty())
-        {
-            match ready!(Pin::new(&mut self.io).poll_write(cx, rest))? {
-                0 => return Poll::Ready(Err(ErrorKind::WriteZero.into())),
-                n => self.written += n,
-            }
-        }
-        self.buffer.clear();
-        self.written = 0;
-        if self.needs_flush {
-            ready!(Pin::new(&mut self.io).poll_flush(cx))?;
-            self.needs_flush = false;
-        }
-        Poll::Ready(Ok(()))
-    }
-
-    /// Like [`poll_flush_buffer`](TokioOverStream::poll_flush_buffer), but keeps an error for the
-    /// next read.
-    fn poll_flush_keeping_error(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        self.poll_flush_buffer(cx).map(|flushed| {
-            if let Err(error) = flushed {
-                self.write_error.get_or_insert(error);
-            }
-        })
-    }
-}
+pub struct TokioOverStream<T>(BufferedWriter<T>);
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Stream for TokioOverStream<T> {
     fn poll_read(&mut self, cx: &mut Context<'_>, bytes: &mut [u8]) -> Poll<io::Result<usize>> {
         let mut buf = ReadBuf::new(bytes);
-        match Pin::new(&mut self.io).poll_read(cx, &mut buf) {
+        match Pin::new(&mut self.0.io).poll_read(cx, &mut buf) {
             Poll::Ready(read) => Poll::Ready(read.map(|()| buf.filled().len())),
-            Poll::Pending => match self.write_error.take() {
-                Some(error) => Poll::Ready(Err(error)),
-                None => Poll::Pending,
-            },
+            Poll::Pending => self.0.poll_write_error().map(Err),
         }
     }
 
     fn try_write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         // Destructors write too, even after the runtime has ended. Some connections panic then, and
         // a second such panic would abort the process.
-        catch_unwind(AssertUnwindSafe(|| self.write_or_buffer(bytes)))
+        catch_unwind(AssertUnwindSafe(|| self.0.try_write(bytes)))
             .unwrap_or_else(|_| Err(io::Error::other("the connection panicked")))
     }
 
     fn is_flushed(&self) -> bool {
-        self.buffer.is_empty() && !self.needs_flush && self.write_error.is_none()
+        self.0.is_flushed()
     }
 
     fn poll_write_ready(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.poll_flush_keeping_error(cx).map(Ok)
+        self.0.poll_flush_keeping_error(cx).map(Ok)
     }
 
     fn abort(self) {
-        if let Some(socket) = (&self.io as &dyn Any).downcast_ref::<TcpStream>() {
+        if let Some(socket) = (&self.0.io as &dyn Any).downcast_ref::<TcpStream>() {
             system::reset_connection(socket);
         }
     }
