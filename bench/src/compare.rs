@@ -17,14 +17,6 @@ pub(crate) fn features(kind: ServerVersion) -> BenchResult<()> {
     print(features::GROUP, features::CONTENDERS, &primary)
 }
 
-#[cfg(feature = "web")]
-pub(crate) fn web() -> BenchResult<()> {
-    let _one_core = OneCore::enter()?;
-    let server = Server::start(ServerVersion::Redis86, &[])?;
-    println!("a request through a router of axum, locks on redis-8.6");
-    print(crate::web::GROUP, crate::web::CONTENDERS, &server)
-}
-
 /// Prints the cost of each contender in a group. The second name is the contender with which the
 /// first one is compared.
 fn print(group: &str, contenders: &[(&str, &str)], server: &Server) -> BenchResult<()> {

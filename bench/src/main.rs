@@ -7,8 +7,6 @@
 
 mod busy;
 mod clients;
-#[cfg(feature = "cluster")]
-mod cluster;
 mod compare;
 mod counts;
 #[cfg(feature = "databases")]
@@ -23,8 +21,6 @@ mod startup;
 mod swap;
 mod table;
 mod valgrind;
-#[cfg(feature = "web")]
-mod web;
 mod workloads;
 
 use std::process::ExitCode;
@@ -42,14 +38,12 @@ usage: tenure-bench [COMMAND]
               time these workloads, or all; --chart draws docs/images/workloads.svg
   busy        pairs, permits and one contended name, with 100 callers and a round trip of 2 ms;
               permits and readers on databases
-  cluster     a pair and 64 tasks on a cluster, beside `redis` and `fred`; needs `--features cluster`
   swap [pairs] [hand-over] [held] [waiters]
               what locks on etcd and Kubernetes cost, beside the Lock service of etcd; needs `--features swap`,
               or `--features etcd` to leave out Kubernetes
   features    what the options of a lock cost
   growth      an await under many locks; with `--features etcd`, also renewals of many permits of one name
   once        what a first run and a replay of `once` cost, beside a plain lock, on each kind of store
-  web         what a locked route costs
   databases [pairs] [tasks] [hand-over] [renewals] [names] [held]
             [postgres] [mariadb] [mysql] [durable] [not-durable] [0ms] [2ms]
               what locks in a database cost, beside SQL written by hand; the arguments select
@@ -67,16 +61,12 @@ fn main() -> ExitCode {
         [] => counts::print(),
         ["--check"] => counts::check(),
         ["workloads", ref names @ ..] => workloads::run(names),
-        #[cfg(feature = "cluster")]
-        ["cluster"] => cluster::compare(),
         #[cfg(feature = "etcd")]
         ["swap", ref names @ ..] => swap::compare(names),
         ["busy"] => busy::compare(),
         ["features"] => on_the_newest(compare::features),
         ["growth"] => growth::compare(),
         ["once"] => once::compare(),
-        #[cfg(feature = "web")]
-        ["web"] => compare::web(),
         #[cfg(feature = "databases")]
         ["databases", ref choices @ ..] => databases::compare(choices),
         #[cfg(feature = "databases")]

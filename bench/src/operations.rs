@@ -18,12 +18,10 @@ pub(crate) const BLOCKING_PAIR: &str = "pair, blocking";
 pub(crate) const RENEWAL: &str = "renewal";
 
 /// Prepares an operation with a connected client. `who` is the name of a client, or the group
-/// `features` or `web`.
+/// `features`.
 pub(crate) fn prepare(who: &str, operation: &str, address: &str) -> BenchResult<Repeat> {
     match who {
         features::GROUP => features::prepare(operation, address),
-        #[cfg(feature = "web")]
-        crate::web::GROUP => crate::web::prepare(operation, address),
         _ => {
             let kind = ClientKind::ALL.into_iter().find(|kind| kind.name() == who);
             of_client(kind.ok_or("there is no such client")?, operation, address)
