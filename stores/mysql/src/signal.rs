@@ -50,8 +50,8 @@ impl fmt::Display for Signal {
 /// Returns a hint for `select`, and an expression that waits for a user-level lock for at most
 /// `limit`, which is at least 1 ms.
 pub(crate) fn get_lock_within(name: impl fmt::Display, limit: Duration) -> (String, String) {
-    // MySQL accepts only whole seconds, so the hint ends the statement. MariaDB ignores the hint
-    // and the second comment.
+    // MySQL accepts only whole seconds, so the hint ends the statement. MariaDB ignores the
+    // second comment, and before version 12 also the hint.
     let ms = limit.as_millis();
     let seconds = limit.as_secs_f32();
     (
