@@ -90,10 +90,9 @@ async fn waiter_gets_the_lock_after_a_server_restart(test: TestContext) -> Outco
 
 async fn waiter_gets_the_lock_after_the_server_was_frozen(test: TestContext) -> Outcome {
     let short_timeouts = |config: Config| config.reply_timeout(SOON).connect_timeout(SOON);
-    let (a, b) = (
-        test.client_with("a", short_timeouts)?,
-        test.client("b").await?,
-    );
+    // The first client creates the tables of a database, which can take longer than `SOON`.
+    let b = test.client("b").await?;
+    let a = test.client_with("a", short_timeouts)?;
     a.ready().await?;
     let (name, other) = (test.name("n"), test.name("m"));
     let guard = a
