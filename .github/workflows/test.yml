@@ -1,4 +1,5 @@
-# The README's test command on three systems. `.ci/run` has the other checks, which need Debian and root.
+# The README's test command on three systems, and the advisories of the dependencies.
+# `.ci/run` has the other checks, which need Debian and root.
 name: test
 
 on:
@@ -24,3 +25,15 @@ jobs:
       - run: rustup toolchain install 1.95 --profile minimal --no-self-update
       - run: rustup default 1.95
       - run: cargo test
+
+  advisories:
+    runs-on: ubuntu-latest
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install 1.95 --profile minimal --no-self-update
+      - run: rustup default 1.95
+      - run: cargo install cargo-deny --version 0.19.0 --locked
+      - run: cargo deny --workspace check advisories
