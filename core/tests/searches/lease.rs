@@ -17,14 +17,14 @@
 //! the simulated driver and server, and checks that the search finds them.
 
 use std::collections::{HashSet, VecDeque};
-use std::fmt::Write as _;
-use std::hash::{DefaultHasher, Hasher as _};
 use std::time::{Duration, Instant};
 
 use tenure_core::config::{LeaseConfig, Wait};
 use tenure_core::error::{ConnectionFault, Failure};
 use tenure_core::lease::{Lease, LeaseEvent, OpKind, Outcome, Seq, State};
 use tenure_core::time::{Deadline, Tick};
+
+use crate::state_hash;
 
 const MS: Duration = Duration::from_millis(1);
 const LEASE: Duration = Duration::from_millis(1_000);
@@ -708,12 +708,6 @@ impl World {
                 .iter()
                 .all(|client| client.lease.state() == State::Done)
     }
-
-    fn state_hash(&self) -> u64 {
-        let mut hash = HashWriter(DefaultHasher::new());
-        let _ = write!(hash, "{self:?}");
-        hash.0.finish()
-    }
 }
 
 impl Client {
@@ -777,16 +771,6 @@ impl Client {
     }
 }
 
-/// Computes a hash of the debug output without storing the output.
-struct HashWriter(DefaultHasher);
-
-impl std::fmt::Write for HashWriter {
-    fn write_str(&mut self, text: &str) -> std::fmt::Result {
-        self.0.write(text.as_bytes());
-        Ok(())
-    }
-}
-
 /// The result of a search.
 struct SearchResult {
     state_count: usize,
@@ -815,7 +799,7 @@ fn search(limits: &SearchLimits) -> SearchResult {
             return result;
         }
     };
-    let mut visited = HashSet::from([start.state_hash()]);
+    let mut visited = HashSet::from([state_hash(&start)]);
     // For each state, the index of the previous state, and the step that led from there to this
     // state. `steps_to_state` uses this to find the steps that led to a violation.
     let mut previous_states: Vec<(usize, Step)> = vec![(0, Step::AdvanceClock)];
@@ -826,7 +810,7 @@ fn search(limits: &SearchLimits) -> SearchResult {
             let applied = next_world.apply(step, limits);
             result.transitions += 1;
             let violated_rule = match applied.and_then(|()| next_world.check()) {
-                Ok(()) if !visited.insert(next_world.state_hash()) => continue,
+                Ok(()) if !visited.insert(state_hash(&next_world)) => continue,
                 Ok(()) => next_world.clone().check_all_leases_end(limits).err(),
                 Err(problem) => Some(problem),
             };

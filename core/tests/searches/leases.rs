@@ -9,8 +9,6 @@
 //! the state. Two states count as equal if their debug output is the same.
 
 use std::collections::{HashSet, VecDeque};
-use std::fmt::Write as _;
-use std::hash::{DefaultHasher, Hasher as _};
 use std::time::{Duration, Instant};
 
 use tenure_core::config::{LeaseConfig, Timing, Wait};
@@ -19,6 +17,8 @@ use tenure_core::lease::{OpKind, Outcome};
 use tenure_core::leases::{EventKind, LeaseId, LeaseRequest, LeaseTable, LockEvent, Op, Options};
 use tenure_core::names::Names;
 use tenure_core::time::{Deadline, Tick};
+
+use crate::state_hash;
 
 const MS: Duration = Duration::from_millis(1);
 const LEASE: Duration = Duration::from_millis(1_000);
@@ -724,12 +724,6 @@ impl World {
             && self.callers.iter().all(has_started)
             && self.processes.iter().all(is_empty)
     }
-
-    fn state_hash(&self) -> u64 {
-        let mut hash = HashWriter(DefaultHasher::new());
-        let _ = write!(hash, "{self:?}");
-        hash.0.finish()
-    }
 }
 
 impl Process {
@@ -790,16 +784,6 @@ fn timing() -> Result<Timing, String> {
         .map_err(|error| error.to_string())
 }
 
-/// Computes a hash of the debug output without storing the output.
-struct HashWriter(DefaultHasher);
-
-impl std::fmt::Write for HashWriter {
-    fn write_str(&mut self, text: &str) -> std::fmt::Result {
-        self.0.write(text.as_bytes());
-        Ok(())
-    }
-}
-
 /// A description of the violation, and the steps that led to it.
 type Violation = (String, Vec<Step>);
 
@@ -826,7 +810,7 @@ fn search(limits: &SearchLimits) -> Option<Violation> {
                 Ok(world)
             }) {
                 Err(problem) => Some(problem),
-                Ok(world) if !visited.insert(world.state_hash()) => continue,
+                Ok(world) if !visited.insert(state_hash(&world)) => continue,
                 Ok(world) if world.is_finished() => {
                     finished_states += 1;
                     world.check_all_leases_end().err()

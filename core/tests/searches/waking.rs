@@ -15,7 +15,7 @@
 
 use std::collections::{HashSet, VecDeque};
 use std::fmt::Write as _;
-use std::hash::{DefaultHasher, Hasher as _};
+use std::hash::Hasher as _;
 use std::time::Duration;
 
 use tenure_core::commands::{Capabilities, Exchange, PartialReply};
@@ -508,7 +508,7 @@ impl World {
     }
 
     fn state_hash(&self) -> u64 {
-        let mut hash = HashWriter(DefaultHasher::new());
+        let mut hash = crate::HashWriter::default();
         for process in &self.processes {
             let Process {
                 leases,
@@ -557,16 +557,6 @@ impl Process {
             self.to_server
                 .push_back((arguments, exchange, (last_index - index) as u8));
         }
-    }
-}
-
-/// Computes a hash of the debug output without storing the output.
-struct HashWriter(DefaultHasher);
-
-impl std::fmt::Write for HashWriter {
-    fn write_str(&mut self, text: &str) -> std::fmt::Result {
-        self.0.write(text.as_bytes());
-        Ok(())
     }
 }
 

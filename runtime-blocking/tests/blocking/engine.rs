@@ -23,6 +23,52 @@ pub(crate) fn config() -> Config {
         .defaults_for_locks(options)
 }
 
+/// A store that passes each batch of commands to a function.
+struct Stub<F> {
+    max_batch_size: usize,
+    execute: F,
+}
+
+impl<F: FnMut(&[Command<'_>]) -> Vec<Reply> + Send + 'static> Engine for Stub<F> {
+    fn open(&mut self, _: Duration) -> Result<(), StoreError> {
+        Ok(())
+    }
+
+    fn max_batch_size(&self) -> usize {
+        self.max_batch_size
+    }
+
+    fn execute(&mut self, commands: &[Command<'_>], _: Duration) -> Vec<Result<Reply, StoreError>> {
+        (self.execute)(commands).into_iter().map(Ok).collect()
+    }
+
+    fn inspect(&mut self, _: &[Bytes], _: Duration) -> Result<Vec<KeyInfo>, StoreError> {
+        Ok(Vec::new())
+    }
+
+    fn list(&mut self, _: &[u8], _: Duration) -> Result<Vec<Bytes>, StoreError> {
+        Ok(Vec::new())
+    }
+
+    fn force_release(
+        &mut self,
+        _: &[u8],
+        _: &str,
+        _: Option<&[u8]>,
+        _: Duration,
+    ) -> Result<Option<Bytes>, StoreError> {
+        Ok(None)
+    }
+}
+
+/// Returns a store that answers one command at a time.
+pub(crate) fn store_with(run: impl Fn(&Command<'_>) -> Reply + Send + 'static) -> impl Engine {
+    Stub {
+        max_batch_size: 1,
+        execute: move |commands: &[Command<'_>]| commands.iter().map(&run).collect(),
+    }
+}
+
 /// Whether a store has released the lock `last`.
 static LAST_IS_RELEASED: AtomicBool = AtomicBool::new(false);
 
@@ -53,35 +99,6 @@ impl SlowStore {
     }
 }
 
-impl Engine for SlowStore {
-    fn open(&mut self, _: Duration) -> Result<(), StoreError> {
-        Ok(())
-    }
-
-    fn execute(&mut self, commands: &[Command<'_>], _: Duration) -> Vec<Result<Reply, StoreError>> {
-        let replies = commands.iter().map(|command| Ok(self.run(command)));
-        replies.collect()
-    }
-
-    fn inspect(&mut self, _: &[Bytes], _: Duration) -> Result<Vec<KeyInfo>, StoreError> {
-        Ok(Vec::new())
-    }
-
-    fn list(&mut self, _: &[u8], _: Duration) -> Result<Vec<Bytes>, StoreError> {
-        Ok(Vec::new())
-    }
-
-    fn force_release(
-        &mut self,
-        _: &[u8],
-        _: &str,
-        _: Option<&[u8]>,
-        _: Duration,
-    ) -> Result<Option<Bytes>, StoreError> {
-        Ok(None)
-    }
-}
-
 #[test]
 fn slow_thread_leaves_jobs_of_other_threads_to_the_worker_thread() -> Result<(), Error> {
     let (slow_started, slow_has_started) = channel();
@@ -91,7 +108,7 @@ fn slow_thread_leaves_jobs_of_other_threads_to_the_worker_thread() -> Result<(),
         let_continue: may_continue,
     };
     let locks = open_with(&config(), |runtime, config| {
-        open_engine(runtime, config, store)
+        open_engine(runtime, config, store_with(move |it| store.run(it)))
     })?;
     let (done, is_done) = channel();
     let client = locks.clone();
@@ -121,7 +138,7 @@ fn async_caller_is_not_blocked_by_the_store() -> Result<(), Error> {
         let_continue: may_continue,
     };
     let locks = open_with(&config(), |runtime, config| {
-        open_engine(runtime, config, store)
+        open_engine(runtime, config, store_with(move |it| store.run(it)))
     })?;
     locks.acquire("first")?.release()?;
     let acquiring = std::pin::pin!(locks.into_async().acquire("stuck"));
@@ -139,7 +156,7 @@ fn dropping_the_last_handle_waits_for_the_worker_thread() -> Result<(), Error> {
         let_continue: channel().1,
     };
     let locks = open_with(&config(), |runtime, config| {
-        open_engine(runtime, config, store)
+        open_engine(runtime, config, store_with(move |it| store.run(it)))
     })?;
     let lock = locks.acquire("last")?.into_async();
     let mut acquiring = Box::pin(locks.into_async().acquire("slow"));
@@ -154,54 +171,22 @@ fn dropping_the_last_handle_waits_for_the_worker_thread() -> Result<(), Error> {
 
 #[test]
 fn commands_of_a_lock_set_reach_the_store_in_batches() -> Result<(), Error> {
-    /// A store that grants every request. Each call takes a round trip.
-    struct DistantStore(Sender<usize>);
-
-    impl Engine for DistantStore {
-        fn open(&mut self, _: Duration) -> Result<(), StoreError> {
-            Ok(())
-        }
-
-        fn max_batch_size(&self) -> usize {
-            10
-        }
-
-        fn execute(
-            &mut self,
-            commands: &[Command<'_>],
-            _: Duration,
-        ) -> Vec<Result<Reply, StoreError>> {
+    let (sender, batch_sizes) = channel();
+    let store = Stub {
+        max_batch_size: 10,
+        // It grants every request, and each call takes a round trip.
+        execute: move |commands: &[Command<'_>]| {
             thread::sleep(Duration::from_millis(20));
-            let _ = self.0.send(commands.len());
+            let _ = sender.send(commands.len());
             let reply = |command: &Command<'_>| match command.action {
-                Action::Release { .. } => Ok(Reply::released(true)),
-                _ => Ok(Reply::Granted { fence: None }),
+                Action::Release { .. } => Reply::released(true),
+                _ => Reply::Granted { fence: None },
             };
             commands.iter().map(reply).collect()
-        }
-
-        fn inspect(&mut self, _: &[Bytes], _: Duration) -> Result<Vec<KeyInfo>, StoreError> {
-            Ok(Vec::new())
-        }
-
-        fn list(&mut self, _: &[u8], _: Duration) -> Result<Vec<Bytes>, StoreError> {
-            Ok(Vec::new())
-        }
-
-        fn force_release(
-            &mut self,
-            _: &[u8],
-            _: &str,
-            _: Option<&[u8]>,
-            _: Duration,
-        ) -> Result<Option<Bytes>, StoreError> {
-            Ok(None)
-        }
-    }
-
-    let (sender, batch_sizes) = channel();
+        },
+    };
     let locks = open_with(&config(), |runtime, config| {
-        open_engine(runtime, config, DistantStore(sender))
+        open_engine(runtime, config, store)
     })?;
     // With batches of 10, a dropped set needs more jobs than one guard would execute.
     let request = locks.lock_all((0..100).map(|number| number.to_string()));

@@ -6,11 +6,9 @@ use std::thread::{self, ThreadId};
 use std::time::Duration;
 
 use tenure_blocking::open_with;
-use tenure_client::engine::{
-    self, Action, Bytes, Command, Engine, KeyHolder, KeyInfo, KeyState, Reply, StoreError,
-};
+use tenure_client::engine::{self, Action, Command, KeyHolder, KeyState, Reply};
 
-use crate::engine::config;
+use crate::engine::{config, store_with};
 
 const SET_SIZE: usize = 100;
 
@@ -41,43 +39,12 @@ impl ReportingStore {
     }
 }
 
-impl Engine for ReportingStore {
-    fn open(&mut self, _: Duration) -> Result<(), StoreError> {
-        Ok(())
-    }
-
-    fn max_batch_size(&self) -> usize {
-        1
-    }
-
-    fn execute(&mut self, commands: &[Command<'_>], _: Duration) -> Vec<Result<Reply, StoreError>> {
-        commands.iter().map(|it| Ok(self.run(it))).collect()
-    }
-
-    fn inspect(&mut self, _: &[Bytes], _: Duration) -> Result<Vec<KeyInfo>, StoreError> {
-        Ok(Vec::new())
-    }
-
-    fn list(&mut self, _: &[u8], _: Duration) -> Result<Vec<Bytes>, StoreError> {
-        Ok(Vec::new())
-    }
-
-    fn force_release(
-        &mut self,
-        _: &[u8],
-        _: &str,
-        _: Option<&[u8]>,
-        _: Duration,
-    ) -> Result<Option<Bytes>, StoreError> {
-        Ok(None)
-    }
-}
-
 #[test]
 fn dropped_or_refused_set_returns_when_its_own_locks_are_released() {
     for last_name in [None, Some("taken".to_owned())] {
         let (sender, calls) = channel();
         let store = ReportingStore(sender);
+        let store = store_with(move |command| store.run(command));
         let open = |runtime, config: &_| engine::open_with(runtime, config, store);
         let locks = &open_with(&config(), open).unwrap();
         let names = (0..SET_SIZE).map(|number| format!("{number}-of-set"));
