@@ -126,6 +126,11 @@ pub trait Link: Send + Sync + 'static {
     /// If the store has no connections.
     fn link(&self, event: NetworkFault) -> Result<(), Failure>;
 
+    /// Returns a number that grows whenever the client sends something, if the link can tell.
+    fn traffic(&self) -> Option<u64> {
+        None
+    }
+
     /// Returns the process of the client, if it is simulated.
     fn simulated_process(&self) -> Option<&tenure_sim::Client> {
         None

@@ -169,6 +169,10 @@ const REDIS_REFUSALS: &[Refusal] = &[
 ];
 
 impl Link for Proxy {
+    fn traffic(&self) -> Option<u64> {
+        Some(self.counts().to_server.received)
+    }
+
     fn link(&self, event: NetworkFault) -> Result<(), Failure> {
         let hold = |side, on| match on {
             true => self.hold(side),
@@ -224,6 +228,10 @@ impl Backend for Memory {
 }
 
 impl<L: Link> Link for Arc<L> {
+    fn traffic(&self) -> Option<u64> {
+        L::traffic(self)
+    }
+
     fn link(&self, event: NetworkFault) -> Result<(), Failure> {
         L::link(self, event)
     }
@@ -325,6 +333,10 @@ impl SimLink {
 }
 
 impl Link for SimLink {
+    fn traffic(&self) -> Option<u64> {
+        Some(self.1.executed_count())
+    }
+
     fn simulated_process(&self) -> Option<&SimClient> {
         Some(&self.0)
     }

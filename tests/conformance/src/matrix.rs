@@ -232,6 +232,11 @@ impl Combination {
             ),
             Need::Link | Need::Server => !matches!(store, Store::Memory | Store::File),
             Need::OneRequest => !matches!(store, Store::Etcd | Store::Kubernetes),
+            // Clients also talk to sentinels, and the model has no link that counts.
+            Need::Quiet => {
+                let can_see = !matches!(self, Combination::Deployed(..) | Combination::Model);
+                can_see && !is_ruvio && self.can(Need::Link)
+            }
             Need::Push => matches!(store, Store::Redis | Store::Sessions(_)),
         }
     }

@@ -38,5 +38,6 @@ needs! {
     Server: "a server, which tests can restart, freeze and flush",
     Redis: "Lua scripts and a memory limit",
     Notice: "a holder learns of a forced release long before its next renewal",
+    Quiet: "a waiter sends nothing until a release wakes it, and a test can see that",
     Push: "clients learn at once of changes that another program makes",
 }

@@ -1,5 +1,6 @@
 //! The store notifies waiters and holders, so they do not have to poll.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use tenure_client::{Cause, LockOptions};
@@ -8,10 +9,11 @@ use tenure_support::{assert_in_time, out_of_time};
 use super::scenarios;
 use crate::backend::{NetworkFault, ServerEvent};
 use crate::test_context::{LONG, LONG_LEASE, SOON};
-use crate::{Failure, Guard, Outcome, TestClient, TestContext};
+use crate::{Failure, Guard, Need, Outcome, TestClient, TestContext};
 
 scenarios! {
     rule_s9_release_wakes_the_next_waiter: [];
+    rule_s9_idle_waiter_does_not_poll_and_is_woken: [Quiet];
     rule_s9_deleting_the_key_wakes_a_waiter: [Push, Outsider];
     rule_s9_flushing_the_server_wakes_a_waiter: [Push, Server];
     rule_s9_waiter_is_woken_after_several_reconnects: [Push, Outsider, Link];
@@ -40,10 +42,32 @@ async fn woken(test: &TestContext, client: &TestClient, name: &str) -> Result<Gu
     }
 }
 
+/// Turns off the poll for lost notifications. A waiter without a subscription still polls, so only
+/// [`until_idle`] shows that a notification has woken it.
 async fn client_without_polling(test: &TestContext, label: &str) -> Result<TestClient, Failure> {
-    let client = test.client_with(label, |config| config.max_poll_interval(Duration::MAX))?;
+    let client = test.client_with(label, |config| {
+        let config = config.keep_place_for(LONG_LEASE);
+        config.max_poll_interval(Duration::MAX)
+    })?;
     client.ready().await?;
     Ok(client)
+}
+
+/// Waits until a client has sent nothing for longer than the longest pause between two polls.
+async fn until_idle(test: &TestContext, client: &TestClient) -> Outcome {
+    if !test.can(Need::Quiet) {
+        test.sleep(SOON * 3).await;
+        return Ok(());
+    }
+    let traffic = || client.link.traffic().expect("the link counts");
+    for _ in 0..10 {
+        let before = traffic();
+        test.sleep(Duration::from_millis(1_100)).await;
+        if traffic() == before {
+            return Ok(());
+        }
+    }
+    Err(out_of_time("the waiter keeps polling"))
 }
 
 async fn rule_s9_release_wakes_the_next_waiter(test: TestContext) -> Outcome {
@@ -71,13 +95,40 @@ async fn rule_s9_release_wakes_the_next_waiter(test: TestContext) -> Outcome {
     Ok(())
 }
 
+async fn rule_s9_idle_waiter_does_not_poll_and_is_woken(test: TestContext) -> Outcome {
+    let holder = test.client("a").await?;
+    let waiter = client_without_polling(&test, "b").await?;
+    let plain = long_lease(&test);
+    let fair = long_lease(&test).waiter_lease(LONG_LEASE);
+    let mut kinds = vec![plain.clone()];
+    kinds.extend(test.can(Need::Queues).then(|| fair.clone()));
+    kinds.extend(test.can(Need::Shared).then(|| fair.shared()));
+
+    for (number, options) in kinds.into_iter().enumerate() {
+        let name = test.name(&number.to_string());
+        let guard = holder.acquire_free(&name, plain.clone()).await?;
+        let waiting = waiter.acquire(&name, options.wait(Duration::from_secs(3_600)));
+        let mut waiting = pin!(waiting);
+        tokio::select! { biased;
+            _ = &mut waiting => return Err("the wait has ended beside the holder".into()),
+            idle = until_idle(&test, &waiter) => idle?,
+        }
+
+        assert_in_time!(guard.release().await?.confirmed);
+        let next = test.within(Duration::from_secs(10), waiting).await;
+        let next = next.ok_or_else(|| out_of_time("nothing woke the waiter"))?;
+        assert_in_time!(next?.release().await?.confirmed);
+    }
+    Ok(())
+}
+
 async fn rule_s9_deleting_the_key_wakes_a_waiter(test: TestContext) -> Outcome {
     let client = client_without_polling(&test, "a").await?;
     let name = test.name("n");
     for _ in 0..5 {
         test.put(&name, "theirs", Some(LONG_LEASE))?;
         let deleting = async {
-            test.sleep(SOON).await;
+            until_idle(&test, &client).await?;
             test.delete(&name)
         };
         let (guard, deleted) = tokio::join!(woken(&test, &client, &name), deleting);
@@ -92,14 +143,14 @@ async fn rule_s9_flushing_the_server_wakes_a_waiter(test: TestContext) -> Outcom
     let name = test.name("n");
     test.put(&name, "theirs", Some(LONG_LEASE))?;
     let flushing = async {
-        test.sleep(SOON).await;
+        until_idle(&test, &client).await?;
         test.server(ServerEvent::Flush).await
     };
     let (guard, flushed) = tokio::join!(woken(&test, &client, &name), flushing);
     flushed?;
     match guard?.release().await {
         // The flush ends all sessions in turn, so it can reach the waiter's after the grant.
-        Err(tenure_client::Error::Lost(_)) if test.can(crate::Need::Session) => {}
+        Err(tenure_client::Error::Lost(_)) if test.can(Need::Session) => {}
         released => assert_in_time!(released?.confirmed),
     }
     Ok(())
@@ -114,7 +165,7 @@ async fn rule_s9_waiter_is_woken_after_several_reconnects(test: TestContext) -> 
             test.sleep(SOON).await;
             client.inject_fault(NetworkFault::Cut)?;
         }
-        test.sleep(SOON * 3).await;
+        until_idle(&test, &client).await?;
         test.delete(&name)
     };
     let (guard, done) = tokio::join!(woken(&test, &client, &name), meanwhile);

@@ -292,6 +292,21 @@ fn rule_s19_lock_handed_over_while_notifications_start_is_not_missed() {
 }
 
 #[test]
+fn fair_waiter_relies_on_notifications() {
+    simulate(1, |test| async move {
+        let processes: [Process; 2] = test.processes().await;
+        let held = processes[0].acquire(LONG).await;
+        processes[1].wait(LONG, ms(5));
+        test.world.sleep(ms(1_000)).await;
+        let before = test.server.executed_count();
+        test.world.sleep(ms(2_000)).await;
+        assert_eq!(test.server.executed_count(), before);
+        held.release().await.unwrap();
+        test.world.sleep(ms(50)).await;
+    });
+}
+
+#[test]
 fn rule_s19_cancelled_waiter_does_not_delay_the_next_one() {
     simulate(5, |test| async move {
         let processes: [Process; 3] = test.processes().await;
