@@ -307,6 +307,17 @@ mod tests {
     }
 
     #[test]
+    fn refusal_after_a_success_gets_a_new_grace() {
+        let (login, later) = (Login(None), Tick::ZERO + 2 * GRACE);
+        let mut refusals = Refusals::default();
+        refusals.handle_refused(Tick::ZERO, &login, Refusal::denied(""), Schedule::Quick);
+        assert!(!refusals.is_recent(later));
+        refusals.handle_accepted(&login, true);
+        refusals.handle_refused(later, &login, Refusal::denied(""), Schedule::Quick);
+        assert!(refusals.is_recent(later));
+    }
+
+    #[test]
     fn lease_that_is_about_to_end_hastens_only_the_quick_schedule() {
         let (login, timeout) = (Login(None), Duration::from_millis(600));
         for (schedule, ms) in [(Schedule::Quick, 300), (Schedule::Slow, 5_000)] {

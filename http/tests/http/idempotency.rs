@@ -191,6 +191,15 @@ async fn retry_gets_409_while_the_first_request_runs_and_then_its_response_until
 }
 
 #[tokio::test(start_paused = true)]
+async fn response_that_is_too_large_to_store_keeps_its_length() {
+    let size = 2 * MAX_RESULT_SIZE;
+    let app = app(layer(&memory()), move |_| "a".repeat(size));
+    let response = app.oneshot(pay()).await.unwrap();
+    let hint = http_body::Body::size_hint(response.body());
+    assert_eq!(hint.exact(), Some(size as u64));
+}
+
+#[tokio::test(start_paused = true)]
 async fn key_is_required_and_may_be_quoted() {
     let app = app(layer(&memory()), numbered);
     let with = |keys: &[&str]| see(&app, pay_with("idempotency-key", keys));

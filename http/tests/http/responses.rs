@@ -23,6 +23,7 @@ use tenure_client::Locks;
 use tenure_http::LockLayer;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tower::ServiceExt;
 use tower_http::catch_panic::CatchPanicLayer;
 use tower_http::compression::CompressionLayer;
 
@@ -198,6 +199,19 @@ async fn responses_replaced_by_middleware_are_the_same_with_and_without_the_lock
     let app = with_and_without_lock(&locks).layer(axum::middleware::map_response(replace));
     let app = app.layer(CatchPanicLayer::new());
     compare(serve(app).await, &locks, "identity").await;
+}
+
+/// A server can keep such a body for a long time without reading it.
+#[tokio::test(start_paused = true)]
+async fn body_that_is_never_sent_keeps_no_lock() {
+    let locks = tenure_tokio::memory();
+    for status in [StatusCode::NO_CONTENT, StatusCode::NOT_MODIFIED] {
+        let route = get(async move || (status, script([Step::Repeat])));
+        let route = route.route_layer(LockLayer::new(locks.clone(), "shape"));
+        let app = Router::new().route("/", route);
+        let _response = app.oneshot(Request::new(Body::empty())).await.unwrap();
+        assert_free(&locks).await;
+    }
 }
 
 /// Starts a service whose response never ends.

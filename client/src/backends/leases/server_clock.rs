@@ -138,9 +138,8 @@ mod tests {
             assert_eq!(offset.estimate, estimate);
         }
         for set_to in [3 * HOUR_US, HOUR_US] {
-            let was = offset;
             offset = offset.with_measurement(set_to + 9_000, set_to + 10_000);
-            assert!((offset.estimate - was.estimate).abs() >= 2 * HOUR_US - 2_000);
+            assert!((offset.estimate - set_to).abs() <= 50_000);
         }
     }
 }

@@ -1,5 +1,7 @@
 //! Tests of [`Exchange`]. Each test supplies the replies of the server.
 
+mod next_steps;
+
 use core::time::Duration;
 use std::vec::Vec;
 
@@ -19,6 +21,8 @@ struct TestDriver {
     partial_reply: PartialReply,
     /// The operations that were sent and are still waiting for a reply.
     operations_awaiting_reply: Vec<Exchange>,
+    /// A notification about the key arrives just before the reply with this index.
+    notified_before_reply: Option<usize>,
 }
 
 const NOW: Tick = Tick::ZERO;
@@ -26,25 +30,35 @@ const NOW: Tick = Tick::ZERO;
 impl TestDriver {
     /// Creates a lease table with one request, and sends the first attempt.
     fn with_request(wait: Wait) -> (TestDriver, LeaseId) {
-        let mut leases = LeaseTable::new(Names::new("lock:", "me").unwrap(), 1);
-        let timing = LeaseConfig::new(Duration::from_secs(30)).build().unwrap();
-        let request = LeaseRequest {
-            name: b"a",
-            timing,
-            wait,
-            secret: [7; 16],
-            options: Options::default(),
-            requested_at_ms: 0,
-        };
-        let id = leases.acquire(NOW, &request).unwrap();
+        let capabilities = Capabilities::of(&ServerInfo::default());
+        TestDriver::on(capabilities, Options::default(), wait)
+    }
+
+    fn on(capabilities: Capabilities, options: Options, wait: Wait) -> (TestDriver, LeaseId) {
+        let leases = LeaseTable::new(Names::new("lock:", "me").unwrap(), 1);
         let mut driver = TestDriver {
-            leases,
-            capabilities: Capabilities::of(&ServerInfo::default()),
+            leases: leases.with_max_poll_interval(Duration::MAX),
+            capabilities,
             partial_reply: PartialReply::default(),
             operations_awaiting_reply: Vec::new(),
+            notified_before_reply: None,
         };
-        driver.send_all();
+        let id = driver.add_request(options, wait);
         (driver, id)
+    }
+
+    fn add_request(&mut self, options: Options, wait: Wait) -> LeaseId {
+        let request = LeaseRequest {
+            name: b"a",
+            timing: LeaseConfig::new(Duration::from_secs(30)).build().unwrap(),
+            wait,
+            secret: [7 + self.leases.len() as u8; 16],
+            options,
+            requested_at_ms: 0,
+        };
+        let id = self.leases.acquire(NOW, &request).unwrap();
+        self.send_all();
+        id
     }
 
     /// Sends all pending operations of the table.
@@ -65,6 +79,9 @@ impl TestDriver {
         let reply_count = exchange.commands(&command, |args| commands.push(args[0].to_vec()));
         assert_eq!(usize::from(reply_count), values.len());
         for (index, value) in values.iter().enumerate() {
+            if self.notified_before_reply == Some(index) {
+                self.leases.handle_key_changed(NOW, b"lock:a");
+            }
             let reply = Response {
                 tag: exchange,
                 value: *value,

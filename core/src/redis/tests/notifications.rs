@@ -142,15 +142,17 @@ fn rule_s9_waiter_is_notified_again_after_another_client_takes_the_lock_first() 
 #[test]
 fn rule_s9_waiter_sends_three_commands_each_time_the_holder_renews() {
     let (mut world, id) = world_with_waiter();
-    for _ in 0..10 {
+    // So many notifications in a row are no sign of a full tracking table.
+    for _ in 0..200 {
         let log_len = world.server.log.len();
         let expires_at = world.now + LEASE * 200;
         world
             .server
             .change_keys_and_notify(|server| give_lock_to_other_client(server, expires_at));
-        world.run(ms(1_000));
+        world.run(ms(100));
         assert_eq!(world.server.log.len() - log_len, 3);
     }
+    assert!(reasons_for_polling(&world).is_empty());
     world.server.remove(KEY);
     world.run(ms(100));
     assert!(acquired_at(&world, id).is_some());
@@ -208,6 +210,7 @@ fn rule_s9_waiter_retries_when_the_key_expires_even_without_a_notification() {
             .unwrap()
             .saturating_since(expires_at);
         assert!(delay <= ms(10), "{delay:?}");
+        assert!(reasons_for_polling(&world).is_empty());
     }
 }
 

@@ -10,6 +10,7 @@ use super::world::{World, ms, timing};
 use crate::config::Wait;
 use crate::lease::Cause;
 use crate::leases::{EventKind, LeaseId, Options};
+use crate::names::Token;
 
 const WITH_TOKEN_ROTATION: Options = Options {
     fence_above: None,
@@ -83,6 +84,8 @@ fn assumption_a5_every_renewal_writes_a_new_token_on_every_server() {
         // next token.
         let secret = |token: &String| token.rsplit('.').nth(1).map(String::from);
         assert_ne!(secret(&seen_tokens[1]), secret(&seen_tokens[2]));
+        let held_since = |token: &String| Token::parse(token.as_bytes()).unwrap().requested_at_ms;
+        assert_eq!(held_since(&seen_tokens[0]), held_since(&seen_tokens[9]));
         assert!(world.is_held(id));
         world.release(id);
         world.run(ms(50));

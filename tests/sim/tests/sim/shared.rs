@@ -83,6 +83,37 @@ fn rule_s20_unanswered_attempt_does_not_keep_a_second_permit() {
 }
 
 #[test]
+fn permit_without_renewals_is_checked_after_a_reconnect() {
+    simulate(|test| async move {
+        let process = test.process().await;
+        let permit = process.permit(2).no_renew().acquire().await.unwrap();
+        for is_kept in [true, false] {
+            process.machine.cut(&test.server);
+            if !is_kept {
+                test.server.delete("lock:n");
+            }
+            test.world.sleep(ms(1_000)).await;
+            assert_eq!(permit.is_held(), is_kept);
+        }
+    });
+}
+
+#[test]
+fn rule_s9_lock_set_makes_no_further_attempt_after_an_error_at_its_deadline() {
+    simulate(|test| async move {
+        let locks = test.process().await.locks;
+        test.server.make_list("lock:b");
+        let request = locks.lock_all(["a", "b"]).wait(Duration::ZERO);
+        request.acquire().await.unwrap_err();
+
+        // Each attempt ends with the question for the type of the key.
+        let executed = test.server.executed();
+        let attempts = executed.iter().filter(|it| it.command[0] == b"TYPE");
+        assert_eq!(attempts.count(), 1);
+    });
+}
+
+#[test]
 fn rule_s20_attempt_executed_twice_takes_only_one_permit() {
     simulate(|test| async move {
         let [a, b] = [test.process().await, test.process().await];

@@ -89,6 +89,16 @@ fn drain_waits_for_a_result_and_says_whether_it_was_stored() {
 }
 
 #[test]
+fn drain_waits_for_a_release_until_its_limit() {
+    simulate(|world, server, [a, _]| async move {
+        let lock = a.locks.acquire("job").await.unwrap();
+        a.cut_off(&world, &server, 5).await.unwrap();
+        drop(lock);
+        assert!(a.locks.drain(SECOND * 25).await.released);
+    });
+}
+
+#[test]
 fn drain_admits_the_requests_of_the_work_that_it_waits_for() {
     simulate(|world, _, [a, b]| async move {
         let (taken, locks, other) = (
