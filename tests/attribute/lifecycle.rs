@@ -255,7 +255,7 @@ async fn last_parameter_is_dropped_first_as_without_the_attribute() {
 
 #[locked("a", locks = locks, wait = "0s", busy = Ok(name))]
 async fn greet(locks: &Locks, name: String) -> Result<String, Error> {
-    Ok(concat!("Hello {name}").to_owned())
+    Ok(concat!("Hello ", "{name}").to_owned())
 }
 
 #[tokio::test]

@@ -153,7 +153,7 @@ impl<'a> Runner<'a> {
         };
         let (result, patience) = match wait_result {
             WaitResult::Granted(lock, extra_locks) => {
-                // Losses become events, so that the main thread handles them along with the signals.
+                // Losses become events, so that the main thread handles them with the signals.
                 for lock in extra_locks.iter().chain([&lock]) {
                     let loss_sender = sender.clone();
                     let name = OsStr::from_bytes(lock.name()).to_owned();

@@ -296,13 +296,14 @@ fn fair_waiter_relies_on_notifications() {
     simulate(1, |test| async move {
         let processes: [Process; 2] = test.processes().await;
         let held = processes[0].acquire(LONG).await;
-        processes[1].wait(LONG, ms(5));
+        let waiting = processes[1].wait(LONG, ms(5));
         test.world.sleep(ms(1_000)).await;
         let before = test.server.executed_count();
         test.world.sleep(ms(2_000)).await;
         assert_eq!(test.server.executed_count(), before);
         held.release().await.unwrap();
         test.world.sleep(ms(50)).await;
+        assert!(grant_time(&waiting) > Duration::ZERO);
     });
 }
 
