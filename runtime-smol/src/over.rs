@@ -44,7 +44,7 @@ where
         let dial = (self.dial)(endpoint.clone());
         async move {
             let writer = BufferedWriter::new(dial.await?, T::poll_write, T::poll_flush);
-            Ok(SmolOverStream(writer))
+            Ok(SmolOverStream { writer })
         }
     }
 
@@ -67,30 +67,32 @@ where
 
 /// A connection that the caller has opened.
 #[derive(Debug)]
-pub struct SmolOverStream<T>(BufferedWriter<T>);
+pub struct SmolOverStream<T> {
+    writer: BufferedWriter<T>,
+}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Stream for SmolOverStream<T> {
     fn poll_read(&mut self, cx: &mut Context<'_>, bytes: &mut [u8]) -> Poll<io::Result<usize>> {
-        match Pin::new(&mut self.0.io).poll_read(cx, bytes) {
+        match Pin::new(&mut self.writer.io).poll_read(cx, bytes) {
             Poll::Ready(read) => Poll::Ready(read),
-            Poll::Pending => self.0.poll_write_error().map(Err),
+            Poll::Pending => self.writer.poll_write_error().map(Err),
         }
     }
 
     fn try_write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.try_write(bytes)
+        self.writer.try_write(bytes)
     }
 
     fn is_flushed(&self) -> bool {
-        self.0.is_flushed()
+        self.writer.is_flushed()
     }
 
     fn poll_write_ready(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.0.poll_flush_keeping_error(cx).map(Ok)
+        self.writer.poll_flush_keeping_error(cx).map(Ok)
     }
 
     fn abort(self) {
-        if let Some(socket) = (&self.0.io as &dyn Any).downcast_ref::<Async<TcpStream>>() {
+        if let Some(socket) = (&self.writer.io as &dyn Any).downcast_ref::<Async<TcpStream>>() {
             system::reset_connection(socket.get_ref());
         }
     }

@@ -105,7 +105,7 @@ where
         let dial = (self.dial)(endpoint.clone());
         async move {
             let writer = BufferedWriter::new(dial.await?, T::poll_write, T::poll_flush);
-            Ok(TokioOverStream(writer))
+            Ok(TokioOverStream { writer })
         }
     }
 
@@ -128,34 +128,36 @@ where
 
 /// A connection that the caller has opened.
 #[derive(Debug)]
-pub struct TokioOverStream<T>(BufferedWriter<T>);
+pub struct TokioOverStream<T> {
+    writer: BufferedWriter<T>,
+}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Stream for TokioOverStream<T> {
     fn poll_read(&mut self, cx: &mut Context<'_>, bytes: &mut [u8]) -> Poll<io::Result<usize>> {
         let mut buf = ReadBuf::new(bytes);
-        match Pin::new(&mut self.0.io).poll_read(cx, &mut buf) {
+        match Pin::new(&mut self.writer.io).poll_read(cx, &mut buf) {
             Poll::Ready(read) => Poll::Ready(read.map(|()| buf.filled().len())),
-            Poll::Pending => self.0.poll_write_error().map(Err),
+            Poll::Pending => self.writer.poll_write_error().map(Err),
         }
     }
 
     fn try_write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         // Destructors write too, even after the runtime has ended. Some connections panic then, and
         // a second such panic would abort the process.
-        catch_unwind(AssertUnwindSafe(|| self.0.try_write(bytes)))
+        catch_unwind(AssertUnwindSafe(|| self.writer.try_write(bytes)))
             .unwrap_or_else(|_| Err(io::Error::other("the connection panicked")))
     }
 
     fn is_flushed(&self) -> bool {
-        self.0.is_flushed()
+        self.writer.is_flushed()
     }
 
     fn poll_write_ready(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.0.poll_flush_keeping_error(cx).map(Ok)
+        self.writer.poll_flush_keeping_error(cx).map(Ok)
     }
 
     fn abort(self) {
-        if let Some(socket) = (&self.0.io as &dyn Any).downcast_ref::<TcpStream>() {
+        if let Some(socket) = (&self.writer.io as &dyn Any).downcast_ref::<TcpStream>() {
             system::reset_connection(socket);
         }
     }
