@@ -308,7 +308,8 @@ mod tests {
 
     #[test]
     fn refusal_after_a_success_gets_a_new_grace() {
-        let (login, later) = (Login(None), Tick::ZERO + 2 * GRACE);
+        let login = Login(None);
+        let later = Tick::ZERO + 2 * GRACE;
         let mut refusals = Refusals::default();
         refusals.handle_refused(Tick::ZERO, &login, Refusal::denied(""), Schedule::Quick);
         assert!(!refusals.is_recent(later));
