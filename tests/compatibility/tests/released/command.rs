@@ -124,7 +124,8 @@ const SCRIPTS: [&[Script]; RELEASES.len()] = [
     &[],
     &[],
     &[("tenure run a --signal-main --events-fd 3 -c 'kill $PPID; exec sleep 60' 3>&1 || exit", 143)],
-    // 0.1.5 to 0.1.9 added none either.
+    // 0.1.5 to 0.1.10 added none either.
+    &[],
     &[],
     &[],
     &[],

@@ -187,8 +187,14 @@ fn programs_of_the_twelfth_release_run_without_deprecation_warnings() {
 }
 
 #[test]
+#[ignore = "an earlier release"]
 fn programs_of_the_thirteenth_release_run_without_deprecation_warnings() {
     run_programs_since_0_1_1("thirteenth", &checkout(RELEASES[12]));
+}
+
+#[test]
+fn programs_of_the_fourteenth_release_run_without_deprecation_warnings() {
+    run_programs_since_0_1_1("fourteenth", &checkout(RELEASES[13]));
 }
 
 /// `cargo check` is not enough, because the compiler reaches its limit when it lays out a future.
