@@ -11,7 +11,7 @@ use signal_hook::consts::SIGPIPE;
 use tenure_client::internal::dial::tokio::Resetter;
 use tenure_client::runtime::{Endpoint, Runtime as _, Stream as _};
 use tenure_tokio::TokioRuntime;
-use tokio::io::AsyncWriteExt as _;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
 /// SIGPIPE would end a program that does not ignore it.
@@ -48,4 +48,22 @@ async fn writing_parts_to_a_closed_connection_of_a_driver_raises_no_signal() {
     let is_broken = |error: io::Error| error.kind() == ErrorKind::BrokenPipe;
     while !socket.write_vectored(&parts).await.is_err_and(is_broken) {}
     assert!(!raised.load(Ordering::SeqCst));
+}
+
+/// A server that refuses a client's certificate can close the connection between two TLS records.
+/// The failed write would then hide its reason.
+#[tokio::test]
+async fn parts_that_a_driver_writes_at_once_become_one_write() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let stream = TcpStream::connect(listener.local_addr().unwrap()).await;
+    let mut socket = Resetter::default().add(stream.unwrap());
+    let (mut peer, _) = listener.accept().await.unwrap();
+
+    let parts = ["certificate,", "key,", "finished"].map(|it| IoSlice::new(it.as_bytes()));
+    let written = socket.write_vectored(&parts).await.unwrap();
+    drop(socket);
+    let mut received = String::new();
+    peer.read_to_string(&mut received).await.unwrap();
+    assert_eq!(received, "certificate,key,finished");
+    assert_eq!(written, received.len());
 }

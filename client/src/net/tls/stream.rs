@@ -9,6 +9,7 @@ use rustls::ClientConnection;
 use rustls::pki_types::ServerName;
 
 use super::explain::{explain_error, temporary_error};
+use crate::net::join;
 use crate::os::runtime::Stream;
 
 /// An open TLS connection. It wraps the runtime's stream (the inner stream), which carries the
@@ -264,12 +265,7 @@ impl<S: Stream> Write for StreamWriter<'_, S> {
 
     /// Joins all TLS records, so that they are sent in one write.
     fn write_vectored(&mut self, parts: &[IoSlice<'_>]) -> io::Result<usize> {
-        if let [only_part] = parts {
-            return self.0.try_write(only_part);
-        }
-        let mut joined = Vec::new();
-        parts.iter().for_each(|part| joined.extend_from_slice(part));
-        self.0.try_write(&joined)
+        self.0.try_write(&join(parts))
     }
 
     fn flush(&mut self) -> io::Result<()> {
