@@ -433,7 +433,11 @@ fn commands_work_on_sql_server_and_oracle() {
 fn script_of_the_migration_recipe_waits_for_earlier_sessions() {
     let server = postgres::Server::start(&[]);
     let database = server.database();
-    database.session().run("create role migrator login");
+    // With a default role, the user's new tables belong to the application.
+    database.session().run(
+        "create role shop login; create role migrator login in role shop;
+        alter role migrator set role shop",
+    );
     let earlier = server.session("migrator", &database.name);
     let recipe = include_str!("../../../docs/recipes.md");
     let script = &recipe[recipe.find("set -e\nwhile").unwrap()..];
@@ -454,6 +458,7 @@ fn script_of_the_migration_recipe_waits_for_earlier_sessions() {
     };
     assert_eq!(migrate(), (9, String::new(), String::new()));
     drop(earlier);
+    let _application = server.session("shop", &database.name);
     tenure_support::wait_until("the script migrates", || migrate().1 == "migrated\n");
 }
 
