@@ -1,5 +1,5 @@
 //! The planned switches that the manual calls safe, while a client stores results and takes locks.
-//! `cargo xtask verify failovers` runs them.
+//! `cargo xtask verify failovers` runs those that are ignored.
 
 use std::thread;
 use std::time::Duration;
@@ -186,24 +186,81 @@ fn coordinated_failover_to_a_lagging_replica_loses_nothing() {
     assert_eq!(losses, Losses::default());
 }
 
-fn plain_sentinel_failover(kind: ServerVersion, parameters: &str, prepare: fn(&Server)) -> Losses {
-    let all = start_sentinels(kind);
+/// Follows the numbered steps of the manual for a plain `SENTINEL FAILOVER`, with another length of
+/// the pause if one is given. Returns the new primary.
+fn fail_over_as_advised(all: &Sentinels, pause: Option<Duration>) -> usize {
+    let page = include_str!("../../../../docs/replicas.md");
+    let steps = page.split("\n\n").find(|it| it.contains("`CLIENT PAUSE"));
+    let spans = steps.unwrap().split('`').skip(1).step_by(2);
+    let mut commands = spans.filter(|span| span.starts_with(char::is_uppercase));
+
     let old = &all.servers()[0];
-    Load::start(&(all.url() + parameters)).losses_in(old, || {
-        prepare(old);
-        all.fail_over().unwrap();
-    })
+    let first = commands.next().unwrap();
+    match pause {
+        Some(pause) => send(old, &first.replace("3000", &pause.as_millis().to_string())),
+        None => send(old, first),
+    }
+    let key_count = |server: &Server| server.client().unwrap().keys().unwrap().len();
+    wait_until("no replica lags", || {
+        all.servers()
+            .iter()
+            .all(|it| key_count(it) == key_count(old))
+    });
+    let new = all.fail_over().unwrap();
+    let address = format!("127.0.0.1 {}", all.port(new));
+    commands.for_each(|command| send(old, &command.replace("NEW_HOST NEW_PORT", &address)));
+    new
+}
+
+fn plain_sentinel_failover(
+    kind: ServerVersion,
+    parameters: &str,
+    switch: fn(&Sentinels),
+) -> Losses {
+    let all = start_sentinels(kind);
+    Load::start(&(all.url() + parameters)).losses_in(&all.servers()[0], || switch(&all))
+}
+
+fn without_a_pause(all: &Sentinels) {
+    all.fail_over().unwrap();
 }
 
 #[test]
 #[ignore = "a planned switch"]
 fn sentinel_failover_loses_nothing_after_a_pause_or_if_all_replicas_confirm() {
-    let pause: fn(&Server) = |old| send(old, "CLIENT PAUSE 3000 WRITE");
+    let as_advised: fn(&Sentinels) = |all| _ = fail_over_as_advised(all, None);
     for kind in KINDS {
-        for (parameters, prepare) in [("", pause), ("?replicas=1", pause), ("?replicas=2", |_| ())]
-        {
-            let losses = plain_sentinel_failover(kind, parameters, prepare);
+        for (parameters, switch) in [
+            ("", as_advised),
+            ("?replicas=1", as_advised),
+            ("?replicas=2", without_a_pause),
+        ] {
+            let losses = plain_sentinel_failover(kind, parameters, switch);
             assert_eq!(losses, Losses::default(), "{parameters}");
+        }
+    }
+}
+
+/// Like most clients, the application asks the sentinels again only after an error.
+#[test]
+fn advised_sentinel_failover_loses_no_write_of_another_application() {
+    for kind in KINDS {
+        // The steps must end within the pause, and within `down_after`, on a slow machine too.
+        let all = Sentinels::setup(kind)
+            .down_after(5 * MINUTE)
+            .start()
+            .unwrap();
+        let mut application = all.servers()[0].client().unwrap();
+        application.set("before", "", None).unwrap();
+
+        let new = &all.servers()[fail_over_as_advised(&all, Some(5 * MINUTE))];
+        send(&all.servers()[0], "CLIENT UNPAUSE");
+        if application.set("after", "", None).is_err() {
+            new.client().unwrap().set("after", "", None).unwrap();
+        }
+
+        for key in ["before", "after"] {
+            assert!(new.client().unwrap().exists(key).unwrap(), "{kind}: {key}");
         }
     }
 }
@@ -212,7 +269,7 @@ fn sentinel_failover_loses_nothing_after_a_pause_or_if_all_replicas_confirm() {
 #[test]
 #[ignore = "a planned switch"]
 fn sentinel_failover_loses_records_that_only_one_of_two_replicas_must_confirm() {
-    let losses = plain_sentinel_failover(KINDS[0], "?replicas=1", |_| ());
+    let losses = plain_sentinel_failover(KINDS[0], "?replicas=1", without_a_pause);
     assert_in_time!(
         losses.records > 0,
         "nothing was written right after the promotion"
