@@ -148,6 +148,14 @@ impl Server {
         format!("mysql://{user}@localhost/{database}?socket={socket}")
     }
 
+    /// Returns the command for a client program, such as `mariadb-dump`, as the administrator.
+    pub fn client_program(&self, name: &str) -> Command {
+        let mut command = Command::new(name);
+        command.args(["--no-defaults", "--user=root", "--socket"]);
+        command.arg(socket(self.folder()));
+        command
+    }
+
     /// Returns a client for the administrator.
     pub fn connect(&self) -> BlockingLocks {
         self.connect_by(&self.url())

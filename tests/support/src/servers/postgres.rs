@@ -168,20 +168,23 @@ impl Database<'_> {
         self.server.session("tenure", &self.name)
     }
 
-    /// Runs `pg_dump` with these options, and returns the file that it has written.
-    pub fn dump(&self, options: &[&str]) -> PathBuf {
+    /// Runs `pg_dump` as this user, and returns the file that it has written.
+    pub fn dump(&self, user: &str, options: &[&str]) -> PathBuf {
         let file = self.server.folder().join(format!("{}.sql", self.name));
         let mut dump = program("pg_dump");
-        dump.args(options).arg("-f").arg(&file).arg(self.url());
+        dump.args(options)
+            .arg("-f")
+            .arg(&file)
+            .arg(self.url_of(user));
         assert!(dump.status().unwrap().success(), "pg_dump failed");
         file
     }
 
-    /// Runs the file of a [`dump`](Self::dump).
-    pub fn restore(&self, file: &Path) {
+    /// Runs the file of a [`dump`](Self::dump) as this user.
+    pub fn restore(&self, user: &str, file: &Path) {
         let mut psql = program("psql");
         psql.args(["-X", "-v", "ON_ERROR_STOP=1", "-f"]).arg(file);
-        let output = psql.arg(self.url()).output().unwrap();
+        let output = psql.arg(self.url_of(user)).output().unwrap();
         assert!(output.status.success(), "{output:?}");
     }
 }
