@@ -29,8 +29,7 @@ async fn main() -> Result<(), Error> {
     Ok(())
 }
 
-/// Prints the error and what to do. To repeat work without looking at each error, ask
-/// `error.is_retryable()`.
+/// Prints the error and what to do.
 fn explain<T>(result: Result<T, Error>) {
     let Err(error) = result else { return };
     let advice = match &error {
