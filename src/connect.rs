@@ -19,7 +19,7 @@ use crate::open::connect_with;
 /// | `sqlserver://`, `oracle://` | a SQL Server or Oracle database. Needs the feature with the same name |
 /// | `etcd://a,b,c` | an etcd cluster. Needs the feature `etcd` |
 /// | `kubernetes://namespace` | the Leases of a namespace. Needs the feature `kubernetes` |
-/// | `memory:` | the memory of this process, for tests |
+/// | `memory:` | a new store in memory for each call, for tests |
 ///
 /// User, password and database are part of the URL, percent-encoded. Parameters follow after a `?`.
 /// [`Config::from_url`] lists them.
