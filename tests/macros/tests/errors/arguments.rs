@@ -76,4 +76,24 @@ async fn option_without_a_value(locks: &Locks) -> Result<(), Error> {
     Ok(())
 }
 
+#[locked("a", locks = locks, min_hold = "1h")]
+async fn opposite_of_the_closest_option(locks: &Locks) -> Result<(), Error> {
+    Ok(())
+}
+
+#[locked("a", locks = locks, fair)]
+async fn unrelated_to_the_closest_option(locks: &Locks) -> Result<(), Error> {
+    Ok(())
+}
+
+#[tenure::once("a", locks = locks, ttl = "24h")]
+async fn keep_or_lease(locks: &Locks) -> Result<(), Error> {
+    Ok(())
+}
+
+#[locked("a", locks = locks, ttl = "10s")]
+async fn only_a_lease(locks: &Locks) -> Result<(), Error> {
+    Ok(())
+}
+
 fn main() {}
