@@ -68,7 +68,8 @@ pub enum Warning {
     /// Another program wrote the key's value. The client does not show the value, because it may be
     /// confidential.
     ForeignValue,
-    /// The value of the key is not a string, so nobody can acquire the lock.
+    /// The value of the key is not a string, so nobody can acquire the lock. A shared lock also
+    /// causes this warning if the user has no permission to read its holders.
     NotAString,
 }
 
@@ -173,14 +174,14 @@ impl fmt::Display for Warning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Warning::NeverExpires => {
-                "the key does not expire; if its holder is gone, release the lock by force"
+                "the key does not expire, so it may be data, which a forced release deletes"
             }
             Warning::ForeignValue => {
                 "another program uses this key, which does not contain a token of Tenure"
             }
             Warning::NotAString => {
-                "another program uses this key, which is not a string; use another name for the \
-                 lock"
+                "the key is not a string: another program uses it, or it is a shared lock that \
+                 this user may not read"
             }
         })
     }
