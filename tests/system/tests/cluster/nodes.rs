@@ -60,7 +60,7 @@ fn plain_key_with_a_closing_brace_is_refused_only_if_it_needs_helper_keys() -> O
         let request = client.locks().lock("a}b").options(options);
         let error = client.wait(request.acquire())?.err().ok_or("granted")?;
         assert!(!error.is_retryable(), "{error:?}");
-        assert!(error.to_string().contains("remove `}`"), "{error}");
+        assert!(error.to_string().contains("plain_keys"), "{error}");
     }
     assert_eq!(cluster.keys()?, [""; 0]);
     Ok(())
