@@ -18,11 +18,13 @@ pub(crate) fn of_status(status: StatusCode, message: &str) -> StoreError {
         }
         403 => (
             StoreFault::Denied,
-            "check the namespace, and apply the Role that `tenure schema` prints",
+            "check the namespace, and compare the account's rights with the output of \
+             `tenure schema --store kubernetes://`",
         ),
-        404 if message.starts_with("namespaces ") => {
-            (StoreFault::WrongSettings, "create the namespace")
-        }
+        404 if message.starts_with("namespaces ") => (
+            StoreFault::WrongSettings,
+            "check that the namespace and the cluster are those of your other clients",
+        ),
         400 | 413 | 422 => (
             StoreFault::Unsupported,
             "let fewer requests wait for one lock, and check the cluster's admission rules",

@@ -52,7 +52,7 @@ pub(super) fn check_names(info: &StoreInfo) -> Option<Check> {
 }
 
 fn check_rights(missing: Option<&str>) -> Check {
-    let fix = "apply the Role that `tenure schema` prints";
+    let fix = "add these verbs to the account's Role";
     match missing {
         None => Check::ok("rights", "not checked; the server does not tell them"),
         Some("") => Check::ok("rights", "the account has all that it needs"),
@@ -77,11 +77,11 @@ fn check_rights(missing: Option<&str>) -> Check {
 
 /// `difference` is that between this machine and the API server.
 fn check_clock(allowance: Option<Duration>, difference: Duration) -> Check {
-    let remove = "remove max_clock_difference from the URL";
     let Some(allowance) = allowance else {
         let text = "no clock is trusted, so after a crash only a request that waits for a whole \
             lease gets the lock";
-        return Check::warn("clock", text, format!("use --wait, or {remove}"));
+        let fix = "use --wait-overdue, or a --wait that is longer than the lease";
+        return Check::warn("clock", text, fix);
     };
     let text = format!(
         "the clocks of the API servers must agree within {}",
@@ -91,7 +91,7 @@ fn check_clock(allowance: Option<Duration>, difference: Duration) -> Check {
         Check::warn(
             "clock",
             text,
-            format!("{remove}, unless there is only one API server"),
+            "remove max_clock_difference from the URL, unless there is only one API server",
         )
     } else if difference > allowance / 2 {
         let text = format!(

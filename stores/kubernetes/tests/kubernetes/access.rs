@@ -73,7 +73,7 @@ fn mistakes_fail_at_once_and_name_their_cause() {
         (
             good.replace(&login, "token: administrator"),
             "nowhere?",
-            "create the namespace",
+            "check that the namespace",
         ),
     ] {
         fs::write(&path, text).unwrap();
