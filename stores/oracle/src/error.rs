@@ -10,7 +10,7 @@ use tenure_client::engine::StoreError;
 use tenure_client::internal::NO_THREAD;
 
 const UNREACHABLE: &str = "check that the server is running and can be reached";
-const NOT_PRIMARY: &str = "connect to the primary database, and open it for writing";
+const NOT_PRIMARY: &str = "connect to the primary database";
 
 /// Converts an error of the driver.
 pub(crate) fn of(error: Error) -> StoreError {

@@ -1,4 +1,5 @@
-//! Session locks: `sp_getapplock`, with the same names as the .NET library DistributedLock.
+//! Session locks: `sp_getapplock`, with the same names as the .NET library
+//! `EricksonLopez.DistributedLock`.
 //!
 //! A lock with the owner `Session` lasts until `sp_releaseapplock`, the logout or a shutdown of the
 //! server. Each grant needs its own release.
@@ -39,7 +40,8 @@ const GREETING: &str = "select cast(databasepropertyex(db_name(), 'Updateability
     cast(serverproperty('ProductVersion') as nvarchar(40)), cast(serverproperty('Babelfish') as nvarchar(20))";
 /// The view needs a privilege, and shows only the start of each name. So the store cannot name the
 /// holder itself.
-const FIND_AND_KILL: &str = "select request_session_id, resource_description from sys.dm_tran_locks \
+const FIND_AND_KILL: &str = "select request_session_id, db_name(resource_database_id), \
+    resource_description from sys.dm_tran_locks \
     where resource_type = 'APPLICATION' and request_status = 'GRANT'; kill ID";
 
 /// A database session and its application locks.
