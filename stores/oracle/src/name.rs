@@ -1,4 +1,4 @@
-//! The names of locks, which are those of the .NET library DistributedLock.
+//! The names of locks, which are those of the .NET library `EricksonLopez.DistributedLock`.
 
 use sha2::{Digest as _, Sha256};
 
