@@ -15,8 +15,8 @@ impl Config {
         self
     }
 
-    /// Stores the locks in a table of the .NET library DistributedLock, so that this client and a
-    /// .NET program can use the same locks.
+    /// Stores the locks in a table of the .NET library `EricksonLopez.DistributedLock`, so that
+    /// this client and a .NET program can use the same locks.
     ///
     /// `table` is the name of the .NET program's table, such as `__distributed_locks`. This setting
     /// applies only to locks in a file. Like DistributedLock, Tenure writes lock names unchanged
