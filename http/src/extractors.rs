@@ -11,7 +11,7 @@ use crate::idempotency::on_retry::OnRetry;
 
 const NO_LOCK: &str = "This route has no lock: add `.route_layer(LockLayer::new(..))` to it";
 const NO_KEY: &str =
-    "This request runs without a key: add an `IdempotencyLayer`, or extract an `Option`";
+    "This request runs without a key: it has passed no `IdempotencyLayer` that requires one";
 
 macro_rules! implement_for {
     ($axum:ident $(, $attribute:meta)?) => {

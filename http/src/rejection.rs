@@ -26,7 +26,8 @@ pub struct Rejection {
     /// What happened, in a sentence for the people who read the response. Contains nothing
     /// confidential.
     pub detail: String,
-    /// When the client may try again, in whole seconds. `None` if trying again does not help.
+    /// When the client may try again, in whole seconds. `None` unless the lock is taken or
+    /// unavailable.
     pub retry_after: Option<Duration>,
     /// How long the current holder keeps the lock if it stops renewing now. `None` if that is not
     /// known.
