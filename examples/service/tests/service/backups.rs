@@ -24,7 +24,10 @@ fn options_of_the_page(for_mariadb: bool) -> Vec<&'static str> {
     let lines = section.unwrap().lines();
     let lines = lines.filter(|line| line.contains("`mariadb-dump`") == for_mariadb);
     let spans = lines.flat_map(|line| line.split('`').skip(1).step_by(2));
-    let options = spans.filter(|span| span.starts_with('-'));
+    let options = spans.filter_map(|span| match span.split_once(' ') {
+        Some(("pg_dump" | "mariadb-dump", options)) => Some(options),
+        _ => span.starts_with('-').then_some(span),
+    });
     let words = options.flat_map(|options| options.split(' '));
     words.map(|word| word.trim_matches('\'')).collect()
 }

@@ -196,16 +196,11 @@ fn fail_over_as_advised(all: &Sentinels, pause: Option<Duration>) -> usize {
 
     let old = &all.servers()[0];
     let first = commands.next().unwrap();
-    match pause {
-        Some(pause) => send(old, &first.replace("3000", &pause.as_millis().to_string())),
-        None => send(old, first),
+    let mut words = Vec::from_iter(first.split(' ').map(String::from));
+    if let Some(pause) = pause {
+        words[2] = pause.as_millis().to_string();
     }
-    let key_count = |server: &Server| server.client().unwrap().keys().unwrap().len();
-    wait_until("no replica lags", || {
-        all.servers()
-            .iter()
-            .all(|it| key_count(it) == key_count(old))
-    });
+    send(old, &words.join(" "));
     let new = all.fail_over().unwrap();
     let address = format!("127.0.0.1 {}", all.port(new));
     commands.for_each(|command| send(old, &command.replace("NEW_HOST NEW_PORT", &address)));
@@ -252,6 +247,9 @@ fn advised_sentinel_failover_loses_no_write_of_another_application() {
             .unwrap();
         let mut application = all.servers()[0].client().unwrap();
         application.set("before", "", None).unwrap();
+        for server in all.servers() {
+            wait_until("no replica lags", || server.client()?.exists("before"));
+        }
 
         let new = &all.servers()[fail_over_as_advised(&all, Some(5 * MINUTE))];
         send(&all.servers()[0], "CLIENT UNPAUSE");
