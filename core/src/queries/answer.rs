@@ -62,8 +62,7 @@ pub struct LockInfo {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Warning {
-    /// The key never expires. If its holder is gone, the lock stays taken until it is released by
-    /// force.
+    /// The key never expires. It may be another program's data, which a forced release can delete.
     NeverExpires,
     /// Another program wrote the key's value. The client does not show the value, because it may be
     /// confidential.
@@ -174,7 +173,7 @@ impl fmt::Display for Warning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Warning::NeverExpires => {
-                "the key does not expire, so it may be data, which a forced release deletes"
+                "the key does not expire, so it may be data, which a forced release can delete"
             }
             Warning::ForeignValue => {
                 "another program uses this key, which does not contain a token of Tenure"

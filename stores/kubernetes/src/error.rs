@@ -18,7 +18,7 @@ pub(crate) fn of_status(status: StatusCode, message: &str) -> StoreError {
         }
         403 => (
             StoreFault::Denied,
-            "check the namespace, and compare the account's rights with the output of \
+            "check the namespace, and compare the account's permissions with the output of \
              `tenure schema --store kubernetes://`",
         ),
         404 if message.starts_with("namespaces ") => (
