@@ -24,4 +24,5 @@ mod rotation;
 mod secrets;
 mod stopped_work;
 mod tls;
+mod tokens;
 mod tracking;
