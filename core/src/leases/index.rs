@@ -198,4 +198,25 @@ mod tests {
         // Even an ideal hash function leaves about 37 % of the buckets free.
         assert!((3_000..4_500).contains(&free_buckets), "{free_buckets}");
     }
+
+    #[test]
+    fn rule_s13_names_with_the_same_hash_stay_apart() {
+        let mut index = KeyIndex::new(&mut Rng::new(1));
+        let mut seen = BTreeMap::new();
+        let collision = (0_u64..).map(u64::to_le_bytes).find_map(|key| {
+            let earlier = seen.insert(index.hash(&key), key)?;
+            Some([earlier, key])
+        });
+        let keys = collision.unwrap();
+        let find = |index: &KeyIndex| {
+            keys.map(|key| index.find(&key, |lease| keys[lease as usize] == key))
+        };
+
+        index.insert(&keys[0], 0);
+        assert_eq!(find(&index), [Some(0), None]);
+        index.insert(&keys[1], 1);
+        assert_eq!(find(&index), [Some(0), Some(1)]);
+        index.remove(0);
+        assert_eq!(find(&index), [None, Some(1)]);
+    }
 }
