@@ -45,6 +45,26 @@ on_redis_and_sqlite! {
     }
 }
 
+/// Each job ends with status 0 when it is stopped.
+#[test]
+fn rule_s8_history_shows_no_success_for_a_run_that_was_stopped() {
+    let store = Redis::start();
+    let release = concat!(env!("CARGO_BIN_EXE_tenure"), " release --force --keep-run");
+    for (name, options, first_step, status) in [
+        ("a", "--pass-store", format!("{release} a"), 76),
+        ("b", "--pass-store --also=c", format!("{release} c"), 76),
+        ("d", "--time-limit=2s", "true".to_owned(), 124),
+    ] {
+        let words = format!("run {name} --once-per 52w {options}");
+        let job = format!("trap 'exit 0' TERM; {first_step}; sleep 100 & wait");
+        assert_eq!(tenure(&store, &words, Some(&job)).code(), Some(status));
+
+        let history = json(&store, &format!("status {name}"));
+        assert_eq!(history["last_failure"]["exit_status"], status, "{history}");
+        assert!(history["last_success"].is_null(), "{history}");
+    }
+}
+
 #[test]
 fn history_needs_only_the_rights_of_once_and_the_job_does_not_need_the_history() {
     let release = match ServerVersion::selected().last() {

@@ -153,22 +153,38 @@ fn wait_does_not_outlast_the_grace_of_a_drain() {
     assert_eq!(status.code(), Some(0));
 }
 
-#[test]
-fn processes_are_stopped_while_the_store_delays_the_record() {
+/// Lets a job end with this background process, and freezes the store until that has ended too.
+fn stop_while_the_store_delays_the_record(
+    grace: &str,
+    process: &str,
+    has_ended: fn(&Run, &MarkerFiles) -> bool,
+) {
     let store = Redis::start();
     let files = MarkerFiles::new();
-    let job = "trap '' TERM; sleep 100 & : >began; until [ -e go ]; do sleep 0.02; done";
-    let options = &format!("--lease=10m --grace=100ms {LASTING_TIME_LIMIT}");
+    let job = &format!("({process}) & until [ -e go ]; do sleep 0.02; done");
+    let options = &format!("--lease=10m --grace={grace} {LASTING_TIME_LIMIT}");
     let run = replica(&store, &files, "log", options, job);
     files.wait_for("began");
     store.freeze();
     files.write("go", "");
-    wait_until("only the loop is left", || run.processes().len() == 1);
+    wait_until("the process has ended", || has_ended(&run, &files));
     store.thaw();
     wait_for_message(&files, "log", "has ended with status");
     stop(run);
     assert_in_time!(files.read("log").contains(SUCCESS), "{}", files.read("log"));
     assert_done(&store, &files);
+}
+
+#[test]
+fn processes_are_killed_while_the_store_delays_the_record() {
+    let process = "trap '' TERM; : >began; sleep 100";
+    stop_while_the_store_delays_the_record("100ms", process, |run, _| run.processes().len() == 1);
+}
+
+#[test]
+fn rule_s4_processes_get_their_grace_while_the_store_delays_the_record() {
+    let process = "trap 'sleep 0.3; : >cleaned; exit' TERM; : >began; sleep 100 & wait";
+    stop_while_the_store_delays_the_record("1m", process, |_, files| files.has("cleaned"));
 }
 
 #[test]
