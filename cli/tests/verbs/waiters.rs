@@ -1,5 +1,6 @@
 //! Tests of `wait`, and of the waiters and permits in `status`.
 
+use std::io::Read as _;
 use std::process::Stdio;
 use std::thread;
 
@@ -7,7 +8,7 @@ use serde_json::{Value, json};
 use tenure::Config;
 use tenure::blocking::{BlockingLocks, connect_config};
 use tenure_conformance::backends::{Database, InDatabase};
-use tenure_support::Folder;
+use tenure_support::{Folder, Proxy};
 use tenure_support::{assert_in_time, eventually, key_of};
 
 use crate::harness::{
@@ -159,18 +160,30 @@ fn wait_refuses_to_wait_for_the_run_that_started_it() {
 }
 
 #[test]
+fn wait_outlasts_an_outage() {
+    let server = server();
+    let proxy = Proxy::start(server.addr()).unwrap();
+    proxy.refuse(true);
+    let mut command = tenure_on(&proxy.url(), &["wait", "a"]);
+    let mut waiting = command.stderr(Stdio::piped()).spawn().unwrap();
+
+    // Its first message shows that it has met the outage.
+    waiting
+        .stderr
+        .as_mut()
+        .unwrap()
+        .read_exact(&mut [0])
+        .unwrap();
+    proxy.refuse(false);
+    assert_eq!(waiting.wait().unwrap().code(), Some(0));
+}
+
+#[test]
 fn wait_does_not_take_a_missing_store_for_a_free_lock() {
     let folder = Folder::new().unwrap();
     let url = format!("redis+unix://{}/socket", folder.path().display());
-    let mut waiting = tenure_on(&url, &["wait", "a"])
-        .stderr(Stdio::null())
-        .spawn()
-        .unwrap();
     let (status, _, err) = output_of(&mut tenure_on(&url, &["wait", "a", "-w", "300ms"]));
-    let ended = waiting.try_wait().unwrap();
-    waiting.kill().unwrap();
-    waiting.wait().unwrap();
-    assert_eq!((status, ended), (69, None), "{err}");
+    assert_eq!(status, 69, "{err}");
     assert!(err.contains("No such file"), "{err}");
     assert_eq!(output_of(&mut tenure_on(&url, &["wait", ""])).0, 64);
 }
