@@ -4,10 +4,12 @@
 use std::env;
 use std::ops::Range;
 use std::path::Path;
+use std::time::{Duration, UNIX_EPOCH};
 
 use rusqlite::Connection;
 use tempfile::TempDir;
 use tenure_client::Config;
+use tenure_client::engine::Engine;
 use tenure_conformance::Failure;
 use tenure_conformance::backends::{Database, InDatabase};
 use tenure_conformance::commands::{
@@ -70,9 +72,7 @@ fn kubernetes_replies_match_the_reference() {
 
 /// Each sequence has a new client on an empty store, because the clocks of a client cannot go back.
 #[cfg(any(feature = "etcd", feature = "kubernetes"))]
-fn check_without_clock(
-    start: impl Fn(tenure_swap::SystemClock) -> Box<dyn tenure_client::engine::Engine>,
-) {
+fn check_without_clock(start: impl Fn(tenure_swap::SystemClock) -> Box<dyn Engine>) {
     for seed in seeds().unwrap() {
         let clock = tenure_swap::SystemClock::default();
         let mut is_new = true;
@@ -88,7 +88,7 @@ fn check_without_clock(
                 false => Err("this store cannot start again".into()),
             }),
             advance_time: Box::new(move |seconds| {
-                clock.skip(std::time::Duration::from_secs(seconds.try_into()?));
+                clock.skip(Duration::from_secs(seconds.try_into()?));
                 Ok(())
             }),
         };
@@ -124,9 +124,17 @@ fn redis_and_valkey_replies_match_the_reference() {
 fn check(store: Result<TestedStore, Failure>) {
     let compared = store.and_then(|mut store| {
         compare_crowd(&mut store)?;
+        assert_clock_is_that_of_the_server(&*store.engine);
         compare(&mut store, seeds()?)
     });
     compared.unwrap_or_else(|difference| panic!("{difference}"));
+}
+
+/// The client watches this clock for jumps (rule S12). The servers use the clock of this machine.
+fn assert_clock_is_that_of_the_server(engine: &dyn Engine) {
+    let estimate = Duration::from_micros(engine.unix_time_us());
+    let error = estimate.abs_diff(UNIX_EPOCH.elapsed().unwrap());
+    assert!(error < Duration::from_secs(600), "{error:?}");
 }
 
 fn file(path: &Path) -> Result<TestedStore, Failure> {

@@ -52,6 +52,8 @@ pub enum Cut {
 pub struct Counts {
     /// Connections accepted.
     pub connections: u64,
+    /// Connections that the client has reset.
+    pub resets: u64,
     /// What the client sent.
     pub to_server: Flow,
     /// What the server sent.
@@ -412,6 +414,12 @@ fn receive(shared: &Shared, side: Side, from: &End, queue: &Mutex<Queue>, filter
     loop {
         let length = match (&from.stream).read(&mut buffer) {
             Ok(length) if length > 0 && !from.is_dead() => length,
+            Err(error)
+                if side == Side::ToServer && error.kind() == io::ErrorKind::ConnectionReset =>
+            {
+                shared.lock().counts.resets += 1;
+                break;
+            }
             _ => break,
         };
         if let Some(filter) = &filter {

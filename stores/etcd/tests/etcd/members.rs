@@ -105,6 +105,20 @@ fn waiter_on_an_isolated_etcd_member_gets_a_lock_that_is_released_elsewhere() {
     });
 }
 
+/// After an orderly close, the kernel would continue to send the attempt.
+#[test]
+fn rule_s6_unanswered_attempt_resets_its_connection() {
+    let server = Server::start(&[]);
+    let proxy = Proxy::start(server.address).unwrap();
+    let config = Config::from_url(&format!("etcd://{}", proxy.addr())).unwrap();
+    let locks = open_with(&config, tenure_etcd::open).unwrap();
+    locks.acquire("job").unwrap().release().unwrap();
+
+    proxy.black_hole(true);
+    locks.try_acquire("job").unwrap_err();
+    wait_until("the reset", || proxy.counts().resets > 0);
+}
+
 /// During an election, the healthy members refuse requests while the frozen leader says nothing.
 #[test]
 fn etcd_member_that_has_failed_is_tried_again_while_another_one_is_silent() {

@@ -135,3 +135,17 @@ fn rule_s5_command_may_have_committed_if_the_pooler_loses_its_server() {
     ));
     check(&link, &format!("postgres://{user}@{address}/postgres"));
 }
+
+/// After an orderly close, the kernel would continue to send the attempt. On MySQL and MariaDB, the
+/// statement has a deadline instead.
+#[test]
+fn rule_s6_unanswered_attempt_resets_its_connection_to_postgresql() {
+    let database = InDatabase::new(Database::PostgreSql).unwrap();
+    let (proxy, url) = start_proxy(&database.url());
+    let locks = connect_with(&url, Config::polling_only);
+    locks.acquire("a").unwrap().release().unwrap();
+
+    proxy.black_hole(true);
+    locks.try_acquire("a").unwrap_err();
+    wait_until("the reset", || proxy.counts().resets > 0);
+}
