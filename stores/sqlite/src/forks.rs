@@ -70,3 +70,17 @@ fn copied() -> StoreError {
         and SQLite cannot use it here";
     StoreError::new(StoreFault::Unusable, text)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn list_that_another_thread_uses_is_awaited_until_the_timeout() {
+        let _other = OPEN.lock().unwrap();
+        let timeout = Duration::from_millis(20);
+        let began = Instant::now();
+        assert!(with_open(timeout, |_| ()).is_err());
+        assert!(began.elapsed() >= timeout);
+    }
+}
