@@ -57,19 +57,21 @@ mod real_time {
     fn blocked_worker_keeps_a_short_lease_until_its_time_limit() {
         let runtime = two_workers();
         let locks = runtime.block_on(async { memory() });
-        let (began, has_begun) = channel();
+        let (report, reported) = channel();
         let (end, has_ended) = channel::<()>();
         let request = locks.lock("a").lease(LEASE).time_limit(2 * LEASE);
-        let requested_at = Instant::now();
-        let hung = runtime.spawn(request.run(async move |_| {
-            began.send(()).unwrap();
+        let hung = runtime.spawn(request.run(async move |lock| {
+            // The worker that drives the timers continues this task, and the other one sleeps on.
+            tokio::time::sleep(LEASE / 10).await;
+            report.send(block_until_lost(&lock)).unwrap();
             has_ended.recv_timeout(LONG)
         }));
-        has_begun.recv().unwrap();
+        // An earlier rival would wake the other worker, and so do the job of the watchdog.
+        let cause = reported.recv().ok().flatten();
+        assert_in_time!(cause == Some(Cause::TimeLimit), "{cause:?}");
 
         let rival = runtime.block_on(locks.lock("a").wait(LONG).acquire());
         assert!(rival.is_ok() && !hung.is_finished(), "{rival:?}");
-        assert_in_time!(requested_at.elapsed() >= 2 * LEASE, "the lease has expired");
 
         drop((rival, end));
         let _ = runtime.block_on(hung);
