@@ -1,6 +1,7 @@
 //! Tests of the lease table and its local queues. The tests supply the replies of the store.
 
 mod max_waiters;
+mod reports;
 
 use core::time::Duration;
 use std::vec::Vec;
