@@ -107,10 +107,12 @@ fn excess_is_refused_when_a_writer_of_this_process_gets_the_lock() {
 
 #[test]
 fn permits_of_this_process_are_known_to_be_taken() {
-    let mut leases = leases();
-    let options = at_most(1, Sharing::limited(3));
-    request(&mut leases, 2, options);
-    assert_eq!(grant_all(&mut leases, START).len(), 2);
-    let ids = request(&mut leases, 4, options);
-    assert_eq!(take_refused(&mut leases), ids[2..]);
+    for (max_waiters, limit, admitted) in [(1, 3, 2), (2, 5, 5)] {
+        let mut leases = leases();
+        let options = at_most(max_waiters, Sharing::limited(limit));
+        request(&mut leases, 2, options);
+        assert_eq!(grant_all(&mut leases, START).len(), 2);
+        let ids = request(&mut leases, 7, options);
+        assert_eq!(take_refused(&mut leases), ids[admitted..]);
+    }
 }

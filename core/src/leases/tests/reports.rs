@@ -123,3 +123,30 @@ fn assumption_a5_every_random_bit_changes_the_new_token() {
         assert_ne!(rotate(1 << bit), rotate(0));
     }
 }
+
+/// Its token may occupy a permit, which only its next attempt can use.
+#[test]
+fn rule_s6_companion_whose_attempt_may_have_been_executed_tries_again() {
+    let mut leases = leases();
+    let options = Options {
+        sharing: Sharing::limited(3),
+        ..Options::NONE
+    };
+    let ids = [(); 3].map(|()| acquire_with(&mut leases, START, b"a", Wait::Forever, options));
+    let first = leases.poll_op(START).unwrap();
+    leases.handle_outcome(
+        START,
+        first.id,
+        first.seq,
+        Outcome::Granted { sent_at: START },
+    );
+
+    let mut ops = core::iter::from_fn(|| leases.poll_op(START));
+    let op = ops.find(|op| op.id == ids[2]).unwrap();
+    let failed = Outcome::Failed {
+        failure: Failure::PrimaryMayBeCutOff,
+        maybe_executed: true,
+    };
+    leases.handle_outcome(START, op.id, op.seq, failed);
+    assert_eq!(leases.lease(op.id).unwrap().state(), State::Backoff);
+}
