@@ -67,3 +67,16 @@ async fn parts_that_a_driver_writes_at_once_become_one_write() {
     assert_eq!(received, "certificate,key,finished");
     assert_eq!(written, received.len());
 }
+
+#[tokio::test]
+async fn rule_s5_abort_resets_the_connection_of_a_caller() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let runtime = TokioRuntime::new().over(move |_| TcpStream::connect(address));
+    let ignored = Endpoint::Unix { path: "".into() };
+    let stream = runtime.dial(&ignored).await.unwrap();
+    let (mut peer, _) = listener.accept().await.unwrap();
+    stream.abort();
+    let error = peer.read(&mut [0; 16]).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::ConnectionReset);
+}

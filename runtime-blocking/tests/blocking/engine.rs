@@ -206,3 +206,26 @@ fn commands_of_a_lock_set_reach_the_store_in_batches() -> Result<(), Error> {
     }
     Ok(())
 }
+
+/// While a slow store blocked that thread, no holder would learn of a loss.
+#[test]
+fn rule_s1_thread_of_the_driver_never_calls_the_store() -> Result<(), Error> {
+    let (sender, threads) = channel();
+    let store = store_with(move |command| {
+        if matches!(command.action, Action::Swap { .. }) {
+            let _ = sender.send(thread::current().name().map(String::from));
+        }
+        Reply::Granted { fence: None }
+    });
+    let locks = open_with(&config(), |runtime, config| {
+        open_engine(runtime, config, store)
+    })?;
+    let lock = locks
+        .lock("a")
+        .renew_every(Duration::from_millis(10))
+        .acquire()?;
+    let renewer = threads.recv_timeout(TIMEOUT).unwrap();
+    lock.abandon();
+    assert_eq!(renewer.as_deref(), Some("tenure-store"));
+    Ok(())
+}

@@ -177,3 +177,23 @@ fn locks_survive_a_round_trip_of_150_ms() -> Outcome {
         Ok(())
     })
 }
+
+/// Two requests with the same secret would renew and release each other's lock.
+#[test]
+fn each_request_takes_its_secret_from_the_board() -> Outcome {
+    on_board(async |_| {
+        let calls = Rc::new(Cell::new(0));
+        let counter = calls.clone();
+        let config = RedisConfig::new(Names::new("lock:", "board")?);
+        let locks = Locks::new(config, move || {
+            counter.set(counter.get() + 1);
+            random()
+        });
+        for name in ["a", "b"] {
+            let before = calls.get();
+            assert!(embassy_futures::poll_once(locks.lock(name).acquire()).is_pending());
+            assert!(calls.get() > before);
+        }
+        Ok(())
+    })
+}

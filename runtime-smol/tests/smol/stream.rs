@@ -2,9 +2,10 @@
 
 use std::future::poll_fn;
 use std::io::{ErrorKind, Read as _, Write as _};
-use std::net::TcpListener;
+use std::net::{TcpListener, TcpStream};
 use std::thread;
 
+use smol::Async;
 use tenure_client::runtime::{Endpoint, Runtime as _, Stream as _};
 use tenure_smol::SmolRuntime;
 
@@ -101,6 +102,18 @@ fn only_abort_resets_the_connection() {
         };
         assert_eq!(end, expected);
     }
+}
+
+#[test]
+fn rule_s5_abort_resets_the_connection_of_a_caller() {
+    let (listener, endpoint) = listen();
+    let address = listener.local_addr().unwrap();
+    let runtime = SmolRuntime::new().over(move |_| Async::<TcpStream>::connect(address));
+    let stream = smol::block_on(runtime.dial(&endpoint)).unwrap();
+    let (mut peer, _) = listener.accept().unwrap();
+    stream.abort();
+    let error = peer.read(&mut [0; 16]).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::ConnectionReset);
 }
 
 #[test]

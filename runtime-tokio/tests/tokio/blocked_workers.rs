@@ -60,9 +60,12 @@ mod real_time {
         let (report, reported) = channel();
         let (end, has_ended) = channel::<()>();
         let request = locks.lock("a").lease(LEASE).time_limit(2 * LEASE);
+        let other = locks.lock("b").lease(LEASE / 4);
         let hung = runtime.spawn(request.run(async move |lock| {
             // The worker that drives the timers continues this task, and the other one sleeps on.
             tokio::time::sleep(LEASE / 10).await;
+            // The earlier deadline wakes the driver, which then waits behind this task.
+            let _other = other.try_acquire().await;
             report.send(block_until_lost(&lock)).unwrap();
             has_ended.recv_timeout(LONG)
         }));
