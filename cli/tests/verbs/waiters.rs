@@ -164,7 +164,7 @@ fn wait_outlasts_an_outage() {
     let server = server();
     let proxy = Proxy::start(server.addr()).unwrap();
     proxy.refuse(true);
-    let mut command = tenure_on(&proxy.url(), &["wait", "a"]);
+    let mut command = tenure_on(&proxy.url(), &["wait", "a", "-w", "1m"]);
     let mut waiting = command.stderr(Stdio::piped()).spawn().unwrap();
 
     // Its first message shows that it has met the outage.

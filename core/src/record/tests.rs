@@ -1,4 +1,5 @@
-//! Tests of what the comparison with other stores cannot show, because they call the same code.
+//! Tests of `Record`. A comparison between stores cannot find these bugs, because the stores share
+//! this code.
 
 use crate::config::Sharing;
 use crate::record::{HolderEntry, QueueEntry, Record};

@@ -207,12 +207,13 @@ fn commands_of_a_lock_set_reach_the_store_in_batches() -> Result<(), Error> {
     Ok(())
 }
 
-/// While a slow store blocked that thread, no holder would learn of a loss.
+/// If a slow store blocked the driver's thread, no holder would learn of a loss.
 #[test]
 fn rule_s1_thread_of_the_driver_never_calls_the_store() -> Result<(), Error> {
     let (sender, threads) = channel();
+    let caller = thread::current().id();
     let store = store_with(move |command| {
-        if matches!(command.action, Action::Swap { .. }) {
+        if matches!(command.action, Action::Swap { .. }) && thread::current().id() != caller {
             let _ = sender.send(thread::current().name().map(String::from));
         }
         Reply::Granted { fence: None }

@@ -62,7 +62,7 @@ mod real_time {
         let request = locks.lock("a").lease(LEASE).time_limit(2 * LEASE);
         let other = locks.lock("b").lease(LEASE / 4);
         let hung = runtime.spawn(request.run(async move |lock| {
-            // The worker that drives the timers continues this task, and the other one sleeps on.
+            // This task continues on the worker that drives the timers. The other one stays asleep.
             tokio::time::sleep(LEASE / 10).await;
             // The earlier deadline wakes the driver, which then waits behind this task.
             let _other = other.try_acquire().await;

@@ -72,11 +72,15 @@ fn copied() -> StoreError {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
+
+    /// Keeps other tests from opening a file while one test locks the list.
+    pub(crate) static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
 
     #[test]
     fn list_that_another_thread_uses_is_awaited_until_the_timeout() {
+        let _turn = ONE_AT_A_TIME.lock();
         let _other = OPEN.lock().unwrap();
         let timeout = Duration::from_millis(20);
         let began = Instant::now();

@@ -124,14 +124,14 @@ fn redis_and_valkey_replies_match_the_reference() {
 fn check(store: Result<TestedStore, Failure>) {
     let compared = store.and_then(|mut store| {
         compare_crowd(&mut store)?;
-        assert_clock_is_that_of_the_server(&*store.engine);
+        assert_clock_shows_unix_time(&*store.engine);
         compare(&mut store, seeds()?)
     });
     compared.unwrap_or_else(|difference| panic!("{difference}"));
 }
 
 /// The client watches this clock for jumps (rule S12). The servers use the clock of this machine.
-fn assert_clock_is_that_of_the_server(engine: &dyn Engine) {
+fn assert_clock_shows_unix_time(engine: &dyn Engine) {
     let estimate = Duration::from_micros(engine.unix_time_us());
     let error = estimate.abs_diff(UNIX_EPOCH.elapsed().unwrap());
     assert!(error < Duration::from_secs(600), "{error:?}");

@@ -1,4 +1,4 @@
-//! What the table tells its driver, and the requests that wait behind another one.
+//! Tests of what the table reports to its driver, and of requests that wait behind another one.
 
 use super::*;
 use crate::leases::ended_wait::EndedWait;
@@ -11,7 +11,7 @@ fn hold(leases: &mut LeaseTable, name: &[u8], options: Options) -> LeaseId {
 }
 
 #[test]
-fn rule_s8_cancelled_request_takes_only_its_own_events_with_it() {
+fn rule_s8_cancel_removes_only_the_events_of_that_request() {
     let mut leases = leases();
     let [cancelled, other] = [b"a", b"b"].map(|name| hold(&mut leases, name, Options::NONE));
     leases.cancel(START, cancelled);
@@ -105,7 +105,7 @@ fn rule_s10_ended_wait_tells_its_end_and_when_the_lock_was_taken() {
 
 /// Two copies of a process have the same secret, and differ only in their random bytes.
 #[test]
-fn assumption_a5_every_random_bit_changes_the_new_token() {
+fn assumption_a5_random_bytes_change_the_new_token() {
     let rotate = |random| {
         let mut leases = leases();
         let options = Options {
@@ -124,7 +124,7 @@ fn assumption_a5_every_random_bit_changes_the_new_token() {
     }
 }
 
-/// Its token may occupy a permit, which only its next attempt can use.
+/// The companion's token may occupy a permit, which only its next attempt can use.
 #[test]
 fn rule_s6_companion_whose_attempt_may_have_been_executed_tries_again() {
     let mut leases = leases();

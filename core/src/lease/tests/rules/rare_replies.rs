@@ -6,7 +6,7 @@ const REFUSED: Outcome = refused_by(None);
 const UNCONFIRMED: Outcome = failed(Failure::PrimaryMayBeCutOff, true);
 const READ_ONLY: Failure = Failure::Server(ServerError::ReadOnly);
 
-/// Returns a refusal that shows the token of this attempt, or else another holder.
+/// Returns a refusal that shows the token of `own_attempt`. With `None`, it shows another holder.
 const fn refused_by(own_attempt: Option<u32>) -> Outcome {
     Outcome::Refused {
         own_attempt,
