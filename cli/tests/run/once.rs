@@ -211,6 +211,26 @@ fn success_keeps_its_status_if_the_store_then_stays_away_beyond_the_lease() {
     });
 }
 
+#[test]
+fn signals_end_the_wait_for_a_record_that_gets_no_reply() {
+    let (store, markers) = (Redis::start(), MarkerFiles::new());
+    let [runs, go] = ["runs", "go"].map(|name| markers.path_string(name));
+    let line = format!("touch {runs}; until [ -e {go} ]; do sleep 0.01; done");
+    let run = tenure(&store, "run a --once 1h --lease 1h", Some(&line));
+    let run = run.start_with_stderr(&markers.path("stderr"));
+    markers.wait_for("runs");
+    store.freeze();
+    markers.write("go", "");
+
+    // Only `tenure` is left. The second signal ends its patience.
+    assert!(eventually(TIMEOUT, || run.processes().len() == 1));
+    run.signal(Signal::INT);
+    run.signal(Signal::TERM);
+    assert!(!run.wait_for_all().success());
+    let err = markers.read("stderr");
+    assert!(err.contains("did not confirm the record"), "{err}");
+}
+
 /// Starts a server on which only a renewal or the write of a record can find a loss.
 fn redis_without_notifications() -> Redis {
     Redis::with_arguments(&[

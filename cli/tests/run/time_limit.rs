@@ -4,9 +4,11 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 use serde_json::Value;
+use tenure_support::{assert_in_time, wait_until};
 
 use crate::harness::{
-    MarkerFiles, Redis, Store as _, TIMEOUT, Tenure, eventually, on_redis_and_sqlite,
+    DefaultTimeouts, MarkerFiles, Redis, Store as _, TIMEOUT, Tenure, eventually,
+    on_redis_and_sqlite,
 };
 use crate::statuses::start_holder;
 
@@ -26,7 +28,7 @@ on_redis_and_sqlite! {
         let events: Vec<Value> = markers.read("events").lines().map(|line| serde_json::from_str(line).unwrap()).collect();
         let names = Vec::from_iter(events.iter().map(|event| &event["event"]));
         assert_eq!(names, ["acquired", "started", "time-limit", "killed", "released", "exit"]);
-        tenure_support::assert_in_time!(events[4]["confirmed"] == true);
+        assert_in_time!(events[4]["confirmed"] == true);
         assert_eq!(events[5]["reason"], "time-limit");
         assert_eq!(store.remaining_lease("a"), None);
     }
@@ -96,6 +98,40 @@ fn time_limit_holds_after_an_ignored_loss() {
         &job,
     ];
     let status = Tenure::run(&store, &arguments).start().wait_for_all();
-    tenure_support::assert_in_time!(status.code() != Some(124), "the limit came first");
+    assert_in_time!(status.code() != Some(124), "the limit came first");
     assert_eq!(status.code(), Some(76));
+}
+
+#[test]
+fn loss_of_another_lock_during_the_stop_decides_the_status() {
+    let store = Redis::start();
+    let tenure = env!("CARGO_BIN_EXE_tenure");
+    let job = format!("trap '{tenure} release a --force' TERM; while :; do sleep 0.05; done");
+    let options = "a --also=b --time-limit=2s --pass-store sh -c";
+    let arguments = Vec::from_iter(options.split(' ').chain([&*job]));
+    let output = Tenure::run(&store, &arguments).output();
+    let messages = String::from_utf8(output.stderr).unwrap();
+    assert_in_time!(messages.contains("`a` was lost"), "{messages}");
+    assert_eq!(output.status.code(), Some(76), "{messages}");
+}
+
+#[test]
+fn release_after_the_time_limit_is_not_confirmed_without_a_reply() {
+    let (store, markers) = (Redis::start(), MarkerFiles::new());
+    let [runs, events] = ["runs", "events"].map(|name| markers.path_string(name));
+    let job = format!("trap '' TERM; touch {runs}; while [ -e {runs} ]; do sleep 0.01; done");
+    let options = ["a", "--lease=6s", "--time-limit=1s", "--events", &events];
+    let arguments = [&options[..], &["sh", "-c", &job]].concat();
+    let run = Tenure::run(&DefaultTimeouts(&store), &arguments).start();
+    markers.wait_for("runs");
+    wait_until("the time is up", || {
+        markers.read("events").contains("time-limit")
+    });
+    store.freeze();
+    assert_in_time!(!markers.read("events").contains("killed"));
+    std::fs::remove_file(&runs).unwrap();
+
+    assert_eq!(run.wait_for_all().code(), Some(124));
+    let events = markers.read("events");
+    assert!(events.contains(r#""confirmed":false"#), "{events}");
 }
