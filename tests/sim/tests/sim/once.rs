@@ -5,6 +5,7 @@ mod history;
 mod late_results;
 
 use std::future::{Future, pending};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -269,6 +270,54 @@ fn assumption_a7_late_record_of_a_start_allows_no_second_run() {
     outcomes.dedup();
     let stored = Ok((1, Origin::Stored));
     assert_eq!(outcomes, [stored.clone(), INTERRUPTED, stored]);
+}
+
+#[test]
+fn requests_that_could_repeat_the_work_are_refused() {
+    simulate(|_, _, [a, _]| async move {
+        for (options, keep) in [
+            (options().shared(), KEEP),
+            (options().limit(2), KEEP),
+            (options().rotate_token(), KEEP),
+            (options(), Duration::ZERO),
+        ] {
+            let request = a.locks.lock("job").options(options);
+            let outcome = request.once(keep, |_| forbidden()).await;
+            assert!(
+                matches!(outcome, Err(Error::Misconfigured(_))),
+                "{outcome:?}"
+            );
+        }
+    });
+}
+
+#[test]
+fn call_outlasts_a_store_that_refuses_its_first_read() {
+    simulate(|world, server, [a, _]| async move {
+        server.server_mode(ServerMode::Loading);
+        let outcome = a.spawn(options(), async { Ok(1) });
+        world.sleep(SECOND * 20).await;
+        server.server_mode(ServerMode::Normal);
+        world.sleep(SECOND * 20).await;
+        assert_eq!(outcome(), Some(Ok((1, Origin::Ran))));
+    });
+}
+
+#[test]
+fn minimum_hold_time_of_a_cancelled_call_applies_only_if_its_work_has_begun() {
+    for step in 0..24 {
+        simulate(move |world, server, [a, _]| async move {
+            let has_begun = AtomicBool::new(false);
+            let call = a.once(options().min_hold(KEEP), async {
+                has_begun.store(true, Ordering::Relaxed);
+                pending().await
+            });
+            late_results::leave_after(&world, LATENCY / 2 * step, call).await;
+            world.sleep(SECOND).await;
+            let is_taken = server.text("lock:job").is_some();
+            assert_eq!(is_taken, has_begun.into_inner(), "{step}");
+        });
+    }
 }
 
 /// On a full disk, locks can work while the store refuses each record.

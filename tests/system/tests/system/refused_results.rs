@@ -55,6 +55,31 @@ async fn refused_result_is_one_warning_that_names_the_cause() {
     );
 }
 
+#[tokio::test]
+async fn lock_is_released_if_the_record_of_a_start_is_refused() {
+    let server = Server::start(ServerVersion::selected()[0], &[]).unwrap();
+    let rights = Vec::from_iter("ACL SETUSER app on >secret +@all ~lock:job %R~*".split(' '));
+    server.client().unwrap().ok(&rights).unwrap();
+    let url = format!("redis://app:secret@{}", server.addr());
+    let locks = tenure_tokio::connect(&url).await.unwrap();
+
+    let request = locks.lock("job").at_most_once();
+    let once = request.once(Duration::from_secs(3_600), async |_| Ok::<_, Error>(()));
+    assert!(matches!(once.await, Err(Error::Denied(_))));
+    let next = locks.lock("job").wait(Duration::from_secs(20)).acquire();
+    assert_eq!(next.await.err(), None);
+}
+
+#[tokio::test]
+async fn record_that_cannot_be_read_does_not_count_as_missing() {
+    let server = Server::start(ServerVersion::selected()[0], &[]).unwrap();
+    let command = ["RPUSH", "lock:{lock:job}:result", "data"];
+    server.client().unwrap().ok(&command).unwrap();
+    let locks = tenure_tokio::connect(&server.url()).await.unwrap();
+    let found = locks.last_run("job").await;
+    assert!(matches!(found, Err(Error::Misconfigured(_))), "{found:?}");
+}
+
 /// Redis refuses an expiry of 0 ms.
 #[tokio::test]
 async fn result_that_is_kept_for_less_than_a_millisecond_is_not_refused() {

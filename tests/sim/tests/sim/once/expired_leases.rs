@@ -9,13 +9,13 @@ use tenure_client::{Config, Event, Observer};
 use tenure_sim::ServerMode;
 use tenure_support::seeds;
 
-use super::late_results::leave_after;
+use super::late_results::{claim, leave_after};
 use super::*;
 
 const NOT_STORED: Outcome = Ok((1, Origin::RanNotStored));
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// The events that need a person, and the replays.
+/// The events that need a person, the replays, and the successes of periodic jobs.
 #[derive(Default)]
 struct Log(Mutex<Vec<String>>);
 
@@ -24,6 +24,10 @@ impl Observer for Log {
         let what = match event {
             Event::ResultDropped { .. } => "dropped".to_owned(),
             Event::CutOff { .. } => "cut off".to_owned(),
+            Event::Once {
+                last_success: Some(_),
+                ..
+            } => "has a success".to_owned(),
             Event::Once {
                 error: Some(Error::NoResult(why)),
                 ..
@@ -76,8 +80,48 @@ fn rule_s25_result_is_stored_after_an_outage_beyond_the_lease() {
             let rest_of_keep = server.text(RECORD).unwrap().1.unwrap();
             assert!(rest_of_keep < KEEP - SECOND * outage, "{rest_of_keep:?}");
             assert_eq!((server.text("lock:job"), log.take()), (None, Vec::new()));
+            // The end of a late write wakes a drain, but must not begin one.
+            assert_eq!(a.locks.acquire("next").await.err(), None);
         });
     }
+}
+
+#[test]
+fn rule_s25_late_write_outlasts_a_second_outage() {
+    simulate(|world, server, [a, b]| async move {
+        let outcome = a.once(options(), a.cut_off(&world, &server, 35)).await;
+        assert_eq!(outcome, NOT_STORED);
+        // The lease ends, and the late write takes the lock again.
+        for is_taken in [false, true] {
+            while server.text("lock:job").is_some() != is_taken {
+                world.sleep(MS).await;
+            }
+        }
+        world.sleep(LATENCY + MS).await;
+        a.cut_off(&world, &server, 60).await.unwrap();
+        assert_eq!(server.text(RECORD), None);
+
+        world.sleep(2 * MINUTE).await;
+        assert_eq!(
+            b.once(options(), forbidden()).await,
+            Ok((1, Origin::Stored))
+        );
+    });
+}
+
+#[test]
+fn rule_s25_result_is_stored_late_although_the_record_of_its_start_has_failed() {
+    simulate(|world, server, [a, b]| async move {
+        let (mut plan, lock) = claim(&a).await;
+        a.cut_off(&world, &server, 35).await.unwrap();
+        plan.record_start(&lock).await;
+        assert_eq!(plan.succeed(&lock, &1_u64).await, Origin::RanNotStored);
+        world.sleep(MINUTE).await;
+        assert_eq!(
+            b.once(options(), forbidden()).await,
+            Ok((1, Origin::Stored))
+        );
+    });
 }
 
 #[test]
@@ -371,5 +415,18 @@ fn record_without_a_result_is_a_warning_and_no_replay() {
             log.take(),
             ["job Interrupted", "job Unreadable", "job replayed"]
         );
+    });
+}
+
+#[test]
+fn interrupted_run_of_a_periodic_job_is_not_reported_as_its_last_success() {
+    simulate(|world, _, [b, _]| async move {
+        let (a, log) = observed(&world).await;
+        let daily = || Period::hours(24);
+        let request = b.locks.lock("job").at_most_once();
+        let call = request.once(daily(), |_| pending::<Result<u64, Error>>());
+        leave_after(&world, SECOND, call).await;
+        assert!(a.locks.once("job", daily(), |_| forbidden()).await.is_err());
+        assert_eq!(log.take(), ["job Interrupted"]);
     });
 }

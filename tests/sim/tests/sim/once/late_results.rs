@@ -2,8 +2,10 @@
 
 use std::future::poll_fn;
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
+
+use tenure_client::internal::without_late_writes;
+use tenure_client::once::Claim;
 
 use super::*;
 
@@ -45,8 +47,10 @@ fn rule_s25_result_is_written_for_as_long_as_the_token_is_there() {
     // After 20 s, a lease of 30 s is reported as lost.
     for (lease, outage, patience) in [(30, 13, 99), (30, 13, 1), (30, 25, 99), (300, 90, 99)] {
         simulate(move |world, server, [a, b]| async move {
+            // A late write would hide that the write under the lock has given up.
+            let limited = options().lease(SECOND * lease).time_limit(SECOND * 5);
             let call = a.once(
-                options().lease(SECOND * lease).time_limit(SECOND * 5),
+                without_late_writes(limited),
                 a.cut_off(&world, &server, outage),
             );
             leave_after(&world, SECOND * patience, call).await;
@@ -58,6 +62,28 @@ fn rule_s25_result_is_written_for_as_long_as_the_token_is_there() {
             assert_eq!(server.text("lock:job"), None);
         });
     }
+}
+
+/// Takes the first step of a call, as a caller does that runs the work in its own way.
+pub(crate) async fn claim(host: &Host) -> (Plan, tenure_client::Lock) {
+    let request = host.locks.lock("job").options(options());
+    let mut plan = Plan::new(request, KEEP.into()).unwrap();
+    let Claim::Granted(lock) = plan.claim().await.unwrap() else {
+        panic!("the work is done");
+    };
+    (plan, lock)
+}
+
+#[test]
+fn process_that_exits_next_waits_until_its_success_is_stored() {
+    simulate(|world, server, [a, _]| async move {
+        let (plan, lock) = claim(&a).await;
+        a.cut_off(&world, &server, 13).await.unwrap();
+        let mut is_late = false;
+        let written = plan.succeed_before_exit(&lock, || is_late = true).await;
+        assert_eq!((written, is_late), (Ok(()), true));
+        assert!(server.text(RECORD).is_some());
+    });
 }
 
 #[test]
