@@ -18,6 +18,7 @@ use tenure_core::error::{ConnectionFault, Failure};
 use tenure_core::lease::Cause;
 use tenure_core::leases::{EventKind, LeaseId, LeaseRequest, LeaseTable, Options};
 use tenure_core::names::Names;
+use tenure_core::store::AfterRelease;
 use tenure_core::time::Tick;
 
 const LEASE: Duration = Duration::from_secs(10);
@@ -45,6 +46,8 @@ struct ServerState {
     reply_time: Duration,
     /// How far each statement advances the clock.
     round_trip: Duration,
+    /// Whether an attempt also names the owners of the names that it does not get, as on MySQL.
+    names_owners: bool,
     /// The session whose statements use up their timeout, and then fail.
     silent: Option<u32>,
     /// The limit and the reply timeout of each wait.
@@ -73,6 +76,7 @@ impl Server {
                 fault: None,
                 reply_time: Duration::ZERO,
                 round_trip: Duration::ZERO,
+                names_owners: false,
                 silent: None,
                 waits: Vec::new(),
             })),
@@ -127,6 +131,17 @@ impl<const POLLS: bool> FakeSession<POLLS> {
             id: 0,
             idle_timeout: None,
             sent_idle_timeout: Cell::new(None),
+        }
+    }
+
+    fn owner(&self, state: &ServerState, name: &Bytes) -> Owner {
+        match state.locked.get(name) {
+            None => Owner::Nobody,
+            Some((owner, _)) if *owner == self.id => Owner::ThisSession,
+            Some((owner, _)) => Owner::OtherSession {
+                label: format!("session={owner}"),
+                kill_session_sql: format!("kill {owner}"),
+            },
         }
     }
 
@@ -222,6 +237,19 @@ impl<const POLLS: bool> Session for FakeSession<POLLS> {
         granted
     }
 
+    fn try_lock_or_find_owners(
+        &mut self,
+        names: &[Bytes],
+        timeout: Duration,
+    ) -> Result<(Vec<bool>, Vec<Owner>), StoreError> {
+        let granted = self.try_lock(names, timeout)?;
+        let state = self.server.state();
+        let refused = iter::zip(names, &granted).filter(|(_, is_granted)| !**is_granted);
+        let owners = refused.map(|(name, _)| self.owner(&state, name));
+        let owners = owners.filter(|_| state.names_owners).collect();
+        Ok((granted, owners))
+    }
+
     fn duplicate(&self) -> Option<Self> {
         (!POLLS).then(|| FakeSession::on(&self.server))
     }
@@ -262,16 +290,8 @@ impl<const POLLS: bool> Session for FakeSession<POLLS> {
     }
 
     fn owners(&mut self, names: &[Bytes], timeout: Duration) -> Result<Vec<Owner>, StoreError> {
-        let owner = |state: &ServerState, name| match state.locked.get(name) {
-            None => Owner::Nobody,
-            Some((owner, _)) if *owner == self.id => Owner::ThisSession,
-            Some((owner, _)) => Owner::OtherSession {
-                label: format!("session={owner}"),
-                kill_session_sql: format!("kill {owner}"),
-            },
-        };
         self.execute(timeout, |state| {
-            names.iter().map(|name| owner(state, name)).collect()
+            names.iter().map(|name| self.owner(state, name)).collect()
         })
     }
 
@@ -703,6 +723,35 @@ fn long_lease_of_a_waiter_does_not_extend_a_lock_that_the_same_statement_grants(
 }
 
 #[test]
+fn long_lease_of_a_refused_attempt_does_not_extend_a_held_lock() {
+    for names_owners in [false, true] {
+        let server = Server::new();
+        server.state().names_owners = names_owners;
+        server.state().locked.insert("a".into(), (u32::MAX, 1));
+        let mut process = Process::new(&server);
+        process.acquire("b");
+        process.request_with_lease("a", Wait::Now, 100 * LEASE);
+
+        // The process freezes.
+        server.advance(LEASE);
+        assert!(!server.is_locked(b"b"), "{names_owners}");
+    }
+}
+
+#[test]
+fn new_session_does_not_hide_the_losses_of_the_old_one() {
+    let server = Server::new();
+    let mut process = Process::new(&server);
+    let [renewed, other] = ["a", "b"].map(|name| process.acquire(name));
+    server.kill(1);
+    process.leases.renew_now(process.now(), renewed);
+    process.execute_due_commands();
+    process.request("c", Wait::Now);
+    process.check_changes();
+    assert!(!process.holds(renewed) && !process.holds(other));
+}
+
+#[test]
 fn extra_session_loses_only_its_own_locks_and_is_closed_when_idle() {
     let server = Server::new();
     let (mut process, waiter, grant) = process_in_queue(&server);
@@ -711,8 +760,11 @@ fn extra_session_loses_only_its_own_locks_and_is_closed_when_idle() {
     process.check_changes();
     assert!(process.holds(waiter));
     server.kill(2);
+    // Another client can have the lock now, so the holder must not wait for its next renewal.
+    process.check_changes();
+    assert!(!process.holds(waiter));
     process.advance(LEASE);
-    assert!(!process.holds(waiter) && process.holds(other_lock));
+    assert!(process.holds(other_lock));
 
     let server = Server::new();
     let (mut process, waiter, grant) = process_in_queue(&server);
@@ -861,6 +913,51 @@ fn attempts_that_repeat_a_name_need_no_further_statements() {
     assert!((0..60).filter(is_granted).eq((20..60).step_by(2)));
     // One statement locks the names, and one asks who holds the taken one.
     assert_eq!(server.state().statements_executed, 2);
+}
+
+#[test]
+fn release_and_attempt_for_one_name_get_their_own_replies() {
+    let server = Server::new();
+    let mut process = Process::new(&server);
+    let names = Names::new("", "me").unwrap();
+    let command = |secret, action| Command {
+        key: b"a",
+        tokens: TokenFactory::new(&names, secret, 1),
+        ttl: LEASE,
+        fence: None,
+        sharing: Sharing::Exclusive,
+        unanswered_attempts: &[],
+        action,
+    };
+    let attempt = Action::Acquire {
+        attempt: 1,
+        queue: None,
+    };
+    let release = Action::Release {
+        attempts: &[1],
+        holder_token_count: 1,
+        after_release: AfterRelease::Delete,
+    };
+    let (first, second) = (&[1; 16], &[2; 16]);
+    let batch = [
+        (first, attempt),
+        (second, attempt),
+        (first, release),
+        (second, attempt),
+    ];
+    let replies = process.engine.execute(
+        &batch.map(|(secret, action)| command(secret, action)),
+        LEASE,
+    );
+    assert!(matches!(replies[1], Ok(Reply::Refused(_))), "{replies:?}");
+    assert!(
+        matches!(replies[2], Ok(Reply::Released { was_held: true, .. })),
+        "{replies:?}"
+    );
+    assert!(
+        matches!(replies[3], Ok(Reply::Granted { .. })),
+        "{replies:?}"
+    );
 }
 
 /// Several processes lock and release a few names, while statements fail, sessions end, and one
