@@ -87,4 +87,16 @@ pub(crate) mod tests {
         assert!(with_open(timeout, |_| ()).is_err());
         assert!(began.elapsed() >= timeout);
     }
+
+    #[cfg(unix)]
+    #[test]
+    fn list_forgets_exactly_the_file_that_is_closed() {
+        let _turn = ONE_AT_A_TIME.lock();
+        let files = [(); 2].map(|()| tempfile::NamedTempFile::new().unwrap());
+        let files = files.each_ref().map(|it| Identity::at(it.path()).unwrap());
+        let [_open, closed] = files.map(|it| Opened::new(it, Duration::from_secs(60)).unwrap());
+        drop(closed);
+        let is_listed = |file| OPEN.lock().unwrap().iter().any(|(it, _)| *it == file);
+        assert_eq!(files.map(is_listed), [true, false]);
+    }
 }

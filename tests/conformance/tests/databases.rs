@@ -22,7 +22,7 @@ use std::process::{self, Command};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tenure_blocking::{Attempt, BlockingLocks, Cause, Config, Error, Event, Observer, open_with};
 use tenure_conformance::backends::{Database, InDatabase};
@@ -34,6 +34,9 @@ const LONG: Duration = Duration::from_secs(60);
 
 /// After this idle time, a client no longer assumes that its connection is alive.
 const IDLE: Duration = Duration::from_millis(1_500);
+
+/// For this long, a client does not create tables again that have vanished.
+const TIME_FOR_A_RESTORE: Duration = Duration::from_secs(10);
 
 /// Runs a test on a new server of each kind.
 fn on_each_database(test: impl Fn(Database, &InDatabase)) {
@@ -192,6 +195,7 @@ fn dropped_tables_end_their_locks_and_are_created_again() {
     on_each_database(|_, database| {
         let locks = connect(database);
         let held = locks.lock("a").lease(LONG).acquire().unwrap();
+        let dropped_at = Instant::now();
         database
             .run("drop table tenure_locks, tenure_holders, tenure_queue")
             .unwrap();
@@ -199,6 +203,7 @@ fn dropped_tables_end_their_locks_and_are_created_again() {
         let lost = held.lost_timeout(LONG).expect("it is gone");
         assert_eq!(lost.cause, Cause::Gone);
         let lock = locks.lock("a").wait(LONG).acquire().unwrap();
+        assert!(dropped_at.elapsed() >= TIME_FOR_A_RESTORE);
         assert_in_time!(lock.release().unwrap().confirmed);
     });
 }

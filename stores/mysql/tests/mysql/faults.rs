@@ -343,6 +343,10 @@ fn client_that_only_reads_creates_no_tables() {
         assert!(locks.inspect("a").unwrap().is_some());
         server.sql("create table orders (id int)");
         assert_eq!(locks.store_info().unwrap().fact("other_tables"), Some("1"));
+
+        // Only a missing table shows that a lock is free.
+        server.sql("alter table tenure_locks drop column until_us");
+        assert!(locks.inspect("a").is_err());
     });
 }
 

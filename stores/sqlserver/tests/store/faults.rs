@@ -83,6 +83,11 @@ fn lock_that_is_gone_is_lost_and_does_not_disturb_the_others() {
     let _ = b.release();
     c.release().unwrap();
     assert!(!["a", "b", "c"].iter().any(|name| is_taken(&other, name)));
+
+    // The keep-alive goes on after each lock has had its turn.
+    let later = acquire("e");
+    server.forget("e");
+    assert!(eventually(crate::LONG, || !later.is_held()));
 }
 
 /// <https://github.com/lecaillon/Evolve/issues/97>

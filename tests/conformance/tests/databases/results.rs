@@ -85,6 +85,28 @@ fn once_works_on_the_tables_of_an_earlier_version_or_says_what_to_do() {
     });
 }
 
+/// An empty table would let finished work run again, and make the restore fail.
+#[test]
+fn dropped_table_is_created_again_only_if_no_restore_brings_it_back() {
+    let check = |kind| {
+        let database = InDatabase::on_own_server(kind).unwrap();
+        let locks = connect(&database);
+        once(&locks, "a", "1").unwrap();
+        let dropped_at = Instant::now();
+        database.run("drop table tenure_results").unwrap();
+        assert!(eventually(LONG, || once(&locks, "a", "2").is_ok()));
+        assert!(
+            dropped_at.elapsed() >= TIME_FOR_A_RESTORE,
+            "{}",
+            kind.name()
+        );
+    };
+    thread::scope(|scope| {
+        scope.spawn(|| check(Database::PostgreSql));
+        check(Database::MariaDb);
+    });
+}
+
 fn replay_takes_one_round_trip(database: &InDatabase) {
     let (proxy, locks) = connect_through_proxy(database);
     let rounds = [(); 10].map(|()| {
