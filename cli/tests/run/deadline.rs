@@ -240,6 +240,18 @@ fn later_term_of_a_leader_outlasts_two_leases() {
 }
 
 #[test]
+fn leader_does_not_take_a_kill_by_its_guard_process_for_a_crash() {
+    let store = Redis::start();
+    let files = files();
+    let arguments = format!("lead a {SHORT_LEASE}");
+    let leader = start(&store, &files, &arguments, "exec sh work a");
+    leader.signal(Signal::STOP);
+    wait_until("the job has ended", || !is_alive(&files, "a"));
+    leader.signal(Signal::CONT);
+    wait_until("the second term works", || is_alive(&files, "a"));
+}
+
+#[test]
 fn later_run_of_a_schedule_outlasts_two_leases() {
     let store = SqliteFile::new();
     let files = files();
