@@ -224,7 +224,7 @@ fn signals_end_the_wait_for_a_record_that_gets_no_reply() {
 
     // Only `tenure` is left. The second signal ends its patience.
     assert!(eventually(TIMEOUT, || run.processes().len() == 1));
-    run.signal(Signal::INT);
+    run.signal(Signal::USR1);
     run.signal(Signal::TERM);
     assert!(!run.wait_for_all().success());
     let err = markers.read("stderr");

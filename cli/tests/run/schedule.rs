@@ -211,7 +211,7 @@ fn loops_name_the_missing_replica_that_their_url_asks_for() {
 #[test]
 fn drain_lets_a_run_finish_and_one_that_had_to_be_signalled_is_no_success() {
     let (store, files) = (&Redis::start(), MarkerFiles::new());
-    let job = "trap 'exit 0' TERM; trap ': >go' HUP; : >$LOG.began
+    let job = "trap 'exit 0' TERM; trap ': >go' USR1; : >$LOG.began
         until test -e go; do sleep 0.05; done; exit 0";
     let start = |log: &str, options| {
         let run = replica(store, &files, log, options, &job.replace("$LOG", log));
@@ -229,8 +229,8 @@ fn drain_lets_a_run_finish_and_one_that_had_to_be_signalled_is_no_success() {
     let second = start("b", "--drain");
     second.signal(Signal::TERM);
     wait_for_message(&files, "b", "to finish");
-    // A request to reload does not end the drain. It lets this job finish.
-    second.signal(Signal::HUP);
+    // Other signals do not end the drain. This one lets the job finish.
+    second.signal(Signal::USR1);
     assert_eq!(second.wait_for_all().code(), Some(0));
     let third = replica(store, &files, "c", "", "");
     wait_for_message(&files, "c", "already ran");

@@ -7,7 +7,7 @@ use serde_json::Value;
 use tenure_support::{assert_in_time, wait_until};
 
 use crate::harness::{
-    DefaultTimeouts, MarkerFiles, Redis, Store as _, TIMEOUT, Tenure, eventually,
+    DefaultTimeouts, MarkerFiles, Redis, Run, Store, TIMEOUT, Tenure, eventually,
     on_redis_and_sqlite,
 };
 use crate::statuses::start_holder;
@@ -102,34 +102,36 @@ fn time_limit_holds_after_an_ignored_loss() {
     assert_eq!(status.code(), Some(76));
 }
 
+/// Starts a job that outlasts TERM until the file `runs` is removed. Returns at its time limit.
+fn reach_time_limit(store: &dyn Store, markers: &MarkerFiles, options: &str) -> Run {
+    let [runs, events] = ["runs", "events"].map(|name| markers.path_string(name));
+    let job = format!("trap '' TERM; touch {runs}; while [ -e {runs} ]; do sleep 0.01; done");
+    let arguments = format!("a {options} --time-limit=2s --grace=1h --events={events} sh -c");
+    let arguments = Vec::from_iter(arguments.split(' ').chain([&*job]));
+    let run = Tenure::run(store, &arguments).start();
+    wait_until("the time is up", || {
+        markers.read("events").contains("time-limit")
+    });
+    assert_in_time!(markers.has("runs"));
+    run
+}
+
 #[test]
 fn loss_of_another_lock_during_the_stop_decides_the_status() {
-    let store = Redis::start();
-    let tenure = env!("CARGO_BIN_EXE_tenure");
-    let job = format!("trap '{tenure} release a --force' TERM; while :; do sleep 0.05; done");
-    let options = "a --also=b --time-limit=2s --pass-store sh -c";
-    let arguments = Vec::from_iter(options.split(' ').chain([&*job]));
-    let output = Tenure::run(&store, &arguments).output();
-    let messages = String::from_utf8(output.stderr).unwrap();
-    assert_in_time!(messages.contains("`a` was lost"), "{messages}");
-    assert_eq!(output.status.code(), Some(76), "{messages}");
+    let (store, markers) = (Redis::start(), MarkerFiles::new());
+    let run = reach_time_limit(&store, &markers, "--also=b --lease=10m");
+    store.delete("a");
+    assert_eq!(run.wait_for_all().code(), Some(76));
 }
 
 #[test]
 fn release_after_the_time_limit_is_not_confirmed_without_a_reply() {
     let (store, markers) = (Redis::start(), MarkerFiles::new());
-    let [runs, events] = ["runs", "events"].map(|name| markers.path_string(name));
-    let job = format!("trap '' TERM; touch {runs}; while [ -e {runs} ]; do sleep 0.01; done");
-    let options = ["a", "--lease=6s", "--time-limit=1s", "--events", &events];
-    let arguments = [&options[..], &["sh", "-c", &job]].concat();
-    let run = Tenure::run(&DefaultTimeouts(&store), &arguments).start();
-    markers.wait_for("runs");
-    wait_until("the time is up", || {
-        markers.read("events").contains("time-limit")
-    });
+    let run = reach_time_limit(&DefaultTimeouts(&store), &markers, "--lease=8s");
     store.freeze();
-    assert_in_time!(!markers.read("events").contains("killed"));
-    std::fs::remove_file(&runs).unwrap();
+    let is_job = |process: &String| process.contains("(sh)");
+    assert_in_time!(run.processes().iter().any(is_job));
+    std::fs::remove_file(markers.path("runs")).unwrap();
 
     assert_eq!(run.wait_for_all().code(), Some(124));
     let events = markers.read("events");

@@ -211,7 +211,7 @@ fn assumption_a3_deleting_the_file_ends_its_locks_and_a_new_file_is_created() {
 
 #[test]
 fn clients_can_create_the_file_at_the_same_time() {
-    for name in ["locks.db", "new-folder/locks.db"].repeat(100) {
+    for name in ["locks.db", "new-folder/locks.db"].repeat(200) {
         let (_folder, path) = folder();
         let path = path.with_file_name(name);
         std::thread::scope(|scope| {

@@ -87,7 +87,7 @@ fn once_works_on_the_tables_of_an_earlier_version_or_says_what_to_do() {
 
 /// An empty table would let finished work run again, and make the restore fail.
 #[test]
-fn dropped_table_is_created_again_only_if_no_restore_brings_it_back() {
+fn dropped_table_is_created_again_only_after_the_time_for_a_restore() {
     let check = |kind| {
         let database = InDatabase::on_own_server(kind).unwrap();
         let locks = connect(&database);

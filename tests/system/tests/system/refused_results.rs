@@ -65,7 +65,8 @@ async fn lock_is_released_if_the_record_of_a_start_is_refused() {
 
     let request = locks.lock("job").at_most_once();
     let once = request.once(Duration::from_secs(3_600), async |_| Ok::<_, Error>(()));
-    assert!(matches!(once.await, Err(Error::Denied(_))));
+    let outcome = once.await;
+    assert!(matches!(outcome, Err(Error::Denied(_))), "{outcome:?}");
     let next = locks.lock("job").wait(Duration::from_secs(20)).acquire();
     assert_eq!(next.await.err(), None);
 }

@@ -92,8 +92,10 @@ fn rule_s25_late_write_outlasts_a_second_outage() {
         let outcome = a.once(options(), a.cut_off(&world, &server, 35)).await;
         assert_eq!(outcome, NOT_STORED);
         // The lease ends, and the late write takes the lock again.
+        let limit = world.now() + MINUTE;
         for is_taken in [false, true] {
             while server.text("lock:job").is_some() != is_taken {
+                assert!(world.now() < limit);
                 world.sleep(MS).await;
             }
         }

@@ -45,12 +45,17 @@ pub(crate) async fn leave_after(world: &World, limit: Duration, call: impl Futur
 #[test]
 fn rule_s25_result_is_written_for_as_long_as_the_token_is_there() {
     // After 20 s, a lease of 30 s is reported as lost.
-    for (lease, outage, patience) in [(30, 13, 99), (30, 13, 1), (30, 25, 99), (300, 90, 99)] {
+    for (first, lease, outage, patience) in [
+        (options(), 30, 13, 99),
+        (options(), 30, 13, 1),
+        (options(), 30, 25, 99),
+        (options(), 300, 90, 99),
+        // A late write would hide that the write under the lock has given up.
+        (without_late_writes(options()), 30, 25, 99),
+    ] {
         simulate(move |world, server, [a, b]| async move {
-            // A late write would hide that the write under the lock has given up.
-            let limited = options().lease(SECOND * lease).time_limit(SECOND * 5);
             let call = a.once(
-                without_late_writes(limited),
+                first.lease(SECOND * lease).time_limit(SECOND * 5),
                 a.cut_off(&world, &server, outage),
             );
             leave_after(&world, SECOND * patience, call).await;
