@@ -17,9 +17,6 @@ pub use tenure_smol::{memory, memory_config};
 
 use crate::open::connect_with;
 
-#[doc(hidden)]
-pub use crate::compat::smol::*;
-
 /// Runs a client with the sockets and timers of `async-io`, on any executor.
 ///
 /// See [`crate::runtime`] for what you need to know.

@@ -79,6 +79,3 @@ pub use crate::backends::sessions::session::{Owner, Session};
 pub use crate::backends::sessions::session_locks::SessionLocks;
 pub use crate::observers::clock_comparison::ClockStep;
 pub use crate::types::store_error::StoreError;
-
-#[doc(hidden)]
-pub use crate::compat::engine::*;

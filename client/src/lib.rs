@@ -80,8 +80,7 @@ mod backends;
 
 mod work;
 
-// The public modules, and the old names.
-mod compat;
+// The public modules.
 pub mod engine;
 pub mod fence;
 #[doc(hidden)]
@@ -131,6 +130,3 @@ pub use types::escape::Escaped;
 pub use types::options::LockOptions;
 pub use types::token::OwnerToken;
 pub use url::DatabaseUrl;
-
-#[doc(hidden)]
-pub use compat::*;

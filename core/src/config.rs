@@ -7,9 +7,6 @@ use crate::fence::MAX_FENCE;
 use crate::replicas::{self, Replicas};
 use crate::time::micros;
 
-#[doc(hidden)]
-pub use crate::compat::config::*;
-
 /// The shortest lease: 20 ms.
 pub const MIN_LEASE: Duration = Duration::from_millis(20);
 /// The longest lease: 30 days.

@@ -31,9 +31,6 @@
 //! assert_eq!(new_fence(now, Some(now + DAY_US + 1), 0), Err(FenceFault::CounterTooHigh));
 //! ```
 
-#[doc(hidden)]
-pub use crate::compat::fence::*;
-
 /// One day in microseconds.
 ///
 /// Fences are Unix timestamps in microseconds. The store remembers a lock's last fence until that

@@ -99,9 +99,6 @@ pub use types::{Cause, KeyLoss, LeaseEvent, LeaseOp, Loss, OpKind, Outcome, Seq}
 use waiting::Waiting;
 use watch::KeyWatch;
 
-#[doc(hidden)]
-pub use crate::compat::lease::*;
-
 /// The settings of a lease.
 #[derive(Clone, Copy, Debug)]
 struct LeaseSettings {

@@ -37,9 +37,6 @@ use crate::error::ConfigError;
 use token::TOKEN_PREFIX;
 pub use token::{ParsedToken, Token, TokenKind};
 
-#[doc(hidden)]
-pub use crate::compat::names::*;
-
 /// The maximum length of an error message from a server, in bytes. Longer messages are truncated.
 const MAX_ERROR_MESSAGE_LEN: usize = 400;
 

@@ -24,9 +24,6 @@ use core::num::NonZeroU64;
 use core::ops::{Add, Sub};
 use core::time::Duration;
 
-#[doc(hidden)]
-pub use crate::compat::time::*;
-
 /// A point in time: microseconds since an epoch that the driver chose.
 ///
 /// Do not compare the ticks of two drivers, because their epochs may differ. There is no conversion

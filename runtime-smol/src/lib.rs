@@ -35,7 +35,6 @@
 #![forbid(unsafe_code)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-mod compat;
 mod over;
 mod stream;
 
@@ -54,9 +53,6 @@ use tenure_client::{Config, Error, Locks};
 
 pub use over::{SmolOver, SmolOverStream};
 pub use stream::SmolStream;
-
-#[doc(hidden)]
-pub use compat::*;
 
 /// Connects to the server that `url` names, and spawns the driver on smol's global executor.
 ///

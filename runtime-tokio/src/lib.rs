@@ -23,7 +23,6 @@
 //! On a thread outside the runtime, tokio's clock cannot be paused. In a test with paused time,
 //! `is_held` uses the real time there.
 
-mod compat;
 mod memory_runtime;
 mod over;
 mod stream;
@@ -45,9 +44,6 @@ use tokio::time::Instant;
 use memory_runtime::MemoryRuntime;
 pub use over::{TokioOver, TokioOverStream, connect_over};
 pub use stream::TokioStream;
-
-#[doc(hidden)]
-pub use compat::*;
 
 /// Connects to the server that `url` names, and spawns the driver on the current tokio runtime.
 ///

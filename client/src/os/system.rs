@@ -11,9 +11,6 @@ use std::time::{Duration, Instant};
 use socket2::SockRef;
 use tenure_core::time::Tick;
 
-#[doc(hidden)]
-pub use crate::compat::system::*;
-
 /// For a runtime that tries the addresses of a host in turn: how long to try each, except the last.
 /// The runtimes of Tenure let the addresses race instead.
 pub const CONNECT_TIMEOUT_PER_ADDRESS: Duration = Duration::from_secs(1);

@@ -27,7 +27,7 @@ const LAYERS: [&str; 16] = [
 const FACADES: [&str; 4] = ["engine", "internal", "once", "runtime"];
 
 /// The other modules outside the order. `work` only declares its folders.
-const UNORDERED: [&str; 4] = ["compat", "fence", "lib", "work"];
+const UNORDERED: [&str; 3] = ["fence", "lib", "work"];
 
 /// Returns each module below `directory`, such as `work::once`, with its code.
 fn modules(directory: &Path, prefix: &str) -> Vec<(String, String)> {

@@ -4,9 +4,6 @@
 //! This can happen to a late or repeated input. A test uses the rules to generate the state diagram
 //! in `docs/internals/lease-states.md`.
 
-#[doc(hidden)]
-pub use crate::compat::lease::table::*;
-
 /// The states of a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]

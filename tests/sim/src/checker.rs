@@ -43,9 +43,6 @@ use tenure_core::config::Sharing;
 use tenure_core::time::Tick;
 pub(crate) use wire::secret;
 
-#[doc(hidden)]
-pub use crate::compat::checker::*;
-
 /// A delay up to this length counts as immediate.
 const IMMEDIATE: Duration = Duration::from_millis(1);
 /// The longest time that a request with [`Wait::Now`] may take.

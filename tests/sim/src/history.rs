@@ -28,9 +28,6 @@ pub(crate) use clients::{sharing, waiter_lease};
 pub use faults::{Fault, faults};
 use topology::Topology;
 
-#[doc(hidden)]
-pub use crate::compat::history::*;
-
 /// The minimum number of events in a history, without those of the checker.
 pub const MIN_EVENTS: u64 = 200;
 /// The minimum number of clients in a history.
