@@ -14,7 +14,7 @@ pub(crate) fn keys(
     table: &mut MySqlTable<'_>,
     keys: &[Bytes],
 ) -> Result<HashMap<Bytes, KeyInfo>, MySqlError> {
-    // Tables of an earlier version lack `tenure_holders`, so it is read only for shared locks.
+    // Only shared locks have their holders in `tenure_holders`, so it is read only for them.
     let distinct_keys: HashSet<&[u8]> = keys.iter().map(|key| &**key).collect();
     let mut found = HashMap::new();
     let mut shared_keys = Vec::new();

@@ -274,7 +274,7 @@ pub(crate) fn queues(
             waiters.entry(key).or_default().push(token);
         }
     }
-    // Tables of an earlier version have no shared locks, and lack `tenure_holders`.
+    // Only shared locks have a limit, so `tenure_holders` is read only if there is one.
     let shared = format!("lock_row.name in ({names}) and left(lock_row.token, 1) = '*'");
     let mut limits = BTreeMap::new();
     if !table

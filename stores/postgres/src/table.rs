@@ -50,8 +50,7 @@ pub(crate) use compress_keys;
 ///
 /// The user of your program needs `select`, `insert`, `update` and `delete` on these tables.
 ///
-/// The statements also upgrade the tables of an earlier version without shared locks. That version
-/// can still use the tables. It needs the column `slot`, which is always 0.
+/// The column `slot` is always 0. It is part of the primary key, and so of the stored format.
 ///
 /// The longest keys fit into an index only if they are compressed. The default method gives up on
 /// some of them, so the statements select LZ4 if the server has it.
@@ -68,11 +67,6 @@ create index if not exists tenure_holders_most on tenure_holders (key, most) whe
 create table if not exists tenure_queue (
   key bytea not null, token bytea not null, came_us bigint not null, alive_us bigint not null, lease_us bigint not null,
   most bigint not null default 1, primary key (key, token));
-do $$ begin
-  if not exists (select from pg_attribute where attrelid = 'tenure_queue'::regclass and attname = 'most') then
-    alter table tenure_queue add column most bigint not null default 1;
-  end if;
-end $$;
 ", create_results!(), compress_keys!("'tenure_locks', 'tenure_holders', 'tenure_queue', 'tenure_results'"));
 
 /// The oldest supported version. It is the first that has `as materialized`.

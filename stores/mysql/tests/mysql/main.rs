@@ -2,7 +2,6 @@
 
 mod caller;
 mod cluster;
-mod earlier_version;
 mod faults;
 mod galera;
 mod granting;

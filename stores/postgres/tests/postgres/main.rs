@@ -3,7 +3,6 @@
 mod batches;
 #[cfg(feature = "tls")]
 mod driver_errors;
-mod earlier_version;
 mod faults;
 mod hosts;
 mod leases;

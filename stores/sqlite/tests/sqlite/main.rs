@@ -2,7 +2,6 @@
 
 mod clock;
 mod dotnet;
-mod earlier_version;
 mod faults;
 #[cfg(unix)]
 mod file_limit;
