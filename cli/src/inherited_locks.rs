@@ -11,7 +11,8 @@ use tenure::blocking::BlockingLock;
 /// contains only hashes, so that it does not reveal names or tokens.
 ///
 /// The list has two entries for each lock: `HASH` and `HASH/LIMIT`, where `LIMIT` is the maximum
-/// number of holders. Older versions of `tenure` write and read only `HASH`.
+/// number of holders. This version reads only the second. A nested `tenure` 0.1.11 also needs the
+/// first, or it would wait for its own parent.
 pub(crate) const LOCK_LIST_VARIABLE: &str = "TENURE_HELD";
 
 /// Returns whether this process was started by a `tenure run`, directly or indirectly.
@@ -56,26 +57,14 @@ pub(crate) fn holder_limits_of_outer_runs(
     inspection: &Inspection,
 ) -> Vec<Option<u32>> {
     let list = inherited_lock_list();
-    // Older versions of `tenure` do not write a lock's maximum number of holders to `TENURE_HELD`.
-    // If the maximum is missing and the lock currently has one holder, assume 1. If the lock has
-    // several holders, assume that there is no maximum.
-    let default_limit = if inspection.others.is_empty() {
-        1
-    } else {
-        u32::MAX
-    };
     let limit_of = |label: Option<&str>, since: Option<SystemTime>| {
         let since = since?.duration_since(UNIX_EPOCH).unwrap_or_default();
         let hash = fingerprint(name, &format!("{}:{}", since.as_millis(), label?));
-        if inspection.released_early || !list.split(' ').any(|entry| entry == hash) {
+        if inspection.released_early {
             return None;
         }
         let parse_limit = |entry: &str| entry.strip_prefix(&hash)?.strip_prefix('/')?.parse().ok();
-        Some(
-            list.split(' ')
-                .find_map(parse_limit)
-                .unwrap_or(default_limit),
-        )
+        list.split(' ').find_map(parse_limit)
     };
     let mut limits = vec![limit_of(inspection.label.as_deref(), inspection.since)];
     for (label, since) in inspection.others.iter().zip(&inspection.others_since) {
