@@ -9,7 +9,9 @@ use rustix::io::Errno;
 use tenure::once::LastRun;
 
 use super::args::RunArgs;
-use super::{FLUSH_TIMEOUT, RunResult, signals};
+use super::messages::FLUSH_TIMEOUT;
+use super::outcome::RunResult;
+use super::signals;
 use crate::exit::{CANNOT_WRITE, ExitError};
 use crate::last_run;
 use crate::output::{JsonObject, LineWriter, Timestamp};

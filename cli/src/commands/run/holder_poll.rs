@@ -8,26 +8,14 @@ use std::thread;
 use std::time::Duration;
 
 use tenure::blocking::{Attempt, BlockingLocks};
-use tenure::{Config, Error, Inspection, LockOptions};
+use tenure::{Config, Inspection, LockOptions};
 use tenure_client::internal;
 
-use super::RunEvent;
 use super::args::RunArgs;
+use super::inbox::{Observation, RunEvent};
 
 const PROBE_SUFFIX: &[u8] = b":probe";
 const PROBE_LEASE: Duration = Duration::from_secs(5);
-
-/// The result of one look at the store.
-#[derive(Default)]
-pub(super) struct Observation {
-    pub(super) holder: Option<Inspection>,
-    /// Whether the holder may be only a waiter's attempt that no replica will confirm.
-    pub(super) may_be_attempt: bool,
-    /// Why the store would not grant the lock even if it were free.
-    pub(super) error: Option<Error>,
-    /// Whether another waiter had the probe, so that this look has shown nothing about the store.
-    was_probe_taken: bool,
-}
 
 /// Finds out who holds a lock, and whether the store grants locks like it.
 #[derive(Clone)]

@@ -9,9 +9,10 @@ use tenure::once::Keep;
 use super::args::{RunArgs, ScheduleArgs};
 use super::events::EventLog;
 use super::messages::Messages;
+use super::outcome::RunResult;
 use super::runner::Runner;
 use super::schedule::ScheduledJob;
-use super::{RunResult, once, program};
+use super::{once, program};
 use crate::exit::{self, ExitError};
 use crate::text::escape_unprintable;
 

@@ -1,11 +1,15 @@
 //! Prints messages for people on standard error.
 
 use std::io::{IsTerminal as _, Write as _, stderr};
+use std::time::Duration;
 
-use super::FLUSH_TIMEOUT;
 use super::args::RunArgs;
 use crate::exit::ExitError;
 use crate::output::LineWriter;
+
+/// How long to wait until messages and events are written. Without a timeout, a program that reads
+/// them slowly could block `tenure`.
+pub(super) const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Prints messages. By default, a successful run is silent unless standard error is a terminal,
 /// because cron emails any output of a job.

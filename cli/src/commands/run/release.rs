@@ -10,9 +10,10 @@ use tenure::blocking::BlockingLock;
 use tenure::{Cause, Error, Lost};
 
 use super::args::RunArgs;
+use super::cleanup::CleanupResult;
 use super::events::EventLog;
+use super::inbox::RunEvent;
 use super::messages::Messages;
-use super::{CleanupResult, RunEvent};
 use crate::output::format_duration;
 use crate::text::escape_unprintable;
 

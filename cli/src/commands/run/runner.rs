@@ -13,19 +13,19 @@ use tenure::{Capabilities, LockOptions};
 use tenure_client::internal;
 
 use super::args::RunArgs;
+use super::cleanup::run_cleanup;
 use super::events::EventLog;
 use super::holder_poll::Probe;
+use super::inbox::{RunEvent, SharedSender};
 use super::messages::Messages;
 use super::once::{self, OnceRun};
+use super::outcome::{RunResult, WaitResult, process_or_thread_error};
 use super::patience::Patience;
 use super::schedule::ScheduledJob;
 use super::store_observer::StoreObserver;
 use super::supervise::Supervisor;
-use super::waiting::{self, WaitContext, WaitResult};
-use super::{
-    RunEvent, RunResult, SharedSender, command, process_or_thread_error, refusal, run_cleanup,
-    signals,
-};
+use super::waiting::{self, WaitContext};
+use super::{command, refusal, signals};
 use crate::exit::ExitError;
 use crate::store::{SelectedStore, StoreArgs};
 

@@ -13,9 +13,11 @@ use tenure_client::internal::{Admission, Clocks, NotDue, Span, Step, Timetable, 
 
 use super::args::ScheduleArgs;
 use super::events::EventLog;
+use super::inbox::RunEvent;
 use super::messages::Messages;
-use super::waiting::{WaitResult, handle_signal};
-use super::{RunEvent, RunResult, command, program, signals};
+use super::outcome::{RunResult, WaitResult};
+use super::waiting::handle_signal;
+use super::{command, program, signals};
 use crate::exit::{self, ExitError, ProcessExit};
 use crate::last_run;
 use crate::output::{Timestamp, format_duration};

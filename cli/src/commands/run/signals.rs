@@ -14,7 +14,7 @@ use signal_hook::consts::{
 };
 use signal_hook::iterator::{Handle, Signals};
 
-use super::RunEvent;
+use super::inbox::RunEvent;
 use super::terminal::Terminal;
 use crate::interrupt::with_signals_blocked;
 

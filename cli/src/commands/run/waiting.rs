@@ -1,6 +1,6 @@
 //! Acquires the locks. During the wait, this module handles signals and reports who holds the lock.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
 use std::thread;
@@ -9,19 +9,19 @@ use std::time::{Duration, Instant};
 use signal_hook::consts::{SIGTSTP, SIGTTIN, SIGTTOU};
 use signal_hook::low_level::emulate_default_handler;
 use tenure::blocking::{Attempt, BlockingLock, BlockingLocks, BlockingRequest, BlockingRequestAll};
-use tenure::once::LastRun;
 use tenure::{Error, Failure, Holder, Inspection, LockOptions, Reason, Wait};
 
 use super::args::RunArgs;
-use super::holder_poll::{Observation, Probe};
+use super::holder_poll::Probe;
+use super::inbox::{Observation, RunEvent, UnusedLocks};
 use super::messages::Messages;
 use super::outage::{Retries, despite_outage};
+use super::outcome::{Refusal, WaitResult, process_or_thread_error};
 use super::overdue::retry_while_overdue;
 use super::polling::{HELD_BACK_DELAY, Polling, WaitKind};
-use super::refusal::{HolderInfo, Refusal};
+use super::refusal::HolderInfo;
 use super::signals::is_job_control;
 use super::terminal::should_suspend;
-use super::{RunEvent, process_or_thread_error};
 use crate::duration::WaitLimit;
 use crate::exit::{ExitError, is_refusal_of_the_system};
 use crate::inherited_locks;
@@ -37,26 +37,6 @@ pub(super) struct WaitContext<'a> {
     pub(super) sender: &'a Sender<RunEvent>,
     pub(super) inbox: &'a Receiver<RunEvent>,
     pub(super) messages: &'a Messages,
-}
-
-/// How the wait for the locks ended.
-pub(super) enum WaitResult {
-    /// All locks were acquired: the main lock, and the locks requested with `--also`.
-    Granted(BlockingLock, Vec<BlockingLock>),
-    /// Another client holds the lock with this name.
-    Refused(OsString, Refusal),
-    /// `--once` or `--once-per` has found this earlier run.
-    AlreadyRan(LastRun),
-    /// `tenure schedule` does not run the command now.
-    NotDue,
-    /// `--wait` has ended before the store replied, and no error of the store is known.
-    Unanswered,
-    Failed(Error),
-    /// This process was started by another `tenure run` that holds the same lock, so waiting would
-    /// deadlock.
-    HeldByParentProcess(OsString),
-    /// `tenure` has received this signal.
-    Interrupted(i32),
 }
 
 /// How `--wait forever` repeats a request that failed because the store was unavailable.
@@ -167,17 +147,6 @@ pub(super) fn acquire_all(
         .0
         .remove(names.partition_point(|name| **name < *args.name));
     Ok(WaitResult::Granted(lock, std::mem::take(&mut acquired.0)))
-}
-
-/// Locks that were acquired for a command that has not started yet. Dropping this value releases
-/// them at once, even with `--at-least`.
-#[derive(Default)]
-pub(super) struct UnusedLocks(Vec<BlockingLock>);
-
-impl Drop for UnusedLocks {
-    fn drop(&mut self) {
-        self.0.drain(..).for_each(BlockingLock::release_unused);
-    }
 }
 
 /// Makes one attempt for each lock on a separate thread, which sends the result as an event.
