@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use tenure_client::runtime::connect_with;
 use tenure_client::{Config, Locks, Wait};
-use tenure_sim::checker::{Assumption, Assumptions, Checker, RequestSpec};
 use tenure_sim::{Client, Link, ServerMode, ServerModel, Sim, World};
+use tenure_torture::checker::{Assumption, Assumptions, Checker, RequestSpec};
 
 use crate::Bytes;
 

@@ -4,9 +4,9 @@
 /// What `cargo xtask test` builds. The packages and features are named one by one, so that a new
 /// store does not make it slower.
 pub(crate) const QUICK: &str = "-p tenure -p tenure-core -p tenure-client -p tenure-tokio -p tenure-smol -p tenure-blocking -p tenure-embassy \
-    -p tenure-sqlite -p tenure-swap -p tenure-cli -p tenure-http -p tenure-sim -p tenure-conformance -p tenure-support -p tenure-system -p tenure-event-loops -p xtask \
+    -p tenure-sqlite -p tenure-swap -p tenure-cli -p tenure-http -p tenure-sim -p tenure-torture -p tenure-conformance -p tenure-support -p tenure-system -p tenure-event-loops -p xtask \
     -p tenure-macro-tests --features tenure/smol,tenure/blocking,tenure/sqlite,tenure/macros,tenure/serde,tenure/calendar,tenure/tls,tenure/tracing,tenure/opentelemetry,tenure/metrics,\
-    tenure-tokio/tls,tenure-smol/tls,tenure-blocking/tls,tenure-embassy/net,tenure-sim/cells,tenure-sim/turmoil";
+    tenure-tokio/tls,tenure-smol/tls,tenure-blocking/tls,tenure-embassy/net,tenure-sim/turmoil,tenure-torture/cells";
 
 /// What `cargo xtask verify` builds, and CI for all its tests.
 pub(crate) const FULL: &str = "--workspace --exclude tenure-bench --all-features";
@@ -14,7 +14,8 @@ pub(crate) const FULL: &str = "--workspace --exclude tenure-bench --all-features
 /// Everything. It is only checked, not built.
 pub(crate) const ALL: &str = "--workspace --all-features";
 
-/// Makes Cargo optimize the core, the client and the simulator, but no test and no dependency.
+/// Makes Cargo optimize the core, the client, the simulator and the checker, but no test and no
+/// dependency.
 pub(crate) const OPTIMIZED: &str = r#"--config build.rustc-workspace-wrapper="xtask/optimize""#;
 
 /// Returns the filter with which nextest selects the packages of [`QUICK`] from any build.

@@ -9,7 +9,7 @@ pub(crate) type EventId = (Tick, u64);
 
 /// The clock of one machine, derived from true time.
 #[derive(Clone, Debug)]
-pub(crate) struct MachineClock {
+pub struct MachineClock {
     /// True time and local time of the last change, in microseconds.
     anchor: (u64, u64),
     /// How many parts per million the clock runs fast. Negative if it runs slow.
@@ -20,7 +20,7 @@ pub(crate) struct MachineClock {
 
 impl MachineClock {
     /// Creates a clock that shows `local` at true time `now`.
-    pub(crate) fn new(now: Tick, local: Duration, drift_ppm: i64) -> MachineClock {
+    pub fn new(now: Tick, local: Duration, drift_ppm: i64) -> MachineClock {
         MachineClock {
             anchor: (now.as_micros(), local.as_micros() as u64),
             drift_ppm,
@@ -29,7 +29,7 @@ impl MachineClock {
     }
 
     /// Returns the local time in microseconds at true time `now`.
-    pub(crate) fn read(&self, now: Tick) -> u64 {
+    pub fn read(&self, now: Tick) -> u64 {
         let now = self.stopped.unwrap_or(now.as_micros());
         let passed = now.saturating_sub(self.anchor.0);
         let drift = match (passed as i64).checked_mul(self.drift_ppm) {
@@ -46,7 +46,7 @@ impl MachineClock {
 
     /// Returns the true time at which the clock will show `local`, or `now` if that time has
     /// passed.
-    pub(crate) fn when(&self, now: Tick, local: u64) -> Tick {
+    pub fn when(&self, now: Tick, local: u64) -> Tick {
         let ahead = local.saturating_sub(self.read(now));
         let rate = (1_000_000 + self.drift_ppm).max(1) as u64;
         let passed = match ahead.checked_mul(1_000_000) {
@@ -57,17 +57,18 @@ impl MachineClock {
     }
 
     /// Sets the clock forward or back, but not below zero.
-    pub(crate) fn step(&mut self, now: Tick, micros: i64) {
+    pub fn step(&mut self, now: Tick, micros: i64) {
         let local = self.read(now);
         self.anchor = (now.as_micros(), local.saturating_add_signed(micros));
     }
 
     /// Stops the clock until `start` is called, as in a paused virtual machine.
-    pub(crate) fn stop(&mut self, now: Tick) {
+    pub fn stop(&mut self, now: Tick) {
         self.stopped.get_or_insert(now.as_micros());
     }
 
-    pub(crate) fn start(&mut self, now: Tick) {
+    /// Lets a stopped clock continue.
+    pub fn start(&mut self, now: Tick) {
         if self.stopped.is_some() {
             let local = self.read(now);
             self.stopped = None;

@@ -37,23 +37,27 @@ use keys::{Entries, Keys, SYNTAX, ServerModel, ServerReply, number};
 use replicas::Replica;
 use sentinel::SentinelState;
 
-pub(crate) struct Server {
+/// A simulated Redis or Valkey, without a network.
+pub struct Server {
     pub(crate) server_model: ServerModel,
-    pub(crate) keys: Keys,
+    /// The data, and the connections that track it.
+    pub keys: Keys,
     /// The wall clock, which decides when keys expire.
-    pub(crate) clock: MachineClock,
-    pub(crate) server_mode: ServerMode,
+    pub clock: MachineClock,
+    /// Decides whether commands are refused.
+    pub server_mode: ServerMode,
     /// The server accepts bytes, but executes nothing.
     pub(crate) frozen: bool,
     pub(crate) down: bool,
-    pub(crate) password: Option<String>,
+    /// The password that new connections need.
+    pub password: Option<String>,
     /// The script cache for `EVALSHA`.
     pub(crate) scripts: Vec<&'static commands::Script>,
     /// The next script that writes fails after its write.
-    pub(crate) script_fails: bool,
+    pub script_fails: bool,
     pub(crate) refuses_wait: bool,
     /// The number of upcoming commands that are executed twice and answered once.
-    pub(crate) repeats: u32,
+    pub repeats: u32,
     /// The commands that were executed or refused, with their true times and replies.
     pub(crate) executed: Vec<(Tick, Arc<SentCommand>, ServerReply)>,
     pub(crate) settings: ServerSettings,
@@ -124,7 +128,8 @@ impl Server {
         self.shortest_lease_ms = self.shortest_lease_ms.into_iter().chain(ms).min();
     }
 
-    pub(crate) fn new(server_model: ServerModel, clock: MachineClock) -> Server {
+    /// Creates a primary without keys.
+    pub fn new(server_model: ServerModel, clock: MachineClock) -> Server {
         Server {
             server_model,
             keys: Keys::default(),
@@ -150,7 +155,7 @@ impl Server {
     }
 
     /// Returns the time on the wall clock in milliseconds.
-    pub(crate) fn now_ms(&self, now: Tick) -> u64 {
+    pub fn now_ms(&self, now: Tick) -> u64 {
         self.clock.read(now) / 1_000
     }
 
@@ -165,7 +170,8 @@ impl Server {
         self.resync();
     }
 
-    pub(crate) fn forget_scripts(&mut self) {
+    /// Clears the script cache.
+    pub fn forget_scripts(&mut self) {
         self.scripts.clear();
     }
 
@@ -190,7 +196,7 @@ impl Server {
     }
 
     /// Executes a command, twice if a repeat is pending, and returns the last reply.
-    pub(crate) fn handle_command(
+    pub fn handle_command(
         &mut self,
         now: Tick,
         command: &Arc<SentCommand>,

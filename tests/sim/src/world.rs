@@ -176,11 +176,6 @@ impl Sim {
         self.world.lock().trace.clone().unwrap_or_default()
     }
 
-    /// Returns the number of deliveries, timers and polls so far.
-    pub fn event_count(&self) -> u64 {
-        self.world.event_count()
-    }
-
     /// Returns who held which lock and when, and who holds and waits now. The report leaves out
     /// clients that were created from [`Client::runtime`](crate::Client::runtime).
     pub fn report(&self) -> String {
@@ -288,11 +283,7 @@ impl Drop for Sim {
 impl World {
     /// Returns the true time since the start of the simulation.
     pub fn now(&self) -> Duration {
-        self.true_time().saturating_since(Tick::ZERO)
-    }
-
-    pub(crate) fn event_count(&self) -> u64 {
-        self.lock().event_count
+        self.lock().now.saturating_since(Tick::ZERO)
     }
 
     /// Waits for `duration` of true time.
@@ -337,43 +328,6 @@ impl World {
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, WorldState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Returns how often faults have had an effect.
-    pub fn counts(&self) -> Counts {
-        self.lock().counts
-    }
-
-    pub(crate) fn true_time(&self) -> Tick {
-        self.lock().now
-    }
-
-    /// Starts recording the commands that are sent and executed.
-    pub(crate) fn tap(&self) {
-        self.lock().tap.get_or_insert_default();
-    }
-
-    /// Like [`tap`](World::tap), and also records the values that are removed from keys.
-    pub(crate) fn tap_keys(&self) {
-        self.tap();
-        for (_, server) in &mut self.lock().servers {
-            server.keys.removals.get_or_insert_default();
-        }
-    }
-
-    /// Moves the events that the tap has recorded to `tap_events`.
-    pub(crate) fn drain_tap(&self, tap_events: &mut Vec<TapEvent>) {
-        if let Some(tap) = &mut self.lock().tap {
-            tap_events.append(tap);
-        }
-    }
-
-    /// Returns a stamp that is higher than that of every command sent so far, even in part.
-    pub(crate) fn stamp(&self) -> u64 {
-        let mut inner = self.lock();
-        // Leave a gap, because each command of a write needs its own stamp.
-        inner.stamp += 1 << 16;
-        inner.stamp
     }
 
     pub(crate) fn client_now(&self, client: usize) -> Tick {

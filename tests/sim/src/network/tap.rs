@@ -9,37 +9,40 @@ use crate::server::Server;
 use crate::server::command::SentCommand;
 use crate::server::keys::{Removal, ServerReply};
 
+/// What the tap has recorded.
 #[derive(Clone, Debug)]
-pub(crate) enum TapEvent {
+pub enum TapEvent {
     /// A client has sent a complete command.
     Sent(Arc<SentCommand>),
     /// A server executed a command, or refused it, at this true time.
     Executed(Arc<SentCommand>, ServerReply, Tick),
-    /// A value was removed from its key at this true time. Recorded only after `World::tap_keys`.
+    /// A value was removed from its key at this true time. Recorded only after `internal::tap_keys`.
     Removal(Removal, Tick),
 }
 
 /// When a socket accepted a byte.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct SendTime {
+pub struct SendTime {
     /// A sequence number that orders commands and the actions of callers.
-    pub(crate) stamp: u64,
+    pub stamp: u64,
     /// The true time.
-    pub(crate) at: Tick,
+    pub at: Tick,
     /// The same instant on the client's clock.
-    pub(crate) client_time: Tick,
+    pub client_time: Tick,
 }
 
 /// The commands that a client has written to one connection, and the number of bytes that have
 /// arrived.
 #[derive(Debug, Default)]
-pub(crate) struct CommandStream {
+pub struct CommandStream {
     /// The bytes of an incomplete command.
     tail: Vec<u8>,
     /// When the first byte in `tail` was sent.
     first_byte: Option<SendTime>,
-    pub(crate) total: u64,
-    pub(crate) arrived: u64,
+    /// The number of bytes that the client has written.
+    pub total: u64,
+    /// The number of bytes that have reached the server.
+    pub arrived: u64,
     /// Complete commands that were not executed yet, with their end offsets in the stream.
     waiting: VecDeque<(u64, Arc<SentCommand>)>,
 }
@@ -47,7 +50,7 @@ pub(crate) struct CommandStream {
 impl CommandStream {
     /// Appends bytes that a client has written, and calls `on_command` for each command that they
     /// complete.
-    pub(crate) fn write(
+    pub fn write(
         &mut self,
         (client, connection): (usize, usize),
         bytes: &[u8],
@@ -84,7 +87,7 @@ impl CommandStream {
     }
 
     /// Removes and returns the next command, if all its bytes have arrived.
-    pub(crate) fn next(&mut self) -> Option<Arc<SentCommand>> {
+    pub fn next_command(&mut self) -> Option<Arc<SentCommand>> {
         let (end, _) = self.waiting.front()?;
         if *end > self.arrived {
             return None;

@@ -4,16 +4,19 @@ use tenure_core::time::Tick;
 
 /// A command that a client has sent.
 #[derive(Debug)]
-pub(crate) struct SentCommand {
-    pub(crate) client: usize,
-    pub(crate) connection: usize,
-    pub(crate) words: Vec<Vec<u8>>,
+pub struct SentCommand {
+    /// The ID of the client.
+    pub client: usize,
+    /// The ID of the connection.
+    pub connection: usize,
+    /// The name and the arguments.
+    pub words: Vec<Vec<u8>>,
     /// True time at which the socket accepted the first byte.
-    pub(crate) at: Tick,
+    pub at: Tick,
     /// The same instant on the client's clock.
-    pub(crate) client_time: Tick,
+    pub client_time: Tick,
     /// A sequence number that orders commands and the actions of callers.
-    pub(crate) stamp: u64,
+    pub stamp: u64,
 }
 
 impl std::fmt::Display for SentCommand {

@@ -8,7 +8,8 @@ use redis_protocol::{resp2, resp3};
 use super::keys::ServerReply;
 use super::tracking::Push;
 
-pub(crate) fn encode(reply: &ServerReply, resp3: bool) -> Vec<u8> {
+/// Encodes a reply as RESP3 or RESP2.
+pub fn encode(reply: &ServerReply, resp3: bool) -> Vec<u8> {
     if resp3 {
         encode_resp3(reply)
     } else {
@@ -130,7 +131,7 @@ fn encode_resp3(reply: &ServerReply) -> Vec<u8> {
 }
 
 /// Encodes a notification. Only RESP3 has pushes.
-pub(crate) fn encode_push(push: &Push) -> Vec<u8> {
+pub fn encode_push(push: &Push) -> Vec<u8> {
     use resp3::types::{OwnedFrame as Frame, Resp3Frame as _};
 
     let bulk = |data: &[u8]| Frame::BlobString {

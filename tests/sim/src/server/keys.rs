@@ -6,19 +6,23 @@ use super::tracking::TrackingTable;
 
 /// The value of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum KeyValue {
+pub enum KeyValue {
+    /// A string.
     Text(Vec<u8>),
     /// Only the length of a list is stored.
     List(i64),
+    /// A sorted set.
     Sorted(Scores),
 }
 
 /// A sorted set: members and their scores.
 pub(crate) type Scores = BTreeMap<Vec<u8>, i64>;
 
+/// The value of a key, and its expiry time.
 #[derive(Clone, Debug)]
-pub(crate) struct KeyEntry {
-    pub(crate) stored: KeyValue,
+pub struct KeyEntry {
+    /// The value.
+    pub stored: KeyValue,
     /// In milliseconds of the server's wall clock.
     pub(crate) expires: Option<u64>,
 }
@@ -28,15 +32,22 @@ pub(super) const FAULT_AFTER_WRITE: &str = "ERR Error running script: a fault af
 
 /// A reply before it is encoded as RESP2 or RESP3.
 #[derive(Clone, PartialEq)]
-pub(crate) enum ServerReply {
+pub enum ServerReply {
+    /// `OK`
     Ok,
+    /// No value.
     Null,
+    /// An integer.
     Int(i64),
+    /// A bulk string.
     Bulk(Vec<u8>),
+    /// An error, with its code.
     Error(String),
+    /// A simple string.
     Simple(&'static str),
     /// The reply to `HELLO`.
     Hello(Vec<(&'static str, &'static str)>),
+    /// An array.
     Array(Vec<ServerReply>),
     /// A push in RESP3, and an array in RESP2.
     Push(Vec<ServerReply>),
@@ -48,13 +59,13 @@ pub(crate) enum ServerReply {
 
 impl ServerReply {
     /// Returns whether a cluster has refused the command because of the place of its keys.
-    pub(crate) fn is_redirect(&self) -> bool {
+    pub fn is_redirect(&self) -> bool {
         let codes = ["MOVED ", "ASK ", "TRYAGAIN "];
         matches!(self, ServerReply::Error(text) if codes.iter().any(|code| text.starts_with(code)))
     }
 
     /// Returns whether a script has failed after its writes.
-    pub(crate) fn is_fault_after_write(&self) -> bool {
+    pub fn is_fault_after_write(&self) -> bool {
         matches!(self, ServerReply::Error(text) if text == FAULT_AFTER_WRITE)
     }
 }
@@ -103,13 +114,15 @@ impl ServerModel {
     ];
 }
 
-pub(crate) type Entries = BTreeMap<Vec<u8>, KeyEntry>;
+/// The keys, by name.
+pub type Entries = BTreeMap<Vec<u8>, KeyEntry>;
 
 /// The keys of a server, and the connections that track them.
 #[derive(Debug, Default)]
-pub(crate) struct Keys {
+pub struct Keys {
     entries: Entries,
-    pub(crate) tracking: TrackingTable,
+    /// The connections that have read the keys.
+    pub tracking: TrackingTable,
     /// The removals that the tap has not collected yet. `None` if removals are not recorded.
     pub(crate) removals: Option<Vec<Removal>>,
     /// The number of changes so far, without expiries.
@@ -118,25 +131,30 @@ pub(crate) struct Keys {
 
 /// A value that was removed from its key.
 #[derive(Clone, Debug)]
-pub(crate) struct Removal {
-    pub(crate) key: Vec<u8>,
+pub struct Removal {
+    /// The name of the key.
+    pub key: Vec<u8>,
     /// `None` if the value was not a string.
-    pub(crate) value: Option<Vec<u8>>,
-    pub(crate) cause: RemovalCause,
+    pub value: Option<Vec<u8>>,
+    /// What has removed the value.
+    pub cause: RemovalCause,
 }
 
+/// Why a value was removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RemovalCause {
+pub enum RemovalCause {
+    /// The key was deleted.
     Deleted,
     /// Readers are notified only when the server finds the expired key.
     Expired,
+    /// The key got another value.
     Replaced,
 }
 
 impl Keys {
     /// Removes expired keys. Their readers are notified later: when a command accesses the key, or
     /// in [`sweep`](Keys::sweep).
-    pub(crate) fn expire(&mut self, now_ms: u64) {
+    pub fn expire(&mut self, now_ms: u64) {
         let tracking = &mut self.tracking;
         let removals = &mut self.removals;
         self.entries.retain(|key, entry| match entry.expires {
@@ -150,7 +168,7 @@ impl Keys {
     }
 
     /// Removes expired keys and notifies their readers.
-    pub(crate) fn sweep(&mut self, now_ms: u64) {
+    pub fn sweep(&mut self, now_ms: u64) {
         self.expire(now_ms);
         self.tracking.notify_expired(|_| true);
     }
@@ -160,11 +178,13 @@ impl Keys {
         self.tracking.next_expiry(|key| self.expires(key))
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&Vec<u8>, &KeyEntry)> {
+    /// Returns the keys in the order of their names.
+    pub fn iter(&self) -> impl Iterator<Item = (&Vec<u8>, &KeyEntry)> {
         self.entries.iter()
     }
 
-    pub(crate) fn put(&mut self, key: &[u8], stored: KeyValue, expires: Option<u64>) {
+    /// Writes a key, and notifies its readers.
+    pub fn put(&mut self, key: &[u8], stored: KeyValue, expires: Option<u64>) {
         if let Some(old) = self.entries.get(key).filter(|old| old.stored != stored) {
             record_removal(&mut self.removals, key, &old.stored, RemovalCause::Replaced);
         }
@@ -174,7 +194,8 @@ impl Keys {
         self.tracking.changed(key);
     }
 
-    pub(crate) fn remove(&mut self, key: &[u8]) -> bool {
+    /// Deletes a key, and notifies its readers. Returns whether the key existed.
+    pub fn remove(&mut self, key: &[u8]) -> bool {
         self.tracking.notify_if_expired(key);
         let Some(old) = self.entries.remove(key) else {
             return false;
@@ -193,7 +214,7 @@ impl Keys {
 
     /// Deletes all keys and notifies all tracking connections. `before_the_reply` says when the
     /// current connection gets its notification.
-    pub(crate) fn flush(&mut self, before_the_reply: bool) {
+    pub fn flush(&mut self, before_the_reply: bool) {
         for (key, old) in std::mem::take(&mut self.entries) {
             record_removal(&mut self.removals, &key, &old.stored, RemovalCause::Deleted);
         }
@@ -202,7 +223,7 @@ impl Keys {
     }
 
     /// Replaces all keys and clears the tracking table, as a restart does.
-    pub(crate) fn restart(&mut self, entries: Entries) {
+    pub fn restart(&mut self, entries: Entries) {
         self.entries = entries;
         self.changes += 1;
         self.tracking.lose();

@@ -9,7 +9,7 @@ use std::mem::take;
 
 /// The tracking table and the pending notifications.
 #[derive(Debug, Default)]
-pub(crate) struct TrackingTable {
+pub struct TrackingTable {
     /// The connections that have enabled tracking.
     sessions: BTreeMap<usize, TrackingSession>,
     /// The connections that have read each key since its last change.
@@ -23,7 +23,7 @@ pub(crate) struct TrackingTable {
     /// Notifications to send after this reply, on the same connection.
     after_reply: Vec<Push>,
     /// `CLIENT TRACKING` is not allowed.
-    pub(crate) refused: bool,
+    pub refused: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -48,16 +48,16 @@ enum Caching {
 
 /// A notification that a key has changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Push {
+pub struct Push {
     /// The ID of the receiving connection.
-    pub(crate) to: usize,
+    pub to: usize,
     /// `None` stands for all keys.
-    pub(crate) key: Option<Vec<u8>>,
+    pub key: Option<Vec<u8>>,
 }
 
 impl TrackingTable {
     /// Returns whether no connection uses tracking and no notification is pending.
-    pub(crate) fn is_idle(&self) -> bool {
+    pub fn is_idle(&self) -> bool {
         self.sessions.is_empty() && self.before_reply.is_empty() && self.after_reply.is_empty()
     }
 
@@ -84,7 +84,7 @@ impl TrackingTable {
     }
 
     /// `CLIENT TRACKING OFF`, or the end of the connection.
-    pub(crate) fn turn_off(&mut self, connection: usize) {
+    pub fn turn_off(&mut self, connection: usize) {
         self.sessions.remove(&connection);
     }
 
@@ -185,13 +185,13 @@ impl TrackingTable {
 
     /// Notifies all readers as if their keys had changed. Real servers do this when their table is
     /// full.
-    pub(crate) fn overflow(&mut self) {
+    pub fn overflow(&mut self) {
         let keys: Vec<_> = self.readers.keys().cloned().collect();
         keys.iter().for_each(|key| self.changed(key));
     }
 
     /// Turns off tracking for all connections, without notifying them.
-    pub(crate) fn lose(&mut self) {
+    pub fn lose(&mut self) {
         *self = TrackingTable {
             refused: self.refused,
             current: self.current,
@@ -209,12 +209,12 @@ impl TrackingTable {
     }
 
     /// Takes the notifications that do not have to wait for a reply.
-    pub(crate) fn take_before_reply(&mut self) -> Vec<Push> {
+    pub fn take_before_reply(&mut self) -> Vec<Push> {
         take(&mut self.before_reply)
     }
 
     /// Takes the notifications that must follow the reply to the last command.
-    pub(crate) fn take_after_reply(&mut self) -> Vec<Push> {
+    pub fn take_after_reply(&mut self) -> Vec<Push> {
         take(&mut self.after_reply)
     }
 }

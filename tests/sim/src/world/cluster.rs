@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::World;
-use super::machine::ServerHandle;
+use super::machine::{ServerHandle, twin};
 use crate::server::Role;
 use crate::server::cluster::{ClusterNode, SLOT_COUNT, SlotMap, slot_of};
 use crate::server::keys::ServerModel;
@@ -28,30 +28,30 @@ impl World {
     /// Adds a cluster of `count` primaries with equal ranges of slots. Their host names are `name`
     /// and a number, starting at 0.
     pub fn cluster(&self, name: &str, server_model: ServerModel, count: usize) -> Cluster {
-        Cluster::of(&self.server(&format!("{name}0"), server_model), name, count)
+        form_cluster(&self.server(&format!("{name}0"), server_model), name, count)
     }
 }
 
-impl Cluster {
-    /// Turns a server into the first node of a cluster. The other nodes get a copy of its clock.
-    pub(crate) fn of(first: &ServerHandle, name: &str, count: usize) -> Cluster {
-        let owners = (0..SLOT_COUNT).map(|slot| slot * count / SLOT_COUNT);
-        let mut state = ClusterState {
-            name: name.to_owned(),
-            nodes: Vec::new(),
-            map: Arc::new(SlotMap {
-                owners: owners.collect(),
-                ..SlotMap::default()
-            }),
-            open_slots: BTreeMap::new(),
-        };
-        state.join(first.clone());
-        (1..count).for_each(|_| drop(state.add_node()));
-        let cluster = Cluster(Arc::new(Mutex::new(state)));
-        cluster.gossip();
-        cluster
-    }
+/// Turns a server into the first node of a cluster. The other nodes get a copy of its clock.
+pub fn form_cluster(first: &ServerHandle, name: &str, count: usize) -> Cluster {
+    let owners = (0..SLOT_COUNT).map(|slot| slot * count / SLOT_COUNT);
+    let mut state = ClusterState {
+        name: name.to_owned(),
+        nodes: Vec::new(),
+        map: Arc::new(SlotMap {
+            owners: owners.collect(),
+            ..SlotMap::default()
+        }),
+        open_slots: BTreeMap::new(),
+    };
+    state.join(first.clone());
+    (1..count).for_each(|_| drop(state.add_node()));
+    let cluster = Cluster(Arc::new(Mutex::new(state)));
+    cluster.gossip();
+    cluster
+}
 
+impl Cluster {
     /// Returns all nodes, in the order of their creation.
     pub fn nodes(&self) -> Vec<ServerHandle> {
         self.lock().nodes.clone()
@@ -161,7 +161,10 @@ impl Cluster {
 
 impl ClusterState {
     fn add_node(&mut self) -> ServerHandle {
-        let node = self.nodes[0].twin(&format!("{}{}", self.name, self.nodes.len()));
+        let node = twin(
+            &self.nodes[0],
+            &format!("{}{}", self.name, self.nodes.len()),
+        );
         self.join(node.clone());
         node
     }

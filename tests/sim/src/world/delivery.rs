@@ -320,7 +320,7 @@ impl WorldState {
                 on_executed(&command, &reply);
                 (command, reply)
             } else {
-                let Some(command) = connection.written.next() else {
+                let Some(command) = connection.written.next_command() else {
                     return;
                 };
                 self.counts.late_commands += u64::from(connection.aborted);

@@ -14,7 +14,6 @@ use crate::clock::MachineClock;
 use crate::network::connection::Direction;
 use crate::network::link::Link;
 use crate::server::keys::{Entries, KeyValue, ServerModel};
-use crate::server::scripts::shared::StoredToken;
 use crate::server::{Executed, Role, Server, ServerMode};
 
 /// The Unix time at which the clock of a server starts, in November 2023.
@@ -33,20 +32,6 @@ pub struct Client {
 pub struct ServerHandle {
     pub(crate) world: World,
     pub(crate) id: usize,
-}
-
-/// What a client has done on the network so far.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Traffic {
-    /// Attempts to connect to a host that exists.
-    pub dials: u64,
-    /// Connections that neither side has ended.
-    pub open_connections: u64,
-    /// Bytes that the client has written.
-    pub bytes: u64,
-    /// Attempts to read from a connection, with or without a result.
-    pub reads: u64,
 }
 
 impl World {
@@ -154,13 +139,6 @@ impl Client {
         self.world.lock().clients[self.id].wall_clock_offset_ms = offset_ms;
     }
 
-    /// Returns whether the process is paused now, or was paused within the last `duration`.
-    pub fn was_paused_within(&self, duration: Duration) -> bool {
-        let inner = self.world.lock();
-        let machine = &inner.clients[self.id];
-        machine.paused || machine.resumed.is_some_and(|at| at + duration >= inner.now)
-    }
-
     /// Returns whether the process was killed.
     pub fn is_killed(&self) -> bool {
         self.world.lock().clients[self.id].killed
@@ -174,19 +152,6 @@ impl Client {
     /// Returns the ID of this client. Clients are numbered from 0 in the order of their creation.
     pub fn id(&self) -> usize {
         self.id
-    }
-
-    /// Returns what this client has done on the network so far.
-    pub fn traffic(&self) -> Traffic {
-        let inner = self.world.lock();
-        let mut traffic = Traffic::default();
-        for connection in inner.connections.iter().filter(|it| it.client == self.id) {
-            traffic.dials += 1;
-            traffic.open_connections += u64::from(!connection.aborted && !connection.dropped);
-            traffic.bytes += connection.written.total;
-            traffic.reads += connection.reads;
-        }
-        traffic
     }
 
     /// Pauses the process while its clock keeps running, like a stopped process or a suspended
@@ -454,11 +419,6 @@ impl ServerHandle {
         })
     }
 
-    /// Returns the tokens of all holders of `key`.
-    pub(crate) fn tokens(&self, key: &str) -> Vec<StoredToken> {
-        self.with(|server, now| server.tokens(now, key.as_bytes()))
-    }
-
     /// Returns the string in `key`, and its remaining TTL in true time.
     pub fn text(&self, key: &str) -> Option<(Vec<u8>, Option<Duration>)> {
         self.with(|server, now| {
@@ -490,14 +450,6 @@ impl ServerHandle {
         self.with(|server, _| server.executed.len() as u64)
     }
 
-    /// Adds a server with the same model and the same clock.
-    pub(crate) fn twin(&self, host: &str) -> ServerHandle {
-        let (model, clock) = self.with(|server, _| (server.server_model, server.clock.clone()));
-        let twin = self.world.server(host, model);
-        twin.with(|server, _| server.clock = clock);
-        twin
-    }
-
     pub(crate) fn with<R>(&self, change: impl FnOnce(&mut Server, Tick) -> R) -> R {
         let mut inner = self.world.lock();
         let now = inner.now;
@@ -510,6 +462,14 @@ impl ServerHandle {
         inner.send_notifications(self.id);
         result
     }
+}
+
+/// Adds a server with the same model and the same clock as `original`.
+pub fn twin(original: &ServerHandle, host: &str) -> ServerHandle {
+    let (model, clock) = original.with(|server, _| (server.server_model, server.clock.clone()));
+    let twin = original.world.server(host, model);
+    twin.with(|server, _| server.clock = clock);
+    twin
 }
 
 /// The keys of a server at one moment.

@@ -9,7 +9,8 @@ use std::task::{Context, Waker};
 use std::time::Duration;
 
 use tenure_client::{Cause, Config, Event, Lock, LockOptions, Locks, Lost, Observer};
-use tenure_sim::{Client, ServerHandle, ServerModel, Sim, Threads, World};
+use tenure_sim::internal::Threads;
+use tenure_sim::{Client, ServerHandle, ServerModel, Sim, World};
 
 const MS: Duration = Duration::from_millis(1);
 /// The longest round trip on the default link.

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use tenure_client::once::{NoResult, Origin, Period, Plan};
 use tenure_client::{Error, LockOptions, Locks};
+use tenure_sim::internal;
 use tenure_sim::{Client, ServerHandle, ServerMode, ServerModel, Sim, World};
 
 const MS: Duration = Duration::from_millis(1);
@@ -256,13 +257,13 @@ fn assumption_a7_late_record_of_a_start_allows_no_second_run() {
             a.client.link(&server, |link| {
                 (link.silent, link.late_commands) = (true, Some(LATENCY * step));
             });
-            while a.client.traffic().dials == 1 {
+            while internal::traffic(&a.client).dials == 1 {
                 world.sleep(MS).await;
             }
             a.client.link(&server, |link| link.silent = false);
             world.sleep(SECOND).await;
             assert_eq!(first(), Some(Ok((1, Origin::Ran))));
-            assert!(world.counts().late_commands > 0);
+            assert!(internal::counts(&world).late_commands > 0);
             b.once(options(), forbidden()).await
         })
     });

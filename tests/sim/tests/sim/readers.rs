@@ -8,7 +8,8 @@ use std::task::Poll;
 use std::time::Duration;
 
 use tenure_client::{Config, Locks};
-use tenure_sim::{ServerModel, Sim, Threads, World};
+use tenure_sim::internal::Threads;
+use tenure_sim::{ServerModel, Sim, World};
 use tenure_support::seeds;
 
 const MS: Duration = Duration::from_millis(1);

@@ -17,6 +17,7 @@ use std::task::{Context, Waker};
 use std::time::Duration;
 
 use tenure_client::{Cause, Config, Error, Event, Lock, Locks, Observer, Request};
+use tenure_sim::internal;
 use tenure_sim::{
     Client, Cluster, Link, Sentinel, ServerHandle, ServerMode, ServerModel, Sim, World,
 };
@@ -205,10 +206,10 @@ fn rule_s22_lock_survives_the_failover_of_its_failed_node() {
             let new = cluster.fail_over(seed);
             cluster.gossip();
             world.sleep(secs(15)).await;
-            let dials = client.traffic().dials;
+            let dials = internal::traffic(&client).dials;
             world.sleep(secs(15)).await;
             assert!(lock.is_held(), "{fault}");
-            assert_eq!(client.traffic().dials, dials, "{fault}");
+            assert_eq!(internal::traffic(&client).dials, dials, "{fault}");
             lock.release().await.unwrap();
             assert_eq!(new.keys(), [], "{fault}");
         });
@@ -509,7 +510,7 @@ fn rule_s22_endless_redirects_cause_few_commands_and_a_clear_error() {
             let mut connections = 0;
             while world.now() < began + ms(8_100) {
                 world.sleep(ms(50)).await;
-                connections = connections.max(client.traffic().open_connections);
+                connections = connections.max(internal::traffic(&client).open_connections);
             }
             let per_second = (lock_replies(node).len() - before) / 8;
             println!("{case}: {per_second} commands per second, {connections} connections");
@@ -521,9 +522,9 @@ fn rule_s22_endless_redirects_cause_few_commands_and_a_clear_error() {
             );
             // A clean-up of the last attempt can go on for a lease and a timeout.
             world.sleep(secs(6)).await;
-            let traffic = client.traffic();
+            let traffic = internal::traffic(&client);
             world.sleep(secs(3)).await;
-            assert_eq!(client.traffic(), traffic, "{case}");
+            assert_eq!(internal::traffic(&client), traffic, "{case}");
         });
     }
 }
@@ -563,7 +564,7 @@ fn map_of_1000_nodes_with_a_range_for_each_slot_is_accepted() {
         let (client, locks) = connect(&world, CLUSTER).await;
         let _lock = locks.acquire("n").await.unwrap();
         assert_eq!(cluster.owner("lock:n").keys().len(), 1);
-        assert!(client.traffic().dials <= 3);
+        assert!(internal::traffic(&client).dials <= 3);
     });
 }
 
@@ -586,10 +587,15 @@ fn work_for_one_lock_does_not_grow_from_3_to_300_nodes() {
             world.sleep(secs(10) - world.now()).await;
             (client, locks)
         });
-        assert_eq!(client.traffic().open_connections, count as u64);
+        assert_eq!(internal::traffic(&client).open_connections, count as u64);
         let work = |sim: &Sim| {
-            let (traffic, commands) = (client.traffic(), command_count(&cluster));
-            [commands, traffic.bytes, traffic.reads, sim.event_count()]
+            let (traffic, commands) = (internal::traffic(&client), command_count(&cluster));
+            [
+                commands,
+                traffic.bytes,
+                traffic.reads,
+                internal::event_count(&sim.world()),
+            ]
         };
         let (before, world, locks) = (work(&sim), sim.world(), locks.clone());
         sim.block_on(async move {

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use tenure_client::{Config, Locks, Request};
+use tenure_sim::internal;
 use tenure_sim::{Client, ServerHandle, ServerModel, Sim, World};
 
 const fn ms(n: u64) -> Duration {
@@ -313,7 +314,7 @@ fn readers_beside_a_writer_that_always_waits_send_few_bytes() {
 
         world.sleep(Duration::from_secs(14)).await;
         let grants = total(&reads);
-        let bytes = reading.traffic().bytes / u64::from(grants);
+        let bytes = internal::traffic(&reading).bytes / u64::from(grants);
         assert!(
             grants > 300 && bytes <= 1_700,
             "{bytes} bytes for each of {grants} grants"

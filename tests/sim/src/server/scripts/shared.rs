@@ -18,7 +18,7 @@ const FENCE_SCORE: i64 = -(1 << 53);
 const MAX_ADMITTED: usize = 100;
 
 /// A token on the server, and the true time at which it expires.
-pub(crate) type StoredToken = (Vec<u8>, Option<Tick>);
+pub type StoredToken = (Vec<u8>, Option<Tick>);
 
 /// A summary of the holders of a shared lock.
 #[derive(Clone, Copy, Debug, Default)]
@@ -159,7 +159,7 @@ impl ScriptRun<'_> {
 
 impl Server {
     /// Returns the tokens of all holders of `key`.
-    pub(crate) fn tokens(&mut self, now: Tick, key: &[u8]) -> Vec<StoredToken> {
+    pub fn tokens(&mut self, now: Tick, key: &[u8]) -> Vec<StoredToken> {
         let now_ms = self.now_ms(now);
         self.keys.expire(now_ms);
         let ends = |ms: u64| self.clock.when(now, ms * 1_000);

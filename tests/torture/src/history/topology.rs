@@ -2,11 +2,11 @@
 
 use std::sync::{Arc, Mutex};
 
+use tenure_sim::internal;
+use tenure_sim::{Cluster, Sentinel, ServerHandle, World};
+
 use super::{Fault, SharedHistory, clients, lock};
 use crate::checker::{Assumption, Scope};
-use crate::world::cluster::Cluster;
-use crate::world::machine::ServerHandle;
-use crate::world::sentinel::Sentinel;
 
 #[derive(Clone)]
 pub(super) enum Topology {
@@ -22,13 +22,13 @@ pub(super) enum Topology {
 
 impl Topology {
     pub(super) fn cluster(first: &ServerHandle) -> Topology {
-        Topology::Cluster(Cluster::of(first, "db", 3))
+        Topology::Cluster(internal::form_cluster(first, "db", 3))
     }
 
-    pub(super) fn sentinels(primary: &ServerHandle) -> Topology {
-        let replica = primary.twin("db1");
+    pub(super) fn sentinels(world: &World, primary: &ServerHandle) -> Topology {
+        let replica = internal::twin(primary, "db1");
         replica.demote();
-        let sentinel = |host| primary.world.sentinel(host, "main", primary);
+        let sentinel = |host| world.sentinel(host, "main", primary);
         Topology::Sentinels {
             sentinels: ["s0", "s1", "s2"].map(sentinel),
             servers: [primary.clone(), replica],

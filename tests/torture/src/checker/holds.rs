@@ -8,17 +8,17 @@ use std::task::{Context, Poll, Waker};
 
 use tenure_client::{Cause, Error, Held, Lost};
 use tenure_core::time::Tick;
+use tenure_sim::internal;
+use tenure_sim::{Client, World};
 
 use super::granted_lock::GrantedLock;
 use super::{CheckerState, IMMEDIATE, outages};
-use crate::world::World;
-use crate::world::machine::Client;
 
 /// Checks every lock. Returns the handles of the locks that have ended. The caller must unlock the
 /// state before it drops them.
 pub(super) fn probe(state: &mut CheckerState, world: &World) -> Vec<Held> {
     let mut holds = std::mem::take(&mut state.holds);
-    let now = world.true_time();
+    let now = internal::true_time(world);
     let mut violations = Vec::new();
     let mut ended_locks = Vec::new();
     // For each held lock: its key, whether no fault excuses a second holder, and its request ID.
@@ -42,7 +42,7 @@ pub(super) fn probe(state: &mut CheckerState, world: &World) -> Vec<Held> {
 
         // S7: a loss needs a reason, and must not come too early.
         if let Some(lost) = &lost {
-            let stamp = world.stamp();
+            let stamp = internal::next_stamp(world);
             let confirmed = hold.confirmed;
             state.ledger.lost(hold.request, stamp);
             let key_changed = matches!(lost.cause, Cause::Gone | Cause::Replaced | Cause::Forced);
@@ -87,7 +87,10 @@ pub(super) fn probe(state: &mut CheckerState, world: &World) -> Vec<Held> {
                     if confirmed.is_strict {
                         let rate = 1.0 + client.drift_ppm() as f64 / 1e6;
                         let until = now + view.remaining().div_f64(rate);
-                        let tokens = state.servers.iter().flat_map(|server| server.tokens(&key));
+                        let tokens = state
+                            .servers
+                            .iter()
+                            .flat_map(|server| internal::stored_tokens(server, &key));
                         let on_server = Vec::from_iter(tokens);
                         let result = state
                             .ledger
@@ -164,7 +167,7 @@ fn check_reported_in_time(
     is_held: bool,
     report_violation: &mut impl FnMut(String),
 ) {
-    if client.was_paused_within(IMMEDIATE) {
+    if internal::was_paused_within(client, IMMEDIATE) {
         return;
     }
     let timing = &state.ledger.requests[&hold.request].timing;
@@ -178,7 +181,7 @@ fn check_reported_in_time(
         } else {
             timing.reply_timeout() * 2
         };
-        if known_for > max + IMMEDIATE && !client.was_paused_within(known_for * 2) {
+        if known_for > max + IMMEDIATE && !internal::was_paused_within(client, known_for * 2) {
             report_violation(format!(
                 "S8 a loss has been known for {known_for:?}, but is not reported"
             ));

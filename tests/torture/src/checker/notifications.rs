@@ -11,13 +11,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tenure_core::time::Tick;
+use tenure_sim::Client;
+use tenure_sim::internal::{self, Removal, RemovalCause, SentCommand, ServerReply};
 
 use super::ledger::LedgerRequest;
 use super::wire::LockCommand;
 use super::{Checker, CheckerState, NoNotifications, Wait};
-use crate::server::command::SentCommand;
-use crate::server::keys::{Removal, RemovalCause, ServerReply};
-use crate::world::machine::Client;
 
 /// Eight round trips on a healthy link. They cover the notification, the check of the key, the read
 /// of the force-release marker, and the attempt of the next waiter. They also allow for a reply
@@ -75,14 +74,14 @@ impl Checker {
     /// The network and the server must be healthy, except for cuts that are recorded with
     /// [`before_cut`](Checker::before_cut).
     pub fn check_notifications(&self) {
-        self.world.tap_keys();
+        internal::tap_keys(&self.world);
         self.lock().notifications = Some(Notifications::default());
     }
 
     /// Records that the connections of `client` are about to be cut.
     pub fn before_cut(&self, client: &Client) {
         self.process_tap();
-        let now = self.world.true_time();
+        let now = internal::true_time(&self.world);
         if let Some(notifications) = &mut self.lock().notifications {
             notifications.cut(client.id(), now);
         }

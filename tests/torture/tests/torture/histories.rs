@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tenure_client::{Config, Locks};
-use tenure_sim::checker::{Assumption, Assumptions, Checker, RequestSpec, Scope};
-use tenure_sim::{Client, ServerHandle, ServerModel, Sim, core_level, history};
+use tenure_sim::{Client, ServerHandle, ServerModel, Sim};
 use tenure_support::{runs_all_seeds, seeds};
+use tenure_torture::checker::{Assumption, Assumptions, Checker, RequestSpec, Scope};
+use tenure_torture::{core_level, history};
 
 #[test]
 fn random_histories_violate_no_guarantee() {

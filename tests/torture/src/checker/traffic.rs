@@ -4,12 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tenure_core::config::Sharing;
 use tenure_core::time::Tick;
+use tenure_sim::internal::{SentCommand, ServerReply};
 
 use super::ledger::{Ledger, LedgerRequest};
 use super::wire::{LockCommand, attempt, label, random, secret};
 use super::{Assumption, Wait};
-use crate::server::command::SentCommand;
-use crate::server::keys::ServerReply;
 
 /// The record of the commands that clients have sent.
 #[derive(Default)]

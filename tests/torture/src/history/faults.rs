@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use tenure_sim::internal;
+use tenure_sim::{Client, Link, ServerHandle, ServerMode};
+
 use super::topology::{self, Topology};
 use super::{SharedHistory, clients, lock};
 use crate::checker::{Assumption, Assumptions, Scope};
-use crate::network::link::Link;
-use crate::server::ServerMode;
-use crate::world::machine::{Client, ServerHandle};
 
 /// The maximum delay of the commands of an aborted connection, in milliseconds before scaling.
 pub(super) const MAX_COMMAND_DELAY: u64 = 2_000;
@@ -597,7 +597,7 @@ fn heal_server(history: &SharedHistory, server: &ServerHandle) {
     server.server_mode(ServerMode::Normal);
     server.heal();
     for (key, ..) in server.keys() {
-        let tokens = server.tokens(&key);
+        let tokens = internal::stored_tokens(server, &key);
         let is_lock = tokens.iter().any(|(token, _)| token.starts_with(b"tn1:"));
         if !is_lock && !key.ends_with(":result") {
             server.delete(&key);

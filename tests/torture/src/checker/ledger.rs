@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tenure_core::config::{LeaseConfig, Sharing, Timing};
 use tenure_core::time::Tick;
+use tenure_sim::internal::{SentCommand, ServerReply, StoredToken};
 
 use super::fair::Queues;
 use super::fences::Fences;
@@ -15,9 +16,6 @@ use super::once::{self, Calls};
 use super::traffic::{self, Traffic};
 use super::wire::{LockCommand, secret};
 use super::{Assumption, Assumptions, RequestSpec};
-use crate::server::command::SentCommand;
-use crate::server::keys::ServerReply;
-use crate::server::scripts::shared::StoredToken;
 
 /// The resolution of the server's TTLs. The server rounds its time down to this unit.
 const SERVER_TICK: Duration = Duration::from_millis(1);

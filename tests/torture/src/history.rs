@@ -18,12 +18,10 @@ use tenure_client::once::{NoResult, Origin};
 use tenure_core::config::DEFAULT_WAITER_LEASE;
 use tenure_core::rng::Rng;
 use tenure_core::time::Tick;
+use tenure_sim::internal::{self, Counts};
+use tenure_sim::{Client, ServerHandle, ServerModel, Sim, World};
 
 use crate::checker::{Assumption, Assumptions, Checker, RequestSpec};
-use crate::counts::Counts;
-use crate::server::keys::ServerModel;
-use crate::world::machine::{Client, ServerHandle};
-use crate::world::{Sim, World};
 pub(crate) use clients::{sharing, waiter_lease};
 pub use faults::{Fault, faults};
 use topology::Topology;
@@ -221,7 +219,7 @@ pub fn run(seed: u64, record: bool) -> Report {
                 .unwrap_or_default();
             Report {
                 violations: vec![format!("panic: {text}")],
-                events: sim.event_count(),
+                events: internal::event_count(&sim.world()),
                 ..Report::default()
             }
         }
@@ -272,7 +270,7 @@ fn set_up(world: World, seed: u64) -> (SharedHistory, Vec<Fault>) {
     };
     let topology = match (kind, seed % ROUTED_ONE_IN) {
         (HistoryKind::Any, 3) => Topology::cluster(&server),
-        (HistoryKind::Any, 4) => Topology::sentinels(&server),
+        (HistoryKind::Any, 4) => Topology::sentinels(&world, &server),
         _ => Topology::OneServer(server.clone()),
     };
 
@@ -438,7 +436,7 @@ fn report(history: &SharedHistory, faults: BTreeMap<Fault, u64>) -> Report {
         fair_grants_and_overtakes: checker.fair_grants_and_overtakes(),
         confirmed_and_unconfirmed: checker.confirmed_and_unconfirmed(),
         faults,
-        counts: history.world.counts(),
+        counts: internal::counts(&history.world),
         ..Report::default()
     }
 }
@@ -564,7 +562,7 @@ fn remaining_tokens(
         keys.map(move |(key, ..)| (server.clone(), key))
     });
     keys.flat_map(|(server, key)| {
-        let tokens = server.tokens(&key).into_iter();
+        let tokens = internal::stored_tokens(&server, &key).into_iter();
         let tokens = tokens.filter(|(token, _)| token.starts_with(b"tn1:"));
         tokens.map(move |(token, ends)| (key.clone(), token.escape_ascii().to_string(), ends))
     })
@@ -573,7 +571,7 @@ fn remaining_tokens(
 /// Returns whether clients can clean up every token: no command arrived late, no lock was
 /// abandoned, and no process was killed.
 fn can_clean_up_everything(history: &SharedHistory) -> bool {
-    history.world.counts().late_commands == 0
+    internal::counts(&history.world).late_commands == 0
         && history.checker.abandoned() == 0
         && history.clients().iter().all(|client| !client.is_killed())
 }
@@ -613,7 +611,7 @@ impl SharedHistory {
     /// wake-up and a poll.
     fn events(&self) -> u64 {
         let probes = self.probes.load(Ordering::Relaxed);
-        self.world.event_count().saturating_sub(2 * probes)
+        internal::event_count(&self.world).saturating_sub(2 * probes)
     }
 
     fn next_id(&self) -> u64 {

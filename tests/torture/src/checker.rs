@@ -32,15 +32,14 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use crate::network::tap::TapEvent;
-use crate::world::World;
-use crate::world::machine::{Client, ServerHandle};
 use granted_lock::GrantedLock;
 pub(crate) use ledger::Ledger;
 pub use request::{CheckedRequest, Guard, HoldMarker};
 use tenure_client::{Event, NoNotifications, Observer, Wait};
 use tenure_core::config::Sharing;
 use tenure_core::time::Tick;
+use tenure_sim::internal::{self, TapEvent};
+use tenure_sim::{Client, ServerHandle, World};
 pub(crate) use wire::secret;
 
 /// A delay up to this length counts as immediate.
@@ -198,7 +197,7 @@ struct EventCounts {
 impl Checker {
     /// Creates a checker for everything that `server` and its clients do from now on.
     pub fn new(world: &World, server: &ServerHandle, assumed: Assumptions) -> Checker {
-        world.tap();
+        internal::tap(world);
         let state = CheckerState {
             ledger: Ledger::new(assumed, server.drift_ppm()),
             servers: vec![server.clone()],
@@ -231,7 +230,7 @@ impl Checker {
     /// other, which breaks A3.
     pub(crate) fn allow_second_primary(&self, duration: Duration) {
         self.process_tap();
-        let until = self.world.true_time() + duration;
+        let until = internal::true_time(&self.world) + duration;
         let mut state = self.lock();
         state.second_primary_until = Some(until);
         state
@@ -267,7 +266,7 @@ impl Checker {
             Scope::Name(name) => (Some(name), None),
             Scope::Client(client) => (None, Some(client.id())),
         };
-        let now = self.world.true_time();
+        let now = internal::true_time(&self.world);
         self.lock()
             .ledger
             .assumption_broken(assumption, name, client, now);
@@ -276,7 +275,7 @@ impl Checker {
     /// Records that a replica was just promoted. Writes that did not wait for replicas may be lost.
     pub fn promoted(&self) {
         self.process_tap();
-        let now = self.world.true_time();
+        let now = internal::true_time(&self.world);
         self.lock().ledger.promoted(now);
     }
 
@@ -299,7 +298,7 @@ impl Checker {
         // Dropping a `Held` can call the observer, which locks the state. So these values are
         // dropped after the mutex guard.
         let ended_locks = holds::probe(state, &self.world);
-        notifications::check(state, self.world.true_time());
+        notifications::check(state, internal::true_time(&self.world));
         drop(guard);
         drop(ended_locks);
     }
@@ -312,7 +311,7 @@ impl Checker {
 
     /// Records a violation that the caller has found.
     pub fn report_violation(&self, text: String) {
-        let now = self.world.true_time();
+        let now = internal::true_time(&self.world);
         self.world.log(|| format!("VIOLATION {text}"));
         let text = format!("{now:?} {text}");
         self.lock().ledger.violations.push(text);
@@ -396,11 +395,11 @@ impl Checker {
         let mut guard = self.lock();
         let state = &mut *guard;
         let mut tap_events = std::mem::take(&mut state.tap_events);
-        self.world.drain_tap(&mut tap_events);
-        if self.world.counts().partial_writes > 0 {
+        internal::drain_tap(&self.world, &mut tap_events);
+        if internal::counts(&self.world).partial_writes > 0 {
             state.ledger.allow_partial_writes();
         }
-        let now = self.world.true_time();
+        let now = internal::true_time(&self.world);
         for tap_events in tap_events.drain(..) {
             match tap_events {
                 TapEvent::Sent(command) => state.ledger.sent(&command),
@@ -469,7 +468,7 @@ impl Observer for ClientObserver {
         };
         let Some(lock) = event.lock() else { return };
         let client_and_name = (self.client.id(), lock.name().to_vec());
-        let now = self.checker.world.true_time();
+        let now = internal::true_time(&self.checker.world);
         let ended_twice = {
             let mut state = self.checker.lock();
             state.losses += u64::from(matches!(event, Event::Lost { .. }));

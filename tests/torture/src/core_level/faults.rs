@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use tenure_core::rng::Rng;
+use tenure_sim::ServerMode;
+use tenure_sim::internal::{Entries, KeyValue};
 
 use super::{History, NAMES, Node};
 use crate::checker::{Assumption, Assumptions};
 use crate::history::Fault;
-use crate::server::ServerMode;
-use crate::server::keys::{Entries, KeyValue};
 
 /// The faults that this level injects. Split and delayed bytes occur all the time, and are not
 /// counted as faults.

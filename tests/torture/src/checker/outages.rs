@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use tenure_client::Cause;
 use tenure_core::time::Tick;
+use tenure_sim::Client;
+use tenure_sim::internal;
 
 use super::granted_lock::GrantedLock;
 use super::{Checker, CheckerState};
-use crate::world::machine::Client;
 
 /// Shorter leases are not checked. They leave too little time to reconnect, even with normal
 /// latency.
@@ -38,7 +39,7 @@ impl Checker {
     /// Records that `client` can no longer reach the server or get replies. `None` stands for all
     /// clients.
     pub fn outage_begins(&self, client: Option<&Client>) {
-        let began = self.world.true_time();
+        let began = internal::true_time(&self.world);
         if let Some(outages) = &mut self.lock().outages {
             outages.0.push(Outage {
                 client: client.map(Client::id),
@@ -51,7 +52,7 @@ impl Checker {
     /// Records that the last outage has ended.
     pub fn outage_ends(&self) {
         self.probe();
-        let now = self.world.true_time();
+        let now = internal::true_time(&self.world);
         let mut guard = self.lock();
         let state = &mut *guard;
         let Some(Outages(outages)) = &mut state.outages else {

@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use tenure_client::{Attempt, Cause, Config, Error, Locks, Reason, Request};
 use tenure_core::error::Failure;
-use tenure_sim::checker::{
+use tenure_sim::internal;
+use tenure_sim::{Client, Link, ServerHandle, ServerMode, ServerModel, Sim, World};
+use tenure_torture::checker::{
     Assumption, Assumptions, CheckedRequest, Checker, Guard, RequestSpec, Scope,
 };
-use tenure_sim::{Client, Link, ServerHandle, ServerMode, ServerModel, Sim, World};
 
 const SERVER_MODELS: [ServerModel; 3] = [
     ServerModel::Redis8,
@@ -214,7 +215,7 @@ fn late_clean_up_does_not_delete_a_newer_lock() {
         // Only an unanswered attempt makes the client reset its connection.
         let (guard, ()) = futures_util::future::join(a.acquire(ms(1_000)), repair).await;
         test.world.sleep(ms(2_000)).await;
-        assert!(test.world.counts().late_commands > 0);
+        assert!(internal::counts(&test.world).late_commands > 0);
         assert!(guard.is_held());
         assert_eq!(test.server.keys().len(), 1);
         guard.release().await.unwrap();
@@ -347,7 +348,7 @@ fn rule_s5_late_renewal_does_not_shorten_the_lease() {
         test.world.sleep(ms(400)).await;
         a.link(|link| link.silent = false);
         test.world.sleep(ms(3_000)).await;
-        assert!(test.world.counts().late_commands > 0);
+        assert!(internal::counts(&test.world).late_commands > 0);
         assert!(guard.is_held());
         guard.release().await.unwrap();
         let writes = test.executed(&token);

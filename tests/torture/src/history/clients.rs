@@ -9,12 +9,11 @@ use std::time::Duration;
 use tenure_client::runtime::connect_with;
 use tenure_client::{Config, Error, Locks, RunError, Wait};
 use tenure_core::config::{MIN_WAITER_LEASE, Sharing};
+use tenure_sim::internal::Threads;
+use tenure_sim::{Client, World};
 
 use super::{HistoryKind, SharedHistory, lock};
 use crate::checker::{Assumption, CheckedRequest, Guard, RequestSpec};
-use crate::world::World;
-use crate::world::machine::Client;
-use crate::world::thread::Threads;
 
 pub(super) fn name(number: usize) -> String {
     format!("n{number}")

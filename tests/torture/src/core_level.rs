@@ -20,15 +20,13 @@ use tenure_core::names::{Names, Token};
 use tenure_core::redis::Output;
 use tenure_core::rng::Rng;
 use tenure_core::time::Tick;
+use tenure_sim::ServerModel;
+use tenure_sim::internal::{
+    CommandStream, MachineClock, Push, SendTime, Server, encode, encode_push,
+};
 
 use crate::checker::{Assumption, Assumptions, Ledger, RequestSpec, secret};
-use crate::clock::MachineClock;
 use crate::history::{Fault, MIN_EVENTS, Report, sharing, waiter_lease};
-use crate::network::tap::{CommandStream, SendTime};
-use crate::server::Server;
-use crate::server::encode::{encode, encode_push};
-use crate::server::keys::ServerModel;
-use crate::server::tracking::Push;
 use machine::ReplayableClient;
 
 pub use faults::FAULTS;
@@ -481,7 +479,7 @@ impl History {
 
     /// Executes the next command of a connection, and returns the encoded reply.
     fn execute(&mut self, up: &mut CommandStream, resp3: &mut bool) -> Option<Vec<u8>> {
-        let command = up.next()?;
+        let command = up.next_command()?;
         let now = self.now;
         let ledger = &mut self.ledger;
         let counts = &mut self.report.counts;

@@ -9,10 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tenure_core::time::Tick;
+use tenure_sim::internal::{SentCommand, ServerReply};
 
 use super::wire::{LockCommand, number};
-use crate::server::command::SentCommand;
-use crate::server::keys::ServerReply;
 
 /// Clocks that drift within the margin differ by less than a duration divided by this number.
 const DRIFT_DIVISOR: u32 = 20;

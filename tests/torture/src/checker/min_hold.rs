@@ -4,12 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tenure_core::time::Tick;
+use tenure_sim::internal::{SentCommand, ServerReply};
 
 use super::Assumption;
 use super::ledger::Ledger;
 use super::wire::LockCommand;
-use crate::server::command::SentCommand;
-use crate::server::keys::ServerReply;
 
 /// Clocks differ by less than this fraction of a duration.
 const DRIFT: f64 = 0.1;

@@ -7,9 +7,9 @@ use std::task::Poll;
 use std::time::Duration;
 
 use tenure_client::{Attempt, Config, Error, LockOptions, Locks};
-use tenure_sim::checker::{Assumptions, CheckedRequest, Checker, Guard, RequestSpec};
 use tenure_sim::{Client, ServerHandle, ServerModel, Sim, World};
 use tenure_support::seeds;
+use tenure_torture::checker::{Assumptions, CheckedRequest, Checker, Guard, RequestSpec};
 
 const SERVER_MODELS: [ServerModel; 3] = [
     ServerModel::Redis8,

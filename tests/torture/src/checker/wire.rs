@@ -2,8 +2,7 @@
 
 use tenure_core::commands;
 use tenure_core::internal::EXTEND_FENCE_COUNTER;
-
-use crate::server::keys::ServerReply;
+use tenure_sim::internal::ServerReply;
 
 /// A command of the library.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

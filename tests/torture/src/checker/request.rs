@@ -4,6 +4,7 @@ use std::ops::Deref;
 
 use tenure_client::{Error, Held, Lock, LockOptions, Released, Wait};
 use tenure_core::config::Sharing;
+use tenure_sim::internal;
 
 use super::granted_lock::GrantedLock;
 use super::{Assumption, Checker, IMMEDIATE, MAX_TRY_TIME};
@@ -75,7 +76,7 @@ impl CheckedRequest {
         request.started_at = Some(state.clients[&request.client].now());
         request.polls_late = polls_late;
         if let Some(notifications) = &mut state.notifications {
-            notifications.started(self.id, request, self.checker.world.true_time());
+            notifications.started(self.id, request, internal::true_time(&self.checker.world));
         }
         let client_and_name = (request.client, request.name.clone().into_bytes());
         state
@@ -108,7 +109,7 @@ impl CheckedRequest {
     pub(super) fn add_hold(&self, held: &Held) -> usize {
         let checker = &self.checker;
         checker.process_tap();
-        let now = checker.world.true_time();
+        let now = internal::true_time(&checker.world);
         checker.lock().ledger.granted(self.id, now);
         let fenced = checker.lock().ledger.check_fence(self.id, held.fence());
         if let Err(violation) = fenced {
@@ -119,7 +120,7 @@ impl CheckedRequest {
             let state = &mut *guard;
             state.grants += 1;
             let id = self.id;
-            let now = checker.world.true_time();
+            let now = internal::true_time(&checker.world);
             if let Some(notifications) = &mut state.notifications {
                 notifications.ended(id, now);
             }
@@ -191,8 +192,8 @@ impl CheckedRequest {
     fn end(&mut self) {
         self.has_ended = true;
         self.checker.process_tap();
-        let stamp = self.checker.world.stamp();
-        let now = self.checker.world.true_time();
+        let stamp = internal::next_stamp(&self.checker.world);
+        let now = internal::true_time(&self.checker.world);
         let mut state = self.checker.lock();
         if let Some(notifications) = &mut state.notifications {
             notifications.ended(self.id, now);
@@ -220,7 +221,7 @@ impl CheckedRequest {
             let waited = client.now().saturating_since(started_at);
             (!request.polls_late
                 && waited > limit + IMMEDIATE
-                && !client.was_paused_within(waited * 2))
+                && !internal::was_paused_within(client, waited * 2))
             .then_some((limit, waited))
         };
         if let Some((limit, waited)) = late {
@@ -283,7 +284,7 @@ impl HoldMarker {
     /// this lock. If the lock is abandoned, the client may send nothing for it.
     fn guard_ended(&self, abandoned: bool) {
         self.checker.process_tap();
-        let stamp = self.checker.world.stamp();
+        let stamp = internal::next_stamp(&self.checker.world);
         let mut state = self.checker.lock();
         let Some(hold) = state.holds.get_mut(self.hold) else {
             return;
@@ -292,7 +293,7 @@ impl HoldMarker {
             return;
         }
         let id = hold.request;
-        let now = self.checker.world.true_time();
+        let now = internal::true_time(&self.checker.world);
         state.ledger.guard_ended(id, abandoned, stamp, now);
     }
 }

@@ -8,12 +8,11 @@ use std::time::Duration;
 use tenure_client::once::{NoResult, Once, Origin};
 use tenure_client::{Error, Held, Locks};
 use tenure_core::time::Tick;
+use tenure_sim::internal::{self, SentCommand, ServerReply};
 
 use super::ledger::Ledger;
 use super::wire::LockCommand;
 use super::{Assumption, CheckedRequest, Checker};
-use crate::server::command::SentCommand;
-use crate::server::keys::ServerReply;
 
 /// The part of `keep` that a record lasts in true time, although the server's clock drifts.
 const KEPT_PART: f64 = 0.9;
@@ -81,7 +80,7 @@ impl CheckedRequest {
         // The checker knows a request by its lease, so it could not follow a second one for a late
         // write.
         let options = tenure_client::internal::without_late_writes(self.options());
-        let began = checker.world.true_time();
+        let began = internal::true_time(&checker.world);
         let name = checker
             .lock()
             .ledger
@@ -120,7 +119,7 @@ impl CheckedRequest {
 impl Checker {
     fn check_call(&self, check: impl FnOnce(&mut Ledger, Tick) -> Result<(), String>) {
         self.process_tap();
-        let now = self.world.true_time();
+        let now = internal::true_time(&self.world);
         let result = check(&mut self.lock().ledger, now);
         result.unwrap_or_else(|violation| self.report_violation(violation));
     }

@@ -14,8 +14,9 @@ use std::time::{Duration, Instant};
 
 #[cfg(feature = "cells")]
 use tenure_core::lease::table::{Input, State, transitions};
-use tenure_sim::history::{self, Fault, Report};
-use tenure_sim::{Counts, core_level};
+use tenure_sim::internal::Counts;
+use tenure_torture::core_level;
+use tenure_torture::history::{self, Fault, Report};
 
 /// The number of trace lines that are printed without `--all`.
 const TRACE_LINES: usize = 120;
