@@ -1,13 +1,14 @@
-//! Lets each released command write locks, and checks that this command finds all of them and can
+//! Lets the released command write locks, and checks that this command finds all of them and can
 //! go on from there.
 
 use serde_json::Value;
-use tenure_compatibility::{FORMATS, NEWEST, RELEASES, writers_since};
 use tenure_support::servers::{etcd, kubernetes, mysql, postgres};
 use tenure_support::{Server, ServerVersion};
 
 use crate::rights;
-use crate::shell::{self, CURRENT};
+use crate::shell::{self, Version};
+
+const PROGRAMS: [(&str, Version); 2] = [("old", Version::Released), ("new", Version::Current)];
 
 /// Writes what format 1 has: the lock of a killed holder with its fence, a minimum hold time, and a
 /// waiter in a queue.
@@ -103,7 +104,7 @@ const READ_FORMAT_4: &str = r#"
 "#;
 
 /// What each format adds: the script that writes it, and the one that reads it.
-const SCRIPTS: [(&str, &str); FORMATS[NEWEST]] = [
+const SCRIPTS: [(&str, &str); 4] = [
     (WRITE_FORMAT_1, READ_FORMAT_1),
     (WRITE_FORMAT_2, READ_FORMAT_2),
     (WRITE_FORMAT_3, READ_FORMAT_3),
@@ -112,67 +113,61 @@ const SCRIPTS: [(&str, &str); FORMATS[NEWEST]] = [
 
 #[test]
 fn released_sqlite_files_open_whole() {
-    writers_since(1).for_each(|release| check(release, "sqlite:locks.db".into()));
+    check("sqlite:locks.db".into());
 }
 
 #[test]
 fn released_redis_keys_open_whole() {
-    for release in writers_since(1) {
-        let server = Server::start(ServerVersion::Redis86, &[]).unwrap();
-        check(release, server.url());
-    }
+    let server = Server::start(ServerVersion::Redis86, &[]).unwrap();
+    check(server.url());
 }
 
 #[test]
 fn released_postgres_tables_open_whole() {
     let server = postgres::Server::start(&[]);
-    writers_since(2).for_each(|release| check(release, server.database().url()));
+    check(server.database().url());
 }
 
 #[test]
 fn released_mysql_tables_open_whole() {
-    writers_since(2).for_each(|release| mysql::on_both(|server| check(release, server.url())));
+    mysql::on_both(|server| check(server.url()));
 }
 
 #[test]
 fn released_etcd_records_open_whole() {
-    writers_since(3).for_each(|release| check(release, etcd::Server::start(&[]).url()));
+    check(etcd::Server::start(&[]).url());
 }
 
 /// No time passes for etcd, so the test makes leases overdue, and ends the laps of the stopwatch.
 #[test]
 fn released_etcd_sweep_is_continued() {
-    for release in writers_since(4) {
-        let commit = RELEASES[release];
-        let server = etcd::Server::start(&[]);
-        // A new client waits for its sweep for a part of this time.
-        let url = format!("{}?connect_timeout=5m&reply_timeout=1m", server.url());
-        let run = |script| {
-            let programs = [("old", commit), ("new", CURRENT)];
-            let ended = shell::run(script, &programs, &[("TENURE_STORE", url.clone())]);
-            assert!(ended.status.success(), "{commit}: {script}: {ended:?}");
-        };
-        let keys = |start| server.ctl(&["get", "--keys-only", "--prefix", start]);
-        let make_overdue = || {
-            for key in keys("lock:%timer:overdue:").split_whitespace() {
-                let (_, lease) = key.rsplit_once(':').unwrap();
-                let earlier = format!("lock:%timer:overdue:{:016x}:{lease}", 1);
-                server.ctl(&["del", key]);
-                server.ctl(&["put", "--lease", lease, &earlier, ""]);
-            }
-        };
-        run("old run timed --once 2h -- true");
-        make_overdue();
-        run("old run overdue --once 5h -- true");
-        assert_ne!(keys("lock:%timer:overdue-timed:"), "");
-        make_overdue();
-
-        for name in ["lock:timed%record", "lock:overdue%record"] {
-            assert_ne!(keys(name), "", "{commit}: {name} has ended early");
-            assert_eq!(server.ctl(&["del", "lock:%timer:overdue-lap"]), "1\n");
-            run("new run other -- true");
-            assert_eq!(keys(name), "", "{commit}");
+    let server = etcd::Server::start(&[]);
+    // A new client waits for its sweep for a part of this time.
+    let url = format!("{}?connect_timeout=5m&reply_timeout=1m", server.url());
+    let run = |script| {
+        let ended = shell::run(script, &PROGRAMS, &[("TENURE_STORE", url.clone())]);
+        assert!(ended.status.success(), "{script}: {ended:?}");
+    };
+    let keys = |start| server.ctl(&["get", "--keys-only", "--prefix", start]);
+    let make_overdue = || {
+        for key in keys("lock:%timer:overdue:").split_whitespace() {
+            let (_, lease) = key.rsplit_once(':').unwrap();
+            let earlier = format!("lock:%timer:overdue:{:016x}:{lease}", 1);
+            server.ctl(&["del", key]);
+            server.ctl(&["put", "--lease", lease, &earlier, ""]);
         }
+    };
+    run("old run timed --once 2h -- true");
+    make_overdue();
+    run("old run overdue --once 5h -- true");
+    assert_ne!(keys("lock:%timer:overdue-timed:"), "");
+    make_overdue();
+
+    for name in ["lock:timed%record", "lock:overdue%record"] {
+        assert_ne!(keys(name), "", "{name} has ended early");
+        assert_eq!(server.ctl(&["del", "lock:%timer:overdue-lap"]), "1\n");
+        run("new run other -- true");
+        assert_eq!(keys(name), "", "{name} was not swept");
     }
 }
 
@@ -180,26 +175,17 @@ fn released_etcd_sweep_is_continued() {
 #[test]
 fn released_kubernetes_leases_open_whole_and_released_roles_suffice() {
     let server = kubernetes::Server::start(&[]);
-    for release in writers_since(3) {
-        check(release, server.namespace(kubernetes::ALL_RIGHTS).url());
-    }
+    check(server.namespace(kubernetes::ALL_RIGHTS).url());
     rights::check_kubernetes(&server);
 }
 
-fn check(release: usize, url: String) {
-    let commit = RELEASES[release];
-    let format = FORMATS[release];
-    let names: &[&str] = match format {
-        1 => &["cooling", "held"],
-        _ => &["cooling", "held", "shared"],
-    };
-
-    let (write, read): (String, String) = SCRIPTS[..format].iter().copied().unzip();
-    let programs = [("old", commit), ("new", CURRENT)];
+fn check(url: String) {
+    let names = ["cooling", "held", "shared"];
+    let (write, read): (String, String) = SCRIPTS.into_iter().unzip();
     let script = format!("set -x\n{write}{read}");
-    let ended = shell::run(&script, &programs, &[("TENURE_STORE", url)]);
+    let ended = shell::run(&script, &PROGRAMS, &[("TENURE_STORE", url)]);
     let trace = String::from_utf8_lossy(&ended.stderr);
-    assert!(ended.status.success(), "{commit}: {trace}");
+    assert!(ended.status.success(), "{trace}");
 
     let mut lists = serde_json::Deserializer::from_slice(&ended.stdout).into_iter::<Value>();
     let mut next = || lists.next().unwrap().unwrap()["locks"].take();
@@ -214,25 +200,23 @@ fn check(release: usize, url: String) {
                 "lease_left_ms" => {
                     assert!((3_400_000..=3_600_000).contains(&new[field].as_u64().unwrap()))
                 }
-                _ => assert_eq!(new[field], *value, "{commit}: {field} of {name}"),
+                _ => assert_eq!(new[field], *value, "{field} of {name}"),
             }
         }
     }
 
-    if format >= 4 {
-        let output = String::from_utf8_lossy(&ended.stdout);
-        let mut lines = output.lines().rev();
-        let mut previous = || serde_json::from_str::<Value>(lines.next().unwrap()).unwrap();
-        let new = previous();
-        let old = previous();
-        let jobs = old["jobs"]
-            .as_array()
-            .unwrap()
-            .iter()
-            .map(|job| &job["name"]);
-        assert_eq!(Vec::from_iter(jobs), ["daily", "job", "killed", "period"]);
-        assert!(contains(&new, &old), "{commit}: {old}\n{new}");
-    }
+    let output = String::from_utf8_lossy(&ended.stdout);
+    let mut lines = output.lines().rev();
+    let mut previous = || serde_json::from_str::<Value>(lines.next().unwrap()).unwrap();
+    let new = previous();
+    let old = previous();
+    let jobs = old["jobs"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|job| &job["name"]);
+    assert_eq!(Vec::from_iter(jobs), ["daily", "job", "killed", "period"]);
+    assert!(contains(&new, &old), "{old}\n{new}");
 }
 
 /// Returns whether `new` is `old`, apart from added fields.

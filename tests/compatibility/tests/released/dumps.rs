@@ -1,13 +1,13 @@
-//! Opens dumps of the tables that earlier releases wrote, so that CI need not build these releases.
+//! Opens dumps of the tables that earlier releases wrote, in the older formats.
 //!
-//! The other stores have no schema, and the newest release writes their keys of every format.
+//! The other stores have no schema, and the last release writes their keys of every format.
 
 use std::fs;
 
 use tenure_compatibility::repository;
 use tenure_support::servers::{mysql, postgres};
 
-use crate::shell::{self, CURRENT};
+use crate::shell::{self, Version::Current};
 
 /// What each format adds to a dump, and how this command must find it.
 const READ: [&str; 3] = [
@@ -90,7 +90,7 @@ fn check(dump: &str, format: usize, url: String) {
     ];
 
     let script = format!("set -x\n{}{GO_ON}", READ[..format].concat());
-    let ended = shell::run(&script, &[("new", CURRENT)], &variables);
+    let ended = shell::run(&script, &[("new", Current)], &variables);
     let trace = String::from_utf8_lossy(&ended.stderr);
     assert!(ended.status.success(), "format {format}: {trace}");
 }

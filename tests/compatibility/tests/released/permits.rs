@@ -7,10 +7,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tenure_blocking::{Config, open_with};
-use tenure_compatibility::{NEWEST, RELEASES};
 use tenure_support::servers::mysql::{galera, on_both};
 
-use crate::shell;
+use crate::shell::{self, Version::Released};
 
 const LIMIT: usize = 4;
 const LONG: Duration = Duration::from_secs(60);
@@ -28,7 +27,7 @@ const OLD_HOLDERS: &str = r#"
 "#;
 
 #[test]
-fn newest_release_and_batches_of_this_checkout_keep_one_limit() {
+fn release_and_batches_of_this_checkout_keep_one_limit() {
     on_both(|server| race(&server.url(), &server.url()));
 
     let nodes = galera();
@@ -70,9 +69,9 @@ fn race(old_url: &str, new_url: &str) {
         ("HOLDERS", holders.path().display().to_string()),
     ];
     // The first call builds the command.
-    shell::program(RELEASES[NEWEST]);
+    shell::program(Released);
     thread::scope(|scope| {
-        let old = scope.spawn(|| shell::run(OLD_HOLDERS, &[("old", RELEASES[NEWEST])], &variables));
+        let old = scope.spawn(|| shell::run(OLD_HOLDERS, &[("old", Released)], &variables));
         while !old.is_finished() {
             runtime.block_on(join_all((0..12).map(&hold)));
         }
