@@ -11,7 +11,9 @@
 //! ```
 //! use std::time::Duration;
 //! use tenure::Config;
-//! use tenure::engine::{Action, Bytes, Command, Engine, KeyInfo, Reply, StoreError, open_with};
+//! use tenure::engine::{
+//!     Action, Bytes, Command, Engine, KeyInfo, Progress, Reply, StoreError, open_with,
+//! };
 //!
 //! /// Grants every request, and stores nothing.
 //! struct Generous;
@@ -25,7 +27,7 @@
 //!         &mut self,
 //!         commands: &[Command<'_>],
 //!         _: Duration,
-//!     ) -> Vec<Result<Reply, StoreError>> {
+//!     ) -> Vec<Result<Progress, StoreError>> {
 //!         let execute = |command: &Command<'_>| match command.action {
 //!             Action::Release { .. } => Reply::Released {
 //!                 was_held: true,
@@ -33,7 +35,7 @@
 //!             },
 //!             _ => Reply::Granted { fence: None },
 //!         };
-//!         commands.iter().map(execute).map(Ok).collect()
+//!         commands.iter().map(execute).map(Progress::Done).map(Ok).collect()
 //!     }
 //!
 //!     fn inspect(&mut self, keys: &[Bytes], _: Duration) -> Result<Vec<KeyInfo>, StoreError> {
@@ -71,11 +73,12 @@ pub use tenure_core::store::{
 
 pub use crate::backends::leases::client::open_with;
 pub use crate::backends::leases::engine_trait::{
-    Bytes, ChangeNotifier, Engine, KeyInfo, PollingSettings, QueueInfo, ResultChange,
+    Bytes, ChangeNotifier, ConnectionKind, Description, Engine, KeyInfo, PollingSettings, Progress,
+    QueueInfo, ResultChange,
 };
 #[cfg(feature = "system")]
 pub use crate::backends::leases::server_clock::ServerClock;
-pub use crate::backends::sessions::session::{Owner, Session};
+pub use crate::backends::sessions::session::{Owner, Session, TryLockOutcome};
 pub use crate::backends::sessions::session_locks::SessionLocks;
 pub use crate::observers::clock_comparison::ClockStep;
 pub use crate::types::store_error::StoreError;

@@ -6,7 +6,7 @@
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
-use crate::queries::{Answer, Queries, QueryId, QueryReply, QueryStep, ResultStep, StoreFacts};
+use crate::queries::{Queries, QueryId, QueryReply, QueryStep, ResultArgs, StoreFacts};
 use crate::record::Record;
 use crate::store::{Bytes, Command, Reply};
 use crate::time::{Tick, micros};
@@ -61,19 +61,13 @@ impl MemoryStore {
     ) -> Option<Bytes> {
         let unix_us = self.unix_us(now);
 
-        // A query for a stored result has a `result_step` instead of a `step`.
-        if let Some(step) = queries.result_step(id) {
-            let answer = self.execute_result_step(unix_us, step);
-            queries.handle_result_reply(id, answer);
-            return None;
-        }
-
         let mut released_key = None;
         let reply = match queries.step(id)? {
             QueryStep::Read { keys } => self.read(unix_us, keys),
             QueryStep::Scan { start, .. } => self.scan(unix_us, start),
             // This store has no settings to report.
             QueryStep::StoreInfo => QueryReply::StoreInfo(StoreFacts::default()),
+            QueryStep::StoredResult(args) => self.execute_result_step(unix_us, args),
             QueryStep::ForceRelease(release) => {
                 let by = &release.released_by;
                 let expected_token = release.expected_token.as_deref();
@@ -117,11 +111,11 @@ impl MemoryStore {
     fn execute_result_step(
         &mut self,
         unix_us: u64,
-        ResultStep { key, change }: &ResultStep,
-    ) -> Answer {
+        ResultArgs { key, change }: &ResultArgs,
+    ) -> QueryReply {
         let old = self.results.get(key).filter(|(_, until)| *until > unix_us);
         let Some(change) = change else {
-            return Answer::StoredResult(old.map(|(value, _)| value.clone()));
+            return QueryReply::StoredResult(old.map(|(value, _)| value.clone()));
         };
         let is_changed = match (&change.token, self.records.get(key)) {
             (None, _) => old.is_some(),
@@ -137,7 +131,7 @@ impl MemoryStore {
             }
             None => _ = self.results.remove(key),
         }
-        Answer::ResultChanged(is_changed)
+        QueryReply::ResultChanged(is_changed)
     }
 
     /// Removes all keys.

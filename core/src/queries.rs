@@ -1,5 +1,5 @@
-//! Queries that do not belong to a lease: inspect a lock, list the locks that are held, or release
-//! a lock by force.
+//! Queries that do not belong to a lease: inspect a lock, list the locks that are held, release a
+//! lock by force, or read and change its stored result.
 //!
 //! [`Queries`] tracks the pending queries and works with any store. The caller gets each
 //! [`QueryStep`] from `Queries`, executes the step on the store, and passes the [`QueryReply`] to
@@ -57,13 +57,14 @@ use crate::time::{Deadline, DeadlineReason, Tick};
 pub use answer::{Answer, LockInfo, LockList, StoreFacts, Warning};
 use list::ListProgress;
 pub(crate) use list::ListedServers;
-pub use results::{ResultChange, ResultStep};
+pub use results::{ResultArgs, ResultChange};
 
 /// The maximum number of times that a list query starts over, as after a lost connection.
 const MAX_RESTARTS: u8 = 3;
 
 /// A query.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Query {
     /// Returns the holder of a lock.
     Inspect {
@@ -92,6 +93,13 @@ pub enum Query {
     },
     /// Returns what the store reports about itself.
     StoreInfo,
+    /// Reads or changes the stored result of a lock.
+    StoredResult {
+        /// The name of the lock, 1 to 1,024 bytes.
+        name: Bytes,
+        /// What to write. `None` reads the result.
+        change: Option<ResultChange>,
+    },
 }
 
 /// Identifies a query. Identifiers are never reused.
@@ -110,6 +118,7 @@ pub struct QueryResult {
 /// The next step of a query, for the store to execute. The store answers with the [`QueryReply`] of
 /// the same name.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum QueryStep {
     /// Read the tokens, the last fence and the TTL of each of these keys.
     Read {
@@ -129,6 +138,20 @@ pub enum QueryStep {
     ForceRelease(ForceReleaseArgs),
     /// Read information about the store itself.
     StoreInfo,
+    /// Read or change a stored result. The reply to a change is [`QueryReply::ResultChanged`].
+    StoredResult(ResultArgs),
+}
+
+impl QueryStep {
+    /// Returns whether the step removes something unconditionally. Sending it twice could remove
+    /// what another client has written since.
+    fn is_forced(&self) -> bool {
+        match self {
+            QueryStep::ForceRelease(_) => true,
+            QueryStep::StoredResult(args) => args.change == Some(ResultChange::forget()),
+            QueryStep::Read { .. } | QueryStep::Scan { .. } | QueryStep::StoreInfo => false,
+        }
+    }
 }
 
 /// The arguments of a [`QueryStep::ForceRelease`].
@@ -146,6 +169,7 @@ pub struct ForceReleaseArgs {
 
 /// The reply of a store to a [`QueryStep`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum QueryReply {
     /// The holder of each key, in the order of the keys. `None` if the lock is free.
     Read(Vec<Option<LockInfo>>),
@@ -160,6 +184,10 @@ pub enum QueryReply {
     ForceRelease(Option<LockInfo>),
     /// What the store reports about itself.
     StoreInfo(StoreFacts),
+    /// The stored result. `None` if there is none, or if it has expired.
+    StoredResult(Option<Bytes>),
+    /// The reply to a [`ResultChange`].
+    ResultChanged(bool),
 }
 
 impl QueryReply {
@@ -208,27 +236,9 @@ pub(crate) struct PartialQueryReply {
     pub(crate) facts: StoreFacts,
 }
 
-/// The current step of a query of either kind.
-#[derive(Clone)]
-enum AnyStep {
-    Lock(QueryStep),
-    Result(ResultStep),
-}
-
-impl AnyStep {
-    /// Returns whether the step removes something unconditionally. Sending it twice could remove
-    /// what another client has written since.
-    fn is_forced(&self) -> bool {
-        match self {
-            AnyStep::Lock(step) => matches!(step, QueryStep::ForceRelease(_)),
-            AnyStep::Result(step) => step.change == Some(ResultChange::forget()),
-        }
-    }
-}
-
 #[derive(Clone)]
 struct ActiveQuery {
-    step: AnyStep,
+    step: QueryStep,
     partial_reply: PartialQueryReply,
     /// `Some` for a list query. All other queries have only one step.
     list: Option<ListProgress>,
@@ -302,10 +312,7 @@ impl Queries {
 
     /// Returns the current step of a query. `None` if the query has ended.
     pub fn step(&self, id: QueryId) -> Option<&QueryStep> {
-        match &self.pending.get(&id)?.step {
-            AnyStep::Lock(step) => Some(step),
-            AnyStep::Result(_) => None,
-        }
+        Some(&self.pending.get(&id)?.step)
     }
 
     /// Returns the queries whose time is over.
@@ -325,10 +332,7 @@ impl Queries {
         id: QueryId,
     ) -> Option<(&QueryStep, &mut PartialQueryReply)> {
         let pending = self.pending.get_mut(&id)?;
-        match &pending.step {
-            AnyStep::Lock(step) => Some((step, &mut pending.partial_reply)),
-            AnyStep::Result(_) => None,
-        }
+        Some((&pending.step, &mut pending.partial_reply))
     }
 
     /// Returns whether this is a query that lists locks.
@@ -379,11 +383,12 @@ impl Queries {
             Query::ForceRelease { name } => force_release(self.key_of(name)?, None),
             Query::ReleaseByToken { name, token } => force_release(self.key_of(name)?, Some(token)),
             Query::StoreInfo => QueryStep::StoreInfo,
+            Query::StoredResult { name, change } => QueryStep::StoredResult(ResultArgs {
+                key: self.key_of(name)?,
+                change: change.clone(),
+            }),
         };
-        Ok(self.insert(now, AnyStep::Lock(step), list))
-    }
 
-    fn insert(&mut self, now: Tick, step: AnyStep, list: Option<ListProgress>) -> QueryId {
         // Without a connection, nobody takes queries, so each one would leave its id behind.
         if self.ready_queries.len() > 2 * self.pending.len() {
             self.ready_queries
@@ -404,7 +409,7 @@ impl Queries {
         self.pending.insert(id, pending);
         self.deadlines.insert((deadline, id));
         self.ready_queries.push_back(id);
-        id
+        Ok(id)
     }
 
     /// Cancels a query. Set `unsent` to `true` if no byte of the query's current step has been
@@ -456,14 +461,14 @@ impl Queries {
                 }
                 QueryReply::ForceRelease(removed) => Answer::Removed(removed),
                 QueryReply::StoreInfo(facts) => Answer::StoreInfo(facts),
+                QueryReply::StoredResult(result) => Answer::StoredResult(result),
+                QueryReply::ResultChanged(is_changed) => Answer::ResultChanged(is_changed),
                 _ => return,
             };
             return self.finish(id, Ok(answer));
         };
         match (&pending.step, reply) {
-            (AnyStep::Lock(QueryStep::Read { keys }), QueryReply::Read(locks))
-                if locks.len() >= keys.len() =>
-            {
+            (QueryStep::Read { keys }, QueryReply::Read(locks)) if locks.len() >= keys.len() => {
                 list.add_locks(&self.names, keys, locks);
             }
             (_, QueryReply::Scan { cursor, keys }) => list.add_page(&self.names, cursor, keys),
@@ -473,7 +478,7 @@ impl Queries {
             let answer = Answer::Listed(list.take_result());
             return self.finish(id, Ok(answer));
         };
-        pending.step = AnyStep::Lock(next_step);
+        pending.step = next_step;
         // Extend the deadline after each step. `MAX_RESTARTS` ends a list that keeps starting over.
         self.deadlines.remove(&(pending.deadline, id));
         pending.deadline = pending.deadline.max(now + self.timeout);
@@ -499,7 +504,7 @@ impl Queries {
             if list.restart_count == MAX_RESTARTS {
                 return self.finish_with_error(id, Failure::Connection(fault), &[]);
             }
-            pending.step = AnyStep::Lock(list.restart());
+            pending.step = list.restart();
         }
         self.schedule(id);
     }

@@ -64,6 +64,8 @@ pub struct Command<'a> {
     pub tokens: TokenFactory<'a>,
     /// The TTL for the token that the store writes.
     pub ttl: Duration,
+    /// Whether the client renews this lease by itself.
+    pub is_renewed: bool,
     /// If set, the store creates a [fencing token](crate::fence) greater than this number, in the
     /// same atomic step as the grant. All holders of a shared lock have the same fencing token.
     pub fence: Option<u64>,
@@ -410,6 +412,7 @@ pub struct OwnedCommand {
     key: Box<[u8]>,
     tokens: OwnedTokenFactory,
     ttl: Duration,
+    is_renewed: bool,
     fence: Option<u64>,
     sharing: Sharing,
     unanswered_attempts: Box<[u32]>,
@@ -479,6 +482,7 @@ impl Command<'_> {
             key: self.key.into(),
             tokens: self.tokens.to_owned(),
             ttl: self.ttl,
+            is_renewed: self.is_renewed,
             fence: self.fence,
             sharing: self.sharing,
             unanswered_attempts: self.unanswered_attempts.into(),
@@ -511,6 +515,7 @@ impl OwnedCommand {
             key: &self.key,
             tokens: self.tokens.borrow(names),
             ttl: self.ttl,
+            is_renewed: self.is_renewed,
             fence: self.fence,
             sharing: self.sharing,
             unanswered_attempts: &self.unanswered_attempts,

@@ -51,7 +51,11 @@ impl Outage {
         for query in kinds_of_queries(&name) {
             self.client.start_query(self.now, &query).unwrap();
         }
-        let cancelled = self.client.start_result_query(self.now, &name, None);
+        let read = Query::StoredResult {
+            name: name[..].into(),
+            change: None,
+        };
+        let cancelled = self.client.start_query(self.now, &read);
         self.drive();
 
         self.now = self.now + SECOND;

@@ -7,7 +7,7 @@ use tenure_core::error::ConfigError;
 use tenure_core::internal::without_rivals;
 use tenure_core::leases::{LeaseId, LeaseRequest, LeaseTable};
 use tenure_core::memory::MemoryStore;
-use tenure_core::queries::{Queries, Query, QueryId, ResultChange};
+use tenure_core::queries::{Queries, Query, QueryId};
 use tenure_core::redis::ConnectionEvent;
 use tenure_core::time::Tick;
 
@@ -70,15 +70,6 @@ impl Backend for Memory {
 
     fn start_query(&mut self, now: Tick, query: &Query) -> Result<QueryId, ConfigError> {
         self.queries.start_query(now, query)
-    }
-
-    fn start_result_query(
-        &mut self,
-        now: Tick,
-        name: &[u8],
-        change: Option<ResultChange>,
-    ) -> Result<QueryId, ConfigError> {
-        self.queries.start_result_query(now, name, change)
     }
 
     fn cancel_query(&mut self, id: QueryId) {

@@ -15,7 +15,7 @@ use std::task::{Context, Poll};
 use tenure_core::error::ConfigError;
 use tenure_core::internal::{doubts_primary, has_unanswered_attempt, may_close_normally};
 use tenure_core::leases::{LeaseId, LeaseRequest, LeaseTable};
-use tenure_core::queries::{Query, QueryId, ResultChange};
+use tenure_core::queries::{Query, QueryId};
 use tenure_core::redis::{NodeAddress, NodeId, Output, RedisClient, RedisConfig};
 use tenure_core::time::Tick;
 
@@ -351,15 +351,6 @@ impl<R: Runtime, S: Stream> Backend for Redis<R, S> {
 
     fn start_query(&mut self, now: Tick, query: &Query) -> Result<QueryId, ConfigError> {
         self.redis.start_query(now, query)
-    }
-
-    fn start_result_query(
-        &mut self,
-        now: Tick,
-        name: &[u8],
-        change: Option<ResultChange>,
-    ) -> Result<QueryId, ConfigError> {
-        self.redis.start_result_query(now, name, change)
     }
 
     fn cancel_query(&mut self, id: QueryId) {

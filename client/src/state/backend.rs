@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tenure_core::error::ConfigError;
 use tenure_core::leases::{self, LeaseId, LeaseRequest, LeaseTable};
-use tenure_core::queries::{Query, QueryId, QueryResult, ResultChange};
+use tenure_core::queries::{Query, QueryId, QueryResult};
 use tenure_core::redis::ConnectionEvent;
 use tenure_core::time::Tick;
 
@@ -23,12 +23,6 @@ pub(crate) trait Backend: Send + 'static {
     /// this store does not support.
     fn acquire(&mut self, now: Tick, request: &LeaseRequest<'_>) -> Result<LeaseId, Error>;
     fn start_query(&mut self, now: Tick, query: &Query) -> Result<QueryId, ConfigError>;
-    fn start_result_query(
-        &mut self,
-        now: Tick,
-        name: &[u8],
-        change: Option<ResultChange>,
-    ) -> Result<QueryId, ConfigError>;
     fn cancel_query(&mut self, id: QueryId);
     fn close(&mut self, now: Tick);
     fn handle_timeout(&mut self, now: Tick);

@@ -7,13 +7,13 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use tenure_core::config::Wait;
-use tenure_core::queries::{Answer, QueryId};
+use tenure_core::queries::{Answer, Query, QueryId};
 use tenure_core::time::Tick;
 
 use super::backend::Backend;
 use super::blocking_reader::{SharedReader, SocketReadPermit};
 use super::client_state::PendingQuery;
-use super::handle::{AnyQuery, ClientOps, Task};
+use super::handle::{ClientOps, Task};
 use super::lock_state::{EndAction, LockState};
 use super::observer_events::{LockChange, report_request_start};
 use super::watchers::{self, WatcherId};
@@ -151,15 +151,10 @@ impl<M: Backend, R: Runtime> ClientOps for Shared<M, R> {
         OwnerToken::from_bytes(token.as_bytes())
     }
 
-    fn start_query(&self, query: AnyQuery) -> Result<QueryId, Error> {
+    fn start_query(&self, query: &Query) -> Result<QueryId, Error> {
         self.change_and_send(|state, now| {
             state.check_is_open()?;
-            let id = match query {
-                AnyQuery::Lock(query) => state.backend.start_query(now, &query)?,
-                AnyQuery::Result(name, change) => {
-                    state.backend.start_result_query(now, &name, change)?
-                }
-            };
+            let id = state.backend.start_query(now, query)?;
             state.queries.insert(id, PendingQuery::default());
             Ok(id)
         })

@@ -6,8 +6,8 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::{Duration, Instant};
 
 use tenure_client::engine::{
-    Action, Bytes, ChangeNotifier, Command, Engine, KeyHolder, KeyInfo, KeyState, PollingSettings,
-    Reply, StoreError, open_with,
+    Action, Bytes, ChangeNotifier, Command, ConnectionKind, Description, Engine, KeyHolder,
+    KeyInfo, KeyState, PollingSettings, Progress, Reply, StoreError, open_with,
 };
 use tenure_client::{Capabilities, Config, Error, LockOptions, Locks, StoreFault};
 use tenure_tokio::TokioRuntime;
@@ -204,14 +204,14 @@ impl Engine for TestStore {
         &mut self,
         commands: &[Command<'_>],
         limit: Duration,
-    ) -> Vec<Result<Reply, StoreError>> {
+    ) -> Vec<Result<Progress, StoreError>> {
         let mut state = self.state();
         state.execute_limits.push(limit);
         state.largest_batch = state.largest_batch.max(commands.len());
         drop(state);
         commands
             .iter()
-            .map(|command| self.execute_or_fail(command))
+            .map(|command| self.execute_or_fail(command).map(Progress::Done))
             .collect()
     }
 
@@ -247,8 +247,12 @@ impl Engine for TestStore {
         }
     }
 
-    fn has_session_locks(&self) -> bool {
-        self.state().has_session_locks
+    fn description(&self) -> Description {
+        Description::new(if self.state().has_session_locks {
+            ConnectionKind::Session
+        } else {
+            ConnectionKind::Server
+        })
     }
 
     fn capabilities(&self) -> Capabilities {

@@ -8,7 +8,8 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use tenure_client::engine::{
-    Action, Bytes, ChangeNotifier, Command, Engine as _, Reply, SessionLocks, TokenFactory,
+    Action, Bytes, ChangeNotifier, Command, Engine as _, Progress, Reply, SessionLocks,
+    TokenFactory,
 };
 use tenure_client::{Config, StoreFault};
 use tenure_core::config::{LeaseConfig, Sharing, Wait};
@@ -102,7 +103,11 @@ impl<const POLLS: bool> Process<POLLS> {
             let Some(command) = self.leases.command(&op) else {
                 continue;
             };
-            let reply = self.engine.execute(&[command], self.timeout).remove(0);
+            let reply = self
+                .engine
+                .execute(&[command], self.timeout)
+                .remove(0)
+                .map(reply_of);
             let error = reply.as_ref().err().cloned();
             let reply = reply.unwrap_or_else(|error| {
                 let failure = Failure::Connection(ConnectionFault::Store(error.fault));
@@ -591,7 +596,7 @@ fn commands_of_the_same_kind_share_one_sql_statement() {
         let commands: Vec<_> = ops.iter().map(|op| leases.command(op).unwrap()).collect();
         let replies = process.engine.execute(&commands, LEASE);
         for (op, reply) in ops.iter().zip(replies) {
-            leases.handle_reply(now, op, now, reply.unwrap());
+            leases.handle_reply(now, op, now, reply_of(reply.unwrap()));
         }
         std::mem::take(&mut server.state().statements_executed)
     };
@@ -619,6 +624,7 @@ fn attempts_that_repeat_a_name_need_no_further_statements() {
         key: key.as_bytes(),
         tokens: TokenFactory::new(&names, secret, 1),
         ttl: LEASE,
+        is_renewed: true,
         fence: None,
         sharing: Sharing::Exclusive,
         unanswered_attempts: &[],
@@ -629,7 +635,7 @@ fn attempts_that_repeat_a_name_need_no_further_statements() {
     });
     server.state().statements_executed = 0;
     let replies = process.engine.execute(&Vec::from_iter(commands), LEASE);
-    let is_granted = |at: &usize| matches!(replies[*at], Ok(Reply::Granted { .. }));
+    let is_granted = |at: &usize| matches!(replies[*at], Ok(Progress::Done(Reply::Granted { .. })));
     assert!((0..60).filter(is_granted).eq((20..60).step_by(2)));
     // One statement locks the names, and one asks who holds the taken one.
     assert_eq!(server.state().statements_executed, 2);
@@ -644,6 +650,7 @@ fn release_and_attempt_for_one_name_get_their_own_replies() {
         key: b"a",
         tokens: TokenFactory::new(&names, secret, 1),
         ttl: LEASE,
+        is_renewed: true,
         fence: None,
         sharing: Sharing::Exclusive,
         unanswered_attempts: &[],
@@ -669,6 +676,7 @@ fn release_and_attempt_for_one_name_get_their_own_replies() {
         &batch.map(|(secret, action)| command(secret, action)),
         LEASE,
     );
+    let replies = Vec::from_iter(replies.into_iter().map(|reply| reply.map(reply_of)));
     assert!(matches!(replies[1], Ok(Reply::Refused(_))), "{replies:?}");
     assert!(
         matches!(replies[2], Ok(Reply::Released { was_held: true, .. })),
@@ -769,5 +777,12 @@ fn check_random_failures<const POLLS: bool>() {
             .for_each(|process| process.advance(LEASE * 2));
         let locked = std::mem::take(&mut server.state().locked);
         assert!(locked.is_empty(), "seed {seed}: {locked:?}");
+    }
+}
+
+fn reply_of(progress: Progress) -> Reply {
+    match progress {
+        Progress::Done(reply) => reply,
+        Progress::Postponed(_) => panic!("a session postpones nothing"),
     }
 }

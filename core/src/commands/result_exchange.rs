@@ -4,13 +4,13 @@ use alloc::vec::Vec;
 
 use super::{CHANGE_RESULT, ScriptForm};
 use crate::names::{Names, RESULT_SUFFIX};
-use crate::queries::{Answer, ResultStep};
+use crate::queries::{QueryReply, ResultArgs};
 use crate::resp::{Arg, Value};
 use crate::time::micros;
 
 pub(super) fn build_command(
     names: &Names,
-    step: &ResultStep,
+    step: &ResultArgs,
     form: ScriptForm,
     mut on_command: impl FnMut(&[Arg<'_>]),
 ) {
@@ -29,11 +29,11 @@ pub(super) fn build_command(
 }
 
 /// Returns `None` if the reply is an error or has an unexpected type.
-pub(super) fn parse_reply(step: &ResultStep, value: &Value<'_>) -> Option<Answer> {
+pub(super) fn parse_reply(step: &ResultArgs, value: &Value<'_>) -> Option<QueryReply> {
     Some(match (&step.change, value) {
-        (None, Value::Null) => Answer::StoredResult(None),
-        (None, Value::Bulk(result)) => Answer::StoredResult(Some(result.into())),
-        (Some(_), Value::Int(changed)) => Answer::ResultChanged(*changed == 1),
+        (None, Value::Null) => QueryReply::StoredResult(None),
+        (None, Value::Bulk(result)) => QueryReply::StoredResult(Some(result.into())),
+        (Some(_), Value::Int(changed)) => QueryReply::ResultChanged(*changed == 1),
         _ => return None,
     })
 }

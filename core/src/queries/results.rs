@@ -3,16 +3,12 @@
 
 use core::time::Duration;
 
-use super::{Answer, AnyStep, Queries, QueryId};
-use crate::error::ConfigError;
 use crate::store::Bytes;
-use crate::time::Tick;
 
-/// The step of a query for a stored result. The store answers with
-/// [`Queries::handle_result_reply`].
+/// The arguments of a [`QueryStep::StoredResult`](super::QueryStep::StoredResult).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct ResultStep {
+pub struct ResultArgs {
     /// The key of the lock.
     pub key: Bytes,
     /// What to write. `None` reads the result, if it has not expired.
@@ -45,37 +41,5 @@ impl ResultChange {
             token: None,
             value: None,
         }
-    }
-}
-
-impl Queries {
-    /// Starts a query that reads the stored result of the lock `name`, or makes `change`. It has a
-    /// [`result_step`](Queries::result_step) instead of a [`step`](Queries::step).
-    ///
-    /// # Errors
-    /// [`ConfigError::Name`] if the name is not valid.
-    pub fn start_result_query(
-        &mut self,
-        now: Tick,
-        name: &[u8],
-        change: Option<ResultChange>,
-    ) -> Result<QueryId, ConfigError> {
-        let key = self.key_of(name)?;
-        Ok(self.insert(now, AnyStep::Result(ResultStep { key, change }), None))
-    }
-
-    /// Returns the step of a query for a stored result. `None` for other queries, and if the query
-    /// has ended.
-    pub fn result_step(&self, id: QueryId) -> Option<&ResultStep> {
-        match &self.pending.get(&id)?.step {
-            AnyStep::Result(step) => Some(step),
-            AnyStep::Lock(_) => None,
-        }
-    }
-
-    /// Handles the reply to a [`ResultStep`]: [`Answer::StoredResult`] for a read, and
-    /// [`Answer::ResultChanged`] for a change.
-    pub fn handle_result_reply(&mut self, id: QueryId, answer: Answer) {
-        self.finish(id, Ok(answer));
     }
 }

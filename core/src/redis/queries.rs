@@ -5,7 +5,7 @@ use super::node::withdraw;
 use super::query_hooks::QueryHooks;
 use crate::commands::QueryExchange;
 use crate::error::ConfigError;
-use crate::queries::{Queries, Query, QueryId, ResultChange};
+use crate::queries::{Queries, Query, QueryId};
 use crate::time::Tick;
 
 const HOOKS: QueryHooks = QueryHooks {
@@ -52,23 +52,10 @@ impl RedisClient {
     /// [`ConfigError::Name`] if the name is not valid. The client then sends no query.
     pub fn start_query(&mut self, now: Tick, query: &Query) -> Result<QueryId, ConfigError> {
         let id = self.tables.queries.start_query(now, query)?;
-        self.handle_new_query();
-        Ok(id)
-    }
-
-    /// Starts a query for a [stored result](Queries::start_result_query). It is treated like
-    /// [any other](RedisClient::start_query).
-    ///
-    /// # Errors
-    /// [`ConfigError::Name`] if the name is not valid.
-    pub fn start_result_query(
-        &mut self,
-        now: Tick,
-        name: &[u8],
-        change: Option<ResultChange>,
-    ) -> Result<QueryId, ConfigError> {
-        let id = self.tables.queries.start_result_query(now, name, change)?;
-        self.handle_new_query();
+        self.tables.query_hooks = &HOOKS;
+        if self.tables.leases.is_closed() {
+            self.close_queries();
+        }
         Ok(id)
     }
 
@@ -78,13 +65,6 @@ impl RedisClient {
     pub fn cancel_query(&mut self, id: QueryId) {
         let (queries, mut withdraw) = self.queries_and_withdrawal();
         queries.cancel_query(id, withdraw(id));
-    }
-
-    fn handle_new_query(&mut self) {
-        self.tables.query_hooks = &HOOKS;
-        if self.tables.leases.is_closed() {
-            self.close_queries();
-        }
     }
 
     fn close_queries(&mut self) {

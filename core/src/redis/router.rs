@@ -627,12 +627,10 @@ impl Router {
             }
             return primaries.get(servers.current).copied();
         }
-        if let Some(step) = tables.queries.result_step(id) {
-            return self.slots.owner(&step.key);
-        }
         match tables.queries.step(id)? {
             QueryStep::Read { keys } => self.slots.owner(keys.first()?),
             QueryStep::ForceRelease(release) => self.slots.owner(&release.key),
+            QueryStep::StoredResult(args) => self.slots.owner(&args.key),
             QueryStep::Scan { .. } | QueryStep::StoreInfo => {
                 // Any primary can answer. Prefer one that has not failed.
                 let has_failed = |id: &NodeId| {

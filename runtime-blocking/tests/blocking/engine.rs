@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tenure_blocking::{Config, Error, LockOptions, open_with};
 use tenure_client::engine::{
-    Action, Bytes, Command, Engine, KeyInfo, Reply, StoreError, open_with as open_engine,
+    Action, Bytes, Command, Engine, KeyInfo, Progress, Reply, StoreError, open_with as open_engine,
 };
 
 /// Every wait ends after this time. Nothing takes this long unless it never happens.
@@ -38,8 +38,16 @@ impl<F: FnMut(&[Command<'_>]) -> Vec<Reply> + Send + 'static> Engine for Stub<F>
         self.max_batch_size
     }
 
-    fn execute(&mut self, commands: &[Command<'_>], _: Duration) -> Vec<Result<Reply, StoreError>> {
-        (self.execute)(commands).into_iter().map(Ok).collect()
+    fn execute(
+        &mut self,
+        commands: &[Command<'_>],
+        _: Duration,
+    ) -> Vec<Result<Progress, StoreError>> {
+        (self.execute)(commands)
+            .into_iter()
+            .map(Progress::Done)
+            .map(Ok)
+            .collect()
     }
 
     fn inspect(&mut self, _: &[Bytes], _: Duration) -> Result<Vec<KeyInfo>, StoreError> {

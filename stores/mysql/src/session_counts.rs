@@ -42,12 +42,15 @@ impl Client {
             key: key.as_bytes(),
             tokens: TokenFactory::new(&names, &[1; 16], 1),
             ttl: Duration::from_secs(seconds),
+            is_renewed: true,
             fence: None,
             sharing: Sharing::Exclusive,
             unanswered_attempts: &[],
             action,
         };
-        let reply = self.engine.execute(&[command], LONG).remove(0).unwrap();
+        let reply = tenure_support::engine::execute(&mut self.engine, &[command], LONG)
+            .remove(0)
+            .unwrap();
         (reply, self.take_messages())
     }
 

@@ -193,6 +193,7 @@ mod tests {
                 key: b"lock",
                 tokens: TokenFactory::new(&names, secret, 1),
                 ttl: LEASE,
+                is_renewed: true,
                 fence: None,
                 sharing: Sharing::Limited(3),
                 unanswered_attempts: &[],

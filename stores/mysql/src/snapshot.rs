@@ -56,6 +56,7 @@ fn statements_are_those_of_the_snapshot() {
         key: b"key",
         tokens,
         ttl,
+        is_renewed: true,
         fence,
         sharing,
         unanswered_attempts: &[],

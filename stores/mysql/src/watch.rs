@@ -452,6 +452,7 @@ mod tests {
             key: b"a",
             tokens: TokenFactory::new(&names, &[0; 16], 1),
             ttl: Duration::from_secs(30),
+            is_renewed: true,
             fence: None,
             sharing: Sharing::Exclusive,
             unanswered_attempts: &[],

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tenure_client::StoreFault;
-use tenure_client::engine::{Bytes, Owner, Session, StoreError};
+use tenure_client::engine::{Bytes, Owner, Session, StoreError, TryLockOutcome};
 use tenure_client::system::Clock;
 use tenure_core::time::Tick;
 
@@ -171,11 +171,16 @@ impl Session for OracleSession {
     /// Oracle has no idle timeout that a session can set.
     fn set_idle_timeout(&mut self, _: Option<Duration>) {}
 
-    fn try_lock(&mut self, names: &[String], timeout: Duration) -> Result<Vec<bool>, StoreError> {
+    fn try_lock(
+        &mut self,
+        names: &[String],
+        timeout: Duration,
+    ) -> Result<Vec<TryLockOutcome>, StoreError> {
         let deadline = Instant::now() + timeout;
-        self.in_batches(names, deadline, |handles, connection, names| {
+        let granted = self.in_batches(names, deadline, |handles, connection, names| {
             handles.lock(connection, names, 0, Instant::now())
-        })
+        })?;
+        Ok(granted.into_iter().map(TryLockOutcome::new).collect())
     }
 
     fn duplicate(&self) -> Option<OracleSession> {

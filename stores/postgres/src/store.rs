@@ -8,8 +8,8 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use tenure_client::engine::{
-    Action, Bytes, ChangeNotifier, Command, Engine, KeyInfo, PollingSettings, QueueInfo, Reply,
-    ResultChange, ServerClock, StoreError,
+    Action, Bytes, ChangeNotifier, Command, Engine, KeyInfo, PollingSettings, Progress, QueueInfo,
+    Reply, ResultChange, ServerClock, StoreError,
 };
 use tenure_client::internal::dial;
 use tenure_client::{Capabilities, Risk, StoreFault};
@@ -388,7 +388,7 @@ impl Engine for Postgres {
         &mut self,
         commands: &[Command<'_>],
         timeout: Duration,
-    ) -> Vec<Result<Reply, StoreError>> {
+    ) -> Vec<Result<Progress, StoreError>> {
         // Register the attempts first, so that a release right after a refusal is not missed.
         self.listener.awaited.add_attempts(commands);
         let mut replies = match self.execute_batch(commands, timeout) {
@@ -415,7 +415,7 @@ impl Engine for Postgres {
         }
         let replies = replies
             .into_iter()
-            .map(|reply| reply.map_err(StoreError::from))
+            .map(|reply| reply.map(Progress::Done).map_err(StoreError::from))
             .collect();
 
         let Ok(connection) = &self.connection else {

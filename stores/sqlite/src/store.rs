@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use rusqlite::Connection;
 use tenure_client::engine::{
-    Action, Bytes, Command, Engine, KeyInfo, QueueInfo, Reply, ResultChange, StoreError,
+    Action, Bytes, Command, ConnectionKind, Description, Engine, KeyInfo, Progress, QueueInfo,
+    Reply, ResultChange, StoreError,
 };
 use tenure_client::{Capabilities, Risk, StoreFault};
 use tenure_core::record::Record;
@@ -300,10 +301,10 @@ impl Engine for Sqlite {
         &mut self,
         commands: &[Command<'_>],
         timeout: Duration,
-    ) -> Vec<Result<Reply, StoreError>> {
+    ) -> Vec<Result<Progress, StoreError>> {
         let execute = |command| {
             self.prepare(timeout)?;
-            Sqlite::execute(self, command)
+            Sqlite::execute(self, command).map(Progress::Done)
         };
         commands.iter().map(execute).collect()
     }
@@ -393,8 +394,8 @@ impl Engine for Sqlite {
         })
     }
 
-    fn is_file(&self) -> bool {
-        true
+    fn description(&self) -> Description {
+        Description::new(ConnectionKind::File)
     }
 
     fn capabilities(&self) -> Capabilities {

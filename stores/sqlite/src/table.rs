@@ -507,6 +507,7 @@ mod tests {
             key: b"lock:a",
             tokens,
             ttl: Duration::from_secs(5),
+            is_renewed: true,
             fence: None,
             sharing: Sharing::Limited(20),
             unanswered_attempts: &[],

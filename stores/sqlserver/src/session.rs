@@ -8,7 +8,7 @@
 use std::slice;
 use std::time::{Duration, Instant};
 
-use tenure_client::engine::{Bytes, Owner, Session, StoreError};
+use tenure_client::engine::{Bytes, Owner, Session, StoreError, TryLockOutcome};
 use tenure_client::system::Clock;
 use tenure_core::time::Tick;
 use tiberius::{Query, Row};
@@ -135,9 +135,14 @@ impl Session for SqlServerSession {
     /// SQL Server has no idle timeout that a session can set.
     fn set_idle_timeout(&mut self, _: Option<Duration>) {}
 
-    fn try_lock(&mut self, names: &[String], timeout: Duration) -> Result<Vec<bool>, StoreError> {
+    fn try_lock(
+        &mut self,
+        names: &[String],
+        timeout: Duration,
+    ) -> Result<Vec<TryLockOutcome>, StoreError> {
         let rows = self.for_each(names, TRY_LOCK, timeout)?;
-        rows.iter().map(Status::of).map(error::is_granted).collect()
+        let outcome = |row| error::is_granted(Status::of(row)).map(TryLockOutcome::new);
+        rows.iter().map(outcome).collect()
     }
 
     fn duplicate(&self) -> Option<SqlServerSession> {

@@ -77,14 +77,7 @@ impl<'a, V: Clone> Draft<'a, V> {
         let time = self.wall_time.as_micros();
 
         Ok(match operation {
-            Operation::Execute(command) => {
-                let is_renewed = true;
-                Output::Reply(self.execute(&before, command, is_renewed))
-            }
-            Operation::ExecuteOrPostpone {
-                command,
-                is_renewed,
-            } => Output::Reply(self.execute(&before, command, is_renewed)),
+            Operation::Execute(command) => Output::Reply(self.execute(&before, command)),
             Operation::Inspect => {
                 let mut info = before.inspect(time);
                 // Callers see that the leases have probably ended, even before that is certain.
@@ -133,8 +126,8 @@ impl<'a, V: Clone> Draft<'a, V> {
         (self.cached.is_running(result, self.now)).then_some(&result.value)
     }
 
-    /// Executes a command on the copy. `is_renewed` says whether the client renews the lease.
-    fn execute(&mut self, before: &Record, command: &Command<'_>, is_renewed: bool) -> Reply {
+    /// Executes a command on the copy.
+    fn execute(&mut self, before: &Record, command: &Command<'_>) -> Reply {
         let mut command = *command;
         let mut waiter_token = waiter_of(&mut command).map(|(tokens, waiter)| {
             let token = tokens.waiter_token().as_bytes().to_vec();
@@ -180,8 +173,9 @@ impl<'a, V: Clone> Draft<'a, V> {
             let own = holders.find(|it| Some(&it.value) == granted_token.as_ref());
             debug_assert_eq!(own.is_some(), granted_token.is_some(), "a grant is written");
             if let Some(own) = own {
-                own.started_at_us =
-                    is_renewed.then(|| (self.real_wall_time - self.delay).as_micros());
+                own.started_at_us = command
+                    .is_renewed
+                    .then(|| (self.real_wall_time - self.delay).as_micros());
             }
         }
 

@@ -11,10 +11,10 @@ use std::{iter, thread};
 
 use futures_lite::future;
 use tenure_client::engine::{
-    Bytes, ChangeNotifier, Command, Engine, KeyInfo, PollingSettings, QueueInfo, Reply,
-    ResultChange, StoreError,
+    Bytes, ChangeNotifier, Command, ConnectionKind, Description, Engine, KeyInfo, PollingSettings,
+    Progress, QueueInfo, ResultChange, StoreError,
 };
-use tenure_client::internal::{NO_THREAD, Progress, dial};
+use tenure_client::internal::{NO_THREAD, dial};
 use tenure_client::{Capabilities, StoreFault, system};
 use tenure_core::time::Tick;
 use tokio::runtime::{Builder, Handle};
@@ -179,8 +179,12 @@ impl<S: Server> SwapEngine<S> {
     }
 
     /// Keeps an unanswered attempt or renewal from arriving late.
-    fn reset_if_needed<T>(&mut self, commands: &[Command<'_>], replies: &[Result<T, StoreError>]) {
-        let needs_reset = |(command, reply): (_, &Result<T, StoreError>)| {
+    fn reset_if_needed(
+        &mut self,
+        commands: &[Command<'_>],
+        replies: &[Result<Progress, StoreError>],
+    ) {
+        let needs_reset = |(command, reply): (_, &Result<Progress, StoreError>)| {
             reply
                 .as_ref()
                 .is_err_and(|error| dial::needs_reset(command, error))
@@ -250,32 +254,8 @@ impl<S: Server> Engine for SwapEngine<S> {
         &mut self,
         commands: &[Command<'_>],
         timeout: Duration,
-    ) -> Vec<Result<Reply, StoreError>> {
-        let operations = commands.iter().map(|it| (it.key, Operation::Execute(it)));
-        let replies = self.run(operations, timeout, |output| match output {
-            Output::Reply(reply) => Some(reply),
-            _ => None,
-        });
-        let replies = Vec::from_iter(replies);
-        self.reset_if_needed(commands, &replies);
-        replies
-    }
-
-    fn execute_or_postpone(
-        &mut self,
-        commands: &[Command<'_>],
-        are_renewed: &[bool],
-        timeout: Duration,
     ) -> Vec<Result<Progress, StoreError>> {
-        let operations = iter::zip(commands, are_renewed).map(|(command, &is_renewed)| {
-            (
-                command.key,
-                Operation::ExecuteOrPostpone {
-                    command,
-                    is_renewed,
-                },
-            )
-        });
+        let operations = commands.iter().map(|it| (it.key, Operation::Execute(it)));
         let replies = self.run(operations, timeout, |output| match output {
             Output::Reply(reply) => Some(Progress::Done(reply)),
             Output::Postponed(pause) => Some(Progress::Postponed(pause)),
@@ -366,8 +346,10 @@ impl<S: Server> Engine for SwapEngine<S> {
         }
     }
 
-    fn has_rights_per_lock(&self) -> bool {
-        S::HAS_RIGHTS_PER_LOCK
+    fn description(&self) -> Description {
+        let mut description = Description::new(ConnectionKind::Server);
+        description.has_rights_per_lock = S::HAS_RIGHTS_PER_LOCK;
+        description
     }
 
     fn capabilities(&self) -> Capabilities {

@@ -141,7 +141,7 @@ pub(crate) fn cannot_wait<V>(
     gap: Duration,
     timeout: Duration,
 ) -> bool {
-    let Operation::ExecuteOrPostpone { command, .. } = operation else {
+    let Operation::Execute(command) = operation else {
         return true;
     };
     let turn = command.tokens.waiter_token();

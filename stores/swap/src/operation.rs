@@ -8,15 +8,8 @@ use tenure_client::engine::{Bytes, Command, KeyInfo, QueueInfo, Reply, ResultCha
 /// [`Engine`](tenure_client::engine::Engine) say what each means.
 #[derive(Clone, Copy, Debug)]
 pub enum Operation<'a> {
-    /// Returns [`Output::Reply`], even while a late holder needs the record for its renewal.
-    Execute(&'a Command<'a>),
     /// Returns [`Output::Reply`] or [`Output::Postponed`].
-    ExecuteOrPostpone {
-        /// The command.
-        command: &'a Command<'a>,
-        /// Whether the client renews the lease. If not, others leave no gaps for it.
-        is_renewed: bool,
-    },
+    Execute(&'a Command<'a>),
     /// Returns [`Output::Info`].
     Inspect,
     /// Returns the removed token as [`Output::Bytes`].
@@ -35,9 +28,7 @@ pub enum Operation<'a> {
 impl<'a> Operation<'a> {
     pub(crate) fn command(&self) -> Option<&'a Command<'a>> {
         match *self {
-            Operation::Execute(command) | Operation::ExecuteOrPostpone { command, .. } => {
-                Some(command)
-            }
+            Operation::Execute(command) => Some(command),
             _ => None,
         }
     }

@@ -169,7 +169,7 @@ fn run_sequence(store: &mut TestedStore, steps: &[Step]) -> Result<Option<String
             Step::Execute { .. } => {
                 let expected = reference.execute_batch(&commands);
                 let expected = expected.into_iter().map(Ok).collect();
-                let actual = engine.execute(&commands, TIMEOUT);
+                let actual = tenure_support::engine::execute(&mut **engine, &commands, TIMEOUT);
                 (Response::Replies(actual), Response::Replies(expected))
             }
             Step::ForceRelease {

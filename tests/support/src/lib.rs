@@ -11,6 +11,8 @@
 pub mod certificates;
 #[cfg(feature = "databases")]
 pub mod clients;
+#[cfg(feature = "redis")]
+pub mod engine;
 mod environment;
 mod folder;
 pub mod frames;

@@ -15,18 +15,18 @@ use tenure_core::internal::{
 use tenure_core::lease::OpKind;
 use tenure_core::leases::{LeaseId, LeaseRequest, LeaseTable, Op};
 use tenure_core::names::Names;
-use tenure_core::queries::{Answer, Queries, Query, QueryId, QueryReply, QueryStep, ResultChange};
+use tenure_core::queries::{Queries, Query, QueryId, QueryReply, QueryStep};
 use tenure_core::redis::ConnectionEvent;
 use tenure_core::store::Reply;
 use tenure_core::time::Tick;
 
 use super::awaited_keys::AwaitedKeys;
-use super::engine_trait::{Bytes, Engine, PollingSettings};
+use super::engine_trait::{Bytes, Description, Engine, PollingSettings, Progress};
 use super::failed_writes::FailedWrites;
 use super::login_gate::LoginGate;
 use super::pending::{Call, Try};
-use super::policy::{ConnectionKind, Policy};
-use super::postponed::{Postponements, Progress};
+use super::policy::Policy;
+use super::postponed::Postponements;
 use super::queue::{CallQueue, CallResult, FinishedCall};
 use crate::api::locks::Locks;
 use crate::backends::assemble::open;
@@ -95,19 +95,12 @@ pub(super) fn open_with_runner<R: Runtime, E: Engine>(
     let now = Box::new(move || clock.now());
 
     // Ask the engine about itself before the queue takes it.
-    let kind = if engine.has_session_locks() {
-        ConnectionKind::Session
-    } else if engine.is_file() {
-        ConnectionKind::File
-    } else {
-        ConnectionKind::Server
-    };
+    let description = engine.description();
     // The interface of an engine has no way to wait for replicas.
     let capabilities = Capabilities {
         replicas: false,
         ..engine.capabilities()
     };
-    let has_rights_per_lock = engine.has_rights_per_lock();
     let calls = CallQueue::new(engine, settings.names.clone(), now);
     let runner = runner(Arc::clone(&calls));
 
@@ -119,15 +112,8 @@ pub(super) fn open_with_runner<R: Runtime, E: Engine>(
     let provider_task = logins.as_ref().and_then(task);
 
     let create_client = |seed| {
-        let mut client = EngineClient::new(
-            settings,
-            seed,
-            calls,
-            runner,
-            capabilities,
-            kind,
-            has_rights_per_lock,
-        );
+        let mut client =
+            EngineClient::new(settings, seed, calls, runner, capabilities, description);
         client.logins = logins;
         client
     };
@@ -185,8 +171,7 @@ impl<E: Engine> EngineClient<E> {
         calls: Arc<CallQueue<E>>,
         runner: Arc<dyn CallRunner>,
         capabilities: Capabilities,
-        kind: ConnectionKind,
-        has_rights_per_lock: bool,
+        description: Description,
     ) -> EngineClient<E> {
         let timeout = settings.timeouts.connect + settings.timeouts.reply;
         EngineClient {
@@ -198,7 +183,7 @@ impl<E: Engine> EngineClient<E> {
             postponements: Postponements::default(),
             calls,
             runner,
-            policy: Policy::new(kind, settings.timeouts, seed),
+            policy: Policy::new(description.connection, settings.timeouts, seed),
             lasting_error: None,
             settings,
             unreported_events: VecDeque::new(),
@@ -207,9 +192,9 @@ impl<E: Engine> EngineClient<E> {
             last_checked_at: Some(Tick::ZERO),
             clock_comparison: ClockComparison::default(),
             capabilities,
-            has_session_locks: kind == ConnectionKind::Session,
+            has_session_locks: description.has_session_locks(),
             awaited_keys: AwaitedKeys::default(),
-            has_rights_per_lock,
+            has_rights_per_lock: description.has_rights_per_lock,
             reported_risk: None,
             logins: None,
         }
@@ -249,9 +234,7 @@ impl<E: Engine> EngineClient<E> {
                 break;
             };
             if let Some(command) = self.leases.command(&op) {
-                let timing = self.leases.lease(op.id).map(|lease| lease.timing());
-                let is_renewed = timing.is_some_and(|it| it.renew_every().is_some());
-                let call = Call::Execute(op, Box::new(command.to_owned()), is_renewed);
+                let call = Call::Execute(op, Box::new(command.to_owned()));
                 self.calls
                     .push(call, self.policy.op_timeout(now, &op, &self.leases));
             }
@@ -269,17 +252,16 @@ impl<E: Engine> EngineClient<E> {
                 continue;
             }
             if let Some(step) = self.queries.step(id).cloned() {
-                self.calls.push(Call::Query(id, step), timeout);
-            } else if let Some(step) = self.queries.result_step(id).cloned() {
-                self.calls.push(Call::Result(id, step, Try::First), timeout);
+                self.calls
+                    .push(Call::of_step(id, step, Try::First), timeout);
             }
         }
 
         // Repeated writes get calls of their own, so that they cannot make new ones fail.
         for &id in self.failed_writes.poll(now, &self.queries) {
-            if let Some(step) = self.queries.result_step(id).cloned() {
+            if let Some(step) = self.queries.step(id).cloned() {
                 self.calls
-                    .push(Call::Result(id, step, Try::AfterFailure), timeout);
+                    .push(Call::of_step(id, step, Try::AfterFailure), timeout);
             }
         }
 
@@ -396,8 +378,8 @@ impl<E: Engine> EngineClient<E> {
             // Commands for locks.
             CallResult::Executed(replies) => self.handle_executed(now, sent_at, replies),
             // Reads and writes of the results of `once`.
-            CallResult::ResultsFinished(ids, answers) => {
-                self.handle_results(now, sent_at, ids, answers)
+            CallResult::ResultsFinished(ids, replies) => {
+                self.handle_results(now, sent_at, ids, replies)
             }
             CallResult::QueriesFinished(replies) => {
                 for (id, step, reply) in replies {
@@ -502,15 +484,15 @@ impl<E: Engine> EngineClient<E> {
         now: Tick,
         sent_at: Tick,
         ids: Vec<QueryId>,
-        answers: Result<Vec<Answer>, StoreError>,
+        replies: Result<Vec<QueryReply>, StoreError>,
     ) {
-        match answers {
-            Ok(answers) => {
+        match replies {
+            Ok(replies) => {
                 self.policy.handle_reply();
-                for (id, answer) in ids.into_iter().zip(answers) {
+                for (id, reply) in ids.into_iter().zip(replies) {
                     // `failed_writes` goes first, because it looks up the step of the query.
                     self.failed_writes.handle_reply(id, &self.queries);
-                    self.queries.handle_result_reply(id, answer);
+                    self.queries.handle_reply(now, id, reply);
                 }
             }
             Err(error) => {
@@ -728,15 +710,6 @@ impl<E: Engine> Backend for EngineClient<E> {
 
     fn start_query(&mut self, now: Tick, query: &Query) -> Result<QueryId, ConfigError> {
         self.queries.start_query(now, query)
-    }
-
-    fn start_result_query(
-        &mut self,
-        now: Tick,
-        name: &[u8],
-        change: Option<ResultChange>,
-    ) -> Result<QueryId, ConfigError> {
-        self.queries.start_result_query(now, name, change)
     }
 
     fn cancel_query(&mut self, id: QueryId) {

@@ -11,7 +11,7 @@ use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
 use tenure_core::error::StoreFault;
-use tenure_core::queries::{Queries, QueryId};
+use tenure_core::queries::{Queries, QueryId, QueryStep};
 use tenure_core::store::Bytes;
 use tenure_core::time::Tick;
 
@@ -60,7 +60,7 @@ impl FailedWrites {
 
     /// Returns the writes to send now. They must not share a call with others.
     pub(super) fn poll(&mut self, now: Tick, queries: &Queries) -> &[QueryId] {
-        let is_pending = |id: &QueryId| queries.result_step(*id).is_some();
+        let is_pending = |id: &QueryId| queries.step(*id).is_some();
         self.running.retain(is_pending);
         if !self.running.is_empty() {
             return &[];
@@ -127,18 +127,26 @@ impl FailedWrites {
 
 /// Returns the key if this query is a holder's write. No other change may be sent twice.
 fn written_key(id: QueryId, queries: &Queries) -> Option<&Bytes> {
-    let step = queries.result_step(id)?;
-    step.change.as_ref()?.token.as_ref().map(|_| &step.key)
+    let QueryStep::StoredResult(args) = queries.step(id)? else {
+        return None;
+    };
+    args.change.as_ref()?.token.as_ref().map(|_| &args.key)
 }
 
 #[cfg(test)]
 mod tests {
     use tenure_core::names::Names;
-    use tenure_core::queries::{Answer, ResultChange};
+    use tenure_core::queries::{Query, QueryReply, ResultChange};
 
     use super::*;
 
     const CALL: Duration = Duration::from_millis(20);
+
+    fn start(queries: &mut Queries, name: &[u8], change: Option<ResultChange>) -> QueryId {
+        let name = name.into();
+        let query = Query::StoredResult { name, change };
+        queries.start_query(Tick::ZERO, &query).unwrap()
+    }
 
     #[test]
     fn backlog_is_stored_in_growing_batches() {
@@ -146,9 +154,7 @@ mod tests {
         let (mut writes, mut now) = (FailedWrites::default(), Tick::ZERO);
         for number in 0..3_000_u32 {
             let write = Some(ResultChange::by_holder("token".into(), None));
-            let id = queries
-                .start_result_query(now, &number.to_be_bytes(), write)
-                .unwrap();
+            let id = start(&mut queries, &number.to_be_bytes(), write);
             writes.handle_error(now, now, &[id], StoreFault::Busy, &queries);
             assert!(writes.defer(now, id, &queries));
         }
@@ -156,7 +162,7 @@ mod tests {
         while let batch @ [_, ..] = &writes.poll(now, &queries).to_vec()[..] {
             for id in batch {
                 writes.handle_reply(*id, &queries);
-                queries.handle_result_reply(*id, Answer::ResultChanged(true));
+                queries.handle_reply(now, *id, QueryReply::ResultChanged(true));
             }
             sizes.push(batch.len());
             now = now + CALL;
@@ -174,11 +180,8 @@ mod tests {
         ] {
             let mut queries = Queries::new(Names::new("lock:", "me").unwrap(), Duration::MAX);
             let (mut writes, mut now) = (FailedWrites::default(), Tick::ZERO);
-            let ids = [b"a", b"b", b"c", b"d", b"e"].map(|name| {
-                queries
-                    .start_result_query(now, name, change.clone())
-                    .unwrap()
-            });
+            let ids = [b"a", b"b", b"c", b"d", b"e"]
+                .map(|name| start(&mut queries, name, change.clone()));
             let (mut batch, mut failed, mut succeeded) = (ids.to_vec(), Vec::new(), 0);
             while !batch.is_empty() {
                 if batch.contains(&ids[1]) {
@@ -189,7 +192,7 @@ mod tests {
                 } else {
                     for id in batch {
                         writes.handle_reply(id, &queries);
-                        queries.handle_result_reply(id, Answer::ResultChanged(true));
+                        queries.handle_reply(now, id, QueryReply::ResultChanged(true));
                         succeeded += 1;
                     }
                 }
@@ -198,8 +201,8 @@ mod tests {
             }
             assert_eq!((failed, succeeded), (vec![ids[1]], 4));
             let are_deferred = [b"a", b"b"].map(|name| {
-                let id = queries.start_result_query(now, name, change.clone());
-                writes.defer(now, id.unwrap(), &queries)
+                let id = start(&mut queries, name, change.clone());
+                writes.defer(now, id, &queries)
             });
             assert_eq!(are_deferred, [false, change.is_some()]);
         }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use tenure_core::lease::OpKind;
 use tenure_core::leases::Op;
 use tenure_core::names::Names;
-use tenure_core::queries::{QueryId, QueryStep, ResultStep};
+use tenure_core::queries::{QueryId, QueryStep, ResultArgs};
 use tenure_core::store::OwnedCommand;
 
 use crate::types::outcome::MAX_RESULT_SIZE;
@@ -39,10 +39,10 @@ pub(super) enum Call {
     Open,
     /// Check whether other clients have changed anything.
     CheckForChanges,
-    /// The flag says whether the client renews the lease by itself.
-    Execute(Op, Box<OwnedCommand>, bool),
+    Execute(Op, Box<OwnedCommand>),
     Query(QueryId, QueryStep),
-    Result(QueryId, ResultStep, Try),
+    /// The step of a query for a stored result. The steps of one batch fail together.
+    Result(QueryId, ResultArgs, Try),
 }
 
 /// Whether a step is one of the [failed writes](super::failed_writes).
@@ -53,6 +53,13 @@ pub(super) enum Try {
 }
 
 impl Call {
+    pub(super) fn of_step(id: QueryId, step: QueryStep, attempt: Try) -> Call {
+        match step {
+            QueryStep::StoredResult(args) => Call::Result(id, args, attempt),
+            step => Call::Query(id, step),
+        }
+    }
+
     fn written_bytes(&self) -> usize {
         let Call::Result(_, step, _) = self else {
             return 0;
@@ -98,7 +105,7 @@ impl Call {
     /// Returns the key of a command that must keep its order.
     fn ordered_key<'a>(&'a self, names: &'a Names) -> Option<&'a [u8]> {
         match self {
-            Call::Execute(_, command, _) if !self.is_renewal() => Some(command.borrow(names).key),
+            Call::Execute(_, command) if !self.is_renewal() => Some(command.borrow(names).key),
             _ => None,
         }
     }
@@ -266,14 +273,14 @@ impl PendingCalls {
             // Once a command is overtaken, later calls for its key must stay behind it.
             let mut joins = first.joins(next);
             match (first, next) {
-                (Call::Execute(..), Call::Execute(_, command, _)) if has_session_locks => {
+                (Call::Execute(..), Call::Execute(_, command)) if has_session_locks => {
                     let key = command.borrow(names).key;
                     if first.is_release() != next.is_release() {
                         overtaken_keys.insert(key.to_vec());
                     }
                     joins = !overtaken_keys.contains(key);
                 }
-                (Call::Result(..), Call::Execute(_, command, _)) => {
+                (Call::Result(..), Call::Execute(_, command)) => {
                     overtaken_keys.insert(command.borrow(names).key.to_vec());
                 }
                 (_, Call::Result(_, step, _)) => joins &= !overtaken_keys.contains(&*step.key),
@@ -338,11 +345,11 @@ mod tests {
         let write = ResultChange::by_holder("token".into(), Some(value));
         let mut calls = PendingCalls::default();
         for change in [Some(write), None].into_iter().cycle().take(200) {
-            let id = queries
-                .start_result_query(Tick::ZERO, b"a", change)
-                .unwrap();
-            let step = queries.result_step(id).unwrap().clone();
-            calls.push(Call::Result(id, step, Try::First), Duration::MAX);
+            let name = b"a".into();
+            let query = Query::StoredResult { name, change };
+            let id = queries.start_query(Tick::ZERO, &query).unwrap();
+            let step = queries.step(id).unwrap().clone();
+            calls.push(Call::of_step(id, step, Try::First), Duration::MAX);
         }
         let sizes = [(); 2].map(|()| calls.next_batch(1_000, false, &names).unwrap().0.len());
         assert_eq!(sizes, [16, 64]);

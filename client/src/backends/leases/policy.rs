@@ -14,6 +14,7 @@ use tenure_core::leases::{LeaseTable, Op};
 use tenure_core::rng::Rng;
 use tenure_core::time::{Deadline, DeadlineReason, Tick};
 
+use super::engine_trait::ConnectionKind;
 use crate::config::timeouts::Timeouts;
 use crate::types::patience::PAUSE;
 
@@ -21,17 +22,6 @@ use crate::types::patience::PAUSE;
 const FIRST_REOPEN_DELAY: Duration = Duration::from_millis(20);
 /// How long a request waits for a busy file at least.
 const MIN_WAIT_FOR_FILE: Duration = Duration::from_millis(100);
-
-/// What a client gains and loses if it gives up a call.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ConnectionKind {
-    /// It loses its connection, but can renew its leases on a new one.
-    Server,
-    /// It gains nothing, because a new connection would not have the locks.
-    Session,
-    /// It loses nothing but that command, which has waited for another user of the file.
-    File,
-}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Connection {

@@ -8,20 +8,11 @@ use std::time::Duration;
 
 use tenure_core::internal::extend_waits;
 use tenure_core::leases::LeaseTable;
-use tenure_core::store::{Bytes, Reply};
+use tenure_core::store::Bytes;
 use tenure_core::time::Tick;
 
 /// A wait grows in such steps, so it ends at most this long after a refusal.
 const EXTENSION: Duration = Duration::from_millis(100);
-
-/// What a store has done with a command.
-#[derive(Clone, Debug)]
-pub enum Progress {
-    /// It has executed the command.
-    Done(Reply),
-    /// It has changed nothing, and wants the command again after this pause.
-    Postponed(Duration),
-}
 
 #[derive(Default)]
 pub(super) struct Postponements {

@@ -20,7 +20,7 @@ use super::one_session::{
 use super::session::{Owner, Session};
 use super::session_wait::SessionWait;
 use crate::backends::leases::engine_trait::{
-    Bytes, ChangeNotifier, Engine, KeyInfo, PollingSettings,
+    Bytes, ChangeNotifier, ConnectionKind, Description, Engine, KeyInfo, PollingSettings, Progress,
 };
 use crate::config::Config;
 use crate::config::session_timing::{SessionTiming, WaitEnd};
@@ -550,7 +550,11 @@ impl<S: Session> Engine for SessionLocks<S> {
         MAX_NAMES_PER_STATEMENT
     }
 
-    fn execute(&mut self, commands: &[Command<'_>], timeout: Duration) -> Replies {
+    fn execute(
+        &mut self,
+        commands: &[Command<'_>],
+        timeout: Duration,
+    ) -> Vec<Result<Progress, StoreError>> {
         self.finish_waits(timeout, |key| {
             commands.iter().any(|command| command.key == key)
         });
@@ -596,7 +600,7 @@ impl<S: Session> Engine for SessionLocks<S> {
             if let (Action::Acquire { .. }, Ok(reply)) = (command.action, &reply) {
                 self.record_attempt(command, reply, is_local || known.contains_key(command.key));
             }
-            replies.push(reply);
+            replies.push(reply.map(Progress::Done));
         }
         self.single_attempts.clear();
         replies
@@ -710,8 +714,8 @@ impl<S: Session> Engine for SessionLocks<S> {
         settings
     }
 
-    fn has_session_locks(&self) -> bool {
-        true
+    fn description(&self) -> Description {
+        Description::new(ConnectionKind::Session)
     }
 
     fn set_change_notifier(&mut self, change_notifier: ChangeNotifier) {

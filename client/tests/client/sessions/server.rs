@@ -8,7 +8,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::Duration;
 
 use tenure_client::StoreFault;
-use tenure_client::engine::{Bytes, Owner, Session, StoreError};
+use tenure_client::engine::{Bytes, Owner, Session, StoreError, TryLockOutcome};
 use tenure_core::time::Tick;
 
 /// A simulated database server. The test controls its clock.
@@ -203,7 +203,11 @@ impl<const POLLS: bool> Session for FakeSession<POLLS> {
         self.idle_timeout = limit;
     }
 
-    fn try_lock(&mut self, names: &[Bytes], timeout: Duration) -> Result<Vec<bool>, StoreError> {
+    fn try_lock(
+        &mut self,
+        names: &[Bytes],
+        timeout: Duration,
+    ) -> Result<Vec<TryLockOutcome>, StoreError> {
         let lock = |state: &mut ServerState, name: &Bytes| {
             let (owner, count) = state.locked.entry(name.clone()).or_insert((self.id, 0));
             let is_own = *owner == self.id;
@@ -218,23 +222,19 @@ impl<const POLLS: bool> Session for FakeSession<POLLS> {
             self.idle_timeout = self.sent_idle_timeout.get();
         }
         let granted = self.execute(timeout, |state| {
-            names.iter().map(|name| lock(state, name)).collect()
+            Vec::from_iter(names.iter().map(|name| lock(state, name)))
         });
         self.idle_timeout = wanted_timeout;
-        granted
-    }
 
-    fn try_lock_or_find_owners(
-        &mut self,
-        names: &[Bytes],
-        timeout: Duration,
-    ) -> Result<(Vec<bool>, Vec<Owner>), StoreError> {
-        let granted = self.try_lock(names, timeout)?;
+        let granted = granted?;
         let state = self.server.state();
-        let refused = iter::zip(names, &granted).filter(|(_, is_granted)| !**is_granted);
-        let owners = refused.map(|(name, _)| self.owner(&state, name));
-        let owners = owners.filter(|_| state.names_owners).collect();
-        Ok((granted, owners))
+        let outcome = |(name, is_granted): (&Bytes, bool)| {
+            if is_granted {
+                return TryLockOutcome::Granted;
+            }
+            TryLockOutcome::Refused(state.names_owners.then(|| self.owner(&state, name)))
+        };
+        Ok(iter::zip(names, granted).map(outcome).collect())
     }
 
     fn duplicate(&self) -> Option<Self> {
@@ -252,7 +252,7 @@ impl<const POLLS: bool> Session for FakeSession<POLLS> {
         self.server.state().waits.push((limit, timeout));
         let is_taken = |state: &mut ServerState| state.locked.contains_key(name);
         drop(self.server.1.wait_while(self.server.state(), is_taken));
-        Ok(self.try_lock(slice::from_ref(name), timeout)?[0])
+        Ok(self.try_lock(slice::from_ref(name), timeout)? == [TryLockOutcome::Granted])
     }
 
     /// Like PostgreSQL, this shows only that the session lives, and that nobody else has the name.

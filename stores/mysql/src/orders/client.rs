@@ -259,6 +259,7 @@ impl Sent {
             key: terms.name.key(),
             tokens: tokens(names, &self.request),
             ttl: LEASE,
+            is_renewed: true,
             fence: match action {
                 store::Action::Acquire { .. } => self.fence_floor,
                 _ => None,

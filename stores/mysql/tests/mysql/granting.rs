@@ -49,6 +49,7 @@ impl Request {
             key: KEY,
             tokens: self.tokens(),
             ttl: LEASE,
+            is_renewed: true,
             fence: None,
             sharing: self.sharing,
             unanswered_attempts: &[],
@@ -143,7 +144,9 @@ impl Store<'_> {
     }
 
     fn try_execute(&mut self, commands: &[Command<'_>]) -> Result<Vec<Reply>, StoreError> {
-        self.engine.execute(commands, LONG).into_iter().collect()
+        tenure_support::engine::execute(&mut *self.engine, commands, LONG)
+            .into_iter()
+            .collect()
     }
 
     fn execute(&mut self, commands: &[Command<'_>]) -> Vec<Reply> {

@@ -3,6 +3,7 @@ use std::net::TcpListener;
 use std::thread;
 
 use tenure_client::Config;
+use tenure_client::engine::TryLockOutcome::{Granted, Refused};
 use tenure_support::assert_in_time;
 use tenure_support::servers::oracle::Oracle;
 
@@ -31,11 +32,13 @@ fn long_lists_are_split_and_keep_their_order() {
     let server = Oracle::start();
     let (mut session, mut other) = (open(&server), open(&server));
     let names = Vec::from_iter((0..2 * MAX_LOCKS + 1).map(|at| format!("split:{at}")));
-    assert_eq!(other.try_lock(&names[70..71], LONG).unwrap(), [true]);
-    let expected = Vec::from_iter((0..names.len()).map(|at| at != 70));
+    assert_eq!(other.try_lock(&names[70..71], LONG).unwrap(), [Granted]);
+    let expected = Vec::from_iter((0..names.len()).map(|at| TryLockOutcome::new(at != 70)));
     assert_eq!(session.try_lock(&names, LONG).unwrap(), expected);
     let owners = session.owners(&names, LONG).unwrap();
-    let is_own = owners.iter().map(|owner| *owner == Owner::ThisSession);
+    let is_own = owners
+        .iter()
+        .map(|owner| TryLockOutcome::new(*owner == Owner::ThisSession));
     assert_eq!(Vec::from_iter(is_own), expected);
     session.unlock(&names, LONG).unwrap();
     assert_eq!(other.try_lock(&names, LONG).unwrap(), expected);
@@ -117,7 +120,10 @@ fn impatient_call_keeps_the_session_and_its_late_lock_can_be_released() {
     assert!(error.maybe_executed && !session.has_ended());
     server.freeze(false);
     session.unlock(&both[1..], LONG).unwrap();
-    assert_eq!(open(&server).try_lock(&both, LONG).unwrap(), [false, true]);
+    assert_eq!(
+        open(&server).try_lock(&both, LONG).unwrap(),
+        [Refused(None), Granted]
+    );
 }
 
 #[test]
@@ -153,7 +159,10 @@ fn lock_that_is_gone_can_be_released_and_fails_the_keep_alive() {
     session.try_lock(&names, LONG).unwrap();
     server.ask("unlock b");
     session.unlock(&names, LONG).unwrap();
-    assert_eq!(session.try_lock(&names, LONG).unwrap(), [true; 3]);
+    assert_eq!(
+        session.try_lock(&names, LONG).unwrap(),
+        [Granted, Granted, Granted]
+    );
     server.ask("unlock b");
     let error = (0..3).find_map(|_| session.owners(&[], LONG).err());
     assert_eq!(error.unwrap().text, error::lost_lock().text);
@@ -168,7 +177,7 @@ fn only_a_timeout_is_a_refusal_and_each_other_status_has_its_own_error() {
         server.ask(&format!("set request_status={status}"));
         open(&server).try_lock(&names(["a"]), LONG)
     };
-    assert_eq!(try_lock(1).unwrap(), [false]);
+    assert_eq!(try_lock(1).unwrap(), [Refused(None)]);
     for (status, cause) in [(2, "deadlock"), (3, "parameter"), (5, "handle"), (9, "9")] {
         assert!(try_lock(status).unwrap_err().text.contains(cause));
     }

@@ -10,6 +10,7 @@ use tenure_client::engine::{
 use tenure_client::{Config, StoreFault};
 use tenure_core::config::Sharing;
 use tenure_core::names::Names;
+use tenure_support::engine;
 use tenure_support::servers::postgres::{Database, Server};
 use tenure_support::wait::LONG;
 use tenure_support::wait_until;
@@ -46,6 +47,7 @@ impl Request {
             key: &self.key,
             tokens: TokenFactory::new(&self.names, &self.secret, 1),
             ttl: 10 * LONG,
+            is_renewed: true,
             fence: None,
             sharing: self.sharing(),
             unanswered_attempts: &[],
@@ -131,7 +133,7 @@ pub(crate) fn open_url(url: &str) -> impl Engine + use<> {
 }
 
 pub(crate) fn execute(engine: &mut impl Engine, commands: &[Command<'_>]) -> Vec<Reply> {
-    let replies = engine.execute(commands, LONG);
+    let replies = engine::execute(engine, commands, LONG);
     replies.into_iter().map(Result::unwrap).collect()
 }
 
@@ -149,7 +151,7 @@ fn rule_s7_locked_rows_fail_only_their_own_commands() {
     program.run(CREATE_ROWS);
     // The row of the last key is being created.
     program.run("begin; select 1 from tenure_locks where key < '3' for update; insert into tenure_locks (key) values ('7')");
-    let replies = engine.execute(&commands, LONG);
+    let replies = engine::execute(&mut engine, &commands, LONG);
     for (number, replies) in replies.chunks(3).enumerate() {
         match number {
             3..=6 => assert_eq!(replies, WHOLE_LIFE.map(Ok)),
@@ -175,7 +177,7 @@ fn batches_with_the_same_keys_in_different_orders_do_not_deadlock() {
                 for _ in 0..20 {
                     requests.rotate_left(client + 1);
                     let commands: Vec<_> = requests.iter().flat_map(Request::whole_life).collect();
-                    for replies in engine.execute(&commands, LONG).chunks(3) {
+                    for replies in engine::execute(&mut engine, &commands, LONG).chunks(3) {
                         // On a slow machine, the wait for a row may time out.
                         assert!(
                             replies == WHOLE_LIFE.map(Ok) || replies.iter().all(Result::is_err),
@@ -280,7 +282,9 @@ fn holders_and_waiters_change_only_while_the_row_of_their_lock_is_locked() {
 /// Executes a command that begins before another holder's grant commits, and ends after it. Checks
 /// that this holder keeps the lock.
 fn lose_race(database: &Database<'_>, engine: &mut impl Engine, command: Command<'_>) -> Reply {
-    lose_race_with(database, || engine.execute(&[command], LONG).remove(0))
+    lose_race_with(database, || {
+        engine::execute(engine, &[command], LONG).remove(0)
+    })
 }
 
 fn lose_race_with<T>(
@@ -437,7 +441,8 @@ fn missing_standby_is_named_and_leaves_no_waiting_process() {
     admin.run("alter role tenure set synchronous_commit = on");
     admin.run("alter role tenure set client_min_messages = error");
     engine.open(LONG).unwrap();
-    let replies = engine.execute(
+    let replies = engine::execute(
+        &mut engine,
         &[requests[1].acquire(), requests[0].release()],
         Duration::from_secs(2),
     );
@@ -542,7 +547,7 @@ fn key_that_old_tables_cannot_compress_fails_alone_until_they_are_upgraded() {
     session.run("alter table tenure_locks alter key set compression pglz");
     let long = Request::new(long_key(|at, _| at % 2 == 0 || at > 400), Kind::Plain, 0);
     let other = Request::new("a", Kind::Plain, 1);
-    let replies = engine.execute(&[long.acquire(), other.acquire()], LONG);
+    let replies = engine::execute(&mut engine, &[long.acquire(), other.acquire()], LONG);
     assert!(
         replies[0]
             .as_ref()

@@ -4,6 +4,7 @@ use std::thread;
 
 use tenure_client::StoreFault;
 use tenure_client::engine::{Bytes, Engine, KeyHolder, Reply, StoreError};
+use tenure_support::engine;
 use tenure_support::servers::postgres::{Database, Server};
 use tenure_support::wait::LONG;
 use tenure_support::wait_until;
@@ -63,7 +64,7 @@ fn rule_s25_read_that_waits_for_a_rebuild_sees_the_rows() {
             let locks = read_during_rebuild(&database, table, || engine.inspect(&keys, LONG));
             assert_eq!(locks[0].tokens.len(), 1, "{table}");
 
-            let read_own_key = || engine.execute(&[holder.read()], LONG).remove(0);
+            let read_own_key = || engine::execute(&mut engine, &[holder.read()], LONG).remove(0);
             let reply = read_during_rebuild(&database, table, read_own_key);
             let Reply::Refused(state) = reply else {
                 panic!("{reply:?}");

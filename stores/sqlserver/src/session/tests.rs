@@ -4,6 +4,7 @@ use std::future::{pending, ready};
 use std::thread;
 
 use futures_util::FutureExt as _;
+use tenure_client::engine::TryLockOutcome::{Granted, Refused};
 use tenure_client::{Config, StoreFault};
 use tenure_support::assert_in_time;
 use tenure_support::servers::sqlserver::SqlServer;
@@ -66,10 +67,18 @@ fn many_names_are_split_and_keep_their_order() {
     let names: Vec<String> = (0..120).map(|at| format!("@name's {at} ü")).collect();
     let is_taken = |at: usize| at.is_multiple_of(7);
     let taken: Vec<String> = names.iter().step_by(7).cloned().collect();
-    assert!(!first.try_lock(&taken, LONG).unwrap().contains(&false));
+    assert!(
+        !first
+            .try_lock(&taken, LONG)
+            .unwrap()
+            .contains(&Refused(None))
+    );
     let granted = second.try_lock(&names, LONG).unwrap();
-    assert_eq!(granted, Vec::from_iter((0..120).map(|at| !is_taken(at))));
-    assert!(!second.try_lock(&names, LONG).unwrap().contains(&true));
+    assert_eq!(
+        granted,
+        Vec::from_iter((0..120).map(|at| TryLockOutcome::new(!is_taken(at))))
+    );
+    assert!(!second.try_lock(&names, LONG).unwrap().contains(&Granted));
     second.unlock(&names, LONG).unwrap();
     for (at, owner) in second.owners(&names, LONG).unwrap().iter().enumerate() {
         assert_eq!(*owner == Owner::Nobody, !is_taken(at));
@@ -179,7 +188,7 @@ async fn late_reply_costs_no_lock_and_answers_no_other_call() {
     let server = SqlServer::start();
     let mut session = open(&server);
     let names = ["early", "late", "never"].map(str::to_owned);
-    assert_eq!(session.try_lock(&names[..1], LONG).unwrap(), [true]);
+    assert_eq!(session.try_lock(&names[..1], LONG).unwrap(), [Granted]);
     server.freeze(true);
     session.try_lock(&names[1..2], SHORT).unwrap_err();
     session.try_lock(&names[2..], SHORT).unwrap_err();
@@ -208,7 +217,7 @@ fn each_failure_of_sp_getapplock_is_an_error_of_its_own() {
         assert_eq!((error.fault, session.has_ended()), (fault, false));
     }
     server.fail_next_lock(-1, None);
-    assert_eq!(session.try_lock(&names, LONG).unwrap(), [false]);
+    assert_eq!(session.try_lock(&names, LONG).unwrap(), [Refused(None)]);
     server.fail_next_lock(0, Some(17750));
     let waited = session.wait_for_lock(&names[0], LONG, LONG, pending());
     assert!(waited.unwrap_err().text.contains("17750"));

@@ -299,16 +299,7 @@ async fn run_process(server: Server, client: Client, conditions: Conditions, hol
             continue;
         }
         let commands = Vec::from_iter(due.iter().map(|(_, command)| command.borrow(&names)));
-        let operations = commands.iter().map(|command| {
-            let is_renewed = true;
-            (
-                command.key,
-                Operation::ExecuteOrPostpone {
-                    command,
-                    is_renewed,
-                },
-            )
-        });
+        let operations = commands.iter().map(|it| (it.key, Operation::Execute(it)));
         let outputs = records.run(&Vec::from_iter(operations), ms(200)).await;
         let has_failed = outputs.iter().any(Result::is_err);
         for ((op, _), output) in due.iter().zip(outputs) {

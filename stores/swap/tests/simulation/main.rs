@@ -77,15 +77,13 @@ impl Process {
             key: self.key,
             tokens: TokenFactory::new(&names, &secret, 1),
             ttl: self.lease,
+            is_renewed: true,
             fence: (self.is_fenced && is_attempt).then_some(0),
             sharing: self.sharing,
             unanswered_attempts: &[],
             action,
         };
-        let operation = Operation::ExecuteOrPostpone {
-            command: &command,
-            is_renewed: true,
-        };
+        let operation = Operation::Execute(&command);
         loop {
             match self.run(operation).await? {
                 Output::Reply(reply) => return Ok(reply),

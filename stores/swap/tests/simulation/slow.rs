@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use tenure_client::engine::{Bytes, Command, Engine, KeyInfo, Reply, StoreError};
-use tenure_client::internal::{Progress, open_in_virtual_time};
+use tenure_client::engine::{Bytes, Command, Engine, KeyInfo, Progress, Reply, StoreError};
+use tenure_client::internal::open_in_virtual_time;
 use tenure_client::{Attempt, Capabilities, Config, LockOptions, Locks, StoreFault};
 use tenure_core::config::Sharing;
 use tenure_sim::{Sim, World};
@@ -77,29 +77,13 @@ impl Engine for SimEngine {
         Ok(())
     }
 
-    fn execute(&mut self, _: &[Command<'_>], _: Duration) -> Vec<Result<Reply, StoreError>> {
-        unreachable!("the client lets the store postpone commands")
-    }
-
-    fn execute_or_postpone(
+    fn execute(
         &mut self,
         commands: &[Command<'_>],
-        are_renewed: &[bool],
         timeout: Duration,
     ) -> Vec<Result<Progress, StoreError>> {
         let store = &mut *self.0.lock().unwrap();
-        let operations = commands
-            .iter()
-            .zip(are_renewed)
-            .map(|(command, &is_renewed)| {
-                (
-                    command.key,
-                    Operation::ExecuteOrPostpone {
-                        command,
-                        is_renewed,
-                    },
-                )
-            });
+        let operations = commands.iter().map(|it| (it.key, Operation::Execute(it)));
         let operations = Vec::from_iter(operations);
         let call = store.records.run(&operations, timeout);
         let outputs;

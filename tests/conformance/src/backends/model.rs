@@ -5,7 +5,9 @@ use std::mem::take;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use tenure_client::engine::{Bytes, Command, Engine, KeyInfo, Reply, ResultChange, StoreError};
+use tenure_client::engine::{
+    Bytes, Command, Engine, KeyInfo, Progress, Reply, ResultChange, StoreError,
+};
 use tenure_client::internal::open_in_virtual_time;
 use tenure_client::{Capabilities, Config, Error, StoreFault};
 use tenure_core::record::Record;
@@ -196,7 +198,7 @@ impl Engine for ModelEngine {
         &mut self,
         commands: &[Command<'_>],
         timeout: Duration,
-    ) -> Vec<Result<Reply, StoreError>> {
+    ) -> Vec<Result<Progress, StoreError>> {
         let (now, mut table) = (self.unix_time_us(), locked(&self.model.table));
         let waits = commands.iter().any(|command| table.is_locked(command.key));
         let arrival = locked(&self.network).await_reply(1, ROW_WAIT * u32::from(waits), timeout);
@@ -222,7 +224,8 @@ impl Engine for ModelEngine {
             }
             arrival.clone().map(|()| reply)
         };
-        commands.iter().map(execute).collect()
+        let replies = commands.iter().map(execute);
+        replies.map(|reply| reply.map(Progress::Done)).collect()
     }
 
     fn changes(&mut self, timeout: Duration) -> Result<Option<Vec<Bytes>>, StoreError> {

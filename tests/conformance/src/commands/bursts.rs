@@ -104,6 +104,7 @@ impl Bursts {
             key: &keys()[1],
             tokens: TokenFactory::new(&names, &secret, self.requests[request].0),
             ttl: Duration::from_secs(if self.one_in(8) { 1_000 } else { 3_000 }),
+            is_renewed: true,
             fence: self.fence,
             sharing,
             unanswered_attempts: if is_retry { &attempts } else { &[] },

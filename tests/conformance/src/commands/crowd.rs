@@ -67,6 +67,7 @@ fn execute(request: u8, ttl: Duration, action: Action<'_>) -> Step {
         key: &keys()[1],
         tokens: TokenFactory::new(&names, &secret, 1),
         ttl,
+        is_renewed: true,
         fence: None,
         sharing: SHARING,
         unanswered_attempts: &[],

@@ -187,6 +187,7 @@ impl Generator {
             key: KEYS[key].as_bytes(),
             tokens: TokenFactory::new(&names, &secret, self.attempts[key][request]),
             ttl: self.seconds(&[1_000, 3_000, 9_000]),
+            is_renewed: true,
             fence,
             sharing,
             unanswered_attempts: &earlier,

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use tenure_client::StoreFault;
 use tenure_client::engine::{
-    Action, AfterRelease, Bytes, Command, Engine, KeyHolder, KeyInfo, KeyState, Reply, StoreError,
+    Action, AfterRelease, Bytes, Command, Engine, KeyHolder, KeyInfo, KeyState, Progress, Reply,
+    StoreError,
 };
 use tenure_core::commands::{Capabilities, CommandForm, Exchange, FORCE_RELEASE};
 use tenure_core::config::{LeaseConfig, Wait};
@@ -288,8 +289,14 @@ impl Engine for Redis {
         Ok(())
     }
 
-    fn execute(&mut self, commands: &[Command<'_>], _: Duration) -> Vec<Result<Reply, StoreError>> {
-        let replies = commands.iter().map(|command| self.execute_one(command));
+    fn execute(
+        &mut self,
+        commands: &[Command<'_>],
+        _: Duration,
+    ) -> Vec<Result<Progress, StoreError>> {
+        let replies = commands
+            .iter()
+            .map(|command| self.execute_one(command).map(Progress::Done));
         replies.collect()
     }
 
