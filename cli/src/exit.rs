@@ -3,12 +3,10 @@
 use std::sync::OnceLock;
 use std::{fmt, io};
 
-use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit, Signal, getpid, kill_current_process_group, setrlimit};
 use signal_hook::consts::SIGKILL;
 use signal_hook::low_level::emulate_default_handler;
 use tenure::{ConnectionFault, Error, Failure, Reason, ServerError, StoreFault, UnsuitableServer};
-use tenure_client::internal::{AFTER_ADDRESS, NO_THREAD, SYSTEM_GIVES_NO};
 
 pub(crate) const SUCCESS: u8 = 0;
 /// The job has not succeeded within `--done-within`.
@@ -154,33 +152,21 @@ impl ExitError {
     }
 }
 
-/// Returns whether an error says that the system has refused a thread or a socket. The library has
-/// no separate error for this.
+/// Returns whether the system has refused a thread or a socket.
 pub(crate) fn is_refusal_of_the_system(error: &Error) -> bool {
+    use ConnectionFault::{NoThread, Store};
+
     let (Error::Misconfigured(reason) | Error::Unavailable(reason)) = error else {
         return false;
     };
-    match reason {
-        Reason::Input(text) => text.starts_with(SYSTEM_GIVES_NO),
-        Reason::Failure {
-            failure: Failure::Connection(ConnectionFault::Store(_)),
-            text: Some(text),
-        } => text.starts_with(NO_THREAD),
-        Reason::Failure {
-            text: Some(text), ..
-        } => lacks_thread_for_lookup(text),
-        _ => false,
-    }
-}
-
-/// Returns whether the system has refused the thread that looks up the name of a host.
-///
-/// A busy Unix socket has the same error code, so the address must be a host and a port.
-fn lacks_thread_for_lookup(text: &str) -> bool {
-    let again = format!("{AFTER_ADDRESS}{}", io::Error::from(Errno::AGAIN));
-    text.split_once(&again)
-        .and_then(|(address, _)| address.rsplit_once(':'))
-        .is_some_and(|(host, port)| !host.contains('/') && port.parse::<u16>().is_ok())
+    matches!(
+        reason,
+        Reason::System(_)
+            | Reason::Failure {
+                failure: Failure::Connection(NoThread | Store(StoreFault::NoThread)),
+                ..
+            }
+    )
 }
 
 impl From<Error> for ExitError {
@@ -208,27 +194,15 @@ impl From<Error> for ExitError {
 /// Returns whether an option or the URL has to change. Otherwise, something on the server has to.
 fn is_wrong_setting(reason: &Reason) -> bool {
     use ConnectionFault::{Handshake, Store, TlsRefused};
-    /// Parts of the errors for a database that does not exist, for an unknown primary, and for a
-    /// server that is no sentinel.
-    const WRONG_URL: [&str; 4] = [
-        "DB index",
-        "SELECT is not allowed",
-        "No such master",
-        "unknown command 'SENTINEL'",
-    ];
+    use ServerError::{NoSentinel, UnknownDatabase, UnknownPrimary};
 
     match reason {
-        Reason::Failure {
-            failure: Failure::Connection(Handshake(ServerError::Other)),
-            text,
-        } => text
-            .as_ref()
-            .is_some_and(|text| WRONG_URL.iter().any(|part| text.contains(part))),
         Reason::Failure { failure, .. } => {
             matches!(
                 failure,
                 Failure::Connection(
                     TlsRefused
+                        | Handshake(UnknownDatabase | UnknownPrimary | NoSentinel)
                         | Store(StoreFault::WrongSettings)
                         | ConnectionFault::UnsuitableServer(
                             UnsuitableServer::NoCluster | UnsuitableServer::DifferentClusters

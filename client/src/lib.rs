@@ -123,6 +123,7 @@ pub use tenure_core::queries::Warning;
 pub use tenure_core::redis::NoNotifications;
 pub use tenure_core::replicas::{Confirmed, Replicas, ReplicasFault};
 pub use tenure_core::resp::ProtocolError;
+pub use tenure_core::store::ErrorText;
 pub use types::capabilities::Capabilities;
 pub use types::error::{Error, Lost, Reason};
 #[doc(hidden)]

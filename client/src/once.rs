@@ -40,8 +40,6 @@ pub use crate::work::results::keep::Keep;
 pub use crate::work::results::record::LastRun;
 #[doc(hidden)]
 pub use crate::work::results::record::Record;
-#[doc(hidden)]
-pub use crate::work::results::stored::NO_TABLE;
 #[cfg(feature = "serde")]
 pub use crate::work::results::value::Json;
 pub use crate::work::results::value::Value;

@@ -9,5 +9,4 @@ pub(crate) mod options;
 pub(crate) mod outcome;
 pub(crate) mod patience;
 pub(crate) mod store_error;
-pub(crate) mod texts;
 pub(crate) mod token;

@@ -52,7 +52,7 @@ use crate::error::{ConfigError, ConnectionFault, Failure};
 use crate::leases::ErrorReport;
 use crate::names::Names;
 use crate::record::{KeyInfo, QueueInfo};
-use crate::store::Bytes;
+use crate::store::{Bytes, ErrorText};
 use crate::time::{Deadline, DeadlineReason, Tick};
 pub use answer::{Answer, LockInfo, LockList, StoreFacts, Warning};
 use list::ListProgress;
@@ -487,8 +487,8 @@ impl Queries {
     }
 
     /// Ends a query with an error, and does not retry it.
-    pub fn finish_with_error(&mut self, id: QueryId, failure: Failure, text: &[u8]) {
-        self.finish(id, Err(ErrorReport::new(failure, text)));
+    pub fn finish_with_error(&mut self, id: QueryId, failure: Failure, text: impl Into<ErrorText>) {
+        self.finish(id, Err(ErrorReport::new(failure, text.into())));
     }
 
     /// Handles the loss of the connection while a step was waiting for its reply. Set
@@ -498,11 +498,15 @@ impl Queries {
             return;
         };
         if maybe_executed && pending.step.is_forced() {
-            return self.finish_with_error(id, Failure::OutcomeUnknown, &[]);
+            return self.finish_with_error(id, Failure::OutcomeUnknown, ErrorText::default());
         }
         if let Some(list) = &mut pending.list {
             if list.restart_count == MAX_RESTARTS {
-                return self.finish_with_error(id, Failure::Connection(fault), &[]);
+                return self.finish_with_error(
+                    id,
+                    Failure::Connection(fault),
+                    ErrorText::default(),
+                );
             }
             pending.step = list.restart();
         }
@@ -516,17 +520,18 @@ impl Queries {
 
     /// Handles a connection that failed or was lost. If the failure is permanent, all pending
     /// queries fail.
-    pub fn handle_connection_failed(&mut self, failure: Failure, text: &[u8]) {
+    pub fn handle_connection_failed(&mut self, failure: Failure, text: impl Into<ErrorText>) {
+        let text = text.into();
         if !failure.is_temporary() {
             while let Some((id, _)) = self.pending.first_key_value() {
-                self.finish_with_error(*id, failure, text);
+                self.finish_with_error(*id, failure, text.clone());
             }
         }
         self.note_connection_failure(failure, text);
     }
 
     /// Keeps the failure for the queries that time out before there is a connection.
-    pub(crate) fn note_connection_failure(&mut self, failure: Failure, text: &[u8]) {
+    pub(crate) fn note_connection_failure(&mut self, failure: Failure, text: ErrorText) {
         self.connection_error = Some(ErrorReport::new(failure, text));
     }
 
@@ -537,9 +542,11 @@ impl Queries {
         while let Some(&(_, id)) = self.deadlines.first().filter(|(at, _)| *at <= now) {
             let may_have_released = self.is_unanswered_force_release(id, withdraw(id));
             let error = match &self.connection_error {
-                _ if may_have_released => ErrorReport::new(Failure::OutcomeUnknown, &[]),
+                _ if may_have_released => {
+                    ErrorReport::new(Failure::OutcomeUnknown, ErrorText::default())
+                }
                 Some(connection_error) => connection_error.clone(),
-                None => ErrorReport::new(Failure::NoReply, &[]),
+                None => ErrorReport::new(Failure::NoReply, ErrorText::default()),
             };
             self.finish(id, Err(error));
         }
@@ -555,7 +562,7 @@ impl Queries {
             } else {
                 Failure::Closed
             };
-            self.finish_with_error(id, failure, &[]);
+            self.finish_with_error(id, failure, ErrorText::default());
         }
     }
 

@@ -45,6 +45,7 @@
 //! ```
 
 mod bytes;
+mod error_text;
 
 use alloc::boxed::Box;
 use core::time::Duration;
@@ -54,6 +55,7 @@ use crate::error::Failure;
 use crate::fence::FenceFault;
 use crate::names::{Names, Token, TokenKind};
 pub use bytes::Bytes;
+pub use error_text::ErrorText;
 
 /// A command, which the store executes atomically.
 #[derive(Clone, Copy, Debug)]
@@ -215,7 +217,7 @@ pub enum Reply {
         failure: Failure,
         /// Details for the error message. With `None`, the request keeps the details of its
         /// previous failure.
-        text: Option<Bytes>,
+        text: Option<ErrorText>,
         /// `false` if the store has certainly not executed the command.
         maybe_executed: bool,
     },
@@ -225,7 +227,7 @@ pub enum Reply {
         failure: Failure,
         /// Details for the error message. With `None`, the request keeps the details of its
         /// previous failure.
-        text: Option<Bytes>,
+        text: Option<ErrorText>,
         /// `false` if the store has certainly not executed the command.
         maybe_executed: bool,
     },

@@ -5,7 +5,6 @@ use std::future::Future;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
-use tenure_client::internal::SYSTEM_GIVES_NO;
 use tenure_client::runtime::{Driver, OwnerProcess};
 use tenure_client::{Config, Error, Reason};
 
@@ -126,8 +125,8 @@ impl SharedClient {
 }
 
 fn missing(what: &str, error: &std::io::Error) -> Error {
-    let text = format!("{SYSTEM_GIVES_NO} {what}: {error}");
-    Error::Misconfigured(Reason::Input(text.into()))
+    let text = format!("the system gives no {what}: {error}");
+    Error::Misconfigured(Reason::System(text.into()))
 }
 
 impl fmt::Debug for SharedClient {

@@ -31,4 +31,5 @@ pub use tenure_core::lease::Cause;
 pub use tenure_core::leases::{ErrorReport, Holder, Options};
 pub use tenure_core::names::Names;
 pub use tenure_core::redis::{ConnectionEvent, RedisConfig};
+pub use tenure_core::store::ErrorText;
 pub use transport::{Session, Transport};

@@ -12,8 +12,10 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 
-use tenure_core::error::ConfigError;
-use tenure_core::internal::{doubts_primary, has_unanswered_attempt, may_close_normally};
+use tenure_core::error::{ConfigError, ConnectionFault};
+use tenure_core::internal::{
+    doubts_primary, fail_to_connect, has_unanswered_attempt, may_close_normally,
+};
 use tenure_core::leases::{LeaseId, LeaseRequest, LeaseTable};
 use tenure_core::queries::{Query, QueryId};
 use tenure_core::redis::{NodeAddress, NodeId, Output, RedisClient, RedisConfig};
@@ -23,14 +25,13 @@ use super::assemble::open;
 use crate::api::locks::Locks;
 use crate::config::Config;
 use crate::credentials::logins::Logins;
-use crate::net::dial::overdue_look_up;
+use crate::net::dial::{lacks_thread, overdue_look_up};
 use crate::os::runtime::{Endpoint, Runtime, Stream};
 use crate::state::backend::{Backend, BackendEvent, ReceiveResult};
 use crate::state::create_shared_state;
 use crate::state::driver::Driver;
 use crate::types::capabilities::Capabilities;
 use crate::types::error::{Error, TlsError};
-use crate::types::texts::AFTER_ADDRESS;
 use logins::ConnectionLogins;
 use nodes::Nodes;
 
@@ -164,12 +165,6 @@ enum Transport<S> {
     Open(S),
 }
 
-/// Why an attempt to connect has failed, with the error message.
-enum ConnectFailure {
-    TlsRefused(String),
-    Other(String),
-}
-
 impl<S: Stream> Transport<S> {
     /// Makes progress with connecting, if a connection was requested. Is ready only when such an
     /// attempt ends.
@@ -190,15 +185,16 @@ impl<S: Stream> Transport<S> {
             .map_ok(|stream| *self = Transport::Open(stream))
     }
 
-    /// Ends an attempt to connect that has failed with `error`.
+    /// Ends an attempt to connect that has failed with `error`. Returns its fault and message.
     #[cold]
-    fn fail(&mut self, endpoint: &Endpoint, error: &io::Error) -> ConnectFailure {
+    fn fail(&mut self, endpoint: &Endpoint, error: &io::Error) -> (ConnectionFault, String) {
         self.abort();
-        let text = format!("{endpoint}{AFTER_ADDRESS}{error}");
-        match TlsError::inside(error) {
-            Some(TlsError::Permanent(_)) => ConnectFailure::TlsRefused(text),
-            Some(TlsError::Temporary(_)) | None => ConnectFailure::Other(text),
-        }
+        let fault = match TlsError::inside(error) {
+            Some(TlsError::Permanent { .. }) => ConnectionFault::TlsRefused,
+            _ if lacks_thread(error) => ConnectionFault::NoThread,
+            Some(TlsError::Temporary(_)) | None => ConnectionFault::ConnectFailed,
+        };
+        (fault, format!("{endpoint}: {error}"))
     }
 
     /// Returns the error for an attempt to connect whose time is up while the name servers are
@@ -329,10 +325,8 @@ impl<R: Runtime, S: Stream> Redis<R, S> {
     }
 
     fn handle_connect_failed(&mut self, now: Tick, error: &io::Error) {
-        match self.transport.fail(&self.endpoint, error) {
-            ConnectFailure::TlsRefused(text) => self.redis.handle_permanent_tls_error(now, &text),
-            ConnectFailure::Other(text) => self.redis.handle_connect_failed(now, &text),
-        }
+        let (fault, text) = self.transport.fail(&self.endpoint, error);
+        fail_to_connect(&mut self.redis, now, fault, &text);
     }
 }
 

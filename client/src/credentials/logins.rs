@@ -17,11 +17,12 @@ use tenure_core::error::StoreFault;
 use tenure_core::time::Tick;
 
 use super::provider::Provider;
-use super::refusals::{Refusal, Refusals, Schedule};
+use super::refusals::{Refusals, Schedule};
 use super::succession::Succession;
 use super::value::{Credentials, Login};
 use crate::os::runtime::{Runtime, Timer};
 use crate::types::patience;
+use crate::types::store_error::StoreError;
 
 /// The bounds of the pause between two calls. It doubles until a login succeeds.
 const PAUSE: [Duration; 2] = [Duration::from_millis(10), Duration::from_secs(1)];
@@ -38,8 +39,14 @@ const MAX_CALL_TIME: Duration = Duration::from_secs(60);
 const MAX_SERVERS: usize = 8_192;
 
 /// The error for a login whose user differs from `fixed_user`.
-pub(crate) const USER_IS_FIXED: &str =
-    "name the database in the URL; another user could get another one, with other locks";
+pub(crate) fn user_is_fixed() -> StoreError {
+    let text = "another user could get another one, with other locks";
+    StoreError::advised(
+        StoreFault::WrongSettings,
+        "name the database in the URL",
+        text,
+    )
+}
 
 /// Why a connection must not log in now.
 #[derive(Clone, Debug)]
@@ -48,7 +55,7 @@ pub(crate) enum NoLogin {
     Missing(String),
     /// The server has refused the newest login, and it is too early to repeat it.
     Refused {
-        refusal: Refusal,
+        refusal: StoreError,
         is_temporary: bool,
     },
 }
@@ -282,7 +289,7 @@ impl Logins {
         now: Tick,
         server: &str,
         login: &Login,
-        refusal: Refusal,
+        refusal: StoreError,
         schedule: Schedule,
     ) -> bool {
         let schedule = if refusal.fault == StoreFault::Denied {
@@ -299,7 +306,7 @@ impl Logins {
         let mut state = self.lock();
         let answer = match answer {
             Ok(new) if state.has_logged_in && self.changes_fixed_user(new.user.as_deref()) => {
-                Err(USER_IS_FIXED.to_owned())
+                Err(user_is_fixed().to_string())
             }
             answer => answer,
         };
@@ -427,7 +434,13 @@ mod tests {
             let mut logins = Logins::new(None, None);
             logins.follow(&last, Duration::from_secs(60));
             if let Ok(login) = logins.choose(Tick::ZERO, "", Duration::MAX) {
-                logins.handle_refused(Tick::ZERO, "", &login, Refusal::denied(""), Schedule::Slow);
+                logins.handle_refused(
+                    Tick::ZERO,
+                    "",
+                    &login,
+                    StoreError::new(StoreFault::Denied, ""),
+                    Schedule::Slow,
+                );
                 sent.push(minute);
             }
             last = logins;

@@ -7,6 +7,7 @@ use tenure_core::time::Tick;
 
 use super::value::Login;
 use crate::types::patience::{GRACE, PAUSE};
+use crate::types::store_error::StoreError;
 
 /// The first retries of the slow schedule, in seconds after the first refusal. One is early enough
 /// to save a lease, and the other is just before `GRACE` ends.
@@ -26,22 +27,6 @@ pub(crate) enum Schedule {
     Slow,
 }
 
-/// The error with which a server refused a login.
-#[derive(Clone, Debug)]
-pub(crate) struct Refusal {
-    pub(crate) fault: StoreFault,
-    pub(crate) text: String,
-}
-
-impl Refusal {
-    pub(crate) fn denied(text: &str) -> Refusal {
-        Refusal {
-            fault: StoreFault::Denied,
-            text: text.to_owned(),
-        }
-    }
-}
-
 #[derive(Clone, Default)]
 pub(super) struct Refusals {
     /// The last login that was accepted, unless it has been refused since.
@@ -54,7 +39,7 @@ pub(super) struct Refusals {
 #[derive(Clone)]
 struct Refused {
     login: Login,
-    refusal: Refusal,
+    refusal: StoreError,
     /// When it was last refused or sent.
     tried_at: Tick,
     /// The start of its slow schedule, and the time of the next slow retry.
@@ -84,7 +69,7 @@ impl Refusals {
         now: Tick,
         newest: &Login,
         timeout: Duration,
-    ) -> Result<Login, Refusal> {
+    ) -> Result<Login, StoreError> {
         let newest = self.claim_attempt(now, newest, timeout);
         let chosen = match (newest, self.accepted.clone()) {
             (Err(_), Some(accepted)) => self.claim_attempt(now, &accepted, timeout),
@@ -98,7 +83,7 @@ impl Refusals {
         now: Tick,
         login: &Login,
         timeout: Duration,
-    ) -> Result<Login, Refusal> {
+    ) -> Result<Login, StoreError> {
         if let Some(refused) = self.refused.iter_mut().find(|it| it.login == *login) {
             if now < refused.allowed_at(timeout) {
                 return Err(refused.refusal.clone());
@@ -136,7 +121,7 @@ impl Refusals {
         &mut self,
         now: Tick,
         login: &Login,
-        refusal: Refusal,
+        refusal: StoreError,
         schedule: Schedule,
     ) {
         let was_accepted = self.accepted.as_ref() == Some(login);
@@ -184,6 +169,10 @@ fn next_slow_retry(started_at: Tick, now: Tick) -> Tick {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn denied() -> StoreError {
+        StoreError::new(StoreFault::Denied, "")
+    }
     use crate::Credentials;
 
     /// Changes to the login that a file contains or a server accepts, as (second, new login). Both
@@ -217,7 +206,7 @@ mod tests {
                             true => Schedule::Slow,
                             false => Schedule::Quick,
                         };
-                        refusals.handle_refused(now, &login, Refusal::denied(""), schedule);
+                        refusals.handle_refused(now, &login, denied(), schedule);
                         failures.push(second);
                     }
                     Err(_) => {}
@@ -292,14 +281,11 @@ mod tests {
     fn unknown_error_keeps_the_working_password_and_a_slow_repeat_has_one_turn() {
         let at = |second| Tick::ZERO + Duration::from_secs(second);
         let [old, new] = [0, 1].map(|second| login_at(second, &[(1, "a:new")]));
-        let unknown = Refusal {
-            fault: StoreFault::Unknown,
-            text: String::new(),
-        };
+        let unknown = StoreError::new(StoreFault::Unknown, "");
         let mut refusals = Refusals::default();
         refusals.handle_accepted(&old, true);
-        refusals.handle_refused(at(0), &new, Refusal::denied(""), Schedule::Slow);
-        refusals.handle_refused(at(5), &new, Refusal::denied(""), Schedule::Slow);
+        refusals.handle_refused(at(0), &new, denied(), Schedule::Slow);
+        refusals.handle_refused(at(5), &new, denied(), Schedule::Slow);
         refusals.handle_refused(at(10), &old, unknown, Schedule::Quick);
         let chosen =
             [11, 12, 290, 300].map(|second| refusals.choose(at(second), &new, Duration::MAX).ok());
@@ -311,10 +297,10 @@ mod tests {
         let login = Login(None);
         let later = Tick::ZERO + 2 * GRACE;
         let mut refusals = Refusals::default();
-        refusals.handle_refused(Tick::ZERO, &login, Refusal::denied(""), Schedule::Quick);
+        refusals.handle_refused(Tick::ZERO, &login, denied(), Schedule::Quick);
         assert!(!refusals.is_recent(later));
         refusals.handle_accepted(&login, true);
-        refusals.handle_refused(later, &login, Refusal::denied(""), Schedule::Quick);
+        refusals.handle_refused(later, &login, denied(), Schedule::Quick);
         assert!(refusals.is_recent(later));
     }
 
@@ -323,7 +309,7 @@ mod tests {
         let (login, timeout) = (Login(None), Duration::from_millis(600));
         for (schedule, ms) in [(Schedule::Quick, 300), (Schedule::Slow, 5_000)] {
             let mut refusals = Refusals::default();
-            refusals.handle_refused(Tick::ZERO, &login, Refusal::denied(""), schedule);
+            refusals.handle_refused(Tick::ZERO, &login, denied(), schedule);
             let expected = Tick::ZERO + Duration::from_millis(ms);
             assert_eq!(refusals.allowed_at(&login, timeout), expected);
         }

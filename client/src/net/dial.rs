@@ -14,12 +14,11 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::{Either, select, select_all};
-use tenure_core::error::StoreFault;
 use tenure_core::store::{Action, Command};
 
 use crate::types::store_error::StoreError;
-pub(crate) use look_up::overdue_look_up;
 pub use look_up::{explain_error, explain_timeout, look_up};
+pub(crate) use look_up::{lacks_thread, overdue_look_up};
 
 /// How long an address has before the next one is tried as well, as in RFC 8305.
 const HEAD_START: Duration = Duration::from_millis(250);
@@ -98,7 +97,7 @@ pub fn must_not_arrive_late(command: &Command<'_>) -> bool {
 /// Returns whether the connection must be reset after this error. Otherwise the kernel goes on
 /// sending the command.
 pub fn needs_reset(command: &Command<'_>, error: &StoreError) -> bool {
-    error.fault == StoreFault::Io && error.maybe_executed && must_not_arrive_late(command)
+    error.fault.is_io() && error.maybe_executed && must_not_arrive_late(command)
 }
 
 #[cfg(test)]

@@ -265,7 +265,9 @@ impl Connector {
         endpoint: Endpoint,
         dial: impl Future<Output = io::Result<S>>,
     ) -> io::Result<TlsStream<S>> {
-        let (name, other_names) = self.names_of(&endpoint).map_err(explain::permanent_error)?;
+        let (name, other_names) = self
+            .names_of(&endpoint)
+            .map_err(|why| explain::permanent_error(why, None))?;
         let config = Arc::new(self.config(other_names).map_err(explain::temporary_error)?);
         let connection = ClientConnection::new(config, name.clone());
         let connection = connection.map_err(io::Error::other)?;

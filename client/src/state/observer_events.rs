@@ -12,7 +12,7 @@ use tenure_core::time::Tick;
 use super::lock_state::LockState;
 use crate::observers::clock_comparison::ClockStep;
 use crate::observers::observer::{Event, LockDetails, ObservedLock, Observer, call_each};
-use crate::types::error::{Error, Lost, as_reported};
+use crate::types::error::{Error, Lost};
 use crate::types::outcome::{Origin, PeriodMismatch};
 
 /// One queued event.
@@ -85,11 +85,11 @@ impl ObserverEvent {
                 is_repeat,
             } => match event {
                 ConnectionEvent::Up(info) => Event::Connected(info),
-                ConnectionEvent::Down(fault) => Event::Disconnected(as_reported(*fault)),
+                ConnectionEvent::Down(fault) => Event::Disconnected(*fault),
                 &ConnectionEvent::ConnectFailed { fault, ref text } => {
                     let text = text.as_deref();
                     Event::ConnectFailed {
-                        fault: as_reported(fault),
+                        fault,
                         text,
                         is_repeat,
                     }

@@ -22,7 +22,7 @@ pub(crate) fn outlasts(failure: Failure, now: Tick, taken_at: Tick, end: Tick) -
         Failure::TooManyUnanswered if end == Tick::MAX => return true,
         Failure::Server(ServerError::WrongType) => false,
         Failure::Connection(ConnectionFault::Store(
-            StoreFault::Unusable | StoreFault::Unsupported,
+            StoreFault::Unusable | StoreFault::Unsupported | StoreFault::NoResultsTable,
         )) => false,
         Failure::Server(_) | Failure::Connection(_) | Failure::TooManyUnanswered => true,
         _ => false,

@@ -73,10 +73,8 @@ impl TestStore {
     /// Makes the next command fail. If `maybe_executed` is true, the store executes the command,
     /// but still reports a failure.
     fn fail_next(&self, fault: StoreFault, maybe_executed: bool) {
-        self.state().next_error = Some(StoreError {
-            maybe_executed,
-            ..StoreError::new(fault, "on purpose")
-        });
+        let error = StoreError::new(fault, "on purpose");
+        self.state().next_error = Some(error.with_maybe_executed(maybe_executed));
     }
 
     fn take_log(&self) -> Vec<String> {

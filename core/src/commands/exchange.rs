@@ -13,7 +13,7 @@ use crate::lease::{Lease, OpKind};
 use crate::leases::{LeaseTable, Op};
 use crate::replicas::Replicas;
 use crate::resp::Arg;
-use crate::store::Reply;
+use crate::store::{ErrorText, Reply};
 use crate::time::Tick;
 use replies::{ReplyDetails, ReplyReader};
 
@@ -222,7 +222,7 @@ impl Exchange {
             // not retried it yet.
             Some((ParsedReply::Resend(form), at)) => (form.fallback_reply(op.kind), false, at),
             None => {
-                leases.set_error_text(op.id, &[]);
+                leases.set_error_text(op.id, ErrorText::default());
                 (form.fallback_reply(op.kind), maybe_executed, now)
             }
         };

@@ -7,7 +7,7 @@ use core::time::Duration;
 use super::LeaseId;
 use crate::error::Failure;
 use crate::lease::Loss;
-use crate::names::escape_text;
+use crate::store::ErrorText;
 use crate::time::Tick;
 
 /// An event for the caller of a request or the holder of a lock.
@@ -93,13 +93,13 @@ pub struct Holder {
 pub struct ErrorReport {
     /// The reason.
     pub failure: Failure,
-    /// The text of the server's error reply, escaped.
-    pub text: Option<Box<str>>,
+    /// The message of the server or the store.
+    pub text: Option<ErrorText>,
 }
 
 impl ErrorReport {
-    pub(crate) fn new(failure: Failure, text: &[u8]) -> ErrorReport {
-        let text = (!text.is_empty()).then(|| escape_text(text).into());
+    pub(crate) fn new(failure: Failure, text: ErrorText) -> ErrorReport {
+        let text = text.non_empty();
         ErrorReport { failure, text }
     }
 }

@@ -5,6 +5,7 @@ use core::time::Duration;
 use super::{LeaseId, LeaseTable, Op};
 use crate::error::Failure;
 use crate::lease::{Lease, State};
+use crate::store::ErrorText;
 use crate::time::Tick;
 
 impl LeaseTable {
@@ -87,7 +88,7 @@ impl LeaseTable {
         now: Tick,
         affected: impl Fn(&[u8]) -> bool,
         failure: Failure,
-        text: &[u8],
+        text: &ErrorText,
     ) {
         self.set_error_text_for(&affected, text);
         self.update_leases_of(now, affected, |lease, now| {
@@ -97,7 +98,12 @@ impl LeaseTable {
 
     /// Tells a request that has had no reply why its node has no connection.
     #[cold]
-    pub(crate) fn note_connection_error_for(&mut self, id: LeaseId, failure: Failure, text: &[u8]) {
+    pub(crate) fn note_connection_error_for(
+        &mut self,
+        id: LeaseId,
+        failure: Failure,
+        text: ErrorText,
+    ) {
         let Some(slot) = self.slot_mut(id) else {
             return;
         };
@@ -110,11 +116,15 @@ impl LeaseTable {
     }
 
     /// Stores the text of an error for the requests whose keys are `affected`.
-    pub(crate) fn set_error_text_for(&mut self, affected: impl Fn(&[u8]) -> bool, text: &[u8]) {
+    pub(crate) fn set_error_text_for(
+        &mut self,
+        affected: impl Fn(&[u8]) -> bool,
+        text: &ErrorText,
+    ) {
         for index in 0..self.slots.len() as u32 {
             let slot = &self.slots[index as usize];
             if slot.state != State::Done && !slot.lease.state().is_held() && affected(&slot.key) {
-                self.set_error_text(self.id(index), text);
+                self.set_error_text(self.id(index), text.clone());
             }
         }
     }

@@ -84,7 +84,7 @@ fn reused_slot_gets_a_new_lease_id() {
     assert_eq!(LeaseId::from_bits(second_id.to_bits()), second_id);
     // Late calls with the first ID do not affect the second lease.
     leases.handle_outcome(START, first_id, op.seq, Outcome::Granted { sent_at: START });
-    leases.set_error_text(first_id, b"ERR");
+    leases.set_error_text(first_id, "ERR".into());
     leases.identify_holder(first_id, b"x");
     leases.release(START, first_id);
     assert!(leases.lease(first_id).is_none() && leases.key(first_id).is_empty());

@@ -36,7 +36,7 @@ impl RedisClient {
     pub fn report_no_credentials(&mut self, text: &str) {
         self.node.events.report(ConnectionEvent::ConnectFailed {
             fault: ConnectionFault::NoCredentials,
-            text: Some(escape_text(text.as_bytes()).into()),
+            text: Some(text.into()),
         });
     }
 

@@ -9,6 +9,7 @@ use crate::connection::ServerInfo;
 use crate::error::ConnectionFault;
 use crate::leases::LeaseTable;
 use crate::resp::Value;
+use crate::store::ErrorText;
 use crate::time::Tick;
 
 /// A connection event that the caller should log.
@@ -28,8 +29,8 @@ pub enum ConnectionEvent {
     ConnectFailed {
         /// The reason.
         fault: ConnectionFault,
-        /// The text of the error reply, escaped.
-        text: Option<Box<str>>,
+        /// The message of the server, the store or the system.
+        text: Option<ErrorText>,
     },
     /// The [host](crate::driver::Host) of the step driver has failed on a connection that was up.
     /// Contains the escaped text of its error. [`Down`](ConnectionEvent::Down) follows.

@@ -11,6 +11,7 @@ use crate::connection::Response;
 use crate::error::{ConnectionFault, Failure};
 use crate::leases::LeaseTable;
 use crate::queries::{Queries, QueryId};
+use crate::store::ErrorText;
 use crate::time::Tick;
 
 pub(super) struct QueryHooks {
@@ -18,7 +19,7 @@ pub(super) struct QueryHooks {
     pub(super) handle_reply:
         fn(&Response<'_, QueryExchange>, Tick, &mut Queries, &mut LeaseTable, &mut Capabilities),
     pub(super) handle_no_reply: fn(&mut Queries, QueryId, bool, ConnectionFault),
-    pub(super) handle_connection_failed: fn(&mut Queries, Failure, &[u8]),
+    pub(super) handle_connection_failed: fn(&mut Queries, Failure, ErrorText),
     pub(super) handle_timeout: fn(&mut RedisClient, Tick),
     pub(super) close: fn(&mut RedisClient),
 }

@@ -337,7 +337,7 @@ impl Router {
                 if let Work::Query(query) = work {
                     tables
                         .queries
-                        .finish_with_error(*query, outage.failure(), &outage.text);
+                        .finish_with_error(*query, outage.failure(), outage.error_text());
                 }
             }
         }
@@ -362,7 +362,7 @@ impl Router {
             if let Some(outage) = outage {
                 tables
                     .queries
-                    .finish_with_error(query, outage.failure(), &outage.text);
+                    .finish_with_error(query, outage.failure(), outage.error_text());
             }
         }
     }
@@ -437,7 +437,7 @@ impl Router {
                 if self.record_redirect(now, tables, Request::of_query(query), redirect) {
                     tables.queries.schedule(query);
                 } else {
-                    tables.queries.finish_with_error(query, STILL_MOVING, &[]);
+                    tables.queries.finish_with_error(query, STILL_MOVING, "");
                 }
             }
         }
@@ -555,7 +555,7 @@ impl Router {
                 if let (Some(outage), Work::Lease(bits)) = (outage, work) {
                     let id = LeaseId::from_bits(bits);
                     let leases = &mut tables.leases;
-                    leases.note_connection_error_for(id, outage.failure(), &outage.text);
+                    leases.note_connection_error_for(id, outage.failure(), outage.error_text());
                 }
                 member.waiting.push_back(work);
             }

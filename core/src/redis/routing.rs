@@ -272,7 +272,7 @@ impl<'a> NodeInput<'a> {
         self.router.wake(self.id);
     }
 
-    fn fail_to_connect(self, now: Tick, fault: ConnectionFault, text: &str) {
+    pub(crate) fn fail_to_connect(self, now: Tick, fault: ConnectionFault, text: &str) {
         if self.router.node_mut(self.id).is_opening() {
             self.router
                 .handle_fault(now, self.tables, self.id, fault, text.as_bytes());

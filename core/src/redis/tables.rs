@@ -9,8 +9,8 @@ use super::{ConnectionEvent, NodeAddress, RedisConfig};
 use crate::error::{ConnectionFault, Failure};
 use crate::lease::Lease;
 use crate::leases::LeaseTable;
-use crate::names::escape_text;
 use crate::queries::Queries;
+use crate::store::ErrorText;
 use crate::time::Tick;
 
 #[derive(Clone, Debug)]
@@ -58,6 +58,10 @@ impl Outage {
         Failure::Connection(self.fault)
     }
 
+    pub(super) fn error_text(&self) -> ErrorText {
+        self.text.as_slice().into()
+    }
+
     /// Returns whether later requests are likely to meet the same fault. A connection that has
     /// merely ended says nothing about the next one.
     pub(super) fn concerns_later_requests(&self) -> bool {
@@ -69,15 +73,17 @@ impl Outage {
         if self.was_up {
             return ConnectionEvent::Down(fault);
         }
-        let text = (!self.text.is_empty()).then(|| escape_text(&self.text).into_boxed_str());
+        let text = self.error_text().non_empty();
         ConnectionEvent::ConnectFailed { fault, text }
     }
 
     /// If `address` could not be reached, adds it to the text, and who has announced it.
     pub(super) fn name_address(&mut self, address: &NodeAddress, announcer: Option<&str>) {
-        use ConnectionFault::{Closed, ConnectFailed, ConnectTimedOut};
+        use ConnectionFault::{Closed, ConnectFailed, ConnectTimedOut, NoThread};
         let remark = match (self.fault, announcer) {
-            (ConnectFailed | ConnectTimedOut | Closed, Some(announcer)) if !self.was_up => {
+            (ConnectFailed | NoThread | ConnectTimedOut | Closed, Some(announcer))
+                if !self.was_up =>
+            {
                 format!("{announcer} {address}, which cannot be reached")
             }
             (ConnectTimedOut, None) => format!("{address} does not answer"),
@@ -96,7 +102,7 @@ impl Outage {
         leases: &mut LeaseTable,
         affected: impl Fn(&[u8]) -> bool,
     ) {
-        leases.set_error_text_for(&affected, &self.text);
+        leases.set_error_text_for(&affected, &self.error_text());
         leases.update_leases_of(now, affected, |lease, _| {
             lease.note_connection_failure(self.failure());
         });
@@ -113,7 +119,7 @@ impl Outage {
             leases.update_leases_of(now, &affected, Lease::handle_connection_down);
         }
         if !self.was_up || !self.fault.is_temporary() {
-            leases.handle_connection_failed_for(now, affected, self.failure(), &self.text);
+            leases.handle_connection_failed_for(now, affected, self.failure(), &self.error_text());
         }
     }
 }

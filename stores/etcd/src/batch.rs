@@ -70,13 +70,12 @@ async fn execute_together(
             header: header.clone(),
             ..response
         }),
-        None => Err(StoreError {
-            maybe_executed: true,
-            ..StoreError::new(
-                StoreFault::Unusable,
-                "check that the server is etcd; its reply is incomplete",
-            )
-        }),
+        None => Err(StoreError::advised(
+            StoreFault::Unusable,
+            "check that the server is etcd",
+            "its reply is incomplete",
+        )
+        .with_maybe_executed(true)),
     };
     (0..count).map(next).collect()
 }

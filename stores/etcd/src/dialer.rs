@@ -32,14 +32,18 @@ impl Dialer {
         port: &str,
         round: usize,
     ) -> Result<Dialer, StoreError> {
-        let wrong = |text| StoreError::new(StoreFault::WrongSettings, text);
         let port = port
             .parse()
-            .map_err(|_| wrong("check the port".to_owned()))?;
+            .map_err(|_| StoreError::new(StoreFault::WrongSettings, "check the port"))?;
         #[cfg(feature = "_tls")]
         let tls = if tenure_client::internal::tls_mode(url).uses_tls() {
-            let mut config = tenure_client::Tls::config_for_database(url)
-                .map_err(|text| wrong(format!("check the files in ca, cert and key; {text}")))?;
+            let mut config = tenure_client::Tls::config_for_database(url).map_err(|text| {
+                StoreError::advised(
+                    StoreFault::WrongSettings,
+                    "check the files in ca, cert and key",
+                    text,
+                )
+            })?;
             config.alpn_protocols = vec![b"h2".to_vec()];
             let name = url.setting("server_name").unwrap_or(host);
             Some((std::sync::Arc::new(config).into(), name.to_owned()))

@@ -161,18 +161,16 @@ async fn read_together(
 }
 
 fn not_connected() -> StoreError {
-    StoreError::new(
+    StoreError::advised(
         StoreFault::Io,
-        "check that etcd is running; no member has answered",
+        "check that etcd is running",
+        "no member has answered",
     )
 }
 
 /// For an error before the write itself, or of a read.
 fn not_executed(error: StoreError) -> StoreError {
-    StoreError {
-        maybe_executed: false,
-        ..error
-    }
+    error.with_maybe_executed(false)
 }
 
 impl SwapStore for Etcd {

@@ -313,8 +313,10 @@ impl Api {
 
     /// Returns the newest `Date` header.
     pub(crate) fn date(&self) -> Result<Date, StoreError> {
-        let text = "let the proxy pass on the Date header of the API server; the replies have none";
-        locked(&self.date).ok_or_else(|| StoreError::new(StoreFault::WrongSettings, text))
+        let advice = "let the proxy pass on the Date header of the API server";
+        let text = "the replies have none";
+        locked(&self.date)
+            .ok_or_else(|| StoreError::advised(StoreFault::WrongSettings, advice, text))
     }
 
     pub(crate) fn now(&self) -> Local {

@@ -34,18 +34,14 @@ pub(crate) fn of_status(status: StatusCode, message: &str) -> StoreError {
         500.. => (StoreFault::Io, "check the API server and its etcd"),
         _ => return not_kubernetes(),
     };
-    StoreError {
-        maybe_executed: status.is_server_error(),
-        ..StoreError::new(fault, format!("{advice}; {} {message}", status.as_u16()))
-    }
+    StoreError::advised(fault, advice, format!("{} {message}", status.as_u16()))
+        .with_maybe_executed(status.is_server_error())
 }
 
 pub(crate) fn not_kubernetes() -> StoreError {
-    let text = "check the server in the kubeconfig; it does not reply like an API server";
-    StoreError {
-        maybe_executed: true,
-        ..StoreError::new(StoreFault::WrongSettings, text)
-    }
+    let advice = "check the server in the kubeconfig";
+    let text = "it does not reply like an API server";
+    StoreError::advised(StoreFault::WrongSettings, advice, text).with_maybe_executed(true)
 }
 
 /// Explains why no request could be made with these settings.
@@ -54,22 +50,19 @@ pub(crate) fn of_settings(error: &(dyn Error + 'static), plugin: Option<&str>) -
     let cause = cause.unwrap_or_else(|| error.to_string());
     match plugin {
         Some(plugin) => of_plugin(plugin, &cause),
-        None => StoreError::new(
-            StoreFault::WrongSettings,
-            format!("check the kubeconfig; {cause}"),
-        ),
+        None => StoreError::advised(StoreFault::WrongSettings, "check the kubeconfig", cause),
     }
 }
 
 pub(crate) fn of_plugin(name: &str, cause: &str) -> StoreError {
-    let text = format!("check that the login plugin {name} works; {cause}");
-    StoreError::new(StoreFault::WrongSettings, text)
+    let advice = format!("check that the login plugin {name} works");
+    StoreError::advised(StoreFault::WrongSettings, advice, cause)
 }
 
 /// Explains why a request got no reply.
 pub(crate) fn of_connection(error: &(dyn Error + 'static), host: &str) -> StoreError {
     if let Some(cause) = causes(error).find_map(without_secrets) {
-        return StoreError::new(StoreFault::Io, format!("check the login plugin; {cause}"));
+        return StoreError::advised(StoreFault::Io, "check the login plugin", cause);
     }
     if let Some(error) = causes(error).find_map(|it| dial::explain_error(it.downcast_ref()?)) {
         return error;
@@ -87,10 +80,8 @@ pub(crate) fn of_connection(error: &(dyn Error + 'static), host: &str) -> StoreE
         cause.downcast_ref(),
         Some(rustls::Error::InvalidCertificate(_))
     );
-    StoreError {
-        maybe_executed: kind != Some(io::ErrorKind::ConnectionRefused) && !is_untrusted,
-        ..StoreError::new(fault, format!("{advice}; {host}: {cause}"))
-    }
+    StoreError::advised(fault, advice, format!("{host}: {cause}"))
+        .with_maybe_executed(kind != Some(io::ErrorKind::ConnectionRefused) && !is_untrusted)
 }
 
 /// Returns whether the server was already closing the connection, and so has ignored the request.
@@ -137,8 +128,5 @@ fn without_secrets(error: &(dyn Error + 'static)) -> Option<String> {
 
 /// For an error of a read, or before the write itself.
 pub(crate) fn not_executed(error: StoreError) -> StoreError {
-    StoreError {
-        maybe_executed: false,
-        ..error
-    }
+    error.with_maybe_executed(false)
 }

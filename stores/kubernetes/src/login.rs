@@ -89,9 +89,9 @@ impl Login {
     /// Returns the error for a call that has timed out, if a plugin is still running.
     pub(crate) fn slow_plugin(&self) -> Option<StoreError> {
         let name = self.state.borrow().running_plugin.clone()?;
-        let text =
-            format!("check the login plugin {name}, or raise connect_timeout; it is still running");
-        Some(StoreError::new(StoreFault::Io, text))
+        let advice = format!("check the login plugin {name}, or raise connect_timeout");
+        let text = "it is still running";
+        Some(StoreError::advised(StoreFault::Io, advice, text))
     }
 
     /// Replaces the login of the kubeconfig. The server would prefer a certificate to the token.

@@ -49,7 +49,10 @@ where
                     "try again"
                 };
                 error.fault = StoreFault::Busy;
-                error.text = format!("{advice}, or {}", error.text);
+                error.advice = Some(match &error.advice {
+                    Some(other) => format!("{advice}, or {other}"),
+                    None => advice.to_owned(),
+                });
             }
         }
     }
@@ -87,7 +90,7 @@ where
     {
         if !error.fault.is_temporary() && api.login.logins.has_logged_in() {
             // Probably, a login plugin lacks the network.
-            error = StoreError::new(StoreFault::Io, error.text);
+            error = error.with_fault(StoreFault::Io).with_maybe_executed(false);
         }
         return Err((Cause::AsReported, error));
     }

@@ -98,8 +98,9 @@ impl Kubernetes {
 }
 
 fn not_connected() -> StoreError {
-    let text = "check that the API server is running; it has not answered";
-    StoreError::new(StoreFault::Io, text)
+    let advice = "check that the API server is running";
+    let text = "it has not answered";
+    StoreError::advised(StoreFault::Io, advice, text)
 }
 
 /// Returns a time that the server has certainly not passed.
@@ -127,7 +128,7 @@ async fn read_one(api: &Api, name: &str) -> Result<Loaded<Lease>, StoreError> {
     match insist_with_cause(api, || api.get(name)).await {
         // This refusal concerns all locks. So the client connects again, and reports it for all.
         Err((cause, error)) if error.fault == StoreFault::Denied && cause != Cause::AsReported => {
-            Err(StoreError::new(StoreFault::Io, error.text))
+            Err(error.with_fault(StoreFault::Io))
         }
         result => result.map(Lease::loaded).map_err(|(_, error)| error),
     }

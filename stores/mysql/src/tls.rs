@@ -71,9 +71,12 @@ pub(crate) fn explain(error: &Error, server: &Opts) -> Option<StoreError> {
     let error = match error {
         Error::Io(IoError::Io(error)) => error,
         Error::Io(IoError::Tls(_)) | Error::Driver(DriverError::NoKeyFound) => {
-            let text =
-                format!("check the files in ca, cert and key, and the name of the server; {error}");
-            return Some(StoreError::new(StoreFault::WrongSettings, text));
+            let advice = "check the files in ca, cert and key, and the name of the server";
+            return Some(StoreError::advised(
+                StoreFault::WrongSettings,
+                advice,
+                error,
+            ));
         }
         _ => return None,
     };

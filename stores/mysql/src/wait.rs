@@ -109,7 +109,7 @@ fn wait(
             _ => WaitEnd::TimedOut,
         },
         Err(error) if was_stopped || error::is_time_limit(&error) => WaitEnd::TimedOut,
-        Err(error) if error.fault == StoreFault::Io => return (WaitEnd::NoSignal, Err(error)),
+        Err(error) if error.fault.is_io() => return (WaitEnd::NoSignal, Err(error)),
         Err(_) => WaitEnd::NoSignal,
     };
     (end, Ok(connection))

@@ -67,7 +67,7 @@ impl Connection {
             address: Arc::clone(address),
             calls,
             outcomes,
-            thread: Some(thread.map_err(error::no_thread)?),
+            thread: Some(thread.map_err(StoreError::no_thread)?),
             busy_until: Some(Instant::now() + timeout),
             is_logged_in: false,
             failure: None,
@@ -100,10 +100,7 @@ impl Connection {
         }));
         self.busy_until = Some(Instant::now() + max_silence);
         let outcome = self.wait(deadline).flatten();
-        outcome.map_err(|error| StoreError {
-            maybe_executed: true,
-            ..error
-        })?;
+        outcome.map_err(|error| error.with_maybe_executed(true))?;
         result.try_recv().map_err(|_| error::closed())
     }
 
@@ -132,7 +129,7 @@ impl Connection {
             }
         };
         self.busy_until = None;
-        let ends_session = |error: &StoreError| error.fault == StoreFault::Io || !self.is_logged_in;
+        let ends_session = |error: &StoreError| error.fault.is_io() || !self.is_logged_in;
         self.failure = outcome.clone().err().filter(ends_session);
         self.is_logged_in = true;
         Ok(outcome)

@@ -1,13 +1,10 @@
-//! The errors of the store. Each message begins with what to do, because its end may be cut off.
+//! The errors of the store.
 //!
 //! An error of a call with the fault [`Io`] ends the session.
-
-use std::io;
 
 use oracledb::{Error, ErrorKind};
 use tenure_client::StoreFault::{self, Busy, Denied, Full, Io, Unknown, Unusable, WrongSettings};
 use tenure_client::engine::StoreError;
-use tenure_client::internal::NO_THREAD;
 
 const UNREACHABLE: &str = "check that the server is running and can be reached";
 const NOT_PRIMARY: &str = "connect to the primary database";
@@ -43,7 +40,7 @@ pub(crate) fn of(error: Error) -> StoreError {
         _ => (Io, UNREACHABLE),
     };
     let text = text.trim_end().replace('\n', " ");
-    StoreError::new(fault, format!("{advice}; {text}"))
+    StoreError::advised(fault, advice, text)
 }
 
 pub(crate) fn is_wrong_password(error: &Error) -> bool {
@@ -116,27 +113,24 @@ pub(crate) fn lost_lock() -> StoreError {
 
 /// A standby has locks of its own. It can become the primary, so the error is temporary.
 pub(crate) fn standby(role: &str) -> StoreError {
-    StoreError::new(Io, format!("{NOT_PRIMARY}; the role of this one is {role}"))
+    StoreError::advised(Io, NOT_PRIMARY, format!("the role of this one is {role}"))
 }
 
 pub(crate) fn no_reply() -> StoreError {
-    StoreError::new(Io, format!("{UNREACHABLE}; it has not replied in time"))
+    StoreError::advised(Io, UNREACHABLE, "it has not replied in time")
 }
 
 pub(crate) fn too_many_threads(count: usize) -> StoreError {
-    let text = format!("{UNREACHABLE}; {count} earlier connections still wait for its reply");
-    StoreError::new(Io, text)
-}
-
-pub(crate) fn no_thread(error: io::Error) -> StoreError {
-    StoreError::new(Io, format!("{NO_THREAD}; {error}"))
+    let text = format!("{count} earlier connections still wait for its reply");
+    StoreError::advised(Io, UNREACHABLE, text)
 }
 
 /// The driver panics if a server asks for something that it lacks.
 pub(crate) fn driver_panicked() -> StoreError {
-    let text = "check that this is an Oracle listener that does not require Native Network \
-        Encryption, and that the password has a verifier of version 12C; the driver has panicked";
-    StoreError::new(Unusable, text)
+    let advice = "check that this is an Oracle listener that does not require Native \
+        Network Encryption, and that the password has a verifier of version 12C";
+    let text = "the driver has panicked";
+    StoreError::advised(Unusable, advice, text)
 }
 
 pub(crate) fn closed() -> StoreError {

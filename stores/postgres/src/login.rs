@@ -67,7 +67,8 @@ impl Login {
         login.map_err(|mut error| {
             if uses_file && error.fault == StoreFault::Denied {
                 if let Some(about_file) = password_file::explain(file, host) {
-                    error.text = format!("{about_file}; {}", error.text);
+                    let advice = error.advice.take().unwrap_or_default();
+                    error.advice = Some(format!("{about_file}; {advice}"));
                 }
             }
             error

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use tenure_client::StoreFault;
 use tenure_client::engine::{Bytes, StoreError};
-use tenure_client::internal::{HOST_IS_SECOND_PRIMARY, HOST_IS_UNREACHABLE, LoginAttempt, dial};
+use tenure_client::internal::{LoginAttempt, dial};
 
 use crate::address::Address;
 use crate::error::{self, Cause, PostgresError};
@@ -84,7 +84,7 @@ fn record_failure(attempt: &LoginAttempt, error: &mut PostgresError) {
     if error.cause == Cause::RefusedByLdap {
         attempt.note_risk_of_lockout();
     }
-    let fault = attempt.handle_failure(error.fault, &error.text);
+    let fault = attempt.handle_failure(&error.clone().into());
     if fault != error.fault {
         error.fault = fault;
         error.cause = Cause::NoLogin;
@@ -198,9 +198,10 @@ fn choose(
                 format!("{}:{} is {}", host.name, host.port, state_after(error))
             });
             let states = states.collect::<Vec<_>>().join(", ");
-            return Err(PostgresError::new(
+            return Err(PostgresError::advised(
                 error.fault,
-                format!("check that this client can reach the primary; {states}"),
+                "check that this client can reach the primary",
+                states,
             ));
         }
     };
@@ -208,12 +209,12 @@ fn choose(
     // A primary with an older timeline than one seen before has been replaced, and may lack locks.
     let newest = address.learnt.newest_timeline.load(Ordering::Relaxed);
     if chosen.timeline < newest {
+        let advice = "start the new primary, or restart this client if the old one is meant";
         let text = format!(
-            "start the new primary, or restart this client if the old one is meant; the only \
-             writable host has timeline {}, but another had {}",
+            "the only writable host has timeline {}, but another had {}",
             chosen.timeline, newest
         );
-        return Err(PostgresError::new(StoreFault::Io, text));
+        return Err(PostgresError::advised(StoreFault::Io, advice, text));
     }
 
     // Two servers with the same timeline could both grant a lock. Two names of one server are fine.
@@ -221,9 +222,9 @@ fn choose(
         other.timeline == chosen.timeline && other.started_at != chosen.started_at
     };
     if answers.iter().flatten().any(is_rival) {
-        let text = "stop one of the servers, or remove it from the URL; two hosts accept writes, \
-            and neither has a newer timeline";
-        return Err(PostgresError::new(StoreFault::Io, text));
+        let advice = "stop one of the servers, or remove it from the URL";
+        let text = "two hosts accept writes, and neither has a newer timeline";
+        return Err(PostgresError::advised(StoreFault::Io, advice, text));
     }
 
     address
@@ -242,18 +243,26 @@ fn survey(
     if answers.len() <= 1 {
         return Survey::new();
     }
-    let state = |answer: &Result<Primary, PostgresError>| match answer {
-        Ok(primary) if primary.started_at == chosen.started_at => {
-            format!("primary, timeline {}", primary.timeline)
+    let mut facts = Survey::new();
+    for (host, answer) in address.hosts.iter().zip(answers) {
+        let (role, state) = match answer {
+            Ok(primary) if primary.started_at == chosen.started_at => {
+                ("primary", format!("primary, timeline {}", primary.timeline))
+            }
+            Ok(primary) => (
+                "second_primary",
+                format!("second primary, timeline {}", primary.timeline),
+            ),
+            Err(error) if error.cause == Cause::ReadOnly => ("standby", state_after(error)),
+            Err(error) => ("unreachable", state_after(error)),
+        };
+        // The state is for people. `tenure doctor` decides by the role.
+        for (fact, value) in [("host", &*state), ("role", role)] {
+            let name = format!("{fact} {}:{}", host.name, host.port);
+            facts.push((name.into_bytes().into(), value.into()));
         }
-        Ok(primary) => format!("{HOST_IS_SECOND_PRIMARY}, timeline {}", primary.timeline),
-        Err(error) => state_after(error),
-    };
-    let facts = address.hosts.iter().zip(answers).map(|(host, answer)| {
-        let name = format!("host {}:{}", host.name, host.port);
-        (name.into_bytes().into(), state(answer).into_bytes().into())
-    });
-    facts.collect()
+    }
+    facts
 }
 
 fn is_outage(error: &PostgresError) -> bool {
@@ -262,9 +271,8 @@ fn is_outage(error: &PostgresError) -> bool {
 
 /// Describes a host that has not answered as a primary.
 fn state_after(error: &PostgresError) -> String {
-    if *error == error::read_only() {
+    if error.cause == Cause::ReadOnly {
         return "read-only".to_owned();
     }
-    let (_advice, cause) = error.text.split_once("; ").unwrap_or(("", &error.text));
-    format!("{HOST_IS_UNREACHABLE}: {cause}")
+    format!("unreachable: {}", error.text)
 }

@@ -94,7 +94,8 @@ pub(crate) fn change(
 
 /// Returns the error for a missing table. Locks still work, so it does not end the connection.
 pub(crate) fn no_table() -> PostgresError {
-    PostgresError::new(StoreFault::Unsupported, tenure_client::once::NO_TABLE)
+    let advice = "create tenure_results in the schema of tenure_locks, as `tenure schema` shows";
+    PostgresError::advised(StoreFault::NoResultsTable, advice, "that table is missing")
 }
 
 /// Names this table in an error, and keeps a missing privilege for it from ending the connection.
@@ -102,8 +103,15 @@ pub(crate) fn explain(error: PostgresError) -> PostgresError {
     let advice = "grant this user select, insert, update and delete on tenure_results, as `tenure \
         schema` shows";
     match error.cause {
-        Cause::ResultsDenied => PostgresError::new(StoreFault::ResultsDenied, advice),
-        Cause::ResultsProtected => PostgresError::new(StoreFault::ResultsDenied, error.text),
+        Cause::ResultsDenied => {
+            PostgresError::advised(StoreFault::ResultsDenied, advice, error.text)
+        }
+        Cause::ResultsProtected => PostgresError {
+            fault: StoreFault::ResultsDenied,
+            maybe_executed: false,
+            cause: Cause::Other,
+            ..error
+        },
         Cause::Locked => PostgresError::new(
             StoreFault::Busy,
             "end the transaction that has locked tenure_results, tenure_locks or a row of them",

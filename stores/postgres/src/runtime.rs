@@ -11,7 +11,7 @@ use std::thread::{self, Thread};
 use std::time::Duration;
 
 use tenure_client::StoreFault;
-use tenure_client::internal::NO_THREAD;
+use tenure_client::engine::StoreError;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
@@ -174,8 +174,7 @@ impl Drop for Shared {
 }
 
 fn start_failed(error: io::Error) -> PostgresError {
-    let text = format!("{NO_THREAD}; {error}");
-    PostgresError::new(StoreFault::Io, text)
+    StoreError::no_thread(error).into()
 }
 
 /// Returns whether this thread is known to be in no Tokio runtime. That is not known while its

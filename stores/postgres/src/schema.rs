@@ -78,12 +78,10 @@ pub(crate) fn check_behind_pooler(
     if names.any(|name| squash(name) == squash(path)) {
         return Ok(());
     }
-    Err(PostgresError::new(
+    Err(PostgresError::advised(
         StoreFault::WrongSettings,
-        format!(
-            "connect directly, or as a new user whose search_path is {path}; a pooler cannot \
-             select a schema"
-        ),
+        format!("connect directly, or as a new user whose search_path is {path}"),
+        "a pooler cannot select a schema",
     ))
 }
 
@@ -115,8 +113,7 @@ pub(crate) fn create_tables(
         StoreFault::Denied => {
             let advice = "create the tables as another user, with the SQL from `tenure schema` or \
                 tenure_postgres::CREATE_TABLES";
-            let (_, words) = error.text.split_once("; ").unwrap_or(("", &error.text));
-            PostgresError::new(StoreFault::Denied, format!("{advice}; {words}"))
+            PostgresError::advised(StoreFault::Denied, advice, error.text)
         }
         _ => error,
     })

@@ -325,10 +325,12 @@ impl Postgres {
             // A commit keeps its rows locked while it waits for a standby.
             let table = self.table(until.saturating_duration_since(Instant::now()))?;
             if facts::lacks_standby(&table).unwrap_or(false) {
-                cause = Some(PostgresError::new(
-                    StoreFault::Busy,
-                    error::no_standby().text,
-                ));
+                cause = Some(PostgresError {
+                    fault: StoreFault::Busy,
+                    maybe_executed: false,
+                    cause: Cause::Other,
+                    ..error::no_standby()
+                });
             }
         }
         let blocked = || Err(cause.clone().unwrap_or_else(error::locked));

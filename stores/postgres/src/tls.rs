@@ -27,10 +27,8 @@ impl Connector {
     /// connection on.
     pub(crate) fn new(url: &DatabaseUrl, host: &str) -> Result<Connector, StoreError> {
         let mut config = Tls::config_for_database(url).map_err(|text| {
-            let text = format!(
-                "check the files in ca, cert and key (sslrootcert, sslcert and sslkey); {text}"
-            );
-            StoreError::new(StoreFault::WrongSettings, text)
+            let advice = "check the files in ca, cert and key (sslrootcert, sslcert and sslkey)";
+            StoreError::advised(StoreFault::WrongSettings, advice, text)
         })?;
         // With `sslnegotiation=direct`, the server insists on this name.
         config.alpn_protocols = vec![b"postgresql".to_vec()];

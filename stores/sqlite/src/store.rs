@@ -167,10 +167,7 @@ impl Sqlite {
             let is_failed_write = error::is_failed_write(&error);
             let error = error_of(error);
             let is_refused = matches!(error.fault, StoreFault::Busy | StoreFault::Full);
-            StoreError {
-                maybe_executed: !is_failed_write && !is_refused,
-                ..error
-            }
+            error.with_maybe_executed(!is_failed_write && !is_refused)
         })?;
         if grows {
             // If this fails, the next write on a full disk tries again.

@@ -102,11 +102,9 @@ impl Address {
                 }
             }
         }
-        let text = format!(
-            "connect to the primary itself; the server has redirected the client more than \
-             {MAX_REDIRECTS} times"
-        );
-        Err(StoreError::new(StoreFault::Io, text))
+        let advice = "connect to the primary itself";
+        let text = format!("the server has redirected the client more than {MAX_REDIRECTS} times");
+        Err(StoreError::advised(StoreFault::Io, advice, text))
     }
 
     /// Returns why an attempt to connect has timed out, if the cause is not the server.

@@ -168,8 +168,8 @@ impl OwnRuntime {
     fn new() -> Result<OwnRuntime, StoreError> {
         let runtime = Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| {
-            let text = format!("allow this process to open more files; {error}");
-            StoreError::new(StoreFault::Io, text)
+            let advice = "allow this process to open more files";
+            StoreError::advised(StoreFault::Io, advice, error)
         })?;
         Ok(OwnRuntime(Some(runtime)))
     }

@@ -90,9 +90,9 @@ impl<'a, V: Clone> Draft<'a, V> {
                 Output::Info(info, before.inspect_queue(time))
             }
             Operation::ForceRelease { .. } if self.cached.foreign_holder(self.now).is_some() => {
-                let text = "stop the program that holds this lock; it is not Tenure, and would not \
-                    notice a forced release";
-                return Err(StoreError::new(StoreFault::Unsupported, text));
+                let advice = "stop the program that holds this lock";
+                let text = "it is not Tenure, and would not notice a forced release";
+                return Err(StoreError::advised(StoreFault::Unsupported, advice, text));
             }
             Operation::ForceRelease {
                 released_by,

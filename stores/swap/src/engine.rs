@@ -14,8 +14,8 @@ use tenure_client::engine::{
     Bytes, ChangeNotifier, Command, ConnectionKind, Description, Engine, KeyInfo, PollingSettings,
     Progress, QueueInfo, ResultChange, StoreError,
 };
-use tenure_client::internal::{NO_THREAD, dial};
-use tenure_client::{Capabilities, StoreFault, system};
+use tenure_client::internal::dial;
+use tenure_client::{Capabilities, system};
 use tenure_core::time::Tick;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
@@ -127,10 +127,7 @@ impl<S: Server> SwapEngine<S> {
     ) -> Result<T, StoreError> {
         let (handle, _) = match &mut self.runtime {
             Some(runtime) => runtime,
-            none => none.insert(start_runtime().map_err(|error| {
-                let text = format!("{NO_THREAD}; {error}");
-                StoreError::new(StoreFault::Io, text)
-            })?),
+            none => none.insert(start_runtime().map_err(StoreError::no_thread)?),
         };
         let _context = handle.enter();
         // This thread may belong to another runtime, whose budget would stop the work.

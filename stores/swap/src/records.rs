@@ -193,12 +193,7 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         }
 
         // An operation without an output may have been executed if writes were on their way.
-        let no_reply = || {
-            Err(StoreError {
-                maybe_executed: batch.is_writing,
-                ..timed_out(timeout)
-            })
-        };
+        let no_reply = || Err(timed_out(timeout).with_maybe_executed(batch.is_writing));
         let outputs = batch.outputs.into_iter();
         outputs.map(|it| it.unwrap_or_else(no_reply)).collect()
     }
@@ -618,8 +613,9 @@ fn hasten_next_attempt(operation: &Operation<'_>, output: &mut Output, pause: Op
 /// Returns the error for a group that has no time for another round. It is `Busy` because the store
 /// did answer, so the client keeps its connection.
 fn contended() -> StoreError {
-    let text = "try again; the server is slow, or other clients keep changing this lock";
-    StoreError::new(StoreFault::Busy, text)
+    let advice = "try again";
+    let text = "the server is slow, or other clients keep changing this lock";
+    StoreError::advised(StoreFault::Busy, advice, text)
 }
 
 fn is_refusal(output: &Result<Output, StoreError>) -> bool {
@@ -630,9 +626,7 @@ fn is_refusal(output: &Result<Output, StoreError>) -> bool {
 }
 
 pub(crate) fn timed_out(timeout: Duration) -> StoreError {
-    let text = format!(
-        "check that the server is running; no reply within {} ms",
-        timeout.as_millis()
-    );
-    StoreError::new(StoreFault::Io, text)
+    let advice = "check that the server is running";
+    let text = format!("no reply within {} ms", timeout.as_millis());
+    StoreError::advised(StoreFault::Io, advice, text)
 }

@@ -129,7 +129,7 @@ fn compare_steps<I: Iterator<Item = Step>>(
     seeds: impl IntoIterator<Item = u64>,
     generate: impl Fn(u64) -> I,
 ) -> Result<(), Failure> {
-    store.engine.open(TIMEOUT).map_err(|error| error.text)?;
+    store.engine.open(TIMEOUT)?;
     for seed in seeds {
         let steps: Vec<Step> = generate(seed).take(STEPS).collect();
         if let Some(difference) = run_sequence(store, &steps)? {

@@ -1,6 +1,8 @@
 //! Turns an error into the problem and the fix that `tenure doctor` shows.
 
-use tenure::{Config, ConnectionFault, Error, Failure, Reason, ServerError, UnsuitableServer};
+use tenure::{
+    Config, ConnectionFault, Error, ErrorText, Failure, Reason, ServerError, UnsuitableServer,
+};
 
 use super::{Check, connection};
 use crate::exit;
@@ -8,22 +10,6 @@ use crate::exit;
 pub(super) const NEUTRAL_ADVICE: &str = "fix this problem, and run tenure doctor again";
 const SOCKET_ADVICE: &str =
     "check that the server is running, and check the path and the permissions of its socket";
-
-/// Parts of the replies of clusters and sentinels that have no code of their own, each with its fix.
-const ADVICE_BY_REPLY: [(&str, &str); 3] = [
-    (
-        "run the 'cluster",
-        "allow +cluster|slots +asking for this user, or on Ruvio +cluster",
-    ),
-    (
-        "No such master",
-        "correct the name of the primary in the URL; SENTINEL MASTERS lists the names",
-    ),
-    (
-        "unknown command 'SENTINEL'",
-        "name the sentinels in the URL, not the servers; their default port is 26379",
-    ),
-];
 
 /// Converts a connection error into a failed check. The output shows this check as `reach`.
 pub(super) fn check_of_failed_connection(config: &Config, error: &Error) -> Check {
@@ -85,45 +71,41 @@ fn advice_on_topology(error: &Error) -> Option<&'static str> {
             "this is no cluster; write redis:// with one host, or redis+sentinel:// with the \
              sentinels",
         ),
-        (Server(_) | Connection(Handshake(_)), Some(reply)) => {
-            let known = ADVICE_BY_REPLY.iter().find(|it| reply.contains(it.0));
-            known.map(|(_, advice)| *advice)
+        (Connection(Handshake(ServerError::UnknownPrimary)), _) => {
+            Some("correct the name of the primary in the URL; SENTINEL MASTERS lists the names")
+        }
+        (Connection(Handshake(ServerError::NoSentinel)), _) => {
+            Some("name the sentinels in the URL, not the servers; their default port is 26379")
+        }
+        (Server(_) | Connection(Handshake(_)), Some(reply))
+            if reply.contains("run the 'cluster") =>
+        {
+            Some("allow +cluster|slots +asking for this user, or on Ruvio +cluster")
         }
         _ => None,
     }
 }
 
 /// Returns the failure behind an error, and the text of the server, the store or the system.
-fn failure_of(error: &Error) -> Option<(Failure, Option<&str>)> {
+fn failure_of(error: &Error) -> Option<(Failure, Option<&ErrorText>)> {
     match error {
         Error::Unavailable(Reason::Failure { failure, text })
         | Error::Denied(Reason::Failure { failure, text })
         | Error::Misconfigured(Reason::Failure { failure, text })
         | Error::OutcomeUnknown(Reason::Failure { failure, text }) => {
-            Some((*failure, text.as_deref()))
+            Some((*failure, text.as_ref()))
         }
         _ => None,
     }
 }
 
-/// Splits the text of an error into the problem and the advice on how to fix it. Returns `None`
-/// unless the error comes from a file store or a database, whose format is `advice; problem`.
+/// Returns the problem and the advice on how to fix it, if the error comes from a file store or a
+/// database.
 pub(super) fn message_and_advice(error: &Error) -> Option<(&str, &str)> {
     let (Failure::Connection(ConnectionFault::Store(_)), Some(text)) = failure_of(error)? else {
         return None;
     };
-
-    // Before the server's own words, the advice can have several parts.
-    if let Some((before, message)) = text.split_once(" says: ")
-        && let Some((advice, _server)) = before.rsplit_once("; ")
-    {
-        return Some((message, advice));
-    }
-    Some(match (text.split_once("; "), error) {
-        (Some((advice, message)), _) => (message, advice),
-        (None, Error::Denied(_)) => ("a permission is missing", text),
-        (None, _) => (text, NEUTRAL_ADVICE),
-    })
+    Some((text.problem(), text.advice().unwrap_or(NEUTRAL_ADVICE)))
 }
 
 /// Returns the message of an error. If the server has denied access, the result is `refused: `
@@ -164,7 +146,7 @@ pub(super) fn advice_for(error: &Error, permissions: &str) -> String {
 }
 
 fn reply_in(error: &Error) -> Option<&str> {
-    failure_of(error)?.1
+    Some(failure_of(error)?.1?)
 }
 
 pub(super) fn permission_advice(permissions: &str) -> String {

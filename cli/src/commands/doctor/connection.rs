@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use tenure::runtime::Endpoint;
 use tenure::{Config, StoreInfo};
-use tenure_client::internal::{HOST_IS_SECOND_PRIMARY, HOST_IS_UNREACHABLE, TlsMode};
+use tenure_client::internal::TlsMode;
 
 use super::Check;
 use super::facts::{split_address, with_prefix};
@@ -96,22 +96,20 @@ fn find_transport<'a>(
 pub(super) fn check_hosts(info: &StoreInfo) -> impl Iterator<Item = Check> {
     with_prefix(info, "host ").map(|(host, state)| {
         let text = format!("{host}: {state}");
-        if state.starts_with(HOST_IS_SECOND_PRIMARY) {
-            Check::fail(
+        match info.fact(&format!("role {host}")) {
+            Some("second_primary") => Check::fail(
                 "host",
                 text,
                 "stop the old primary, and keep its data: clients that reach only this host take \
                  other locks",
-            )
-        } else if state.starts_with(HOST_IS_UNREACHABLE) {
-            Check::warn(
+            ),
+            Some("unreachable") => Check::warn(
                 "host",
                 text,
                 "find out why before you start it: if it is the newest primary, this client takes \
                  other locks",
-            )
-        } else {
-            Check::ok("host", text)
+            ),
+            _ => Check::ok("host", text),
         }
     })
 }

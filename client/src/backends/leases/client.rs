@@ -10,14 +10,14 @@ use tenure_core::commands::Risk;
 use tenure_core::connection::ServerInfo;
 use tenure_core::error::{ConfigError, ConnectionFault, Failure, StoreFault};
 use tenure_core::internal::{
-    has_sent_removal, keeps_connection, note_connection_error, note_failure,
+    has_sent_removal, keeps_connection, note_connection_error, note_failure, unescaped_text,
 };
 use tenure_core::lease::OpKind;
 use tenure_core::leases::{LeaseId, LeaseRequest, LeaseTable, Op};
 use tenure_core::names::Names;
 use tenure_core::queries::{Queries, Query, QueryId, QueryReply, QueryStep};
 use tenure_core::redis::ConnectionEvent;
-use tenure_core::store::Reply;
+use tenure_core::store::{ErrorText, Reply};
 use tenure_core::time::Tick;
 
 use super::awaited_keys::AwaitedKeys;
@@ -140,7 +140,7 @@ pub(super) struct EngineClient<E: Engine> {
     policy: Policy,
     /// An error that has ended two connections in a row, such as that of a read-only server. A new
     /// login does not show that it is over.
-    lasting_error: Option<(Failure, String)>,
+    lasting_error: Option<(Failure, ErrorText)>,
     settings: Settings,
     /// Results and events that have not been reported yet.
     unreported_events: VecDeque<BackendEvent>,
@@ -369,7 +369,7 @@ impl<E: Engine> EngineClient<E> {
                 // The gate returns `Io` for missing credentials and for a refusal that may pass.
                 // Its own fault names the real cause (rule S10).
                 let fault = match login_fault {
-                    Some(fault) if error.fault == StoreFault::Io => fault,
+                    Some(fault) if error.fault.is_io() => fault,
                     _ => ConnectionFault::Store(error.fault),
                 };
                 self.reopen(now, fault, error);
@@ -393,9 +393,9 @@ impl<E: Engine> EngineClient<E> {
     }
 
     /// Returns the last error of the provider of credentials, but only once.
-    fn take_provider_failure(&self) -> Option<(ConnectionFault, Box<str>)> {
+    fn take_provider_failure(&self) -> Option<(ConnectionFault, ErrorText)> {
         let text = self.logins.as_ref()?.logins.take_error()?;
-        Some((ConnectionFault::NoCredentials, text.into()))
+        Some((ConnectionFault::NoCredentials, unescaped_text(None, &text)))
     }
 
     /// Handles a store that has opened. `risk` is what it has found in the server's settings.
@@ -418,7 +418,7 @@ impl<E: Engine> EngineClient<E> {
         // still reports that error (rule S10).
         self.leases.handle_connection_up(now);
         if let Some((failure, text)) = self.lasting_error.take() {
-            note_failure(&mut self.leases, now, failure, text.as_bytes());
+            note_failure(&mut self.leases, now, failure, &text);
         }
         self.queries.handle_connection_up();
     }
@@ -525,7 +525,7 @@ impl<E: Engine> EngineClient<E> {
 
     fn handle_query_error(&mut self, now: Tick, id: QueryId, error: StoreError) {
         let fault = ConnectionFault::Store(error.fault);
-        let text = error.text.as_bytes();
+        let text = error.escaped_text();
         let queries = &mut self.queries;
         match error.fault {
             // A retry, by the client or by its caller, could remove the next holder (rule S5). A
@@ -534,7 +534,7 @@ impl<E: Engine> EngineClient<E> {
                 queries.finish_with_error(id, Failure::OutcomeUnknown, text)
             }
             // The client reopens the store and retries the query.
-            StoreFault::Io => queries.handle_no_reply(id, error.maybe_executed, fault),
+            _ if error.fault.is_io() => queries.handle_no_reply(id, error.maybe_executed, fault),
             _ => queries.finish_with_error(id, Failure::Connection(fault), text),
         }
         self.handle_fault(now, error);
@@ -585,13 +585,13 @@ impl<E: Engine> EngineClient<E> {
 
     fn handle_error(&mut self, now: Tick, op: &Op, sent_at: Tick, error: &StoreError) {
         let failure = Failure::Connection(ConnectionFault::Store(error.fault));
-        let text = Some(error.text.as_str().into());
+        let text = Some(error.escaped_text());
         let maybe_executed = error.maybe_executed;
 
         // `Reply::Unanswered` repeats a command as soon as the client has reconnected. This is
         // right for every release (rule S6). It is also right if the command was the first to
         // notice a connection that had ended while the client was idle.
-        let needs_reconnect = error.fault == StoreFault::Io
+        let needs_reconnect = error.fault.is_io()
             && (op.kind == OpKind::Release
                 || !op.waits && is_attempt(op) && self.policy.is_healthy());
 
@@ -634,12 +634,12 @@ impl<E: Engine> EngineClient<E> {
     /// Marks the store as closed after an error, and schedules the next attempt to open it.
     fn reopen(&mut self, now: Tick, fault: ConnectionFault, error: StoreError) {
         let was_open = self.policy.is_open();
-        let text = error.text.as_bytes();
+        let text = error.escaped_text();
         let failure = Failure::Connection(fault);
 
         // If the store has not replied since the last failure, a new connection has not helped.
         let is_repeated = was_open && !self.policy.is_healthy();
-        self.lasting_error = is_repeated.then(|| (failure, error.text.clone()));
+        self.lasting_error = is_repeated.then(|| (failure, text.clone()));
         self.policy.handle_failure(now, &self.leases);
 
         // Queued calls have not started, so the store has certainly not executed them.
@@ -665,7 +665,7 @@ impl<E: Engine> EngineClient<E> {
         // even if the store failed to open. Queuing a renewal clears the deadline, and the client
         // may have queued one while it was opening the store.
         self.leases.handle_connection_down(now);
-        self.queries.handle_connection_failed(failure, text);
+        self.queries.handle_connection_failed(failure, text.clone());
         if !was_open || !fault.is_temporary() {
             self.leases.handle_connection_failed(now, failure, text);
         } else {
@@ -673,7 +673,7 @@ impl<E: Engine> EngineClient<E> {
             note_connection_error(&mut self.leases, failure, text);
         }
 
-        let text = Some(error.text.into());
+        let text = Some(error.whole_text());
         let event = if was_open {
             ConnectionEvent::Down(fault)
         } else {

@@ -104,7 +104,7 @@ impl FailedWrites {
             // A user may have the right to store a result, but not to remove one.
             StoreFault::Busy | StoreFault::Full | StoreFault::ResultsDenied => !keys.is_empty(),
             // A damaged record also fails a batch of reads. A removal is never in a batch.
-            StoreFault::Unsupported => true,
+            StoreFault::Unsupported | StoreFault::NoResultsTable => true,
             _ => false,
         };
         if !may_concern_one_key {

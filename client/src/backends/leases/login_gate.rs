@@ -13,11 +13,12 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::select;
 use tenure_core::error::{ConnectionFault, StoreFault};
+use tenure_core::store::ErrorText;
 use tenure_core::time::Tick;
 
 use crate::config::Config;
-use crate::credentials::logins::{Logins, NoLogin, USER_IS_FIXED};
-use crate::credentials::refusals::{Refusal, Schedule};
+use crate::credentials::logins::{Logins, NoLogin, user_is_fixed};
+use crate::credentials::refusals::Schedule;
 use crate::credentials::value::Login;
 use crate::types::debug::opaque_debug;
 use crate::types::patience::GRACE;
@@ -39,7 +40,7 @@ pub struct LoginGate {
 
 #[derive(Default)]
 struct State {
-    unreported: Option<(ConnectionFault, Box<str>)>,
+    unreported: Option<(ConnectionFault, ErrorText)>,
     /// The timeout of the last attempt to open the store.
     timeout: Duration,
     /// The user of the last login.
@@ -178,17 +179,18 @@ impl LoginGate {
             .choose(self.now(), &server, timeout)
             .map_err(|why| match why {
                 NoLogin::Missing(text) => {
-                    let text = format!("check the source of the credentials; {text}");
+                    let advice = "check the source of the credentials";
+                    let error = StoreError::advised(StoreFault::Io, advice, text);
                     self.state().unreported =
-                        Some((ConnectionFault::NoCredentials, (*text).into()));
-                    StoreError::new(StoreFault::Io, text)
+                        Some((ConnectionFault::NoCredentials, error.whole_text()));
+                    error
                 }
                 NoLogin::Refused {
                     refusal,
                     is_temporary,
                 } => {
-                    let Refusal { fault, text } = refusal;
-                    StoreError::new(self.report(fault, &text, is_temporary), text)
+                    let fault = self.report(&refusal, is_temporary);
+                    refusal.with_fault(fault).with_maybe_executed(false)
                 }
             })?;
         let attempt = LoginAttempt {
@@ -198,7 +200,7 @@ impl LoginGate {
             may_lock: AtomicBool::new(false),
         };
         if self.logins.changes_fixed_user(attempt.user()) {
-            return Err(StoreError::new(StoreFault::WrongSettings, USER_IS_FIXED));
+            return Err(user_is_fixed());
         }
         Ok(attempt)
     }
@@ -211,20 +213,21 @@ impl LoginGate {
     }
 
     /// Keeps a refusal for the observers. Returns the fault for the store's error.
-    fn report(&self, fault: StoreFault, text: &str, is_temporary: bool) -> StoreFault {
+    fn report(&self, refusal: &StoreError, is_temporary: bool) -> StoreFault {
+        let fault = refusal.fault;
         let reported = if is_temporary {
             ConnectionFault::LoginRefused
         } else {
             ConnectionFault::Store(fault)
         };
         let mut state = self.state();
-        state.unreported = Some((reported, text.into()));
+        state.unreported = Some((reported, refusal.whole_text()));
         state.asked_at = None;
         if is_temporary { StoreFault::Io } else { fault }
     }
 
     /// Returns why a login has failed since the last call, on whichever connection.
-    pub fn take_failure(&self) -> Option<(ConnectionFault, Box<str>)> {
+    pub fn take_failure(&self) -> Option<(ConnectionFault, ErrorText)> {
         self.state().unreported.take()
     }
 
@@ -340,7 +343,8 @@ impl LoginAttempt {
 
     /// Records why the client has not got in. Returns the fault for the store's error.
     #[must_use]
-    pub fn handle_failure(&self, fault: StoreFault, text: &str) -> StoreFault {
+    pub fn handle_failure(&self, error: &StoreError) -> StoreFault {
+        let fault = error.fault;
         let gate = &self.gate;
         let may_lock = self.may_lock.load(Ordering::Relaxed);
         let is_refusal = match fault {
@@ -361,13 +365,10 @@ impl LoginAttempt {
         } else {
             Schedule::Quick
         };
-        let refusal = Refusal {
-            fault,
-            text: text.to_owned(),
-        };
+        let refusal = error.clone();
         let is_temporary =
             (gate.logins).handle_refused(gate.now(), &self.server, &self.login, refusal, schedule);
-        gate.report(fault, text, is_temporary)
+        gate.report(error, is_temporary)
     }
 
     /// Records a success or a failure.
@@ -377,7 +378,7 @@ impl LoginAttempt {
     pub fn finish<T>(&self, mut result: Result<T, StoreError>) -> Result<T, StoreError> {
         match &mut result {
             Ok(_) => self.handle_success(),
-            Err(error) => error.fault = self.handle_failure(error.fault, &error.text),
+            Err(error) => error.fault = self.handle_failure(error),
         }
         result
     }

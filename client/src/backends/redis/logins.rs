@@ -5,15 +5,16 @@ use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use tenure_core::error::{ConnectionFault, ServerError};
+use tenure_core::error::{ConnectionFault, ServerError, StoreFault};
 use tenure_core::redis::{NodeId, NodeLogin, RedisClient};
 use tenure_core::time::Tick;
 
 use crate::config::Config;
 use crate::credentials::logins::{Logins, NoLogin};
-use crate::credentials::refusals::{Refusal, Schedule};
+use crate::credentials::refusals::Schedule;
 use crate::credentials::value::Login;
 use crate::os::runtime::{Endpoint, Runtime, Timer};
+use crate::types::store_error::StoreError;
 
 /// A caller can read the reply to `AUTH` without waking the driver.
 const ANSWER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -282,7 +283,7 @@ impl Link {
                 Some(login.clone())
             }
             Some(Err(text)) => {
-                let refusal = Refusal::denied(&text);
+                let refusal = StoreError::new(StoreFault::Denied, &*text);
                 (self.logins).handle_refused(now, &self.server, login, refusal, Schedule::Quick);
                 None
             }

@@ -10,12 +10,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
 use std::{io, mem};
 
-use tenure_core::internal::has_unanswered_attempt;
+use tenure_core::internal::{fail_to_connect_node, has_unanswered_attempt};
 use tenure_core::redis::{NodeId, NodeInput, NodeOutput, Output, RedisClient};
 use tenure_core::time::Tick;
 
 use super::logins::ConnectionLogins;
-use super::{ConnectFailure, Dialler, MAX_READS_PER_ROUND, Transport};
+use super::{Dialler, MAX_READS_PER_ROUND, Transport};
 use crate::os::runtime::{Endpoint, Runtime, Stream};
 use crate::state::backend::{BackendEvent, ReceiveResult};
 use crate::state::watchers;
@@ -337,10 +337,8 @@ impl<R: Runtime, S: Stream> Socket<R, S> {
     }
 
     fn handle_connect_failed(&mut self, now: Tick, node: NodeInput<'_>, error: &io::Error) {
-        match self.transport.fail(&self.endpoint, error) {
-            ConnectFailure::TlsRefused(text) => node.handle_permanent_tls_error(now, &text),
-            ConnectFailure::Other(text) => node.handle_connect_failed(now, &text),
-        }
+        let (fault, text) = self.transport.fail(&self.endpoint, error);
+        fail_to_connect_node(node, now, fault, &text);
     }
 }
 

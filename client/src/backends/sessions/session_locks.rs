@@ -14,9 +14,7 @@ use tenure_core::store::{Action, Command, KeyHolder, KeyState, Reply};
 use tenure_core::time::Tick;
 
 use super::in_parallel::in_parallel;
-use super::one_session::{
-    Holders, OneSession, Replies, WantedLock, holder_for_display, reply_without_lock,
-};
+use super::one_session::{Holders, OneSession, WantedLock, holder_for_display, reply_without_lock};
 use super::session::{Owner, Session};
 use super::session_wait::SessionWait;
 use crate::backends::leases::engine_trait::{

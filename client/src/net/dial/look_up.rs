@@ -15,7 +15,6 @@ use tenure_core::error::StoreFault;
 
 use crate::os::process::OwnerProcess;
 use crate::types::store_error::StoreError;
-use crate::types::texts::NO_THREAD;
 
 /// An answer lasts four times as long as it has taken, up to this time. So a quick one is not
 /// reused.
@@ -73,11 +72,15 @@ pub async fn look_up(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
 
 /// Returns the error of a store if `error` is that of a look-up.
 pub fn explain_error(error: &io::Error) -> Option<StoreError> {
-    let text = match error.get_ref()?.downcast_ref()? {
-        Failed::Resolver(text) => format!("{ADVICE}; {text}"),
-        Failed::NoThread(text) => format!("{NO_THREAD}; {text}"),
-    };
-    Some(StoreError::new(StoreFault::Io, text))
+    Some(match error.get_ref()?.downcast_ref()? {
+        Failed::Resolver(text) => StoreError::advised(StoreFault::Io, ADVICE, text),
+        Failed::NoThread(text) => StoreError::no_thread(text),
+    })
+}
+
+/// Returns whether `error` is that of a look-up for which the system has refused a thread.
+pub(crate) fn lacks_thread(error: &io::Error) -> bool {
+    explain_error(error).is_some_and(|error| error.fault == StoreFault::NoThread)
 }
 
 /// Returns the error of a store whose attempt to connect has timed out, if that is due to the
@@ -210,7 +213,7 @@ mod tests {
             .await
             .unwrap();
         let error = explain_error(&io::Error::other(unknown.unwrap_err())).unwrap();
-        assert_eq!(error.text, format!("{ADVICE}; {HOST}: unknown"));
+        assert_eq!(error.to_string(), format!("{ADVICE}; {HOST}: unknown"));
         assert!(ask(HOST, |_| Ok(Vec::new())).await.unwrap().is_ok());
     }
 }

@@ -35,10 +35,11 @@ pub(super) fn has_cause(error: &Error, cause: &str) -> bool {
 /// Explains a rustls error as a database does: with the advice first.
 pub(super) fn store_error(error: &Error, name: Option<&ServerName<'_>>) -> StoreError {
     let explained = explain_error(error, name);
-    let Some(TlsError::Permanent(text)) = TlsError::inside(&explained) else {
-        return StoreError::new(
+    let Some(TlsError::Permanent { problem, advice }) = TlsError::inside(&explained) else {
+        return StoreError::advised(
             StoreFault::Io,
-            format!("check that the server is running; {explained}"),
+            "check that the server is running",
+            explained,
         );
     };
     let fault = match error {
@@ -49,10 +50,10 @@ pub(super) fn store_error(error: &Error, name: Option<&ServerName<'_>>) -> Store
         }
         _ => StoreFault::WrongSettings,
     };
-    let (problem, advice) = text
-        .split_once("; ")
-        .unwrap_or((text, "check the certificate of the server"));
-    StoreError::new(fault, format!("{advice}; {problem}"))
+    let advice = advice
+        .as_deref()
+        .unwrap_or("check the certificate of the server");
+    StoreError::advised(fault, advice, problem)
 }
 
 /// Creates an error for a problem that can go away even if the settings stay the same.
@@ -65,89 +66,109 @@ pub(super) fn temporary_error(why: impl Into<String>) -> io::Error {
 /// Most of these errors are permanent: the problem remains until the settings are changed.
 pub(super) fn explain_error(error: &Error, name: Option<&ServerName<'_>>) -> io::Error {
     let name = name.map_or("the server".into(), ServerName::to_str);
-    let why = match error {
-        Error::InvalidCertificate(error) => &explain_certificate_error(error, &name),
+    match error {
+        Error::InvalidCertificate(error) => explain_certificate_error(error, &name),
         Error::AlertReceived(alert) => match alert {
-            AlertDescription::CertificateRequired => {
-                "the server requires a client certificate; set cert and key"
-            }
-            alert if REJECTIONS.contains(alert) => &format!(
-                "the server rejected the client certificate ({alert:?}); check that it is valid, \
-                 and that the server trusts its authority"
+            AlertDescription::CertificateRequired => permanent_error(
+                "the server requires a client certificate",
+                Some("set cert and key"),
+            ),
+            alert if REJECTIONS.contains(alert) => permanent_error(
+                &format!("the server rejected the client certificate ({alert:?})"),
+                Some("check that it is valid, and that the server trusts its authority"),
             ),
             // With TLS 1.2, a missing client certificate can also cause this alert.
-            AlertDescription::HandshakeFailure => {
-                "the server ended the handshake (HandshakeFailure); it may require a client \
-                 certificate, or other ciphers"
+            AlertDescription::HandshakeFailure => permanent_error(
+                "the server ended the handshake (HandshakeFailure)",
+                Some("it may require a client certificate, or other ciphers"),
+            ),
+            AlertDescription::ProtocolVersion => {
+                permanent_error("the server supports neither TLS 1.2 nor TLS 1.3", None)
             }
-            AlertDescription::ProtocolVersion => "the server supports neither TLS 1.2 nor TLS 1.3",
-            AlertDescription::UnrecognisedName => {
-                &format!("the server does not know the name {name}; check server_name")
-            }
-            alert => return temporary_error(format!("the server says {alert:?}")),
+            AlertDescription::UnrecognisedName => permanent_error(
+                &format!("the server does not know the name {name}"),
+                Some("check server_name"),
+            ),
+            alert => temporary_error(format!("the server says {alert:?}")),
         },
-        Error::InvalidMessage(_) => {
-            "the server does not use TLS on this port; connect to its TLS port, or use redis:// or \
-             valkey://"
-        }
-        Error::PeerIncompatible(why) => {
-            &format!("the server supports no TLS settings that this client supports: {why:?}")
-        }
-        error => return temporary_error(error.to_string()),
-    };
-    permanent_error(why)
+        Error::InvalidMessage(_) => permanent_error(
+            "the server does not use TLS on this port",
+            Some("connect to its TLS port, or use redis:// or valkey://"),
+        ),
+        Error::PeerIncompatible(why) => permanent_error(
+            &format!("the server supports no TLS settings that this client supports: {why:?}"),
+            None,
+        ),
+        error => temporary_error(error.to_string()),
+    }
 }
 
 /// Creates an error for a problem that remains until the settings are changed.
-pub(super) fn permanent_error(why: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, TlsError::Permanent(why.into()))
+pub(super) fn permanent_error(problem: &str, advice: Option<&str>) -> io::Error {
+    let error = TlsError::Permanent {
+        problem: problem.into(),
+        advice: advice.map(Into::into),
+    };
+    io::Error::new(io::ErrorKind::InvalidData, error)
 }
 
-fn explain_certificate_error(error: &CertificateError, name: &str) -> String {
+fn explain_certificate_error(error: &CertificateError, name: &str) -> io::Error {
     const SET_SERVER_NAME: &str = "set server_name to a name in the certificate";
     const VERIFY_CHAIN: &str = "add tls=verify-chain to check only its authority";
-    let wrong_name = |hint: String| format!("the certificate is not valid for {name}; {hint}");
-    let what = match error {
+    let (what, advice) = match error {
         // `BadSignature` usually means that the certificate authority was recreated with the same
         // name but a new key.
-        CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-            "is not signed by a trusted authority; set ca to the certificate of its authority (in \
-             psql: sslrootcert), or add tls=encrypt-only, which also accepts an impostor"
-        }
-        _ if is_variant(error, "Expired") => {
-            "has expired; renew it on the server, or correct the clock of this machine"
-        }
-        _ if is_variant(error, "NotValidYet") => {
-            "is not valid yet; correct the clock of this machine, or that of its authority"
-        }
+        CertificateError::UnknownIssuer | CertificateError::BadSignature => (
+            "is not signed by a trusted authority",
+            Some(
+                "set ca to the certificate of its authority (in psql: sslrootcert), or add \
+                 tls=encrypt-only, which also accepts an impostor",
+            ),
+        ),
+        _ if is_variant(error, "Expired") => (
+            "has expired",
+            Some("renew it on the server, or correct the clock of this machine"),
+        ),
+        _ if is_variant(error, "NotValidYet") => (
+            "is not valid yet",
+            Some("correct the clock of this machine, or that of its authority"),
+        ),
         _ if is_variant(error, "NotValidForName") => {
-            return wrong_name(match presented_names(error).as_deref() {
+            let advice = match presented_names(error).as_deref() {
                 None => SET_SERVER_NAME.into(),
                 Some("") => format!("it contains no name at all, so {VERIFY_CHAIN}"),
                 Some(names) => format!("{SET_SERVER_NAME}: {names}, or {VERIFY_CHAIN}"),
-            });
+            };
+            let problem = format!("the certificate is not valid for {name}");
+            return permanent_error(&problem, Some(&advice));
         }
-        CertificateError::Revoked => "has been revoked",
-        _ if is_variant(error, "InvalidPurpose") => "is not a server certificate",
+        CertificateError::Revoked => ("has been revoked", None),
+        _ if is_variant(error, "InvalidPurpose") => ("is not a server certificate", None),
         CertificateError::Other(OtherError(other)) => match &*other.to_string() {
-            IS_AUTHORITY => {
-                "is self-signed as an authority (CA:TRUE); set ca to it (sslrootcert in psql, not \
-                 possible on MySQL), or add tls=encrypt-only, which also accepts an impostor"
-            }
-            OLD_VERSION => {
-                "has X.509 version 1, which cannot be checked; give the server one of version 3, \
-                 or add tls=encrypt-only, which also accepts an impostor"
-            }
-            other => &format!("cannot be used: {other}"),
+            IS_AUTHORITY => (
+                "is self-signed as an authority (CA:TRUE)",
+                Some(
+                    "set ca to it (sslrootcert in psql, not possible on MySQL), or add \
+                     tls=encrypt-only, which also accepts an impostor",
+                ),
+            ),
+            OLD_VERSION => (
+                "has X.509 version 1, which cannot be checked",
+                Some(
+                    "give the server one of version 3, or add tls=encrypt-only, which also \
+                     accepts an impostor",
+                ),
+            ),
+            other => (&*format!("cannot be used: {other}"), None),
         },
         other => {
             // In early versions of rustls 0.23, only the outer error implements `Display`.
             let text = Error::from(other.clone()).to_string();
             let text = text.trim_start_matches("invalid peer certificate: ");
-            &format!("cannot be used: {text}")
+            (&*format!("cannot be used: {text}"), None)
         }
     };
-    format!("the certificate of {name} {what}")
+    permanent_error(&format!("the certificate of {name} {what}"), advice)
 }
 
 /// Returns whether `error` is the variant `name`, with or without the suffix `Context`.
@@ -198,7 +219,7 @@ mod tests {
 
     #[track_caller]
     fn assert_says(error: CertificateError, expected: &str) {
-        let text = explain_certificate_error(&error, "host");
+        let text = explain_certificate_error(&error, "host").to_string();
         assert!(text.contains(expected), "{text}");
     }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tenure_core::error::{ConnectionFault, Failure};
+use tenure_core::error::{ConnectionFault, Failure, StoreFault};
 use tenure_core::queries::{Answer, ResultChange};
 use tenure_core::store::Bytes;
 
@@ -10,11 +10,6 @@ use crate::api::lock::Held;
 use crate::api::queries::QueryFuture;
 use crate::state::handle::Handle;
 use crate::types::error::{Error, Reason};
-
-/// The start of a store's error if it has no table for results. Work must not run then, but there
-/// is no run to show or to forget.
-pub const NO_TABLE: &str =
-    "create tenure_results in the schema of tenure_locks, as `tenure schema` shows";
 
 pub(crate) async fn read_bytes(handle: &Arc<Handle>, name: &[u8]) -> Result<Option<Bytes>, Error> {
     Ok(match QueryFuture::result(handle, name, None).await? {
@@ -65,11 +60,13 @@ pub(crate) fn check_store(can_store_results: bool) -> Result<(), Error> {
     Ok(())
 }
 
+/// Without a table for results, work must not run, but there is no run to show or to forget.
 pub(crate) fn default_without_table<T: Default>(error: Error) -> Result<T, Error> {
     match &error {
         Error::Misconfigured(Reason::Failure {
-            text: Some(text), ..
-        }) if text.starts_with(NO_TABLE) => Ok(T::default()),
+            failure: Failure::Connection(ConnectionFault::Store(StoreFault::NoResultsTable)),
+            ..
+        }) => Ok(T::default()),
         _ => Err(error),
     }
 }

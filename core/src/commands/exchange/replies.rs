@@ -90,7 +90,7 @@ impl ReplyReader<'_> {
             }
             earlier_reply => {
                 if let Some(text) = value.error() {
-                    self.leases.set_error_text(id, text);
+                    self.leases.set_error_text(id, text.into());
                 }
                 if reads_ttl && remaining_replies == 0 {
                     self.handle_ttl(earlier_reply, value, details)
@@ -192,7 +192,7 @@ impl ReplyReader<'_> {
         }
         let text = b"use a plain lock; Ruvio has no fences or queues, which `fenced`, `fair`, \
             `max_waiters`, `shared`, `limit`, `lead` and a wait for several locks need";
-        self.leases.set_error_text(op.id, text);
+        self.leases.set_error_text(op.id, text.into());
         let fault = ConnectionFault::Store(StoreFault::Unsupported);
         failure_reply(Failure::Connection(fault), false)
     }
@@ -431,7 +431,7 @@ impl ReplyReader<'_> {
             return reply;
         };
         let text = value.error().unwrap_or_default();
-        self.leases.set_error_text(self.exchange.op.id, text);
+        self.leases.set_error_text(self.exchange.op.id, text.into());
         let lease = self.leases.lease(self.exchange.op.id);
         let failure = match confirm::parse_confirmation(replicas, value) {
             failure if lease.is_none_or(Lease::has_replicas) => failure,

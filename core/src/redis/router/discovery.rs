@@ -452,11 +452,11 @@ impl Router {
         self.events.report(outage.event());
         tables
             .queries
-            .handle_connection_failed(outage.failure(), &outage.text);
+            .handle_connection_failed(outage.failure(), outage.error_text());
         // With a map, each request learns only of the failure of its own node (rule S22).
         if !self.knows_owners() {
             let leases = &mut tables.leases;
-            leases.note_connection_error(outage.failure(), &outage.text);
+            leases.note_connection_error(outage.failure(), outage.error_text());
         }
         outage.tell(now, &mut tables.leases, |_| true);
     }

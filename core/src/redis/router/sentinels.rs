@@ -166,7 +166,13 @@ impl Sentinels {
 /// Sums up the failures of all sentinels. There is at least one, and the most telling comes first.
 pub(super) fn common_failure(failures: &[Outage]) -> Outage {
     // A sentinel that has just started may not know the name yet. That is final only if all say so.
-    let is_refusal = |it: &&Outage| it.fault == ConnectionFault::Handshake(ServerError::Other);
+    let is_refusal = |it: &&Outage| {
+        use ServerError::{NoSentinel, Other, UnknownPrimary};
+        matches!(
+            it.fault,
+            ConnectionFault::Handshake(UnknownPrimary | NoSentinel | Other)
+        )
+    };
     let other = failures.iter().find(|it| !is_refusal(it));
     let outage = other.unwrap_or(&failures[0]);
     let cause: &[u8] = match outage.fault {

@@ -621,7 +621,7 @@ fn events_have_the_text_of_a_read_error() {
             Step::Connection(ConnectionEvent::HostFailed(first)),
             Step::Connection(ConnectionEvent::Down(_)),
             Step::Connection(ConnectionEvent::ConnectFailed { text: Some(second), .. }),
-        ] if **first == *"bad record" && first == second
+        ] if **first == *"bad record" && **first == **second
     ));
 }
 

@@ -155,10 +155,7 @@ impl Network {
         self.duration_of_call = needed.min(timeout);
         if needed > timeout {
             self.socket = Socket::Closed;
-            return Err(StoreError {
-                maybe_executed: true,
-                ..StoreError::new(StoreFault::Io, "no reply")
-            });
+            return Err(StoreError::new(StoreFault::Io, "no reply").with_maybe_executed(true));
         }
         Ok(())
     }
