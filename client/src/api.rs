@@ -14,7 +14,7 @@ pub(crate) mod drain;
 mod health;
 pub(crate) mod inspection;
 pub(crate) mod keep;
-mod lead;
+pub(crate) mod lead;
 pub(crate) mod queries;
 mod request_options;
 pub(crate) mod transaction;

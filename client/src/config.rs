@@ -7,8 +7,8 @@ mod checks;
 #[cfg(feature = "serde")]
 mod deserialize;
 mod keys;
-mod location;
-mod redis;
+pub(crate) mod location;
+pub(crate) mod redis;
 pub(crate) mod session_timing;
 mod sessions;
 pub(crate) mod timeouts;
@@ -222,9 +222,7 @@ impl Config {
         self
     }
 
-    /// Returns `false` after [`no_table_creation`](Config::no_table_creation). For the stores of
-    /// this project.
-    #[doc(hidden)]
+    /// Returns `false` after [`no_table_creation`](Config::no_table_creation).
     pub fn creates_tables(&self) -> bool {
         self.creates_tables
     }

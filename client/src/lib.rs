@@ -126,8 +126,6 @@ pub use tenure_core::resp::ProtocolError;
 pub use tenure_core::store::ErrorText;
 pub use types::capabilities::Capabilities;
 pub use types::error::{Error, Lost, Reason};
-#[doc(hidden)]
-pub use types::escape::Escaped;
 pub use types::options::LockOptions;
 pub use types::token::OwnerToken;
 pub use url::DatabaseUrl;

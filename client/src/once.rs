@@ -25,21 +25,12 @@
 
 pub use crate::types::outcome::{MAX_RESULT_SIZE, NoResult, Once, Origin, PeriodMismatch};
 pub use crate::work::history::Jobs;
-#[doc(hidden)]
-pub use crate::work::history::runs::Attempts;
 pub use crate::work::history::runs::{History, JobRun};
-#[doc(hidden)]
-pub use crate::work::once::plan::{Claim, Plan};
 pub use crate::work::once::spawned::Spawning;
-#[cfg(feature = "system")]
-#[doc(hidden)]
-pub use crate::work::once::transaction::InTransaction;
 #[cfg(feature = "calendar")]
 pub use crate::work::periods::period::Period;
 pub use crate::work::results::keep::Keep;
 pub use crate::work::results::record::LastRun;
-#[doc(hidden)]
-pub use crate::work::results::record::Record;
 #[cfg(feature = "serde")]
 pub use crate::work::results::value::Json;
 pub use crate::work::results::value::Value;

@@ -196,12 +196,12 @@ pub const FORCE_RELEASE_SUFFIX: &str = "forced";
 pub const FENCE_SUFFIX: &str = "fence";
 /// The suffix of the helper key that stores the waiters, sorted by the time at which they joined
 /// the queue.
-pub const QUEUE_SUFFIX: &str = "queue";
+pub(crate) const QUEUE_SUFFIX: &str = "queue";
 /// The suffix of the helper key that stores the waiters, sorted by the expiry times of their queue
 /// entries.
-pub const WAITER_LEASES_SUFFIX: &str = "alive";
+pub(crate) const WAITER_LEASES_SUFFIX: &str = "alive";
 /// The suffix of the helper key that stores the result of work that runs once.
-pub const RESULT_SUFFIX: &str = "result";
+pub(crate) const RESULT_SUFFIX: &str = "result";
 const HELPER_KEY_SUFFIXES: [&str; 5] = [
     RESULT_SUFFIX,
     FORCE_RELEASE_SUFFIX,
@@ -211,11 +211,7 @@ const HELPER_KEY_SUFFIXES: [&str; 5] = [
 ];
 
 /// Returns a glob pattern for all keys that begin with `start`.
-///
-/// ```
-/// assert_eq!(tenure_core::names::glob_pattern(b"lock:a*"), br"lock:a\**");
-/// ```
-pub fn glob_pattern(start: &[u8]) -> Vec<u8> {
+pub(crate) fn glob_pattern(start: &[u8]) -> Vec<u8> {
     let mut pattern = Vec::with_capacity(start.len() + 1);
     for byte in start {
         if matches!(byte, b'*' | b'?' | b'[' | b']' | b'\\') {
@@ -235,7 +231,7 @@ pub const ALL_HOLDERS: &[u8] = b"*";
 /// Returns the label of the client that removed `token` by force. `marker` is the store's record of
 /// a forced release, in the form `LABEL.TOKEN`. Returns `None` if the marker contains a different
 /// token.
-pub fn force_released_by<'a>(marker: &'a [u8], token: &[u8]) -> Option<&'a str> {
+pub(crate) fn force_released_by<'a>(marker: &'a [u8], token: &[u8]) -> Option<&'a str> {
     let label = marker.strip_suffix(token)?.strip_suffix(b".")?;
     let label = core::str::from_utf8(label).ok()?;
     is_valid_label(label).then_some(label)

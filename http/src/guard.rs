@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 
 use http::Extensions;
-use tenure_client::internal::WorkPoller;
+use tenure_client::internal::{WorkPoller, finish_work};
 use tenure_client::{Error, Lock, WaitLost};
 
 use crate::settings::HoldUntil;
@@ -62,7 +62,7 @@ impl ResponseGuard {
     pub(crate) async fn release(self) {
         if let Some(lock) = Arc::into_inner(self.lock) {
             // An error means that the lock is already gone.
-            let _ = lock.finish(()).await;
+            let _ = finish_work(lock, ()).await;
         }
     }
 

@@ -6,7 +6,8 @@ use std::sync::{Arc, Once};
 
 use http::HeaderName;
 use http::request::Parts;
-use tenure_client::{Escaped, MAX_NAME_LENGTH};
+use tenure_client::MAX_NAME_LENGTH;
+use tenure_client::internal::Escaped;
 
 use crate::router::{self, NoParameters};
 

@@ -5,6 +5,7 @@ use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use tenure_client::Error;
+use tenure_client::internal::next_term;
 
 use crate::lock::{BlockingHeld, BlockingLock};
 use crate::locks::BlockingRequest;
@@ -68,7 +69,7 @@ impl BlockingRequest {
         client.check_may_wait()?;
         loop {
             let never = pin!(pending::<()>());
-            let mut acquiring = pin!(request.next_term(never));
+            let mut acquiring = pin!(next_term(&request, never));
             let lock = loop {
                 if stop() {
                     return Ok(None);

@@ -4,7 +4,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tenure_client::internal::{as_work_of, finish_all};
+use tenure_client::internal::{self, as_work_of, finish_all, flatten_outcome};
 use tenure_client::{Error, Held, Holder, Lock, LockOptions, Lost, RunError, Wait};
 
 use crate::client::SharedClient;
@@ -105,7 +105,7 @@ impl BlockingRequestAll {
         self,
         work: impl FnOnce(Vec<BlockingHeld>) -> Result<T, E>,
     ) -> Result<T, E> {
-        RunError::flatten(self.run(work))
+        flatten_outcome(self.run(work))
     }
 
     /// Like [`run_fallible`](BlockingRequestAll::run_fallible), but returns `None` at once if any
@@ -118,24 +118,25 @@ impl BlockingRequestAll {
         work: impl FnOnce(Vec<BlockingHeld>) -> Result<T, E>,
     ) -> Result<Option<T>, E> {
         match self.try_acquire()?.acquired() {
-            Some(locks) => RunError::flatten(locks.run(work)).map(Some),
+            Some(locks) => flatten_outcome(locks.run(work)).map(Some),
             None => Ok(None),
         }
     }
 
     tenure_client::request_options!(inner);
+}
 
-    /// See [`tenure_client::RequestAll::try_acquire_in_order`].
-    #[doc(hidden)]
-    pub fn try_acquire_in_order(self) -> (Vec<BlockingLock>, Result<Option<Holder>, Error>) {
-        let BlockingRequestAll { inner, client } = self;
-        if let Err(error) = client.check_may_wait() {
-            return (Vec::new(), Err(error));
-        }
-        let (locks, holder) = client.wait_for(inner.try_acquire_in_order());
-        let wrap = |lock| BlockingLock::new(lock, Arc::clone(&client));
-        (locks.into_iter().map(wrap).collect(), holder)
+/// See [`internal::try_acquire_in_order`].
+pub fn try_acquire_in_order(
+    request: BlockingRequestAll,
+) -> (Vec<BlockingLock>, Result<Option<Holder>, Error>) {
+    let BlockingRequestAll { inner, client } = request;
+    if let Err(error) = client.check_may_wait() {
+        return (Vec::new(), Err(error));
     }
+    let (locks, holder) = client.wait_for(internal::try_acquire_in_order(inner));
+    let wrap = |lock| BlockingLock::new(lock, Arc::clone(&client));
+    (locks.into_iter().map(wrap).collect(), holder)
 }
 
 /// Several locks that are held until they are released, dropped or lost. Dropping the set releases

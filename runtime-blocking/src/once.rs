@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use tenure_client::internal::{as_work_of, replay, watch_losses};
-use tenure_client::once::{Claim, History, Jobs, Keep, LastRun, Once, Plan, Value};
+use tenure_client::internal::{Claim, Plan, as_work_of, replay, watch_losses};
+use tenure_client::once::{History, Jobs, Keep, LastRun, Once, Value};
 use tenure_client::{Error, Lock};
 
 use crate::client::SharedClient;

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use tenure::{Config, Credentials};
-use tenure_client::internal::{login_of_url, password_from_url};
+use tenure_client::internal::{describe_servers, login_of_url, password_from_url};
 
 use super::password::FILE_VALIDITY;
 use super::setting::{StoreSource, read_url};
@@ -45,7 +45,7 @@ pub(super) fn follow_login(
 fn server(config: &Config) -> (Option<String>, Option<&str>) {
     match config.database() {
         Some(url) => (Some(url.to_string()), url.setting("hostaddr")),
-        None => (config.describe_servers(), None),
+        None => (describe_servers(config), None),
     }
 }
 

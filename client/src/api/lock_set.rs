@@ -14,7 +14,7 @@ use tenure_core::leases::Holder;
 use crate::api::lock::{Held, Lock};
 use crate::api::locks::{Attempt, Locks, Request};
 use crate::state::without_blocking;
-use crate::types::error::{Error, Lost};
+use crate::types::error::{Error, Lost, or_timed_out};
 use crate::types::options::LockOptions;
 
 impl Locks {
@@ -120,7 +120,7 @@ impl RequestAll {
             let lock = self.request(name).wait(wait).acquire().await;
             locks
                 .0
-                .push(lock.map_err(|error| error.or_timed_out(holder))?);
+                .push(lock.map_err(|error| or_timed_out(error, holder))?);
             loop {
                 let held_before = locks.0.len();
                 let result = self.try_next(window, &mut locks).await;
@@ -178,16 +178,6 @@ impl RequestAll {
         Ok(Attempt::Acquired(set))
     }
 
-    /// Makes one attempt for each lock, all at the same time. Returns the locks that come before
-    /// the first one that was not acquired, and the holder of that lock or the error. The command
-    /// `tenure` uses this method, because it reports on each lock for which it waits.
-    #[doc(hidden)]
-    pub async fn try_acquire_in_order(self) -> (Vec<Lock>, Result<Option<Holder>, Error>) {
-        let mut locks = AcquiredSoFar(Vec::new());
-        let holder = self.try_next(usize::MAX, &mut locks).await;
-        (take(&mut locks.0), holder)
-    }
-
     /// Makes one attempt for each of the next `count` names after those in `locks`, all at the same
     /// time. Adds the locks that come before the first one that was not acquired, and returns the
     /// holder of that lock.
@@ -227,6 +217,17 @@ impl RequestAll {
         request.options.time_limit = None;
         request
     }
+}
+
+/// Makes one attempt for each lock, all at the same time. Returns the locks that come before
+/// the first one that was not acquired, and the holder of that lock or the error. The command
+/// `tenure` uses this method, because it reports on each lock for which it waits.
+pub async fn try_acquire_in_order(
+    request: RequestAll,
+) -> (Vec<Lock>, Result<Option<Holder>, Error>) {
+    let mut locks = AcquiredSoFar(Vec::new());
+    let holder = request.try_next(usize::MAX, &mut locks).await;
+    (take(&mut locks.0), holder)
 }
 
 /// Runs all futures at the same time. Passes the output of each one to `on_output`, with the

@@ -6,7 +6,7 @@ use std::task::{Context, Poll, Waker};
 
 use crate::api::lock::{Held, Lock};
 use crate::api::lock_set::{LockSet, RequestAll};
-use crate::api::run::RunError;
+use crate::api::run::{RunError, flatten_outcome};
 use crate::types::error::{Error, Lost};
 
 impl RequestAll {
@@ -46,7 +46,7 @@ impl RequestAll {
     where
         Fut: Future<Output = Result<T, E>>,
     {
-        RunError::flatten(self.run(work).await)
+        flatten_outcome(self.run(work).await)
     }
 
     /// Makes one attempt for each lock, and runs `work` as in
@@ -62,7 +62,7 @@ impl RequestAll {
         Fut: Future<Output = Result<T, E>>,
     {
         match self.try_acquire().await?.acquired() {
-            Some(locks) => RunError::flatten(locks.run(work).await).map(Some),
+            Some(locks) => flatten_outcome(locks.run(work).await).map(Some),
             None => Ok(None),
         }
     }

@@ -14,7 +14,8 @@ use std::task::{Context, Poll};
 
 use tenure_core::error::{ConfigError, ConnectionFault};
 use tenure_core::internal::{
-    doubts_primary, fail_to_connect, has_unanswered_attempt, may_close_normally,
+    cluster_nodes, doubts_primary, fail_to_connect, has_unanswered_attempt, may_close_normally,
+    node_login, routed_count, suggest_cluster_nodes,
 };
 use tenure_core::leases::{LeaseId, LeaseRequest, LeaseTable};
 use tenure_core::queries::{Query, QueryId};
@@ -210,7 +211,9 @@ impl<S: Stream> Transport<S> {
         let (Transport::Dialling(_), Endpoint::Tcp { host, .. }) = (self, endpoint) else {
             return None;
         };
-        redis.login(id)?.opening_until().filter(|it| *it <= now)?;
+        node_login(redis, id)?
+            .opening_until()
+            .filter(|it| *it <= now)?;
         overdue_look_up(host)
     }
 
@@ -277,8 +280,8 @@ impl<R: Runtime, S: Stream> Redis<R, S> {
     fn share_cluster_nodes(&mut self) {
         let shared = self.cluster_nodes.lock();
         let mut shared = shared.unwrap_or_else(PoisonError::into_inner);
-        match self.redis.cluster_nodes() {
-            [] => self.redis.suggest_cluster_nodes(&shared),
+        match cluster_nodes(&self.redis) {
+            [] => suggest_cluster_nodes(&mut self.redis, &shared),
             nodes if *shared != nodes => *shared = nodes.to_vec(),
             _ => {}
         }
@@ -520,7 +523,7 @@ impl<R: Runtime, S: Stream> Backend for Redis<R, S> {
         let Transport::Open(stream) = &self.transport else {
             // Even the only reply can be a redirect.
             let must_wait = self.nodes.can_read_without_runtime() && !self.leases().is_empty();
-            return Some(self.redis.routed_count()).filter(|count| must_wait && *count > 0);
+            return Some(routed_count(&self.redis)).filter(|count| must_wait && *count > 0);
         };
         let unanswered = self.redis.unanswered_count();
         // If only one command is in flight, there is no need to wait for its reply. The server

@@ -60,8 +60,10 @@ impl Config {
         self
     }
 
-    /// Returns the key under which the store knows a lock. For the stores of this project.
-    #[doc(hidden)]
+    /// Returns the key under which the store knows a lock.
+    ///
+    /// # Errors
+    /// Returns [`Error::Misconfigured`] if the name or the prefix is invalid.
     pub fn key(&self, name: &[u8]) -> Result<Vec<u8>, Error> {
         let mut key = Vec::new();
         self.names()?.write_key(name, &mut key)?;

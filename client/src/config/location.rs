@@ -69,7 +69,7 @@ impl Config {
         let mut text = match &self.location {
             StoreLocation::Memory => "memory".to_owned(),
             StoreLocation::Server(..) => {
-                let servers = self.describe_servers().unwrap_or_default();
+                let servers = describe_servers(self).unwrap_or_default();
                 format!("{servers}, database {}", self.redis.connection.database)
             }
             StoreLocation::File { path, table } => {
@@ -89,21 +89,20 @@ impl Config {
             text + ", mode lease"
         }
     }
+}
 
-    /// Describes the server, the cluster or the sentinels. `None` for other stores than Redis and
-    /// Valkey. For the command `tenure`.
-    #[doc(hidden)]
-    pub fn describe_servers(&self) -> Option<String> {
-        let StoreLocation::Server(endpoint, topology) = &self.location else {
-            return None;
-        };
-        let hosts = Vec::from_iter(topology.hosts().iter().map(ToString::to_string)).join(",");
-        let text = match topology {
-            Topology::Server => endpoint.to_string(),
-            Topology::OneNode { node, .. } => node.to_string(),
-            Topology::Cluster(_) => format!("cluster {hosts}"),
-            Topology::Sentinel { name, .. } => format!("primary {name} of the sentinels {hosts}"),
-        };
-        Some(text.escape_debug().to_string())
-    }
+/// Describes the server, the cluster or the sentinels. `None` for other stores than Redis and
+/// Valkey.
+pub fn describe_servers(config: &Config) -> Option<String> {
+    let StoreLocation::Server(endpoint, topology) = &config.location else {
+        return None;
+    };
+    let hosts = Vec::from_iter(topology.hosts().iter().map(ToString::to_string)).join(",");
+    let text = match topology {
+        Topology::Server => endpoint.to_string(),
+        Topology::OneNode { node, .. } => node.to_string(),
+        Topology::Cluster(_) => format!("cluster {hosts}"),
+        Topology::Sentinel { name, .. } => format!("primary {name} of the sentinels {hosts}"),
+    };
+    Some(text.escape_debug().to_string())
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tenure_core::connection::ConnectionConfig;
 use tenure_core::driver::{Driver, Host};
+use tenure_core::internal::route_to_one_node;
 use tenure_core::redis::{NodeAddress, RedisClient, RedisConfig, Routing};
 
 use super::Config;
@@ -127,27 +128,6 @@ impl Config {
         })
     }
 
-    /// Returns the settings of a client that asks one node about itself. For the command `tenure`.
-    #[doc(hidden)]
-    pub fn for_node(&self, host: &str, port: u16) -> Config {
-        let mut config = self.clone();
-        if let StoreLocation::Server(_, topology) = &mut config.location {
-            let node = NodeAddress::new(host, port);
-            let seeds = topology.hosts().to_vec();
-            *topology = Topology::OneNode { node, seeds };
-        }
-        config
-    }
-
-    /// Returns whether the URL names sentinels. For the command `tenure`.
-    #[doc(hidden)]
-    pub fn has_sentinels(&self) -> bool {
-        matches!(
-            self.location,
-            StoreLocation::Server(_, Topology::Sentinel { .. })
-        )
-    }
-
     /// Returns the hosts of a cluster or the sentinels, as the URL names them.
     #[cfg(feature = "_tls")]
     pub(crate) fn hosts(&self) -> &[NodeAddress] {
@@ -168,7 +148,7 @@ impl Config {
         let first = NodeAddress::new(host, *port);
         redis.with_routing(match topology {
             Topology::Server => Routing::server_or_cluster(first),
-            Topology::OneNode { node, .. } => Routing::one_node(node.clone()),
+            Topology::OneNode { node, .. } => route_to_one_node(node.clone()),
             Topology::Cluster(seeds) => Routing::cluster(seeds.clone()),
             Topology::Sentinel { sentinels, name } => {
                 let login = ConnectionConfig {
@@ -194,6 +174,25 @@ impl Config {
         redis.max_poll_interval = self.timeouts.max_poll_interval;
         Ok(redis)
     }
+}
+
+/// Returns the settings of a client that asks one node about itself.
+pub fn config_for_node(config: &Config, host: &str, port: u16) -> Config {
+    let mut config = config.clone();
+    if let StoreLocation::Server(_, topology) = &mut config.location {
+        let node = NodeAddress::new(host, port);
+        let seeds = topology.hosts().to_vec();
+        *topology = Topology::OneNode { node, seeds };
+    }
+    config
+}
+
+/// Returns whether the URL names sentinels.
+pub fn has_sentinels(config: &Config) -> bool {
+    matches!(
+        config.location,
+        StoreLocation::Server(_, Topology::Sentinel { .. })
+    )
 }
 
 #[cfg(test)]

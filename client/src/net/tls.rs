@@ -118,31 +118,6 @@ impl Tls {
         self
     }
 
-    /// Reads the files that the URL of a database names, and returns the settings for rustls. For
-    /// the stores of this project.
-    #[doc(hidden)]
-    pub fn config_for_database(url: &DatabaseUrl) -> Result<ClientConfig, String> {
-        let tls = Tls::of(&url.settings);
-        tls.config(&tls.system_roots()?, Vec::new())
-    }
-
-    /// Explains an error of rustls on a connection to the database at `host`. For the stores of
-    /// this project.
-    #[doc(hidden)]
-    pub fn explain_for_database(error: &rustls::Error, host: &str) -> StoreError {
-        explain::store_error(error, ServerName::try_from(host).ok().as_ref())
-    }
-
-    /// Gives the process a crypto provider, unless it has one. Database drivers use that provider,
-    /// and rustls panics if there is none and the program contains two. For the stores of this
-    /// project.
-    #[doc(hidden)]
-    pub fn install_provider_for_driver() {
-        if let Some(provider) = built_in_provider() {
-            let _ = provider.install_default();
-        }
-    }
-
     /// Returns the system's root certificates, or none if they are not needed.
     fn system_roots(&self) -> Result<Arc<RootCertStore>, &'static str> {
         let mut roots = RootCertStore::empty();
@@ -191,6 +166,26 @@ impl Tls {
         };
         config.resumption = Resumption::disabled();
         Ok(config)
+    }
+}
+
+/// Reads the files that the URL of a database names, and returns the settings for rustls. For
+/// the stores of this project.
+pub fn tls_config(url: &DatabaseUrl) -> Result<ClientConfig, String> {
+    let tls = Tls::of(&url.settings);
+    tls.config(&tls.system_roots()?, Vec::new())
+}
+
+/// Explains an error of rustls on a connection to the database at `host`.
+pub fn explain_tls_error(error: &rustls::Error, host: &str) -> StoreError {
+    explain::store_error(error, ServerName::try_from(host).ok().as_ref())
+}
+
+/// Gives the process a crypto provider, unless it has one. Database drivers use that provider,
+/// and rustls panics if there is none and the program contains two.
+pub fn install_tls_provider() {
+    if let Some(provider) = built_in_provider() {
+        let _ = provider.install_default();
     }
 }
 

@@ -11,10 +11,6 @@ use std::time::{Duration, Instant};
 use socket2::SockRef;
 use tenure_core::time::Tick;
 
-/// For a runtime that tries the addresses of a host in turn: how long to try each, except the last.
-/// The runtimes of Tenure let the addresses race instead.
-pub const CONNECT_TIMEOUT_PER_ADDRESS: Duration = Duration::from_secs(1);
-
 /// The shortest suspension of the machine that [`Clock`] detects, in microseconds. `Clock` measures
 /// a suspension as a difference between system clocks. Smaller differences are noise, because the
 /// clocks cannot be read at exactly the same time.

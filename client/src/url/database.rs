@@ -67,21 +67,17 @@ impl DatabaseUrl {
         }
     }
 
-    /// Returns a setting, whatever the URL calls it. For the stores of this project.
-    #[doc(hidden)]
+    /// Returns a setting, such as `host`, `user` or `database`, whatever the URL calls it.
     pub fn setting(&self, name: &str) -> Option<&str> {
         self.settings.get(name)
     }
 
-    /// Returns the password. For the stores of this project.
-    #[doc(hidden)]
+    /// Returns the password.
     pub fn password(&self) -> Option<&[u8]> {
         self.settings.bytes("password")
     }
 
-    /// Returns the parameters that only the driver reads, as the query of a URL. For the stores of
-    /// this project.
-    #[doc(hidden)]
+    /// Returns the parameters that only the driver reads, as the query of a URL.
     pub fn driver_parameters(&self) -> &str {
         self.settings.for_driver.trim_end_matches('&')
     }

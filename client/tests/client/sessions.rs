@@ -14,6 +14,7 @@ use tenure_client::engine::{
 use tenure_client::{Config, StoreFault};
 use tenure_core::config::{LeaseConfig, Sharing, Wait};
 use tenure_core::error::{ConnectionFault, Failure};
+use tenure_core::internal::wait_ends;
 use tenure_core::lease::Cause;
 use tenure_core::leases::{EventKind, LeaseId, LeaseRequest, LeaseTable, Options};
 use tenure_core::names::Names;
@@ -152,7 +153,7 @@ impl<const POLLS: bool> Process<POLLS> {
 
     /// Tells the engine whether a request still waits for this name, as the client does.
     fn report_awaited(&mut self, name: &str) {
-        let end = self.leases.wait_ends(name.as_bytes()).max();
+        let end = wait_ends(&self.leases, name.as_bytes()).max();
         let time_left = end.map(|end| end.saturating_since(self.now()));
         self.engine.set_awaited(name.as_bytes(), time_left);
     }

@@ -189,9 +189,9 @@ pub struct Rule {
 }
 
 /// The number of states.
-pub const STATE_COUNT: usize = State::Done as usize + 1;
+pub(crate) const STATE_COUNT: usize = State::Done as usize + 1;
 /// The number of inputs.
-pub const INPUT_COUNT: usize = Input::Close as usize + 1;
+pub(crate) const INPUT_COUNT: usize = Input::Close as usize + 1;
 
 macro_rules! rules {
     ($( $( $state:ident )+ : $( $input:ident )+ => $( $act:ident )+, $next:ident; )*) => {

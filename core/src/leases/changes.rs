@@ -168,7 +168,7 @@ impl LeaseTable {
     /// Returns `true` if the store has sent many notifications in a row about unchanged keys. This
     /// suggests that the store has no room to track more keys. When this method returns `true`, it
     /// resets its count of these notifications.
-    pub fn take_tracking_overflow(&mut self) -> bool {
+    pub(crate) fn take_tracking_overflow(&mut self) -> bool {
         let are_too_many = self.spurious_notification_count >= MAX_SPURIOUS_NOTIFICATIONS;
         if are_too_many {
             self.spurious_notification_count = 0;

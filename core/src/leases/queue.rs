@@ -1,10 +1,11 @@
 //! The local queues. Each lock has a queue with the requests of this process. The first request in
 //! the queue holds the lock or tries to acquire it.
 
+use crate::time::Tick;
 use core::mem::take;
 
-use super::Slot;
 use super::index::KeyIndex;
+use super::{LeaseTable, Slot};
 
 /// The position of a request in the queue that this process keeps for the lock. The queue is a
 /// ring: the last request precedes the first.
@@ -97,4 +98,12 @@ impl KeyIndex {
 pub(super) fn place(slots: &mut [Slot], index: u32) -> &mut QueuePosition {
     let place = slots[index as usize].place.as_mut();
     place.expect("a queue links only queued requests")
+}
+
+/// Returns when each request that waits for this key gives up. It is `Tick::MAX` for a request
+/// without a limit.
+pub fn wait_ends(table: &LeaseTable, key: &[u8]) -> impl Iterator<Item = Tick> {
+    let first = table.first_in_queue(key).into_iter();
+    let requests = first.flat_map(|first| requests(&table.slots, first));
+    requests.filter_map(|slot| slot.lease.wait_end())
 }

@@ -30,27 +30,24 @@ impl RedisClient {
             (router.hooks.set_credentials)(router, &self.tables, user, password);
         }
     }
-
-    /// Reports a failure of the provider. For `tenure-client`.
-    #[doc(hidden)]
-    pub fn report_no_credentials(&mut self, text: &str) {
-        self.node.events.report(ConnectionEvent::ConnectFailed {
-            fault: ConnectionFault::NoCredentials,
-            text: Some(text.into()),
-        });
-    }
-
-    /// Returns the login of a node, or with `None` that of the only server. For `tenure-client`,
-    /// which chooses a login for each connection.
-    #[doc(hidden)]
-    pub fn login(&mut self, id: Option<NodeId>) -> Option<NodeLogin<'_>> {
-        let exists = id.is_none_or(|id| self.node(id).is_some());
-        exists.then_some(NodeLogin { client: self, id })
-    }
 }
 
-/// The login of one connection. It is outside the compatibility promise.
-#[doc(hidden)]
+/// Reports a failure of the provider.
+pub fn report_no_credentials(client: &mut RedisClient, text: &str) {
+    client.node.events.report(ConnectionEvent::ConnectFailed {
+        fault: ConnectionFault::NoCredentials,
+        text: Some(text.into()),
+    });
+}
+
+/// Returns the login of a node, or with `None` that of the only server.
+/// With it, a client chooses a login for each connection.
+pub fn node_login(client: &mut RedisClient, id: Option<NodeId>) -> Option<NodeLogin<'_>> {
+    let exists = id.is_none_or(|id| client.node(id).is_some());
+    exists.then_some(NodeLogin { client, id })
+}
+
+/// The login of one connection.
 #[derive(Debug)]
 pub struct NodeLogin<'a> {
     client: &'a mut RedisClient,
@@ -76,10 +73,12 @@ impl NodeLogin<'_> {
         (node, &self.client.tables)
     }
 
+    /// Returns whether the connection leads to a sentinel.
     pub fn is_sentinel(&self) -> bool {
         self.node().connection.accepted_mode() == ServerMode::Sentinel
     }
 
+    /// Returns whether the handshake sends a password.
     pub fn has_password(&self) -> bool {
         self.node().connection.has_password()
     }
@@ -97,6 +96,7 @@ impl NodeLogin<'_> {
         }
     }
 
+    /// Replaces the login of this connection.
     pub fn set_credentials(&mut self, user: Option<&str>, password: &str) {
         let (node, tables) = self.wake();
         node.set_credentials(tables, user, password);

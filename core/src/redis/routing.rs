@@ -74,12 +74,11 @@ impl Routing {
     pub fn server_or_cluster(address: NodeAddress) -> Routing {
         Routing(Topology::ServerOrCluster(address))
     }
+}
 
-    /// Sends everything to one node of a cluster, to ask it about itself.
-    #[doc(hidden)]
-    pub fn one_node(address: NodeAddress) -> Routing {
-        Routing(Topology::OneNode(address))
-    }
+/// Sends everything to one node of a cluster, to ask it about itself.
+pub fn route_to_one_node(address: NodeAddress) -> Routing {
+    Routing(Topology::OneNode(address))
 }
 
 impl RedisClient {
@@ -104,31 +103,6 @@ impl RedisClient {
     #[inline]
     pub fn is_routing(&self) -> bool {
         self.node.state == ConnectionState::Replaced
-    }
-
-    /// Returns the number of operations and queries that are sent to a node, or wait for one.
-    #[doc(hidden)]
-    pub fn routed_count(&self) -> usize {
-        self.active_router().map_or(0, Router::unanswered_count)
-    }
-
-    /// Returns the nodes of the cluster, as far as the client knows them.
-    #[doc(hidden)]
-    pub fn cluster_nodes(&self) -> &[NodeAddress] {
-        self.active_router().map_or(&[], Router::cluster_nodes)
-    }
-
-    /// Tells a client without a map which nodes another client of the same cluster knows. Its own
-    /// seeds may have failed by now.
-    ///
-    /// The router takes over. So call this only while the client's single transport is closed, and
-    /// do not open that afterwards.
-    #[doc(hidden)]
-    pub fn suggest_cluster_nodes(&mut self, nodes: &[NodeAddress]) {
-        let router = self.router.as_mut();
-        if router.is_some_and(|router| router.suggest_nodes(nodes)) {
-            self.hand_over_to_router();
-        }
     }
 
     /// Returns what the driver must do next. Call this repeatedly, until it returns
@@ -198,6 +172,28 @@ impl RedisClient {
             .then_some(&mut self.router)?
             .as_deref_mut()?;
         Some((router, &mut self.tables))
+    }
+}
+
+/// Returns the number of operations and queries that are sent to a node, or wait for one.
+pub fn routed_count(client: &RedisClient) -> usize {
+    client.active_router().map_or(0, Router::unanswered_count)
+}
+
+/// Returns the nodes of the cluster, as far as the client knows them.
+pub fn cluster_nodes(client: &RedisClient) -> &[NodeAddress] {
+    client.active_router().map_or(&[], Router::cluster_nodes)
+}
+
+/// Tells a client without a map which nodes another client of the same cluster knows. Its own
+/// seeds may have failed by now.
+///
+/// The router takes over. So call this only while the client's single transport is closed, and
+/// do not open that afterwards.
+pub fn suggest_cluster_nodes(client: &mut RedisClient, nodes: &[NodeAddress]) {
+    let router = client.router.as_mut();
+    if router.is_some_and(|router| router.suggest_nodes(nodes)) {
+        client.hand_over_to_router();
     }
 }
 

@@ -13,7 +13,8 @@ use http::{Request, Response};
 use http_body::Body;
 use http_body_util::LengthLimitError;
 use tenure_client::Error;
-use tenure_client::once::{Claim, NoResult, Plan, Record};
+use tenure_client::internal::{Claim, Plan, Record};
+use tenure_client::once::NoResult;
 use tower_service::Service;
 
 use super::fingerprint::Fingerprint;

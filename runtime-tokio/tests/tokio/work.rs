@@ -213,7 +213,8 @@ async fn pause_beyond_the_lease_is_an_expiry_although_the_time_limit_came_first(
 
 #[tokio::test(start_paused = true)]
 async fn error_after_a_loss_does_not_allow_a_second_run_with_at_most_once() {
-    use tenure_client::once::{Claim, NoResult, Plan};
+    use tenure_client::internal::{Claim, Plan};
+    use tenure_client::once::NoResult;
 
     let locks = tenure_tokio::memory();
     // These are the steps of a thread, which sees the loss and returns it.

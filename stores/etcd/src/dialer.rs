@@ -37,7 +37,7 @@ impl Dialer {
             .map_err(|_| StoreError::new(StoreFault::WrongSettings, "check the port"))?;
         #[cfg(feature = "_tls")]
         let tls = if tenure_client::internal::tls_mode(url).uses_tls() {
-            let mut config = tenure_client::Tls::config_for_database(url).map_err(|text| {
+            let mut config = tenure_client::internal::tls_config(url).map_err(|text| {
                 StoreError::advised(
                     StoreFault::WrongSettings,
                     "check the files in ca, cert and key",

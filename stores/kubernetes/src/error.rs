@@ -5,9 +5,9 @@ use std::{io, iter};
 
 use http::StatusCode;
 use kube_client::client::AuthError;
+use tenure_client::StoreFault;
 use tenure_client::engine::StoreError;
-use tenure_client::internal::dial;
-use tenure_client::{StoreFault, Tls};
+use tenure_client::internal::{dial, explain_tls_error};
 
 /// Explains a reply that is an error.
 pub(crate) fn of_status(status: StatusCode, message: &str) -> StoreError {
@@ -70,7 +70,7 @@ pub(crate) fn of_connection(error: &(dyn Error + 'static), host: &str) -> StoreE
     let cause = causes(error).last().unwrap_or(error);
     let (fault, advice) = match cause.downcast_ref::<rustls::Error>() {
         Some(error) => (
-            Tls::explain_for_database(error, host).fault,
+            explain_tls_error(error, host).fault,
             "check the certificates in the kubeconfig",
         ),
         None => (StoreFault::Io, "check that the API server is running"),

@@ -15,9 +15,9 @@ use kube_client::client::ConfigExt;
 use kube_client::client::middleware::AuthLayer;
 use kube_client::{Client, Config};
 use rustls::ClientConfig;
-use tenure_client::Tls;
 use tenure_client::engine::StoreError;
 use tenure_client::internal::dial::tokio::Resetter;
+use tenure_client::internal::install_tls_provider;
 use tower::{BoxError, ServiceBuilder};
 
 use crate::{certificate, error, plugin, socket};
@@ -39,7 +39,7 @@ pub(crate) struct Transport {
 impl Transport {
     /// Reads the files of the credentials, or runs the login plugin.
     pub(crate) async fn new(config: Config) -> Result<Transport, StoreError> {
-        Tls::install_provider_for_driver();
+        install_tls_provider();
         let mut settings = config.clone();
         let expires_at = plugin::resolve(&mut settings.auth_info).await?;
         let new_client = blocking(&config, move || -> Result<Arc<NewClient>, BoxError> {

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use mysql_async::{ClientIdentity, DriverError, Error, IoError, Opts, SslOpts};
 use rustls::RootCertStore;
 use tenure_client::engine::StoreError;
-use tenure_client::internal::{TlsMode, read_tls_file};
-use tenure_client::{DatabaseUrl, StoreFault, Tls};
+use tenure_client::internal::{TlsMode, explain_tls_error, install_tls_provider, read_tls_file};
+use tenure_client::{DatabaseUrl, StoreFault};
 
 /// The driver skips the check of the name only if the error of that check contains this word, which
 /// rustls does not write. But rustls quotes the name that was expected. It checks the name last, so
@@ -15,7 +15,7 @@ const ANY_NAME: &str = "NotValidForName";
 
 /// Returns the settings for a mode that uses TLS.
 pub(crate) fn settings(url: &DatabaseUrl, mode: TlsMode) -> Result<SslOpts, String> {
-    Tls::install_provider_for_driver();
+    install_tls_provider();
     let file = |name| url.setting(name).map(PathBuf::from);
     let (checks_chain, skips_only_name) = match mode {
         TlsMode::Off | TlsMode::Prefer | TlsMode::EncryptOnly => (false, false),
@@ -84,7 +84,7 @@ pub(crate) fn explain(error: &Error, server: &Opts) -> Option<StoreError> {
         .ssl_opts()?
         .tls_hostname_override()
         .filter(|name| *name != ANY_NAME);
-    Some(Tls::explain_for_database(
+    Some(explain_tls_error(
         error.get_ref()?.downcast_ref()?,
         name.unwrap_or(server.ip_or_hostname()),
     ))

@@ -5,7 +5,6 @@ use std::sync::mpsc::{self, Receiver};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use tenure_client::StoreFault;
 use tenure_client::engine::ChangeNotifier;
 use tokio::sync::oneshot;
 

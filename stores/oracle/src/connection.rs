@@ -7,8 +7,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use tenure_client::engine::StoreError;
-use tenure_client::internal::{LoginAttempt, dial};
-use tenure_client::{StoreFault, Tls};
+use tenure_client::internal::{LoginAttempt, dial, install_tls_provider};
 
 use crate::address::Address;
 use crate::error;
@@ -47,7 +46,7 @@ impl Connection {
     ) -> Result<Self, StoreError> {
         address.abandoned_threads.check()?;
         if address.has_tls {
-            Tls::install_provider_for_driver();
+            install_tls_provider();
         }
         let config = address.settings(&attempt)?;
         let host = address.host.clone();

@@ -10,7 +10,6 @@ use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::thread::{self, Thread};
 use std::time::Duration;
 
-use tenure_client::StoreFault;
 use tenure_client::engine::StoreError;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::Notify;

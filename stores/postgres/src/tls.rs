@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use tenure_client::engine::StoreError;
-use tenure_client::{DatabaseUrl, StoreFault, Tls};
+use tenure_client::internal::{explain_tls_error, tls_config};
+use tenure_client::{DatabaseUrl, StoreFault};
 use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
@@ -26,7 +27,7 @@ impl Connector {
     /// The files are read for each connection, so that a renewed certificate is used from the next
     /// connection on.
     pub(crate) fn new(url: &DatabaseUrl, host: &str) -> Result<Connector, StoreError> {
-        let mut config = Tls::config_for_database(url).map_err(|text| {
+        let mut config = tls_config(url).map_err(|text| {
             let advice = "check the files in ca, cert and key (sslrootcert, sslcert and sslkey)";
             StoreError::advised(StoreFault::WrongSettings, advice, text)
         })?;
@@ -46,7 +47,7 @@ impl Connector {
     /// Explains an error if it comes from rustls.
     pub(crate) fn explain(&self, error: &tokio_postgres::Error) -> Option<StoreError> {
         let cause: &std::io::Error = std::error::Error::source(error)?.downcast_ref()?;
-        Some(Tls::explain_for_database(
+        Some(explain_tls_error(
             cause.get_ref()?.downcast_ref()?,
             &self.name,
         ))

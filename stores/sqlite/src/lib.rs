@@ -81,22 +81,7 @@ pub use rusqlite;
 /// [`Error::Misconfigured`] if the settings name no file, or if a prefix, label, timeout or default
 /// is invalid.
 pub fn open<B: Runtime>(runtime: B, config: &Config) -> Result<(Locks, Driver), Error> {
-    open_with(runtime, config, engine(config)?)
-}
-
-/// Creates the store itself, for tests that compare stores.
-///
-/// # Errors
-/// Same as [`open`].
-#[doc(hidden)]
-pub fn engine(config: &Config) -> Result<impl Engine + use<>, Error> {
-    let wall = || {
-        let since = SystemTime::now().duration_since(UNIX_EPOCH);
-        since.map_or(0, |since| {
-            u64::try_from(since.as_micros()).unwrap_or(u64::MAX)
-        })
-    };
-    engine_by(config, (Box::new(wall), Uptime::read))
+    open_with(runtime, config, internal::engine(config)?)
 }
 
 /// Creates locks like [`open`], with another clock. `clock` returns Unix time in microseconds. This
@@ -147,4 +132,24 @@ fn engine_by(
     let mut store = Sqlite::new(path, config.table(), clocks);
     store.creates_file = config.creates_tables();
     Ok(store)
+}
+
+/// Items that only the crates and tests of Tenure need. **Not for users.**
+#[doc(hidden)]
+pub mod internal {
+    use super::{Config, Engine, Error, SystemTime, UNIX_EPOCH, Uptime, engine_by};
+
+    /// Creates the store itself, for tests that compare stores.
+    ///
+    /// # Errors
+    /// Same as [`open`](crate::open).
+    pub fn engine(config: &Config) -> Result<impl Engine + use<>, Error> {
+        let wall = || {
+            let since = SystemTime::now().duration_since(UNIX_EPOCH);
+            since.map_or(0, |since| {
+                u64::try_from(since.as_micros()).unwrap_or(u64::MAX)
+            })
+        };
+        engine_by(config, (Box::new(wall), Uptime::read))
+    }
 }

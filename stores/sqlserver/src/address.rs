@@ -5,8 +5,11 @@ use std::time::Duration;
 
 use socket2::{SockRef, TcpKeepalive};
 use tenure_client::engine::StoreError;
-use tenure_client::internal::{LoginAttempt, LoginGate, TlsMode, dial, session_timing, tls_mode};
-use tenure_client::{Config, DatabaseUrl, Error, Reason, StoreFault, Tls};
+use tenure_client::internal::{
+    LoginAttempt, LoginGate, TlsMode, dial, install_tls_provider, session_timing, tls_config,
+    tls_mode,
+};
+use tenure_client::{Config, DatabaseUrl, Error, Reason, StoreFault};
 use tiberius::error::Error as DriverError;
 use tiberius::{AuthMethod, EncryptionLevel, SqlBrowser as _};
 use tokio::net::TcpStream;
@@ -55,10 +58,10 @@ impl Address {
                 "the URL names no user; add the user and the password of a SQL Server login",
             ));
         }
-        Tls::install_provider_for_driver();
+        install_tls_provider();
         if tls_mode(url).uses_tls() {
             // The driver reads the files for each connection. Report a wrong one at once.
-            Tls::config_for_database(url).map_err(|text| invalid(&text))?;
+            tls_config(url).map_err(|text| invalid(&text))?;
         }
         Ok(Address {
             url: url.clone(),

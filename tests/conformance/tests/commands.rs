@@ -52,7 +52,7 @@ fn etcd_replies_match_the_reference() {
     let config = Config::from_url(&server.url()).unwrap();
     check_without_clock(|clock| {
         server.ctl(&["del", "--prefix", "lock:"]);
-        Box::new(tenure_etcd::engine(&config, clock).unwrap())
+        Box::new(tenure_etcd::internal::engine(&config, clock).unwrap())
     });
 }
 
@@ -66,7 +66,7 @@ fn kubernetes_replies_match_the_reference() {
     let config = Config::from_url(&(namespace.url() + "&max_clock_difference=1440m")).unwrap();
     check_without_clock(|clock| {
         namespace.kubectl(&["delete", "leases", "--all", "--wait=false"]);
-        Box::new(tenure_kubernetes::engine(&config, clock).unwrap())
+        Box::new(tenure_kubernetes::internal::engine(&config, clock).unwrap())
     });
 }
 
@@ -146,7 +146,7 @@ fn file(path: &Path) -> Result<TestedStore, Failure> {
     let clear = other.clone();
     Ok(TestedStore {
         quirks: Quirks::default(),
-        engine: Box::new(tenure_sqlite::engine(&Config::in_file(&path))?),
+        engine: Box::new(tenure_sqlite::internal::engine(&Config::in_file(&path))?),
         clear: Box::new(move || {
             clear(
                 "delete from tenure_locks; delete from tenure_fences; delete from tenure_forced;
@@ -178,8 +178,10 @@ fn database(kind: Database) -> Result<TestedStore, Failure> {
             ..Quirks::default()
         },
         engine: match kind {
-            Database::PostgreSql => Box::new(tenure_postgres::engine(&config)?),
-            Database::MariaDb | Database::MySql => Box::new(tenure_mysql::engine(&config)?),
+            Database::PostgreSql => Box::new(tenure_postgres::internal::engine(&config)?),
+            Database::MariaDb | Database::MySql => {
+                Box::new(tenure_mysql::internal::engine(&config)?)
+            }
         },
         clear: Box::new(move || {
             let clear =

@@ -3,6 +3,7 @@
 use tenure::{
     Config, ConnectionFault, Error, ErrorText, Failure, Reason, ServerError, UnsuitableServer,
 };
+use tenure_client::internal::has_sentinels;
 
 use super::{Check, connection};
 use crate::exit;
@@ -19,7 +20,7 @@ pub(super) fn check_of_failed_connection(config: &Config, error: &Error) -> Chec
     // If the login comes from a file or a command, the advice names that source. With sentinels,
     // a refusal can also be due to their own password.
     let concerns_login = match error {
-        Error::Denied(_) => !config.has_sentinels(),
+        Error::Denied(_) => !has_sentinels(config),
         Error::Unavailable(Reason::Failure { failure, .. }) => {
             *failure == Failure::Connection(ConnectionFault::NoCredentials)
         }
@@ -43,7 +44,7 @@ pub(super) fn check_of_failed_connection(config: &Config, error: &Error) -> Chec
     }
 
     let advice = advice_on_topology(error).unwrap_or(match error {
-        Error::Denied(_) if config.has_sentinels() => {
+        Error::Denied(_) if has_sentinels(config) => {
             "check the password of the servers before the @, and that of the sentinels in \
              sentinel_password; percent-encode them"
         }

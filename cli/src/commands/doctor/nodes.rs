@@ -3,6 +3,7 @@
 use std::thread;
 
 use tenure::{Config, Error, ServerKind, StoreInfo};
+use tenure_client::internal::config_for_node;
 
 use super::checked_store::{CheckedStore, Examination};
 use super::facts;
@@ -55,7 +56,7 @@ pub(super) fn ask_all<'a>(
 
 fn ask<'a>(config: &Config, address: &'a str, slots: &str) -> Node<'a> {
     let (host, port) = facts::split_address(address);
-    let store = CheckedStore::connect(config.for_node(host, port));
+    let store = CheckedStore::connect(config_for_node(config, host, port));
     Node {
         address,
         slot_count: slot_count(slots),
@@ -68,7 +69,7 @@ pub(super) fn primaries(config: &Config, info: &StoreInfo) -> Vec<Config> {
     let primaries = facts::with_prefix(info, "node ").filter(|(_, slots)| slot_count(slots) > 0);
     let for_node = |(address, _)| {
         let (host, port) = facts::split_address(address);
-        config.for_node(host, port)
+        config_for_node(config, host, port)
     };
     primaries.map(for_node).collect()
 }

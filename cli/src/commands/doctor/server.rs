@@ -4,7 +4,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use tenure::{Error, ServerError, StoreInfo};
-use tenure_client::internal::replicas_of_url;
+use tenure_client::internal::{describe_servers, replicas_of_url};
 
 use super::advice::NEUTRAL_ADVICE;
 use super::checked_store::{CheckedStore, Examination};
@@ -159,7 +159,7 @@ impl CheckedStore {
         if let Some(url) = self.config.database() {
             return Check::ok("reach", format!("{url} in {ms} ms"));
         }
-        let endpoint = self.config.describe_servers().unwrap_or_default();
+        let endpoint = describe_servers(&self.config).unwrap_or_default();
         let protocol = self.reports.server().protocol;
         Check::ok("reach", format!("{endpoint} in {ms} ms, RESP{protocol}"))
     }

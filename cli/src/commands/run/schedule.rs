@@ -7,9 +7,9 @@ use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use rustix::process::getpid;
-use tenure::once::{Keep, LastRun, Period, Plan, Schedule, ScheduledRun};
+use tenure::once::{Keep, LastRun, Period, Schedule, ScheduledRun};
 use tenure::{Error, Held};
-use tenure_client::internal::{Admission, Clocks, NotDue, Span, Step, Timetable, admit};
+use tenure_client::internal::{Admission, Clocks, NotDue, Plan, Span, Step, Timetable, admit};
 
 use super::args::ScheduleArgs;
 use super::events::EventLog;

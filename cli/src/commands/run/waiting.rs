@@ -8,8 +8,10 @@ use std::time::{Duration, Instant};
 
 use signal_hook::consts::{SIGTSTP, SIGTTIN, SIGTTOU};
 use signal_hook::low_level::emulate_default_handler;
+use tenure::blocking::internal::try_acquire_in_order;
 use tenure::blocking::{Attempt, BlockingLock, BlockingLocks, BlockingRequest, BlockingRequestAll};
 use tenure::{Error, Failure, Holder, Inspection, LockOptions, Reason, Wait};
+use tenure_client::internal::or_timed_out;
 
 use super::args::RunArgs;
 use super::holder_poll::Probe;
@@ -98,7 +100,7 @@ pub(super) fn acquire_all(
         match acquire_one(waiting, name, request)? {
             Ok(lock) => acquired.0.push(lock),
             Err(WaitResult::Failed(error)) if args.wait_limit() != WaitLimit::NoWait => {
-                return Ok(match error.or_timed_out(holder) {
+                return Ok(match or_timed_out(error, holder) {
                     Error::TimedOut { holder } => {
                         WaitResult::Refused(name.into(), Refusal::TimedOut(holder))
                     }
@@ -153,7 +155,7 @@ pub(super) fn acquire_all(
 fn spawn_attempts(request: BlockingRequestAll, sender: Sender<RunEvent>) -> Result<(), ExitError> {
     let thread = thread::Builder::new().name("tenure-request".to_owned());
     let spawned = thread.spawn(move || {
-        let (locks, holder) = request.try_acquire_in_order();
+        let (locks, holder) = try_acquire_in_order(request);
         let _ = sender.send(RunEvent::AttemptsFinished(UnusedLocks(locks), holder));
     });
     spawned

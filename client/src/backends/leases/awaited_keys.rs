@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 
+use tenure_core::internal::wait_ends;
 use tenure_core::leases::LeaseTable;
 use tenure_core::time::Tick;
 
@@ -29,7 +30,7 @@ impl AwaitedKeys {
         leases: &LeaseTable,
         calls: &CallQueue<impl Engine>,
     ) {
-        let mut until = leases.wait_ends(&key).take(MAX_REQUESTS).max();
+        let mut until = wait_ends(leases, &key).take(MAX_REQUESTS).max();
         if until.is_some() {
             self.0.insert(key.clone());
         }
@@ -63,7 +64,7 @@ impl AwaitedKeys {
         let is_due = is_poll_due || self.0.len() > 2 * leases.len();
         if is_due || self.0.len() <= FEW_KEYS || !leases.has_waiters_in_backoff() {
             self.0.retain(|key| {
-                let is_awaited = leases.wait_ends(key).next().is_some();
+                let is_awaited = wait_ends(leases, key).next().is_some();
                 if !is_awaited {
                     calls.set_awaited(key.clone(), None, Urgency::AtOnce);
                 }

@@ -6,7 +6,8 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use tenure_core::error::{ConnectionFault, ServerError, StoreFault};
-use tenure_core::redis::{NodeId, NodeLogin, RedisClient};
+use tenure_core::internal::{NodeLogin, node_login, report_no_credentials};
+use tenure_core::redis::{NodeId, RedisClient};
 use tenure_core::time::Tick;
 
 use crate::config::Config;
@@ -89,7 +90,7 @@ impl ConnectionLogins {
         id: Option<NodeId>,
         endpoint: &Endpoint,
     ) {
-        let Some(mut node) = redis.login(id) else {
+        let Some(mut node) = node_login(redis, id) else {
             return;
         };
         let Some(until) = node.opening_until() else {
@@ -152,7 +153,7 @@ impl ConnectionLogins {
         if runs_again && redis.is_up() && redis.is_any_server_up() {
             // Nothing has failed yet, but something will when the credentials end.
             if let Some(error) = self.of_servers.last_error() {
-                redis.report_no_credentials(&error);
+                report_no_credentials(redis, &error);
             }
         }
 
@@ -162,10 +163,7 @@ impl ConnectionLogins {
             self.due_at = Tick::MAX;
             self.links.retain(|id, link| {
                 let user = self.user_of_url.as_deref();
-                match redis
-                    .login(*id)
-                    .map(|node| link.advance(now, cx, node, user))
-                {
+                match node_login(redis, *id).map(|node| link.advance(now, cx, node, user)) {
                     Some(Progress::Acted) => {
                         runs_again = true;
                         self.is_busy = true;

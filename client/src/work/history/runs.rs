@@ -24,7 +24,6 @@ pub struct History {
     /// The run that holds the lock now.
     pub running: Option<JobRun>,
     /// Whether the failure came after the success in the same period, whatever the clocks say.
-    #[doc(hidden)]
     pub has_rerun_failed: bool,
 }
 

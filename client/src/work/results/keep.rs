@@ -21,13 +21,10 @@ pub(crate) enum KeepKind {
     PeriodAt(Period, SystemTime),
 }
 
+/// Chooses the period that contains `time`, whenever the call is made.
 #[cfg(feature = "calendar")]
-impl Keep {
-    /// Chooses the period that contains `time`, whenever the call is made.
-    #[doc(hidden)]
-    pub fn period_at(period: Period, time: SystemTime) -> Keep {
-        Keep(KeepKind::PeriodAt(period, time))
-    }
+pub fn keep_for_period_at(period: Period, time: SystemTime) -> Keep {
+    Keep(KeepKind::PeriodAt(period, time))
 }
 
 impl From<Duration> for Keep {

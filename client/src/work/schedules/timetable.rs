@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::schedule::{Schedule, ScheduledRun};
 use crate::types::error::Error;
-use crate::work::results::keep::Keep;
+use crate::work::results::keep::{Keep, keep_for_period_at};
 use crate::work::results::record::LastRun;
 
 /// No timer notices a step of the wall clock, and some stand still during a suspension.
@@ -141,7 +141,7 @@ impl Timetable {
 
     fn request(&mut self, now: Clocks) -> Keep {
         self.request_at = now.steady + MIN_PAUSE;
-        Keep::period_at(self.schedule.period.clone(), now.wall)
+        keep_for_period_at(self.schedule.period.clone(), now.wall)
     }
 
     /// Decides under the lock whether the job runs. The store has counted `attempts` in the period,

@@ -5,6 +5,7 @@ use super::world::{ConnectResult, World, ms, timing};
 use crate::config::Wait;
 use crate::connection::ConnectionConfig;
 use crate::error::{ConnectionFault, Failure};
+use crate::internal::{route_to_one_node, suggest_cluster_nodes};
 use crate::leases::{EventKind, LeaseRequest, Options};
 use crate::names::Names;
 use crate::redis::{NodeAddress, NodeOutput, Output, RedisClient, RedisConfig, Routing};
@@ -119,7 +120,7 @@ fn short_wait_names_the_outage_of_seeds_and_sentinels() {
 
 #[test]
 fn short_wait_names_the_outage_of_the_node_that_has_its_key() {
-    let mut outage = Unconnected::new(Routing::one_node(address()));
+    let mut outage = Unconnected::new(route_to_one_node(address()));
     for _ in 0..30 {
         assert_eq!(outage.failure_of_short_wait(), REFUSED);
     }
@@ -132,9 +133,7 @@ fn cause_is_forgotten_when_the_router_takes_over() {
         assert_eq!(outage.failure_of_short_wait(), REFUSED);
     }
     outage.is_refused = false;
-    outage
-        .client
-        .suggest_cluster_nodes(&[NodeAddress::new("other", 6379)]);
+    suggest_cluster_nodes(&mut outage.client, &[NodeAddress::new("other", 6379)]);
     assert!(outage.client.is_routing());
     assert_eq!(outage.failure_of_short_wait(), Failure::NoReply);
 }

@@ -11,7 +11,7 @@ use crate::{ENDLESS, LONG, SHORT, connect, crash, hold, is_refused, keys, leases
 
 pub(crate) fn connect_with_clock(url: &str, clock: &SystemClock) -> BlockingLocks {
     let open = |runtime, config: &Config| {
-        let engine = tenure_etcd::engine(config, clock.clone())?;
+        let engine = tenure_etcd::internal::engine(config, clock.clone())?;
         tenure_client::engine::open_with(runtime, config, engine)
     };
     open_with(&Config::from_url(url).unwrap(), open).unwrap()

@@ -58,7 +58,7 @@ fn rule_s13_names_that_need_a_hash_are_separate_locks_in_kubernetes() {
     let namespace = namespace();
     let (one, two) = (connect(&namespace.url()), connect(&namespace.url()));
     let [long, longer] = [300, 301].map(|length| "a".repeat(length));
-    let looks_hashed = tenure_kubernetes::name_of(b"A");
+    let looks_hashed = tenure_kubernetes::internal::name_of(b"A");
     let mut names = vec![
         "A",
         "a",

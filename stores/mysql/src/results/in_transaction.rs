@@ -15,7 +15,8 @@
 //! MySQL gets slower with each call in the transaction. A replay saves that round trip, and leaves
 //! its savepoints for the next call to replace.
 
-use tenure_client::once::{InTransaction, Value};
+use tenure_client::internal::InTransaction;
+use tenure_client::once::Value;
 
 use crate::long_key::stored;
 use crate::sql::{Hex, NOW};

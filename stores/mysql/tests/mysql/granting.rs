@@ -108,7 +108,7 @@ struct Store<'a> {
 fn with_store(test: impl Fn(&mut Store<'_>)) {
     on_shared(|server| {
         let config = Config::from_url(&server.url()).unwrap();
-        let mut engine = Box::new(tenure_mysql::engine(&config).unwrap());
+        let mut engine = Box::new(tenure_mysql::internal::engine(&config).unwrap());
         engine.open(LONG).unwrap();
 
         test(&mut Store {

@@ -8,8 +8,7 @@ use std::thread;
 use rustls::pki_types::PrivateKeyDer;
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use tenure_blocking::{Config, Credentials, Error, open_with};
-use tenure_client::Tls;
-use tenure_client::internal::password_from_url;
+use tenure_client::internal::{install_tls_provider, password_from_url};
 use tenure_support::wait::LONG;
 
 /// Offers protocol 4.1, TLS and plugins.
@@ -37,7 +36,7 @@ fn serve(mut socket: TcpStream) -> io::Result<Vec<u8>> {
         send(&mut socket, 2, request)?;
         return Ok(receive(&mut socket).unwrap_or_default());
     }
-    Tls::install_provider_for_driver();
+    install_tls_provider();
     let pair = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     let key = PrivateKeyDer::Pkcs8(pair.signing_key.serialize_der().into());
     let config = ServerConfig::builder().with_no_client_auth();

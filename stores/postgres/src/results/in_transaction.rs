@@ -1,7 +1,8 @@
 //! The statements of [`once`](crate::transaction::once) in a transaction of the user. The row of
 //! the result is also its lock.
 
-use tenure_client::once::{InTransaction, Value};
+use tenure_client::internal::InTransaction;
+use tenure_client::once::Value;
 
 use crate::message::bytes;
 use crate::table::write_time;

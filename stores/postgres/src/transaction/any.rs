@@ -32,8 +32,8 @@
 
 use std::fmt::Display;
 
-use tenure_client::internal::TransactionRequest;
-use tenure_client::once::{InTransaction, Keep, Once, Value};
+use tenure_client::internal::{InTransaction, TransactionRequest};
+use tenure_client::once::{Keep, Once, Value};
 use tenure_client::{Attempt, HoldTimer, TransactionLockOptions};
 
 use crate::decode::hex;

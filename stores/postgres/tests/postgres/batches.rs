@@ -127,7 +127,7 @@ pub(crate) fn open(database: &Database<'_>) -> impl Engine + use<> {
 }
 
 pub(crate) fn open_url(url: &str) -> impl Engine + use<> {
-    let mut engine = tenure_postgres::engine(&Config::from_url(url).unwrap()).unwrap();
+    let mut engine = tenure_postgres::internal::engine(&Config::from_url(url).unwrap()).unwrap();
     engine.open(LONG).unwrap();
     engine
 }
@@ -449,7 +449,7 @@ fn missing_standby_is_named_and_leaves_no_waiting_process() {
     assert_eq!(replies[1], Ok(Reply::released(true)));
     let error = replies[0].as_ref().unwrap_err();
     assert!(
-        error.maybe_executed && error.text.contains("synchronous standby"),
+        error.maybe_executed && error.to_string().contains("synchronous standby"),
         "{error:?}"
     );
     let waiting = "select count(*) from pg_stat_activity where wait_event = 'SyncRep'";
@@ -461,7 +461,10 @@ fn missing_standby_is_named_and_leaves_no_waiting_process() {
         .execute(&[requests[0].acquire()], LONG)
         .remove(0)
         .unwrap_err();
-    assert!(error.text.contains("synchronous standby"), "{error:?}");
+    assert!(
+        error.to_string().contains("synchronous standby"),
+        "{error:?}"
+    );
 }
 
 #[test]

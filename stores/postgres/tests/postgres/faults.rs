@@ -284,11 +284,11 @@ fn rule_s10_error_for_a_wrong_address_says_what_to_check() {
 #[test]
 fn failed_connection_attempt_is_safe_inside_a_tokio_runtime() {
     let config = Config::from_url("postgres://me@127.0.0.1:1/there").unwrap();
-    let mut engine = tenure_postgres::engine(&config).unwrap();
+    let mut engine = tenure_postgres::internal::engine(&config).unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let error = runtime.block_on(async { engine.open(LONG).unwrap_err() });
     assert!(
-        error.text.contains("check the host and the port"),
+        error.to_string().contains("check the host and the port"),
         "{error:?}"
     );
 }

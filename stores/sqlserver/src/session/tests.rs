@@ -177,7 +177,7 @@ fn every_call_returns_by_its_deadline_on_a_silent_server() {
     session.close();
     assert_in_time!(started_at.elapsed() < Duration::from_secs(10));
     for error in errors.map(Option::unwrap) {
-        assert!(error.text.contains("no reply within"), "{error:?}");
+        assert!(error.to_string().contains("no reply within"), "{error:?}");
         assert_eq!(error.fault, StoreFault::Io);
     }
     assert!(waiter.has_ended() && canceller.has_ended());
@@ -213,7 +213,7 @@ fn each_failure_of_sp_getapplock_is_an_error_of_its_own() {
     ] {
         server.fail_next_lock(status, raised);
         let error = session.try_lock(&names, LONG).unwrap_err();
-        assert!(error.text.contains(text), "{error:?}");
+        assert!(error.to_string().contains(text), "{error:?}");
         assert_eq!((error.fault, session.has_ended()), (fault, false));
     }
     server.fail_next_lock(-1, None);

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use tenure_client::engine::{Bytes, Command, Engine, KeyInfo, Progress, Reply, StoreError};
+use tenure_client::engine::{Bytes, Command, Engine, KeyInfo, Progress, StoreError};
 use tenure_client::internal::open_in_virtual_time;
 use tenure_client::{Attempt, Capabilities, Config, LockOptions, Locks, StoreFault};
 use tenure_core::config::Sharing;

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, UNIX_EPOCH};
 
 use tenure_client::{Config, Error};
-use tenure_kubernetes::name_of;
+use tenure_kubernetes::internal::name_of;
 use tenure_support::refuser::{Answer, Protocol};
 use tenure_support::servers::kubernetes::{ALL_RIGHTS, Namespace, Server};
 use tenure_support::{Failure, Proxy};

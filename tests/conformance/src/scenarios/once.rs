@@ -4,7 +4,8 @@ use std::future::pending;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use tenure_client::once::{Claim, MAX_RESULT_SIZE, NoResult, Origin, Period, Plan, Value};
+use tenure_client::internal::{Claim, Plan};
+use tenure_client::once::{MAX_RESULT_SIZE, NoResult, Origin, Period, Value};
 use tenure_client::{Error, Locks};
 use tenure_support::assert_in_time;
 use tenure_support::wait::out_of_time;

@@ -123,11 +123,11 @@ fn result_is_not_stored_while_the_lock_changes_hands(kind: Database, database: &
     let config = Config::from_url(&database.url()).unwrap();
     let (mut engine, others): (Box<dyn Engine>, _) = match kind {
         Database::PostgreSql => (
-            Box::new(tenure_postgres::engine(&config).unwrap()),
+            Box::new(tenure_postgres::internal::engine(&config).unwrap()),
             "select 1 from pg_locks where not granted",
         ),
         _ => (
-            Box::new(tenure_mysql::engine(&config).unwrap()),
+            Box::new(tenure_mysql::internal::engine(&config).unwrap()),
             "select 1 from information_schema.processlist where info like '%into @locked%' and id <> connection_id()",
         ),
     };

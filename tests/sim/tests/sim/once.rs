@@ -9,7 +9,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tenure_client::once::{NoResult, Origin, Period, Plan};
+use tenure_client::internal::Plan;
+use tenure_client::once::{NoResult, Origin, Period};
 use tenure_client::{Error, LockOptions, Locks};
 use tenure_sim::internal;
 use tenure_sim::{Client, ServerHandle, ServerMode, ServerModel, Sim, World};

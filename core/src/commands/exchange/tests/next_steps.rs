@@ -271,6 +271,9 @@ fn rule_s9_only_a_request_without_an_answer_is_given_more_time() {
             driver.answer(&[REFUSAL, OK, OTHER_TOKEN]);
         }
         extend_waits(&mut driver.leases, now, later, |_| true);
-        assert_eq!(driver.leases.wait_ends(b"lock:a").next(), Some(expected));
+        assert_eq!(
+            crate::internal::wait_ends(&driver.leases, b"lock:a").next(),
+            Some(expected)
+        );
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::UNIX_EPOCH;
 
-use tenure_client::once::Plan;
+use tenure_client::internal::Plan;
 use tenure_client::runtime::Runtime as _;
 use tenure_client::{Config, Event, Observer};
 use tenure_sim::ServerMode;

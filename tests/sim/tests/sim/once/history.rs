@@ -4,7 +4,8 @@ use std::future::pending;
 use std::time::Duration;
 
 use tenure_client::Error;
-use tenure_client::once::{Claim, Origin, Period, Plan};
+use tenure_client::internal::{Claim, Plan};
+use tenure_client::once::{Origin, Period};
 
 use crate::once::{FAILURE, LATENCY, MS, SECOND, options, simulate, slow};
 

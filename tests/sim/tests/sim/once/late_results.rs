@@ -4,8 +4,7 @@ use std::future::poll_fn;
 use std::pin::pin;
 use std::task::Poll;
 
-use tenure_client::internal::without_late_writes;
-use tenure_client::once::Claim;
+use tenure_client::internal::{Claim, without_late_writes};
 
 use super::*;
 

@@ -87,7 +87,7 @@ fn length_or_chosen_period_allows_no_early_start() {
     let (mut job, late) = (Job::new(), "01-04T23:59:59Z");
     job.expect(&Period::days(1), "01-04T00:00:01Z", "ran");
     job.expect(&Period::days(1), late, "skipped");
-    let chosen = Keep::period_at(period("@daily", "UTC"), time(late));
+    let chosen = tenure_client::internal::keep_for_period_at(period("@daily", "UTC"), time(late));
     assert_eq!(job.run(chosen, late, None), "skipped");
 }
 
