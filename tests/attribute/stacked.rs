@@ -1,6 +1,4 @@
-//! Tests of functions with both attributes. `errors/order.rs` has the orders that get a warning.
-
-#![deny(deprecated)]
+//! Tests of functions with both attributes. `errors/order.rs` has the orders that are refused.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -48,4 +46,34 @@ async fn skipped_body_runs_in_a_later_call() {
     send_or_fail(&locks).await.unwrap_err();
     taken.release().await.unwrap();
     assert_eq!(send_or_skip(&locks).await, Ok(1));
+}
+
+fn send_by_post() -> u32 {
+    3
+}
+
+#[locked("mailer", locks = locks, wait = "0s", busy = Ok(send_by_post()))]
+#[once("letter", keep = "1h", locks = locks)]
+async fn send_either_way(locks: &Locks) -> Result<u32, Error> {
+    Ok(1)
+}
+
+#[locked("mailer", locks = locks, wait = "0s", busy = |error| {
+    anyhow::ensure!(matches!(error, Error::TimedOut { .. }), error);
+    Ok(4)
+})]
+#[once("reminder", keep = "1h", locks = locks)]
+async fn remind_unless_busy(locks: &Locks) -> anyhow::Result<u32> {
+    Ok(1)
+}
+
+#[tokio::test]
+async fn busy_that_does_the_work_or_checks_the_reason_is_stored() {
+    let locks = tenure::memory();
+    let taken = locks.acquire("mailer").await.unwrap();
+    assert_eq!(send_either_way(&locks).await, Ok(3));
+    assert_eq!(remind_unless_busy(&locks).await.unwrap(), 4);
+    taken.release().await.unwrap();
+    assert_eq!(send_either_way(&locks).await, Ok(3));
+    assert_eq!(remind_unless_busy(&locks).await.unwrap(), 4);
 }
