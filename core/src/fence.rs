@@ -98,7 +98,7 @@ impl core::fmt::Display for FenceFault {
             }
             FenceFault::CounterTooHigh => {
                 "the last fencing token of this lock is more than a day ahead of the server's \
-                 clock; correct the clock, or see docs/safety.md#what-fences-guarantee"
+                 clock; correct the clock, or see docs/safety.md#what-fencing-tokens-guarantee"
             }
             FenceFault::InvalidCounter => {
                 "the helper key `..:fence` of this lock does not contain a fencing token; delete \

@@ -9,9 +9,6 @@ use crate::{conda, links};
 
 const MDBOOK: &str = "mdbook=0.5";
 
-/// Pages outside the book that only point to another one. Released messages cite them.
-const POINTERS: [&str; 1] = ["operations"];
-
 /// Writes the manual into `target/book`.
 pub(crate) fn build(root: &Path) -> Result<(), Box<dyn std::error::Error>> {
     let status = Command::new(conda::program("mdbook", MDBOOK)?)
@@ -27,19 +24,12 @@ pub(crate) fn build(root: &Path) -> Result<(), Box<dyn std::error::Error>> {
     let pages = files
         .iter()
         .filter_map(|file| file.strip_prefix("docs/")?.strip_suffix(".md"));
-    let pages = Vec::from_iter(pages);
     let mut complaints = links::broken(root, &files)?;
-    for page in POINTERS.iter().filter(|page| !pages.contains(page)) {
-        complaints.push(format!(
-            "docs/{page}.md must stay, because releases cite it"
-        ));
-    }
 
     for page in pages {
         if summary.contains(&format!("({page}.md)")) {
             redirect_links_out_of_the_book(root, page)?;
-        } else if page != "SUMMARY" && !page.starts_with("internals/") && !POINTERS.contains(&page)
-        {
+        } else if page != "SUMMARY" && !page.starts_with("internals/") {
             complaints.push(format!("docs/SUMMARY.md lacks {page}.md"));
         }
     }
