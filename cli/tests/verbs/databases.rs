@@ -11,7 +11,7 @@ use tenure_support::servers::{mysql, postgres};
 use tenure_support::{Folder, clean_command};
 use tenure_support::{Proxy, Side};
 
-use crate::harness::{answer_of, output_of, tenure, tenure_on};
+use crate::harness::{answer_of, json_output, output_of, tenure, tenure_on};
 
 #[test]
 fn schema_command_prints_the_tables_without_connecting() {
@@ -651,4 +651,63 @@ fn user_without_a_row_level_security_policy_is_advised_to_create_one() {
 
     administrator.run("revoke select on pg_policy from public");
     assert_healthy("monitor");
+}
+
+#[test]
+#[ignore = "starts database servers: `cargo xtask verify stores`"]
+fn missing_table_of_results_means_no_run_but_stops_work_that_must_run_once() {
+    const GRANT: &str = "grant select, insert, update, delete on";
+    /// The user of `guest_url` cannot create the table again.
+    fn check(url: &str, guest_url: &str, sql: impl Fn(&str) -> Vec<String>, grant: &str) {
+        let once = ["run", "a", "--once=1h", "echo", "ran"];
+        assert_eq!(answer_of(&mut tenure_on(url, &once)).1, "ran\n");
+        sql("drop table tenure_results");
+        sql(grant);
+        for line in ["status a", "release a --force", "list --jobs"] {
+            let words = Vec::from_iter(line.split(' ').chain(["--json"]));
+            let (status, out, err) = answer_of(&mut tenure_on(guest_url, &words));
+            assert_eq!((status, &*err), (0, ""), "{line}: {out}");
+            let json: serde_json::Value = serde_json::from_str(&out).unwrap();
+            assert!(json["record_error"].is_null() && json["last_run"].is_null());
+        }
+        let (status, out, err) = output_of(&mut tenure_on(guest_url, &once));
+        assert_eq!((status, &*out), (69, ""), "{err}");
+        let mut plain = tenure_on(guest_url, &["run", "b", "true"]);
+        assert_eq!(answer_of(&mut plain).0, 0);
+    }
+
+    let database = postgres::Server::shared().database();
+    let grant = format!("create role guest login; {GRANT} all tables in schema public to guest");
+    let sql = |sql: &str| database.session().run(sql);
+    check(&database.url(), &database.url_of("guest"), sql, &grant);
+    mysql::on_both(|server| {
+        let grant = format!("create user guest@localhost; {GRANT} * to guest@localhost");
+        let guest_url = server.url().replace("root@", "guest@");
+        check(&server.url(), &guest_url, |sql| server.sql(sql), &grant);
+    });
+}
+
+#[test]
+#[ignore = "starts database servers: `cargo xtask verify stores`"]
+fn doctor_warns_of_an_unreachable_host_and_fails_for_a_second_primary() {
+    let old = postgres::Server::start(&[]);
+    let new = old.start_standby();
+    let hosts = [&old, &new].map(|it| it.folder().to_str().unwrap().replace('/', "%2F"));
+    let url = format!(
+        "postgres://tenure@{}/postgres?connect_timeout=1m&reply_timeout=1m",
+        hosts.join(",")
+    );
+    let expect = |expected, verdicts: [&str; 2]| {
+        let (status, json) = json_output(&mut tenure_on(&url, &["doctor"]));
+        let checks = json.as_array().unwrap().iter();
+        let hosts = checks.filter(|check| check["check"] == "host");
+        let found = Vec::from_iter(hosts.map(|check| check["status"].as_str().unwrap()));
+        assert_eq!((status, &found[..]), (expected, &verdicts[..]), "{json:#}");
+    };
+    expect(0, ["ok", "ok"]);
+    old.kill();
+    new.session("tenure", "postgres").run("select pg_promote()");
+    expect(0, ["warn", "ok"]);
+    old.restart();
+    expect(1, ["fail", "ok"]);
 }

@@ -10,6 +10,7 @@ mod installed_files;
 #[cfg(feature = "kubernetes")]
 mod kubernetes;
 mod long_jobs;
+mod refusals;
 mod refused_threads;
 mod ruvio;
 mod selected_locks;
