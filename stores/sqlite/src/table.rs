@@ -141,8 +141,7 @@ impl SqliteTable {
     pub(crate) fn create(&self, conn: &Connection) -> Result<()> {
         conn.execute_batch(&self.create)?;
         conn.execute_batch(CREATE_TABLES)?;
-        // The default value lets older versions of Tenure, which know only exclusive locks, write
-        // to this table.
+        // Format 1 lacks this column, and has only exclusive waiters.
         add_column(conn, "tenure_queue", "most", "integer not null default 1")?;
         match &self.dotnet {
             Some(name) => {
@@ -256,7 +255,7 @@ impl SqliteTable {
         let mut old = sharing(before);
         let new = sharing(after);
         if old.is_empty() != new.is_empty() {
-            // An older version of Tenure leaves these rows behind when it acquires the lock.
+            // A file that was used with format 1 can still have the rows of expired holders.
             let delete = "delete from tenure_holders where key = ?1";
             run(conn, delete, params![key])?;
             old = &[];
