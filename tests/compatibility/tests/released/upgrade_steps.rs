@@ -13,4 +13,16 @@ pub(crate) struct Edit {
 }
 
 /// The edits, in the order in which they are applied. A comment names the step of each group.
-pub(crate) const EDITS: &[Edit] = &[];
+pub(crate) const EDITS: &[Edit] = &[
+    // `Engine::execute` returns `Progress`.
+    Edit {
+        files: &["client/src/engine.rs"],
+        old: "Vec<Result<Reply, StoreError>>",
+        new: "Vec<Result<tenure::engine::Progress, StoreError>>",
+    },
+    Edit {
+        files: &["client/src/engine.rs"],
+        old: ".map(execute)",
+        new: ".map(execute).map(tenure::engine::Progress::Done)",
+    },
+];
