@@ -2,35 +2,31 @@
 //!
 //! Rust expands the upper attribute first. So only that one sees the other, and it runs inside it.
 //!
-//! An error cannot be silenced, so a `busy` that may be right is accepted: one that can fail, looks
-//! at the reason, or does the work in another way.
+//! An error cannot be silenced, so a `busy` that calls other code is accepted. It may do the work in
+//! another way.
 
 use syn::parse::ParseStream;
-use syn::{Error, Expr, Path, Result, Stmt};
+use syn::visit_mut::{self, VisitMut};
+use syn::{Error, Expr, Result};
 
 use crate::args::{Attribute, LockedArgs};
 
-/// The macros that only write a message.
-const LOGGING: [&str; 7] = [
-    "println", "eprintln", "trace", "debug", "info", "warn", "error",
-];
-
-/// The functions and methods that only create a value.
-const CONSTRUCTORS: [&str; 8] = [
-    "Some",
-    "Ok",
+/// The functions and methods that cannot do the work.
+const INERT: [&str; 8] = [
     "new",
     "default",
     "from",
     "into",
+    "clone",
     "to_owned",
     "to_string",
+    "is_retryable",
 ];
 
 /// Fails if the attribute `below` defeats the one with these `args`.
 pub(crate) fn check(args: &LockedArgs, below: &syn::Attribute) -> Result<()> {
     let message = match args.attribute {
-        Attribute::Locked if args.busy.as_ref().is_some_and(is_fixed_ok) => {
+        Attribute::Locked if args.busy.as_ref().is_some_and(skips) => {
             let Some(once) = parse_as(Attribute::Once, below) else {
                 return Ok(());
             };
@@ -58,52 +54,45 @@ pub(crate) fn check(args: &LockedArgs, below: &syn::Attribute) -> Result<()> {
 
 /// Returns the arguments of `found`, if it is this attribute. Other crates use the same names.
 fn parse_as(attribute: Attribute, found: &syn::Attribute) -> Option<LockedArgs> {
-    if !ends_with(found.path(), &[attribute.name()]) {
+    if found.path().segments.last()?.ident != attribute.name() {
         return None;
     }
     let args = found.parse_args_with(|input: ParseStream<'_>| LockedArgs::parse(attribute, input));
     args.ok().filter(|args| args.locks.is_some())
 }
 
-/// Returns whether `busy` is always `Ok` with a fixed value, and does nothing else except logging.
-fn is_fixed_ok(busy: &Expr) -> bool {
-    match busy {
-        Expr::Call(call) => is_named(&call.func, &["Ok"]) && call.args.iter().all(is_fixed),
-        Expr::Closure(closure) => is_fixed_ok(&closure.body),
-        Expr::Paren(inner) => is_fixed_ok(&inner.expr),
-        Expr::Block(block) => match block.block.stmts.as_slice() {
-            [before @ .., Stmt::Expr(last, None)] => before.iter().all(logs) && is_fixed_ok(last),
-            _ => false,
-        },
-        _ => false,
-    }
+/// Returns whether `busy` can be `Ok`, although it calls nothing that could do the work.
+fn skips(busy: &Expr) -> bool {
+    let mut calls = Calls::default();
+    calls.visit_expr_mut(&mut busy.clone());
+    calls.creates_ok && !calls.may_work
 }
 
-/// Returns whether the expression is a value such as `0`, `Sent::No` or `Vec::new()`.
-fn is_fixed(value: &Expr) -> bool {
-    match value {
-        Expr::Lit(_) | Expr::Path(_) => true,
-        Expr::Paren(inner) => is_fixed(&inner.expr),
-        Expr::Unary(unary) => is_fixed(&unary.expr),
-        Expr::Tuple(tuple) => tuple.elems.iter().all(is_fixed),
-        Expr::Macro(call) => ends_with(&call.mac.path, &["vec"]) && call.mac.tokens.is_empty(),
-        Expr::Call(call) => is_named(&call.func, &CONSTRUCTORS) && call.args.iter().all(is_fixed),
-        Expr::MethodCall(call) => {
-            CONSTRUCTORS.iter().any(|name| call.method == name) && is_fixed(&call.receiver)
+/// What an expression calls. Macros do not count: they usually log or check the error.
+#[derive(Default)]
+struct Calls {
+    creates_ok: bool,
+    may_work: bool,
+}
+
+impl VisitMut for Calls {
+    fn visit_expr_mut(&mut self, expression: &mut Expr) {
+        let called = match &*expression {
+            Expr::Call(call) => match &*call.func {
+                Expr::Path(function) => {
+                    function.path.segments.last().map(|it| it.ident.to_string())
+                }
+                _ => Some(String::new()),
+            },
+            Expr::MethodCall(call) => Some(call.method.to_string()),
+            _ => None,
+        };
+        if let Some(name) = called {
+            let is_variant = name.starts_with(char::is_uppercase);
+            self.creates_ok |= name == "Ok";
+            self.may_work |= !is_variant && !INERT.contains(&&*name);
         }
-        _ => false,
+        self.may_work |= matches!(expression, Expr::Await(_));
+        visit_mut::visit_expr_mut(self, expression);
     }
-}
-
-fn logs(statement: &Stmt) -> bool {
-    matches!(statement, Stmt::Macro(call) if ends_with(&call.mac.path, &LOGGING))
-}
-
-fn is_named(function: &Expr, names: &[&str]) -> bool {
-    matches!(function, Expr::Path(function) if ends_with(&function.path, names))
-}
-
-fn ends_with(path: &Path, names: &[&str]) -> bool {
-    let last = path.segments.last();
-    last.is_some_and(|last| names.iter().any(|name| last.ident == name))
 }

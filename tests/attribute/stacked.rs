@@ -58,22 +58,11 @@ async fn send_either_way(locks: &Locks) -> Result<u32, Error> {
     Ok(1)
 }
 
-#[locked("mailer", locks = locks, wait = "0s", busy = |error| {
-    anyhow::ensure!(matches!(error, Error::TimedOut { .. }), error);
-    Ok(4)
-})]
-#[once("reminder", keep = "1h", locks = locks)]
-async fn remind_unless_busy(locks: &Locks) -> anyhow::Result<u32> {
-    Ok(1)
-}
-
 #[tokio::test]
-async fn busy_that_does_the_work_or_checks_the_reason_is_stored() {
+async fn busy_that_does_the_work_is_stored() {
     let locks = tenure::memory();
     let taken = locks.acquire("mailer").await.unwrap();
     assert_eq!(send_either_way(&locks).await, Ok(3));
-    assert_eq!(remind_unless_busy(&locks).await.unwrap(), 4);
     taken.release().await.unwrap();
     assert_eq!(send_either_way(&locks).await, Ok(3));
-    assert_eq!(remind_unless_busy(&locks).await.unwrap(), 4);
 }

@@ -30,4 +30,13 @@ async fn swapping_would_not_help(locks: Locks) -> Result<u32, Error> {
     Ok(1)
 }
 
+#[locked("mailer", locks = locks, busy = |error| match error {
+    Error::QueueFull => Ok(0),
+    error => Err(error),
+})]
+#[once("mail", keep = "1h", locks = locks)]
+async fn skip_for_one_reason_is_stored(locks: &Locks) -> Result<u32, Error> {
+    Ok(1)
+}
+
 fn main() {}
