@@ -241,7 +241,7 @@ impl Lease {
 
     /// Turns a request that is already waiting into a [fair](Lease::with_fairness) request. After
     /// each attempt, the waiter keeps its place in the queue for [`DEFAULT_WAITER_LEASE`], 5 s.
-    pub(crate) fn make_fair(&mut self) {
+    pub fn make_fair(&mut self) {
         self.settings.waiter_lease_ms = NonZeroU32::new(millis(DEFAULT_WAITER_LEASE));
         self.mark_maybe_in_queue();
     }
@@ -270,7 +270,7 @@ impl Lease {
     }
 
     /// Returns `true` if the request is limited to one attempt and has not been granted yet.
-    pub(crate) fn is_single_attempt(&self) -> bool {
+    pub fn is_single_attempt(&self) -> bool {
         self.waiting().is_some_and(Waiting::is_single_attempt)
     }
 
@@ -326,7 +326,7 @@ impl Lease {
     }
 
     /// Returns whether [`poll_op`](Lease::poll_op) has an operation.
-    pub(crate) fn has_op(&self) -> bool {
+    pub fn has_op(&self) -> bool {
         matches!(self.current_op, CurrentOp::Due(_))
     }
 
@@ -470,6 +470,7 @@ impl Lease {
 
     /// Pauses the attempts until the next call of [`start_attempts`](Lease::start_attempts). Call
     /// this when another request in the same process has acquired the lock.
+    #[cfg(feature = "alloc")]
     pub(crate) fn pause_attempts(&mut self, now: Tick) {
         self.apply(Input::OtherLocalRequestAcquired, now);
         if self.state == State::Queued {
@@ -490,7 +491,7 @@ impl Lease {
 
     /// Renews the lease now if the next renewal is due soon: within 1/64 of the renewal interval.
     /// Returns whether this call has started a renewal.
-    pub(crate) fn renew_early(&mut self, now: Tick) -> bool {
+    pub fn renew_early(&mut self, now: Tick) -> bool {
         let max_time_left = self.timing().renew_every().unwrap_or_default() / 64;
         let is_due_soon = matches!(self.deadline(), Deadline::At(at, DeadlineReason::RenewalDue) if at <= now + max_time_left);
         let renews = is_due_soon && self.state == State::Held && !self.exceeds_max_hold(now);

@@ -196,12 +196,12 @@ pub const FORCE_RELEASE_SUFFIX: &str = "forced";
 pub const FENCE_SUFFIX: &str = "fence";
 /// The suffix of the helper key that stores the waiters, sorted by the time at which they joined
 /// the queue.
-pub(crate) const QUEUE_SUFFIX: &str = "queue";
+pub const QUEUE_SUFFIX: &str = "queue";
 /// The suffix of the helper key that stores the waiters, sorted by the expiry times of their queue
 /// entries.
-pub(crate) const WAITER_LEASES_SUFFIX: &str = "alive";
+pub const WAITER_LEASES_SUFFIX: &str = "alive";
 /// The suffix of the helper key that stores the result of work that runs once.
-pub(crate) const RESULT_SUFFIX: &str = "result";
+pub const RESULT_SUFFIX: &str = "result";
 const HELPER_KEY_SUFFIXES: [&str; 5] = [
     RESULT_SUFFIX,
     FORCE_RELEASE_SUFFIX,

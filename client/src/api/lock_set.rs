@@ -221,7 +221,7 @@ impl RequestAll {
 
 /// Makes one attempt for each lock, all at the same time. Returns the locks that come before
 /// the first one that was not acquired, and the holder of that lock or the error. The command
-/// `tenure` uses this method, because it reports on each lock for which it waits.
+/// `tenure` uses this, because it reports on each lock for which it waits.
 pub async fn try_acquire_in_order(
     request: RequestAll,
 ) -> (Vec<Lock>, Result<Option<Holder>, Error>) {

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use tenure_core::config::Wait;
 use tenure_core::error::{ConnectionFault, Failure, StoreFault};
+use tenure_core::internal::unescaped_text;
 use tenure_core::leases::Holder;
 
 use super::locks::Attempt;
@@ -180,8 +181,8 @@ impl TransactionRequest {
             }),
             Err(error) => {
                 let failure = Failure::Connection(ConnectionFault::Store(StoreFault::Io));
-                let text = error.to_string().escape_debug().to_string();
-                report_failure(&Error::from_failure(failure, Some(text.into())));
+                let text = unescaped_text(None, &error.to_string().escape_debug().to_string());
+                report_failure(&Error::from_failure(failure, Some(text)));
             }
         }
 

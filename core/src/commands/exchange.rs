@@ -128,7 +128,7 @@ impl Exchange {
 
     /// Returns how many replies belong to the extra commands of this exchange:
     /// `CLIENT CACHING YES`, the `GET` after a write, and `WAIT`.
-    pub(crate) fn extra_reply_count(&self) -> u8 {
+    pub fn extra_reply_count(&self) -> u8 {
         u8::from(self.subscribes) * (1 + u8::from(self.writes()))
             + u8::from(self.replicas.is_some())
     }

@@ -187,6 +187,7 @@ impl Lease {
     /// `failure` is the last failure of the other request, or `None` if that request knows who
     /// holds the lock. `released_at` is the time at which the other request released the lock, or
     /// `None` if it was not the holder.
+    #[cfg(feature = "alloc")]
     pub(crate) fn inherit_last_known_status(
         &mut self,
         failure: Option<Failure>,

@@ -107,7 +107,7 @@ impl Lease {
 
     /// Clears the last notification. Returns `true` if that notification arrived while the client
     /// was subscribed to the key. Returns `false` otherwise, or if there was no notification.
-    pub(crate) fn take_notification(&mut self) -> bool {
+    pub fn take_notification(&mut self) -> bool {
         self.watch.notification.take() == Some(Notification::Expected)
     }
 
@@ -191,7 +191,7 @@ impl Lease {
     /// The waiter needs a new attempt even if it already has one in flight. The store might execute
     /// the in-flight attempt first, and the holder's renewal second. The renewal would then cancel
     /// the waiter's subscription to the key.
-    pub(crate) fn handle_unsubscribed(&mut self, now: Tick) {
+    pub fn handle_unsubscribed(&mut self, now: Tick) {
         match self.state {
             State::Acquiring | State::ReplacingOldToken => self.watch.schedule_read(now),
             State::Backoff => self.handle_possible_release(now),

@@ -13,8 +13,9 @@ const SEPARATOR: &str = "; ";
 /// The message of a server, a store or the operating system about a failure.
 ///
 /// It dereferences to the whole message. A store can put advice before the problem, which
-/// [`advice`](ErrorText::advice) and [`problem`](ErrorText::problem) return separately. All
-/// constructors [escape](escape_text) their input.
+/// [`advice`](ErrorText::advice) and [`problem`](ErrorText::problem) return separately. The
+/// constructors [escape](escape_text) their input. Only the message about a failed attempt to open
+/// a file or a database can contain other characters than ASCII.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct ErrorText {
     whole: Box<str>,

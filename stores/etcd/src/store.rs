@@ -203,7 +203,7 @@ impl SwapStore for Etcd {
             results.unwrap_or_else(|error| writes.iter().map(|_| Err(error.clone())).collect());
         // The cause of a refusal may be a lease that somebody has revoked.
         let mut errors = results.iter().filter_map(|it| it.as_ref().err());
-        if errors.any(|error| error.fault != StoreFault::Io) {
+        if errors.any(|error| !error.fault.is_io()) {
             self.timers.leases().forget_all();
         }
         results

@@ -56,7 +56,7 @@ pub(crate) fn connect(
     let mut answers = ask_all_hosts(runtime, address, &attempts, listener, timeout);
     for (attempt, answer) in attempts.iter().zip(&mut answers) {
         match (attempt, answer) {
-            (Ok(attempt), Err(error)) if *error != error::read_only() => {
+            (Ok(attempt), Err(error)) if error.cause != Cause::ReadOnly => {
                 record_failure(attempt, error)
             }
             (Ok(attempt), _) => attempt.handle_known_login(),
@@ -198,11 +198,14 @@ fn choose(
                 format!("{}:{} is {}", host.name, host.port, state_after(error))
             });
             let states = states.collect::<Vec<_>>().join(", ");
-            return Err(PostgresError::advised(
-                error.fault,
-                "check that this client can reach the primary",
-                states,
-            ));
+            // Another host may need no look-up, so one refused thread is only an outage.
+            let fault = if error.fault.is_io() {
+                StoreFault::Io
+            } else {
+                error.fault
+            };
+            let advice = "check that this client can reach the primary";
+            return Err(PostgresError::advised(fault, advice, states));
         }
     };
 

@@ -112,9 +112,10 @@ pub(crate) fn explain(error: PostgresError) -> PostgresError {
             cause: Cause::Other,
             ..error
         },
-        Cause::Locked => PostgresError::new(
+        Cause::Locked => PostgresError::advised(
             StoreFault::Busy,
             "end the transaction that has locked tenure_results, tenure_locks or a row of them",
+            error.text,
         ),
         _ => error,
     }

@@ -14,7 +14,7 @@ use crate::fence::FenceFault;
 use crate::lease::{KeyLoss, Lease, OpKind, Outcome};
 use crate::leases::{LeaseTable, Op};
 use crate::resp::Value;
-use crate::store::{KeyHolder, KeyState, Reply};
+use crate::store::{ErrorText, KeyHolder, KeyState, Reply};
 use crate::time::Tick;
 
 /// Interprets one reply to a command of `exchange`, and updates `leases` and `capabilities`.
@@ -190,9 +190,10 @@ impl ReplyReader<'_> {
         if op.kind == OpKind::Release {
             return ParsedReply::Reply(Reply::released(false));
         }
-        let text = b"use a plain lock; Ruvio has no fences or queues, which `fenced`, `fair`, \
-            `max_waiters`, `shared`, `limit`, `lead` and a wait for several locks need";
-        self.leases.set_error_text(op.id, text.into());
+        let problem = "Ruvio has no fences or queues, which `fenced`, `fair`, `max_waiters`, \
+            `shared`, `limit`, `lead` and a wait for several locks need";
+        let text = ErrorText::unescaped(Some("use a plain lock"), problem);
+        self.leases.set_error_text(op.id, text);
         let fault = ConnectionFault::Store(StoreFault::Unsupported);
         failure_reply(Failure::Connection(fault), false)
     }
