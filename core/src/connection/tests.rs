@@ -138,8 +138,11 @@ fn handshake_tolerates_a_rejected_client_name_but_not_a_rejected_database() {
         config(None, None, 400, None),
         &[HELLO_REPLY, "-ERR DB index is out of range\r\n"],
     );
-    assert_eq!(info, Err(ConnectionFault::Handshake(ServerError::Other)));
-    assert!(!ConnectionFault::Handshake(ServerError::Other).is_temporary());
+    assert_eq!(
+        info,
+        Err(ConnectionFault::Handshake(ServerError::UnknownDatabase))
+    );
+    assert!(!ConnectionFault::Handshake(ServerError::UnknownDatabase).is_temporary());
 }
 
 #[test]
