@@ -71,7 +71,7 @@ fn doctor_prints_which_database_privileges_to_grant() {
     let advice = "-> grant this user select, insert, update and delete on tenure_locks, tenure_holders and tenure_queue";
     let (status, out) = doctor();
     assert_eq!(status, 1, "{out}");
-    let refused = "refused: permission denied for table";
+    let refused = "refused: PostgreSQL says: permission denied for table";
     assert!(out.contains(&format!("fail  acquire        {refused} tenure_locks")));
     assert!(out.contains(advice), "{out}");
     administrator.run("grant select, insert, update on tenure_locks to app");

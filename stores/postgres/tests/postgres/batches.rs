@@ -551,14 +551,8 @@ fn key_that_old_tables_cannot_compress_fails_alone_until_they_are_upgraded() {
     let long = Request::new(long_key(|at, _| at % 2 == 0 || at > 400), Kind::Plain, 0);
     let other = Request::new("a", Kind::Plain, 1);
     let replies = engine::execute(&mut engine, &[long.acquire(), other.acquire()], LONG);
-    assert!(
-        replies[0]
-            .as_ref()
-            .unwrap_err()
-            .text
-            .contains("shorter name"),
-        "{replies:?}"
-    );
+    let error = replies[0].as_ref().unwrap_err().to_string();
+    assert!(error.contains("shorter name"), "{replies:?}");
     assert_eq!(replies[1], Ok(GRANTED));
     assert_eq!(execute(&mut engine, &[other.renew()]), [GRANTED]);
     session.run(tenure_postgres::CREATE_TABLES);
