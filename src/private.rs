@@ -3,7 +3,7 @@
 pub use tenure_client::internal::{Escaped, release_after_work, run_until_lost};
 
 use crate::once::{Keep, Value};
-use crate::{Acquire, Error, Held, Request, RunError};
+use crate::{Acquire, Error, Held, Reason, Request, RunError};
 
 /// A return type that can report that the lock was not acquired.
 #[diagnostic::on_unimplemented(
@@ -80,6 +80,36 @@ pub fn finished<T>(outcome: Result<T, RunError<T>>) -> Result<T, Error> {
         Ok(result) | Err(RunError::FinishedAfterLoss { result, .. }) => Ok(result),
         Err(error) => Err(error.into()),
     }
+}
+
+/// Returns the value of a placeholder of `#[once]`, unless it is empty. Events that lack their ID
+/// would all get the result of the first.
+pub fn not_empty(value: Escaped<'_>, placeholder: &str, template: &str) -> Result<String, Error> {
+    let value = value.to_string();
+    if value.is_empty() {
+        let text = format!(
+            "the value of `{{{placeholder}}}` is empty, so `#[once({template:?})]` cannot tell \
+             this call from others"
+        );
+        return Err(Error::Misconfigured(Reason::Input(text.into())));
+    }
+    Ok(value)
+}
+
+/// Returns the constant name of `#[once]`, unless it has a placeholder for one of the `parameters`.
+/// Nothing fills in that placeholder, so all events would get the result of the first.
+pub fn not_a_template<N: AsRef<[u8]>>(name: N, parameters: &[&str]) -> Result<N, Error> {
+    let text = String::from_utf8_lossy(name.as_ref());
+    let after_braces = text.split('{').skip(1);
+    let mut roots = after_braces.filter_map(|rest| Some(rest.split_once(['}', '.'])?.0));
+    if roots.any(|root| parameters.contains(&root)) {
+        let text = format!(
+            "`#[once]` does not fill in the placeholders of a constant: write {text:?} in the \
+             attribute itself"
+        );
+        return Err(Error::Misconfigured(Reason::Input(text.into())));
+    }
+    Ok(name)
 }
 
 /// Runs the body of an `async` function with `#[once]`.

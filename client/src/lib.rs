@@ -126,6 +126,7 @@ pub use tenure_core::resp::ProtocolError;
 pub use tenure_core::store::ErrorText;
 pub use types::capabilities::Capabilities;
 pub use types::error::{Error, Lost, Reason};
+pub use types::escape::escape;
 pub use types::options::LockOptions;
 pub use types::token::OwnerToken;
 pub use url::DatabaseUrl;

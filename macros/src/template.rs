@@ -1,4 +1,4 @@
-//! The name of the lock, with placeholders.
+//! A name with placeholders.
 
 use proc_macro2::{Ident, Span, TokenStream};
 use quote::ToTokens;
@@ -11,8 +11,30 @@ pub(crate) struct FormatTemplate {
     pub(crate) literal: LitStr,
     /// The template with `{}` instead of each placeholder.
     pub(crate) format: LitStr,
-    /// The parameters and fields that the placeholders name, with the span of the literal.
-    pub(crate) values: Vec<TokenStream>,
+    pub(crate) placeholders: Vec<Placeholder>,
+}
+
+/// A placeholder such as `{order.id}`.
+pub(crate) struct Placeholder {
+    /// The text between the braces.
+    pub(crate) text: String,
+    /// The parameter or field, with the span of the literal.
+    pub(crate) value: TokenStream,
+    /// The number of colons before it in the template.
+    segment: usize,
+}
+
+impl Placeholder {
+    /// Returns whether the value is one of the parameters, or a field of one.
+    pub(crate) fn is_parameter(&self, parameters: &[Ident]) -> bool {
+        let root = self.root();
+        parameters.iter().any(|parameter| *parameter == root)
+    }
+
+    fn root(&self) -> String {
+        let root = self.value.clone().into_iter().next();
+        root.map_or_else(String::new, |root| root.to_string())
+    }
 }
 
 impl FormatTemplate {
@@ -20,7 +42,7 @@ impl FormatTemplate {
         let text = literal.value();
         let error = |message: String| Error::new(literal.span(), message);
         let mut format = String::new();
-        let mut values = Vec::new();
+        let mut placeholders = Vec::new();
         let mut rest = text.as_str();
         while let Some(at) = rest.find(['{', '}']) {
             let (before, brace) = rest.split_at(at);
@@ -44,7 +66,11 @@ impl FormatTemplate {
                 ))
             })?;
             format.push_str("{}");
-            values.push(value);
+            placeholders.push(Placeholder {
+                text: placeholder.trim().to_owned(),
+                value,
+                segment: format.matches(':').count(),
+            });
             rest = &brace[end + 1..];
         }
         format.push_str(rest);
@@ -52,18 +78,30 @@ impl FormatTemplate {
         Ok(FormatTemplate {
             literal,
             format,
-            values,
+            placeholders,
         })
     }
 
-    /// Checks that the placeholders name parameters of the function, or constants. The compiler
-    /// would also report them, but it would suggest replacing the whole template.
+    /// Returns the placeholder, if the template consists of nothing else.
+    pub(crate) fn only_placeholder(&self) -> Option<&Placeholder> {
+        let first = self.placeholders.first();
+        first.filter(|_| self.format.value() == "{}")
+    }
+
+    /// Returns the first two placeholders without a `:` between them. Escaped values contain no
+    /// `:`, so in any other template, different values give different names.
+    pub(crate) fn unseparated(&self) -> Option<[&Placeholder; 2]> {
+        let mut pairs = self.placeholders.windows(2).map(|it| [&it[0], &it[1]]);
+        pairs.find(|[left, right]| left.segment == right.segment)
+    }
+
+    /// Reports a placeholder that is neither a parameter nor a constant. The compiler would also
+    /// report it, but it would suggest replacing the whole template.
     pub(crate) fn check(&self, parameters: &[Ident]) -> Result<()> {
-        for value in &self.values {
-            let root = value.clone().into_iter().next();
-            let root = root.map_or_else(String::new, |root| root.to_string());
+        for placeholder in &self.placeholders {
+            let root = placeholder.root();
             let is_constant = !root.contains(char::is_lowercase);
-            if is_constant || parameters.iter().any(|parameter| *parameter == root) {
+            if is_constant || placeholder.is_parameter(parameters) {
                 continue;
             }
             let parameters: Vec<String> = parameters.iter().map(Ident::to_string).collect();

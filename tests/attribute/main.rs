@@ -5,6 +5,7 @@ mod async_functions;
 mod blocking;
 mod futures;
 mod generated;
+mod kept_names;
 mod lifecycle;
 mod names;
 mod once;

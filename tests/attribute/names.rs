@@ -1,8 +1,12 @@
-//! Tests of the lock name: placeholders, fields and escaping.
+//! Tests of the lock name: placeholders, fields, escaping and expressions.
 
 use std::fmt::Display;
+use std::sync::Mutex;
 
-use tenure::{Error, Held, Locks, locked};
+use tenure::blocking::BlockingLocks;
+use tenure::{Error, Held, Locks, locked, once};
+
+use crate::kept_names::Names;
 
 struct Debit {
     account: Account,
@@ -66,4 +70,98 @@ async fn values_in_a_lock_name_template_are_escaped() {
         assert_eq!(pair(&locks, a, b).await.unwrap(), name);
     }
     assert_eq!(pair(&locks, 1.5, "").await.unwrap(), "1.5:");
+}
+
+#[locked("report:{year}-{month}{N}", locks = locks)]
+#[allow(non_snake_case)]
+async fn report(locks: &Locks, year: u32, month: u32, N: &str) -> Result<(), Error> {
+    Ok(())
+}
+
+#[tokio::test]
+async fn locked_accepts_any_separator_and_any_parameter() {
+    let (locks, names) = Names::observe();
+    report(&locks, 2027, 1, "").await.unwrap();
+    names.expect("report:2027-1", Some("report:{year}-{month}{N}"));
+}
+
+const CLOSE: &str = "billing:close";
+
+#[locked(CLOSE, locks = locks)]
+async fn constant(locks: &Locks) -> Result<(), Error> {
+    Ok(())
+}
+
+#[locked(name, locks = locks, metric_name = CLOSE)]
+async fn parameter(locks: &Locks, name: String) -> Result<String, Error> {
+    Ok(name)
+}
+
+#[locked(format!("{}:{id}", prefix.lock().unwrap()), locks = locks)]
+async fn computed(locks: &Locks, prefix: &Mutex<&str>, id: u64) -> Result<bool, Error> {
+    Ok(prefix.try_lock().is_ok())
+}
+
+#[tokio::test]
+async fn expression_is_the_whole_name_and_is_not_escaped() {
+    let (locks, names) = Names::observe();
+    constant(&locks).await.unwrap();
+    names.expect("billing:close", None);
+    assert_eq!(parameter(&locks, "a:5%".into()).await.unwrap(), "a:5%");
+    names.expect("a:5%", Some(CLOSE));
+    let call = tokio::spawn(async move { computed(&locks, &Mutex::new("a:b"), 7).await });
+    assert_eq!(call.await.unwrap(), Ok(true));
+    names.expect("a:b:7", None);
+}
+
+#[locked(*name.lock().unwrap(), locks = locks, wait = "0s", busy = None)]
+fn on_a_thread(locks: &BlockingLocks, name: &Mutex<&str>) -> Option<bool> {
+    Some(name.try_lock().is_ok())
+}
+
+#[test]
+fn expression_excludes_a_request_with_the_same_name() {
+    let locks = tenure::blocking::memory();
+    assert_eq!(on_a_thread(&locks, &Mutex::new(CLOSE)), Some(true));
+    let _taken = locks.acquire(CLOSE).unwrap();
+    assert_eq!(on_a_thread(&locks, &Mutex::new(CLOSE)), None);
+}
+
+macro_rules! define {
+    ($function:ident, $name:expr) => {
+        #[once($name, keep = "1h", locks = locks)]
+        async fn $function(locks: &Locks, id: u64) -> Result<u64, Error> {
+            Ok(id)
+        }
+    };
+}
+
+const TEMPLATE: &str = "order:{id}";
+const TEMPLATE_WITH_FIELD: &str = "order:{id.0}";
+const WITH_BRACES: &str = "{orders}:id";
+
+define!(literal_template, "order:{id}");
+define!(constant_template, TEMPLATE);
+define!(constant_template_with_field, TEMPLATE_WITH_FIELD);
+define!(constant_with_braces, WITH_BRACES);
+
+#[tokio::test]
+async fn literal_from_a_macro_is_a_template() {
+    let (locks, names) = Names::observe();
+    literal_template(&locks, 7).await.unwrap();
+    names.expect("order:7", Some("order:{id}"));
+}
+
+#[tokio::test]
+async fn once_refuses_a_constant_that_is_meant_as_a_template() {
+    let (locks, names) = Names::observe();
+    for result in [
+        constant_template(&locks, 7).await,
+        constant_template_with_field(&locks, 7).await,
+    ] {
+        let error = result.unwrap_err().to_string();
+        assert!(error.contains("placeholders of a constant"), "{error}");
+    }
+    constant_with_braces(&locks, 7).await.unwrap();
+    names.expect(WITH_BRACES, None);
 }

@@ -92,3 +92,76 @@ fn drain_admits_the_requests_of_blocking_work() {
     assert_eq!(send(&locks, work), Ok(true));
     assert_eq!(locks.acquire("second").err(), Some(Error::Closed));
 }
+
+#[once("event:{shop}:{id}", keep = "1d", locks = locks)]
+async fn event(locks: &Locks, shop: &str, id: &str, runs: &AtomicU32) -> Result<u32, Error> {
+    Ok(runs.fetch_add(1, Ordering::Relaxed))
+}
+
+#[once("event:{id}", keep = "1d", locks = locks, spawn_with = tokio::spawn)]
+async fn spawned_event(locks: &Locks, id: String) -> Result<(), Error> {
+    Ok(())
+}
+
+#[once("event:{id}", keep = "1d", locks = locks)]
+fn future_event(locks: &Locks, id: String) -> impl Future<Output = Result<(), Error>> + Send {
+    std::future::ready(Ok(()))
+}
+
+#[once("event:{id}", keep = "1d", locks = locks)]
+fn blocking_event(locks: &BlockingLocks, id: &str) -> anyhow::Result<()> {
+    Ok(())
+}
+
+#[track_caller]
+fn assert_is_empty(error: &Error, placeholder: &str) {
+    assert!(matches!(error, Error::Misconfigured(_)), "{error}");
+    let problem = format!("the value of `{placeholder}` is empty");
+    assert!(error.to_string().contains(&problem), "{error}");
+}
+
+#[tokio::test]
+async fn empty_value_is_an_error_before_any_work() {
+    let (locks, runs) = (tenure::memory(), AtomicU32::new(0));
+    // An older program has stored this result for another event.
+    let store = locks.once("event:north:", Duration::from_secs(60), |_| async {
+        Ok::<u32, Error>(9)
+    });
+    store.await.unwrap();
+
+    for (shop, id, placeholder) in [("north", "", "{id}"), ("", "7", "{shop}")] {
+        let error = event(&locks, shop, id, &runs).await.unwrap_err();
+        assert_is_empty(&error, placeholder);
+    }
+    assert_eq!(event(&locks, "north", "7", &runs).await, Ok(0));
+}
+
+#[tokio::test]
+async fn empty_value_is_an_error_in_a_task_and_in_a_returned_future() {
+    let locks = tenure::memory();
+    let error = spawned_event(&locks, String::new()).await.unwrap_err();
+    assert_is_empty(&error, "{id}");
+    let error = future_event(&locks, String::new()).await.unwrap_err();
+    assert_is_empty(&error, "{id}");
+}
+
+#[test]
+fn empty_value_is_an_error_on_a_thread() {
+    let error = blocking_event(&tenure::blocking::memory(), "").unwrap_err();
+    assert_is_empty(error.downcast_ref().unwrap(), "{id}");
+}
+
+#[once("part:{a}-:-{b}", keep = "1d", locks = locks)]
+async fn part(locks: &Locks, a: &str, b: &str, number: u32) -> Result<u32, Error> {
+    Ok(number)
+}
+
+#[tokio::test]
+async fn different_values_give_different_names_if_the_separator_contains_a_colon() {
+    let locks = tenure::memory();
+    let values = ["a", "-", ":", "%3A", "a-", "-a", "a-:-a", "a-:", ":-a", " "];
+    let pairs = values.iter().flat_map(|a| values.map(|b| (a, b)));
+    for (number, (a, b)) in (0..).zip(pairs) {
+        assert_eq!(part(&locks, a, b, number).await, Ok(number), "{a} {b}");
+    }
+}

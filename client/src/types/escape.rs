@@ -2,11 +2,27 @@
 
 use std::fmt::{self, Display, Write};
 
-/// Escapes a value that is inserted into a lock name, so that it cannot be mistaken for another
-/// part of the name. `:`, `%`, `{`, `}` and ASCII control characters are percent-encoded.
+/// Escapes a value for use as one part of a lock name.
 ///
-/// Both `tenure-http` and the attribute `#[tenure::locked]` use this type, so they build the same
-/// lock name from the same values.
+/// Percent-encodes `:`, `%`, `{`, `}` and ASCII control characters. So if a `:` separates the parts
+/// of a name, different values give different names.
+///
+/// The attributes `#[locked]` and `#[once]`, and `LockLayer` of `tenure-http`, escape their
+/// placeholders in the same way. Use this function to build the same name yourself:
+///
+/// ```
+/// # use tenure_client as tenure;
+/// let (tenant, user) = ("eu:north", 42);
+///
+/// // The name that the template "profile:{tenant}:{user}" gives.
+/// let name = format!("profile:{}:{}", tenure::escape(tenant), tenure::escape(&user));
+/// assert_eq!(name, "profile:eu%3Anorth:42");
+/// ```
+pub fn escape<T: Display + ?Sized>(value: &T) -> String {
+    Escaped(&value).to_string()
+}
+
+/// Displays a value as [`escape`] returns it.
 pub struct Escaped<'a>(pub &'a dyn Display);
 
 impl Display for Escaped<'_> {

@@ -9,7 +9,7 @@ struct Order {
 #[derive(Debug)]
 struct AppError;
 
-#[locked("order:{ORDER}", locks = locks)]
+#[locked(ORDER, locks = locks)]
 async fn unknown_constant(locks: &Locks) -> Result<(), Error> {
     Ok(())
 }
@@ -76,6 +76,16 @@ async fn no_duration(locks: &Locks, order: Order) -> Result<(), Error> {
 #[locked("a", locks = locks)]
 async fn error_in_the_body(locks: &Locks) -> Result<u32, Error> {
     Ok("text")
+}
+
+#[locked(id, locks = locks)]
+async fn name_is_no_text(locks: &Locks, id: u64) -> Result<(), Error> {
+    Ok(())
+}
+
+#[tenure::once("order:{order}", keep = "1h", locks = locks)]
+async fn not_displayed_once(locks: &Locks, order: Order) -> Result<(), Error> {
+    Ok(())
 }
 
 fn main() {}
