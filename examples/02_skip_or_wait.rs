@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use tenure::{Attempt, Config, Error};
+use tenure::{Config, Error};
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Error> {
@@ -13,10 +13,13 @@ async fn main() -> Result<(), Error> {
     let lock = locks.acquire("report").await?;
     println!("First report: started");
 
-    // `try_acquire` makes one attempt. A taken lock is a normal result, not an error.
-    match locks.try_acquire("report").await? {
-        Attempt::Acquired(_lock) => println!("Second report: started"),
-        Attempt::Held(holder) => println!("Second report: skipped, the lock is held by {holder}"),
+    // `try_acquire` makes one attempt.
+    match locks.try_acquire("report").await {
+        Ok(_lock) => println!("Second report: started"),
+        Err(Error::Taken { holder }) => {
+            println!("Second report: skipped, the lock is held by {holder}")
+        }
+        Err(error) => return Err(error),
     }
 
     // `acquire` waits until the first report is finished, but no longer than a minute.

@@ -33,7 +33,7 @@ async fn main() -> Result<(), Error> {
 fn explain<T>(result: Result<T, Error>) {
     let Err(error) = result else { return };
     let advice = match &error {
-        Error::TimedOut { .. } => "skip this run, or try again later",
+        Error::Taken { .. } => "skip this run, or try again later",
         Error::Lost(_) => "check what was done: somebody else may have worked at the same time",
         Error::Unavailable(_) => "try again later",
         Error::Misconfigured(_) | Error::Denied(_) => "change the settings",

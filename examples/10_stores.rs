@@ -39,7 +39,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
 async fn only_one_gets_the_lock(locks: &Locks) -> Result<bool, tenure::Error> {
     let first = locks.acquire("newsletter").await?;
-    let second = locks.try_acquire("newsletter").await?;
+    let second = locks.try_acquire("newsletter").await;
     first.release().await?;
-    Ok(second.acquired().is_none())
+    match second {
+        Err(tenure::Error::Taken { .. }) => Ok(true),
+        other => other.map(|_lock| false),
+    }
 }

@@ -177,7 +177,7 @@ impl From<Error> for ExitError {
         };
         let (status, reason) = match &error {
             _ if is_refusal_of_the_system(&error) => (OS_ERROR, "no-process"),
-            Error::TimedOut { .. } => (REFUSED, "refused"),
+            Error::Taken { .. } => (REFUSED, "refused"),
             Error::Denied(_) => (ACCESS_DENIED, "denied"),
             Error::Misconfigured(reason) if is_wrong_setting(reason) => (USAGE, "usage"),
             Error::Misconfigured(_)

@@ -30,9 +30,8 @@
 //!
 //! # Errors
 //!
-//! - [`Attempt`] is the result of `try_acquire`. If the lock is taken, the result is
-//!   [`Attempt::Held`], not an error.
-//! - [`Error`] says what went wrong. [`Error::is_retryable`] says whether a retry can help.
+//! - [`Error`] says what went wrong, such as [`Error::Taken`] for a lock that another holder has.
+//!   [`Error::is_retryable`] says whether a retry can help.
 //! - [`Lost`] and its [`Cause`] say why a lock was lost. [`RunError`] says what happened to the
 //!   work of [`Request::run`].
 //! - [`Reason`] has the details of an error: a [`ConfigError`], or a [`Failure`] such as a
@@ -92,10 +91,10 @@ pub use api::drain::Drained;
 pub use api::inspection::{Inspection, Listed, Removed, StoreInfo};
 pub use api::lock::{Held, Lock, Release, Released, WaitLost};
 pub use api::lock_set::{LockSet, RequestAll};
-pub use api::locks::{Acquire, Attempt, Close, Locks, Ready, Request, TryAcquire};
+pub use api::locks::{Acquire, Close, Locks, Ready, Request};
 pub use api::queries::{ForceRelease, GetStoreInfo, Inspect, List};
 pub use api::run::RunError;
-pub use api::transaction::{HoldTimer, TransactionLockOptions};
+pub use api::transaction::{HoldTimer, TransactionLockError, TransactionLockOptions};
 pub use config::Config;
 pub use credentials::value::Credentials;
 #[cfg(feature = "_tls")]

@@ -83,7 +83,7 @@ fn request_end(event: &Event<'_>) -> Option<RequestEnd> {
         Event::HeldByOther { waited, .. } => end("held", None, *waited),
         Event::Cancelled { waited, .. } => end("cancelled", None, *waited),
         Event::Failed { error, waited, .. } => match error {
-            Error::TimedOut { .. } => end("timed_out", None, *waited),
+            Error::Taken { .. } => end("timed_out", None, *waited),
             Error::QueueFull => end("queue_full", None, *waited),
             Error::Unavailable(_) => end("failed", Some("unavailable"), *waited),
             Error::Denied(_) => end("failed", Some("denied"), *waited),

@@ -16,8 +16,8 @@ impl Rejection {
     /// whether the request has waited for the lock.
     pub(crate) fn not_acquired(settings: &LayerSettings, error: Error, waited: bool) -> Rejection {
         let reason = match &error {
-            Error::TimedOut { .. } if waited => RejectionReason::Timeout,
-            Error::TimedOut { .. } | Error::QueueFull => RejectionReason::AlreadyHeld,
+            Error::Taken { .. } if waited => RejectionReason::Timeout,
+            Error::Taken { .. } | Error::QueueFull => RejectionReason::AlreadyHeld,
             Error::Closed => RejectionReason::Unavailable,
             error if error.is_retryable() => RejectionReason::Unavailable,
             _ => RejectionReason::Misconfigured,
@@ -64,7 +64,7 @@ impl Rejection {
         error: Option<Error>,
     ) -> Rejection {
         let lease_remaining = match &error {
-            Some(Error::TimedOut { holder }) => holder.remaining,
+            Some(Error::Taken { holder }) => holder.remaining,
             _ => None,
         };
         let (status, may_retry) = match reason {

@@ -81,11 +81,11 @@ impl BlockingRequestAll {
     ///
     /// # Errors
     /// Same as [`BlockingRequest::try_acquire`](crate::BlockingRequest::try_acquire).
-    pub fn try_acquire(self) -> Result<tenure_client::Attempt<BlockingLockSet>, Error> {
+    pub fn try_acquire(self) -> Result<BlockingLockSet, Error> {
         let BlockingRequestAll { inner, client } = self;
         client.check_may_wait()?;
-        let attempt = client.wait_for(inner.try_acquire())?;
-        Ok(attempt.map(|inner| BlockingLockSet { inner, client }))
+        let inner = client.wait_for(inner.try_acquire())?;
+        Ok(BlockingLockSet { inner, client })
     }
 
     /// Acquires all locks, runs `work`, and releases them. `work` gets a view of each lock, sorted
@@ -117,9 +117,10 @@ impl BlockingRequestAll {
         self,
         work: impl FnOnce(Vec<BlockingHeld>) -> Result<T, E>,
     ) -> Result<Option<T>, E> {
-        match self.try_acquire()?.acquired() {
-            Some(locks) => flatten_outcome(locks.run(work)).map(Some),
-            None => Ok(None),
+        match self.try_acquire() {
+            Ok(locks) => flatten_outcome(locks.run(work)).map(Some),
+            Err(Error::Taken { .. }) => Ok(None),
+            Err(error) => Err(error.into()),
         }
     }
 

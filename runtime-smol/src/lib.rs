@@ -149,7 +149,7 @@ pub async fn connect_on(config: &Config, spawn: impl FnOnce(Driver)) -> Result<L
 ///
 /// let spawn = |driver| smol::spawn(driver).detach();
 /// let locks = tenure::smol::runtime::open_with(&Config::in_memory(), memory_with, spawn)?;
-/// assert!(locks.try_acquire("a").await?.acquired().is_some());
+/// let _lock = locks.try_acquire("a").await?;
 /// # Ok::<(), tenure_client::Error>(()) }).unwrap();
 /// ```
 pub fn open_with(
@@ -173,8 +173,8 @@ pub fn open_with(
 /// ```
 /// # smol::block_on(async {
 /// let locks = tenure::smol::memory();
-/// let lock = locks.try_acquire("a").await?.acquired().expect("nobody else is here");
-/// assert!(locks.try_acquire("a").await?.acquired().is_none());
+/// let lock = locks.try_acquire("a").await?;
+/// assert!(matches!(locks.try_acquire("a").await, Err(tenure_smol::Error::Taken { .. })));
 /// lock.release().await?;
 /// # Ok::<(), tenure_client::Error>(()) }).unwrap();
 /// ```
@@ -210,7 +210,7 @@ pub fn memory_config(config: &Config) -> Result<Locks, Error> {
 ///     &Config::in_memory(),
 /// )?;
 /// tenure::smol::runtime::spawn(driver);
-/// assert!(locks.try_acquire("a").await?.acquired().is_some());
+/// let _lock = locks.try_acquire("a").await?;
 /// # Ok::<(), tenure_client::Error>(()) }).unwrap();
 /// ```
 #[cfg(feature = "smol")]

@@ -118,7 +118,7 @@ pub fn connect_lazily(config: &Config) -> Result<Locks, Error> {
 /// use tenure::runtime::memory_with;
 ///
 /// let locks = tenure::runtime::open_with(&Config::in_memory(), memory_with)?;
-/// assert!(locks.try_acquire("a").await?.acquired().is_some());
+/// let _lock = locks.try_acquire("a").await?;
 /// # Ok(()) }
 /// ```
 #[track_caller]
@@ -148,8 +148,8 @@ pub fn open_with(
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), tenure_client::Error> {
 /// let locks = tenure::memory();
-/// let lock = locks.try_acquire("a").await?.acquired().expect("nobody else is here");
-/// assert!(locks.try_acquire("a").await?.acquired().is_none());
+/// let lock = locks.try_acquire("a").await?;
+/// assert!(matches!(locks.try_acquire("a").await, Err(tenure_tokio::Error::Taken { .. })));
 /// lock.release().await?;
 /// # Ok(()) }
 /// ```

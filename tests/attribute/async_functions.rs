@@ -44,7 +44,7 @@ async fn function_returns_an_error_if_the_lock_is_taken() {
     let locks = tenure::memory();
     let _taken = locks.acquire("order:42").await.unwrap();
     let paid = pay(&locks, 42).await;
-    assert!(matches!(paid, Err(Error::TimedOut { .. })), "{paid:?}");
+    assert!(matches!(paid, Err(Error::Taken { .. })), "{paid:?}");
 }
 
 #[tokio::test]

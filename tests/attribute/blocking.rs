@@ -31,7 +31,7 @@ fn methods_run_under_the_lock() {
 
     let _taken = ledger.locks.acquire("ledger:alice").unwrap();
     let error = ledger.add("alice", "1").unwrap_err().downcast().unwrap();
-    assert!(matches!(*error, Error::TimedOut { .. }), "{error:?}");
+    assert!(matches!(*error, Error::Taken { .. }), "{error:?}");
     assert_eq!(ledger.entries, [42]);
 }
 

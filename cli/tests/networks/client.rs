@@ -5,7 +5,7 @@ use std::io::{self, BufRead as _};
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
-use tenure::{Attempt, Error, Lock, Locks};
+use tenure::{Error, Lock, Locks};
 use tenure_support::process::{Launch, Process};
 use tenure_support::witness::{Hold, Witness};
 use tenure_support::{Folder, wait_until};
@@ -162,9 +162,9 @@ async fn execute(
     Ok(match verb {
         "acquire" => keep(request.acquire().await?),
         "acquire-for-long" => keep(long.wait(Duration::from_secs(3)).acquire().await?),
-        "try" => match request.try_acquire().await? {
-            Attempt::Acquired(granted) => keep(granted),
-            Attempt::Held(_) => "taken",
+        "try" => match request.try_acquire().await {
+            Err(tenure::Error::Taken { .. }) => "taken",
+            attempt => keep(attempt?),
         },
         "inspect" => locks.inspect(name).await?.map_or("free", |_| "taken"),
         "check" => lock.as_ref().unwrap().check().map(|()| "held")?,

@@ -12,7 +12,7 @@ use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use serde_json::Value;
 use tenure::Config;
 use tenure::blocking::{BlockingLock, BlockingLocks};
-use tenure_support::{Server, ServerVersion, assert_in_time, clean_command};
+use tenure_support::{Attempted, Server, ServerVersion, assert_in_time, clean_command};
 
 pub(crate) const MINUTE: Duration = Duration::from_secs(60);
 
@@ -100,7 +100,7 @@ pub(crate) fn connect(server: &Server, label: &str) -> BlockingLocks {
 pub(crate) fn acquire(locks: &BlockingLocks, name: impl AsRef<OsStr>) -> BlockingLock {
     use std::os::unix::ffi::OsStrExt as _;
     let request = locks.lock(name.as_ref().as_bytes()).lease(MINUTE);
-    request.try_acquire().unwrap().acquired().unwrap()
+    request.try_acquire().acquired().unwrap()
 }
 
 /// Opens a pseudoterminal. Returns the side for the keyboard and the screen, and the side for the

@@ -2,7 +2,7 @@
 //! these are.
 
 use tenure_support::servers::postgres;
-use tenure_support::{Server, ServerVersion};
+use tenure_support::{Attempted, Server, ServerVersion};
 
 use crate::harness::{answer_of, json_output, output_of, server, tenure_on};
 
@@ -54,7 +54,7 @@ fn writable_replica_answers_queries_but_grants_locks_only_after_its_promotion() 
 
         let idle = tenure::blocking::connect(&replica.url()).unwrap();
         replica.promote().unwrap();
-        assert!(idle.try_acquire("a").unwrap().acquired().is_some());
+        assert!(idle.try_acquire("a").succeeded());
     }
 }
 

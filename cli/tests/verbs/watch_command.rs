@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use tenure_support::{eventually, key_of};
+use tenure_support::{Attempted, eventually, key_of};
 
 use crate::harness::{
     MINUTE, acquire, connect, json_output, open_terminal, output_of, server, tenure_on,
@@ -228,7 +228,7 @@ fn watch_shows_every_holder_of_a_shared_lock() {
     let server = server();
     let acquire_shared = |label: &str| {
         let request = connect(&server, label).lock("a").shared().lease(MINUTE);
-        request.try_acquire().unwrap().acquired().unwrap()
+        request.try_acquire().acquired().unwrap()
     };
     let first = acquire_shared("one");
     let arguments = ["watch", "--interval", "20ms", "--json"];

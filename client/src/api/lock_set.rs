@@ -12,9 +12,9 @@ use tenure_core::config::Wait;
 use tenure_core::leases::Holder;
 
 use crate::api::lock::{Held, Lock};
-use crate::api::locks::{Attempt, Locks, Request};
+use crate::api::locks::{Locks, Request};
 use crate::state::without_blocking;
-use crate::types::error::{Error, Lost, or_timed_out};
+use crate::types::error::{Error, Lost, or_taken};
 use crate::types::options::LockOptions;
 
 impl Locks {
@@ -118,9 +118,7 @@ impl RequestAll {
         while let Some(name) = self.names.iter().nth(locks.0.len()) {
             let wait = time_left().map_or(Wait::Forever, Wait::from);
             let lock = self.request(name).wait(wait).acquire().await;
-            locks
-                .0
-                .push(lock.map_err(|error| or_timed_out(error, holder))?);
+            locks.0.push(lock.map_err(|error| or_taken(error, holder))?);
             loop {
                 let held_before = locks.0.len();
                 let result = self.try_next(window, &mut locks).await;
@@ -156,26 +154,25 @@ impl RequestAll {
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), tenure::Error> {
     /// # let locks = tenure_tokio::memory();
     /// let lock = locks.acquire("b").await?;
-    /// let attempt = locks.lock_all(["a", "b"]).try_acquire().await?;
-    /// assert!(attempt.acquired().is_none());
-    /// assert!(locks.try_acquire("a").await?.acquired().is_some());
+    /// let attempt = locks.lock_all(["a", "b"]).try_acquire().await;
+    /// assert!(matches!(attempt, Err(tenure::Error::Taken { .. })));
+    /// let _a = locks.try_acquire("a").await?;
     /// # drop(lock);
     /// # Ok(()) }
     /// ```
     ///
     /// # Errors
     /// See [`Request::try_acquire`].
-    pub async fn try_acquire(self) -> Result<Attempt<LockSet>, Error> {
+    pub async fn try_acquire(self) -> Result<LockSet, Error> {
         let mut locks = AcquiredSoFar(Vec::with_capacity(self.names.len()));
         // The first name decides between requests for the same names. Otherwise each could get
         // some of them, and all would give up.
         for count in [1, usize::MAX] {
             if let Some(holder) = self.try_next(count, &mut locks).await? {
-                return Ok(Attempt::Held(holder));
+                return Err(Error::Taken { holder });
             }
         }
-        let set = locks.into_lock_set(self.options.time_limit);
-        Ok(Attempt::Acquired(set))
+        Ok(locks.into_lock_set(self.options.time_limit))
     }
 
     /// Makes one attempt for each of the next `count` names after those in `locks`, all at the same
@@ -196,8 +193,8 @@ impl RequestAll {
         let mut holder = Ok(None);
         join_all(attempts, |index, attempt| {
             let refusal = match attempt {
-                Ok(Attempt::Acquired(lock)) => return locks.0.push(lock),
-                Ok(Attempt::Held(holder)) => Ok(Some(holder)),
+                Ok(lock) => return locks.0.push(lock),
+                Err(Error::Taken { holder }) => Ok(Some(holder)),
                 Err(error) => Err(error),
             };
             if index < acquired_count {

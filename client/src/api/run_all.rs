@@ -61,9 +61,10 @@ impl RequestAll {
     where
         Fut: Future<Output = Result<T, E>>,
     {
-        match self.try_acquire().await?.acquired() {
-            Some(locks) => flatten_outcome(locks.run(work).await).map(Some),
-            None => Ok(None),
+        match self.try_acquire().await {
+            Ok(locks) => flatten_outcome(locks.run(work).await).map(Some),
+            Err(Error::Taken { .. }) => Ok(None),
+            Err(error) => Err(error.into()),
         }
     }
 }

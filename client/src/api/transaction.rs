@@ -10,7 +10,6 @@ use tenure_core::error::{ConnectionFault, Failure, StoreFault};
 use tenure_core::internal::unescaped_text;
 use tenure_core::leases::Holder;
 
-use super::locks::Attempt;
 use crate::observers::observer::{Event, LockDetails, ObservedLock, Observer, call_each};
 use crate::types::error::Error;
 
@@ -58,6 +57,49 @@ impl TransactionLockOptions {
         self.observers.push(Arc::new(observer));
         self
     }
+}
+
+/// Why `try_lock` or `lock_with` has not locked a name on your own connection.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TransactionLockError<E> {
+    /// Another session or transaction has the lock. Your transaction can continue.
+    Taken,
+    /// The error of the database driver.
+    Driver(E),
+}
+
+impl<E> From<E> for TransactionLockError<E> {
+    fn from(error: E) -> TransactionLockError<E> {
+        TransactionLockError::Driver(error)
+    }
+}
+
+impl<E: fmt::Display> fmt::Display for TransactionLockError<E> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            TransactionLockError::Taken => {
+                f.write_str("another session or transaction has the lock")
+            }
+            TransactionLockError::Driver(error) => error.fmt(f),
+        }
+    }
+}
+
+impl<E: std::error::Error> std::error::Error for TransactionLockError<E> {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        match self {
+            TransactionLockError::Taken => None,
+            TransactionLockError::Driver(error) => error.source(),
+        }
+    }
+}
+
+/// Turns the answer of a statement that does not wait into the result of `try_lock`.
+///
+/// # Errors
+/// `Taken` unless the name is locked.
+pub fn locked_or_taken<E>(is_locked: bool) -> Result<(), TransactionLockError<E>> {
+    is_locked.then_some(()).ok_or(TransactionLockError::Taken)
 }
 
 /// Measures how long a lock on your own connection is held. **Dropping it releases nothing.**
@@ -150,11 +192,11 @@ impl TransactionRequest {
     /// Takes whether a statement has got the lock. Returns `None` if the store must wait again.
     ///
     /// # Errors
-    /// The error in `locked`.
+    /// The error in `locked`, or `Taken` if the time is up.
     pub fn handle<E: fmt::Display>(
         &mut self,
         locked: Result<bool, E>,
-    ) -> Result<Option<Attempt<HoldTimer>>, E> {
+    ) -> Result<Option<HoldTimer>, TransactionLockError<E>> {
         let reporter = &self.reporter;
         let waited = self.started_at.elapsed();
         let lock = reporter.lock();
@@ -176,7 +218,7 @@ impl TransactionRequest {
                     waited,
                 });
             }
-            Ok(false) => report_failure(&Error::TimedOut {
+            Ok(false) => report_failure(&Error::Taken {
                 holder: Holder::UNKNOWN,
             }),
             Err(error) => {
@@ -189,12 +231,12 @@ impl TransactionRequest {
         // The observers know the outcome now, so `drop` must not report a cancellation.
         self.has_ended = true;
         if !locked? {
-            return Ok(Some(Attempt::Held(Holder::UNKNOWN)));
+            return Err(TransactionLockError::Taken);
         }
-        Ok(Some(Attempt::Acquired(HoldTimer {
+        Ok(Some(HoldTimer {
             reporter: Arc::clone(reporter),
             acquired_at: Instant::now(),
-        })))
+        }))
     }
 }
 

@@ -124,7 +124,7 @@ impl LockChange {
         Some(match kind {
             EventKind::Acquired { .. } => LockChange::Acquired,
             EventKind::HeldByOther(holder) => LockChange::HeldByOther(holder),
-            EventKind::TimedOut(holder) => LockChange::Failed(Error::TimedOut { holder }),
+            EventKind::TimedOut(holder) => LockChange::Failed(Error::Taken { holder }),
             EventKind::Failed(report) => LockChange::Failed(report.into()),
             EventKind::RenewalFailed(report) => LockChange::RenewalFailed(report.into()),
             EventKind::Renewed { .. } | EventKind::NoLongerHeld => return None,

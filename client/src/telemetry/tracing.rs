@@ -193,7 +193,7 @@ fn end_acquire_span(event: &Event<'_>) {
         Event::HeldByOther { holder, .. } => debug!(parent: span, lock, %holder, "already held"),
         Event::Cancelled { .. } => debug!(parent: span, lock, ?waited, "request cancelled"),
         Event::Failed { error, .. } => match error {
-            Error::TimedOut { holder } => debug!(parent: span, lock, %holder, ?waited, "timed out"),
+            Error::Taken { holder } => debug!(parent: span, lock, %holder, ?waited, "timed out"),
             Error::QueueFull => debug!(parent: span, lock, "too many wait already"),
             error => warn!(parent: span, lock, %error, ?waited, "request failed"),
         },

@@ -27,14 +27,10 @@ async fn record_every_metric(config: &Config) {
     let locks = tenure_tokio::memory_config(config).unwrap();
     let request = |name: &str| locks.lock(name).metric_name("order:{id}");
     let held = request("order:1").acquire().await.unwrap();
-    assert!(
-        request("order:1")
-            .try_acquire()
-            .await
-            .unwrap()
-            .acquired()
-            .is_none()
-    );
+    assert!(matches!(
+        request("order:1").try_acquire().await,
+        Err(Error::Taken { .. })
+    ));
     let wait = Duration::from_millis(10);
     request("order:1").wait(wait).acquire().await.unwrap_err();
     let too_short = Duration::from_millis(1);

@@ -200,7 +200,7 @@ impl IdempotencyLayer {
     fn not_claimed(&self, error: Error) -> Rejection {
         let settings = &self.lock.settings;
         match error {
-            Error::TimedOut { .. } | Error::QueueFull => {
+            Error::Taken { .. } | Error::QueueFull => {
                 Rejection::new(settings, RejectionReason::InProgress, Some(error))
             }
             error => Rejection::not_acquired(settings, error, false),

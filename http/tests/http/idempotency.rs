@@ -25,7 +25,7 @@ use tenure_http::{
     HeldLock, HoldUntil, IdempotencyKey, IdempotencyLayer, LockLayer, OnRetry, RequestBody,
     multipart_fingerprint,
 };
-use tenure_support::{Cut, Proxy, Server, ServerVersion, assert_in_time};
+use tenure_support::{Attempted, Cut, Proxy, Server, ServerVersion, assert_in_time};
 use tenure_tokio::memory;
 use tokio::time::sleep;
 use tower::{Layer, ServiceExt, service_fn};
@@ -320,12 +320,12 @@ async fn once_rule_5_handler_keeps_its_locks_and_stores_its_response_after_the_c
         leave(app, &work, pay()).await;
         sleep(60 * SECOND).await;
         assert_eq!(ask(app, pay()).await.status, 409);
-        let is_taken = locks.try_acquire("order").await.unwrap().holder().is_some();
+        let is_taken = locks.try_acquire("order").await.holder().is_some();
         assert_eq!(is_taken, index > 0);
         work.finish_one();
         sleep(SECOND).await;
         assert_eq!(see(app, pay()).await, "200 run 1 again");
-        assert!(locks.try_acquire("order").await.unwrap().holder().is_none());
+        assert!(locks.try_acquire("order").await.holder().is_none());
     }
 }
 
@@ -563,7 +563,7 @@ async fn stream_keeps_its_locks_and_is_finished_without_its_client() {
         drop(app.clone().layer(outer).oneshot(pay()).await);
         sleep(60 * SECOND).await;
         assert_eq!(see(&app, pay()).await, "409 Idempotency.InProgress");
-        let is_taken = locks.try_acquire("order").await.unwrap().holder().is_some();
+        let is_taken = locks.try_acquire("order").await.holder().is_some();
         assert_eq!(is_taken, until == HoldUntil::Body);
         work.finish_one();
         sleep(SECOND).await;

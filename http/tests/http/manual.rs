@@ -11,7 +11,7 @@ use axum::response::Response;
 use axum::routing::post;
 use axum::{Extension, Router};
 use http::StatusCode;
-use tenure_client::{Attempt, Locks};
+use tenure_client::Locks;
 use tenure_http::{IdempotencyLayer, LockLayer};
 use tenure_tokio::memory;
 use tokio::task::JoinSet;
@@ -73,8 +73,8 @@ async fn transaction_inside_the_lock_layer_loses_no_update() {
 
 async fn start_import(State(locks): State<Locks>) -> StatusCode {
     let lock = match locks.try_acquire("import").await {
-        Ok(Attempt::Acquired(lock)) => lock,
-        Ok(Attempt::Held(_)) => return StatusCode::CONFLICT,
+        Ok(lock) => lock,
+        Err(tenure_client::Error::Taken { .. }) => return StatusCode::CONFLICT,
         Err(_) => return StatusCode::SERVICE_UNAVAILABLE,
     };
     tokio::spawn(async move {

@@ -10,6 +10,7 @@ use tenure_blocking::{Config, Error, LockOptions, open_with};
 use tenure_client::engine::{
     Action, Bytes, Command, Engine, KeyInfo, Progress, Reply, StoreError, open_with as open_engine,
 };
+use tenure_support::Attempted;
 
 /// Every wait ends after this time. Nothing takes this long unless it never happens.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -204,7 +205,7 @@ fn commands_of_a_lock_set_reach_the_store_in_batches() -> Result<(), Error> {
         assert!(sizes.len() < 50, "{sizes:?}");
     };
     for is_dropped in [false, true] {
-        let set = request.clone().try_acquire()?.acquired().unwrap();
+        let set = request.clone().try_acquire().acquired().unwrap();
         expect_batches();
         match is_dropped {
             true => drop(set),

@@ -9,9 +9,10 @@ use std::task::Poll;
 use std::time::Duration;
 
 use tenure_client::{
-    Acquire, Attempt, Cause, Config, Error, Event, Held, Lock, LockOptions, Locks, Observer,
-    Release, Request, RunError, TryAcquire, Wait, WaitLost,
+    Acquire, Cause, Config, Error, Event, Held, Lock, LockOptions, Locks, Observer, Release,
+    Request, RunError, Wait, WaitLost,
 };
+use tenure_support::Attempted;
 use tenure_tokio::{memory, memory_config};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -47,7 +48,6 @@ fn handles_can_be_sent_between_threads() {
     fn is_send<T: Send + 'static>() {}
     fn is_shareable<T: Send + Sync + Clone + 'static>() {}
     is_send::<Acquire>();
-    is_send::<TryAcquire>();
     is_send::<Release>();
     is_send::<WaitLost>();
     is_send::<Lock>();
@@ -61,12 +61,7 @@ fn handles_can_be_sent_between_threads() {
 async fn dropped_guard_frees_the_lock_at_once() {
     let locks = memory();
     for _ in 0..100 {
-        let lock = locks
-            .try_acquire("a")
-            .await
-            .unwrap()
-            .acquired()
-            .expect("free again");
+        let lock = locks.try_acquire("a").await.acquired().expect("free again");
         let held = lock.held();
         assert!(held.is_held());
         drop(lock);
@@ -87,7 +82,7 @@ async fn wait_ends_at_its_time_limit_and_names_the_holder() {
         .acquire()
         .await
         .unwrap_err();
-    let Error::TimedOut { holder } = &error else {
+    let Error::Taken { holder } = &error else {
         panic!("{error:?}")
     };
     assert_eq!(holder.label.as_deref(), Some("the%20first%20one"));
@@ -112,7 +107,7 @@ async fn run_returns_the_result_if_the_lock_was_held_to_the_end() {
         })
         .await;
     assert_eq!((result, count), (Ok("done"), 1));
-    assert!(locks.try_acquire("a").await.unwrap().acquired().is_some());
+    assert!(locks.try_acquire("a").await.succeeded());
 }
 
 #[tokio::test(start_paused = true)]
@@ -142,7 +137,7 @@ async fn run_cancels_the_work_when_the_lock_is_lost() {
     assert!(matches!(lost.cause, Cause::Expired { .. }));
     assert_eq!(dropped.load(Ordering::Relaxed), 1);
     assert!(
-        locks.try_acquire("a").await.unwrap().acquired().is_some(),
+        locks.try_acquire("a").await.succeeded(),
         "the clean-up went out after the work"
     );
 }
@@ -156,9 +151,9 @@ async fn abandoned_lock_stays_taken_until_its_lease_ends() {
     lock.abandon();
     assert!(!held.is_held());
     assert_eq!(held.check(), Err(Error::NotHeld));
-    assert!(locks.try_acquire("a").await.unwrap().holder().is_some());
+    assert!(locks.try_acquire("a").await.holder().is_some());
     tokio::time::sleep(11 * SECOND).await;
-    assert!(locks.try_acquire("a").await.unwrap().acquired().is_some());
+    assert!(locks.try_acquire("a").await.succeeded());
 }
 
 #[tokio::test(start_paused = true)]
@@ -360,7 +355,7 @@ impl Observer for Record {
                 format!("held by {}", holder.label.as_deref().unwrap_or("?"))
             }
             Event::Failed { error, .. } => {
-                format!("failed: {}", matches!(error, Error::TimedOut { .. }))
+                format!("failed: {}", matches!(error, Error::Taken { .. }))
             }
             Event::Renewed { .. } => "renewed".to_owned(),
             Event::Lost { lost, .. } => format!("lost: {lost}"),
@@ -388,10 +383,7 @@ async fn observer_receives_every_event_in_order() {
     *record.locks.lock().unwrap() = Some(locks.clone());
 
     let lock = locks.lock("a").lease(10 * SECOND).acquire().await.unwrap();
-    assert!(matches!(
-        locks.try_acquire("a").await.unwrap(),
-        Attempt::Held(_)
-    ));
+    assert!(!locks.try_acquire("a").await.succeeded());
     assert!(
         locks
             .lock("a")
@@ -448,7 +440,7 @@ async fn invalid_request_returns_an_error_without_an_event() {
             "{error}"
         );
     }
-    assert!(locks.try_acquire("a").await.unwrap().acquired().is_some());
+    assert!(locks.try_acquire("a").await.succeeded());
 }
 
 #[tokio::test(start_paused = true)]
@@ -655,7 +647,7 @@ async fn awaiting_a_request_acquires_it_with_its_options() -> Result<(), Error> 
         locks.lock_all(["c", "d"]).wait(SECOND).await.map(drop),
     ];
     for rival in rivals {
-        assert!(matches!(rival, Err(Error::TimedOut { .. })), "{rival:?}");
+        assert!(matches!(rival, Err(Error::Taken { .. })), "{rival:?}");
     }
     Ok(())
 }

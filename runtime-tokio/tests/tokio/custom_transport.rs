@@ -13,6 +13,7 @@ use std::time::Duration;
 use tenure_client::runtime::{Driver, Endpoint, connect_with};
 use tenure_client::{Cause, Config, Error, Locks};
 use tenure_sim::{FakeServer, ServerModel};
+use tenure_support::Attempted;
 use tenure_tokio::{TokioRuntime, connect_over};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream, ReadBuf};
 use tokio::task::{LocalSet, spawn_local};
@@ -323,7 +324,7 @@ fn waiter_gets_the_lock_after_the_network_is_repaired() {
         let (locks, driver) = connect_simulated();
         spawn_local(driver);
         sleep(Duration::from_millis(500)).await;
-        let held = locks.try_acquire("job").await?;
+        let held = locks.try_acquire("job").await;
         assert!(held.holder().is_some());
         let started_at = Instant::now();
         let lock = locks.lock("job").lease(LEASE).acquire().await?;
@@ -335,7 +336,7 @@ fn waiter_gets_the_lock_after_the_network_is_repaired() {
         assert!(matches!(lost.cause, Cause::Expired { .. }), "{lost:?}");
         let wait = locks.lock("job").wait(FIVE_SECONDS).acquire().await;
         assert!(
-            matches!(wait, Err(Error::Unavailable(_) | Error::TimedOut { .. })),
+            matches!(wait, Err(Error::Unavailable(_) | Error::Taken { .. })),
             "{wait:?}"
         );
         Ok(())

@@ -12,8 +12,9 @@ const HOUR: Duration = Duration::from_secs(3600);
 
 /// The code under test.
 async fn nightly(locks: &Locks) -> Result<&'static str, Error> {
-    let Some(lock) = locks.try_acquire("nightly").await?.acquired() else {
-        return Ok("somebody else does it");
+    let lock = match locks.try_acquire("nightly").await {
+        Err(Error::Taken { .. }) => return Ok("somebody else does it"),
+        attempt => attempt?,
     };
     tokio::time::sleep(5 * HOUR).await;
     lock.check()?;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tenure_client::{Attempt, Cause, Error, Locks, Wait};
+use tenure_client::{Cause, Error, Locks, Wait};
 use tokio::time::{Instant, sleep};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -43,7 +43,7 @@ async fn lock_set_acquires_all_locks_or_none() {
     let request = locks.lock_all(["c", "a", "b", "a"]);
     assert!(matches!(
         request.clone().try_acquire().await,
-        Ok(Attempt::Held(_))
+        Err(Error::Taken { .. })
     ));
     assert!(is_free(&locks, "a").await && is_free(&locks, "b").await);
 
@@ -51,14 +51,14 @@ async fn lock_set_acquires_all_locks_or_none() {
     let with_min_hold = request.clone().min_hold(SECOND * 100);
     assert!(matches!(
         with_min_hold.try_acquire().await,
-        Ok(Attempt::Held(_))
+        Err(Error::Taken { .. })
     ));
     assert!(is_free(&locks, "a").await && is_free(&locks, "b").await);
 
     // The maximum wait applies to the whole set, not to each lock.
     let started_at = Instant::now();
     let waiting = request.clone().wait(SECOND).acquire().await;
-    assert!(matches!(waiting, Err(Error::TimedOut { .. })));
+    assert!(matches!(waiting, Err(Error::Taken { .. })));
     assert!(started_at.elapsed() < SECOND * 11 / 10);
     assert!(is_free(&locks, "a").await && is_free(&locks, "b").await);
 

@@ -9,6 +9,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::{LocalBoxFuture, select_all};
 use tenure_client::once::Period;
 use tenure_client::{Error, Locks};
+use tenure_support::Attempted;
 use tokio::time::sleep;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -87,7 +88,7 @@ async fn retry_loop_lets_the_holder_finish() {
     let lock = locks.acquire("a").await.unwrap();
     tokio::spawn(async move { drop(lock) });
     for _ in 0..MANY {
-        if locks.try_acquire("a").await.unwrap().acquired().is_some() {
+        if locks.try_acquire("a").await.succeeded() {
             return;
         }
     }

@@ -7,12 +7,13 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use tenure_client::{Lock, Request};
+use tenure_support::Attempted;
 use tokio::time::{sleep, timeout};
 
 const SECOND: Duration = Duration::from_secs(1);
 
 async fn try_acquire(request: Request) -> Option<Lock> {
-    request.try_acquire().await.unwrap().acquired()
+    request.try_acquire().await.acquired()
 }
 
 #[tokio::test(start_paused = true)]

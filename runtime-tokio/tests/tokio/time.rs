@@ -10,8 +10,9 @@ use tenure_client::once::Period;
 use tenure_client::runtime::Runtime as _;
 use tenure_client::runtime::memory_with;
 use tenure_client::{
-    Attempt, Cause, Config, Error, Event, Held, LockOptions, Locks, Observer, RunError, Wait,
+    Cause, Config, Error, Event, Held, LockOptions, Locks, Observer, RunError, Wait,
 };
+use tenure_support::Attempted;
 use tenure_tokio::TokioRuntime;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -37,9 +38,12 @@ async fn lease_is_renewed_for_hours_of_virtual_time() {
         assert!(lock.is_held());
         assert!(lock.remaining() > LEASE / 2);
     }
-    assert!(matches!(locks.try_acquire("a").await, Ok(Attempt::Held(_))));
+    assert!(matches!(
+        locks.try_acquire("a").await,
+        Err(Error::Taken { .. })
+    ));
     assert!(lock.release().await.unwrap().confirmed);
-    assert!(locks.try_acquire("a").await.unwrap().acquired().is_some());
+    assert!(locks.try_acquire("a").await.succeeded());
 }
 
 #[tokio::test(start_paused = true)]
@@ -58,9 +62,12 @@ async fn without_renewal_the_loss_is_reported_one_stop_window_before_expiry() {
     assert!(window <= Duration::from_secs(3) && window >= Duration::from_secs(3) - TIMER_PRECISION);
     assert!(!lock.is_held());
     // The key exists until the guard is dropped, because the work may still be running.
-    assert!(matches!(locks.try_acquire("a").await, Ok(Attempt::Held(_))));
+    assert!(matches!(
+        locks.try_acquire("a").await,
+        Err(Error::Taken { .. })
+    ));
     drop(lock);
-    assert!(locks.try_acquire("a").await.unwrap().acquired().is_some());
+    assert!(locks.try_acquire("a").await.succeeded());
     assert_at(start, Duration::from_secs(24));
 }
 
@@ -77,7 +84,10 @@ async fn lost_lock_becomes_free_when_its_lease_expires() {
     assert!(!lock.is_held() && second.is_held());
     // Dropping the lost lock does not affect the new one.
     drop(lock);
-    assert!(matches!(locks.try_acquire("a").await, Ok(Attempt::Held(_))));
+    assert!(matches!(
+        locks.try_acquire("a").await,
+        Err(Error::Taken { .. })
+    ));
     assert!(second.release().await.unwrap().confirmed);
 }
 
@@ -110,11 +120,11 @@ async fn wait_times_out_exactly_at_its_limit() {
     ] {
         let start = Instant::now();
         let waited = locks.lock("a").wait(Wait::For(wait)).acquire().await;
-        assert!(matches!(waited, Err(Error::TimedOut { holder }) if holder.label.is_some()));
+        assert!(matches!(waited, Err(Error::Taken { holder }) if holder.label.is_some()));
         assert_at(start, wait);
     }
     let start = Instant::now();
-    assert!(locks.try_acquire("a").await.unwrap().holder().is_some());
+    assert!(locks.try_acquire("a").await.holder().is_some());
     assert_eq!(start.elapsed(), Duration::ZERO);
 }
 
@@ -269,15 +279,7 @@ async fn suspension_beyond_the_lease_ends_the_lock_at_once_and_is_reported_soon(
     assert_eq!(machine.count(), (1, renewed));
     assert!(!lock.is_held());
     assert!(matches!(lock.release().await, Err(Error::Lost(again)) if again == lost));
-    assert!(
-        machine
-            .locks
-            .try_acquire("a")
-            .await
-            .unwrap()
-            .acquired()
-            .is_some()
-    );
+    assert!(machine.locks.try_acquire("a").await.acquired().is_some());
 }
 
 #[tokio::test(start_paused = true)]

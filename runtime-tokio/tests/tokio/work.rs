@@ -83,10 +83,7 @@ async fn fallible_work_returns_its_own_errors_and_those_of_the_lock() {
     assert_eq!(request().run_or_skip(pay(Ok(1))).await, Ok(None));
     assert!(began.elapsed().is_zero());
     let refused = request().run_fallible(pay(Ok(1))).await;
-    assert!(matches!(
-        refused,
-        Err(OwnError::Lock(Error::TimedOut { .. }))
-    ));
+    assert!(matches!(refused, Err(OwnError::Lock(Error::Taken { .. }))));
 }
 
 #[tokio::test(start_paused = true)]

@@ -5,9 +5,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use tenure_blocking::{BlockingLocks, LockOptions};
-use tenure_support::assert_in_time;
 use tenure_support::servers::mysql::{Server, on_both};
 use tenure_support::wait_until;
+use tenure_support::{Attempted, assert_in_time};
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -134,7 +134,7 @@ fn many_first_clients_all_get_their_locks() {
                 scope.spawn(move || {
                     barrier.wait();
                     let attempt = server.connect().try_acquire(name.to_string());
-                    assert!(attempt.unwrap().acquired().is_some());
+                    assert!(attempt.succeeded());
                 });
             }
         });

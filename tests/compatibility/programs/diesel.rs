@@ -35,7 +35,13 @@ fn main() -> Result<(), Failure> {
     assert!(block_on(any::lock(&mut Db(&mut first), "no transaction")).is_err());
     assert!(block_on(any::try_lock(&mut Db(&mut first), "no transaction")).is_err());
 
-    let mut is_free = || second.transaction(|it| block_on(any::try_lock(&mut Db(it), "a")));
+    let mut is_free = || {
+        second.transaction(|it| match block_on(any::try_lock(&mut Db(it), "a")) {
+            Ok(()) => Ok(true),
+            Err(tenure::TransactionLockError::Taken) => Ok(false),
+            Err(tenure::TransactionLockError::Driver(error)) => Err(error),
+        })
+    };
     first.transaction(|connection| {
         block_on(any::lock(&mut Db(connection), "a"))?;
         is_free().map(|is_free| assert!(!is_free))

@@ -11,7 +11,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let new = tenure::connect(&format!("{url}?prefix=&plain_keys=true")).await?;
 
     let theirs = old.lock(NAME, MINUTE).await?;
-    assert!(new.try_acquire(NAME).await?.acquired().is_none());
+    assert!(matches!(new.try_acquire(NAME).await, Err(tenure::Error::Taken { .. })));
     old.unlock(&theirs).await;
 
     let ours = new.lock(NAME).wait(MINUTE).acquire().await?;

@@ -7,10 +7,10 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let locks = tenure::connect("sqlite:locks.db").await?;
     let rival = tenure::connect("sqlite:locks.db").await?;
     let lock = locks.acquire("a").await?;
-    assert!(rival.try_acquire("a").await?.acquired().is_none());
+    assert!(matches!(rival.try_acquire("a").await, Err(tenure::Error::Taken { .. })));
     lock.release().await?;
 
     let mut own = rusqlite::Connection::open("own.db")?;
-    assert!(transaction::try_lock(&own.transaction()?, "a")?);
+    transaction::try_lock(&own.transaction()?, "a")?;
     Ok(())
 }

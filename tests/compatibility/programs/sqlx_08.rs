@@ -64,12 +64,13 @@ macro_rules! check {
             let mut first = $db(pool.begin().await?);
             let mut second = $db(pool.begin().await?);
             any::lock(&mut first, "a").await?;
-            assert!(!any::try_lock(&mut second, "a").await?);
+            let attempt = any::try_lock(&mut second, "a").await;
+            assert!(matches!(attempt, Err(tenure::TransactionLockError::Taken)));
             let short = TransactionLockOptions::new().wait(Duration::from_millis(50));
-            let attempt = any::lock_with(&mut second, "a", &short).await?;
-            assert!(attempt.acquired().is_none());
+            let attempt = any::lock_with(&mut second, "a", &short).await;
+            assert!(matches!(attempt, Err(tenure::TransactionLockError::Taken)));
             first.0.commit().await?;
-            assert!(any::try_lock(&mut second, "a").await?);
+            any::try_lock(&mut second, "a").await?;
             second.0.commit().await?;
 
             // The first receipt is no number, so that work fails after its write.
@@ -101,7 +102,7 @@ async fn sqlite() -> Result<(), Failure> {
     let rival = tenure::connect("sqlite:locks.db").await?;
     let lock = locks.lock("a").fenced().acquire().await?;
     lock.renew_now().await?;
-    assert!(rival.try_acquire("a").await?.acquired().is_none());
+    assert!(matches!(rival.try_acquire("a").await, Err(tenure::Error::Taken { .. })));
     rival.force_release("a").await?;
     assert_eq!(lock.lost().await.cause, tenure::Cause::Forced);
     for receipt in [1, 2] {
@@ -111,8 +112,9 @@ async fn sqlite() -> Result<(), Failure> {
     let mut first = rusqlite::Connection::open("own.db")?;
     let mut second = rusqlite::Connection::open("own.db")?;
     let holder = first.transaction()?;
-    assert!(transaction::try_lock(&holder, "a")?);
-    assert!(!transaction::try_lock(&second.transaction()?, "a")?);
+    transaction::try_lock(&holder, "a")?;
+    let attempt = transaction::try_lock(&second.transaction()?, "a");
+    assert!(matches!(attempt, Err(tenure::TransactionLockError::Taken)));
     Ok(())
 }
 

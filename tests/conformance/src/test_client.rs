@@ -4,8 +4,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use tenure_client::{
-    Attempt, Error, Event, Held, Holder, Inspection, Listed, Lock, LockOptions, Locks, Lost,
-    Observer, OwnerToken, Released, Removed, RunError,
+    Error, Event, Held, Holder, Inspection, Listed, Lock, LockOptions, Locks, Lost, Observer,
+    OwnerToken, Released, Removed, RunError,
 };
 use tenure_support::Failure;
 
@@ -219,10 +219,11 @@ impl ClientApi for Locks {
     fn try_acquire(&self, name: &[u8], options: LockOptions) -> Boxed<Result<TestAttempt, Error>> {
         let trying = self.lock(name).options(options).try_acquire();
         Box::pin(async {
-            Ok(match trying.await? {
-                Attempt::Acquired(lock) => TestAttempt::Acquired(Box::new(lock)),
-                Attempt::Held(holder) => TestAttempt::Held(holder),
-            })
+            match trying.await {
+                Ok(lock) => Ok(TestAttempt::Acquired(Box::new(lock))),
+                Err(Error::Taken { holder }) => Ok(TestAttempt::Held(holder)),
+                Err(error) => Err(error),
+            }
         })
     }
 

@@ -24,9 +24,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use tenure_blocking::{Attempt, BlockingLocks, Cause, Config, Error, Event, Observer, open_with};
+use tenure_blocking::{BlockingLocks, Cause, Config, Error, Event, Observer, open_with};
 use tenure_conformance::backends::{Database, InDatabase};
-use tenure_support::{Cut, Proxy, Side, assert_in_time, eventually};
+use tenure_support::{Attempted, Cut, Proxy, Side, assert_in_time, eventually};
 use tokio::runtime::Builder;
 
 /// The timeout for anything that a test expects to happen.
@@ -67,7 +67,7 @@ fn connect_with(url: &str, configure: impl FnOnce(Config) -> Config) -> Blocking
 
 fn is_acquired(locks: &BlockingLocks, name: &str) -> bool {
     let attempt = locks.lock(name).lease(LONG).try_acquire();
-    matches!(attempt.unwrap(), Attempt::Acquired(_))
+    attempt.succeeded()
 }
 
 #[test]

@@ -3,9 +3,9 @@
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use tenure_blocking::{Attempt, BlockingLock, BlockingLocks, BlockingRequest, Error};
+use tenure_blocking::{BlockingLock, BlockingLocks, BlockingRequest, Error};
 
-use crate::wait_until;
+use crate::{Attempted, wait_until};
 
 /// The timeout for anything that a test expects to happen.
 pub const LONG: Duration = Duration::from_secs(45);
@@ -22,7 +22,7 @@ pub fn hold(locks: &BlockingLocks, name: &str) -> BlockingLock {
 
 /// Makes one attempt, and returns whether another holder has the lock.
 pub fn is_refused(locks: &BlockingLocks, name: &str) -> bool {
-    matches!(locks.try_acquire(name).unwrap(), Attempt::Held(_))
+    !locks.try_acquire(name).succeeded()
 }
 
 /// Leaves a lock behind as in a crash. Returns the time until which its holder could rely on it.

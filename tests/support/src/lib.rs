@@ -7,6 +7,8 @@
 
 #![forbid(unsafe_code)]
 
+#[cfg(feature = "client")]
+mod attempts;
 #[cfg(feature = "redis")]
 pub mod certificates;
 #[cfg(feature = "databases")]
@@ -39,6 +41,8 @@ pub mod witness;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+#[cfg(feature = "client")]
+pub use attempts::Attempted;
 #[cfg(feature = "redis")]
 pub use certificates::{Authority, CertifiedKey};
 pub use environment::clean_command;

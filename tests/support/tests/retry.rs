@@ -37,7 +37,7 @@ forged! {
         miss_deadline()
     };
     plain_assertion_fails_the_run: 1, || {
-        assert!(matches!(memory().acquire("a"), Err(Error::TimedOut { .. })));
+        assert!(matches!(memory().acquire("a"), Err(Error::Taken { .. })));
         Ok(())
     };
     plain_error_fails_the_run: 1, || Err("granted".into());

@@ -17,8 +17,8 @@ use libtest_mimic::{Arguments, Trial};
 use rustix::process::{Signal, getpid, kill_process};
 use signal_hook::consts::SIGUSR1;
 use tenure_blocking::{BlockingLock, BlockingLocks, Cause, Config, Error};
-use tenure_support::assert_in_time;
 use tenure_support::retry::verdict;
+use tenure_support::{Attempted, assert_in_time};
 use tenure_support::{
     Authority, Client, Cluster, Failure, Monitor, Server, ServerVersion, eventually, key_of,
 };
@@ -550,7 +550,7 @@ fn in_the_child(
     locks.close();
     // A new client works in the child, and finds the parent's lock taken.
     let new_locks = tenure_blocking::connect(url)?;
-    assert!(new_locks.try_acquire("a")?.holder().is_some());
+    assert!(new_locks.try_acquire("a").holder().is_some());
     assert_in_time!(new_locks.acquire("b")?.release()?.confirmed);
     new_locks.close();
     drop(lock);

@@ -6,7 +6,6 @@ use std::sync::mpsc::{Receiver, Sender};
 use std::thread;
 use std::time::Instant;
 
-use tenure::blocking::Attempt;
 use tenure::{Error, Released};
 
 use super::inbox::RunEvent;
@@ -64,7 +63,7 @@ pub(super) fn run_cleanup(
                 break;
             }
             // A signal made `tenure` stop waiting, but the store granted the lock anyway.
-            Ok(RunEvent::RequestFinished(Ok(Attempt::Acquired(lock)))) => lock.release_unused(),
+            Ok(RunEvent::RequestFinished(Ok(lock))) => lock.release_unused(),
             Ok(_) => {}
             Err(_) => break,
         }

@@ -7,8 +7,8 @@ use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::thread;
 use std::time::Duration;
 
-use tenure::blocking::{Attempt, BlockingLocks};
-use tenure::{Config, Inspection, LockOptions};
+use tenure::blocking::BlockingLocks;
+use tenure::{Config, Error, Inspection, LockOptions};
 use tenure_client::internal;
 
 use super::args::RunArgs;
@@ -101,9 +101,9 @@ impl Probe {
             .options(self.options.clone())
             .try_acquire()
         {
-            Ok(Attempt::Acquired(_)) => self.confirmed_holder = seen.holder.clone(),
+            Ok(_) => self.confirmed_holder = seen.holder.clone(),
             // The probe of another waiter may be unconfirmed too.
-            Ok(Attempt::Held(_)) => {
+            Err(Error::Taken { .. }) => {
                 seen.may_be_attempt = is_recent;
                 seen.was_probe_taken = true;
             }

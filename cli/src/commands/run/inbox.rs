@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex};
 
-use tenure::blocking::{Attempt, BlockingLock};
+use tenure::blocking::BlockingLock;
 use tenure::{Error, Holder, Inspection, Lost, Released};
 
 /// Sends to the current channel of the main thread.
@@ -15,7 +15,7 @@ pub(super) enum RunEvent {
     /// This process has received a signal.
     Signal(i32),
     /// The result of the request for the lock.
-    RequestFinished(Result<Attempt<BlockingLock>, Error>),
+    RequestFinished(Result<BlockingLock, Error>),
     /// The result of the attempts for several locks: the locks before the first one that was not
     /// acquired, and the holder of that lock.
     AttemptsFinished(UnusedLocks, Result<Option<Holder>, Error>),

@@ -7,7 +7,7 @@ use std::thread;
 use std::time::Duration;
 
 use tenure::Error;
-use tenure::blocking::{Attempt, BlockingLock, BlockingLocks, BlockingRequest};
+use tenure::blocking::{BlockingLock, BlockingLocks, BlockingRequest};
 
 use super::outage::{Retries, despite_outage};
 
@@ -21,13 +21,13 @@ const RETRIES: Retries = Retries {
 /// Repeats a refused request while the holder is overdue. It makes single attempts, because a
 /// waiter would also wait for the next holder, and then run the same job again.
 pub(super) fn retry_while_overdue(
-    mut result: Result<Attempt<BlockingLock>, Error>,
+    mut result: Result<BlockingLock, Error>,
     request: &BlockingRequest,
     locks: &BlockingLocks,
     name: &OsStr,
-) -> Result<Attempt<BlockingLock>, Error> {
+) -> Result<BlockingLock, Error> {
     let attempt = || despite_outage(RETRIES, || request.clone().try_acquire(), drop);
-    while matches!(result, Ok(Attempt::Held(_)) | Err(Error::TimedOut { .. })) {
+    while matches!(result, Err(Error::Taken { .. })) {
         match despite_outage(RETRIES, || locks.inspect(name.as_bytes()), drop)? {
             Some(lock) if lock.remaining == Some(Duration::ZERO) => thread::sleep(PAUSE),
             Some(_) => break,

@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 use signal_hook::consts::{SIGTSTP, SIGTTIN, SIGTTOU};
 use signal_hook::low_level::emulate_default_handler;
 use tenure::blocking::internal::try_acquire_in_order;
-use tenure::blocking::{Attempt, BlockingLock, BlockingLocks, BlockingRequest, BlockingRequestAll};
+use tenure::blocking::{BlockingLock, BlockingLocks, BlockingRequest, BlockingRequestAll};
 use tenure::{Error, Failure, Holder, Inspection, LockOptions, Reason, Wait};
-use tenure_client::internal::or_timed_out;
+use tenure_client::internal::or_taken;
 
 use super::args::RunArgs;
 use super::holder_poll::Probe;
@@ -100,8 +100,8 @@ pub(super) fn acquire_all(
         match acquire_one(waiting, name, request)? {
             Ok(lock) => acquired.0.push(lock),
             Err(WaitResult::Failed(error)) if args.wait_limit() != WaitLimit::NoWait => {
-                return Ok(match or_timed_out(error, holder) {
-                    Error::TimedOut { holder } => {
+                return Ok(match or_taken(error, holder) {
+                    Error::Taken { holder } => {
                         WaitResult::Refused(name.into(), Refusal::TimedOut(holder))
                     }
                     Error::Unavailable(Reason::Failure {
@@ -254,9 +254,11 @@ fn acquire_one(
             Ok(RunEvent::RequestFinished(result)) => {
                 drop(holder_poller);
                 let refusal = match result {
-                    Ok(Attempt::Acquired(lock)) => return Ok(Ok(lock)),
-                    Ok(Attempt::Held(holder)) => Refusal::HeldByOther(holder),
-                    Err(Error::TimedOut { holder }) => Refusal::TimedOut(holder),
+                    Ok(lock) => return Ok(Ok(lock)),
+                    Err(Error::Taken { holder }) if args.wait_limit() == WaitLimit::NoWait => {
+                        Refusal::HeldByOther(holder)
+                    }
+                    Err(Error::Taken { holder }) => Refusal::TimedOut(holder),
                     Err(Error::QueueFull) => Refusal::QueueFull,
                     Err(error) => return Ok(Err(WaitResult::Failed(error))),
                 };
@@ -409,13 +411,13 @@ fn send_request(
     thread.spawn(move || {
         let result = match wait_limit {
             WaitLimit::NoWait => request.clone().try_acquire(),
-            WaitLimit::For(_) => request.clone().acquire().map(Attempt::Acquired),
+            WaitLimit::For(_) => request.clone().acquire(),
             WaitLimit::Forever => {
                 // Even a request without a time limit fails if too many attempts get no reply.
                 // Start a new request and keep waiting.
                 let acquire = || request.clone().acquire();
                 let report = |error| drop(sender.send(RunEvent::StoreProblem(Some(error))));
-                despite_outage(RETRY_FOREVER, acquire, report).map(Attempt::Acquired)
+                despite_outage(RETRY_FOREVER, acquire, report)
             }
         };
         let result = match overdue {

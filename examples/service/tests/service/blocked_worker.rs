@@ -85,10 +85,7 @@ where
 
     let attempt = rival.lock(held.name()).wait(LEASE * 3 / 2).acquire();
     stalls.assert_held(&held, &String::from_utf8_lossy(held.name()));
-    assert!(
-        matches!(attempt, Err(Error::TimedOut { .. })),
-        "{attempt:?}"
-    );
+    assert!(matches!(attempt, Err(Error::Taken { .. })), "{attempt:?}");
 }
 
 fn check_all_shapes(url: &str) {

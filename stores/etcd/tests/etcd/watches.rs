@@ -1,7 +1,7 @@
 //! Many watches on one connection.
 
-use tenure_support::eventually;
 use tenure_support::servers::etcd::Server;
+use tenure_support::{Attempted, eventually};
 
 use crate::{LONG, connect, hold, wait_until};
 
@@ -33,7 +33,7 @@ fn watch_of_a_refused_attempt_ends_although_the_client_is_idle() {
 
     let locks = connect(&server.url());
     let other = hold(&locks, "other");
-    assert!(locks.try_acquire("a").unwrap().acquired().is_none());
+    assert!(locks.try_acquire("a").acquired().is_none());
     wait_until("both locks are watched", || watchers() == Some(4.0));
     other.release().unwrap();
     assert!(eventually(3 * LONG, || watchers() == Some(0.0)));

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use tenure_blocking::Error;
 use tenure_support::clients::{ENDLESS, LONG, SHORT, Waiter, crash, hold, is_refused};
-use tenure_support::wait_until;
+use tenure_support::{Attempted, wait_until};
 
 use crate::{connect, leases, namespace, write_lease};
 
@@ -72,7 +72,6 @@ fn rule_s13_names_that_need_a_hash_are_separate_locks_in_kubernetes() {
         one.lock(*name)
             .lease(ENDLESS)
             .try_acquire()
-            .unwrap()
             .acquired()
             .unwrap()
     }));
@@ -131,7 +130,7 @@ fn rule_s27_waiter_applies_neither_its_own_lease_nor_its_wall_clock() {
         let request = locks.lock(name).lease(Duration::from_secs(2));
         let error = request.wait(SHORT).acquire().unwrap_err();
         assert!(
-            matches!(error, Error::TimedOut { .. } | Error::Unavailable(_)),
+            matches!(error, Error::Taken { .. } | Error::Unavailable(_)),
             "{error}"
         );
     }

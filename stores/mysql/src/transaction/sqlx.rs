@@ -14,7 +14,7 @@
 use ::sqlx::mysql::{MySqlConnection, MySqlDatabaseError, MySqlRow};
 use ::sqlx::{AssertSqlSafe, Error, Executor as _, MySql, MySqlPool, Row as _, Transaction};
 use tenure_client::once::{Keep, Once, Value};
-use tenure_client::{Attempt, HoldTimer, TransactionLockOptions};
+use tenure_client::{HoldTimer, TransactionLockError, TransactionLockOptions};
 
 use super::any;
 use crate::cluster::{Cluster, FIND_CLUSTER};
@@ -33,14 +33,14 @@ pub async fn lock(
     any::lock(transaction, name).await
 }
 
-/// Locks a name like [`lock`], but does not wait. Returns whether the name is locked now.
+/// Locks a name like [`lock`], but does not wait.
 ///
 /// # Errors
-/// The error of the statement.
+/// [`TransactionLockError::Taken`] if the lock is taken. Otherwise, the error of the statement.
 pub async fn try_lock(
     transaction: &mut Transaction<'_, MySql>,
     name: impl AsRef<[u8]>,
-) -> Result<bool, Error> {
+) -> Result<(), TransactionLockError<Error>> {
     warn_of_cluster(transaction).await?;
     any::try_lock(transaction, name).await
 }
@@ -53,7 +53,7 @@ pub async fn lock_with(
     transaction: &mut Transaction<'_, MySql>,
     name: impl AsRef<[u8]>,
     options: &TransactionLockOptions,
-) -> Result<Attempt<HoldTimer>, Error> {
+) -> Result<HoldTimer, TransactionLockError<Error>> {
     warn_of_cluster(transaction).await?;
     any::lock_in_steps(transaction, name.as_ref(), options, any::MAX_WAIT_MS).await
 }

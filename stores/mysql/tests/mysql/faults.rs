@@ -3,11 +3,11 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use tenure_blocking::{Attempt, BlockingLocks, Config, Error, open_with};
-use tenure_support::assert_in_time;
+use tenure_blocking::{BlockingLocks, Config, Error, open_with};
 use tenure_support::clients::assert_denied_requests_fail_alone;
 use tenure_support::servers::mysql::{Server, on_both, on_shared};
 use tenure_support::wait_until;
+use tenure_support::{Attempted, assert_in_time};
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -33,7 +33,7 @@ fn lock_survives_a_server_that_is_killed_and_restarted() {
         assert_contains(&error, "check that the server is running");
         server.restart();
         assert_can_lock(&theirs);
-        assert!(matches!(theirs.try_acquire("a").unwrap(), Attempt::Held(_)));
+        assert!(!theirs.try_acquire("a").succeeded());
         assert_can_lock(&ours);
         held.renew_now().unwrap();
         let fence = held.fence();
@@ -88,7 +88,7 @@ fn requests_succeed_after_an_idle_connection_ends() {
             let request = locks.lock("a").fenced();
             let request = if fair { request.fair() } else { request };
             idle();
-            let held = request.try_acquire().unwrap().acquired().unwrap();
+            let held = request.try_acquire().acquired().unwrap();
             idle();
             held.renew_now().unwrap();
             idle();

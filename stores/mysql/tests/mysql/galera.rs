@@ -10,6 +10,7 @@ use mysql_async::prelude::Queryable as _;
 use mysql_async::{Conn, Transaction, TxOpts};
 use tenure_blocking::{BlockingLocks, BlockingRequest, Error, Risk};
 use tenure_mysql::transaction;
+use tenure_support::Attempted;
 use tenure_support::clients::is_refused;
 use tenure_support::servers::mysql::{Server, galera, on_shared};
 use tenure_support::wait::{LONG, wait_until};
@@ -203,7 +204,7 @@ fn transaction_locks_warn_once_in_a_cluster() {
             let mut conn = Conn::from_url(url).await.unwrap();
             let mut open = conn.start_transaction(TxOpts::default()).await.unwrap();
             transaction::lock(&mut open, "a").await.unwrap();
-            assert!(transaction::try_lock(&mut open, "b").await.unwrap());
+            assert!(transaction::try_lock(&mut open, "b").await.succeeded());
         });
     }
     let warning = format!("tenure: warning: {}\n", Risk::LocalToNode);

@@ -3,7 +3,8 @@
 use std::thread;
 use std::time::Duration;
 
-use tenure_blocking::{Attempt, BlockingLocks};
+use tenure_blocking::BlockingLocks;
+use tenure_client::Error;
 use tenure_support::servers::mysql::{Server, Session, group};
 use tenure_support::{Proxy, wait_until};
 
@@ -98,7 +99,10 @@ fn switch_to_a_lagging_primary(consistency: &str) {
         for lock in [&first, &second, &plain] {
             wait_until("the lock is renewed", || lock.renew_now().is_ok());
         }
-        assert!(matches!(permit(&moves).try_acquire(), Ok(Attempt::Held(_))));
+        assert!(matches!(
+            permit(&moves).try_acquire(),
+            Err(Error::Taken { .. })
+        ));
     });
 }
 

@@ -15,7 +15,9 @@ use tenure_client::TransactionLockOptions;
 use tenure_mysql::transaction::{self, any::Statements};
 use tenure_support::servers::mysql::Server;
 use tenure_support::wait::LONG;
-use tenure_support::{Proxy, ServerVersion, Side, assert_in_time, free_address, wait_until};
+use tenure_support::{
+    Attempted, Proxy, ServerVersion, Side, assert_in_time, free_address, wait_until,
+};
 use tokio::runtime::Runtime;
 
 use relay::{Relay, Route};
@@ -160,7 +162,7 @@ fn imitated_proxysql_keeps_transaction_locks_on_the_primary_with_few_round_trips
         let mut open = conn.start_transaction(TxOpts::default()).await.unwrap();
         relay.take_messages();
         transaction::lock(&mut open, "a").await.unwrap();
-        assert!(transaction::try_lock(&mut open, "b").await.unwrap());
+        assert!(transaction::try_lock(&mut open, "b").await.succeeded());
         let work = async |_: &mut Transaction<'_>| anyhow::Ok(7_u32);
         transaction::once(&mut open, "c", LONG, work).await.unwrap();
 

@@ -4,9 +4,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use tenure_blocking::{Attempt, BlockingLocks, Error, open_with};
+use tenure_blocking::{BlockingLocks, Error, open_with};
 use tenure_support::wait::{LONG, eventually};
-use tenure_support::{assert_in_time, wait_until};
+use tenure_support::{Attempted, assert_in_time, wait_until};
 
 use crate::imitations::relay::{Relay, Route, Rule};
 use crate::imitations::{config, connect, start_mariadb};
@@ -61,8 +61,8 @@ fn rule_s20_interrupted_release_of_a_reader_admits_no_writer() {
         assert!(!SHOULD_DELAY.load(Ordering::Relaxed));
         server.sql("set global max_statement_time = 0");
 
-        let writer = server.connect().try_acquire(cause).unwrap();
-        assert!(matches!(writer, Attempt::Held(_)), "after a {cause}");
+        let writer = server.connect().try_acquire(cause);
+        assert!(writer.holder().is_some(), "after a {cause}");
         stays.renew_now().unwrap();
     }
 }

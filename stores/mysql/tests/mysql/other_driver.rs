@@ -9,6 +9,7 @@ use mysql::Conn;
 use mysql::prelude::Queryable as _;
 use tenure_client::TransactionLockOptions;
 use tenure_mysql::transaction::any;
+use tenure_support::Attempted;
 use tenure_support::servers::mysql::{Server, on_shared};
 
 use crate::transactions::limit_of_wait;
@@ -52,7 +53,7 @@ fn run<T>(future: impl Future<Output = T>) -> T {
 fn gets_lock(db: &mut impl any::Statements<Error = mysql::Error>) -> bool {
     let options = TransactionLockOptions::new().wait(Duration::from_millis(300));
     let attempt = run(any::lock_with(db, "order:42", &options));
-    attempt.unwrap().acquired().is_some()
+    attempt.succeeded()
 }
 
 #[test]
@@ -142,7 +143,7 @@ fn wrapper_without_error_codes_waits_for_hours_in_one_statement() {
             let mut db = begin::<false>(server);
             let options = TransactionLockOptions::new();
             let attempt = run(any::lock_with(&mut Lent(&mut db), "a", &options));
-            assert!(attempt.unwrap().acquired().is_some());
+            assert!(attempt.succeeded());
         });
         assert_eq!(limit, 9 * 3_600_000);
     });

@@ -7,9 +7,9 @@ use std::sync::{Arc, Once};
 use std::thread;
 use std::time::Duration;
 
-use tenure_blocking::{Attempt, BlockingLocks, Cause};
+use tenure_blocking::{BlockingLocks, Cause};
 use tenure_support::servers::mysql::{Server, on_both};
-use tenure_support::{Proxy, ServerVersion, free_address};
+use tenure_support::{Attempted, Proxy, ServerVersion, free_address};
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -20,7 +20,7 @@ fn connect(server: &Server) -> BlockingLocks {
 }
 
 fn is_taken(locks: &BlockingLocks, name: &str) -> bool {
-    matches!(locks.try_acquire(name).unwrap(), Attempt::Held(_))
+    !locks.try_acquire(name).succeeded()
 }
 
 /// Uses the exact statements of the .NET library.

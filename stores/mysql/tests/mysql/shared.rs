@@ -6,7 +6,7 @@ use std::time::Duration;
 use tenure_blocking::{BlockingLocks, BlockingRequest};
 use tenure_support::race::race;
 use tenure_support::servers::mysql::{Server, on_shared};
-use tenure_support::wait_until;
+use tenure_support::{Attempted, wait_until};
 
 /// The timeout for anything that a test expects to happen.
 const LONG: Duration = Duration::from_secs(60);
@@ -50,7 +50,7 @@ fn waiting_writer_joins_the_queue_when_readers_get_the_lock() {
             exclusive.release().unwrap();
             let held = reading.join().unwrap();
             wait_for_waiters(server, 1);
-            assert!(reader(first).try_acquire().unwrap().acquired().is_none());
+            assert!(reader(first).try_acquire().acquired().is_none());
             held.release().unwrap();
             writer.join().unwrap().release().unwrap();
         });

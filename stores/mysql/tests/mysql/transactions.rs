@@ -9,9 +9,9 @@ use mysql_async::{Conn, IsolationLevel, Transaction, TxOpts};
 use tenure_client::TransactionLockOptions;
 use tenure_client::once::{Keep, Origin, Period};
 use tenure_mysql::{named_lock, transaction};
-use tenure_support::assert_in_time;
 use tenure_support::servers::mysql::{Server, on_both, on_shared};
 use tenure_support::wait_until;
+use tenure_support::{Attempted, assert_in_time};
 use tokio::runtime::Runtime;
 use tokio::sync::Notify;
 
@@ -40,9 +40,9 @@ fn lock_is_released_when_its_transaction_ends() {
                 transaction::lock(&mut first, "a").await.unwrap();
                 let mut second = theirs.start_transaction(TxOpts::default()).await.unwrap();
                 let begun = Instant::now();
-                assert!(!transaction::try_lock(&mut second, "a").await.unwrap());
+                assert!(!transaction::try_lock(&mut second, "a").await.succeeded());
                 assert_in_time!(begun.elapsed() < Duration::from_secs(20));
-                assert!(transaction::try_lock(&mut second, "b").await.unwrap());
+                assert!(transaction::try_lock(&mut second, "b").await.succeeded());
                 first
                     .query_drop("update total set value = value + 1")
                     .await
@@ -86,7 +86,7 @@ fn concurrent_transactions_do_not_deadlock() {
                 let is_locked = match round % 4 {
                     0 => transaction::try_lock(&mut own, format!("{name}"))
                         .await
-                        .unwrap(),
+                        .succeeded(),
                     _ => {
                         transaction::lock(&mut own, format!("{name}"))
                             .await
@@ -141,12 +141,16 @@ fn sqlx_transactions_use_the_same_locks() {
             let mut second = theirs.begin().await.unwrap();
             let mut third = other.start_transaction(TxOpts::default()).await.unwrap();
             transaction::sqlx::lock(&mut first, "a").await.unwrap();
-            assert!(!transaction::sqlx::try_lock(&mut second, "a").await.unwrap());
-            assert!(!transaction::try_lock(&mut third, "a").await.unwrap());
+            assert!(
+                !transaction::sqlx::try_lock(&mut second, "a")
+                    .await
+                    .succeeded()
+            );
+            assert!(!transaction::try_lock(&mut third, "a").await.succeeded());
             let waiting = transaction::sqlx::lock(&mut second, "a");
             let (locked, ended) = tokio::join!(waiting, first.commit());
             ended.and(locked).unwrap();
-            assert!(!transaction::try_lock(&mut third, "a").await.unwrap());
+            assert!(!transaction::try_lock(&mut third, "a").await.succeeded());
             // A deadlock ends the transaction in the same way, without the knowledge of the driver.
             sqlx::Executor::execute(&mut *second, "rollback")
                 .await
@@ -353,12 +357,10 @@ fn timeout_keeps_the_transaction_with_its_locks() {
             transaction::lock(&mut first, "a").await.unwrap();
             transaction::lock(&mut second, "kept").await.unwrap();
             let begun = Instant::now();
-            let attempt = transaction::lock_with(&mut second, "a", &short)
-                .await
-                .unwrap();
+            let attempt = transaction::lock_with(&mut second, "a", &short).await;
             assert!(attempt.acquired().is_none() && begun.elapsed() >= limit);
             assert_in_time!(begun.elapsed() < Duration::from_secs(20));
-            assert!(!transaction::try_lock(&mut first, "kept").await.unwrap());
+            assert!(!transaction::try_lock(&mut first, "kept").await.succeeded());
             // The wait outlasts the limit of the session.
             second
                 .query_drop("set innodb_lock_wait_timeout = 1")
@@ -367,8 +369,9 @@ fn timeout_keeps_the_transaction_with_its_locks() {
             let waiting = transaction::lock_with(&mut second, "a", &long);
             let (attempt, ended) =
                 tokio::join!(waiting, first.query_drop("do sleep(2.2); commit; begin"));
-            assert!(ended.and(attempt).unwrap().acquired().is_some());
-            assert!(!transaction::try_lock(&mut first, "a").await.unwrap());
+            ended.unwrap();
+            assert!(attempt.succeeded());
+            assert!(!transaction::try_lock(&mut first, "a").await.succeeded());
         });
     });
 }
@@ -408,7 +411,7 @@ fn one_statement_waits_for_at_most_50_seconds_with_both_drivers() {
             let mut conn = connect(server).await;
             let mut waiter = conn.start_transaction(TxOpts::default()).await.unwrap();
             let attempt = transaction::lock_with(&mut waiter, "a", &options).await;
-            assert!(attempt.unwrap().acquired().is_some());
+            assert!(attempt.succeeded());
         };
         let limit = limit_of_wait(server, || runtime.block_on(with_mysql_async));
         assert_eq!(limit, 50_000);
@@ -417,7 +420,7 @@ fn one_statement_waits_for_at_most_50_seconds_with_both_drivers() {
             let mut conn = MySqlConnection::connect(&server.url()).await.unwrap();
             let mut waiter = conn.begin().await.unwrap();
             let attempt = transaction::sqlx::lock_with(&mut waiter, "a", &options).await;
-            assert!(attempt.unwrap().acquired().is_some());
+            assert!(attempt.succeeded());
         };
         let limit = limit_of_wait(server, || runtime.block_on(with_sqlx));
         assert_eq!(limit, 50_000);
@@ -436,10 +439,10 @@ fn named_lock_outlasts_a_commit_and_excludes_session_locks() {
             runtime.block_on(async {
                 let mut transaction = ours.start_transaction(TxOpts::default()).await.unwrap();
                 let attempt = named_lock::lock_with(&mut transaction, name, &options).await;
-                assert!(attempt.unwrap().acquired().is_some());
+                assert!(attempt.succeeded());
                 transaction.commit().await.unwrap();
             });
-            assert!(sessions.try_acquire(name).unwrap().acquired().is_none());
+            assert!(sessions.try_acquire(name).acquired().is_none());
             for was_held in [true, false] {
                 assert_eq!(
                     runtime
@@ -450,7 +453,7 @@ fn named_lock_outlasts_a_commit_and_excludes_session_locks() {
             }
             let _lock = sessions.acquire(name).unwrap();
             let attempt = runtime.block_on(named_lock::lock_with(&mut ours, name, &options));
-            assert!(attempt.unwrap().acquired().is_none());
+            assert!(attempt.acquired().is_none());
         }
     });
 }
@@ -477,9 +480,9 @@ fn timeouts_work_in_a_spawned_task_with_both_drivers() {
             let mut ours = ours.begin().await.unwrap();
             for (name, is_free) in [("sqlx:taken", false), ("sqlx:free", true)] {
                 let row = transaction::sqlx::lock_with(&mut ours, name, &options).await;
-                assert_eq!(row.unwrap().acquired().is_some(), is_free);
+                assert_eq!(row.succeeded(), is_free);
                 let named = named_lock::sqlx::lock_with(&mut ours, name, &options).await;
-                assert_eq!(named.unwrap().acquired().is_some(), is_free);
+                assert_eq!(named.succeeded(), is_free);
                 assert_eq!(
                     named_lock::sqlx::unlock(&mut ours, name).await.unwrap(),
                     is_free

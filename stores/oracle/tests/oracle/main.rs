@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use oracledb::{Connection, DB_TYPE_NUMBER};
 use tenure_blocking::{BlockingLocks, Config, open_with};
+use tenure_support::Attempted;
 use tenure_support::race::{Race, compete};
 use tenure_support::servers::oracle::Oracle;
 use tenure_tokio::TokioRuntime;
@@ -21,7 +22,7 @@ fn connect(url: &str) -> BlockingLocks {
 }
 
 fn is_free(locks: &BlockingLocks, name: &str) -> bool {
-    let lock = locks.try_acquire(name).unwrap().acquired();
+    let lock = locks.try_acquire(name).acquired();
     lock.map(|lock| lock.release().unwrap()).is_some()
 }
 
@@ -68,7 +69,7 @@ fn long_name_is_hashed_only_if_the_character_set_needs_it() {
         let connections = [(); 2].map(|()| connect_driver(&server));
         assert_eq!(request_by_hand(&connections[0], &sent), 0);
         assert!(!is_free(&connect(&server.url()), &name));
-        assert!(!tenure_oracle::transaction::try_lock(&connections[1], &name).unwrap());
+        assert!(!tenure_oracle::transaction::try_lock(&connections[1], &name).succeeded());
     }
 }
 

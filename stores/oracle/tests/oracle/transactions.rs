@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use oracledb::Connection;
 use tenure_client::TransactionLockOptions;
 use tenure_oracle::transaction::{lock, lock_with, try_lock};
+use tenure_support::Attempted;
 use tenure_support::servers::oracle::Oracle;
 
 use crate::{connect, connect_driver, is_free};
@@ -17,13 +18,13 @@ fn lock_excludes_others_until_the_commit_or_rollback() {
     let locks = connect(&server.url());
     for end in [Connection::commit, Connection::rollback] {
         lock(&first, name).unwrap();
-        assert!(try_lock(&first, name).unwrap());
-        assert!(!try_lock(&second, name).unwrap() && !is_free(&locks, name));
+        assert!(try_lock(&first, name).succeeded());
+        assert!(!try_lock(&second, name).succeeded() && !is_free(&locks, name));
         end(&first).unwrap();
         assert!(is_free(&locks, name));
     }
     let _lock = locks.acquire(name).unwrap();
-    assert!(!try_lock(&first, name).unwrap());
+    assert!(!try_lock(&first, name).succeeded());
 }
 
 /// <https://markhoxey.wordpress.com/2014/05/06/dbms_lock-revisited/>
@@ -32,9 +33,9 @@ fn second_lock_commits_nothing_and_keeps_the_first() {
     let (server, names) = (Oracle::start(), ["first of two", "second of two"]);
     let [holder, other] = [(); 2].map(|()| connect_driver(&server));
     lock(&holder, names[0]).unwrap();
-    assert!(try_lock(&holder, names[1]).unwrap());
+    assert!(try_lock(&holder, names[1]).succeeded());
     assert_eq!(
-        names.map(|name| try_lock(&other, name).unwrap()),
+        names.map(|name| try_lock(&other, name).succeeded()),
         [false; 2]
     );
     assert!(!server.is_stand_in() || server.count("commits") == 0);
@@ -75,15 +76,10 @@ fn transaction_continues_after_a_timeout() {
     let [first, second] = [(); 2].map(|()| connect_driver(&server));
     lock(&first, name).unwrap();
     let begun = Instant::now();
-    let attempt = lock_with(&second, name, &short).unwrap();
+    let attempt = lock_with(&second, name, &short);
     assert!(attempt.acquired().is_none() && begun.elapsed() >= limit);
     assert!(!server.is_stand_in() || server.count("requests") == 2);
     first.commit().unwrap();
-    assert!(
-        lock_with(&second, name, &long)
-            .unwrap()
-            .acquired()
-            .is_some()
-    );
-    assert!(!try_lock(&first, name).unwrap());
+    assert!(lock_with(&second, name, &long).acquired().is_some());
+    assert!(!try_lock(&first, name).succeeded());
 }

@@ -32,9 +32,9 @@
 
 use std::fmt::Display;
 
-use tenure_client::internal::{InTransaction, TransactionRequest};
+use tenure_client::internal::{InTransaction, TransactionRequest, locked_or_taken};
 use tenure_client::once::{Keep, Once, Value};
-use tenure_client::{Attempt, HoldTimer, TransactionLockOptions};
+use tenure_client::{HoldTimer, TransactionLockError, TransactionLockOptions};
 
 use crate::decode::hex;
 use crate::results::in_transaction::{claim_sql, record_sql, roll_back_sql, store_sql, undo_sql};
@@ -81,20 +81,15 @@ pub async fn lock<S: Statements>(
         .await
 }
 
-/// Locks a name like [`lock`], but does not wait. Returns whether the name is locked now.
+/// Locks a name like [`lock`], but does not wait.
 ///
 /// # Errors
-/// The error of the statement.
+/// [`TransactionLockError::Taken`] if the lock is taken. Otherwise, the error of the statement.
 pub async fn try_lock<S: Statements>(
     transaction: &mut S,
     name: impl AsRef<[u8]>,
-) -> Result<bool, S::Error> {
-    let sql = format!(
-        "select pg_try_advisory_xact_lock('{}'::int8)::text",
-        lock_id(name)
-    );
-    let is_locked = select_after(transaction, CHECK_TRANSACTION, &sql).await?;
-    Ok(is_locked.as_deref() == Some("true"))
+) -> Result<(), TransactionLockError<S::Error>> {
+    locked_or_taken(lock_if_free(transaction, name.as_ref()).await?)
 }
 
 /// Locks a name with a time limit and observers: see [`lock_with`](super::lock_with).
@@ -105,14 +100,24 @@ pub async fn lock_with<S: Statements>(
     transaction: &mut S,
     name: impl AsRef<[u8]>,
     options: &TransactionLockOptions,
-) -> Result<Attempt<HoldTimer>, S::Error> {
+) -> Result<HoldTimer, TransactionLockError<S::Error>> {
     let mut call = TransactionRequest::start(STORE, name.as_ref(), options);
     loop {
         let locked = lock_within(transaction, name.as_ref(), call.next_wait_ms()).await;
-        if let Some(attempt) = call.handle(locked)? {
-            return Ok(attempt);
+        if let Some(timer) = call.handle(locked)? {
+            return Ok(timer);
         }
     }
+}
+
+/// Returns whether the name is locked now.
+async fn lock_if_free<S: Statements>(transaction: &mut S, name: &[u8]) -> Result<bool, S::Error> {
+    let sql = format!(
+        "select pg_try_advisory_xact_lock('{}'::int8)::text",
+        lock_id(name)
+    );
+    let is_locked = select_after(transaction, CHECK_TRANSACTION, &sql).await?;
+    Ok(is_locked.as_deref() == Some("true"))
 }
 
 async fn lock_within<S: Statements>(
@@ -120,14 +125,14 @@ async fn lock_within<S: Statements>(
     name: &[u8],
     wait_ms: u32,
 ) -> Result<bool, S::Error> {
-    let is_locked = try_lock(transaction, name).await?;
+    let is_locked = lock_if_free(transaction, name).await?;
     if is_locked || wait_ms == 0 {
         return Ok(is_locked);
     }
     transaction
         .execute(&wait_sql(lock_id(name), wait_ms))
         .await?;
-    try_lock(transaction, name).await
+    lock_if_free(transaction, name).await
 }
 
 /// Returns a statement that waits for a lock. Its timeout does not abort the transaction.

@@ -15,8 +15,9 @@ use ::sqlx::{
     AssertSqlSafe, Error, Executor as _, PgPool, Postgres, Row as _, Transaction, query,
     query_scalar,
 };
+use tenure_client::internal::locked_or_taken;
 use tenure_client::once::{Keep, Once, Value};
-use tenure_client::{Attempt, HoldTimer, TransactionLockOptions};
+use tenure_client::{HoldTimer, TransactionLockError, TransactionLockOptions};
 
 use super::{LOCK, TRY_LOCK, any};
 use crate::session::lock_id;
@@ -43,27 +44,27 @@ pub async fn lock_by_id(transaction: &mut Transaction<'_, Postgres>, id: i64) ->
     locked.execute(&mut **transaction).await.map(drop)
 }
 
-/// Locks a name like [`lock`], but does not wait. Returns whether the name is locked now.
+/// Locks a name like [`lock`], but does not wait.
 ///
 /// # Errors
-/// The error of the statement.
+/// [`TransactionLockError::Taken`] if the lock is taken. Otherwise, the error of the statement.
 pub async fn try_lock(
     transaction: &mut Transaction<'_, Postgres>,
     name: impl AsRef<[u8]>,
-) -> Result<bool, Error> {
+) -> Result<(), TransactionLockError<Error>> {
     try_lock_by_id(transaction, lock_id(name)).await
 }
 
-/// Locks an id like [`lock_by_id`], but does not wait. Returns whether the id is locked now.
+/// Locks an id like [`lock_by_id`], but does not wait.
 ///
 /// # Errors
-/// The error of the statement.
+/// [`TransactionLockError::Taken`] if the lock is taken. Otherwise, the error of the statement.
 pub async fn try_lock_by_id(
     transaction: &mut Transaction<'_, Postgres>,
     id: i64,
-) -> Result<bool, Error> {
+) -> Result<(), TransactionLockError<Error>> {
     let locked = query_scalar(TRY_LOCK).bind(id).persistent(false);
-    locked.fetch_one(&mut **transaction).await
+    locked_or_taken(locked.fetch_one(&mut **transaction).await?)
 }
 
 /// Locks a name with a time limit and observers: see [`lock_with`](super::lock_with).
@@ -74,7 +75,7 @@ pub async fn lock_with(
     transaction: &mut Transaction<'_, Postgres>,
     name: impl AsRef<[u8]>,
     options: &TransactionLockOptions,
-) -> Result<Attempt<HoldTimer>, Error> {
+) -> Result<HoldTimer, TransactionLockError<Error>> {
     any::lock_with(transaction, name, options).await
 }
 

@@ -5,7 +5,7 @@ use std::net::TcpListener;
 use tenure_blocking::BlockingLocks;
 use tenure_support::servers::postgres::{Server, connect};
 use tenure_support::wait::LONG;
-use tenure_support::wait_until;
+use tenure_support::{Attempted, wait_until};
 
 /// Returns a URL with the sockets of these servers.
 fn url_of(servers: &[&Server]) -> String {
@@ -33,7 +33,7 @@ fn first_attempt_succeeds_although_the_first_host_never_replies() {
     for mode in ["lease", "session"] {
         let url = database.url().replace('@', &first_host);
         let locks = connect(&url, &format!("mode={mode}")).unwrap();
-        assert!(locks.try_acquire("a").unwrap().acquired().is_some());
+        assert!(locks.try_acquire("a").succeeded());
         assert_eq!(
             states(&locks),
             ["unreachable: no reply in time", "primary, timeline 1"]
@@ -69,10 +69,7 @@ fn clients_use_the_new_primary_although_the_old_one_accepts_writes_again() {
     old.restart();
     for (mode, ..) in &holders {
         let locks = connect(&url, &format!("mode={mode}")).unwrap();
-        assert!(
-            locks.try_acquire("a").unwrap().acquired().is_none(),
-            "{mode}"
-        );
+        assert!(locks.try_acquire("a").acquired().is_none(), "{mode}");
         assert_eq!(
             states(&locks),
             ["second primary, timeline 1", "primary, timeline 2"]

@@ -4,11 +4,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use tenure_blocking::{BlockingLocks, Cause, Config, Error};
-use tenure_support::assert_in_time;
 use tenure_support::clients::{Waiter, hold};
 use tenure_support::servers::postgres::{Database, Server, connect_without_polls};
 use tenure_support::wait::LONG;
 use tenure_support::wait_until;
+use tenure_support::{Attempted, assert_in_time};
 use tenure_tokio::TokioRuntime;
 
 const LEASE: Duration = Duration::from_secs(30);
@@ -18,7 +18,7 @@ fn database() -> Database<'static> {
 }
 
 fn is_held(locks: &BlockingLocks, name: &str) -> bool {
-    locks.try_acquire(name).unwrap().acquired().is_none()
+    locks.try_acquire(name).acquired().is_none()
 }
 
 #[test]

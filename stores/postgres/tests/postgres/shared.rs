@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use tenure_blocking::{BlockingLock, BlockingLocks, BlockingRequest};
-use tenure_support::assert_in_time;
 use tenure_support::clients::Waiter;
 use tenure_support::race::race;
 use tenure_support::servers::postgres::{Server, connect_without_polls};
 use tenure_support::wait_until;
+use tenure_support::{Attempted, assert_in_time};
 
 /// Long enough that no lock expires before a test times out.
 const LEASE: Duration = Duration::from_secs(300);
@@ -24,8 +24,7 @@ fn rule_s20_number_of_permits_never_exceeds_the_limit() {
     // In a race, most requests wait in the queue. Only by chance does one find all permits taken
     // and nobody waiting.
     let permit = |locks: &BlockingLocks| locks.lock("a").lease(LEASE).limit(3).try_acquire();
-    let permits = clients.iter().map(|locks| permit(locks).unwrap());
-    let held = Vec::from_iter(permits.filter_map(|permit| permit.acquired()));
+    let held = Vec::from_iter(clients.iter().filter_map(|locks| permit(locks).acquired()));
     assert_eq!(held.len(), 3);
     for names in [1, 5] {
         let three = |request: BlockingRequest| request.fenced().limit(3);
@@ -76,7 +75,7 @@ fn rule_s9_every_hand_over_wakes_the_first_waiter() {
         // The holder's lease has ended, and another request finds that it is not the first.
         let attempt = |request: BlockingRequest| {
             admin.run("update tenure_locks set until_us = 1");
-            assert!(request.try_acquire().unwrap().acquired().is_none());
+            assert!(request.try_acquire().acquired().is_none());
         };
         match cause {
             "release" => drop(lock.release().unwrap()),

@@ -3,12 +3,11 @@
 use std::future::pending;
 use std::time::{Duration, Instant};
 
-use tenure_blocking::Attempt;
 use tenure_client::TransactionLockOptions;
 use tenure_client::once::{Keep, Origin, Period};
 use tenure_postgres::{lock_id, transaction};
 use tenure_support::servers::postgres::{Database, Server};
-use tenure_support::wait_until;
+use tenure_support::{Attempted, wait_until};
 use tokio::runtime::Runtime;
 use tokio::sync::Notify;
 use tokio_postgres::error::SqlState;
@@ -28,15 +27,15 @@ fn lock_is_released_when_its_transaction_ends() {
     let admin = database.session();
     admin.run("create table total (value int); insert into total values (0)");
     let sessions = database.connect_with("mode=session").unwrap();
-    let is_taken = || matches!(sessions.try_acquire("a").unwrap(), Attempt::Held(_));
+    let is_taken = || !sessions.try_acquire("a").succeeded();
     Runtime::new().unwrap().block_on(async {
         let (mut ours, mut theirs) = (connect(&database).await, connect(&database).await);
         for commits in [true, false] {
             let first = ours.transaction().await.unwrap();
             transaction::lock(&first, "a").await.unwrap();
             let second = theirs.transaction().await.unwrap();
-            assert!(!transaction::try_lock(&second, "a").await.unwrap());
-            assert!(transaction::try_lock(&second, "b").await.unwrap());
+            assert!(!transaction::try_lock(&second, "a").await.succeeded());
+            assert!(transaction::try_lock(&second, "b").await.succeeded());
             assert!(tokio::task::block_in_place(is_taken));
             first
                 .batch_execute("update total set value = value + 1")
@@ -62,9 +61,9 @@ fn lock_is_released_when_its_transaction_ends() {
         }
         let held = tokio::task::block_in_place(|| sessions.acquire("a").unwrap());
         let first = ours.transaction().await.unwrap();
-        assert!(!transaction::try_lock(&first, "a").await.unwrap());
+        assert!(!transaction::try_lock(&first, "a").await.succeeded());
         tokio::task::block_in_place(|| held.release().unwrap());
-        assert!(transaction::try_lock(&first, "a").await.unwrap());
+        assert!(transaction::try_lock(&first, "a").await.succeeded());
         // The statement of the .NET library also finds the lock taken.
         let sql = format!("SELECT pg_try_advisory_xact_lock({});", lock_id("a"));
         assert_eq!(tokio::task::block_in_place(|| admin.run(&sql)), ["f"]);
@@ -88,7 +87,7 @@ fn timeout_keeps_the_transaction_with_its_locks_and_settings() {
             .unwrap();
         transaction::lock(&ours, "kept").await.unwrap();
         let begun = Instant::now();
-        let attempt = transaction::lock_with(&ours, "a", &short).await.unwrap();
+        let attempt = transaction::lock_with(&ours, "a", &short).await;
         assert!(attempt.acquired().is_none() && begun.elapsed() >= limit);
     });
     std::thread::scope(|scope| {
@@ -98,13 +97,13 @@ fn timeout_keeps_the_transaction_with_its_locks_and_settings() {
         let waiters = "select count(*) from pg_stat_activity where pg_backend_pid() = any(pg_blocking_pids(pid))";
         wait_until("it waits", || admin.number(waiters) == 1);
         admin.run("select pg_advisory_unlock_all()");
-        assert!(waiting.join().unwrap().unwrap().acquired().is_some());
+        assert!(waiting.join().unwrap().succeeded());
     });
     runtime.block_on(async {
         let setting = ours.query_one("show lock_timeout", &[]).await.unwrap();
         assert_eq!(setting.get::<_, &str>(0), "77s");
         for name in ["a", "kept"] {
-            assert!(!transaction::try_lock(&theirs, name).await.unwrap());
+            assert!(!transaction::try_lock(&theirs, name).await.succeeded());
         }
     });
 }
@@ -123,12 +122,16 @@ fn sqlx_transactions_use_the_same_locks() {
         let mut second = theirs.begin().await.unwrap();
         let third = other.transaction().await.unwrap();
         transaction::sqlx::lock(&mut first, "a").await.unwrap();
-        assert!(!transaction::sqlx::try_lock(&mut second, "a").await.unwrap());
-        assert!(!transaction::try_lock(&third, "a").await.unwrap());
+        assert!(
+            !transaction::sqlx::try_lock(&mut second, "a")
+                .await
+                .succeeded()
+        );
+        assert!(!transaction::try_lock(&third, "a").await.succeeded());
         let waiting = transaction::sqlx::lock(&mut second, "a");
         let (locked, ended) = tokio::join!(waiting, first.commit());
         ended.and(locked).unwrap();
-        assert!(!transaction::try_lock(&third, "a").await.unwrap());
+        assert!(!transaction::try_lock(&third, "a").await.succeeded());
     });
 }
 
@@ -139,7 +142,7 @@ fn numeric_ids_exclude_other_programs() {
     let locks = database
         .connect_with("mode=session&numeric_ids=true")
         .unwrap();
-    let is_free = |name| locks.try_acquire(name).unwrap().acquired().is_some();
+    let is_free = |name| locks.try_acquire(name).succeeded();
     other.run("select pg_advisory_lock(12345), pg_advisory_lock(-7)");
     assert_eq!(
         ["12345", "-7", "012345", "+12345"].map(is_free),
@@ -147,13 +150,13 @@ fn numeric_ids_exclude_other_programs() {
     );
     // Without the parameter, a number is a name like any other.
     let by_name = database.connect_with("mode=session").unwrap();
-    assert!(by_name.try_acquire("12345").unwrap().acquired().is_some());
+    assert!(by_name.try_acquire("12345").succeeded());
     let _held = locks.acquire("1").unwrap();
     assert_eq!(other.run("select pg_try_advisory_lock(1)"), ["f"]);
     Runtime::new().unwrap().block_on(async {
         let mut client = connect(&database).await;
         let ours = client.transaction().await.unwrap();
-        assert!(!transaction::try_lock_by_id(&ours, 12345).await.unwrap());
+        assert!(!transaction::try_lock_by_id(&ours, 12345).await.succeeded());
         transaction::lock_by_id(&ours, 2).await.unwrap();
         assert!(!tokio::task::block_in_place(|| is_free("2")));
     });
@@ -330,7 +333,7 @@ fn timeout_works_in_a_spawned_task_with_sqlx() {
         let mut ours = connection.begin().await.unwrap();
         for name in ["taken", "free"] {
             let attempt = transaction::sqlx::lock_with(&mut ours, name, &options).await;
-            assert_eq!(attempt.unwrap().acquired().is_some(), name == "free");
+            assert_eq!(attempt.succeeded(), name == "free");
         }
     });
     runtime.block_on(task).unwrap();

@@ -8,6 +8,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 use tenure_client::{Cause, Config, Error, Event, LockOptions, Locks, Observer};
 use tenure_sim::{Client, Sim, World};
+use tenure_support::Attempted;
 
 const LEASE: Duration = Duration::from_secs(30);
 const HOUR: Duration = Duration::from_secs(3600);
@@ -117,7 +118,7 @@ fn rule_s12_clock_change_is_reported_and_the_lock_is_kept() {
             assert!(lock.is_held());
             // Renewals use the new time, so the lock is still taken, and for at most one lease.
             let (others, ..) = fixture.client().await;
-            let holder = others.try_acquire("a").await.unwrap();
+            let holder = others.try_acquire("a").await;
             let remaining = holder.holder().expect("it is held").remaining.unwrap();
             assert!(remaining <= LEASE, "{remaining:?}");
             assert!(lock.release().await.unwrap().confirmed);

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use rusqlite::Connection;
 use tempfile::TempDir;
 use tenure_blocking::{BlockingLocks, Cause, Config, Error, open_with};
-use tenure_support::wait_until;
+use tenure_support::{Attempted, wait_until};
 
 use crate::clock::simulate;
 use crate::config_of;
@@ -119,7 +119,7 @@ fn rule_s10_try_acquire_reports_a_locked_file_as_unavailable() {
     );
     assert!(error.is_retryable());
     unlock(&other);
-    assert!(locks.try_acquire("a").unwrap().acquired().is_some());
+    assert!(locks.try_acquire("a").succeeded());
 }
 
 #[test]
@@ -184,7 +184,7 @@ fn rule_s6_lock_released_while_the_file_is_locked_is_free_afterwards() {
     let other = lock_file(&path);
     let dropping = std::thread::spawn(move || drop(lock));
     // A refusal needs no write, so it works while the file is locked.
-    assert!(others.try_acquire("a").unwrap().holder().is_some());
+    assert!(others.try_acquire("a").holder().is_some());
     unlock(&other);
     dropping.join().unwrap();
     wait_until("it is free", || others.inspect("a").unwrap().is_none());
@@ -204,7 +204,7 @@ fn assumption_a3_deleting_the_file_ends_its_locks_and_a_new_file_is_created() {
         assert_is_gone(lock.check());
         let (others, _) = fixture.connect(&config).await;
         let lock = others.acquire("a").await.unwrap();
-        assert!(locks.try_acquire("a").await.unwrap().holder().is_some());
+        assert!(locks.try_acquire("a").await.holder().is_some());
         drop(lock);
     });
 }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use rusqlite::{Connection, ErrorCode};
 use tenure_client::TransactionLockOptions;
 use tenure_sqlite::transaction::{lock, lock_with, try_lock};
+use tenure_support::Attempted;
 
 const SHORT: Duration = Duration::from_millis(50);
 
@@ -43,18 +44,13 @@ fn wait_ends_at_its_limit_and_the_lock_with_its_transaction() {
         for end in ["commit", "rollback"] {
             let (first, second) = (ours.transaction().unwrap(), theirs.transaction().unwrap());
             lock(&first, "a").unwrap();
-            assert!(try_lock(&first, "b").unwrap() && !try_lock(&second, "a").unwrap());
+            assert!(try_lock(&first, "b").succeeded() && !try_lock(&second, "a").succeeded());
             let (options, begun) = (TransactionLockOptions::new().wait(SHORT), Instant::now());
-            assert!(
-                lock_with(&second, "a", &options)
-                    .unwrap()
-                    .acquired()
-                    .is_none()
-            );
+            assert!(lock_with(&second, "a", &options).acquired().is_none());
             assert!(begun.elapsed() >= SHORT);
             assert_eq!(number(&second, "pragma busy_timeout"), 60_000);
             first.execute_batch(end).unwrap();
-            assert!(try_lock(&second, "a").unwrap());
+            assert!(try_lock(&second, "a").succeeded());
             let ended = lock(&first, "a").unwrap_err();
             assert_eq!(ended.sqlite_error_code(), Some(ErrorCode::ApiMisuse));
         }

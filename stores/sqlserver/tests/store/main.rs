@@ -9,8 +9,7 @@ mod transactions;
 use std::time::Duration;
 
 use tenure_blocking::{BlockingLocks, Config, open_with};
-use tenure_client::Attempt;
-use tenure_support::eventually;
+use tenure_support::{Attempted, eventually};
 
 /// Only a test that fails waits this long.
 const LONG: Duration = Duration::from_secs(60);
@@ -20,5 +19,5 @@ fn connect(url: &str) -> BlockingLocks {
 }
 
 fn is_taken(locks: &BlockingLocks, name: &str) -> bool {
-    matches!(locks.try_acquire(name).unwrap(), Attempt::Held(_))
+    !locks.try_acquire(name).succeeded()
 }

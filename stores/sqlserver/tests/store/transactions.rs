@@ -3,11 +3,11 @@
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
-use tenure_client::{Attempt, Config, TransactionLockOptions};
+use tenure_client::{Config, TransactionLockOptions};
 use tenure_sqlserver::transaction::{Error, lock, lock_keeping_place, lock_with, try_lock};
-use tenure_support::assert_in_time;
 use tenure_support::servers::sqlserver::SqlServer;
 use tenure_support::wait_until;
+use tenure_support::{Attempted, assert_in_time};
 use tenure_tokio::TokioRuntime;
 use tiberius::AuthMethod;
 use tokio::net::TcpStream;
@@ -62,14 +62,14 @@ async fn locks_exclude_those_of_the_dotnet_library() {
     ] {
         let lock = locks.acquire(name).await.unwrap();
         assert_eq!(get_applock(&mut dotnet, theirs).await, -1);
-        assert_eq!(try_lock(&mut transaction, name).await, Ok(false));
+        assert!(!try_lock(&mut transaction, name).await.succeeded());
         lock.release().await.unwrap();
         assert_eq!(get_applock(&mut dotnet, theirs).await, 0);
         assert!(matches!(
             locks.try_acquire(name).await,
-            Ok(Attempt::Held(_))
+            Err(tenure_client::Error::Taken { .. })
         ));
-        assert_eq!(try_lock(&mut transaction, name).await, Ok(false));
+        assert!(!try_lock(&mut transaction, name).await.succeeded());
     }
 }
 
@@ -80,8 +80,8 @@ async fn lock_is_held_until_its_transaction_ends() {
     for end in ["commit", "rollback", "close"] {
         let (mut first, mut second) = (begin(&server).await, begin(&server).await);
         lock(&mut first, end).await.unwrap();
-        assert_eq!(try_lock(&mut first, end).await, Ok(true));
-        assert_eq!(try_lock(&mut second, end).await, Ok(false));
+        assert!(try_lock(&mut first, end).await.succeeded());
+        assert!(!try_lock(&mut second, end).await.succeeded());
         assert!(is_taken(&locks, end));
         let mut waiting = pin!(lock(&mut second, end));
         assert!(
@@ -133,7 +133,7 @@ async fn lock_needs_a_transaction() {
     assert_eq!(lock(&mut client, "none").await, Err(Error::NoTransaction));
     assert_eq!(
         try_lock(&mut client, "none").await,
-        Err(Error::NoTransaction)
+        Err(Error::NoTransaction.into())
     );
 }
 
@@ -173,9 +173,9 @@ async fn transaction_continues_after_a_timeout() {
     let (mut first, mut second) = (begin(&server).await, begin(&server).await);
     lock(&mut first, "timeout").await.unwrap();
     let begun = Instant::now();
-    let attempt = lock_with(&mut second, "timeout", &short).await.unwrap();
+    let attempt = lock_with(&mut second, "timeout", &short).await;
     assert!(attempt.acquired().is_none() && begun.elapsed() >= limit);
     let (attempt, _) = tokio::join!(lock_with(&mut second, "timeout", &long), first.close());
-    assert!(attempt.unwrap().acquired().is_some());
+    assert!(attempt.succeeded());
     assert!(is_taken(&connect(&server.url()), "timeout"));
 }

@@ -4,8 +4,9 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use futures_lite::future::zip;
-use tenure_client::{Attempt, Error, LockOptions};
+use tenure_client::{Error, LockOptions};
 use tenure_core::config::Sharing;
+use tenure_support::Attempted;
 
 use crate::rivals::process;
 use crate::slow::{Store, finish, reader, with_client};
@@ -79,7 +80,7 @@ fn wait_for_a_taken_lock_ends_in_time_and_leaves_nothing_to_clean_up() {
             locks.try_acquire("other").await.map(drop).unwrap();
             world.sleep(start - world.now()).await;
             let result = locks.lock("job").fair().wait(secs(1)).acquire().await;
-            assert!(matches!(result, Err(Error::TimedOut { .. })), "{result:?}");
+            assert!(matches!(result, Err(Error::Taken { .. })), "{result:?}");
             locks.close().await;
             assert!(world.now() < start + ms(1_100), "{start:?}");
         });
@@ -95,8 +96,8 @@ fn attempt_does_not_overtake_a_release_that_waits_for_a_gap() {
         world.sleep(secs(2)).await;
         drop(lock);
         world.sleep(ms(50)).await;
-        let attempt = locks.lock("job").limit(2).try_acquire().await.unwrap();
-        assert!(matches!(attempt, Attempt::Acquired(_)));
+        let attempt = locks.lock("job").limit(2).try_acquire().await;
+        assert!(attempt.holder().is_none());
     });
 }
 

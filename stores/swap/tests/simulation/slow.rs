@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tenure_client::engine::{Bytes, Command, Engine, KeyInfo, Progress, StoreError};
 use tenure_client::internal::open_in_virtual_time;
-use tenure_client::{Attempt, Capabilities, Config, LockOptions, Locks, StoreFault};
+use tenure_client::{Capabilities, Config, LockOptions, Locks, StoreFault};
 use tenure_core::config::Sharing;
 use tenure_sim::{Sim, World};
 use tenure_support::seeds;
@@ -244,9 +244,7 @@ fn dead_reader_fails_no_single_attempt_and_costs_no_lock() {
                 store.lock().unwrap().records.store.link().delay = ms(round_trip / 2);
                 world.sleep(ms(start)).await;
                 let request = locks.lock("job").shared().lease(secs(lease_s));
-                let Attempt::Acquired(lock) = request.try_acquire().await.expect(&case) else {
-                    panic!("refused: {case}");
-                };
+                let lock = request.try_acquire().await.expect(&case);
                 world.sleep(ms(hold)).await;
                 assert!(lock.release().await.expect(&case).confirmed, "{case}");
             });

@@ -17,7 +17,7 @@ const PROGRAM: &str = r#"
     async fn main() -> Result<(), tenure::Error> {
         let (first, second) = (tenure::connect("sqlite:locks.db").await?, tenure::connect("sqlite:locks.db").await?);
         let lock = first.acquire("demo").await?;
-        println!("held: {}, twice: {}", lock.is_held(), second.try_acquire("demo").await?.acquired().is_some());
+        println!("held: {}, twice: {}", lock.is_held(), second.try_acquire("demo").await.is_ok());
         Ok(())
     }"#;
 

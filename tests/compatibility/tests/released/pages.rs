@@ -86,7 +86,7 @@ const FRAGMENTS: &[Fragment] = &[
         around: Some((
             "use std::time::Duration;
             use tenure::postgres::transaction::lock_with;
-            use tenure::{Attempt, TransactionLockOptions, telemetry};
+            use tenure::{TransactionLockOptions, telemetry};
             struct Busy;
             impl<E: std::error::Error> From<E> for Busy { fn from(_: E) -> Busy { Busy } }
             let transaction: tokio_postgres::Transaction<'_> = given();

@@ -81,7 +81,7 @@ pub(super) async fn run(
         case.run().await
     };
     let flaw = run.await.err().map(|failure| match failure.downcast_ref() {
-        Some(Error::Unavailable(_) | Error::TimedOut { .. }) => Flaw::Late(failure.to_string()),
+        Some(Error::Unavailable(_) | Error::Taken { .. }) => Flaw::Late(failure.to_string()),
         _ => Flaw::Broken(failure.to_string()),
     });
     flaws
@@ -119,7 +119,7 @@ impl Case<'_> {
         for name in free.map(|it| it.to_string()).chain(others) {
             let name = self.context.name(&name);
             match self.other.acquire(&name, self.options(5 * SECOND)).await {
-                Err(Error::TimedOut { .. }) => return Err(format!("{name} stays taken").into()),
+                Err(Error::Taken { .. }) => return Err(format!("{name} stays taken").into()),
                 lock => drop(lock?.release().await?),
             }
         }

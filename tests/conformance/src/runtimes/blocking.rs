@@ -4,7 +4,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tenure_blocking::{Attempt, BlockingLock, BlockingLocks, memory_config, open_with};
+use tenure_blocking::{BlockingLock, BlockingLocks, memory_config, open_with};
 use tenure_client::{
     Config, Error, Held, Inspection, Listed, LockOptions, Lost, OwnerToken, Released, Removed,
 };
@@ -79,11 +79,10 @@ impl ClientApi for Blocking {
 
     fn try_acquire(&self, name: &[u8], options: LockOptions) -> Boxed<Result<TestAttempt, Error>> {
         let request = self.locks.lock(name).options(options);
-        call(|| {
-            Ok(match request.try_acquire()? {
-                Attempt::Acquired(lock) => TestAttempt::Acquired(Box::new(lock)),
-                Attempt::Held(holder) => TestAttempt::Held(holder),
-            })
+        call(|| match request.try_acquire() {
+            Ok(lock) => Ok(TestAttempt::Acquired(Box::new(lock))),
+            Err(Error::Taken { holder }) => Ok(TestAttempt::Held(holder)),
+            Err(error) => Err(error),
         })
     }
 

@@ -285,7 +285,7 @@ async fn rule_s6_request_that_timed_out_takes_no_lock_later(test: TestContext) -
     let name = test.name("n");
     test.put(&name, "somebody else's", Some(LEASE * 40))?;
     let waited = wait_briefly(&test, &client, &name, test.options().wait(SOON)).await;
-    assert!(matches!(waited, Err(Error::TimedOut { .. })), "{waited:?}");
+    assert!(matches!(waited, Err(Error::Taken { .. })), "{waited:?}");
     test.delete(&name)?;
     test.sleep(LEASE).await;
     assert_eq!(test.read_key(&name)?, None);

@@ -111,7 +111,7 @@ async fn rule_s19_fair_waiter_that_gives_up_does_not_delay_the_others(
     let staying = order.acquire_in_turn(&test, 1, (c, options.clone()), &name);
     let (left, stayed, released) = tokio::join!(leaving, staying, releasing);
     assert!(
-        left.0 && matches!(left.1, Err(Error::TimedOut { .. })),
+        left.0 && matches!(left.1, Err(Error::Taken { .. })),
         "{left:?}"
     );
     assert_in_time!(stayed?.confirmed && released?.confirmed);
@@ -138,7 +138,7 @@ async fn rule_s19_fair_full_queue_refuses_another_waiter(test: TestContext) -> O
         a.acquire(&name, one()).await
     };
     let (waited, refused) = tokio::join!(waiting, another);
-    assert!(matches!(waited, Err(Error::TimedOut { .. })));
+    assert!(matches!(waited, Err(Error::Taken { .. })));
     assert!(matches!(refused, Err(Error::QueueFull)));
     let waiting = b.acquire(&name, one());
     let others = async {
@@ -160,7 +160,7 @@ async fn rule_s19_fair_full_queue_refuses_another_waiter(test: TestContext) -> O
         ));
         for options in [fair(&test).max_waiters(2), fair(&test)] {
             let ended = wait_briefly(&test, c, &name, options.wait(SOON)).await;
-            assert!(matches!(ended, Err(Error::TimedOut { .. })), "{ended:?}");
+            assert!(matches!(ended, Err(Error::Taken { .. })), "{ended:?}");
         }
         guard.release().await
     };

@@ -114,7 +114,7 @@ async fn rule_s6_run_keeps_the_lock_taken_until_its_minimum_hold_time_ends(
     assert_eq!(a.run(&name, options.clone(), work).await, Ok(1));
     let work: Work = Box::new(|_| Box::pin(async { 2 }));
     match b.run(&name, options.wait(Wait::Now), work).await {
-        Err(RunError::NotStarted(Error::TimedOut { holder })) => assert!(holder.released_early),
+        Err(RunError::NotStarted(Error::Taken { holder })) => assert!(holder.released_early),
         Err(RunError::NotStarted(error)) => return Err(error.into()),
         other => return Err(format!("the second time: {other:?}").into()),
     }

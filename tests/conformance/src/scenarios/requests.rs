@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tenure_client::{Error, LockOptions, Wait, Warning};
-use tenure_support::assert_in_time;
+use tenure_support::{Attempted, assert_in_time};
 
 use super::{poll_once, scenarios, wait_briefly};
 use crate::order::Order;
@@ -95,7 +95,7 @@ async fn rule_s15_locks_are_not_reentrant(test: TestContext) -> Outcome {
         return Err("it was granted twice".into());
     };
     let waited = wait_briefly(&test, &client, &name, test.options().wait(SOON)).await;
-    let Err(Error::TimedOut { holder: second }) = waited else {
+    let Err(Error::Taken { holder: second }) = waited else {
         return Err(format!("{waited:?}").into());
     };
     for holder in [first, second] {
@@ -153,7 +153,7 @@ async fn rule_s9_wait_times_out_on_time_and_names_the_holder(test: TestContext) 
     let wait = SOON * 2;
     let waited = wait_briefly(&test, &b, &name, test.options().wait(wait)).await;
     let took = test.now() - began;
-    let Err(Error::TimedOut { holder }) = waited else {
+    let Err(Error::Taken { holder }) = waited else {
         return Err(format!("{waited:?}").into());
     };
     test.assert_label(holder.label.as_deref(), "a");
@@ -170,10 +170,7 @@ async fn rule_s9_zero_wait_makes_a_single_attempt(test: TestContext) -> Outcome 
 
     for (wait, refusals) in [(Wait::Now, 1), (Wait::For(Duration::ZERO), 2)] {
         let refused = a.acquire(&name, test.options().wait(wait)).await;
-        assert!(
-            matches!(refused, Err(Error::TimedOut { .. })),
-            "{refused:?}"
-        );
+        assert!(matches!(refused, Err(Error::Taken { .. })), "{refused:?}");
         // Only a single attempt ends with this event. A wait ends with `failed`.
         test.until("the refusal", || a.count("held n") == refusals)
             .await?;
@@ -194,7 +191,7 @@ async fn rule_s9_each_waiter_has_its_own_timeout(test: TestContext) -> Outcome {
         let (test, client, name) = (&test, &client, &name);
         async move {
             let waited = wait_briefly(test, client, name, test.options().wait(wait)).await;
-            assert!(matches!(waited, Err(Error::TimedOut { .. })), "{waited:?}");
+            assert!(matches!(waited, Err(Error::Taken { .. })), "{waited:?}");
             test.now() - began
         }
     };
@@ -272,7 +269,7 @@ async fn one_of_two_clients_that_try_the_same_free_names_gets_them(test: TestCon
             request.lease(LEASE * 40).try_acquire()
         });
         let attempts = tokio::join!(first, second);
-        let sets = [attempts.0?, attempts.1?].map(|attempt| attempt.acquired());
+        let sets = [attempts.0, attempts.1].map(Attempted::acquired);
         assert_eq!(sets.iter().flatten().count(), 1, "round {round}");
         for set in sets.into_iter().flatten() {
             set.release().await?;
@@ -286,12 +283,12 @@ async fn try_acquire_of_several_locks_takes_all_or_none(test: TestContext) -> Ou
     let names = ["1", "2", "3"].map(|name| test.name(name));
     let all = || a.locks().lock_all(&names).lease(LEASE * 40).try_acquire();
     let taken = b.acquire_free(&names[1], test.options()).await?;
-    assert!(all().await?.holder().is_some());
+    assert!(all().await.holder().is_some());
     for name in [&names[0], &names[2]] {
         b.acquire(name, test.options()).await?.release().await?;
     }
     taken.release().await?;
-    let set = all().await?.acquired().ok_or("one of them is taken")?;
+    let set = all().await.acquired().ok_or("one of them is taken")?;
     for name in &names {
         let tried = b.try_acquire(name, test.options()).await?;
         assert!(matches!(tried, TestAttempt::Held(_)), "{tried:?}");
@@ -485,8 +482,7 @@ async fn key_written_by_another_program_is_left_unchanged(test: TestContext) -> 
         assert!(matches!(tried, TestAttempt::Held(_)), "{tried:?}");
         let waited = wait_briefly(&test, &client, &name, test.options().wait(SOON)).await;
         let text = format!("{tried:?} {waited:?}");
-        let (TestAttempt::Held(first), Err(error @ Error::TimedOut { .. })) = (tried, waited)
-        else {
+        let (TestAttempt::Held(first), Err(error @ Error::Taken { .. })) = (tried, waited) else {
             return Err(text.into());
         };
         assert_eq!(first.label, None);
@@ -509,7 +505,7 @@ async fn key_without_an_expiry_is_left_unchanged(test: TestContext) -> Outcome {
     };
     assert_eq!(holder.remaining, None);
     let waited = wait_briefly(&test, &client, &name, test.options().wait(SOON)).await;
-    assert!(matches!(waited, Err(Error::TimedOut { .. })), "{waited:?}");
+    assert!(matches!(waited, Err(Error::Taken { .. })), "{waited:?}");
     assert_eq!(test.read_key(&name)?, Some((b"for ever".to_vec(), None)));
     test.delete(&name)
 }

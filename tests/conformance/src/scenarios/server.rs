@@ -105,10 +105,10 @@ async fn waiter_gets_the_lock_after_the_server_was_frozen(test: TestContext) -> 
     let waiting = b.acquire(&other, test.options().wait(SOON * 4));
     let (waited, frozen) = tokio::join!(waiting, freezing);
     frozen?;
-    // The last reply named the holder, so this request reports `TimedOut`. The next one gets no
+    // The last reply named the holder, so this request reports `Taken`. The next one gets no
     // reply at all, and reports `Unavailable`.
     match waited {
-        Err(Error::TimedOut { holder }) => assert_eq!(holder.label.as_deref(), Some("a")),
+        Err(Error::Taken { holder }) => assert_eq!(holder.label.as_deref(), Some("a")),
         other => return Err(format!("{other:?}").into()),
     }
     let waited = a.acquire(&name, test.short_lease().wait(SOON * 2)).await;

@@ -365,7 +365,7 @@ async fn rule_s20_shared_permits_survive_a_server_restart(test: TestContext) -> 
     let waits = limit(&test, 2).wait(Duration::from_secs(2));
     assert!(matches!(
         wait_briefly(&test, &a, &name, waits).await,
-        Err(Error::TimedOut { .. })
+        Err(Error::Taken { .. })
     ));
     for guard in held {
         assert!(guard.held().is_held());

@@ -10,6 +10,7 @@ use futures_util::TryFutureExt as _;
 use tenure_client::system::Clock;
 use tenure_client::{Config, Locks, Wait};
 use tenure_conformance::{Failure, Outcome, open};
+use tenure_support::Attempted;
 use tokio::time::{sleep, timeout};
 
 /// The default.
@@ -79,7 +80,7 @@ async fn busy(url: &str, name: &str) -> Outcome {
 
     let age = Age::start();
     while !age.is_old() {
-        let attempt = locks.try_acquire(name).await?;
+        let attempt = locks.try_acquire(name).await;
         let lock = attempt.acquired().ok_or("a free lock is taken")?;
         lock.release().await?;
         sleep(PAUSE).await;
@@ -96,7 +97,7 @@ async fn idle(url: &str, name: &str) -> Outcome {
     lock.release().await?;
 
     Age::start().until_old().await;
-    let attempt = locks.try_acquire(name).await?;
+    let attempt = locks.try_acquire(name).await;
     let lock = attempt.acquired().ok_or("a free lock is taken")?;
     if lock.remaining() < first_validity.saturating_sub(REPLY_TIMEOUT) {
         return Err(format!("its lock is valid for only {:?}", lock.remaining()).into());

@@ -8,7 +8,7 @@ use std::pin::pin;
 use std::task::Poll;
 
 use tenure_client::TransactionLockOptions;
-use tenure_support::Failure;
+use tenure_support::{Attempted, Failure};
 
 use super::*;
 
@@ -138,7 +138,7 @@ macro_rules! test_of_driver {
                 Question::Lock => calls::lock(&mut open, "held").await.is_err(),
                 Question::TryLock => !calls::try_lock(&mut open, "held").await?,
                 Question::LockWith => {
-                    let attempt = calls::lock_with(&mut open, "held", &no_wait()).await?;
+                    let attempt = calls::lock_with(&mut open, "held", &no_wait()).await;
                     attempt.acquired().is_none()
                 }
                 _ => {
@@ -256,8 +256,8 @@ mod with_mysql_async {
     }
 
     async fn named_lock(connection: &mut Connection, name: &str) -> Result<bool, Failure> {
-        let attempt = tenure_mysql::named_lock::lock_with(connection, name, &no_wait()).await?;
-        Ok(attempt.acquired().is_some())
+        let attempt = tenure_mysql::named_lock::lock_with(connection, name, &no_wait()).await;
+        Ok(attempt.succeeded())
     }
 
     async fn outside(connection: &mut Connection, name: &str) {
@@ -326,8 +326,8 @@ mod with_sqlx_on_mysql {
 
     async fn named_lock(connection: &mut Connection, name: &str) -> Result<bool, Failure> {
         let options = no_wait();
-        let attempt = tenure_mysql::named_lock::sqlx::lock_with(connection, name, &options).await?;
-        Ok(attempt.acquired().is_some())
+        let attempt = tenure_mysql::named_lock::sqlx::lock_with(connection, name, &options).await;
+        Ok(attempt.succeeded())
     }
 
     async fn outside(connection: &mut Connection, name: &str) {

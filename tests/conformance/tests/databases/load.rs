@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use tenure_client::{Config, LockOptions};
 use tenure_conformance::backends::{Database, InDatabase};
-use tenure_support::assert_in_time;
+use tenure_support::{Attempted, assert_in_time};
 use tenure_support::{Proxy, Server, ServerVersion, Side, Stalls};
 use tokio::runtime::Builder;
 use tokio::task::JoinSet;
@@ -70,7 +70,7 @@ fn requests_of_all_kinds_share_their_round_trips() {
             let acquire = |(name, options)| locks.lock(name).options(options).try_acquire();
             let held = together(&proxy, "acquire", requests().map(acquire)).await;
             let renew = held.into_iter().map(async |attempt| {
-                let lock = attempt.unwrap().acquired().unwrap();
+                let lock = attempt.acquired().unwrap();
                 lock.renew_now().await.unwrap();
                 lock
             });
@@ -80,7 +80,7 @@ fn requests_of_all_kinds_share_their_round_trips() {
             assert!(found.into_iter().all(|found| found.unwrap().is_some()));
             let attempts = requests().map(|(name, _)| others.lock(name).try_acquire());
             for attempt in together(&proxy, "refuse", attempts).await {
-                assert!(attempt.unwrap().acquired().is_none());
+                assert!(attempt.acquired().is_none());
             }
             let release = held.into_iter().map(|lock| lock.release());
             for released in together(&proxy, "release", release).await {

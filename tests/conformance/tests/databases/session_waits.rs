@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use tenure_client::{Attempt, Config, Error, Lock, Locks};
-use tenure_support::ServerVersion;
+use tenure_client::{Config, Error, Lock, Locks};
 use tenure_support::servers::{mysql, postgres};
+use tenure_support::{Attempted, ServerVersion};
 use tenure_support::{assert_in_time, wait_until};
 use tenure_tokio::TokioRuntime;
 use tokio::runtime::{Builder, Runtime};
@@ -170,7 +170,7 @@ fn waiter_keeps_its_place_on_its_only_connection(setup: &Setup) {
     let timed_out = locks.lock("a").wait(Duration::from_millis(100)).acquire();
     let waited = setup.runtime.block_on(timed_out);
     assert_in_time!(!matches!(waited, Err(Error::Unavailable(_))), "{waited:?}");
-    assert!(matches!(waited, Err(Error::TimedOut { .. })), "{waited:?}");
+    assert!(matches!(waited, Err(Error::Taken { .. })), "{waited:?}");
     setup.wait_for_waiters(0);
     let first = setup.start_waiting(&locks, "a");
     setup.wait_for_waiters(1);
@@ -271,8 +271,8 @@ fn client_works_if_it_may_have_only_one_connection(setup: &Setup) {
     let (locks, holder) = (setup.only_client_with(KEEPS_PLACE), setup.hold(&["e"]));
     let request = setup.start_waiting(&locks, "e");
     setup.wait_for_waiters(1);
-    let attempt = setup.runtime.block_on(locks.try_acquire("free")).unwrap();
-    assert!(matches!(attempt, Attempt::Acquired(_)));
+    let attempt = setup.runtime.block_on(locks.try_acquire("free"));
+    assert!(attempt.holder().is_none());
     drop(holder);
     assert!(setup.finish(request).is_held());
 }

@@ -36,10 +36,7 @@ fn each_lock_of_a_set_gets_a_full_attempt_however_little_time_is_left() {
             set.release().await.unwrap();
             let taken = other.acquire("40").await.unwrap();
             let refused = request.acquire().await;
-            assert!(
-                matches!(refused, Err(Error::TimedOut { .. })),
-                "{refused:?}"
-            );
+            assert!(matches!(refused, Err(Error::Taken { .. })), "{refused:?}");
             world.sleep(LEASE).await;
             taken.release().await.unwrap();
         }

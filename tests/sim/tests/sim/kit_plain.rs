@@ -106,7 +106,7 @@ fn request_times_out_while_another_client_holds_the_lock() {
         let locks = client.connect(&server).await?;
         print_report(locks, world, Arc::new(AtomicU32::new(0))).await
     });
-    assert!(matches!(result, Err(Error::TimedOut { .. })), "{result:?}");
+    assert!(matches!(result, Err(Error::Taken { .. })), "{result:?}");
 }
 
 #[test]

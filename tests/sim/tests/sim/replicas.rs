@@ -6,10 +6,9 @@ use std::pin::Pin;
 use std::task::{Context, Waker};
 use std::time::Duration;
 
-use tenure_client::{
-    Attempt, Cause, Config, Confirmed, Error, Failure, Lock, LockOptions, Locks, Reason,
-};
+use tenure_client::{Cause, Config, Confirmed, Error, Failure, Lock, LockOptions, Locks, Reason};
 use tenure_sim::{Client, ServerHandle, ServerModel, Sim, World};
+use tenure_support::Attempted;
 
 const fn ms(n: u64) -> Duration {
     Duration::from_millis(n)
@@ -75,9 +74,9 @@ fn is_pending(future: &mut (impl Future + Unpin)) -> bool {
     Pin::new(future).poll(&mut cx).is_pending()
 }
 
-async fn try_plain(locks: &Locks) -> Attempt {
+async fn try_plain(locks: &Locks) -> Result<tenure_client::Lock, Error> {
     let request = locks.lock("n").lease(LEASE);
-    request.try_acquire().await.unwrap()
+    request.try_acquire().await
 }
 
 async fn refusal(locks: &Locks) -> Failure {
@@ -277,7 +276,7 @@ fn rule_s16_lock_missing_on_the_promoted_replica_was_never_granted() {
         assert_eq!(test.tokens().len(), 1);
         test.promote();
         let (_, others) = test.client(&test.promoted).await;
-        let next = try_plain(&others).await.acquired().unwrap();
+        let next = try_plain(&others).await.unwrap();
         let refused = trying.await;
         assert!(matches!(refused, Err(Error::Unavailable(_))), "{refused:?}");
         assert!(test.world.now() - began >= ms(400));
@@ -363,7 +362,7 @@ fn rule_s16_unconfirmed_waiter_keeps_its_turn_until_it_gives_up() {
         // No other request gets the lock, even if it needs no replicas.
         let (_, others) = test.client(&test.server).await;
         let fair = others.lock("n").lease(LEASE).fair().try_acquire();
-        assert!(fair.await.unwrap().holder().is_some());
+        assert!(fair.await.holder().is_some());
         // The first waiter is cancelled. The next one gets the key, and is confirmed when the
         // replica resumes.
         let (gone, acquiring) = waiting.remove(0);

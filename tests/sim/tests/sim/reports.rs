@@ -6,6 +6,7 @@ use std::time::Duration;
 use tenure_client::runtime::connect_with;
 use tenure_client::{Config, Locks};
 use tenure_sim::{ServerModel, Sim, check_seeds};
+use tenure_support::Attempted;
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -34,7 +35,7 @@ fn default_label_names_the_simulated_client() {
         client.spawn(driver);
         sim.block_on(async move {
             let _lock = locks.acquire("a").await.unwrap();
-            let attempt = locks.try_acquire("a").await.unwrap();
+            let attempt = locks.try_acquire("a").await;
             assert_eq!(attempt.holder().unwrap().label.as_deref(), Some(label));
         });
     }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use tenure_client::{Config, Locks, Request};
 use tenure_sim::internal;
 use tenure_sim::{Client, ServerHandle, ServerModel, Sim, World};
+use tenure_support::Attempted;
 
 const fn ms(n: u64) -> Duration {
     Duration::from_millis(n)
@@ -120,9 +121,9 @@ fn rule_s20_attempt_executed_twice_takes_only_one_permit() {
         let [a, b] = [test.process().await, test.process().await];
         let _held = a.permit(2).acquire().await.unwrap();
         test.server.repeat_commands(1);
-        let lock = b.permit(2).try_acquire().await.unwrap().acquired();
+        let lock = b.permit(2).try_acquire().await.acquired();
         lock.expect("a permit is free").release().await.unwrap();
-        let lock = a.permit(2).try_acquire().await.unwrap().acquired();
+        let lock = a.permit(2).try_acquire().await.acquired();
         assert!(lock.is_some());
     });
 }
@@ -135,7 +136,7 @@ fn rule_s20_limit_of_a_holder_applies_while_it_renews() {
         let _first = a.permit(2).lease(lease).acquire().await.unwrap();
         let _second = b.permit(2).lease(lease).acquire().await.unwrap();
         test.world.sleep(lease * 4).await;
-        let third = b.permit(5).try_acquire().await.unwrap().acquired();
+        let third = b.permit(5).try_acquire().await.acquired();
         assert!(third.is_none());
     });
 }
@@ -211,7 +212,7 @@ fn rule_s6_waiter_that_gives_up_during_an_outage_leaves_the_queue_afterwards() {
 /// Returns whether a request with a limit of 2 is refused.
 async fn is_full(process: &Process) -> bool {
     let attempt = process.permit(2).try_acquire().await;
-    attempt.unwrap().acquired().is_none()
+    attempt.acquired().is_none()
 }
 
 #[test]
@@ -241,7 +242,7 @@ fn rule_s20_abandoned_permit_is_free_later_if_the_clock_is_set_back() {
         test.world.sleep(ms(2_950)).await;
         assert!(is_full(&b).await);
         test.world.sleep(ms(100)).await;
-        let next = b.permit(2).try_acquire().await.unwrap().acquired();
+        let next = b.permit(2).try_acquire().await.acquired();
         assert!(next.is_some() && stays.is_held() && is_full(&b).await);
     });
 }
@@ -266,7 +267,7 @@ fn rule_s20_connection_cut_before_the_grant_takes_only_one_permit() {
                 machine.link(&server, |link| link.refuses = false);
             });
             let lock = b.permit(2).acquire().await.unwrap();
-            let other = a.permit(2).try_acquire().await.unwrap().acquired();
+            let other = a.permit(2).try_acquire().await.acquired();
             assert!(lock.is_held() && other.is_some() && is_full(&a).await);
         });
     }

@@ -13,6 +13,7 @@ use forgotten_fence::simulate;
 use tenure_client::once::Period;
 use tenure_client::{Config, Error, Locks};
 use tenure_sim::{ServerModel, Sim, TokioSim, check_seeds};
+use tenure_support::Attempted;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -184,7 +185,7 @@ fn started_service_renews_its_lock_and_loses_it_in_a_pause() {
             })
         });
         sleep(3 * SECOND).await;
-        assert!(b.try_acquire("job").await.unwrap().holder().is_some());
+        assert!(b.try_acquire("job").await.holder().is_some());
         a.pause();
         wake.send(()).unwrap();
         let _lock = b.acquire("job").await.unwrap();

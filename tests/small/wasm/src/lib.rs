@@ -12,7 +12,7 @@ use tenure_client::{Config, Error, Locks};
 
 async fn use_locks(locks: &Locks) -> Result<(), Error> {
     let lock = locks.acquire("job").await?;
-    assert!(locks.try_acquire("job").await?.acquired().is_none());
+    assert!(matches!(locks.try_acquire("job").await, Err(Error::Taken { .. })));
     lock.renew_now().await?;
     assert!(lock.is_held());
     locks.force_release("job").await?;

@@ -2,7 +2,7 @@
 
 use tenure_client::{Cause, Error};
 use tenure_support::servers::redis::tenure::LONG;
-use tenure_support::{Cluster, Failure, ServerVersion, TestClient, key_of, wait_until};
+use tenure_support::{Attempted, Cluster, Failure, ServerVersion, TestClient, key_of, wait_until};
 use tenure_system::{Contenders, Contest, NAMES};
 
 use crate::{Outcome, acquire, connect, has_lock, renewed_often, start_contenders};
@@ -171,7 +171,7 @@ fn lock_in_an_open_slot_is_held_seen_and_handed_over() -> Outcome {
         client.wait(lock.renew_now())??;
         let found = other.wait(other.locks().inspect(&name))??;
         assert_eq!(found.and_then(|it| it.label).as_deref(), Some("holder"));
-        let attempt = client.wait(client.locks().try_acquire(&name))??;
+        let attempt = client.wait(client.locks().try_acquire(&name))?;
         assert!(attempt.acquired().is_none() && !waiting.is_finished());
         cluster.move_keys(slot, 0, 1)?;
     }

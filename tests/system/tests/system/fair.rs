@@ -7,10 +7,10 @@ use std::task::Poll;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use tenure_client::{Attempt, Config, Error, Lock, Locks, Request};
+use tenure_client::{Config, Error, Lock, Locks, Request};
 use tenure_core::rng::Rng;
-use tenure_support::assert_in_time;
 use tenure_support::wait::GROWING_WAITS;
+use tenure_support::{Attempted, assert_in_time};
 use tenure_support::{
     Client, Cut, Failure, Proxy, Reply, Server, ServerVersion, Side, TestClient, eventually, key_of,
 };
@@ -128,8 +128,8 @@ fn rule_s19_first_come_first_served() -> Outcome {
         for (tenure, waiter) in waiters {
             // The lock is never free in between, not even for an unfair request.
             clients[0].release(last)?;
-            let tried = clients[1].wait(clients[1].locks().try_acquire("a"))??;
-            assert!(matches!(tried, Attempt::Held(_)), "{tried:?}");
+            let tried = clients[1].wait(clients[1].locks().try_acquire("a"))?;
+            assert!(tried.holder().is_some(), "{tried:?}");
             last = wait_for_grant(tenure, waiter)?;
             if let Some(newer) = last.fence() {
                 assert!(newer > fence);
@@ -149,13 +149,13 @@ fn rule_s19_try_acquire_succeeds_only_if_nobody_waits() -> Outcome {
         let held = clients[0].wait(fair(&clients[0]).acquire())??;
         let waiter = start_waiter(&clients[1], fair(&clients[1]))?;
         wait_for_queue_length(client, 1)?;
-        assert!(matches!(try_fair(&clients[2])??, Attempt::Held(_)));
+        assert!(!try_fair(&clients[2])?.succeeded());
         assert_eq!(queue_length(client)?, 1);
         clients[0].release(held)?;
         let lock = wait_for_grant(&clients[1], waiter)?;
-        assert!(matches!(try_fair(&clients[2])??, Attempt::Held(_)));
+        assert!(!try_fair(&clients[2])?.succeeded());
         clients[1].release(lock)?;
-        let lock = try_fair(&clients[2])??
+        let lock = try_fair(&clients[2])?
             .acquired()
             .ok_or("refused although nobody waits")?;
         clients[2].release(lock)?;
@@ -175,8 +175,8 @@ fn rule_s19_try_acquire_leaves_a_free_lock_to_the_first_waiter() -> Outcome {
         // The lock becomes free, but the waiter does not get the notification.
         proxy.black_hole(true);
         client.del("lock:a")?;
-        let attempt = clients[0].wait(fair(&clients[0]).try_acquire())??;
-        assert!(matches!(attempt, Attempt::Held(_)), "{attempt:?}");
+        let attempt = clients[0].wait(fair(&clients[0]).try_acquire())?;
+        assert!(attempt.holder().is_some(), "{attempt:?}");
         waiter.abort();
         Ok(())
     })
@@ -194,9 +194,9 @@ fn time_out_in_the_queue(tenure: &TestClient, client: &mut Client) -> Outcome {
         let result = tenure.wait(limited)??;
         wait_for_queue_length(client, 0)?;
         match result {
-            Err(Error::TimedOut { .. }) if was_queued => return Ok(()),
+            Err(Error::Taken { .. }) if was_queued => return Ok(()),
             // On a busy machine, the wait can end before the reply or the look at the queue.
-            Err(Error::TimedOut { .. } | Error::Unavailable(_)) => {}
+            Err(Error::Taken { .. } | Error::Unavailable(_)) => {}
             other => return Err(format!("{other:?}").into()),
         }
     }

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tenure_client::fence::{FencedWrite, WriteResult};
 use tenure_client::{Error, Failure as ClientFailure, FenceFault, Lock, Reason, Wait};
 use tenure_core::internal::EXTEND_FENCE_COUNTER;
-use tenure_support::out_of_time;
+use tenure_support::{Attempted, out_of_time};
 use tenure_support::{
     Client, Cut, Failure, Proxy, Reply, Server, ServerVersion, Side, TestClient, eventually, key_of,
 };
@@ -188,7 +188,7 @@ fn rule_s14_fenced_and_unfenced_holders_exclude_each_other() -> Outcome {
             let lock = tenure.wait(request_on(tenure, first).acquire())??;
             let token = client.get(&key_of("a"))?.ok_or("no key")?;
             assert_eq!(token.starts_with(b"tn1:f:"), first);
-            let attempt = other.wait(request_on(&other, second).try_acquire())??;
+            let attempt = other.wait(request_on(&other, second).try_acquire())?;
             let holder = attempt.holder().ok_or("granted twice")?;
             assert_eq!(holder.label.as_deref(), Some("me"));
             assert!(holder.remaining.is_some());

@@ -6,8 +6,8 @@ use std::time::Duration;
 use tenure_blocking::{BlockingLocks, Error};
 use tenure_support::servers::redis::client::Reply;
 use tenure_support::{
-    Client, Failure, Handshake, Hello, ReceivedCommand, ScriptedReply, ScriptedServer, Server,
-    ServerVersion, assert_in_time,
+    Attempted, Client, Failure, Handshake, Hello, ReceivedCommand, ScriptedReply, ScriptedServer,
+    Server, ServerVersion, assert_in_time,
 };
 
 type Outcome = Result<(), Failure>;
@@ -65,7 +65,7 @@ fn kvrocks(command: &ReceivedCommand, real: &mut Client) -> Reply {
 fn imitated_kvrocks_refuses_a_plain_request_while_readers_hold_the_lock() -> Outcome {
     with_imitation(kvrocks, |locks| {
         let reader = locks.lock("a").shared().acquire()?;
-        assert!(locks.try_acquire("a")?.acquired().is_none());
+        assert!(locks.try_acquire("a").acquired().is_none());
         Ok(reader.renew_now()?)
     })
 }
@@ -98,7 +98,7 @@ fn dragonfly(command: &ReceivedCommand, real: &mut Client) -> Reply {
 #[test]
 fn imitated_dragonfly_grants_permits() -> Outcome {
     with_imitation(dragonfly, |locks| {
-        let attempt = || Ok::<_, Error>(locks.lock("a").limit(3).try_acquire()?.acquired());
+        let attempt = || Ok::<_, Error>(locks.lock("a").limit(3).try_acquire().acquired());
         let permits = [attempt()?, attempt()?, attempt()?];
         assert!(attempt()?.is_none());
         for permit in permits {

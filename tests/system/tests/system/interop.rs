@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use tenure_client::{Error, Wait};
 use tenure_support::wait::GROWING_WAITS;
-use tenure_support::{Client, Failure, Reply, Server, ServerVersion, TestClient};
+use tenure_support::{Attempted, Client, Failure, Reply, Server, ServerVersion, TestClient};
 
 use crate::parallel::on_all_kinds;
 
@@ -165,7 +165,7 @@ fn lock_of_an_older_system_excludes_tenure() -> Outcome {
         let lease = Duration::from_secs(300);
         let began = Instant::now();
         assert!(older.acquire(client, key, TOKEN, lease)?);
-        let attempt = tenure.wait(tenure.locks().try_acquire(NAME))??;
+        let attempt = tenure.wait(tenure.locks().try_acquire(NAME))?;
         let holder = attempt.holder().ok_or("granted a second time")?;
         assert_eq!(holder.label, None);
         let remaining = holder.remaining.ok_or("the remaining time is unknown")?;
@@ -183,7 +183,7 @@ fn lock_of_an_older_system_excludes_tenure() -> Outcome {
             .ok_or("no reply within the wait")??;
         assert_eq!(client.get(key)?.as_deref(), Some(TOKEN.as_bytes()));
         let error = waited.err().ok_or("granted a second time")?;
-        assert!(matches!(&error, Error::TimedOut { holder } if holder.label.is_none()));
+        assert!(matches!(&error, Error::Taken { holder } if holder.label.is_none()));
         assert_hides_token(&format!("{error:?} {error} {:?}", tenure.events().all()));
 
         assert!(client.pttl(key)? <= Some(lease));

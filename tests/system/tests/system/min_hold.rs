@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tenure_client::Request;
 use tenure_client::fence::{FencedWrite, WriteResult};
-use tenure_support::out_of_time;
+use tenure_support::{Attempted, out_of_time};
 use tenure_support::{
     Client, Failure, Reply, Server, ServerVersion, TestClient, eventually, key_of,
 };
@@ -60,7 +60,7 @@ fn rule_s6_release_and_drop_keep_the_lock_taken_until_the_minimum_hold_time_ends
                 return Err(out_of_time("no placeholder was written"));
             }
             assert!(has_min_hold_placeholder(client)?);
-            let attempt = other.wait(other.locks().try_acquire("a"))??;
+            let attempt = other.wait(other.locks().try_acquire("a"))?;
             let holder = attempt.holder().ok_or("granted")?;
             assert!(holder.released_early && holder.label.as_deref() == Some("me"));
             assert!(holder.remaining > Some(LEASE));

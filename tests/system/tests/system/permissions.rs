@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use tenure_client::{Error, Wait};
-use tenure_support::out_of_time;
+use tenure_support::{Attempted, out_of_time};
 use tenure_support::{
     Cut, Failure, Observed, Proxy, Server, ServerVersion, Side, TestClient, eventually, key_of,
 };
@@ -65,7 +65,7 @@ fn use_all_lock_commands(
     let tenure = TestClient::connect(url, "me")?;
     let other = TestClient::connect(url, "the other")?;
     let lock = tenure.hold(NAME, lease)?;
-    let attempt = other.wait(other.locks().try_acquire(NAME))??;
+    let attempt = other.wait(other.locks().try_acquire(NAME))?;
     let holder = attempt.holder().ok_or("granted a second time")?;
     assert_eq!(holder.label.as_deref(), Some("me"));
     // The first call of a script uses `EVAL`, and the second one uses `EVALSHA`.
@@ -135,7 +135,7 @@ fn additional_rights_enable_additional_features() -> Outcome {
             let tenure = TestClient::connect(&url, "me")?;
             let other = TestClient::connect(&url, "the other")?;
             let _lock = tenure.hold(NAME, MINUTE)?;
-            let attempt = other.wait(other.locks().try_acquire(NAME))??;
+            let attempt = other.wait(other.locks().try_acquire(NAME))?;
             let holder = attempt.holder().ok_or("granted a second time")?;
             assert_eq!(holder.remaining.is_some(), known, "{kind}");
         }
@@ -147,7 +147,8 @@ fn additional_rights_enable_additional_features() -> Outcome {
             server.client()?.cmd(&["ZADD", &shared, "1", "somebody"])?;
             let tenure = TestClient::connect(&url, "me")?;
             match tenure.wait(tenure.locks().try_acquire(NAME))? {
-                Ok(attempt) => assert!(waits && attempt.holder().is_some(), "{kind}"),
+                Ok(_) => panic!("{kind}: granted beside a reader"),
+                Err(Error::Taken { .. }) => assert!(waits, "{kind}"),
                 Err(Error::Denied(_)) => assert!(!waits, "{kind}"),
                 Err(error) => return Err(error.into()),
             }

@@ -4,10 +4,10 @@
 use std::time::Duration;
 
 use tenure_client::{
-    Attempt, Cause, Confirmed, Error, Failure as ClientFailure, Lock, LockOptions, Reason,
-    ReplicasFault, Wait,
+    Cause, Confirmed, Error, Failure as ClientFailure, Lock, LockOptions, Reason, ReplicasFault,
+    Wait,
 };
-use tenure_support::assert_in_time;
+use tenure_support::{Attempted, assert_in_time};
 use tenure_support::{
     Client, Cut, Failure, Observed, Proxy, Server, ServerVersion, Side, TestClient, eventually,
     key_of,
@@ -42,7 +42,7 @@ fn options() -> LockOptions {
         .wait(SOON)
 }
 
-fn try_once(tenure: &TestClient, options: LockOptions) -> Result<Result<Attempt, Error>, Failure> {
+fn try_once(tenure: &TestClient, options: LockOptions) -> Result<Result<Lock, Error>, Failure> {
     tenure.wait(tenure.locks().lock("a").options(options).try_acquire())
 }
 
@@ -55,7 +55,7 @@ fn hold_for(tenure: &TestClient, lease: Duration) -> Result<Lock, Failure> {
     Ok(tenure.wait(request.acquire())??)
 }
 
-fn failure_of(refused: Result<Attempt, Error>) -> Result<ClientFailure, Failure> {
+fn failure_of(refused: Result<Lock, Error>) -> Result<ClientFailure, Failure> {
     match refused {
         Err(
             Error::Unavailable(Reason::Failure { failure, .. })
@@ -84,8 +84,7 @@ fn rule_s16_unconfirmed_lock_is_refused_and_its_key_is_deleted() -> Outcome {
             .unwrap_or(true)));
         // Requests that need no replicas are not affected.
         let plain = LockOptions::new().lease(LEASE);
-        let attempt = try_once(tenure, plain)??;
-        tenure.release(attempt.acquired().ok_or("held")?)?;
+        tenure.release(try_once(tenure, plain)??)?;
         replica.freeze(false);
         tenure.release(hold(tenure)?)?;
         Ok(())
@@ -148,7 +147,7 @@ fn rule_s16_only_one_of_two_primaries_has_a_holder() -> Outcome {
         let other = TestClient::connect(&replica.url(), "the other")?;
         let plain = LockOptions::new().lease(LEASE).wait(SOON);
         // The new primary has the confirmed lock.
-        let attempt = try_once(&other, plain.clone())??;
+        let attempt = try_once(&other, plain.clone())?;
         let holder = attempt.holder().ok_or("granted a second time")?;
         assert_eq!(holder.label.as_deref(), Some("me"));
         let request = other.locks().lock("a").options(plain).acquire();
@@ -306,8 +305,7 @@ fn rule_s16_only_requests_with_replicas_need_the_right_to_use_wait() -> Outcome 
         let url = format!("redis://app:p@{}/", server.addr());
         let tenure = TestClient::connect(&url, "me")?;
         let plain = LockOptions::new().lease(LEASE);
-        let attempt = try_once(&tenure, plain)??;
-        tenure.release(attempt.acquired().ok_or("held")?)?;
+        tenure.release(try_once(&tenure, plain)??)?;
         let refused = try_once(&tenure, options())?;
         assert!(matches!(refused, Err(Error::Denied(_))), "{refused:?}");
         let denied = ClientFailure::Replicas(ReplicasFault::NotPermitted);
@@ -379,7 +377,7 @@ fn rule_s16_replicated_lock_works_on_threads_and_on_smol() -> Outcome {
             let mut previous = lock.remaining();
             let is_renewed = || std::mem::replace(&mut previous, lock.remaining()) < previous;
             assert_in_time!(eventually(SOON, is_renewed));
-            assert!(try_once(tenure, options())??.holder().is_some());
+            assert!(try_once(tenure, options())?.holder().is_some());
             assert_in_time!(lock.release()?.confirmed);
             locks.close();
         }

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use tenure_client::runtime::{Driver, connect_with};
-use tenure_client::{Attempt, Config, Error, Event, LockOptions, Locks, Observer, Reason, Wait};
+use tenure_client::{Config, Error, Event, LockOptions, Locks, Observer, Reason, Wait};
 use tenure_core::config::LeaseConfig;
 use tenure_core::connection::ConnectionConfig;
 use tenure_core::leases::{LeaseRequest, LeaseTable, Options};
@@ -62,7 +62,7 @@ impl CollectedOutput {
             Error::Lost(lost) => {
                 self.debug(&lost.to_string());
             }
-            Error::TimedOut { holder } => {
+            Error::Taken { holder } => {
                 self.debug(&holder.to_string());
             }
             Error::Unavailable(reason)
@@ -148,15 +148,9 @@ impl RecordingClient {
         self.output.debug(&trying);
         self.output.debug(&acquiring);
         match self.runtime.block_on(trying) {
-            Ok(attempt) => {
-                self.output.debug(&attempt);
-                if let Some(holder) = attempt.holder() {
-                    self.output.debug(&holder.to_string());
-                }
-                if let Attempt::Acquired(lock) = attempt {
-                    self.record_lock(&lock);
-                    return Some(lock);
-                }
+            Ok(lock) => {
+                self.record_lock(&lock);
+                return Some(lock);
             }
             Err(error) => self.output.error(&error),
         }

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use smol::io::{AsyncRead, AsyncWrite};
 use tenure_client::{Cause, Config, Error, LockOptions, Lost, Tls};
-use tenure_support::Folder;
 use tenure_support::assert_in_time;
+use tenure_support::{Attempted, Folder};
 use tenure_support::{
     Authority, CertifiedKey, Cut, Failure, Observed, Proxy, Recorder, Server, ServerVersion, Side,
     TestClient, eventually, has_ipv6, key_of,
@@ -108,7 +108,7 @@ fn check_life_cycle(server: &Server, url: &str) -> Outcome {
     let other = TestClient::connect(url, "another")?;
     let lock = tenure.wait(tenure.locks().lock(NAME).options(often_renewed()).acquire())??;
     wait_for_renewals(tenure.events())?;
-    let attempt = other.wait(other.locks().try_acquire(NAME))??;
+    let attempt = other.wait(other.locks().try_acquire(NAME))?;
     let holder = attempt.holder().ok_or("granted twice")?;
     assert_eq!(holder.label.as_deref(), Some("me"));
     let waiting = other.spawn(other.locks().lock(NAME).options(often_renewed()).acquire());

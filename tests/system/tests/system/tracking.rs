@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use tenure_client::{Error, Lock, Locks};
 use tenure_support::{
-    Client, Failure, Observed, Server, ServerVersion, TestClient, assert_in_time, eventually,
-    key_of,
+    Attempted, Client, Failure, Observed, Server, ServerVersion, TestClient, assert_in_time,
+    eventually, key_of,
 };
 
 const LEASE: Duration = Duration::from_secs(300);
@@ -36,7 +36,7 @@ async fn use_name(locks: &Locks, number: usize) -> Result<(), Error> {
         3 => drop(locks.inspect(&*name).await?),
         4 => {
             let held = lock.acquire().await?;
-            assert!(locks.try_acquire(&*name).await?.acquired().is_none());
+            assert!(locks.try_acquire(&*name).await.acquired().is_none());
             release(held).await?;
         }
         // The holder reads the key to find out that it has lost the lock.
@@ -58,10 +58,7 @@ async fn use_name(locks: &Locks, number: usize) -> Result<(), Error> {
             let held = lock.fair().acquire().await?;
             let wait = Duration::from_millis(5);
             let refused = locks.lock(&*name).fair().wait(wait).acquire().await;
-            assert!(
-                matches!(refused, Err(Error::TimedOut { .. })),
-                "{refused:?}"
-            );
+            assert!(matches!(refused, Err(Error::Taken { .. })), "{refused:?}");
             release(held).await?;
         }
     }

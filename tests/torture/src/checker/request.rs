@@ -161,8 +161,8 @@ impl CheckedRequest {
                     .saturating_since(started_at)
             });
             match (error, request.spec.wait, waited) {
-                (Error::TimedOut { .. }, Wait::For(wait), Some(waited)) => waited < wait,
-                (Error::TimedOut { .. }, Wait::Forever, _) => true,
+                (Error::Taken { .. }, Wait::For(wait), Some(waited)) => waited < wait,
+                (Error::Taken { .. }, Wait::Forever, _) => true,
                 _ => false,
             }
         };

@@ -206,7 +206,12 @@ async fn random_request(
     let mut future: Pin<Box<dyn Future<Output = Result<Option<_>, Error>> + Send>> = if tries {
         let callers = callers.clone();
         let trying = request.try_acquire();
-        Box::pin(async move { Ok(callers.call(trying).await?.acquired()) })
+        Box::pin(async move {
+            match callers.call(trying).await {
+                Err(Error::Taken { .. }) => Ok(None),
+                attempt => attempt.map(Some),
+            }
+        })
     } else {
         let callers = callers.clone();
         let acquiring = request.acquire();

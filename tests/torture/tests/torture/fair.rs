@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
-use tenure_client::{Attempt, Config, Error, LockOptions, Locks};
+use tenure_client::{Config, Error, LockOptions, Locks};
 use tenure_sim::{Client, ServerHandle, ServerModel, Sim, World};
 use tenure_support::seeds;
 use tenure_torture::checker::{Assumptions, CheckedRequest, Checker, Guard, RequestSpec};
@@ -165,11 +165,11 @@ impl Process {
         let (checked, options) = self.register(spec);
         checked.started(false);
         match self.locks.lock("n").options(options).try_acquire().await {
-            Ok(Attempt::Acquired(lock)) => {
+            Ok(lock) => {
                 checked.acquired(lock).release().await.unwrap();
                 true
             }
-            Ok(Attempt::Held(_)) => {
+            Err(Error::Taken { .. }) => {
                 checked.refused();
                 false
             }

@@ -5,10 +5,11 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tenure_client::{Attempt, Cause, Config, Error, Locks, Reason, Request};
+use tenure_client::{Cause, Config, Error, Locks, Reason, Request};
 use tenure_core::error::Failure;
 use tenure_sim::internal;
 use tenure_sim::{Client, Link, ServerHandle, ServerMode, ServerModel, Sim, World};
+use tenure_support::Attempted;
 use tenure_torture::checker::{
     Assumption, Assumptions, CheckedRequest, Checker, Guard, RequestSpec, Scope,
 };
@@ -142,9 +143,9 @@ impl Process {
 
     async fn try_acquire(&self, lease: Duration) -> Option<Guard> {
         let (checked, request) = self.register(RequestSpec::try_once(lease));
-        match request.try_acquire().await.unwrap() {
-            Attempt::Acquired(lock) => Some(checked.acquired(lock)),
-            Attempt::Held(_) => {
+        match request.try_acquire().await.acquired() {
+            Some(lock) => Some(checked.acquired(lock)),
+            None => {
                 checked.refused();
                 None
             }

@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use tenure_client::once::Origin;
 use tenure_client::{Failure, Reason};
+use tenure_support::Attempted;
 
 use super::*;
 
@@ -181,7 +182,7 @@ fn distant_sentinels_cost_no_request_while_the_only_replica_is_down() {
         behind_sentinels(|it| async move {
             let (_, locks) = it.with_distant_sentinels(round_trip).await;
             it.old.freeze_replica(0);
-            let first = locks.try_acquire("n").await.unwrap();
+            let first = locks.try_acquire("n").await;
             first.acquired().unwrap().release().await.unwrap();
             let once = locks.once("pay", LEASE, async |_| Ok::<_, Error>(1u32));
             assert_eq!(once.await.unwrap().origin, Origin::Ran);
@@ -205,7 +206,7 @@ fn very_slow_sentinels_and_pauses_cost_no_request_while_the_only_replica_is_down
                     client.resume();
                 }
                 it.world.sleep(ms(130)).await;
-                let attempt = locks.try_acquire("n").await.unwrap();
+                let attempt = locks.try_acquire("n").await;
                 attempt.acquired().unwrap().release().await.unwrap();
             }
             assert!(held.is_held());

@@ -7,9 +7,9 @@ use tenure_client::{
 };
 
 use super::Test;
-use tenure_support::assert_in_time;
 use tenure_support::servers::redis::tenure::{LONG, Observed, TestClient, key_of};
 use tenure_support::wait::GROWING_WAITS;
+use tenure_support::{Attempted, assert_in_time};
 use tenure_support::{Failure, Proxy, Server, ServerVersion, Side, eventually};
 
 pub(super) const ALL: &[(&str, Test)] = &[
@@ -163,7 +163,7 @@ fn to_read(kind: ServerVersion) -> Result<(), Failure> {
     let lock = tenure.hold(NAME, MINUTE)?;
     let token = client.get(&key)?;
     assert!(token.is_some());
-    let attempt = other.wait(other.locks().try_acquire(NAME))??;
+    let attempt = other.wait(other.locks().try_acquire(NAME))?;
     let holder = attempt.holder().ok_or("granted a second time")?;
     assert_eq!(holder.label, None);
     let waited = GROWING_WAITS
@@ -172,7 +172,7 @@ fn to_read(kind: ServerVersion) -> Result<(), Failure> {
         .find(|waited| !matches!(waited, Ok(Err(Error::Unavailable(_)))))
         .ok_or("no reply within the wait")??;
     assert_eq!(client.get(&key)?, token);
-    assert!(matches!(waited, Err(Error::TimedOut { .. })), "{waited:?}");
+    assert!(matches!(waited, Err(Error::Taken { .. })), "{waited:?}");
 
     // Scripts need read permission. Without it, renewal and release work only where the server has
     // a native command for them.
@@ -236,7 +236,7 @@ fn hello_not_known(kind: ServerVersion) -> Result<(), Failure> {
     let key = key_of(NAME);
     let lock = tenure.hold(NAME, MINUTE)?;
     assert!(client.exists(&key)?);
-    let attempt = other.wait(other.locks().try_acquire(NAME))??;
+    let attempt = other.wait(other.locks().try_acquire(NAME))?;
     let holder = attempt.holder().ok_or("granted a second time")?;
     assert_eq!(holder.label.as_deref(), Some("me"));
     let waiting = other.spawn(other.locks().lock(NAME).lease(MINUTE).acquire());
