@@ -30,7 +30,7 @@ pub(super) struct KeyWatch {
 pub(super) enum Notification {
     /// The notification arrived before the client had subscribed to the key. This can happen when
     /// the client acquires a lock whose old key has expired. The store then deletes the old key and
-    /// reports the deletion.
+    /// reports the deletion. The notification of a flush counts too, because it names no key.
     Unexpected,
     /// The client was subscribed to the key when the notification arrived. A client subscribes to a
     /// key by reading it.
@@ -171,6 +171,15 @@ impl Lease {
         } else if matches!(self.state, State::Backoff | State::Held) {
             watch.key_read_schedule = KeyReadSchedule::Due;
         }
+    }
+
+    /// Like [`handle_key_changed`](Lease::handle_key_changed), after `FLUSHDB` or `FLUSHALL`. The
+    /// server notifies the client no matter which database was emptied. So an unchanged key is no
+    /// sign of a full tracking table, however late the client reads it.
+    #[cfg(feature = "alloc")]
+    pub(crate) fn handle_database_flush(&mut self, now: Tick) {
+        self.handle_key_changed(now);
+        self.watch.notification = Some(Notification::Unexpected);
     }
 
     /// Makes a waiting request try again. Call this method when a command from the same process may

@@ -48,14 +48,6 @@ impl LeaseTable {
     /// the server has to stop tracking another key, and so on.
     #[cold]
     fn count_spurious_notification(&mut self, now: Tick, id: LeaseId, outcome: Outcome) {
-        let is_recent = |at| now < at + MAX_NOTIFICATION_GAP;
-        if self.all_keys_deleted_at.is_some_and(is_recent) {
-            // Do not count notifications that arrive right after `FLUSHDB` or `FLUSHALL`. The
-            // server notifies the client no matter which database was emptied, so the client's keys
-            // may be unchanged.
-            return;
-        }
-
         // For a waiter, the key is unchanged if it has the same token and its lease was not
         // extended. A failure says nothing about the key.
         let is_spurious = match outcome {
@@ -75,7 +67,7 @@ impl LeaseTable {
             _ => false,
         };
 
-        let is_consecutive = is_recent(self.last_notification_at);
+        let is_consecutive = now < self.last_notification_at + MAX_NOTIFICATION_GAP;
         self.spurious_notification_count = if !is_spurious {
             0
         } else if is_consecutive {
@@ -131,8 +123,7 @@ impl LeaseTable {
     /// Handles a notification that all keys were deleted, in this database or in another one on the
     /// same server.
     pub fn handle_database_flush(&mut self, now: Tick) {
-        self.all_keys_deleted_at = Some(self.advance_clock(now));
-        self.update_all_leases(now, Lease::handle_key_changed);
+        self.update_all_leases(now, Lease::handle_database_flush);
     }
 
     /// Tells the waiters that their keys may have expired (see

@@ -917,6 +917,27 @@ fn rule_s9_expected_notifications_are_not_mistaken_for_a_full_tracking_table() {
 }
 
 #[test]
+fn rule_s9_flush_of_another_database_keeps_notifications_on_despite_late_replies() {
+    let mut world = World::with_notifications(Server::redis(), 1);
+    let ids: Vec<LeaseId> = (0..200)
+        .map(|number| world.acquire(&format!("n{number}"), timing(LEASE), Wait::Forever))
+        .collect();
+    world.run(ms(2_000));
+
+    // Each holder reads its key after the flush, and gets the reply 1.2 s later.
+    world.latency = ms(600);
+    world
+        .server
+        .unsent_notifications
+        .extend(b">2\r\n$10\r\ninvalidate\r\n_\r\n");
+    world.release(ids[0]);
+    world.run(ms(4_000));
+
+    assert!(ids[1..].iter().all(|id| world.is_held(*id)));
+    assert_eq!(reasons_for_polling(&world), [] as [&NoNotifications; 0]);
+}
+
+#[test]
 fn lock_is_lost_if_its_key_becomes_a_list_right_after_the_grant() {
     let mut world = World::with_notifications(Server::redis(), 1);
     let id =
