@@ -100,3 +100,9 @@ groups:
         expr: sum by (tenure_store) (increase(tenure_lock_late_renewals_total[15m])) > 5
         annotations:
           summary: "Renewals on {{ $labels.tenure_store }} are late, so locks may soon be lost"
+
+      - alert: RuntimeStalled
+        expr: rate(tenure_stalled_seconds_total[3m]) > 0.5
+        for: 5m
+        annotations:
+          summary: "The runtime of {{ $labels.instance }} is stuck, and keeps its locks on {{ $labels.tenure_store }}"

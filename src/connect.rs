@@ -24,8 +24,8 @@ use crate::open::connect_with;
 /// User, password and database are part of the URL, percent-encoded. Parameters follow after a `?`.
 /// [`Config::from_url`] lists them.
 ///
-/// A task of the current runtime renews the locks. So the renewals stop while all its workers are
-/// blocked, and when it ends.
+/// A task of the current runtime renews the locks, until that runtime ends. While the runtime is
+/// busy or blocked, a thread renews them instead.
 ///
 /// # Errors
 /// Returns why the first attempt to connect failed, or [`Error::Misconfigured`] if the URL is

@@ -236,6 +236,24 @@ tests:
         eval_time: 15m
         exp_samples: [{ labels: '{alertname="LockRenewalsLate"}', value: 1 }]
 
+  - name: a runtime is blocked for two minutes, and later hangs
+    interval: 1m
+    input_series:
+      - *leader
+      - *job
+      - series: tenure_stalled_seconds_total{instance="a"}
+        values: _x9 1 60 120x18 180+60x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 13m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 17m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 40m
+        exp_samples: [{ labels: '{alertname="RuntimeStalled"}', value: 1 }]
+
   - name: two replicas lead on different stores; the script's series does not count
     interval: 1m
     input_series:

@@ -3,5 +3,6 @@
 pub(crate) mod host;
 pub(crate) mod process;
 pub(crate) mod runtime;
+pub(crate) mod stand_in;
 #[cfg(feature = "system")]
 pub mod system;

@@ -22,6 +22,7 @@
 //! | `tenure.once.calls` | `tenure_once_calls_total` | counter | the number of runs and replays of [`once`](crate::Request::once) |
 //! | `tenure.once.last_success.timestamp` | `tenure_once_last_success_timestamp_seconds` | gauge | the Unix time at which a periodic job last succeeded, on any host |
 //! | `tenure.connections` | `tenure_connections` | gauge | the number of connections to the store that are up: 0 during an outage. An idle client of a database notices an outage at its next request or [health check](crate::Locks::health) |
+//! | `tenure.stalled` | `tenure_stalled_seconds_total` | counter | the seconds for which the runtime was [too busy or blocked](crate::Event::Stalled) to run the client |
 //!
 //! Every metric has the label `tenure.store` (the [kind of store](crate::ObservedLock::store)). If
 //! a lock has a [metric name](crate::LockOptions::metric_name), its metrics also have the label

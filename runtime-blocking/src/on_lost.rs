@@ -7,6 +7,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 
+use tenure_client::internal::is_standing_in;
 use tenure_client::runtime::OwnerProcess;
 use tenure_client::{Error, Held, Lost, WaitLost};
 
@@ -105,9 +106,18 @@ impl LossCallback {
     }
 
     fn dispatch(self: &Arc<Self>) {
-        if !self.queue() {
-            self.notify();
+        if self.queue() || is_standing_in() && self.spawn() {
+            return;
         }
+        self.notify();
+    }
+
+    /// Calls `notify` on a new thread, because a callback that blocks the watchdog would stop the
+    /// renewals of every client. Returns `false` if no thread can be started.
+    fn spawn(self: &Arc<Self>) -> bool {
+        let this = Arc::clone(self);
+        let thread = std::thread::Builder::new().name("tenure-lost".to_owned());
+        thread.spawn(move || this.notify()).is_ok()
     }
 
     /// Asks the driver's thread to call `notify`. Returns `false` if there is no such thread.

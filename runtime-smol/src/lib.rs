@@ -27,6 +27,10 @@
 //! | in a future that you poll yourself | [`connect_with`] and [`memory_with`] with a [`SmolRuntime`] |
 //! | async-std's executor | [`connect_on`]; async-std is no longer developed and recommends smol |
 //!
+//! The first grant starts one thread for the process, which does the driver's work while its
+//! executor is busy or blocked. That does not cover a driver from [`connect_with`] or
+//! [`memory_with`].
+//!
 //! # Time
 //!
 //! Locks use the clock of the standard library. On Linux, that clock does not count the time during
@@ -45,6 +49,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use tenure_client::internal::Watch;
 #[cfg(feature = "smol")]
 use tenure_client::runtime::memory_with;
 use tenure_client::runtime::{Driver, Endpoint, Runtime, Tick, Timer, connect_with};
@@ -158,6 +163,7 @@ pub fn open_with(
     spawn: impl FnOnce(Driver),
 ) -> Result<Locks, Error> {
     let (locks, driver) = open(SmolRuntime::new(), config)?;
+    Watch::of(&driver).start(());
     spawn(driver);
     Ok(locks)
 }
@@ -346,6 +352,10 @@ impl Runtime for SmolRuntime {
 
     fn driver_is_detached(&self) -> bool {
         // The threads of smol's global executor are detached.
+        true
+    }
+
+    fn allows_stand_in(&self) -> bool {
         true
     }
 }

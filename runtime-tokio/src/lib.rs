@@ -23,10 +23,11 @@
 //! On a thread outside the runtime, tokio's clock cannot be paused. In a test with paused time,
 //! `is_held` uses the real time there.
 
+mod dial;
 mod memory_runtime;
 mod over;
 mod stream;
-mod watchdog;
+mod task;
 
 use std::future::Future;
 use std::io;
@@ -38,19 +39,18 @@ use std::time::Duration;
 use tenure_client::runtime::{Driver, Endpoint, Runtime, Tick, Timer, connect_with, memory_with};
 use tenure_client::system::{self, Clock, RunningClock};
 use tenure_client::{Config, Error, Locks};
-use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::time::Instant;
 
 use memory_runtime::MemoryRuntime;
 pub use over::{TokioOver, TokioOverStream, connect_over};
 pub use stream::TokioStream;
+use task::spawn;
 
 /// Connects to the server that `url` names, and spawns the driver on the current tokio runtime.
 ///
-/// The driver is the task that renews locks, reads replies and reconnects. So the renewals stop
-/// while all workers of the runtime are blocked, and when the runtime ends. On a multi-thread
-/// runtime, the first grant starts one thread for the process, which moves the driver away from a
-/// blocked worker.
+/// The driver is the task that renews locks, reads replies and reconnects. The first grant starts
+/// one thread for the process, which does that work while the runtime is busy or blocked. The
+/// renewals stop when the runtime ends.
 ///
 /// The URL begins with `redis://`, `valkey://` or `redis+unix://`, or with `rediss://` or
 /// `valkeys://` if the feature `tls` is enabled. [`Config::from_url`] describes user, password,
@@ -177,19 +177,9 @@ pub fn memory_config(config: &Config) -> Result<Locks, Error> {
     })
 }
 
-#[track_caller]
-fn spawn(driver: Driver) {
-    // With one thread, no worker is left to take over. Paused time and simulations have only one.
-    if Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
-        watchdog::spawn(driver);
-    } else {
-        tokio::spawn(driver);
-    }
-}
-
 /// The [`Runtime`] for tokio. Use it with [`connect_with`] to run the driver on an executor or
-/// `LocalSet` of your own. One blocked worker can delay a driver that you spawn yourself, which
-/// [`open_with`] prevents.
+/// `LocalSet` of your own. A driver that you spawn yourself stops while its worker is busy or
+/// blocked, which [`open_with`] prevents.
 ///
 /// Its clock is that of tokio, and also counts the time during which the machine was suspended.
 /// That time is how far the boot-time clock or the raw monotonic clock of the system, whichever is
@@ -297,6 +287,10 @@ impl Runtime for TokioRuntime {
 
     fn entropy(&self, bytes: &mut [u8]) -> io::Result<()> {
         system::entropy(bytes)
+    }
+
+    fn allows_stand_in(&self) -> bool {
+        true
     }
 }
 

@@ -40,6 +40,10 @@ impl Runtime for MemoryRuntime {
         self.0.entropy(bytes)
     }
 
+    fn allows_stand_in(&self) -> bool {
+        self.0.allows_stand_in()
+    }
+
     fn unix_ms(&self) -> u64 {
         in_tokio_time(UNIX_EPOCH.elapsed().unwrap_or_default()).as_millis() as u64
     }

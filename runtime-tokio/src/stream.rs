@@ -1,17 +1,20 @@
 //! Connections over TCP and Unix sockets of tokio.
 
+use std::io::ErrorKind::{Interrupted, WouldBlock};
 use std::io::{self, Read};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use socket2::SockRef;
-use tenure_client::internal::dial;
+use tenure_client::internal::is_standing_in;
 use tenure_client::runtime::{Endpoint, Stream};
 use tenure_client::system;
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::net::TcpStream;
 #[cfg(unix)]
 use tokio::net::UnixStream;
+
+use crate::dial;
 
 /// An open TCP or Unix socket.
 #[derive(Debug)]
@@ -28,17 +31,24 @@ impl TokioStream {
     pub(crate) async fn dial(endpoint: Endpoint) -> io::Result<TokioStream> {
         match endpoint {
             Endpoint::Tcp { host, port } => {
-                let stream = dial::tokio::connect(&host, port).await?;
+                let stream = dial::tcp(&host, port).await?;
                 Ok(TokioStream(TokioSocket::Tcp(stream)))
             }
             #[cfg(unix)]
-            Endpoint::Unix { path } => Ok(TokioStream(TokioSocket::Unix(
-                UnixStream::connect(path).await?,
-            ))),
+            Endpoint::Unix { path } => Ok(TokioStream(TokioSocket::Unix(dial::unix(&path).await?))),
             _ => Err(io::Error::new(
                 io::ErrorKind::Unsupported,
                 "this kind of address is not supported here",
             )),
+        }
+    }
+
+    /// Reads data that the stuck runtime has not noticed. The watchdog repeats this until it comes.
+    #[cold]
+    fn read_while_stuck(&mut self, bytes: &mut [u8]) -> Poll<io::Result<usize>> {
+        match self.try_read(bytes) {
+            Err(error) if matches!(error.kind(), WouldBlock | Interrupted) => Poll::Pending,
+            read => Poll::Ready(read),
         }
     }
 
@@ -59,6 +69,9 @@ impl Stream for TokioStream {
             #[cfg(unix)]
             TokioSocket::Unix(stream) => Pin::new(stream).poll_read(cx, &mut buf),
         };
+        if read.is_pending() && is_standing_in() {
+            return self.read_while_stuck(bytes);
+        }
         read.map_ok(|()| buf.filled().len())
     }
 
@@ -85,9 +98,7 @@ impl Stream for TokioStream {
         match written {
             // After the runtime has ended, tokio does not notice that the socket is writable again,
             // so write to the socket directly.
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                system::send(self.socket(), bytes)
-            }
+            Err(error) if error.kind() == WouldBlock => system::send(self.socket(), bytes),
             written => written,
         }
     }

@@ -3,16 +3,18 @@
 use std::collections::BTreeSet;
 use std::future::{Future, poll_fn};
 use std::mem::take;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
 use tenure_core::config::Wait;
 use tenure_core::leases::Holder;
+use tenure_core::time::Tick;
 
 use crate::api::lock::{Held, Lock};
 use crate::api::locks::{Locks, Request};
+use crate::state::withdrawal::{Patience, SetCaller};
 use crate::state::without_blocking;
 use crate::types::error::{Error, Lost, or_taken};
 use crate::types::options::LockOptions;
@@ -111,34 +113,43 @@ impl RequestAll {
             Wait::For(limit) => Some(self.locks.now() + limit),
             Wait::Now => Some(self.locks.now()),
         };
+        let locks = until_received(|locks| self.wait_for_each(deadline, locks)).await?;
+        Ok(locks.into_lock_set(self.options.time_limit))
+    }
+
+    async fn wait_for_each(
+        &self,
+        deadline: Option<Tick>,
+        mut locks: AcquiredSoFar,
+    ) -> Result<AcquiredSoFar, Error> {
         let time_left = || deadline.map(|deadline| deadline.saturating_since(self.locks.now()));
-        let mut locks = AcquiredSoFar(Vec::with_capacity(self.names.len()));
         let mut holder = None;
         let mut window = usize::MAX;
-        while let Some(name) = self.names.iter().nth(locks.0.len()) {
+        while let Some(name) = self.names.iter().nth(locks.held.len()) {
             let wait = time_left().map_or(Wait::Forever, Wait::from);
             let lock = self.request(name).wait(wait).acquire().await;
-            locks.0.push(lock.map_err(|error| or_taken(error, holder))?);
+            locks.push(lock.map_err(|error| or_taken(error, holder))?);
             loop {
-                let held_before = locks.0.len();
+                let held_before = locks.held.len();
                 let result = self.try_next(window, &mut locks).await;
                 // If many locks are taken, trying all later ones after each wait would cost a
                 // quadratic number of commands.
-                window = 2 * (locks.0.len() - held_before + 1);
+                window = 2 * (locks.held.len() - held_before + 1);
                 holder = match result {
-                    Ok(None) if locks.0.len() < self.names.len() => continue,
+                    Ok(None) if locks.held.len() < self.names.len() => continue,
                     Err(error) if time_left() == Some(Duration::ZERO) => return Err(error),
                     // If the error lasts, the wait for that lock reports it.
                     result => result.unwrap_or(None),
                 };
                 // `is_held` would report a loss to work that never gets the lock.
-                if locks.0.len() < self.names.len() || locks.0.iter().all(|it| it.is_valid()) {
+                if locks.held.len() < self.names.len() || locks.held.iter().all(|it| it.is_valid())
+                {
                     break;
                 }
                 locks.keep_first(0);
             }
         }
-        Ok(locks.into_lock_set(self.options.time_limit))
+        Ok(locks)
     }
 
     /// Makes one attempt for the first lock in the order of the names, and then one for each of the
@@ -164,7 +175,11 @@ impl RequestAll {
     /// # Errors
     /// See [`Request::try_acquire`].
     pub async fn try_acquire(self) -> Result<LockSet, Error> {
-        let mut locks = AcquiredSoFar(Vec::with_capacity(self.names.len()));
+        let locks = until_received(|locks| self.try_each(locks)).await?;
+        Ok(locks.into_lock_set(self.options.time_limit))
+    }
+
+    async fn try_each(&self, mut locks: AcquiredSoFar) -> Result<AcquiredSoFar, Error> {
         // The first name decides between requests for the same names. Otherwise each could get
         // some of them, and all would give up.
         for count in [1, usize::MAX] {
@@ -172,7 +187,7 @@ impl RequestAll {
                 return Err(Error::Taken { holder });
             }
         }
-        Ok(locks.into_lock_set(self.options.time_limit))
+        Ok(locks)
     }
 
     /// Makes one attempt for each of the next `count` names after those in `locks`, all at the same
@@ -186,14 +201,14 @@ impl RequestAll {
         count: usize,
         locks: &mut AcquiredSoFar,
     ) -> Result<Option<Holder>, Error> {
-        let names = self.names.iter().skip(locks.0.len()).take(count);
+        let names = self.names.iter().skip(locks.held.len()).take(count);
         let attempts = Vec::from_iter(names.map(|name| self.request(name).try_acquire()));
-        let held_before = locks.0.len();
+        let held_before = locks.held.len();
         let mut acquired_count = attempts.len();
         let mut holder = Ok(None);
         join_all(attempts, |index, attempt| {
             let refusal = match attempt {
-                Ok(lock) => return locks.0.push(lock),
+                Ok(lock) => return locks.push(lock),
                 Err(Error::Taken { holder }) => Ok(Some(holder)),
                 Err(error) => Err(error),
             };
@@ -203,7 +218,9 @@ impl RequestAll {
             }
         })
         .await;
-        locks.0.sort_by(|left, right| left.name().cmp(right.name()));
+        locks
+            .held
+            .sort_by(|left, right| left.name().cmp(right.name()));
         locks.keep_first(held_before + acquired_count);
         holder
     }
@@ -222,9 +239,36 @@ impl RequestAll {
 pub async fn try_acquire_in_order(
     request: RequestAll,
 ) -> (Vec<Lock>, Result<Option<Holder>, Error>) {
-    let mut locks = AcquiredSoFar(Vec::new());
-    let holder = request.try_next(usize::MAX, &mut locks).await;
-    (take(&mut locks.0), holder)
+    let request = &request;
+    let attempt = |mut locks| async move {
+        let holder = request.try_next(usize::MAX, &mut locks).await;
+        (locks, holder)
+    };
+    let (mut locks, holder) = until_received(attempt).await;
+    (take(&mut locks.held), holder)
+}
+
+/// Runs `gather`, which acquires the locks of a set. If the client withdraws these locks because
+/// the caller seems to hang, the next poll starts again.
+async fn until_received<F: Future>(gather: impl Fn(AcquiredSoFar) -> F) -> F::Output {
+    let mut patience = Patience::default();
+    loop {
+        let caller = Arc::new(SetCaller::new(patience));
+        let mut gathering = pin!(gather(AcquiredSoFar {
+            held: Vec::new(),
+            caller: Arc::clone(&caller),
+        }));
+        let output = poll_fn(|cx| {
+            if !caller.answer(cx) {
+                return Poll::Ready(None);
+            }
+            gathering.as_mut().poll(cx).map(Some)
+        });
+        match output.await {
+            Some(output) if caller.complete() => return output,
+            _ => patience = patience.doubled(),
+        }
+    }
 }
 
 /// Runs all futures at the same time. Passes the output of each one to `on_output`, with the
@@ -261,19 +305,27 @@ fn end_all(locks: Vec<Lock>, end: fn(Lock)) {
 
 /// The locks that a [`RequestAll`] has acquired so far. Dropping this value releases them at once,
 /// ignoring the minimum hold time.
-struct AcquiredSoFar(Vec<Lock>);
+struct AcquiredSoFar {
+    held: Vec<Lock>,
+    caller: Arc<SetCaller>,
+}
 
 impl AcquiredSoFar {
+    fn push(&mut self, lock: Lock) {
+        lock.lock_state.join_set(&self.caller);
+        self.held.push(lock);
+    }
+
     /// Releases all locks but the first `count`.
     fn keep_first(&mut self, count: usize) {
-        end_all(self.0.split_off(count), Lock::release_unused);
+        end_all(self.held.split_off(count), Lock::release_unused);
     }
 
     fn into_lock_set(mut self, time_limit: Option<Duration>) -> LockSet {
-        self.0
-            .iter()
-            .for_each(|lock| lock.start_time_limit(time_limit));
-        LockSet(take(&mut self.0))
+        for lock in &self.held {
+            lock.start_time_limit(time_limit);
+        }
+        LockSet(take(&mut self.held))
     }
 }
 

@@ -519,6 +519,19 @@ impl<R: Runtime, S: Stream> Backend for Redis<R, S> {
         self.has_unsent_data || matches!(self.transport, Transport::ConnectRequested)
     }
 
+    fn recheck_sockets(&mut self) {
+        self.nodes.recheck_sockets(&mut self.redis);
+    }
+
+    fn awaits_socket(&self) -> bool {
+        let is_dialling =
+            matches!(self.transport, Transport::Dialling(_)) || self.nodes.is_dialling();
+        is_dialling
+            || self.logins.is_busy
+            || self.has_unsent_data
+            || self.in_flight_count() > Some(0)
+    }
+
     fn replies_needed_before_close(&self) -> Option<usize> {
         let Transport::Open(stream) = &self.transport else {
             // Even the only reply can be a redirect.

@@ -60,6 +60,13 @@ pub(crate) enum NoLogin {
     },
 }
 
+/// The task that calls the provider.
+pub(crate) struct ProviderTask {
+    pub(crate) future: BoxFuture<'static, ()>,
+    /// Whether the provider runs on the thread that polls the future.
+    pub(crate) runs_user_code: bool,
+}
+
 #[derive(Clone)]
 pub(crate) struct Logins {
     provider: Option<Provider>,
@@ -330,13 +337,14 @@ impl Logins {
         &self,
         runtime: Arc<R>,
         connect_timeout: Duration,
-    ) -> Option<BoxFuture<'static, ()>> {
+    ) -> Option<ProviderTask> {
         let provider = self.provider.clone()?;
         let logins = self.clone();
-        Some(Box::pin(async move {
+        let runs_user_code = !provider.has_own_threads;
+        let future = Box::pin(async move {
             let runtime = &*runtime;
             let mut limit = connect_timeout;
-            if !provider.can_be_cancelled {
+            if provider.has_own_threads {
                 // A timeout does not stop this call, so a retry would only run in parallel.
                 limit = limit.max(MAX_CALL_TIME);
             }
@@ -373,7 +381,11 @@ impl Logins {
                 let pause = logins.lock().pause;
                 until(runtime, runtime.now() + pause, std::future::pending::<()>()).await;
             }
-        }))
+        });
+        Some(ProviderTask {
+            future,
+            runs_user_code,
+        })
     }
 
     fn poll_asked(&self, cx: &mut Context<'_>) -> Poll<()> {

@@ -22,7 +22,8 @@ pub(crate) type Answer = Result<Credentials, Box<dyn std::error::Error + Send + 
 #[derive(Clone)]
 pub(crate) struct Provider {
     provide: Arc<dyn Fn() -> BoxFuture<'static, Answer> + Send + Sync>,
-    pub(super) can_be_cancelled: bool,
+    /// Whether each call runs on a thread of its own, and so cannot be cancelled.
+    pub(super) has_own_threads: bool,
 }
 
 opaque_debug! { Provider }
@@ -33,7 +34,7 @@ impl Provider {
     ) -> Provider {
         Provider {
             provide: Arc::new(move || Box::pin(provide())),
-            can_be_cancelled: true,
+            has_own_threads: false,
         }
     }
 
@@ -53,7 +54,7 @@ impl Provider {
             }
         });
         Provider {
-            can_be_cancelled: false,
+            has_own_threads: true,
             ..provider
         }
     }

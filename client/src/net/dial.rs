@@ -4,6 +4,8 @@
 //! fallback to an address that has worked before: the name may have moved to a new primary, and a
 //! client at the old address would be a second holder.
 
+#[cfg(feature = "system")]
+mod direct;
 mod look_up;
 #[cfg(feature = "_tokio")]
 pub mod tokio;
@@ -17,6 +19,8 @@ use futures_util::future::{Either, select, select_all};
 use tenure_core::store::{Action, Command};
 
 use crate::types::store_error::StoreError;
+#[cfg(feature = "system")]
+pub use direct::{begin_connecting, has_connected};
 pub use look_up::{explain_error, explain_timeout, look_up};
 pub(crate) use look_up::{lacks_thread, overdue_look_up};
 

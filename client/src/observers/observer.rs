@@ -215,6 +215,42 @@ pub enum Event<'a> {
     ///
     /// This event occurs only for leases in a file or a database.
     ClockStepped(&'a ClockStep),
+    /// The runtime is so busy or blocked that it does not run the client, which has a lock or a
+    /// request. Another thread renews the locks meanwhile, so a process that hangs keeps them.
+    ///
+    /// The client reports this about once per second while the stall lasts, from a thread outside
+    /// the runtime. Other events can wait until the runtime runs again. A current-thread runtime
+    /// also stalls while it is outside its `block_on`.
+    ///
+    /// To make a hung process hand its locks over, end it:
+    ///
+    /// ```
+    /// # use tenure_client as tenure;
+    /// use std::time::Duration;
+    /// use tenure::{Config, Event, Observer};
+    ///
+    /// struct ExitIfHung;
+    ///
+    /// impl Observer for ExitIfHung {
+    ///     fn event(&self, event: &Event<'_>) {
+    ///         if let Event::Stalled { duration, .. } = event {
+    ///             if *duration > Duration::from_secs(60) {
+    ///                 std::process::abort();
+    ///             }
+    ///         }
+    ///     }
+    /// }
+    ///
+    /// let config = Config::from_url("redis://db1/")?.observe(ExitIfHung);
+    /// # Ok::<(), tenure::Error>(())
+    /// ```
+    #[non_exhaustive]
+    Stalled {
+        /// The [kind of store](ObservedLock::store).
+        store: &'static str,
+        /// How long the stall has lasted so far.
+        duration: Duration,
+    },
     /// A lock was acquired.
     #[non_exhaustive]
     Acquired {
@@ -255,7 +291,8 @@ pub enum Event<'a> {
         /// taken.
         is_repeat: bool,
     },
-    /// The caller dropped the future of a request.
+    /// The caller dropped the future of a request. Or the client has withdrawn the request, because
+    /// another caller did not come for the same lock. The next poll then starts a new request.
     #[non_exhaustive]
     Cancelled {
         /// The lock.
@@ -306,7 +343,8 @@ pub enum Event<'a> {
         held: Duration,
     },
     /// A [`Lock`](crate::Lock) was dropped, so the client releases the lock in the background.
-    /// A [`HoldTimer`](crate::HoldTimer) reports this event too.
+    /// A [`HoldTimer`](crate::HoldTimer) reports this event too, and so does a grant that the client
+    /// has withdrawn because its caller did not come for it.
     #[non_exhaustive]
     Dropped {
         /// The lock.
@@ -373,7 +411,8 @@ impl<'a> Event<'a> {
             | Event::Disconnected(_)
             | Event::NoNotifications(_)
             | Event::Risk(_)
-            | Event::ClockStepped(_) => None,
+            | Event::ClockStepped(_)
+            | Event::Stalled { .. } => None,
             Event::Acquired { lock, .. }
             | Event::HeldByOther { lock, .. }
             | Event::Failed { lock, .. }

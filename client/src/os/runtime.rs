@@ -108,6 +108,14 @@ pub trait Runtime: Send + Sync + 'static {
         None
     }
 
+    /// Returns whether the watchdog may do the driver's work while the driver's executor is stuck.
+    /// Dials and streams must then work without that executor, and run none of the user's code.
+    /// Not stable.
+    #[doc(hidden)]
+    fn allows_stand_in(&self) -> bool {
+        false
+    }
+
     /// Holds back the work under a lock while `tenure-sim` has stopped this process. Not stable.
     #[doc(hidden)]
     fn poll_running(&self, _: &mut Context<'_>) -> Poll<()> {

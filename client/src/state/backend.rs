@@ -69,6 +69,13 @@ pub(crate) trait Backend: Send + 'static {
     fn needs_driver(&self) -> bool {
         false
     }
+    /// Makes the next [`receive`](Backend::receive) try every socket, even those that the runtime
+    /// has not reported as ready.
+    fn recheck_sockets(&mut self) {}
+    /// Returns whether a socket is expected to become ready soon, as for a reply.
+    fn awaits_socket(&self) -> bool {
+        false
+    }
     /// Returns how many replies the caller must read before it closes the connection. Closing
     /// earlier could lose commands. Returns `None` if closing is already safe, or if only the
     /// driver can read from this connection.

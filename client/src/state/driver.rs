@@ -53,7 +53,7 @@ pub struct Driver {
     /// The waker with which `replicated_lock_driver` was last polled.
     replicated_lock_driver_waker: Option<Waker>,
     blocking_reader: BlockingReader,
-    pub(crate) pulse: Pulse,
+    pub(super) pulse: Pulse,
 }
 
 impl Driver {
@@ -150,6 +150,11 @@ impl<M: Backend, R: Runtime> Future for ConnectionDriver<M, R> {
             if !state.new_tasks.is_empty() {
                 tasks.extend(state.new_tasks.drain(..));
             }
+            if state.is_stalled {
+                // The watchdog has moved the deadline, but not the timer.
+                state.is_stalled = false;
+                state.timer_deadline = Tick::MAX;
+            }
             let must_yield = state.batched_request_count > 0 && !*has_yielded;
             *has_yielded = must_yield;
             if must_yield {
@@ -157,10 +162,11 @@ impl<M: Backend, R: Runtime> Future for ConnectionDriver<M, R> {
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
-            state.batched_request_count = 0;
-            state.resume_reading_in_driver();
-            run_event_loop(state, &shared.runtime, timer, cx)
+            run_event_loop(state, &shared.runtime, Some(timer), cx)
         });
+        if let Some(login_task) = shared.login_task.get() {
+            login_task.poll(cx);
+        }
         while !tasks.is_empty() && tasks.poll_next_unpin(cx).is_ready() {}
         shared.run_calls(false);
         poll
@@ -169,12 +175,17 @@ impl<M: Backend, R: Runtime> Future for ConnectionDriver<M, R> {
 
 /// Reads, handles timeouts and writes until there is nothing left to do. Returns `Ready` when the
 /// client has ended.
-fn run_event_loop<M: Backend, R: Runtime>(
+///
+/// The watchdog has no `timer`. It must call this function again by `state.timer_deadline`.
+#[inline(always)]
+pub(super) fn run_event_loop<M: Backend, R: Runtime>(
     state: &mut ClientState<M, R>,
     runtime: &R,
-    timer: &mut Pin<Box<R::Timer>>,
+    mut timer: Option<&mut Pin<Box<R::Timer>>>,
     cx: &mut Context<'_>,
 ) -> Poll<()> {
+    state.batched_request_count = 0;
+    state.resume_reading_in_driver();
     for _ in 0..MAX_ROUNDS_BEFORE_YIELD {
         // Read first, so that no lock is given up while its reply waits to be read (rule S2).
         let mut received = state.backend.receive(Some(cx));
@@ -209,6 +220,10 @@ fn run_event_loop<M: Backend, R: Runtime>(
         }
 
         if state.has_ended() {
+            // The driver ends in its own task, where it can deliver the last events.
+            if timer.is_none() {
+                return Poll::Pending;
+            }
             state.driver_ended = true;
             state.backend.shut_down();
             return Poll::Ready(());
@@ -231,10 +246,13 @@ fn run_event_loop<M: Backend, R: Runtime>(
         // only one extra check, and most deadlines are cancelled before they are due.
         if due < state.timer_deadline || state.timer_deadline <= now {
             state.timer_deadline = due;
-            if due != Tick::MAX {
+            if let (true, Some(timer)) = (due != Tick::MAX, &mut timer) {
                 timer.as_mut().set(due);
             }
         }
+        let Some(timer) = &mut timer else {
+            return Poll::Pending;
+        };
         if state.timer_deadline == Tick::MAX || timer.as_mut().poll(cx).is_pending() {
             return Poll::Pending;
         }
@@ -254,6 +272,9 @@ impl<M: Backend, R: Runtime> Drop for ConnectionDriver<M, R> {
             // Leak the state, so that a forked child never drops the socket. `Handle::drop`
             // explains why.
             return std::mem::forget(Arc::clone(&self.shared));
+        }
+        if let Some(login_task) = self.shared.login_task.get() {
+            login_task.end();
         }
         // Close the client, so that it sends its last commands and reports its last events. Then
         // wait for the replies. Releases that get no reply are reported as unconfirmed.

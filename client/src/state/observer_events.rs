@@ -68,6 +68,21 @@ pub(crate) fn report_request_start(
 }
 
 impl ObserverEvent {
+    /// Returns whether events like this one can recur without end, and change no gauge.
+    pub(super) fn is_routine(&self) -> bool {
+        use LockChange::{RenewalFailed, Renewed, WaitInterrupted};
+        match self {
+            ObserverEvent::Lock(_, change, _) => {
+                matches!(
+                    change,
+                    Renewed { .. } | RenewalFailed(_) | WaitInterrupted { .. }
+                )
+            }
+            ObserverEvent::Connection { is_repeat, .. } => *is_repeat,
+            ObserverEvent::ConnectionCount(_) | ObserverEvent::ClockStepped(_) => false,
+        }
+    }
+
     /// Delivers the event to each observer, and catches any panic. An uncaught panic would stop the
     /// driver, or abort the process if the thread is already panicking. Rust still prints the panic
     /// message.

@@ -1,22 +1,28 @@
-//! Lets another thread see whether the driver runs on time. Decision 24 gives the reason.
+//! Lets the watchdog see whether a driver runs on time, and do its work if it does not.
+//!
+//! The driver itself stays in its task. The watchdog needs only the shared state, so it can stand
+//! in even while that task is blocked in an observer or in a provider of credentials.
 
+use std::mem::replace;
 use std::sync::{Arc, Weak};
-use std::task::Waker;
+use std::task::{Context, Waker};
 use std::time::Duration;
 
 use super::Shared;
 use super::backend::Backend;
+use super::driver::run_event_loop;
+use super::watchdog::reporter::Audience;
+use super::watchdog::vigil::{Beat, Demand};
 use crate::os::runtime::Runtime;
-use crate::types::debug::opaque_debug;
 
-/// Shows whether a driver is late. It does not keep the client alive.
+/// The watchdog's access to a client. It does not keep the client alive.
 #[derive(Clone)]
-pub struct Pulse {
+pub(super) struct Pulse {
     main: Weak<dyn Connection>,
     for_replicas: Option<Weak<dyn Connection>>,
+    /// See [`Runtime::allows_stand_in`].
+    pub(super) allows_stand_in: bool,
 }
-
-opaque_debug! { Pulse }
 
 impl Pulse {
     pub(super) fn new<M: Backend, R: Runtime>(
@@ -27,27 +33,46 @@ impl Pulse {
         Pulse {
             main: downgrade(main),
             for_replicas: for_replicas.map(downgrade),
+            allows_stand_in: main.runtime.allows_stand_in(),
         }
     }
 
-    /// Returns the time until the driver is late by `tolerance`, which is zero if it already is.
+    /// Returns how the driver is doing on its worst connection.
     ///
     /// Returns `None` if there is no lock and no request. The next grant then wakes `on_grant`, and
     /// the end of the driver drops it.
-    pub fn time_until_late(&self, tolerance: Duration, on_grant: &Waker) -> Option<Duration> {
+    pub(super) fn beat(&self, on_grant: &Waker) -> Option<Beat> {
+        self.connections().filter_map(|it| it.beat(on_grant)).min()
+    }
+
+    /// Does once what the driver would do now, and returns when to do that again. Until the driver
+    /// runs, whatever would wake it wakes `waker` instead.
+    pub(super) fn stand_in(&self, waker: &Waker) -> Duration {
+        let cx = &mut Context::from_waker(waker);
+        let pauses = self.connections().filter_map(|it| it.stand_in(cx));
+        pauses.map(Demand::pause).min().unwrap_or(Duration::ZERO)
+    }
+
+    /// Returns who is told of a stall, or `None` if the client has no observers.
+    pub(super) fn audience(&self) -> Option<Audience> {
+        self.main.upgrade()?.audience()
+    }
+
+    fn connections(&self) -> impl Iterator<Item = Arc<dyn Connection>> {
         let connections = self.for_replicas.iter().chain([&self.main]);
-        connections
-            .filter_map(|connection| connection.upgrade()?.time_until_late(tolerance, on_grant))
-            .min()
+        connections.filter_map(Weak::upgrade)
     }
 }
 
 trait Connection: Send + Sync {
-    fn time_until_late(&self, tolerance: Duration, on_grant: &Waker) -> Option<Duration>;
+    fn beat(&self, on_grant: &Waker) -> Option<Beat>;
+    /// Returns `None` if the connection has nothing to do.
+    fn stand_in(&self, cx: &mut Context<'_>) -> Option<Demand>;
+    fn audience(&self) -> Option<Audience>;
 }
 
 impl<M: Backend, R: Runtime> Connection for Shared<M, R> {
-    fn time_until_late(&self, tolerance: Duration, on_grant: &Waker) -> Option<Duration> {
+    fn beat(&self, on_grant: &Waker) -> Option<Beat> {
         let mut state = self.lock();
         if state.driver_ended {
             return None;
@@ -57,11 +82,46 @@ impl<M: Backend, R: Runtime> Connection for Shared<M, R> {
             state.grant_waker = Some(on_grant.clone());
             return None;
         }
+        if state.is_stalled {
+            return Some(Beat::Stalled);
+        }
 
         // A driver that has yielded has no timer, so the deadlines of the leases count too.
         let now = self.runtime.now();
         let wake_time = state.timer_deadline.min(state.requested_wake_time);
-        let due = wake_time.min(state.backend.deadline(now));
-        Some((due + tolerance).saturating_since(now))
+        Some(Beat::at(now, wake_time.min(state.backend.deadline(now))))
+    }
+
+    fn stand_in(&self, cx: &mut Context<'_>) -> Option<Demand> {
+        let demand = self.with_state(|state| {
+            if state.driver_ended || state.backend.leases().is_empty() {
+                return None;
+            }
+            // The sockets are about to forget the driver's waker. So wake the driver now: it then
+            // takes its work back as soon as its runtime runs again.
+            if !replace(&mut state.is_stalled, true) {
+                let driver_waker = state.driver_waker.replace(cx.waker().clone());
+                state.wakers.extend(driver_waker);
+            }
+
+            state.backend.recheck_sockets();
+            let _ = run_event_loop(state, &self.runtime, None, cx);
+            Some(Demand {
+                due_in: state.timer_deadline.saturating_since(self.runtime.now()),
+                awaits_socket: state.backend.awaits_socket(),
+            })
+        });
+        if let Some(login_task) = self.login_task.get() {
+            login_task.stand_in(cx);
+        }
+        self.run_calls(false);
+        demand
+    }
+
+    fn audience(&self) -> Option<Audience> {
+        (!self.observers.is_empty()).then(|| Audience {
+            observers: self.observers.clone(),
+            store: self.store_name,
+        })
     }
 }

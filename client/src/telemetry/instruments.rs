@@ -24,6 +24,7 @@ pub(super) enum Metric {
     Losses,
     LateRenewals,
     Connections,
+    StalledTime,
     OnceCalls,
     LastSuccess,
 }
@@ -38,6 +39,7 @@ impl Metric {
             Metric::Losses => "Locks that were lost",
             Metric::LateRenewals => "Renewals that came so late that another one was due",
             Metric::Connections => "Connections to the store that are up now",
+            Metric::StalledTime => "How long a busy or blocked runtime has not run the client",
             Metric::OnceCalls => "Calls of once that ran their work or got a stored result",
             Metric::LastSuccess => "When a periodic job last succeeded, as Unix time",
         }
@@ -70,6 +72,10 @@ pub(super) fn record_connections(instruments: &impl Instruments, store: &'static
 
 /// Records an event.
 pub(super) fn record(instruments: &impl Instruments, event: &Event<'_>) {
+    if let Event::Stalled { store, .. } = event {
+        // Each report stands for one second.
+        instruments.write(Metric::StalledTime, 1.0, [(STORE, *store)].into_iter());
+    }
     let Some(lock) = event.lock() else { return };
     let write = |metric, value, labels: &[_]| write(instruments, &lock, metric, value, labels);
     let record_hold_end = |outcome, held: &Duration| {

@@ -59,7 +59,7 @@ impl Instruments for Metrics {
                 gauge!(name, labels).increment(value)
             }
             Metric::LastSuccess => gauge!(name, labels).set(value),
-            Metric::OnceCalls | Metric::Losses | Metric::LateRenewals => {
+            Metric::OnceCalls | Metric::Losses | Metric::LateRenewals | Metric::StalledTime => {
                 counter!(name, labels).increment(1)
             }
         }
@@ -78,7 +78,12 @@ fn describe_all() {
     ] {
         describe_gauge!(name(metric), metric.help());
     }
-    for metric in [Metric::OnceCalls, Metric::Losses, Metric::LateRenewals] {
+    for metric in [
+        Metric::OnceCalls,
+        Metric::Losses,
+        Metric::LateRenewals,
+        Metric::StalledTime,
+    ] {
         describe_counter!(name(metric), metric.help());
     }
 }
@@ -92,6 +97,7 @@ fn name(metric: Metric) -> &'static str {
         Metric::Losses => "tenure_lock_losses_total",
         Metric::LateRenewals => "tenure_lock_late_renewals_total",
         Metric::Connections => "tenure_connections",
+        Metric::StalledTime => "tenure_stalled_seconds_total",
         Metric::OnceCalls => "tenure_once_calls_total",
         Metric::LastSuccess => "tenure_once_last_success_timestamp_seconds",
     }

@@ -35,6 +35,7 @@ pub struct OpenTelemetry {
     last_success: Gauge<f64>,
     losses: Counter<u64>,
     late_renewals: Counter<u64>,
+    stalled_time: Counter<u64>,
 }
 
 /// The upper bounds of the histogram buckets, in seconds.
@@ -84,6 +85,7 @@ impl OpenTelemetry {
                 .with_description(Metric::LastSuccess.help())
                 .build(),
             losses: counter("tenure.lock.losses", "{loss}", Metric::Losses.help()),
+            stalled_time: counter("tenure.stalled", "s", Metric::StalledTime.help()),
             late_renewals: counter(
                 "tenure.lock.late_renewals",
                 "{renewal}",
@@ -120,6 +122,7 @@ impl Instruments for OpenTelemetry {
             Metric::Connections => self.connections.add(value as i64, &labels),
             Metric::OnceCalls => self.once_calls.add(1, &labels),
             Metric::LastSuccess => self.last_success.record(value, &labels),
+            Metric::StalledTime => self.stalled_time.add(1, &labels),
             Metric::Losses => self.losses.add(1, &labels),
             Metric::LateRenewals => self.late_renewals.add(1, &labels),
         }

@@ -147,6 +147,10 @@ impl Observer for Tracing {
             Event::ClockStepped(step) => {
                 warn!(parent: None, ?step, "the clock of the store was set");
             }
+            // A stall is reported every second, and can last for ever.
+            Event::Stalled { duration, .. } if duration.as_secs().is_power_of_two() => {
+                warn!(parent: None, ?duration, "the runtime is busy or blocked, and keeps its locks");
+            }
 
             _ => end_acquire_span(event),
         }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::future::pending;
 use std::io::{ErrorKind, Write as _};
 use std::process::{Command, Stdio};
+use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use prometheus::{Registry, TextEncoder};
 use tenure_client::internal::TransactionRequest;
 use tenure_client::once::Period;
 use tenure_client::runtime::connect_with;
-use tenure_client::{Config, Error, TransactionLockOptions, telemetry};
+use tenure_client::{Config, Error, Event, Observer, TransactionLockOptions, telemetry};
 use tenure_tokio::TokioRuntime;
 use tokio::io::DuplexStream;
 use tracing::{Instrument as _, Subscriber, info_span};
@@ -63,6 +64,31 @@ async fn record_every_metric(config: &Config) {
     tokio::spawn(leader);
     tokio::time::sleep(wait).await;
     locks.drain(wait).await;
+    std::thread::scope(|scope| scope.spawn(|| record_stall(config)).join().unwrap());
+}
+
+/// Holds a lock on a runtime that does not run, until that is reported.
+fn record_stall(config: &Config) {
+    struct OnStall(Sender<()>);
+    impl Observer for OnStall {
+        fn event(&self, event: &Event<'_>) {
+            if matches!(event, Event::Stalled { .. }) {
+                let _ = self.0.send(());
+            }
+        }
+    }
+
+    let (stalled, has_stalled) = channel();
+    let config = config.clone().observe(OnStall(stalled));
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    let runtime = builder.enable_time().build().unwrap();
+    let _lock = runtime.block_on(async {
+        let locks = tenure_tokio::memory_config(&config).unwrap();
+        let request = locks.lock("order:5").metric_name("order:{id}");
+        let request = request.lease(Duration::from_secs(3_600));
+        request.renew_every(Duration::from_secs(1)).await.unwrap()
+    });
+    has_stalled.recv_timeout(Duration::from_secs(60)).unwrap();
 }
 
 /// Returns the names of all metrics in `text`, which has the Prometheus format. Each name is
@@ -124,6 +150,7 @@ async fn both_metrics_libraries_export_what_the_dashboard_reads() {
             .filter(|line| line.starts_with("tenure_once_last_success_timestamp_seconds{"));
         let times = gauges.map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap());
         assert_eq!(times.filter(|time| *time > 1e9).count(), 2, "{text}");
+        assert!(text.contains("tenure_stalled_seconds_total{"), "{text}");
         // The leader has its name, and loses nothing when it steps down.
         assert!(
             text.contains("tenure_lock_name=\"scheduler\"") && !text.contains("closed"),

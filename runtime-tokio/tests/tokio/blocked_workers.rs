@@ -10,6 +10,8 @@ use tenure_client::{Cause, Error, Held};
 use tenure_tokio::memory;
 use tokio::runtime::{Builder, Runtime};
 
+use crate::stalls::{hold, wait_for_renewals};
+
 const LEASE: Duration = Duration::from_secs(1);
 const LONG: Duration = Duration::from_secs(20);
 
@@ -31,20 +33,20 @@ fn block_until_lost(lock: &Held) -> Option<Cause> {
 }
 
 #[test]
-fn program_whose_workers_are_all_blocked_loses_its_lock() {
+fn program_whose_workers_are_all_blocked_keeps_its_lock() {
     let runtime = two_workers();
-    let acquire = async { memory().lock("a").lease(LEASE).await };
-    let lock = runtime.block_on(acquire).unwrap();
+    let lock = hold(&runtime, &runtime.block_on(async { memory() }), "a");
 
-    let [blocked, done] = [(); 2].map(|()| Arc::new(Barrier::new(3)));
-    for _ in 0..2 {
-        let barriers = [Arc::clone(&blocked), Arc::clone(&done)];
-        runtime.spawn(async move { barriers.map(|barrier| barrier.wait()) });
-    }
+    let blocked = Arc::new(Barrier::new(3));
+    // These are dropped before the runtime, which waits for its workers.
+    let _ends = [(); 2].map(|()| {
+        let (end, has_ended) = channel::<()>();
+        let blocked = Arc::clone(&blocked);
+        runtime.spawn(async move { (blocked.wait(), has_ended.recv()) });
+        end
+    });
     blocked.wait();
-    let cause = block_until_lost(&lock);
-    done.wait();
-    assert!(matches!(cause, Some(Cause::Expired { .. })), "{cause:?}");
+    wait_for_renewals(&lock, 3);
 }
 
 mod real_time {

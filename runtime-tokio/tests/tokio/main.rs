@@ -11,5 +11,7 @@ mod loops;
 mod observer;
 mod other_locks;
 mod shared;
+mod stalls;
 mod time;
+mod withdrawals;
 mod work;

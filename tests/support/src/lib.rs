@@ -10,6 +10,8 @@
 #[cfg(feature = "client")]
 mod attempts;
 #[cfg(feature = "redis")]
+pub mod busy;
+#[cfg(feature = "redis")]
 pub mod certificates;
 #[cfg(feature = "databases")]
 pub mod clients;

@@ -7,10 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs;
 use std::io;
+use std::path::Path;
 use std::process::{Command, ExitCode};
 use std::sync::Arc;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use fork::{Fork, fork, waitpid};
 use libtest_mimic::{Arguments, Trial};
@@ -48,7 +49,7 @@ fn main() -> ExitCode {
     }
     let mut arguments = Arguments::from_args();
     arguments.test_threads = Some(1);
-    let tests: [(&str, Test); 11] = [
+    let tests: [(&str, Test); 12] = [
         (
             "locks_on_a_cluster_are_released_at_the_end_of_main",
             locks_on_a_cluster_are_released_at_the_end_of_main,
@@ -69,6 +70,10 @@ fn main() -> ExitCode {
         (
             "tokio_clients_share_one_watchdog_that_ends_with_them",
             tokio_clients_share_one_watchdog_that_ends_with_them,
+        ),
+        (
+            "stalled_clients_share_one_thread_that_sleeps_without_locks",
+            stalled_clients_share_one_thread_that_sleeps_without_locks,
         ),
         (
             "locks_are_released_at_the_end_of_main",
@@ -245,9 +250,10 @@ fn tokio_clients_share_one_watchdog_that_ends_with_them() -> Outcome {
     let short_lock = async |locks: &tenure_client::Locks| locks.acquire("a").await?.release().await;
     assert!(eventually(LONG, is_gone));
 
-    // Neither a current-thread runtime nor a client that has never held a lock needs the thread.
-    let runtime = Builder::new_current_thread().enable_all().build()?;
-    let _on_one_thread = runtime.block_on(async { tenure_tokio::memory().acquire("a").await })?;
+    // Neither paused time nor a client that has never held a lock needs the thread.
+    let mut builder = Builder::new_current_thread();
+    let runtime = builder.enable_all().start_paused(true).build()?;
+    let _in_paused_time = runtime.block_on(async { tenure_tokio::memory().acquire("a").await })?;
     let runtime = Builder::new_multi_thread().enable_all().build()?;
     let locks = runtime.block_on(async { tenure_tokio::memory() });
     // A thread gets its name only once it runs.
@@ -263,16 +269,52 @@ fn tokio_clients_share_one_watchdog_that_ends_with_them() -> Outcome {
 
     // While its client holds no lock, the thread stays, and sleeps.
     runtime.block_on(short_lock(&locks))?;
-    let sleeps = || {
-        let before = context_switches(WATCHDOG).unwrap_or_default();
-        thread::sleep(Duration::from_millis(600));
-        before.len() == 1 && context_switches(WATCHDOG).is_ok_and(|after| after == before)
-    };
-    assert!(eventually(LONG, sleeps));
+    assert!(eventually(LONG, watchdog_sleeps));
 
     runtime.block_on(locks.close());
     assert!(eventually(LONG, is_gone));
     Ok(())
+}
+
+fn stalled_clients_share_one_thread_that_sleeps_without_locks() -> Outcome {
+    let server = some_server()?;
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    let runtime = builder.enable_all().build()?;
+    let connect = |_| runtime.block_on(tenure_tokio::connect(&server.url()));
+    let clients: Vec<_> = (0..50).map(connect).collect::<Result<_, _>>()?;
+    let count_threads = || fs::read_dir("/proc/self/task").map(Iterator::count);
+    let (threads, files) = (count_threads()?, open_files()?);
+
+    // The runtime runs only in these calls of `block_on`.
+    let mut held = Vec::new();
+    for (number, locks) in clients.iter().enumerate() {
+        let request = locks.lock(number.to_string()).lease(100 * LONG);
+        let request = request.renew_every(Duration::from_millis(200));
+        held.push(runtime.block_on(request.acquire())?);
+    }
+    let ends = Vec::from_iter(held.iter().map(|it| Instant::now() + it.remaining()));
+    for (lock, end) in held.iter().zip(ends) {
+        let is_renewed = || Instant::now() + lock.remaining() > end + Duration::from_secs(1);
+        assert!(eventually(LONG, is_renewed));
+    }
+    assert!(count_threads()? <= threads + 1 && open_files()? <= files);
+
+    drop(held);
+    assert!(eventually(LONG, watchdog_sleeps));
+    Ok(())
+}
+
+fn watchdog_sleeps() -> bool {
+    let before = context_switches(WATCHDOG).unwrap_or_default();
+    thread::sleep(Duration::from_millis(600));
+    // A thread that spins makes no voluntary switch either.
+    let is_asleep = |id: &OsString| {
+        let status = fs::read_to_string(Path::new("/proc/self/task").join(id).join("status"));
+        status.is_ok_and(|status| status.contains("(sleeping)"))
+    };
+    before.len() == 1
+        && context_switches(WATCHDOG).is_ok_and(|after| after == before)
+        && ids_of_threads(WATCHDOG).is_ok_and(|ids| ids.iter().all(is_asleep))
 }
 
 fn ids_of_threads(name: &str) -> io::Result<Vec<OsString>> {

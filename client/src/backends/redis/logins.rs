@@ -30,7 +30,7 @@ pub(super) struct ConnectionLogins {
     /// Without a provider, this is `true` only during a handshake.
     pub(super) needs_poll: bool,
     /// Whether a link waits for the provider or for its server.
-    is_busy: bool,
+    pub(super) is_busy: bool,
     ticket: u64,
     /// The waker with which the driver last waited for an answer.
     waker: Waker,

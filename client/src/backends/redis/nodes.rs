@@ -79,6 +79,21 @@ impl<R: Runtime, S: Stream> Nodes<R, S> {
         !self.busy.is_empty()
     }
 
+    pub(super) fn is_dialling(&self) -> bool {
+        let mut transports = self.sockets.values().map(|socket| &socket.transport);
+        transports.any(|transport| matches!(transport, Transport::Dialling(_)))
+    }
+
+    /// Treats every socket as if it had woken the driver.
+    pub(super) fn recheck_sockets(&mut self, redis: &mut RedisClient) {
+        for (&id, socket) in &self.sockets {
+            self.pending.push(id);
+            if let (true, Some(node)) = (socket.has_unsent_data, redis.node(id)) {
+                node.handle_writable();
+            }
+        }
+    }
+
     pub(super) fn can_read_without_runtime(&self) -> bool {
         let mut transports = self.sockets.values().map(|socket| &socket.transport);
         transports.any(|transport| matches!(transport, Transport::Open(stream) if stream.can_read_without_runtime()))

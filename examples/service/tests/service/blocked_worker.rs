@@ -10,6 +10,7 @@ use axum::routing::post;
 use tenure::once::{Period, Schedule};
 use tenure::{Error, Held, Locks};
 use tenure_http::{HeldLock, LockLayer};
+use tenure_support::busy::assert_no_step_beside_a_rival;
 use tenure_support::servers::postgres;
 use tenure_support::{Stalls, wait};
 use tokio::net::TcpListener;
@@ -106,6 +107,13 @@ fn rule_s7_one_blocked_worker_costs_no_lock_on_redis() {
 fn rule_s7_one_blocked_worker_costs_no_lock_on_postgres() {
     let server = postgres::Server::start(&[]);
     check_all_shapes(&server.database().url());
+}
+
+#[test]
+fn rule_s7_busy_tokio_begins_no_step_beside_a_rival_on_postgres() {
+    let server = postgres::Server::start(&[]);
+    let config = tenure::Config::from_url(&server.database().url()).unwrap();
+    assert_no_step_beside_a_rival(|| tenure::connect_lazily(&config).unwrap());
 }
 
 /// The drop sends the attempt of the next task, and the blocked worker would read its grant.

@@ -22,6 +22,7 @@ mod refused_results;
 mod replicas;
 mod rotation;
 mod secrets;
+mod stalls;
 mod stopped_work;
 mod tls;
 mod tokens;

@@ -1,4 +1,7 @@
-//! Runs a driver in a task that another task can replace at any time.
+//! Runs a driver in a task that the watchdog can replace at any time.
+//!
+//! Tokio's idle workers do not take a task from a blocked one by themselves: see decision 24. A
+//! spawn from outside the runtime wakes one of them.
 
 use std::future::{Future as _, poll_fn};
 use std::pin::Pin;
@@ -6,12 +9,33 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::task::{Poll, Waker};
 
+use tenure_client::internal::{Executor, Watch};
 use tenure_client::runtime::Driver;
-use tokio::runtime::Handle;
+use tokio::runtime::{Handle, RuntimeFlavor};
 
 /// A new task can itself be stuck behind the blocked worker, so a move is repeated. But tasks must
 /// not pile up in a runtime whose workers are all blocked.
 const MAX_UNSTARTED_TASKS: usize = 16;
+
+/// Spawns the driver on the current runtime, and watches it from its first grant on.
+#[track_caller]
+pub(crate) fn spawn(driver: Driver) {
+    let watch = Watch::of(&driver);
+    let has_other_workers = Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread;
+    if has_real_clock() && (has_other_workers || watch.allows_stand_in()) {
+        watch.start(MovableTask::spawn(driver));
+    } else {
+        tokio::spawn(driver);
+    }
+}
+
+/// Returns `false` if the time of the current runtime is paused, or ever was. Help from another
+/// thread would make such a test or simulation depend on chance.
+fn has_real_clock() -> bool {
+    let before = std::time::Instant::now();
+    let now = tokio::time::Instant::now().into_std();
+    (before..=std::time::Instant::now()).contains(&now)
+}
 
 /// What the tasks of a driver share. `None` once the driver has ended.
 type SharedSeat = Mutex<Option<Seat>>;
@@ -29,7 +53,7 @@ struct Seat {
 ///
 /// Only those tasks own the driver and the runtime's handle. So the end of the runtime still waits
 /// for the last releases, and closes its files.
-pub(super) struct MovableTask {
+struct MovableTask {
     seat: Weak<SharedSeat>,
     runtime: Weak<Handle>,
     unstarted_tasks: Arc<AtomicUsize>,
@@ -38,7 +62,7 @@ pub(super) struct MovableTask {
 impl MovableTask {
     /// Spawns the driver on the current runtime.
     #[track_caller]
-    pub(super) fn spawn(driver: Driver) -> MovableTask {
+    fn spawn(driver: Driver) -> MovableTask {
         let runtime = Arc::new(Handle::current());
         let seat = Arc::new(Mutex::new(Some(Seat {
             driver,
@@ -54,9 +78,22 @@ impl MovableTask {
         runtime.spawn(drive(seat, 0));
         task
     }
+}
+
+impl Executor for MovableTask {
+    fn enter(&self, look: &mut dyn FnMut()) {
+        let Some(runtime) = self.runtime.upgrade() else {
+            return;
+        };
+        let _context = runtime.enter();
+        // A test can pause its time after it has connected.
+        if has_real_clock() {
+            look();
+        }
+    }
 
     /// Spawns a task that takes the driver over. Until it does, the old task may still run it.
-    pub(super) fn move_to_new_task(&self) {
+    fn nudge(&self) {
         let Some(runtime) = self.runtime.upgrade() else {
             return;
         };
