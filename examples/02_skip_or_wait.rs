@@ -24,7 +24,9 @@ async fn main() -> Result<(), Error> {
 
     // `acquire` waits until the first report is finished, but no longer than a minute.
     let third = locks.lock("report").wait(Duration::from_secs(60));
-    let (lock, _) = tokio::try_join!(third.acquire(), lock.release())?;
+    let (third, released) = tokio::join!(third.acquire(), lock.release());
+    released?;
+    let lock = third?;
     println!("Third report: started when the first one was finished");
 
     // A lock is also released when it is dropped: at the end of its scope, by `?`, or by a panic.

@@ -16,7 +16,7 @@ async fn main() -> Result<(), Error> {
 
     // An operator frees the lock while it is held.
     locks.force_release("report").await?;
-    explain(lock.release().await);
+    explain(lock.release().await.map_err(Error::from));
 
     // Nothing listens on this port.
     explain(tenure::connect("redis://127.0.0.1:1/").await);
@@ -34,7 +34,9 @@ fn explain<T>(result: Result<T, Error>) {
     let Err(error) = result else { return };
     let advice = match &error {
         Error::Taken { .. } => "skip this run, or try again later",
-        Error::Lost(_) => "check what was done: somebody else may have worked at the same time",
+        Error::Lost(_) | Error::FinishedAfterLoss(_) => {
+            "check what was done: somebody else may have worked at the same time"
+        }
         Error::Unavailable(_) => "try again later",
         Error::Misconfigured(_) | Error::Denied(_) => "change the settings",
         Error::Closed => "this process is shutting down: stop",

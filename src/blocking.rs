@@ -6,7 +6,7 @@
 //! ```
 //! # fn main() -> Result<(), tenure::Error> {
 //! let locks = tenure::blocking::memory();
-//! let sum = locks.lock("ledger").run(|held| if held.is_held() { 42 } else { 0 })?;
+//! let sum = locks.request("ledger").run(|held| if held.is_held() { 42 } else { 0 })?;
 //! assert_eq!(sum, 42);
 //! # Ok(()) }
 //! ```

@@ -151,6 +151,32 @@ impl<T, E: From<Error>> FromError for Result<T, E> {
     }
 }
 
+/// Gives both clients one method that creates a request.
+pub trait Client {
+    /// The request of this client.
+    type Request;
+
+    /// Creates a request for the lock with this name.
+    fn lock_request(&self, name: impl AsRef<[u8]>) -> Self::Request;
+}
+
+impl Client for crate::Locks {
+    type Request = Request;
+
+    fn lock_request(&self, name: impl AsRef<[u8]>) -> Request {
+        self.lock(name)
+    }
+}
+
+#[cfg(feature = "blocking")]
+impl Client for crate::blocking::BlockingLocks {
+    type Request = crate::blocking::BlockingRequest;
+
+    fn lock_request(&self, name: impl AsRef<[u8]>) -> Self::Request {
+        self.request(name)
+    }
+}
+
 impl RunAsync for Request {
     fn acquire(self) -> Acquire {
         Request::acquire(self)

@@ -11,6 +11,7 @@ pub(crate) mod lock_set;
 pub(crate) mod run_all;
 
 pub(crate) mod drain;
+pub(crate) mod failures;
 mod health;
 pub(crate) mod inspection;
 pub(crate) mod keep;

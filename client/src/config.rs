@@ -210,9 +210,10 @@ impl Config {
         self
     }
 
-    /// Sets the default options of every request.
+    /// Sets default options for every request. A second call changes them as
+    /// [`Request::options`](crate::Request::options) does.
     pub fn defaults_for_locks(mut self, defaults: LockOptions) -> Config {
-        self.defaults = defaults;
+        self.defaults.change(defaults);
         self
     }
 

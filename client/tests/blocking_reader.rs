@@ -230,7 +230,7 @@ fn check_forked_process(parent_id: u32, mut client: TestClient, (lock, second_lo
     assert_eq!(renew_result, Poll::Ready(Err(forked_error.clone())));
     assert_eq!(
         poll(&mut pin!(second_lock.release())),
-        Poll::Ready(Err(forked_error))
+        Poll::Ready(Err(tenure_client::ReleaseError::Other(forked_error)))
     );
     assert!(poll(&mut pin!(client.locks.close())).is_ready());
     drop(lock);

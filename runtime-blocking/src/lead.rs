@@ -1,11 +1,12 @@
 //! Leader election: `BlockingRequest::lead`.
 
+use std::fmt::Display;
 use std::future::pending;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use tenure_client::Error;
-use tenure_client::internal::next_term;
+use tenure_client::internal::{as_work_of, end_term, leader_request, next_term};
 
 use crate::lock::{BlockingHeld, BlockingLock};
 use crate::locks::BlockingRequest;
@@ -43,12 +44,13 @@ impl BlockingRequest {
     /// # let locks = tenure_blocking::memory();
     /// let shutdown = AtomicBool::new(false);
     /// let is_over = || shutdown.load(Ordering::Relaxed);
-    /// locks.lock("scheduler").lead(is_over, |term| {
+    /// locks.request("scheduler").lead(is_over, |term| {
     ///     println!("term {:?} begins", term.fence());
     ///     while term.is_held() && !is_over() {
     ///         // ... start what is due ...
     /// #       shutdown.store(true, Ordering::Relaxed);
     ///     }
+    ///     Ok::<_, tenure_blocking::Error>(())
     /// })?;
     /// # Ok(()) }
     /// ```
@@ -58,15 +60,15 @@ impl BlockingRequest {
     /// the leader.
     ///
     /// # Errors
-    /// Errors that waiting cannot fix: [`Error::Denied`], [`Error::Misconfigured`],
-    /// [`Error::Protocol`], [`Error::Closed`], [`Error::Forked`].
-    pub fn lead<T>(
+    /// Same as [`tenure_client::Request::lead`].
+    pub fn lead<T, E: From<Error> + Display>(
         self,
         stop: impl Fn() -> bool,
-        mut work: impl FnMut(BlockingHeld) -> T,
-    ) -> Result<Option<T>, Error> {
+        mut work: impl FnMut(BlockingHeld) -> Result<T, E>,
+    ) -> Result<Option<T>, E> {
         let (request, client) = self.into_parts();
         client.check_may_wait()?;
+        let request = leader_request(request)?;
         loop {
             let never = pin!(pending::<()>());
             let mut acquiring = pin!(next_term(&request, never));
@@ -82,9 +84,9 @@ impl BlockingRequest {
                     Some(None) => return Ok(None),
                 }
             };
-            let result = work(lock.held());
-            if let Ok(result) = lock.finish(result) {
-                return Ok(Some(result));
+            let result = as_work_of(&lock, || work(lock.held()));
+            if let Ok(result) = end_term(&request, lock.finish(result)) {
+                return result.map(Some);
             }
         }
     }

@@ -4,8 +4,10 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tenure_client::internal::{self, as_work_of, finish_all, flatten_outcome};
-use tenure_client::{Error, Held, Holder, Lock, LockOptions, Lost, RunError, Wait};
+use tenure_client::internal::{self, WorkScope, finish_all, flatten_outcome};
+use tenure_client::{
+    Error, Held, Holder, Lock, LockOptions, Lost, NotAFuture, ReleaseError, RunError, Wait,
+};
 
 use crate::client::SharedClient;
 use crate::lock::{BlockingHeld, BlockingLock, wait_for_loss};
@@ -13,7 +15,7 @@ use crate::locks::BlockingLocks;
 
 impl BlockingLocks {
     /// Acquires the locks with all these names, or none of them. Waits as long as the default
-    /// options allow. See [`lock_all`](BlockingLocks::lock_all).
+    /// options allow. See [`lock_all`](BlockingLocks::request_all).
     ///
     /// ```
     /// # fn main() -> Result<(), tenure_blocking::Error> {
@@ -30,7 +32,7 @@ impl BlockingLocks {
         &self,
         names: impl IntoIterator<Item: AsRef<[u8]>>,
     ) -> Result<BlockingLockSet, Error> {
-        self.lock_all(names).acquire()
+        self.request_all(names).acquire()
     }
 
     /// Creates a request for the locks with all these names. Duplicate names count once. Set its
@@ -39,7 +41,7 @@ impl BlockingLocks {
     ///
     /// Requests whose names overlap cannot deadlock, because all of them acquire the locks in the
     /// same order.
-    pub fn lock_all(&self, names: impl IntoIterator<Item: AsRef<[u8]>>) -> BlockingRequestAll {
+    pub fn request_all(&self, names: impl IntoIterator<Item: AsRef<[u8]>>) -> BlockingRequestAll {
         let (inner, client) = self.parts();
         BlockingRequestAll {
             inner: inner.lock_all(names),
@@ -48,7 +50,7 @@ impl BlockingLocks {
     }
 }
 
-/// A request for several locks, created by [`BlockingLocks::lock_all`].
+/// A request for several locks, created by [`BlockingLocks::request_all`].
 #[derive(Clone, Debug)]
 #[must_use = "a request does nothing without a verb: run, acquire or try_acquire"]
 pub struct BlockingRequestAll {
@@ -57,7 +59,7 @@ pub struct BlockingRequestAll {
 }
 
 impl BlockingRequestAll {
-    /// Replaces the options of this request.
+    /// Changes the options that `options` sets, as [`tenure_client::Request::options`] does.
     pub fn options(mut self, options: LockOptions) -> BlockingRequestAll {
         self.inner = self.inner.options(options);
         self
@@ -93,7 +95,10 @@ impl BlockingRequestAll {
     ///
     /// # Errors
     /// Same as [`BlockingRequest::run`](crate::BlockingRequest::run).
-    pub fn run<T>(self, work: impl FnOnce(Vec<BlockingHeld>) -> T) -> Result<T, RunError<T>> {
+    pub fn run<T, M>(self, work: impl FnOnce(Vec<BlockingHeld>) -> T) -> Result<T, RunError<T>>
+    where
+        T: NotAFuture<M>, // Block on the future inside the work, or use the async client.
+    {
         self.acquire().map_err(RunError::NotStarted)?.run(work)
     }
 
@@ -101,10 +106,13 @@ impl BlockingRequestAll {
     ///
     /// # Errors
     /// Same as [`BlockingRequest::run_fallible`](crate::BlockingRequest::run_fallible).
-    pub fn run_fallible<T, E: From<Error>>(
+    pub fn run_fallible<T, E: From<Error>, M>(
         self,
         work: impl FnOnce(Vec<BlockingHeld>) -> Result<T, E>,
-    ) -> Result<T, E> {
+    ) -> Result<T, E>
+    where
+        T: NotAFuture<M>, // Block on the future inside the work, or use the async client.
+    {
         flatten_outcome(self.run(work))
     }
 
@@ -113,10 +121,13 @@ impl BlockingRequestAll {
     ///
     /// # Errors
     /// Same as [`BlockingRequest::run_fallible`](crate::BlockingRequest::run_fallible).
-    pub fn run_or_skip<T, E: From<Error>>(
+    pub fn run_or_skip<T, E: From<Error>, M>(
         self,
         work: impl FnOnce(Vec<BlockingHeld>) -> Result<T, E>,
-    ) -> Result<Option<T>, E> {
+    ) -> Result<Option<T>, E>
+    where
+        T: NotAFuture<M>, // Block on the future inside the work, or use the async client.
+    {
         match self.try_acquire() {
             Ok(locks) => flatten_outcome(locks.run(work)).map(Some),
             Err(Error::Taken { .. }) => Ok(None),
@@ -167,18 +178,15 @@ impl BlockingLockSet {
     /// # Errors
     /// Same as [`BlockingLock::release`](crate::BlockingLock::release), for the first lock that was
     /// lost. The other locks are released anyway.
-    pub fn release(self) -> Result<(), Error> {
-        self.client.check_may_wait()?;
+    pub fn release(self) -> Result<(), ReleaseError> {
+        self.client.check_may_wait().map_err(ReleaseError::Other)?;
         self.client.wait_for(self.inner.release())
     }
 
     fn run<T>(self, work: impl FnOnce(Vec<BlockingHeld>) -> T) -> Result<T, RunError<T>> {
         let view = |lock: &Lock| BlockingHeld::new(lock.held(), Arc::clone(&self.client));
         let held = self.locks().iter().map(view).collect();
-        let result = match self.locks().first() {
-            Some(first) => as_work_of(first, || work(held)),
-            None => work(held),
-        };
+        let result = WorkScope::of_set(self.locks()).enter(|| work(held));
         self.client.wait_for(finish_all(self.inner, result))
     }
 }

@@ -22,7 +22,7 @@ impl BlockingLocks {
         keep: impl Into<Keep>,
         work: impl FnOnce(BlockingHeld) -> Result<T, E>,
     ) -> Result<Once<T>, E> {
-        self.lock(name).once(keep, work)
+        self.request(name).once(keep, work)
     }
 
     /// Returns who last ran the work of `once` under this name, and when.
@@ -85,7 +85,7 @@ impl BlockingRequest {
     /// let day = std::time::Duration::from_secs(86_400);
     /// let pay = |receipt: u64| {
     ///     locks
-    ///         .lock("order:42:pay")
+    ///         .request("order:42:pay")
     ///         .once(day, |_held| Ok::<_, tenure::Error>(receipt))
     /// };
     /// assert_eq!((pay(1)?.value, pay(2)?.value), (1, 1));

@@ -1,8 +1,9 @@
 //! Scheduled jobs: `BlockingRequest::schedule`.
 
+use std::fmt::Display;
+
 use tenure_client::Error;
-use tenure_client::internal::Scheduler;
-use tenure_client::internal::may_have_stopped_at_loss;
+use tenure_client::internal::{FailedRun, Scheduler};
 use tenure_client::once::{Schedule, ScheduledRun};
 
 use crate::lock::BlockingHeld;
@@ -23,7 +24,7 @@ impl BlockingRequest {
     ///
     /// # Errors
     /// Same as [`tenure_client::Request::schedule`].
-    pub fn schedule<E>(
+    pub fn schedule<E: Display>(
         self,
         schedule: impl Into<Schedule>,
         mut work: impl FnMut(BlockingHeld, ScheduledRun) -> Result<(), E>,
@@ -33,11 +34,10 @@ impl BlockingRequest {
         let mut scheduler = Scheduler::new(request, schedule.into())?;
         while let Some((plan, lock, run)) = parker::wait(scheduler.next_run())? {
             let view = lock.held();
-            let result = run_claimed(&client, &plan, lock, |held| match work(held, run) {
-                Ok(()) if !may_have_stopped_at_loss(&view) => Ok(()),
-                _ => Err(()),
+            let result = run_claimed(&client, &plan, lock, |held| {
+                FailedRun::check(work(held, run), &view)
             });
-            scheduler.end_run(matches!(result, Ok(Ok(_))))?;
+            scheduler.end_run(result.unwrap_or_else(|error| Err(error.into())).err())?;
         }
         Ok(())
     }

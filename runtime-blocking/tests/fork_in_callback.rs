@@ -33,7 +33,7 @@ fn rule_s18_process_forked_in_a_callback_does_not_run_the_driver() {
     // The server does not reply correctly to renewals, so the client loses the lock at the first
     // one.
     let acquire = |name, renew_every| {
-        let request = locks.lock(name).renew_every(renew_every);
+        let request = locks.request(name).renew_every(renew_every);
         request.reply_timeout(TIMEOUT).acquire().unwrap()
     };
     let other = acquire("b", Duration::from_secs(1));

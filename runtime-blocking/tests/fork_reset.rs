@@ -40,7 +40,7 @@ fn rule_s5_abandoned_connection_is_reset_even_if_a_forked_process_shares_it() {
         }
         Fork::Parent(child) => child,
     };
-    let lock = locks.lock("a").wait(TIMEOUT).acquire().unwrap();
+    let lock = locks.request("a").wait(TIMEOUT).acquire().unwrap();
     let end = ended.recv_timeout(TIMEOUT).unwrap();
     assert_eq!(end, Some(io::ErrorKind::ConnectionReset));
     lock.release().unwrap();

@@ -110,7 +110,7 @@ impl Subject<'_> {
         add_neighbour: impl FnOnce(),
     ) -> BenchResult<()> {
         let holder = (self.connect)()?;
-        let hold = |name: u8| holder.lock(name.to_string()).lease(LEASE).acquire();
+        let hold = |name: u8| holder.request(name.to_string()).lease(LEASE).acquire();
         let _held = (0..10).map(hold).collect::<Result<Vec<_>, _>>()?;
         let locks = (self.connect)()?;
         let measure = || -> BenchResult<Vec<f64>> {
@@ -152,7 +152,13 @@ fn pair(locks: &BlockingLocks) -> BenchResult<()> {
 fn wait(locks: &BlockingLocks, name_count: usize) -> BenchResult<u32> {
     thread::scope(|scope| {
         for name in 0..name_count {
-            scope.spawn(move || locks.lock(name.to_string()).wait(WAIT).acquire().is_err());
+            scope.spawn(move || {
+                locks
+                    .request(name.to_string())
+                    .wait(WAIT)
+                    .acquire()
+                    .is_err()
+            });
         }
     });
     Ok(u32::try_from(WAIT.as_secs())?)

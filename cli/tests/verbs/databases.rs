@@ -621,7 +621,7 @@ fn user_without_a_row_level_security_policy_is_advised_to_create_one() {
     };
 
     let locks = database.connect();
-    let request = locks.lock("held").lease(Duration::from_secs(3_600));
+    let request = locks.request("held").lease(Duration::from_secs(3_600));
     let _lock = request.acquire().unwrap();
     administrator.run("create role maker login; create role monitor login; create role colleague");
     on_each_table("alter table TABLE owner to maker; grant all on TABLE to monitor");

@@ -99,7 +99,7 @@ pub(crate) fn connect(server: &Server, label: &str) -> BlockingLocks {
 /// Acquires a lock with a lease of one minute.
 pub(crate) fn acquire(locks: &BlockingLocks, name: impl AsRef<OsStr>) -> BlockingLock {
     use std::os::unix::ffi::OsStrExt as _;
-    let request = locks.lock(name.as_ref().as_bytes()).lease(MINUTE);
+    let request = locks.request(name.as_ref().as_bytes()).lease(MINUTE);
     request.try_acquire().acquired().unwrap()
 }
 

@@ -94,7 +94,14 @@ fn crashed_holder_is_shown_as_overdue_and_replaced_after_one_watched_lease() {
     let run = |words: &[&str]| answer_of(&mut tenure_on(&url, words));
     let locks = tenure::blocking::connect(&url).unwrap();
     let _alive = hold(&locks, "alive");
-    crash(locks.lock("job").lease(lease).wait(LONG).acquire().unwrap());
+    crash(
+        locks
+            .request("job")
+            .lease(lease)
+            .wait(LONG)
+            .acquire()
+            .unwrap(),
+    );
     wait_until("the lock is overdue", || {
         run(&["status", "job"]).1.contains("Lease:   overdue")
     });

@@ -21,7 +21,7 @@ fn renewed_lock_result_and_minimum_hold_survive_a_durable_restart() {
 
     // The key looks like that of an old holder: the TTL of its last `SET` ends soon.
     let locks = connect(&server.url()).unwrap();
-    let lock = locks.lock("old").lease(60 * MINUTE).acquire().unwrap();
+    let lock = locks.request("old").lease(60 * MINUTE).acquire().unwrap();
     let mut client = server.client().unwrap();
     let token = String::from_utf8(client.get("lock:old").unwrap().unwrap()).unwrap();
     let first_lease = Duration::from_secs(5);

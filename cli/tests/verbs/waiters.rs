@@ -34,7 +34,7 @@ fn check_permits_and_waiters(url: &str) {
     let holder = connect(url, "holder");
     let permit = |limit| {
         holder
-            .lock("pool")
+            .request("pool")
             .lease(MINUTE)
             .limit(limit)
             .fenced()
@@ -52,7 +52,7 @@ fn check_permits_and_waiters(url: &str) {
     assert!(found.get("waiters").is_none(), "{found}");
     thread::scope(|scope| {
         for (count, label) in [(1, "z"), (2, "a")] {
-            let request = connect(url, label).lock("pool").limit(2).wait(MINUTE);
+            let request = connect(url, label).request("pool").limit(2).wait(MINUTE);
             scope.spawn(move || request.acquire().unwrap().release().unwrap());
             assert!(eventually(MINUTE, || waiters(url, "pool").len() == count));
         }
@@ -73,7 +73,7 @@ fn check_permits_and_waiters(url: &str) {
         first.release().unwrap();
         second.release().unwrap();
     });
-    let _reader = holder.lock("readers").shared().acquire().unwrap();
+    let _reader = holder.request("readers").shared().acquire().unwrap();
     assert_eq!(status(url, "readers").get("permits"), None);
 }
 

@@ -227,7 +227,7 @@ fn watch_fails_at_once_if_access_is_denied() {
 fn watch_shows_every_holder_of_a_shared_lock() {
     let server = server();
     let acquire_shared = |label: &str| {
-        let request = connect(&server, label).lock("a").shared().lease(MINUTE);
+        let request = connect(&server, label).request("a").shared().lease(MINUTE);
         request.try_acquire().acquired().unwrap()
     };
     let first = acquire_shared("one");

@@ -4,6 +4,7 @@ use crate::api::lock::Held;
 use crate::api::work_scope::as_work_of;
 use crate::state::losses::LossWatch;
 use crate::types::error::Error;
+use crate::types::misuse::NotAFuture;
 
 impl Held {
     /// Wraps blocking work, so that the lock stays held until the work has returned. Pass the
@@ -17,9 +18,7 @@ impl Held {
     /// leader can step down. The lock then protects the work only for the rest of its lease, so
     /// long work should [`check`](Held::check) it between its steps.
     ///
-    /// **This is not for async work.** If `work` returns a future or a stream, the lock is kept
-    /// only for that call, and not while the result is polled. Move the guard into the task
-    /// instead.
+    /// For async work, move the guard into the task instead.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -36,9 +35,10 @@ impl Held {
     /// If the lock is not held when the closure is called, the work does not start, and the closure
     /// returns the error of [`check`](Held::check). If the lock is lost while the work runs, it
     /// returns [`Error::FinishedAfterLoss`].
-    pub fn keep_for<T, F>(&self, work: F) -> impl FnOnce() -> Result<T, Error> + use<T, F>
+    pub fn keep_for<T, F, M>(&self, work: F) -> impl FnOnce() -> Result<T, Error> + use<T, F, M>
     where
         F: FnOnce(&Held) -> T,
+        T: NotAFuture<M>, // For async work, move the guard into the task.
     {
         // The work is first, so that what it owns is dropped under the lock even if it never runs.
         let work_and_keeper = (work, Keeper::new(self));

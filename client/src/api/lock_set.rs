@@ -16,8 +16,9 @@ use crate::api::lock::{Held, Lock};
 use crate::api::locks::{Locks, Request};
 use crate::state::withdrawal::{Patience, SetCaller};
 use crate::state::without_blocking;
-use crate::types::error::{Error, Lost, or_taken};
+use crate::types::error::{Error, Lost, ReleaseError, or_taken};
 use crate::types::options::LockOptions;
+use crate::types::verb::Verb;
 
 impl Locks {
     /// Waits until all these locks are acquired.
@@ -56,7 +57,7 @@ impl Locks {
         RequestAll {
             locks: self.clone(),
             names: names.collect(),
-            options: self.defaults().clone(),
+            options: LockOptions::new(),
         }
     }
 }
@@ -84,9 +85,9 @@ impl IntoFuture for RequestAll {
 }
 
 impl RequestAll {
-    /// Replaces all options, including the defaults of the client.
+    /// Changes the options that `options` sets, as [`Request::options`] does.
     pub fn options(mut self, options: LockOptions) -> RequestAll {
-        self.options = options;
+        self.options.change(options);
         self
     }
 
@@ -107,8 +108,9 @@ impl RequestAll {
     /// # Cancellation
     /// Dropping the future releases the locks that were acquired so far.
     pub async fn acquire(mut self) -> Result<LockSet, Error> {
+        self.settle(Verb::Acquire)?;
         self.options = self.options.fair();
-        let deadline = match self.options.wait {
+        let deadline = match self.options.wait_or_default() {
             Wait::Forever => None,
             Wait::For(limit) => Some(self.locks.now() + limit),
             Wait::Now => Some(self.locks.now()),
@@ -174,7 +176,8 @@ impl RequestAll {
     ///
     /// # Errors
     /// See [`Request::try_acquire`].
-    pub async fn try_acquire(self) -> Result<LockSet, Error> {
+    pub async fn try_acquire(mut self) -> Result<LockSet, Error> {
+        self.settle(Verb::Try)?;
         let locks = until_received(|locks| self.try_each(locks)).await?;
         Ok(locks.into_lock_set(self.options.time_limit))
     }
@@ -202,7 +205,8 @@ impl RequestAll {
         locks: &mut AcquiredSoFar,
     ) -> Result<Option<Holder>, Error> {
         let names = self.names.iter().skip(locks.held.len()).take(count);
-        let attempts = Vec::from_iter(names.map(|name| self.request(name).try_acquire()));
+        let attempts =
+            Vec::from_iter(names.map(|name| self.request(name).wait(Wait::Now).acquire()));
         let held_before = locks.held.len();
         let mut acquired_count = attempts.len();
         let mut holder = Ok(None);
@@ -225,8 +229,14 @@ impl RequestAll {
         holder
     }
 
+    fn settle(&mut self, verb: Verb) -> Result<(), Error> {
+        self.options
+            .settle(verb, self.locks.defaults.take().as_deref())
+    }
+
     fn request(&self, name: &[u8]) -> Request {
-        let mut request = self.locks.lock(name).options(self.options.clone());
+        let mut request = self.locks.lock(name);
+        request.options = self.options.clone();
         // The time limit begins when all locks are held.
         request.options.time_limit = None;
         request
@@ -391,7 +401,7 @@ impl LockSet {
     /// # Errors
     /// Fails like [`Lock::release`] if a lock was lost. If several releases fail, returns the first
     /// error. The client still releases the other locks.
-    pub async fn release(mut self) -> Result<(), Error> {
+    pub async fn release(mut self) -> Result<(), ReleaseError> {
         let releases = Vec::from_iter(self.0.drain(..).map(Lock::release));
         let mut first_error = None;
         join_all(releases, |_, released| {

@@ -1,13 +1,15 @@
 //! [`RequestAll::run`]: runs work under several locks.
 
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker};
 
 use crate::api::lock::{Held, Lock};
 use crate::api::lock_set::{LockSet, RequestAll};
 use crate::api::run::{RunError, flatten_outcome};
+use crate::api::work_scope::WorkScope;
 use crate::types::error::{Error, Lost};
+use crate::types::misuse::NotAFuture;
 
 impl RequestAll {
     /// Acquires all locks, runs `work`, and releases them. Cancels the work if any of them is lost.
@@ -26,10 +28,11 @@ impl RequestAll {
     ///
     /// # Errors
     /// See [`Request::run`](crate::Request::run).
-    pub async fn run<F, Fut>(self, work: F) -> Result<Fut::Output, RunError<Fut::Output>>
+    pub async fn run<F, Fut, M>(self, work: F) -> Result<Fut::Output, RunError<Fut::Output>>
     where
         F: FnOnce(Vec<Held>) -> Fut,
         Fut: Future,
+        Fut::Output: NotAFuture<M>, // Await the future inside the work.
     {
         let locks = self.acquire().await.map_err(RunError::NotStarted)?;
         locks.run(work).await
@@ -39,12 +42,13 @@ impl RequestAll {
     ///
     /// # Errors
     /// See [`Request::run_fallible`](crate::Request::run_fallible).
-    pub async fn run_fallible<T, E: From<Error>, Fut>(
+    pub async fn run_fallible<T, E: From<Error>, Fut, M>(
         self,
         work: impl FnOnce(Vec<Held>) -> Fut,
     ) -> Result<T, E>
     where
         Fut: Future<Output = Result<T, E>>,
+        T: NotAFuture<M>, // Await the future inside the work.
     {
         flatten_outcome(self.run(work).await)
     }
@@ -54,12 +58,13 @@ impl RequestAll {
     ///
     /// # Errors
     /// See [`Request::run_fallible`](crate::Request::run_fallible).
-    pub async fn run_or_skip<T, E: From<Error>, Fut>(
+    pub async fn run_or_skip<T, E: From<Error>, Fut, M>(
         self,
         work: impl FnOnce(Vec<Held>) -> Fut,
     ) -> Result<Option<T>, E>
     where
         Fut: Future<Output = Result<T, E>>,
+        T: NotAFuture<M>, // Await the future inside the work.
     {
         match self.try_acquire().await {
             Ok(locks) => flatten_outcome(locks.run(work).await).map(Some),
@@ -87,7 +92,7 @@ impl LockSet {
         }
     }
 
-    async fn run_until_lost<F: Future>(&self, work: Pin<&mut F>) -> Result<F::Output, Lost> {
+    async fn run_until_lost<F: Future>(&self, mut work: Pin<&mut F>) -> Result<F::Output, Lost> {
         let Some(first) = self.locks().first() else {
             return Ok(work.await);
         };
@@ -105,7 +110,9 @@ impl LockSet {
                 Poll::Pending => self.loss(),
             }
         };
-        first.run_until(work, find_loss).await
+        let scope = WorkScope::of_set(self.locks());
+        let work = poll_fn(|cx| scope.clone().enter(|| work.as_mut().poll(cx)));
+        first.run_until(pin!(work), find_loss).await
     }
 
     /// Reads the clock, so it finds a loss that the driver has not noticed yet.

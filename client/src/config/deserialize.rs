@@ -75,7 +75,7 @@ impl<'de> Deserialize<'de> for LockOptions {
             }
         };
         let options = fields.apply(options);
-        options.lease.build().map_err(Error::custom)?;
+        options.timing().build().map_err(Error::custom)?;
         Ok(options)
     }
 }

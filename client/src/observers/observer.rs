@@ -400,6 +400,15 @@ pub enum Event<'a> {
         /// meanwhile.
         error: &'a Error,
     },
+    /// A term of [`lead`](crate::Request::lead) or a run of `schedule` has failed, or an error has
+    /// ended their loop. A client without observers writes a line to standard error instead.
+    #[non_exhaustive]
+    WorkFailed {
+        /// The lock. It has no [context](ObservedLock::context).
+        lock: ObservedLock<'a>,
+        /// The text of the error.
+        error: &'a str,
+    },
 }
 
 impl<'a> Event<'a> {
@@ -427,6 +436,7 @@ impl<'a> Event<'a> {
             | Event::Once { lock, .. }
             | Event::CutOff { lock }
             | Event::ResultDropped { lock, .. }
+            | Event::WorkFailed { lock, .. }
             | Event::Abandoned { lock, .. } => Some(*lock),
         }
     }

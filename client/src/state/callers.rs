@@ -35,7 +35,7 @@ impl<M: Backend, R: Runtime> ClientOps for Shared<M, R> {
             let details = LockDetails {
                 store: self.store_name,
                 metric_name: options.metric_name,
-                limits: Some((options.wait, options.lease)),
+                limits: Some((options.wait_or_default(), options.timing())),
                 has_time_limit: false.into(),
                 contexts: Vec::new(),
             };
@@ -54,7 +54,7 @@ impl<M: Backend, R: Runtime> ClientOps for Shared<M, R> {
             state.send_or_batch(now);
             Ok(lock_state.is_pending() && state.try_read_own_reply(cx))
         });
-        match options.wait {
+        match options.wait_or_default() {
             Wait::For(limit) if limit < self.min_wait_for_own_calls => {
                 without_blocking(|| self.run_calls(driver_ended));
             }
@@ -195,6 +195,10 @@ impl<M: Backend, R: Runtime> ClientOps for Shared<M, R> {
             });
             self.with_state(|state| state.report(&lock_state, Some(change), Duration::ZERO));
         }
+    }
+
+    fn has_observers(&self) -> bool {
+        !self.observers.is_empty()
     }
 
     fn finish_in_driver(&self, task: Task) {

@@ -53,6 +53,7 @@ pub(crate) enum LockChange {
     Abandoned,
     CutOff,
     ResultDropped(Error),
+    WorkFailed(Box<str>),
     Once(Option<Origin>, Box<(Option<Error>, Option<SystemTime>)>),
 }
 
@@ -205,6 +206,7 @@ impl LockChange {
             LockChange::Abandoned => Event::Abandoned { lock, held },
             LockChange::CutOff => Event::CutOff { lock },
             LockChange::ResultDropped(ref error) => Event::ResultDropped { lock, error },
+            LockChange::WorkFailed(ref error) => Event::WorkFailed { lock, error },
             LockChange::Once(origin, ref details) => Event::Once {
                 lock,
                 origin,

@@ -110,6 +110,7 @@ impl Observer for Tracing {
                 warn!(parent: None, %lock, %error,
                     "the work is done, but its result was not stored, so it may run again");
             }
+            Event::WorkFailed { lock, error } => warn!(parent: None, %lock, error, "work failed"),
             Event::Once { lock, origin, .. } => debug!(parent: None, %lock, ?origin, "once"),
             Event::Dropped { lock, held } => debug!(parent: None, %lock, ?held, "released"),
             Event::PeriodMismatch { lock, mismatch } => warn!(parent: None, %lock, "{mismatch}"),

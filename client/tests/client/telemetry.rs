@@ -60,7 +60,7 @@ async fn record_every_metric(config: &Config) {
     }
     let leader = locks
         .lock("scheduler")
-        .lead(pending::<()>(), |_| pending::<()>());
+        .lead(pending::<()>(), |_| pending::<Result<(), Error>>());
     tokio::spawn(leader);
     tokio::time::sleep(wait).await;
     locks.drain(wait).await;

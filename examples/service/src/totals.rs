@@ -10,7 +10,7 @@ use tenure::{Held, Locks};
 /// Competes for the lead until the client drains. Fails only if waiting cannot help, for example
 /// without a permission.
 pub(crate) async fn lead(locks: Locks, database: PgPool) -> Result<()> {
-    let work = async move |term: Held| {
+    let work = async move |term: Held| -> Result<()> {
         loop {
             if let Err(error) = count(&database, &term).await {
                 eprintln!("totals: {error:#}");

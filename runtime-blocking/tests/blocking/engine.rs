@@ -198,7 +198,7 @@ fn commands_of_a_lock_set_reach_the_store_in_batches() -> Result<(), Error> {
         open_engine(runtime, config, store)
     })?;
     // With batches of 10, a dropped set needs more jobs than one guard would execute.
-    let request = locks.lock_all((0..100).map(|number| number.to_string()));
+    let request = locks.request_all((0..100).map(|number| number.to_string()));
     let expect_batches = || {
         let sizes = Vec::from_iter(batch_sizes.try_iter());
         assert!(sizes.iter().sum::<usize>() == 100, "{sizes:?}");
@@ -231,7 +231,7 @@ fn rule_s1_thread_of_the_driver_never_calls_the_store() -> Result<(), Error> {
         open_engine(runtime, config, store)
     })?;
     let lock = locks
-        .lock("a")
+        .request("a")
         .renew_every(Duration::from_millis(10))
         .acquire()?;
     let renewer = threads.recv_timeout(TIMEOUT).unwrap();

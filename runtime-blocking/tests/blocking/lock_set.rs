@@ -48,7 +48,7 @@ fn dropped_or_refused_set_returns_when_its_own_locks_are_released() {
         let open = |runtime, config: &_| engine::open_with(runtime, config, store);
         let locks = &open_with(&config(), open).unwrap();
         let names = (0..SET_SIZE).map(|number| format!("{number}-of-set"));
-        let request = locks.lock_all(names.chain(last_name));
+        let request = locks.request_all(names.chain(last_name));
 
         let has_ended = &AtomicBool::new(false);
         let calls = thread::scope(|scope| {

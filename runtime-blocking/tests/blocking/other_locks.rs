@@ -13,7 +13,7 @@ fn charge(
     name: &str,
     work: impl FnOnce() -> Result<(), Error>,
 ) -> Result<Origin, Error> {
-    let request = locks.lock(name).at_most_once();
+    let request = locks.request(name).at_most_once();
     Ok(request.once(KEEP, |_| work())?.origin)
 }
 
@@ -27,7 +27,7 @@ fn lose(locks: &BlockingLocks, held: &BlockingHeld) {
 fn rule_s26_work_that_finishes_after_the_loss_of_an_inner_lock_does_not_run_again() {
     let locks = tenure_blocking::memory();
     let work = || {
-        locks.lock("account").run_fallible(|account| {
+        locks.request("account").run_fallible(|account| {
             lose(&locks, &account);
             Ok(())
         })
@@ -39,7 +39,7 @@ fn rule_s26_work_that_finishes_after_the_loss_of_an_inner_lock_does_not_run_agai
 #[test]
 fn rule_s26_end_of_a_term_interrupts_only_the_charge_in_progress() {
     let locks = tenure_blocking::memory();
-    let batch = locks.lock("term").run(|term| {
+    let batch = locks.request("term").run(|term| {
         let in_progress = || {
             lose(&locks, &term);
             term.check()

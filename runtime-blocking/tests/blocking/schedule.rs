@@ -18,7 +18,7 @@ fn threads_retry_a_job_until_it_succeeds_and_end_with_a_drain() {
     let schedule = Schedule::new(period).retry_after(Duration::from_secs(1));
     let (locks, (sender, runs)) = (tenure_blocking::memory(), channel());
     let threads = [(); 3].map(|()| {
-        let (request, schedule, sender) = (locks.lock("job"), schedule.clone(), sender.clone());
+        let (request, schedule, sender) = (locks.request("job"), schedule.clone(), sender.clone());
         thread::spawn(move || {
             request.schedule(schedule, |_held, run| {
                 assert!(run.period.contains(&SystemTime::now()));

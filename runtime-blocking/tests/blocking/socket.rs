@@ -39,7 +39,7 @@ fn rule_s5_abandoned_connection_is_reset_even_if_a_thread_waits_on_it() {
     let config = peer.config().reply_timeout(Duration::from_millis(100));
     let locks = tenure_blocking::connect_config(&config).unwrap();
     let waiting = thread::spawn({
-        let request = locks.lock("a").wait(2 * TIMEOUT);
+        let request = locks.request("a").wait(2 * TIMEOUT);
         move || request.acquire()
     });
     let end = ended.recv_timeout(TIMEOUT).unwrap();

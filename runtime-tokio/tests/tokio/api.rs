@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tenure_client::{
     Acquire, Cause, Config, Error, Event, Held, Lock, LockOptions, Locks, Observer, Release,
-    Request, RunError, Wait, WaitLost,
+    ReleaseError, Request, RunError, Wait, WaitLost,
 };
 use tenure_support::Attempted;
 use tenure_tokio::{memory, memory_config};
@@ -195,7 +195,7 @@ async fn maximum_hold_time_ends_the_lock_with_its_own_cause() {
         "the lock was held for too long"
     );
     assert!(begin.elapsed() >= 45 * SECOND, "the lock ended too early");
-    assert!(matches!(lock.release().await, Err(Error::Lost(_))));
+    assert!(matches!(lock.release().await, Err(ReleaseError::Lost(_))));
 }
 
 #[tokio::test(start_paused = true)]
@@ -312,7 +312,7 @@ fn client_that_outlives_its_runtime_reports_at_once_that_it_is_closed() {
         assert_eq!(locks.try_acquire("b").await.unwrap_err(), Error::Closed);
         assert_eq!(lock.lost().await.cause, Cause::Closed);
         assert!(!locks.close_within(SECOND).await);
-        assert!(matches!(lock.release().await, Err(Error::Lost(_))));
+        assert!(matches!(lock.release().await, Err(ReleaseError::Lost(_))));
     });
 }
 

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tenure_client::{Error, Locks};
+use tenure_client::{Error, LockOptions, Locks};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -53,7 +53,7 @@ async fn leader_that_lost_its_lock_stops_its_work_before_it_tries_to_lead_again(
                 let term = Term::begin(&log, who);
                 async move {
                     let _term = term;
-                    pending::<()>().await
+                    pending::<Result<(), Error>>().await
                 }
             });
             led.await
@@ -89,13 +89,15 @@ async fn next_leader_starts_when_the_work_returns_and_has_a_higher_fence() {
         let led = first.lock("scheduler").lead(pending::<()>(), async |term| {
             started.notify_one();
             sleep(HOUR).await;
-            (term.fence(), Instant::now())
+            Ok::<_, Error>((term.fence(), Instant::now()))
         });
         led.await
     });
     has_started.notified().await;
     let request = locks.lock("scheduler");
-    let led = request.lead(pending::<()>(), async |term| (term.fence(), Instant::now()));
+    let led = request.lead(pending::<()>(), async |term| {
+        Ok::<_, Error>((term.fence(), Instant::now()))
+    });
     let (second, started_at) = led.await.unwrap().unwrap();
     let (first, ended) = first.await.unwrap().unwrap().unwrap();
     assert!(second > first && first.is_some());
@@ -107,9 +109,12 @@ async fn stop_signal_ends_the_wait_to_lead_but_not_the_work() {
     let locks = tenure_tokio::memory();
     let lock = locks.acquire("scheduler").await.unwrap();
     let started_at = Instant::now();
-    let request = locks.lock("scheduler").wait(Duration::from_secs(1));
+    let request = locks
+        .clone()
+        .with_defaults(LockOptions::new().wait(Duration::from_secs(1)))
+        .lock("scheduler");
     let led = request.lead(sleep(HOUR), async |_| panic!("somebody else leads"));
-    assert_eq!(led.await, Ok::<Option<()>, _>(None));
+    assert_eq!(led.await, Ok::<Option<()>, Error>(None));
     assert!(
         started_at.elapsed() >= HOUR,
         "it waits however long it takes"
@@ -118,7 +123,7 @@ async fn stop_signal_ends_the_wait_to_lead_but_not_the_work() {
 
     let led = locks.lock("scheduler").lead(sleep(HOUR), async |term| {
         sleep(HOUR * 2).await;
-        term.is_held()
+        Ok::<_, Error>(term.is_held())
     });
     assert_eq!(led.await, Ok(Some(true)));
 }
@@ -126,11 +131,11 @@ async fn stop_signal_ends_the_wait_to_lead_but_not_the_work() {
 #[tokio::test(start_paused = true)]
 async fn lead_returns_permanent_errors() {
     let locks = tenure_tokio::memory();
-    let led = locks.lock("").lead(pending::<()>(), async |_| ());
+    let led = locks.lock("").lead(pending::<()>(), async |_| Ok(()));
     assert!(matches!(led.await, Err(Error::Misconfigured(_))));
-    let led = locks
-        .lock("a")
-        .lead(pending::<()>(), async |_| locks.close_within(HOUR).await);
+    let led = locks.lock("a").lead(pending::<()>(), async |_| {
+        Ok(locks.close_within(HOUR).await)
+    });
     assert_eq!(led.await, Err(Error::Closed));
 }
 
@@ -153,6 +158,7 @@ async fn at_most_one_leader_works_despite_losses_shutdowns_and_panics() {
                     let duration = term.fence().unwrap_or_default() * seed % 900;
                     sleep(Duration::from_millis(duration)).await;
                     assert!(!duration.is_multiple_of(7), "some work panics");
+                    Ok::<_, Error>(())
                 }
             });
             led.await
@@ -204,7 +210,7 @@ impl Drop for Working {
 async fn leaders_step_down_and_candidates_give_up_when_the_client_drains() {
     let locks = tenure_tokio::memory();
     let request = || locks.lock("scheduler");
-    let (never, work) = (pending::<()>, |_| pending::<()>());
+    let (never, work) = (pending::<()>, |_| pending::<Result<(), Error>>());
     let leader = tokio::spawn(locks.lock("other").lead_once(never(), work));
     let candidates = [(); 2].map(|()| tokio::spawn(request().lead(never(), work)));
     sleep(HOUR).await;
@@ -222,13 +228,13 @@ async fn spawned_leaders_can_borrow_and_change_their_state() {
     struct Scheduler(Locks, u32);
     impl Scheduler {
         /// Loses its first two terms.
-        async fn tick(&mut self, _: tenure_client::Held) -> u32 {
+        async fn tick(&mut self, _: tenure_client::Held) -> Result<u32, Error> {
             self.1 += 1;
             if self.1 < 3 {
                 self.0.force_release("scheduler").await.unwrap();
                 pending::<()>().await;
             }
-            self.1
+            Ok(self.1)
         }
     }
     let locks = tenure_tokio::memory();
@@ -238,14 +244,16 @@ async fn spawned_leaders_can_borrow_and_change_their_state() {
         let lost = request()
             .lead_once(never(), |term| scheduler.tick(term))
             .await;
-        assert!(matches!(lost, Err(tenure_client::RunError::Interrupted(_))));
+        assert!(matches!(lost, Err(Error::Lost(_))));
         let ticks = request()
             .lead_mut(never(), async move |term| scheduler.tick(term).await)
             .await;
         let name = String::from("web-1");
         (
             ticks,
-            request().lead_mut(never(), async move |_| name.len()).await,
+            request()
+                .lead_mut(never(), async move |_| Ok::<_, Error>(name.len()))
+                .await,
         )
     });
     assert_eq!(task.await.unwrap(), (Ok(Some(3)), Ok(Some(5))));

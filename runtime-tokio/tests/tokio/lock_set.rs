@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tenure_client::{Cause, Error, Locks, Wait};
+use tenure_client::{Cause, Error, Locks, ReleaseError, Wait};
 use tokio::time::{Instant, sleep};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -90,7 +90,7 @@ async fn lock_set_reports_the_first_loss_and_keeps_the_other_locks() {
     assert!(!held.is_held());
     assert_eq!(held.check(), Err(Error::Lost(lost)));
     assert!(held.get("a").unwrap().is_held() && held.get("c").unwrap().is_held());
-    assert!(matches!(held.release().await, Err(Error::Lost(_))));
+    assert!(matches!(held.release().await, Err(ReleaseError::Lost(_))));
     assert!(is_free(&locks, "a").await && is_free(&locks, "c").await);
 }
 

@@ -23,7 +23,7 @@ fn erase<'a>(future: impl Future + 'a) -> LocalBoxFuture<'a, ()> {
 type Call = fn(&Locks) -> LocalBoxFuture<'_, ()>;
 
 const TRY: Call = |locks| erase(locks.try_acquire("a"));
-const LEAD: Call = |locks| erase(locks.lock("a").lead(pending::<()>(), |_| ready(())));
+const LEAD: Call = |locks| erase(locks.lock("a").lead(pending::<()>(), |_| done()));
 const SCHEDULE: Call = |locks| erase(locks.lock("a").schedule(Period::days(1), |_, _| done()));
 
 const CALLS: [(&str, Call); 11] = [

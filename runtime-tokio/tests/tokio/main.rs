@@ -3,13 +3,16 @@
 mod api;
 mod blocked_workers;
 mod custom_transport;
+mod failures;
 mod kit_paused;
 mod large_work;
 mod lead;
 mod lock_set;
 mod loops;
 mod observer;
+mod options;
 mod other_locks;
+mod own_lock;
 mod shared;
 mod stalls;
 mod time;

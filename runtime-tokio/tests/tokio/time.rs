@@ -10,7 +10,7 @@ use tenure_client::once::Period;
 use tenure_client::runtime::Runtime as _;
 use tenure_client::runtime::memory_with;
 use tenure_client::{
-    Cause, Config, Error, Event, Held, LockOptions, Locks, Observer, RunError, Wait,
+    Cause, Config, Error, Event, Held, LockOptions, Locks, Observer, ReleaseError, RunError, Wait,
 };
 use tenure_support::Attempted;
 use tenure_tokio::TokioRuntime;
@@ -105,7 +105,9 @@ async fn lock_ends_before_its_maximum_hold_time_is_over() {
     assert!(start.elapsed() > max_hold - LEASE && start.elapsed() < max_hold);
     assert!(start.elapsed() + lock.stop_window(&lost) <= max_hold);
     assert!(!lock.is_held());
-    assert!(matches!(lock.release().await, Err(Error::Lost(lost)) if lost.cause == Cause::MaxHold));
+    assert!(
+        matches!(lock.release().await, Err(ReleaseError::Lost(lost)) if lost.cause == Cause::MaxHold)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -278,7 +280,7 @@ async fn suspension_beyond_the_lease_ends_the_lock_at_once_and_is_reported_soon(
     sleep(Duration::from_secs(120)).await;
     assert_eq!(machine.count(), (1, renewed));
     assert!(!lock.is_held());
-    assert!(matches!(lock.release().await, Err(Error::Lost(again)) if again == lost));
+    assert!(matches!(lock.release().await, Err(ReleaseError::Lost(again)) if again == lost));
     assert!(machine.locks.try_acquire("a").await.acquired().is_some());
 }
 

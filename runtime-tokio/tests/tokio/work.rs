@@ -125,7 +125,7 @@ async fn leader_steps_down_at_once_but_its_lock_stays_with_its_blocking_work() {
     let (sender, job) = tokio::sync::oneshot::channel();
     let leader = tokio::spawn(locks.lock("a").lead_once(pending::<()>(), |term| {
         drop(sender.send(term.keep_for(|_| ())));
-        pending::<()>()
+        pending::<Result<(), Error>>()
     }));
     let job = job.await.unwrap();
     let drain = tokio::spawn(locks.drain(2 * HOUR));
@@ -176,7 +176,7 @@ async fn drain_reports_work_that_a_close_or_a_shorter_drain_cancels() {
 async fn leader_that_steps_down_counts_as_finished_although_the_client_closes_first() {
     let locks = tenure_tokio::memory();
     let request = locks.lock("a");
-    tokio::spawn(request.lead_once(pending::<()>(), |_| pending::<()>()));
+    tokio::spawn(request.lead_once(pending::<()>(), |_| pending::<Result<(), Error>>()));
     sleep(SECOND).await;
     let drain = locks.drain(HOUR);
     locks.close().await;

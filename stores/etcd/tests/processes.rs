@@ -91,7 +91,7 @@ fn compete(witness: &Witness, number: usize, url: &str) {
     let locks = open_with(&Config::from_url(url).unwrap(), tenure_etcd::open).unwrap();
     let (answers, _) = Witness::of_parent().unwrap();
 
-    let own = acquire(&locks.lock(format!("own {number}")));
+    let own = acquire(&locks.request(format!("own {number}")));
     let held = own.held();
     let input = thread::spawn(move || {
         for _ in io::stdin().lines().map_while(Result::ok) {
@@ -103,8 +103,8 @@ fn compete(witness: &Witness, number: usize, url: &str) {
     });
     witness.note("ready", "");
     let request = match number % 2 {
-        0 => locks.lock("common").fenced(),
-        _ => locks.lock("common").fenced().fair(),
+        0 => locks.request("common").fenced(),
+        _ => locks.request("common").fenced().fair(),
     };
     loop {
         let lock = acquire(&request);

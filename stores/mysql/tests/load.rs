@@ -32,7 +32,7 @@ fn many_fair_waiters_do_not_harm_the_holder_and_are_all_served() {
         let acquire = || {
             server
                 .connect()
-                .lock("a")
+                .request("a")
                 .options(options.clone())
                 .acquire()
         };
@@ -59,13 +59,18 @@ fn idle_waiter_needs_one_connection_and_few_statements() {
     const WAITERS: usize = 20;
     on_both(|server| {
         let holder = server.connect();
-        let held = holder.lock("a").lease(10 * LONG).acquire().unwrap();
-        let fair = holder.lock("b").fair().lease(10 * LONG).acquire().unwrap();
+        let held = holder.request("a").lease(10 * LONG).acquire().unwrap();
+        let fair = holder
+            .request("b")
+            .fair()
+            .lease(10 * LONG)
+            .acquire()
+            .unwrap();
         thread::scope(|scope| {
             for _ in 0..WAITERS / 2 {
                 let wait = || LockOptions::new().wait(LONG);
                 for (name, options) in [("a", wait()), ("b", wait().fair())] {
-                    let request = server.connect().lock(name).options(options);
+                    let request = server.connect().request(name).options(options);
                     scope.spawn(|| drop(request.acquire().unwrap()));
                 }
             }
@@ -91,9 +96,9 @@ fn rule_s9_release_wakes_the_statement_of_the_waiter() {
     on_both(|server| {
         let (ours, theirs) = (server.connect(), server.connect());
         let [first, second] =
-            ["a", "b"].map(|name| theirs.lock(name).lease(10 * LONG).acquire().unwrap());
+            ["a", "b"].map(|name| theirs.request(name).lease(10 * LONG).acquire().unwrap());
         let wait =
-            |locks: &BlockingLocks, name| locks.lock(name).fair().wait(LONG).acquire().unwrap();
+            |locks: &BlockingLocks, name| locks.request(name).fair().wait(LONG).acquire().unwrap();
         thread::scope(|scope| {
             let waiting = scope.spawn(|| wait(&ours, "a"));
             wait_until("it waits", || waiting_statements(server) == 1);

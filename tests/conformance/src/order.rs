@@ -43,7 +43,7 @@ impl Order {
         self.started.fetch_add(1, Ordering::SeqCst);
         let guard = client.acquire(name, options).await?;
         self.grants().push((number, guard.held().fence()));
-        guard.release().await
+        Ok(guard.release().await?)
     }
 
     /// Waits until `count` requests have started, and gives the last one time to enter the queue.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tenure_client::{
     Error, Event, Held, Holder, Inspection, Listed, Lock, LockOptions, Locks, Lost, Observer,
-    OwnerToken, Released, Removed, RunError,
+    OwnerToken, ReleaseError, Released, Removed, RunError,
 };
 use tenure_support::Failure;
 
@@ -205,7 +205,7 @@ pub trait LockApi: Send + Sync + 'static {
     /// Renews the lock now.
     fn renew_now(&self) -> Boxed<Result<(), Error>>;
     /// Releases the lock.
-    fn release(self: Box<Self>) -> Boxed<Result<Released, Error>>;
+    fn release(self: Box<Self>) -> Boxed<Result<Released, ReleaseError>>;
     /// Leaves the lock to expire.
     fn abandon(self: Box<Self>);
 }
@@ -288,7 +288,7 @@ impl LockApi for Lock {
         Box::pin(async move { held.renew_now().await })
     }
 
-    fn release(self: Box<Self>) -> Boxed<Result<Released, Error>> {
+    fn release(self: Box<Self>) -> Boxed<Result<Released, ReleaseError>> {
         Box::pin(Lock::release(*self))
     }
 

@@ -16,7 +16,7 @@ pub const SHORT: Duration = Duration::from_secs(3);
 
 /// Acquires a lock with the lease [`ENDLESS`].
 pub fn hold(locks: &BlockingLocks, name: &str) -> BlockingLock {
-    let request = locks.lock(name).lease(ENDLESS).wait(LONG);
+    let request = locks.request(name).lease(ENDLESS).wait(LONG);
     request.acquire().unwrap()
 }
 
@@ -70,7 +70,7 @@ impl Waiter {
 /// plain locks, and that of `admin` may do everything.
 pub fn assert_denied_requests_fail_alone(locks: &BlockingLocks, admin: &BlockingLocks) {
     let taken = hold(admin, "taken");
-    let waiter = Waiter::start(locks.lock("taken"));
+    let waiter = Waiter::start(locks.request("taken"));
     let use_plain_lock = |name| {
         let lock = hold(locks, name);
         lock.renew_now().unwrap();
@@ -78,7 +78,7 @@ pub fn assert_denied_requests_fail_alone(locks: &BlockingLocks, admin: &Blocking
         lock.release().unwrap();
     };
     let be_denied = |name| {
-        let result = locks.lock(name).shared().try_acquire();
+        let result = locks.request(name).shared().try_acquire();
         assert!(matches!(result, Err(Error::Denied(_))), "{result:?}");
     };
     thread::scope(|scope| {

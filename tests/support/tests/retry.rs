@@ -65,7 +65,7 @@ forged! {
     };
     other_loss_during_a_stall_fails_the_run: 1, || {
         let locks = memory();
-        let lock = locks.lock("a").lease(HOUR).acquire()?;
+        let lock = locks.request("a").lease(HOUR).acquire()?;
         locks.force_release("a")?;
         lock.lost_timeout(Duration::from_secs(60));
         stall()?.assert_held(&lock, "forged");
@@ -81,7 +81,7 @@ forged! {
     wait_that_times_out_is_repeated: 2, || {
         let locks = memory();
         let _held = locks.acquire("a")?;
-        Ok(locks.lock("a").wait(Duration::from_millis(20)).acquire().map(drop)?)
+        Ok(locks.request("a").wait(Duration::from_millis(20)).acquire().map(drop)?)
     };
     lease_that_ends_is_repeated: 2, || Ok(expired()?.check()?);
 }
@@ -103,7 +103,7 @@ fn overlap() -> Result<Witness, Failure> {
 }
 
 fn expired() -> Result<BlockingLock, Error> {
-    let request = memory().lock("a").lease(Duration::from_millis(500));
+    let request = memory().request("a").lease(Duration::from_millis(500));
     let lock = request.no_renew().acquire()?;
     lock.lost_timeout(Duration::from_secs(60));
     Ok(lock)

@@ -178,7 +178,11 @@ async fn take_turn(
             let mut terms = 0;
             let lead = |term| {
                 terms += 1;
-                work(witness, vec![term], limit)
+                let working = work(witness, vec![term], limit);
+                async {
+                    working.await;
+                    Ok::<_, Failure>(())
+                }
             };
             request.lead(std::future::pending::<()>(), lead).await?;
             if terms > 1 {

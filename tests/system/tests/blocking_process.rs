@@ -247,7 +247,10 @@ fn tokio_clients_share_one_watchdog_that_ends_with_them() -> Outcome {
     use tokio::runtime::Builder;
 
     let is_gone = || context_switches(WATCHDOG).is_ok_and(|it| it.is_empty());
-    let short_lock = async |locks: &tenure_client::Locks| locks.acquire("a").await?.release().await;
+    let short_lock = async |locks: &tenure_client::Locks| {
+        let lock = locks.acquire("a").await?;
+        lock.release().await.map_err(tenure_client::Error::from)
+    };
     assert!(eventually(LONG, is_gone));
 
     // Neither paused time nor a client that has never held a lock needs the thread.
@@ -371,8 +374,12 @@ fn removed_node_of_a_cluster_keeps_no_file_open() -> Outcome {
     let at_start = open_files()?;
     // The host name makes the runtime resolve it.
     let locks = tenure_blocking::connect(&format!("redis://localhost:{}", cluster.port(1)))?;
-    let use_all_nodes =
-        || (0..30).try_for_each(|name| locks.acquire(name.to_string())?.release().map(drop));
+    let use_all_nodes = || {
+        (0..30).try_for_each(|name| {
+            locks.acquire(name.to_string())?.release()?;
+            Ok::<_, tenure_client::Error>(())
+        })
+    };
     use_all_nodes()?;
     let with_three_nodes = open_files()?;
     cluster.fail_over_to(3)?;
@@ -576,7 +583,7 @@ fn in_the_child(
     assert_eq!(locks.acquire("b").unwrap_err(), forked);
     assert_eq!(locks.try_acquire("b").unwrap_err(), forked);
     assert_eq!(
-        Error::from(locks.lock("b").run(|_| ()).unwrap_err()),
+        Error::from(locks.request("b").run(|_| ()).unwrap_err()),
         forked
     );
     assert_eq!(locks.ready().unwrap_err(), forked);
@@ -588,7 +595,10 @@ fn in_the_child(
     let lost = lock.lost_timeout(LONG).ok_or("the child reports no loss")?;
     assert_eq!(lost.cause, Cause::Closed);
     assert_eq!(lock.wait_lost()?, lost);
-    assert_eq!(spare.release().unwrap_err(), forked);
+    assert_eq!(
+        tenure_client::Error::from(spare.release().unwrap_err()),
+        forked
+    );
     locks.close();
     // A new client works in the child, and finds the parent's lock taken.
     let new_locks = tenure_blocking::connect(url)?;

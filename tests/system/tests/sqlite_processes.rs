@@ -108,7 +108,7 @@ fn contend(dir: &Path, names: &str) -> Outcome {
     let mut taken = 0_usize;
     while began.elapsed() < CONTENTION_TIME {
         let name = format!("name-{}", (taken * 7 + std::process::id() as usize) % names);
-        let request = locks.lock(&name).lease(LONG);
+        let request = locks.request(&name).lease(LONG);
         let lock = match taken % 3 {
             0 => request.fenced().fair().acquire()?,
             _ => request.fenced().acquire()?,

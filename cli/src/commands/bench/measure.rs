@@ -41,7 +41,7 @@ pub(super) fn acquire_and_release(
                 let mut durations = Histogram::default();
                 while bench_start.elapsed() < max_duration && !stop.load(Relaxed) {
                     let started_at = Instant::now();
-                    let lock = locks.lock(name).lease(lease).wait(MAX_WAIT).acquire()?;
+                    let lock = locks.request(name).lease(lease).wait(MAX_WAIT).acquire()?;
                     lock.release()?;
                     durations.record(started_at.elapsed());
                 }
@@ -87,12 +87,13 @@ pub(super) fn hand_over(
         // it. The thread ends when `round_sender` is dropped.
         let (round_sender, rounds) = channel::<()>();
         let (grant_sender, grants) = channel::<Result<Instant, Error>>();
-        let request = waiter.lock(&name).lease(lease).wait(MAX_WAIT);
+        let request = waiter.request(&name).lease(lease).wait(MAX_WAIT);
         let spawned = thread::Builder::new().spawn_scoped(scope, move || {
             for () in rounds {
                 let grant = request.clone().acquire().and_then(|lock| {
                     let acquired_at = Instant::now();
-                    lock.release().map(|_| acquired_at)
+                    lock.release()?;
+                    Ok(acquired_at)
                 });
                 if grant_sender.send(grant).is_err() {
                     return;
@@ -102,13 +103,13 @@ pub(super) fn hand_over(
         spawned.map_err(ExitError::no_thread)?;
 
         // The holder starts a round only when it has the lock, so that the waiter must wait.
-        let request = holder.lock(&name).lease(lease).wait(MAX_WAIT);
+        let request = holder.request(&name).lease(lease).wait(MAX_WAIT);
         while bench_start.elapsed() < max_duration && !stop.load(Relaxed) {
             let lock = request.clone().acquire()?;
             let _ = round_sender.send(());
             thread::sleep(HOLD_TIME);
             let released_at = Instant::now();
-            lock.release()?;
+            lock.release().map_err(tenure::Error::from)?;
             match grants.recv_timeout(MAX_WAIT * 2) {
                 Ok(acquired_at) => {
                     durations.record(acquired_at?.saturating_duration_since(released_at))

@@ -6,7 +6,7 @@ use std::sync::mpsc::{Receiver, Sender};
 use std::thread;
 use std::time::Instant;
 
-use tenure::{Error, Released};
+use tenure::{ReleaseError, Released};
 
 use super::inbox::RunEvent;
 use super::patience::Patience;
@@ -16,7 +16,7 @@ use super::signals;
 #[derive(Default)]
 pub(super) struct CleanupResult {
     /// The results of the releases that finished in time, by lock name.
-    pub(super) released: BTreeMap<OsString, Result<Released, Error>>,
+    pub(super) released: BTreeMap<OsString, Result<Released, ReleaseError>>,
     /// The first termination signal that `tenure` received while it waited in `run_cleanup`.
     pub(super) signal: Option<i32>,
     /// Whether the closure passed to `run_cleanup` finished before the timeout.

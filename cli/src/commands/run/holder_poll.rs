@@ -97,7 +97,7 @@ impl Probe {
 
         let is_recent = seen.holder.as_ref().is_some_and(|it| self.is_recent(it));
         match locks
-            .lock(probe_name)
+            .request(probe_name)
             .options(self.options.clone())
             .try_acquire()
         {

@@ -5,7 +5,7 @@ use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex};
 
 use tenure::blocking::BlockingLock;
-use tenure::{Error, Holder, Inspection, Lost, Released};
+use tenure::{Error, Holder, Inspection, Lost, ReleaseError, Released};
 
 /// Sends to the current channel of the main thread.
 pub(super) type SharedSender = Arc<Mutex<Sender<RunEvent>>>;
@@ -28,7 +28,7 @@ pub(super) enum RunEvent {
     /// The lock with this name was lost.
     Lost(OsString, Lost),
     /// The name of a lock, and the result of releasing it.
-    Released(OsString, Result<Released, Error>),
+    Released(OsString, Result<Released, ReleaseError>),
     /// The thread that `run_cleanup` started has finished.
     CleanupDone,
     /// A step of `OnceRun` can continue.

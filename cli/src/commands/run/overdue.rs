@@ -26,6 +26,7 @@ pub(super) fn retry_while_overdue(
     locks: &BlockingLocks,
     name: &OsStr,
 ) -> Result<BlockingLock, Error> {
+    let request = request.clone().wait(Duration::ZERO);
     let attempt = || despite_outage(RETRIES, || request.clone().try_acquire(), drop);
     while matches!(result, Err(Error::Taken { .. })) {
         match despite_outage(RETRIES, || locks.inspect(name.as_bytes()), drop)? {

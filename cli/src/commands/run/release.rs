@@ -7,7 +7,7 @@ use std::thread;
 use std::time::Duration;
 
 use tenure::blocking::BlockingLock;
-use tenure::{Cause, Error, Lost};
+use tenure::{Cause, Error, Lost, ReleaseError};
 
 use super::args::RunArgs;
 use super::cleanup::CleanupResult;
@@ -72,7 +72,7 @@ pub(super) fn account_for_late_replies(
             true
         }
         // A lease that has expired after the end of the command is no loss.
-        Err(Error::Lost(lost)) => {
+        Err(ReleaseError::Lost(lost)) => {
             !was_held_to_the_end || !matches!(lost.cause, Cause::Expired { .. })
         }
         Err(_) => true,
@@ -92,7 +92,7 @@ pub(super) fn report_release_results(
         let why = match cleanup.released.get(name) {
             Some(Ok(released)) if released.confirmed => continue,
             // The client releases such a lock too, but reports only the loss.
-            Some(Err(Error::Lost(lost))) if is_time_limit(lost) => {
+            Some(Err(ReleaseError::Lost(lost))) if is_time_limit(lost) => {
                 all_confirmed &= cleanup.is_confirmed;
                 continue;
             }

@@ -290,9 +290,6 @@ fn lock_options(args: &RunArgs, store: Capabilities, reply_timeout: Duration) ->
     if let Some(count) = args.limit {
         options = options.limit(count);
     }
-    if args.at_most_once {
-        options = options.at_most_once();
-    }
     if let Some(min_hold) = args.min_hold {
         options = options.min_hold(min_hold);
     }

@@ -89,7 +89,7 @@ pub(super) fn acquire_all(
 
     while let Some(name) = names.get(acquired.0.len()) {
         // Wait for the first lock that is missing.
-        let request = locks.lock(name.as_bytes()).options(options.clone());
+        let request = locks.request(name.as_bytes()).options(options.clone());
         let request = match args.time_limit {
             Some(limit) if acquired.0.len() == without_time_limit.len() => {
                 request.time_limit(limit)
@@ -128,7 +128,8 @@ pub(super) fn acquire_all(
                 break;
             }
 
-            let request = locks.lock_all(remaining.iter().take(window).map(|name| name.as_bytes()));
+            let request =
+                locks.request_all(remaining.iter().take(window).map(|name| name.as_bytes()));
             spawn_attempts(request.options(options.clone()), waiting.sender.clone())?;
             let held_before = acquired.0.len();
             let result = wait_for_attempts(waiting.inbox, &mut acquired);

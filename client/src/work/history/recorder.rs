@@ -141,6 +141,7 @@ async fn lock(handle: &Arc<Handle>, name: Vec<u8>) -> Result<Lock, Error> {
         handle: Arc::clone(handle),
         name: name.into(),
         options: LockOptions::new().lease(LEASE).wait(WAIT),
+        defaults: None,
         can_store_results: true,
     };
     request

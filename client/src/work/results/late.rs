@@ -77,11 +77,14 @@ impl Late {
     fn new_request(&self, until: Tick) -> Result<Request, Error> {
         let of_run = &self.request.options;
         let mut options = LockOptions::new()
-            .lease(of_run.lease.build()?.lease())
+            .lease(of_run.timing().build()?.lease())
             .wait(until.saturating_since(self.request.handle.now()));
-        options.options.replicas = of_run.options.replicas;
-        options.options.fair_waiter_lease = of_run.options.fair_waiter_lease;
-        let request = self.request.clone().options(options);
+        (options.replicas, options.is_on_disk) = (of_run.replicas, of_run.is_on_disk);
+        options.waiter_lease = of_run.for_core().fair_waiter_lease;
+        let request = Request {
+            options,
+            ..self.request.clone()
+        };
         Ok(request.while_draining().metric_name("tenure-late"))
     }
 

@@ -84,7 +84,7 @@ where
     runtime.spawn(service(locks, Work { began, end }));
     let held = held.recv_timeout(wait::LONG).unwrap();
 
-    let attempt = rival.lock(held.name()).wait(LEASE * 3 / 2).acquire();
+    let attempt = rival.request(held.name()).wait(LEASE * 3 / 2).acquire();
     stalls.assert_held(&held, &String::from_utf8_lossy(held.name()));
     assert!(matches!(attempt, Err(Error::Taken { .. })), "{attempt:?}");
 }
@@ -139,6 +139,6 @@ fn grant_to_the_next_task_is_read_while_the_last_holder_blocks() {
     });
     has_dropped.recv_timeout(wait::LONG).unwrap();
 
-    let is_granted = rival.lock("job").wait(wait::LONG).acquire().is_ok();
+    let is_granted = rival.request("job").wait(wait::LONG).acquire().is_ok();
     assert!(is_granted, "the name stays taken");
 }

@@ -69,7 +69,7 @@ fn role_works_on_etcd_3_5_and_no_lease_gets_many_keys() {
     enable_users(&server);
     let locks = connect(&url_of_app(&server));
     let acquire = |number| {
-        let request = locks.lock(format!("many-{number}")).lease(ENDLESS);
+        let request = locks.request(format!("many-{number}")).lease(ENDLESS);
         request.fenced().wait(LONG).acquire().unwrap()
     };
     let held = Vec::from_iter((0..150).map(acquire));
@@ -90,7 +90,7 @@ fn holder_and_waiter_log_in_when_etcd_begins_to_ask_for_it() {
         let server = start(&["--bcrypt-cost=4"]);
         let url = url_of_app(&server);
         let lock = hold(&connect(&url), "job");
-        let waiter = watching(&server, connect(&url).lock("job"));
+        let waiter = watching(&server, connect(&url).request("job"));
         let idle = connect(&url);
         enable_users(&server);
         assert!(is_refused(&idle, "job"));
@@ -111,7 +111,7 @@ fn check_role(server: Server) {
     second.health().unwrap();
     let waiter = watching(
         &server,
-        second.lock("job").fenced().waiter_lease(crate::ENDLESS),
+        second.request("job").fenced().waiter_lease(crate::ENDLESS),
     );
     lock.release().unwrap();
     let _lock = waiter.lock();
@@ -145,7 +145,7 @@ fn renewal_watch_and_release_work_after_the_etcd_login_has_expired() {
     let (first, second) = (connect(&url), connect(&url));
     let lock = hold(&first, "job");
     after_long_pause(&server, || lock.renew_now().unwrap());
-    let request = second.lock("job").lease(ENDLESS);
+    let request = second.request("job").lease(ENDLESS);
     let waiter = after_long_pause(&server, || watching(&server, request));
     assert!(waiter.is_waiting());
     let lock = after_long_pause(&server, || {
@@ -183,7 +183,7 @@ fn etcd_and_its_client_check_each_others_certificates() {
 
     let url = trusting("ca") + &identity("client");
     let lock = hold(&connect(&url), "job");
-    let waiter = watching(&server, connect(&url).lock("job"));
+    let waiter = watching(&server, connect(&url).request("job"));
     lock.release().unwrap();
     waiter.woken().release().unwrap();
 

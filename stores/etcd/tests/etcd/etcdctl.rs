@@ -68,7 +68,7 @@ fn tenure_waits_until_etcdctl_releases_its_lock() {
     let etcdctl = Etcdctl::lock(&server, "lock:job");
     wait_until("etcdctl has the lock", || etcdctl.has_lock());
     // The attempts come later, because they can open and close watches too.
-    let waiter = watching(&server, locks.lock("job"));
+    let waiter = watching(&server, locks.request("job"));
     assert!(is_refused(&locks, "job"));
     assert!(!is_refused(&locks, "jo"));
     assert!(waiter.is_waiting());
@@ -82,7 +82,7 @@ fn etcdctl_gets_the_lock_of_a_crashed_holder_only_after_its_lease() {
     let server = Server::start(&[]);
     let locks = connect(&server.url());
     // With a fence, the record stays for much longer than the lease.
-    let request = locks.lock("job").lease(2 * SHORT).fenced().wait(LONG);
+    let request = locks.request("job").lease(2 * SHORT).fenced().wait(LONG);
     let lock = request.acquire().unwrap();
     let etcdctl = Etcdctl::lock(&server, "lock:job");
     wait_until("etcdctl waits", || keys(&server, "lock:job/").len() == 2);
@@ -98,7 +98,7 @@ fn tenure_gets_the_lock_of_a_crashed_etcdctl_only_after_its_lease() {
     let locks = connect(&server.url());
     let etcdctl = Etcdctl::lock(&server, "lock:job");
     wait_until("etcdctl has the lock", || etcdctl.has_lock());
-    let waiter = watching(&server, locks.lock("job").lease(SHORT));
+    let waiter = watching(&server, locks.request("job").lease(SHORT));
     drop(etcdctl);
     let _lock = waiter.lock();
     assert_eq!(keys(&server, "lock:job/"), ["lock:job/tenure"]);

@@ -15,7 +15,7 @@ const WAIT: Duration = Duration::from_secs(1);
 #[test]
 fn dead_holder_of_a_permit_fails_no_request() {
     let server = Server::start(&[]);
-    let dead = connect(&server.url()).lock("job").limit(50).wait(LONG);
+    let dead = connect(&server.url()).request("job").limit(50).wait(LONG);
     let clock = SystemClock::default();
     clock.skip(Duration::from_secs(9));
     let locks = connect_with_clock(&server.url(), &clock);
@@ -24,9 +24,9 @@ fn dead_holder_of_a_permit_fails_no_request() {
     let began = Instant::now();
     crash(dead.acquire().unwrap());
     thread::scope(|scope| {
-        let permit = scope.spawn(|| locks.lock("job").limit(50).wait(WAIT).acquire());
+        let permit = scope.spawn(|| locks.request("job").limit(50).wait(WAIT).acquire());
         while !permit.is_finished() {
-            let other = locks.lock("other").wait(WAIT).acquire().map(drop);
+            let other = locks.request("other").wait(WAIT).acquire().map(drop);
             let result = other.and_then(|()| locks.health());
             assert_in_time!(result.is_ok(), "{result:?}");
             thread::sleep(WAIT / 10);
@@ -41,9 +41,9 @@ fn dead_holder_of_a_permit_fails_no_request() {
 fn last_drop_of_a_client_waits_for_a_postponed_release() {
     let (server, clock) = (Server::start(&[]), SystemClock::default());
     let locks = connect_with_clock(&server.url(), &clock);
-    let lock = locks.lock("job").shared().wait(LONG).acquire().unwrap();
+    let lock = locks.request("job").shared().wait(LONG).acquire().unwrap();
     let other = connect(&server.url());
-    let dead = other.lock("job").shared().lease(Duration::from_secs(10));
+    let dead = other.request("job").shared().lease(Duration::from_secs(10));
     crash(dead.wait(LONG).acquire().unwrap());
     clock.skip(Duration::from_secs(3));
     drop((lock, locks));

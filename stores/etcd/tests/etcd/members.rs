@@ -20,7 +20,12 @@ fn lock_is_kept_while_the_etcd_leader_stalls_for_longer_than_the_lease() {
     let cluster = Cluster::start(&[]);
     let leader = cluster.leader();
     let locks = connect(&cluster.url_from(leader + 1));
-    let lock = locks.lock("job").lease(LEASE).wait(LONG).acquire().unwrap();
+    let lock = locks
+        .request("job")
+        .lease(LEASE)
+        .wait(LONG)
+        .acquire()
+        .unwrap();
     cluster.members[leader].freeze(true);
     // This outlasts the timer of the lease too.
     assert_eq!(lock.lost_timeout(LEASE * 3 / 2), None);
@@ -36,7 +41,7 @@ fn fair_waiter_that_stalls_beyond_its_turn_does_not_overlap_the_next_holder() {
     let proxy = Proxy::start(server.address).unwrap();
     let locks = connect(&server.url());
     let waiters = || locks.inspect("job").unwrap().unwrap().waiters.len();
-    let request = |url: &str| connect(url).lock("job").fair().fenced();
+    let request = |url: &str| connect(url).request("job").fair().fenced();
     let lock = hold(&locks, "job");
     let stalled = request(&format!("etcd://{}", proxy.addr())).lease(SHORT);
     let stalled = Waiter::start(stalled);
@@ -68,9 +73,9 @@ fn waiter_replaces_a_crashed_holder_while_the_etcd_leader_keeps_changing() {
     };
     let ids: Vec<String> = cluster.members.iter().map(id_of).collect();
     let (first, second) = (connect(&cluster.url_from(0)), connect(&cluster.url_from(1)));
-    let request = first.lock("job").lease(2 * SHORT).wait(LONG);
+    let request = first.request("job").lease(2 * SHORT).wait(LONG);
     let valid_until = crash(request.acquire().unwrap());
-    let waiter = Waiter::start(second.lock("job"));
+    let waiter = Waiter::start(second.request("job"));
 
     let mut moves = 0;
     wait_until("the waiter has the lock", || {
@@ -96,7 +101,7 @@ fn waiter_on_an_isolated_etcd_member_gets_a_lock_that_is_released_elsewhere() {
     let locks = connect(&cluster.url_from(isolated));
     let member = &cluster.members[isolated];
     // A waiter in the queue does not wake itself before its next heartbeat.
-    let waiter = watching(member, locks.lock("job").waiter_lease(ENDLESS));
+    let waiter = watching(member, locks.request("job").waiter_lease(ENDLESS));
     cluster.cut_off(Some(isolated));
     lock.release().unwrap();
     let _lock = waiter.lock();

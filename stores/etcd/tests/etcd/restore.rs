@@ -37,7 +37,7 @@ fn waiter_hears_of_a_release_at_a_revision_that_it_has_seen_before_a_restore() {
     server.save_snapshot();
     (0..20).for_each(|_| lock.renew_now().unwrap());
     let (locks, seen) = (connect(&server.url()), revision(&server));
-    let waiter = watching(&server, locks.lock("job"));
+    let waiter = watching(&server, locks.request("job"));
     server.restore_snapshot();
     wait_until("both clients watch again", || {
         server.metric("etcd_debugging_mvcc_watcher_total") == Some(4.0)

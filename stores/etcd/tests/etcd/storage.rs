@@ -37,7 +37,7 @@ fn name_below_another_name_is_a_separate_lock_in_etcd() {
 fn nothing_is_left_in_etcd_after_a_crash() {
     let server = Server::start(&[]);
     let locks = connect(&server.url());
-    let request = |name| locks.lock(name).lease(SHORT).wait(LONG);
+    let request = |name| locks.request(name).lease(SHORT).wait(LONG);
     for request in [
         request("plain"),
         request("fair").fair(),
@@ -56,7 +56,7 @@ fn nothing_is_left_in_etcd_after_a_crash() {
 #[test]
 fn single_attempt_of_a_new_client_replaces_a_crashed_holder_in_etcd() {
     let server = Server::start(&[]);
-    let request = connect(&server.url()).lock("job").lease(SHORT).fenced();
+    let request = connect(&server.url()).request("job").lease(SHORT).fenced();
     let lock = request.wait(LONG).acquire().unwrap();
     let fence = lock.fence();
     let valid_until = crash(lock);
@@ -64,7 +64,7 @@ fn single_attempt_of_a_new_client_replaces_a_crashed_holder_in_etcd() {
         !is_refused(&connect(&server.url()), "job")
     });
     assert!(Instant::now() >= valid_until);
-    let request = connect(&server.url()).lock("job").fenced().wait(LONG);
+    let request = connect(&server.url()).request("job").fenced().wait(LONG);
     assert!(request.acquire().unwrap().fence() > fence);
 }
 
@@ -74,7 +74,7 @@ fn waiter_gets_a_lock_whose_release_was_compacted_away() {
     let proxy = Proxy::start(server.address).unwrap();
     let lock = hold(&connect(&server.url()), "job");
     let locks = connect(&format!("etcd://{}", proxy.addr()));
-    let waiter = watching(&server, locks.lock("job"));
+    let waiter = watching(&server, locks.request("job"));
     proxy.refuse(true);
     proxy.cut(Cut::Reset);
     lock.release().unwrap();

@@ -53,7 +53,7 @@ impl Days {
     }
 
     fn runs_once(&self, name: &str, keep: Duration) -> bool {
-        let request = self.process().lock(name).wait(LONG);
+        let request = self.process().request(name).wait(LONG);
         request.once(keep, |_| Ok::<_, Error>(())).unwrap().origin == Origin::Ran
     }
 
@@ -63,7 +63,7 @@ impl Days {
 }
 
 fn take_fence(locks: &BlockingLocks, name: &str) {
-    let lock = locks.lock(name).fenced().wait(LONG).acquire();
+    let lock = locks.request(name).fenced().wait(LONG).acquire();
     lock.unwrap().release().unwrap();
 }
 
@@ -94,7 +94,7 @@ fn rule_s27_sweep_ends_locks_and_results_by_the_time_of_etcd_alone() {
     assert!(days.runs_once("result", DAY));
     crash(
         days.process()
-            .lock("held")
+            .request("held")
             .lease(DAY)
             .wait(LONG)
             .acquire()

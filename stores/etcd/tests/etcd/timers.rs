@@ -39,7 +39,7 @@ fn short_lease_does_not_use_the_end_of_a_long_timer() {
     clock.skip(ENDLESS + Duration::from_secs(9) - SHORT);
     crash(
         locks
-            .lock("short")
+            .request("short")
             .lease(SHORT)
             .wait(LONG)
             .acquire()
@@ -61,7 +61,7 @@ fn long_leases(server: &Server) -> usize {
 fn renewals_and_new_processes_keep_a_fenced_record_on_one_lease() {
     let (server, clock) = (Server::start(&[]), SystemClock::default());
     for _ in 0..3 {
-        let request = connect_with_clock(&server.url(), &clock).lock("job");
+        let request = connect_with_clock(&server.url(), &clock).request("job");
         let lock = request
             .fenced()
             .lease(ENDLESS)
@@ -83,7 +83,7 @@ fn renewals_and_new_processes_keep_a_fenced_record_on_one_lease() {
 fn holder_starts_its_next_timer_before_the_renewal() {
     let (server, clock) = (Server::start(&[]), SystemClock::default());
     let grants = || server.metric("etcd_debugging_lease_granted_total");
-    let request = connect_with_clock(&server.url(), &clock).lock("job");
+    let request = connect_with_clock(&server.url(), &clock).request("job");
     let lock = request.lease(ENDLESS / 5).wait(LONG).acquire().unwrap();
     // The timer runs 10 s longer than the lease.
     clock.skip(Duration::from_secs(11));

@@ -12,7 +12,7 @@ use tenure_support::{Attempted, assert_in_time};
 const LONG: Duration = Duration::from_secs(60);
 
 fn assert_can_lock(locks: &BlockingLocks) {
-    let lock = locks.lock("again").wait(LONG).acquire().unwrap();
+    let lock = locks.request("again").wait(LONG).acquire().unwrap();
     assert_in_time!(lock.release().unwrap().confirmed);
 }
 
@@ -25,9 +25,12 @@ fn assert_contains(error: &Error, words: &str) {
 fn lock_survives_a_server_that_is_killed_and_restarted() {
     on_both(|server| {
         let (ours, theirs) = (server.connect(), server.connect());
-        let held = ours.lock("a").lease(LONG).fenced().acquire().unwrap();
+        let held = ours.request("a").lease(LONG).fenced().acquire().unwrap();
         server.kill();
-        let error = theirs.lock("a").wait(Duration::from_millis(500)).acquire();
+        let error = theirs
+            .request("a")
+            .wait(Duration::from_millis(500))
+            .acquire();
         let error = error.unwrap_err();
         assert!(matches!(error, Error::Unavailable(_)), "{error:?}");
         assert_contains(&error, "check that the server is running");
@@ -38,7 +41,7 @@ fn lock_survives_a_server_that_is_killed_and_restarted() {
         held.renew_now().unwrap();
         let fence = held.fence();
         assert_in_time!(held.release().unwrap().confirmed);
-        let next = theirs.lock("a").fenced().acquire().unwrap();
+        let next = theirs.request("a").fenced().acquire().unwrap();
         assert!(next.fence() > fence);
     });
 }
@@ -55,7 +58,7 @@ fn unanswered_attempt_on_a_frozen_server_leaves_no_lock_behind() {
         server.freeze(false);
         // The server may still execute the attempt. The client then cleans it up.
         let theirs = server.connect();
-        let lock = theirs.lock("a").wait(LONG / 4).acquire().unwrap();
+        let lock = theirs.request("a").wait(LONG / 4).acquire().unwrap();
         assert_in_time!(lock.release().unwrap().confirmed);
         assert_can_lock(&ours);
     });
@@ -85,7 +88,7 @@ fn requests_succeed_after_an_idle_connection_ends() {
         };
         locks.ready().unwrap();
         for fair in [false, true] {
-            let request = locks.lock("a").fenced();
+            let request = locks.request("a").fenced();
             let request = if fair { request.fair() } else { request };
             idle();
             let held = request.try_acquire().acquired().unwrap();
@@ -107,7 +110,7 @@ fn connect_as_new_user(server: &Server, rights: &str) -> BlockingLocks {
 
 /// Returns the error of a wait that can fall between two attempts to connect.
 fn refusal_of(locks: &BlockingLocks) -> Error {
-    let request = locks.lock("a").wait(Duration::from_millis(200));
+    let request = locks.request("a").wait(Duration::from_millis(200));
     request.acquire().unwrap_err()
 }
 
@@ -183,7 +186,7 @@ fn denied_request_fails_no_other_and_a_later_grant_counts() {
         // Only a new session gets the rights for a whole database.
         server.sql("grant all on tenure.* to app");
         wait_until("the grant counts", || {
-            locks.lock("b").shared().try_acquire().is_ok()
+            locks.request("b").shared().try_acquire().is_ok()
         });
     });
 }
@@ -197,13 +200,13 @@ fn request_waits_for_a_row_locked_by_another_transaction() {
         session.sql("start transaction");
         session.sql("select 1 from tenure_locks for update");
         for fair in [false, true] {
-            let request = locks.lock("a").wait(Duration::from_secs(4));
+            let request = locks.request("a").wait(Duration::from_secs(4));
             let request = if fair { request.fair() } else { request };
             let error = request.acquire().unwrap_err();
             assert_contains(&error, "end the transaction");
         }
         thread::scope(|scope| {
-            let waiting = scope.spawn(|| locks.lock("a").wait(LONG).acquire().unwrap());
+            let waiting = scope.spawn(|| locks.request("a").wait(LONG).acquire().unwrap());
             thread::sleep(Duration::from_millis(100));
             session.sql("commit");
             assert_in_time!(waiting.join().unwrap().release().unwrap().confirmed);
@@ -217,8 +220,8 @@ fn locks_are_committed_even_if_the_server_chains_transactions() {
         server.sql("set global completion_type = 1");
         let (ours, theirs) = (server.connect(), server.connect());
         // A fair lock uses `commit`, and a plain lock does not.
-        let _fair = ours.lock("fair").lease(LONG).fair().acquire().unwrap();
-        let _plain = ours.lock("a").lease(LONG).acquire().unwrap();
+        let _fair = ours.request("fair").lease(LONG).fair().acquire().unwrap();
+        let _plain = ours.request("a").lease(LONG).acquire().unwrap();
         assert!(theirs.inspect("a").unwrap().is_some());
     });
 }
@@ -248,7 +251,7 @@ fn rule_s1_renewal_that_waited_for_its_row_does_not_shorten_the_lease() {
     on_both(|server| {
         let held = server
             .connect()
-            .lock("a")
+            .request("a")
             .lease(10 * LONG)
             .acquire()
             .unwrap();
@@ -286,7 +289,7 @@ fn rule_s6_attempt_does_not_keep_waiting_for_a_backup() {
 fn error_during_a_dump_names_the_backup() {
     on_both(|server| {
         let locks = server.connect_by(&format!("{}&reply_timeout=3s", server.url()));
-        let held = locks.lock("a").lease(LONG).acquire().unwrap();
+        let held = locks.request("a").lease(LONG).acquire().unwrap();
         let mut dump = server.session();
         dump.sql("lock tables tenure_locks read, tenure_holders read, tenure_queue read");
         for error in [
@@ -319,7 +322,7 @@ fn client_outlasts_the_restore_of_its_database() {
         ] {
             restore.sql(broken);
             let error = locks
-                .lock("a")
+                .request("a")
                 .wait(Duration::from_millis(1_500))
                 .acquire()
                 .unwrap_err();
@@ -377,9 +380,15 @@ fn releases_of_many_locked_rows_do_not_cost_an_unrelated_lock() {
     on_shared(|server| {
         let locks = server.connect();
         let lease = Duration::from_secs(10);
-        let acquire = |name: u32| locks.lock(name.to_string()).lease(LONG).acquire().unwrap();
+        let acquire = |name: u32| {
+            locks
+                .request(name.to_string())
+                .lease(LONG)
+                .acquire()
+                .unwrap()
+        };
         let blocked: Vec<_> = (0..16).map(acquire).collect();
-        let unrelated = locks.lock("z").lease(lease).acquire().unwrap();
+        let unrelated = locks.request("z").lease(lease).acquire().unwrap();
         let mut other = server.session();
         other.sql("begin");
         for name in 0..blocked.len() {
@@ -396,7 +405,7 @@ fn releases_of_many_locked_rows_do_not_cost_an_unrelated_lock() {
             assert_eq!(lost, None);
         });
         // The client repeats the releases, so it need not wait until the lease ends.
-        let next = server.connect().lock("0").wait(LONG / 2).acquire();
+        let next = server.connect().request("0").wait(LONG / 2).acquire();
         assert!(next.is_ok(), "{next:?}");
     });
 }
@@ -413,7 +422,7 @@ fn attempt_is_repeated_if_its_connection_ends_before_the_commit() {
               and info like '%insert into tenure_locks%'"
         );
         for fair in [false, true] {
-            let request = locks.lock("a").lease(10 * LONG).wait(LONG);
+            let request = locks.request("a").lease(10 * LONG).wait(LONG);
             let request = if fair { request.fair() } else { request };
             other.sql("begin; select 1 from tenure_locks for update");
             thread::scope(|scope| {

@@ -65,7 +65,7 @@ fn hold(witness: &Witness, request: BlockingRequest, limit: u32) {
 fn all_kinds_of_leases_exclude_each_other_across_nodes() {
     let (nodes, witness) = (nodes(), Witness::start());
     in_rounds(&nodes, |locks, _| {
-        let request = locks.lock("mixed");
+        let request = locks.request("mixed");
         match random() % 5 {
             0 => hold(&witness, request, 1),
             1 => hold(&witness, request.fenced(), 1),
@@ -80,14 +80,14 @@ fn all_kinds_of_leases_exclude_each_other_across_nodes() {
 fn fair_lock_has_one_holder_across_nodes() {
     let witness = Witness::start();
     in_rounds(&nodes(), |locks, _| {
-        hold(&witness, locks.lock("fair").fair(), 1)
+        hold(&witness, locks.request("fair").fair(), 1)
     });
 }
 
 #[test]
 fn last_permit_is_granted_on_one_node() {
     let (nodes, witness) = (nodes(), Witness::start());
-    let permit = |locks: &BlockingLocks| locks.lock("permits").limit(2);
+    let permit = |locks: &BlockingLocks| locks.request("permits").limit(2);
     // This lease ends last, so the other holders do not change the end of the lock.
     let first = permit(&nodes[0].connect())
         .lease(2 * LEASE)
@@ -104,7 +104,7 @@ fn work_runs_once_across_nodes() {
     in_rounds(&nodes(), |locks, round| {
         let name = format!("once{round}");
         let work = |_| Ok::<_, Error>(runs.fetch_add(1, Ordering::Relaxed));
-        let once = locks.lock(&name).wait(LONG).once(LEASE, work).unwrap();
+        let once = locks.request(&name).wait(LONG).once(LEASE, work).unwrap();
         witness.result(&name, once.value);
         assert_eq!(once.value, u64::from(round));
     });
@@ -170,7 +170,7 @@ fn lagging_node_with_dirty_reads_does_not_call_a_held_lock_free() {
     lag.sql("flush tables with read lock");
     let _held = nodes[0]
         .connect()
-        .lock("dirty")
+        .request("dirty")
         .lease(LEASE)
         .acquire()
         .unwrap();
@@ -186,7 +186,7 @@ fn other_node_sees_each_grant_and_release_at_once() {
     let nodes = nodes();
     let [ours, theirs] = nodes.each_ref().map(Server::connect);
     for _ in 0..100 {
-        let lock = ours.lock("seen").lease(LEASE).acquire().unwrap();
+        let lock = ours.request("seen").lease(LEASE).acquire().unwrap();
         assert!(theirs.inspect("seen").unwrap().is_some());
         assert!(is_refused(&theirs, "seen"));
         lock.release().unwrap();

@@ -49,7 +49,7 @@ fn switch_to_a_lagging_primary(consistency: &str) {
     let routers = [(); 2].map(|()| Proxy::start(addresses[0]).unwrap());
     let url = |address| format!("mysql://app@{address}/tenure?tls=off");
     let [stays, moves] = routers.each_ref().map(|it| old.connect_by(&url(it.addr())));
-    let permit = |locks: &BlockingLocks| locks.lock("pool").limit(2).lease(LEASE);
+    let permit = |locks: &BlockingLocks| locks.request("pool").limit(2).lease(LEASE);
     // This lease ends last, so later holders do not conflict on the row of the lock.
     let first = permit(&stays).lease(2 * LEASE).acquire().unwrap();
 
@@ -71,7 +71,7 @@ fn switch_to_a_lagging_primary(consistency: &str) {
         old.sql("insert into late values ()");
         let second = permit(&stays).acquire().unwrap();
         let plain = moves
-            .lock("plain")
+            .request("plain")
             .lease(LEASE)
             .renew_every(Duration::from_secs(1))
             .acquire()

@@ -47,7 +47,7 @@ fn begins_with(message: &str, word: &str) -> bool {
 
 /// Uses each kind of lease and of read.
 fn use_all_reads(locks: &BlockingLocks) -> Result<(), Error> {
-    let request = || locks.lock("a").wait(LONG);
+    let request = || locks.request("a").wait(LONG);
     for request in [
         request(),
         request().fenced().fair(),
@@ -101,7 +101,7 @@ fn imitated_maxscale_sends_no_read_to_a_real_replica_that_lags() {
     let job = |_| Ok::<_, Error>(runs.fetch_add(1, Ordering::Relaxed));
     thread::scope(|scope| {
         for locks in &hosts {
-            scope.spawn(|| locks.lock("job").wait(LONG).once(LONG, job).unwrap());
+            scope.spawn(|| locks.request("job").wait(LONG).once(LONG, job).unwrap());
         }
     });
     assert_eq!(runs.into_inner(), 1);

@@ -35,12 +35,17 @@ fn rule_s20_interrupted_release_of_a_reader_admits_no_writer() {
         "select id from information_schema.processlist where left(info, 40) like '%benchmark%'";
 
     for cause in ["kill", "time limit"] {
-        let stays = direct.lock(cause).lease(LEASE).shared().acquire().unwrap();
+        let stays = direct
+            .request(cause)
+            .lease(LEASE)
+            .shared()
+            .acquire()
+            .unwrap();
         if cause == "time limit" {
             server.sql("set global max_statement_time = 1");
         }
         let leaves = connect(&relay)
-            .lock(cause)
+            .request(cause)
             .lease(LEASE)
             .shared()
             .acquire()
@@ -99,7 +104,12 @@ fn rule_s5_outcome_of_a_forced_release_is_unknown_after_a_late_error() {
     let (server, address) = start_mariadb(1);
     let direct = server.connect();
     let force_release = |locks: &BlockingLocks| {
-        direct.lock("a").lease(LEASE).acquire().unwrap().abandon();
+        direct
+            .request("a")
+            .lease(LEASE)
+            .acquire()
+            .unwrap()
+            .abandon();
         let error = locks.force_release("a").unwrap_err();
         let is_free = eventually(LONG, || direct.inspect("a") == Ok(None));
         // On a stalled machine, the client can give up before it has sent the command.
@@ -121,7 +131,7 @@ fn rule_s5_outcome_of_a_forced_release_is_unknown_after_a_late_error() {
     });
     let locks = connect(&relay);
     let _short = locks
-        .lock("b")
+        .request("b")
         .lease(Duration::from_secs(3))
         .acquire()
         .unwrap();
@@ -139,7 +149,7 @@ fn rule_s5_wait_continues_after_a_failed_commit_and_names_a_lasting_failure() {
     let (server, address) = start_mariadb(1);
     let acquire = |relay: &Relay| {
         connect_with_long_timeouts(relay)
-            .lock("a")
+            .request("a")
             .limit(2)
             .lease(LEASE)
             .wait(LONG)

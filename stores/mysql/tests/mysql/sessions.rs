@@ -41,7 +41,7 @@ fn the_dotnet_library_and_tenure_exclude_each_other() {
             assert!(succeeds(format!("GET_LOCK('{theirs}', 0)")));
             assert!(is_taken(&ours, name));
             thread::scope(|scope| {
-                let waiting = scope.spawn(|| ours.lock(name).wait(LONG).acquire().unwrap());
+                let waiting = scope.spawn(|| ours.request(name).wait(LONG).acquire().unwrap());
                 assert!(succeeds(format!("RELEASE_LOCK('{theirs}')")));
                 let held = waiting.join().unwrap();
                 assert!(!succeeds(format!("GET_LOCK('{theirs}', 0)")));
@@ -115,7 +115,7 @@ fn killed_acquire_statement_leaves_no_lock_behind() {
         });
         for name in ["0", "1", "2"] {
             theirs
-                .lock(name)
+                .request(name)
                 .wait(LONG)
                 .acquire()
                 .unwrap()
@@ -165,7 +165,7 @@ fn pooler_is_refused_for_session_locks_but_not_for_leases() {
         let url = format!("mysql://app@{}/tenure", pooler.addr());
         let locks = server.connect_by(&format!("{url}?mode=session"));
         let error = locks
-            .lock("a")
+            .request("a")
             .wait(LONG)
             .acquire()
             .unwrap_err()
@@ -174,7 +174,7 @@ fn pooler_is_refused_for_session_locks_but_not_for_leases() {
         assert!(
             server
                 .connect_by(&url)
-                .lock("a")
+                .request("a")
                 .wait(LONG)
                 .acquire()
                 .is_ok()

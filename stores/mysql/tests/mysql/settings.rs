@@ -24,7 +24,7 @@ fn server_with_a_read_only_storage_engine_grants_no_lock() {
 fn tables_are_created_whatever_the_default_row_format_is() {
     on_both(|server| {
         server.sql("set global innodb_default_row_format = compact");
-        let lock = server.connect().lock("a").shared().acquire();
+        let lock = server.connect().request("a").shared().acquire();
         assert_in_time!(lock.unwrap().release().unwrap().confirmed);
         let slots = server.sql(
             "select concat(count(*), ' ', min(slot), ' ', max(slot)) from tenure_transactions",

@@ -14,7 +14,7 @@ const LONG: Duration = Duration::from_secs(60);
 const LEASE: Duration = Duration::from_secs(300);
 
 fn reader(locks: &BlockingLocks) -> BlockingRequest {
-    locks.lock("a").lease(LEASE).wait(LONG).shared()
+    locks.request("a").lease(LEASE).wait(LONG).shared()
 }
 
 fn wait_for_waiters(server: &Server, count: usize) {
@@ -40,11 +40,11 @@ fn waiting_writer_joins_the_queue_when_readers_get_the_lock() {
         let clients = [(); 3].map(|()| server.connect());
         let [first, reads, writes] = &clients;
         // Its release hands the lock over to the reader.
-        let exclusive = first.lock("a").lease(LEASE).fair().acquire().unwrap();
+        let exclusive = first.request("a").lease(LEASE).fair().acquire().unwrap();
         thread::scope(|scope| {
             let reading = scope.spawn(|| reader(reads).acquire().unwrap());
             wait_for_waiters(server, 1);
-            let writer = scope.spawn(|| writes.lock("a").wait(LONG).acquire().unwrap());
+            let writer = scope.spawn(|| writes.request("a").wait(LONG).acquire().unwrap());
             // Give the writer time for an attempt, which leaves no row to wait for.
             thread::sleep(Duration::from_millis(100));
             exclusive.release().unwrap();

@@ -28,7 +28,7 @@ fn with_slow_replies(test: impl FnOnce(&Server, &BlockingLocks, BlockingLock)) {
         .no_table_creation();
     let locks = open_with(&config, tenure_mysql::open).unwrap();
     let held = locks
-        .lock("held")
+        .request("held")
         .lease(Duration::from_secs(300))
         .acquire()
         .unwrap();
@@ -43,7 +43,7 @@ fn with_slow_replies(test: impl FnOnce(&Server, &BlockingLocks, BlockingLock)) {
 fn short_wait_of_another_request_does_not_cost_the_connection() {
     with_slow_replies(|_, locks, held| {
         let _ = locks
-            .lock("other")
+            .request("other")
             .wait(Duration::from_millis(1_200))
             .acquire();
         held.renew_now().unwrap();

@@ -12,7 +12,7 @@ use crate::{LONG, connect, connect_driver, is_free, request_by_hand};
 
 /// Acquires a lock that is not renewed during a test.
 fn hold(locks: &BlockingLocks) -> BlockingLock {
-    let request = locks.lock("a").lease(Duration::from_secs(3_600));
+    let request = locks.request("a").lease(Duration::from_secs(3_600));
     request.wait(LONG).acquire().unwrap()
 }
 
@@ -108,7 +108,7 @@ fn missing_privilege_is_named() {
 fn max_silence_sets_when_silence_is_a_loss() {
     let server = Oracle::start_stand_in();
     let locks = connect(&(server.url() + "?max_silence=2s"));
-    let lock = locks.lock("hasty").lease(10 * LONG).acquire().unwrap();
+    let lock = locks.request("hasty").lease(10 * LONG).acquire().unwrap();
     server.freeze(true);
     let frozen_at = Instant::now();
     assert!(lock.lost_timeout(LONG).is_some());

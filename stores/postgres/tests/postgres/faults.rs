@@ -22,12 +22,8 @@ fn spawn_waiter(
 ) -> thread::JoinHandle<Result<bool, Error>> {
     let locks = locks.clone();
     thread::spawn(move || {
-        locks
-            .lock(name)
-            .wait(LONG)
-            .acquire()?
-            .release()
-            .map(|it| it.confirmed)
+        let lock = locks.request(name).wait(LONG).acquire()?;
+        Ok(lock.release()?.confirmed)
     })
 }
 
@@ -43,7 +39,7 @@ fn rule_s7_lock_survives_a_server_that_is_killed_and_restarted() {
     let database = server.database();
     let url = database.url();
     let locks = connect(&url, FAST_RECONNECT).unwrap();
-    let held = locks.lock("a").lease(LONG).acquire().unwrap();
+    let held = locks.request("a").lease(LONG).acquire().unwrap();
     server.kill();
     let error = locks.try_acquire("b").unwrap_err();
     assert!(matches!(error, Error::Unavailable(_)), "{error}");
@@ -55,7 +51,7 @@ fn rule_s7_lock_survives_a_server_that_is_killed_and_restarted() {
     assert_in_time!(held.release().unwrap().confirmed);
     // If the server stays down, the lock is lost.
     let held = locks
-        .lock("a")
+        .request("a")
         .lease(Duration::from_secs(1))
         .acquire()
         .unwrap();
@@ -71,7 +67,7 @@ fn rule_s7_lock_survives_a_server_that_is_frozen_for_a_short_time() {
     let database = server.database();
     let limited = "max_reconnect_delay=200ms&reply_timeout=300ms";
     let (locks, others) = (database.connect_with(limited).unwrap(), database.connect());
-    let held = locks.lock("a").lease(LEASE).acquire().unwrap();
+    let held = locks.request("a").lease(LEASE).acquire().unwrap();
     server.freeze(true);
     let error = locks.try_acquire("b").unwrap_err();
     assert_error(&error, true, "no reply within");
@@ -92,7 +88,7 @@ fn rule_s1_lock_is_lost_when_the_server_is_frozen_for_longer_than_the_lease() {
     let locks = database.connect();
     let lease = Duration::from_secs(1);
     let began = Instant::now();
-    let held = locks.lock("a").lease(lease).acquire().unwrap();
+    let held = locks.request("a").lease(lease).acquire().unwrap();
     server.freeze(true);
     let lost = held.lost_timeout(LONG).expect("nothing renews it");
     assert!(matches!(lost.cause, Cause::Expired { .. }), "{lost}");
@@ -112,8 +108,13 @@ fn rule_s7_client_reconnects_immediately_after_its_connections_are_cut() {
     let database = Server::shared().database();
     let locks = database.connect();
     let admin = database.session();
-    let held = locks.lock("a").lease(LONG).acquire().unwrap();
-    let theirs = database.connect().lock("b").lease(LONG).acquire().unwrap();
+    let held = locks.request("a").lease(LONG).acquire().unwrap();
+    let theirs = database
+        .connect()
+        .request("b")
+        .lease(LONG)
+        .acquire()
+        .unwrap();
     let waiting = spawn_waiter(&locks, "b");
     let until = || admin.number("select until_us from tenure_locks where key = 'lock:a'");
     for _ in 0..3 {
@@ -131,7 +132,7 @@ fn rule_s7_client_reconnects_immediately_after_its_connections_are_cut() {
 fn rule_s5_attempt_interrupted_by_a_lost_connection_is_retried() {
     let database = Server::shared().database();
     let (locks, admin, program) = (database.connect(), database.session(), database.session());
-    drop(locks.lock("a").fenced().acquire().unwrap());
+    drop(locks.request("a").fenced().acquire().unwrap());
     program.run("begin; select * from tenure_locks for update");
     let waiting = spawn_waiter(&locks, "a");
     let blocked =
@@ -149,16 +150,16 @@ fn rule_s5_attempt_interrupted_by_a_lost_connection_is_retried() {
 fn rule_s10_row_locked_by_another_program_does_not_delay_other_locks() {
     let database = Server::shared().database();
     let (locks, program) = (database.connect(), database.session());
-    drop(locks.lock("a").fenced().acquire().unwrap());
+    drop(locks.request("a").fenced().acquire().unwrap());
     let held = locks
-        .lock("b")
+        .request("b")
         .lease(Duration::from_secs(4))
         .acquire()
         .unwrap();
-    let stuck = locks.lock("c").lease(LONG).acquire().unwrap();
+    let stuck = locks.request("c").lease(LONG).acquire().unwrap();
     program.run("begin; select * from tenure_locks where key <> 'lock:b' for update");
     for fair in [false, true] {
-        let request = locks.lock("a").wait(LONG);
+        let request = locks.request("a").wait(LONG);
         let request = if fair { request.fair() } else { request };
         let error = request.try_acquire().unwrap_err();
         assert!(matches!(error, Error::Unavailable(_)), "{error}");
@@ -182,7 +183,7 @@ fn rule_s10_client_waits_until_a_read_only_server_accepts_writes() {
     let database = server.database();
     let locks = database.connect_with(FAST_RECONNECT).unwrap();
     let admin = database.session();
-    let held = locks.lock("a").lease(LONG).acquire().unwrap();
+    let held = locks.request("a").lease(LONG).acquire().unwrap();
     let set = |to: &str| {
         admin.run(&format!(
             "alter system set default_transaction_read_only = {to}"
@@ -245,7 +246,7 @@ fn rule_s10_error_for_missing_privileges_says_what_to_do() {
     admin.run("grant select, insert, update, delete on tenure_locks, tenure_holders, tenure_queue to stranger");
     let locks = connect(&stranger, FAST_RECONNECT).unwrap();
     for fair in [false, true] {
-        let request = locks.lock("a").fenced();
+        let request = locks.request("a").fenced();
         let request = if fair { request.fair() } else { request };
         request.acquire().unwrap().release().unwrap();
     }
@@ -305,7 +306,7 @@ fn locks_work_with_the_serializable_isolation_level() {
         for (at, locks) in clients.iter().enumerate() {
             scope.spawn(move || {
                 for _ in 0..30 {
-                    let request = locks.lock("a").fenced();
+                    let request = locks.request("a").fenced();
                     let request = if at % 3 == 0 { request.fair() } else { request };
                     request.acquire().unwrap().release().unwrap();
                 }
@@ -356,7 +357,7 @@ fn rule_s9_waiter_is_notified_of_a_release_during_the_minimum_hold_time() {
     let server = Server::start(&["log_statement=all"]);
     let database = server.database();
     let (ours, theirs) = (database.connect(), connect_without_polling(&database));
-    let request = ours.lock("a").lease(10 * LONG);
+    let request = ours.request("a").lease(10 * LONG);
     let held = request.min_hold(Duration::from_secs(2)).acquire().unwrap();
     let waiting = spawn_waiter(&theirs, "a");
     wait_until_subscribed(&server, &theirs);
@@ -371,7 +372,7 @@ fn waiter_subscribes_to_releases_again_after_a_reconnect() {
     let server = Server::start(&["log_statement=all"]);
     let database = server.database();
     let (ours, theirs) = (database.connect(), connect_without_polling(&database));
-    let held = ours.lock("a").lease(10 * LONG).acquire().unwrap();
+    let held = ours.request("a").lease(10 * LONG).acquire().unwrap();
     let waiting = spawn_waiter(&theirs, "a");
     wait_until_subscribed(&server, &theirs);
     database.cut_connections(&database.session());
@@ -408,7 +409,7 @@ fn client_survives_a_restore_and_does_not_disturb_it() {
         "create role restored login; grant create on schema public to restored; {grant}"
     ));
     let locks = connect(&database.url_of("restored"), FAST_RECONNECT).unwrap();
-    let held = locks.lock("a").lease(10 * LONG).acquire().unwrap();
+    let held = locks.request("a").lease(10 * LONG).acquire().unwrap();
     let waiting = spawn_waiter(&locks, "a");
     admin.run("create table dump as table tenure_locks");
     for (step, expected) in [

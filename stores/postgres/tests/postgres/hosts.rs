@@ -61,7 +61,7 @@ fn clients_use_the_new_primary_although_the_old_one_accepts_writes_again() {
         let locks = connect(&url, &format!("mode={mode}")).unwrap();
         (
             mode,
-            locks.lock("a").lease(10 * LONG).acquire().unwrap(),
+            locks.request("a").lease(10 * LONG).acquire().unwrap(),
             locks,
         )
     });

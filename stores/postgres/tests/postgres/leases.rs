@@ -27,7 +27,7 @@ fn rule_s14_fences_grow_across_clients_and_respect_fence_above() {
     let clients = [database.connect(), database.connect()];
     let mut last = 0;
     for round in 0..20 {
-        let request = clients[round % 2].lock("a").fenced();
+        let request = clients[round % 2].request("a").fenced();
         let request = match round % 4 {
             0 => request.fair(),
             _ => request,
@@ -42,11 +42,15 @@ fn rule_s14_fences_grow_across_clients_and_respect_fence_above() {
     }
     // The fences that follow are ahead of the clock.
     let floor = last + 3_600_000_000;
-    let lock = clients[0].lock("a").fence_above(floor).acquire().unwrap();
+    let lock = clients[0]
+        .request("a")
+        .fence_above(floor)
+        .acquire()
+        .unwrap();
     assert_eq!(lock.fence(), Some(floor + 1));
     lock.release().unwrap();
     for (fair, fence) in [(false, floor + 2), (true, floor + 3)] {
-        let request = clients[1].lock("a").fenced();
+        let request = clients[1].request("a").fenced();
         let request = if fair { request.fair() } else { request };
         let lock = request.acquire().unwrap();
         assert_eq!(lock.fence(), Some(fence));
@@ -55,7 +59,7 @@ fn rule_s14_fences_grow_across_clients_and_respect_fence_above() {
     let day = 86_400_000_000;
     for fair in [false, true] {
         for floor in [last + 2 * day, u64::MAX] {
-            let request = clients[1].lock("a").fence_above(floor);
+            let request = clients[1].request("a").fence_above(floor);
             let request = if fair { request.fair() } else { request };
             let error = request.acquire().unwrap_err();
             assert!(matches!(error, Error::Misconfigured(_)), "{error}");
@@ -69,14 +73,14 @@ fn rule_s19_dead_waiter_does_not_block_the_queue() {
     let database = database();
     let (ours, theirs) = (database.connect(), database.connect());
     let admin = database.session();
-    let held = ours.lock("a").fair().lease(LEASE).acquire().unwrap();
+    let held = ours.request("a").fair().lease(LEASE).acquire().unwrap();
     // Insert a dead waiter at the front of the queue. Its entry, or a lock that is handed over to
     // it, expires after 100 ms.
     admin.run(
         "insert into tenure_queue select key, 'dead', 1, (extract(epoch from now()) * 1000000)::bigint + 100000, 100000
          from tenure_locks",
     );
-    let waiting = thread::spawn(move || theirs.lock("a").fair().acquire().unwrap().release());
+    let waiting = thread::spawn(move || theirs.request("a").fair().acquire().unwrap().release());
     wait_until("it waits", || {
         admin.number("select count(*) from tenure_queue where token <> 'dead'") == 1
     });
@@ -91,7 +95,7 @@ fn operator_can_inspect_list_and_force_release_locks() {
     let ours = database.connect_with("label=worker-7").unwrap();
     let admin = database.connect_with("label=operator").unwrap();
     let names = ["jobs:1", "jobs:2", "jobs;", "other"];
-    let held = names.map(|name| ours.lock(name).fenced().acquire().unwrap());
+    let held = names.map(|name| ours.request(name).fenced().acquire().unwrap());
     let seen = admin.inspect("jobs:1").unwrap().unwrap();
     assert_eq!(seen.label.as_deref(), Some("worker-7"));
     let listed = admin.list("jobs:").unwrap().names;
@@ -150,7 +154,7 @@ fn rule_s9_waiter_gets_a_released_lock_without_waiting_for_a_poll() {
     let theirs = connect_without_polls(&database.url());
     for _ in 0..20 {
         let held = hold(&ours, "a");
-        let waiter = Waiter::start(theirs.lock("a"));
+        let waiter = Waiter::start(theirs.request("a"));
         // The order does not matter, but most waiters should have been refused.
         thread::sleep(Duration::from_millis(15));
         held.release().unwrap();
@@ -164,7 +168,7 @@ fn a_thousand_locks_of_one_client_are_renewed_by_one_statement() {
     let locks = database.connect();
     let admin = database.session();
     // Long enough that no regular renewal is due, even on a slow machine.
-    let hold = |at| locks.lock(format!("{at}")).lease(20 * LEASE).acquire();
+    let hold = |at| locks.request(format!("{at}")).lease(20 * LEASE).acquire();
     let held: Vec<_> = (0..1_000).map(|at| hold(at).unwrap()).collect();
     let marked = "update tenure_locks set note_until_us = until_us";
     admin.run(marked);
@@ -185,7 +189,7 @@ fn simultaneous_requests_are_batched_into_few_statements() {
     let database = database();
     let (others, program) = (database.connect(), database.session());
     let theirs = others.acquire("7").unwrap();
-    drop(others.lock("stuck").fenced().acquire().unwrap());
+    drop(others.request("stuck").fenced().acquire().unwrap());
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_all().build().unwrap();
     let entered = runtime.enter();
@@ -228,7 +232,7 @@ fn rule_s13_names_of_any_bytes_and_length_do_not_collide() {
         let held: Vec<_> = names
             .iter()
             .map(|name| {
-                let request = locks.lock(name).fenced();
+                let request = locks.request(name).fenced();
                 let request = if fair { request.fair() } else { request };
                 request.acquire().unwrap()
             })

@@ -107,7 +107,7 @@ fn upgrade_adds_tables_to_the_schema_that_has_the_locks() {
     let database = Server::shared().database();
     database
         .connect()
-        .lock("a")
+        .request("a")
         .lease(10 * LONG)
         .acquire()
         .unwrap()

@@ -13,7 +13,7 @@ use tenure_support::{Attempted, assert_in_time};
 const LEASE: Duration = Duration::from_secs(300);
 
 fn reader(locks: &BlockingLocks) -> BlockingRequest {
-    locks.lock("a").lease(LEASE).shared()
+    locks.request("a").lease(LEASE).shared()
 }
 
 #[test]
@@ -23,7 +23,7 @@ fn rule_s20_number_of_permits_never_exceeds_the_limit() {
     let clients: Vec<BlockingLocks> = (0..8).map(|_| database.connect()).collect();
     // In a race, most requests wait in the queue. Only by chance does one find all permits taken
     // and nobody waiting.
-    let permit = |locks: &BlockingLocks| locks.lock("a").lease(LEASE).limit(3).try_acquire();
+    let permit = |locks: &BlockingLocks| locks.request("a").lease(LEASE).limit(3).try_acquire();
     let held = Vec::from_iter(clients.iter().filter_map(|locks| permit(locks).acquired()));
     assert_eq!(held.len(), 3);
     for names in [1, 5] {
@@ -39,7 +39,7 @@ fn rule_s9_one_release_wakes_all_waiting_readers() {
     let clients = [(); 4].map(|()| connect_without_polls(&database.url()));
     let admin = database.session();
     for _ in 0..10 {
-        let writer = clients[0].lock("a").lease(LEASE).acquire().unwrap();
+        let writer = clients[0].request("a").lease(LEASE).acquire().unwrap();
         // Without a poll or a heartbeat, only a notification can wake them.
         let start = |locks| Waiter::start(reader(locks).waiter_lease(LEASE));
         let waiters = clients.each_ref().map(start);
@@ -60,7 +60,7 @@ fn rule_s9_every_hand_over_wakes_the_first_waiter() {
         let database = Server::shared().database();
         let [holder, next, other] = [(); 3].map(|()| connect_without_polls(&database.url()));
         let admin = database.session();
-        let fair = |locks: &BlockingLocks| locks.lock("a").lease(LEASE).waiter_lease(LEASE);
+        let fair = |locks: &BlockingLocks| locks.request("a").lease(LEASE).waiter_lease(LEASE);
         let lock = fair(&holder).acquire().unwrap();
 
         let log = database.server.log().len();
@@ -91,7 +91,7 @@ fn shared_locks_of_one_client_are_renewed_together() {
     let database = Server::shared().database();
     let (locks, admin) = (database.connect(), database.session());
     // With this lease, no renewal becomes due while a slow machine takes the locks.
-    let request = |name: u32| locks.lock(format!("{name}")).lease(LEASE).shared();
+    let request = |name: u32| locks.request(format!("{name}")).lease(LEASE).shared();
     let hold = |name| request(name).acquire().unwrap();
     let held: Vec<BlockingLock> = (0..200).map(hold).collect();
     let until = || admin.number("select min(until_us) from tenure_holders");

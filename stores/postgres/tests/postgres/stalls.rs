@@ -29,7 +29,7 @@ fn rule_s1_stalled_renewal_does_not_shorten_a_later_one() {
         let database = Server::shared().database();
         let locks = connect(&database.url(), "reply_timeout=1s").unwrap();
         let session = database.session();
-        let request = locks.lock("a");
+        let request = locks.request("a");
         let request = if is_shared { request.shared() } else { request };
         let lock = request.lease(10 * LONG).acquire().unwrap();
         session.run(STALL_ONCE);
@@ -79,7 +79,7 @@ fn rule_s1_stalled_batch_does_not_shorten_a_later_renewal() {
 fn rule_s3_renewal_does_not_restore_a_row_that_is_being_deleted() {
     let database = Server::shared().database();
     let (locks, operator, session) = (database.connect(), database.session(), database.session());
-    let lock = locks.lock("a").lease(10 * LONG).acquire().unwrap();
+    let lock = locks.request("a").lease(10 * LONG).acquire().unwrap();
     operator.run("begin; delete from tenure_locks");
     std::thread::scope(|scope| {
         let renewal = scope.spawn(|| lock.renew_now());
@@ -96,7 +96,7 @@ fn rule_s6_cleanup_waits_for_a_grant_whose_commit_is_slow() {
     let (locks, session) = (database.connect(), database.session());
     session.run(STALL_ONCE);
     session.run("create trigger stall after insert on tenure_locks execute function stall_once()");
-    let request = locks.lock("a").lease(10 * LONG);
+    let request = locks.request("a").lease(10 * LONG);
     request.wait(Duration::from_secs(1)).acquire().unwrap_err();
     wait_until("the clean-up waits for the grant", || {
         session.number(BLOCKED_COUNT) == 2
@@ -123,7 +123,13 @@ fn rule_s7_many_locked_rows_do_not_cost_an_unrelated_lock() {
     let database = Server::shared().database();
     let (locks, session) = (database.connect(), database.session());
     let options = LockOptions::new().lease(Duration::from_secs(10));
-    let acquire = |name: String| locks.lock(name).options(options.clone()).acquire().unwrap();
+    let acquire = |name: String| {
+        locks
+            .request(name)
+            .options(options.clone())
+            .acquire()
+            .unwrap()
+    };
     let blocked: Vec<_> = (0..16).map(|number| acquire(number.to_string())).collect();
     let unrelated = acquire("z".to_owned());
     session.run("begin; select 1 from tenure_locks where key <> 'lock:z' for update");
@@ -144,7 +150,7 @@ fn attempts_do_not_wait_for_one_locked_row_after_another() {
     // The row of a fenced lock stays after the release, even if a sweep runs.
     for name in &names {
         locks
-            .lock(name)
+            .request(name)
             .fenced()
             .acquire()
             .unwrap()
@@ -164,5 +170,5 @@ fn statements_are_never_compiled_just_in_time() {
     let database = Server::shared().database();
     let (locks, session) = (database.connect(), database.session());
     session.run("alter table tenure_locks add check (current_setting('jit') = 'off')");
-    assert!(locks.lock("a").shared().try_acquire().is_ok());
+    assert!(locks.request("a").shared().try_acquire().is_ok());
 }

@@ -134,7 +134,7 @@ fn rule_s9_waiter_gets_the_lock_when_the_file_is_unlocked() {
         std::thread::spawn(move || locks.acquire("a").map(|lock| lock.is_held()))
     };
     // Several attempts fail during this wait.
-    let request = locks.lock("b").wait(Duration::from_millis(100));
+    let request = locks.request("b").wait(Duration::from_millis(100));
     let error = request.acquire().unwrap_err();
     assert!(matches!(error, Error::Unavailable(_)), "{error}");
     assert!(!waiting.is_finished());
@@ -166,7 +166,7 @@ fn rule_s1_loss_is_reported_on_time_while_the_file_is_locked() {
     let locks = connect(&path).unwrap();
     let began = Instant::now();
     let lease = Duration::from_secs(1);
-    let lock = locks.lock("a").lease(lease).acquire().unwrap();
+    let lock = locks.request("a").lease(lease).acquire().unwrap();
     let other = lock_file(&path);
     let lost = lock.lost_timeout(LONG).expect("nothing was renewed");
     assert!(matches!(lost.cause, Cause::Expired { .. }), "{lost}");
@@ -180,7 +180,7 @@ fn rule_s6_lock_released_while_the_file_is_locked_is_free_afterwards() {
     let (_folder, path) = folder();
     let (locks, others) = (connect(&path).unwrap(), connect(&path).unwrap());
     // The lease must not free the lock while the test waits.
-    let lock = locks.lock("a").lease(30 * LONG).acquire().unwrap();
+    let lock = locks.request("a").lease(30 * LONG).acquire().unwrap();
     let other = lock_file(&path);
     let dropping = std::thread::spawn(move || drop(lock));
     // A refusal needs no write, so it works while the file is locked.
@@ -269,7 +269,7 @@ fn released_locks_leave_no_rows_except_the_last_fence() {
         let name = format!("name {index}");
         locks.acquire(&name).unwrap().release().unwrap();
         locks
-            .lock(&name)
+            .request(&name)
             .fair()
             .acquire()
             .unwrap()
@@ -277,7 +277,7 @@ fn released_locks_leave_no_rows_except_the_last_fence() {
             .unwrap();
     }
     locks
-        .lock("fenced")
+        .request("fenced")
         .fenced()
         .acquire()
         .unwrap()
@@ -306,7 +306,7 @@ fn rule_s9_wait_times_out_while_the_file_is_locked() {
     let other = lock_file(&path);
     let (sender, ended) = channel();
     std::thread::spawn(move || {
-        let request = locks.lock("a").wait(Duration::from_millis(300));
+        let request = locks.request("a").wait(Duration::from_millis(300));
         sender.send(request.acquire().unwrap_err())
     });
     // The file stays locked until the request has ended.

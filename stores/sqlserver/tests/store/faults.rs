@@ -15,7 +15,7 @@ const LONG_LEASE: Duration = Duration::from_secs(3_600);
 fn lock_survives_a_server_that_ends_idle_sessions() {
     let server = SqlServer::stand_in(&["--idle-timeout", "2"]);
     let (holder, idle) = (connect(&server.url()), connect(&server.url()));
-    let lock = holder.lock("idle").lease(LONG_LEASE).acquire().unwrap();
+    let lock = holder.request("idle").lease(LONG_LEASE).acquire().unwrap();
     idle.ready().unwrap();
     assert!(eventually(crate::LONG, || server.connections() == 1));
     assert!(is_taken(&idle, "idle") && lock.is_held());
@@ -27,7 +27,7 @@ fn end_of_the_session_is_reported_and_the_next_request_succeeds() {
     let server = SqlServer::start();
     let locks = connect(&server.url());
     for end in [SqlServer::end_sessions, |it: &SqlServer| it.restart()] {
-        let lock = locks.lock("ended").lease(LONG_LEASE).acquire().unwrap();
+        let lock = locks.request("ended").lease(LONG_LEASE).acquire().unwrap();
         end(&server);
         assert!(lock.held().lost_timeout(LONG).is_some());
         locks.acquire("ended").unwrap().release().unwrap();
@@ -42,7 +42,11 @@ fn silence_is_a_loss_before_the_server_would_end_the_session() {
     let server = SqlServer::start();
     let patient = server.url() + "&reply_timeout=5m";
     let clients = [connect(&server.url()), connect(&patient)];
-    let acquire = |at: usize| clients[at].lock(format!("silent {at}")).lease(LONG_LEASE);
+    let acquire = |at: usize| {
+        clients[at]
+            .request(format!("silent {at}"))
+            .lease(LONG_LEASE)
+    };
     let locks = [0, 1].map(|at| acquire(at).acquire().unwrap());
     server.freeze(true);
     let frozen_at = Instant::now();
@@ -59,12 +63,16 @@ fn silence_is_a_loss_before_the_server_would_end_the_session() {
 fn dropping_the_client_ends_its_session() {
     let server = SqlServer::start();
     let locks = connect(&server.url());
-    let lock = locks.lock("dropped").lease(LONG_LEASE).acquire().unwrap();
+    let lock = locks
+        .request("dropped")
+        .lease(LONG_LEASE)
+        .acquire()
+        .unwrap();
     lock.abandon();
     drop(locks);
     assert!(eventually(crate::LONG, || server.connections() == 0));
     let other = connect(&server.url());
-    let _lock = other.lock("dropped").wait(LONG).acquire().unwrap();
+    let _lock = other.request("dropped").wait(LONG).acquire().unwrap();
 }
 
 /// <https://github.com/HangfireIO/Hangfire/issues/471>
@@ -72,7 +80,7 @@ fn dropping_the_client_ends_its_session() {
 fn lock_that_is_gone_is_lost_and_does_not_disturb_the_others() {
     let server = SqlServer::stand_in(&[]);
     let (locks, other) = (connect(&server.url()), connect(&server.url()));
-    let acquire = |name| locks.lock(name).lease(10 * LONG).acquire().unwrap();
+    let acquire = |name| locks.request(name).lease(10 * LONG).acquire().unwrap();
     let [a, b, c, gone] = ["a", "b", "c", "d"].map(acquire);
     // No renewal is due, so the keep-alive has to notice this.
     server.forget("d");
@@ -115,24 +123,24 @@ fn frozen_holder_keeps_its_lock_and_force_release_says_how_to_end_it() {
         connect(&server.url()),
     );
     let lease = Duration::from_secs(1);
-    let lock = holder.lock("frozen").lease(lease).acquire().unwrap();
+    let lock = holder.request("frozen").lease(lease).acquire().unwrap();
     relay.freeze(true);
     assert!(lock.held().lost_timeout(LONG).is_some());
-    assert!(other.lock("frozen").wait(lease).acquire().is_err());
+    assert!(other.request("frozen").wait(lease).acquire().is_err());
     let advice = other.force_release("frozen").unwrap_err().to_string();
     assert!(
         advice.contains("sys.dm_tran_locks") && advice.contains("kill ID"),
         "{advice}"
     );
     relay.kill();
-    let _lock = other.lock("frozen").wait(LONG).acquire().unwrap();
+    let _lock = other.request("frozen").wait(LONG).acquire().unwrap();
 }
 
 #[test]
 fn max_silence_sets_when_silence_is_a_loss() {
     let server = SqlServer::start();
     let locks = connect(&(server.url() + "&max_silence=2s"));
-    let lock = locks.lock("hasty").lease(10 * LONG).acquire().unwrap();
+    let lock = locks.request("hasty").lease(10 * LONG).acquire().unwrap();
     server.freeze(true);
     let frozen_at = Instant::now();
     assert!(lock.lost_timeout(LONG).is_some());

@@ -111,7 +111,7 @@ impl Backend for InSessions {
     fn delete(&self, key: &str) -> Result<bool, Failure> {
         let release = |outsider: &mut Outsider, name: &str| {
             let lock = outsider.held.remove(name);
-            lock.map(BlockingLock::release).transpose()
+            Ok(lock.map(BlockingLock::release).transpose()?)
         };
         if self.as_outsider(key, release)?.is_some() {
             return Ok(true);
@@ -134,7 +134,7 @@ impl Backend for InSessions {
     /// The lock must be free. It has no value.
     fn put(&self, key: &str, _: &str, ttl: Option<Duration>) -> Result<(), Failure> {
         self.as_outsider(key, |outsider, name| {
-            let request = outsider.locks.lock(name).wait(LONG);
+            let request = outsider.locks.request(name).wait(LONG);
             let request = match ttl {
                 Some(ttl) => request.lease(ttl).no_renew(),
                 None => request,

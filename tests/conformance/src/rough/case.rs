@@ -183,7 +183,7 @@ impl Case<'_> {
         let lock = self.other.acquire_free(&name, self.options(LONG)).await?;
         let hold = async {
             self.hold(self.other, &lock.held(), self.fault_end()).await;
-            lock.release().await
+            lock.release().await.map_err(Error::from)
         };
         let wait = async {
             let lock = self.client.acquire(&name, self.options(self.end())).await?;
@@ -194,7 +194,7 @@ impl Case<'_> {
                     self.now()
                 )));
             }
-            lock.release().await
+            lock.release().await.map_err(Error::from)
         };
         let call = |locks: Locks, at, value: u32| async move {
             if !self.context.can(Need::Once) {
@@ -314,11 +314,8 @@ impl Case<'_> {
         let request = |number: u32| async move {
             self.sleep_until(SECOND / 20 * number).await;
             let name = self.context.name(&(number % FREE_NAMES).to_string());
-            self.client
-                .acquire(&name, self.options(SECOND))
-                .await?
-                .release()
-                .await
+            let lock = self.client.acquire(&name, self.options(SECOND)).await?;
+            lock.release().await.map_err(Error::from)
         };
         let results = join_all((0..self.end().as_secs() as u32 * 20).map(request)).await;
         let observed = &results[self.recovered_at().as_secs() as usize * 20..];

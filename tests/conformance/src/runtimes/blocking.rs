@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 
 use tenure_blocking::{BlockingLock, BlockingLocks, memory_config, open_with};
 use tenure_client::{
-    Config, Error, Held, Inspection, Listed, LockOptions, Lost, OwnerToken, Released, Removed,
+    Config, Error, Held, Inspection, Listed, LockOptions, Lost, OwnerToken, ReleaseError, Released,
+    Removed,
 };
 use tokio::runtime::{Builder, Handle};
 
@@ -73,12 +74,12 @@ struct Blocking {
 
 impl ClientApi for Blocking {
     fn acquire(&self, name: &[u8], options: LockOptions) -> Boxed<Result<Guard, Error>> {
-        let request = self.locks.lock(name).options(options);
+        let request = self.locks.request(name).options(options);
         call(|| Ok(Box::new(request.acquire()?) as Guard))
     }
 
     fn try_acquire(&self, name: &[u8], options: LockOptions) -> Boxed<Result<TestAttempt, Error>> {
-        let request = self.locks.lock(name).options(options);
+        let request = self.locks.request(name).options(options);
         call(|| match request.try_acquire() {
             Ok(lock) => Ok(TestAttempt::Acquired(Box::new(lock))),
             Err(Error::Taken { holder }) => Ok(TestAttempt::Held(holder)),
@@ -87,7 +88,7 @@ impl ClientApi for Blocking {
     }
 
     fn run(&self, name: &[u8], options: LockOptions, work: Work) -> Boxed<RunResult> {
-        let request = self.locks.lock(name).options(options);
+        let request = self.locks.request(name).options(options);
         let scenario = self.scenario.clone();
         call(move || {
             request.run(|held| {
@@ -162,7 +163,7 @@ impl LockApi for BlockingLock {
         call(move || held.renew_now())
     }
 
-    fn release(self: Box<Self>) -> Boxed<Result<Released, Error>> {
+    fn release(self: Box<Self>) -> Boxed<Result<Released, ReleaseError>> {
         call(|| BlockingLock::release(*self))
     }
 

@@ -162,7 +162,7 @@ async fn rule_s19_fair_full_queue_refuses_another_waiter(test: TestContext) -> O
             let ended = wait_briefly(&test, c, &name, options.wait(SOON)).await;
             assert!(matches!(ended, Err(Error::Taken { .. })), "{ended:?}");
         }
-        guard.release().await
+        guard.release().await.map_err(Error::from)
     };
     let (next, released) = tokio::join!(waiting, others);
     assert_in_time!(released?.confirmed);
@@ -193,7 +193,7 @@ async fn rule_s19_fair_each_holder_gets_a_higher_fence(test: TestContext) -> Out
     };
     let releasing = async {
         order.wait_until_started(&test, 2).await;
-        guard.release().await
+        guard.release().await.map_err(Error::from)
     };
     let (second, third, released) = tokio::join!(one(1, &b), one(2, &a), releasing);
     let fences = [vec![None, first], order.fences()].concat();

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tenure_client::{Cause, Error, Warning};
+use tenure_client::{Cause, Error, ReleaseError, Warning};
 use tenure_support::assert_in_time;
 
 use super::scenarios;
@@ -37,7 +37,7 @@ async fn assert_lost(
     assert_eq!(held.check(), Err(Error::Lost(lost.clone())));
     // Longer than the renewal interval.
     test.sleep(LEASE / 2).await;
-    assert_eq!(guard.release().await.err(), Some(Error::Lost(lost)));
+    assert_eq!(guard.release().await.err(), Some(ReleaseError::Lost(lost)));
     let ends = ["lost n", "released n", "dropped n"].map(|event| client.count(event));
     assert_eq!(ends, [1, 0, 0]);
     Ok(())
@@ -78,7 +78,10 @@ async fn key_that_becomes_a_list_is_reported_to_the_holder(test: TestContext) ->
     let guard = client.acquire_free(&name, test.options()).await?;
     test.make_list(&name)?;
     let released = guard.release().await;
-    assert!(matches!(released, Err(Error::Lost(_))), "{released:?}");
+    assert!(
+        matches!(released, Err(ReleaseError::Lost(_))),
+        "{released:?}"
+    );
     let found = client.inspect(&name).await?.ok_or("it was deleted")?;
     assert_eq!(found.warnings, [Warning::NotAString, Warning::NeverExpires]);
     assert_eq!(client.count("disconnected"), 0);
@@ -133,7 +136,7 @@ async fn rule_s8_releasing_a_lost_lock_returns_an_error(test: TestContext) -> Ou
             test.lost(&guard).await?;
         }
         match guard.release().await {
-            Err(Error::Lost(lost)) if lost.cause == Cause::Gone => {}
+            Err(ReleaseError::Lost(lost)) if lost.cause == Cause::Gone => {}
             other => return Err(format!("{noticed}: {other:?}").into()),
         }
     }
@@ -143,7 +146,10 @@ async fn rule_s8_releasing_a_lost_lock_returns_an_error(test: TestContext) -> Ou
     let guard = client.acquire_free(&name, test.options()).await?;
     test.put(&name, "somebody else's", Some(LEASE * 20))?;
     let released = guard.release().await;
-    assert!(matches!(released, Err(Error::Lost(_))), "{released:?}");
+    assert!(
+        matches!(released, Err(ReleaseError::Lost(_))),
+        "{released:?}"
+    );
     assert_eq!(test.token(&name), Some(b"somebody else's".to_vec()));
     test.delete(&name)
 }

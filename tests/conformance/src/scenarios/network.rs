@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use tenure_client::{Cause, ConnectionFault, Error, Failure as ClientFailure, Reason};
+use tenure_client::{
+    Cause, ConnectionFault, Error, Failure as ClientFailure, Reason, ReleaseError,
+};
 use tenure_support::assert_in_time;
 use tenure_support::wait::out_of_time;
 
@@ -258,7 +260,7 @@ async fn rule_s1_holder_learns_of_a_long_outage_before_its_key_expires(
             test.sleep(LEASE / 2).await;
             test.wait_until_free(&name).await?;
         }
-        assert_eq!(guard.release().await.err(), Some(Error::Lost(lost)));
+        assert_eq!(guard.release().await.err(), Some(ReleaseError::Lost(lost)));
         test.wait_until_free(&name).await?;
     }
     Ok(())

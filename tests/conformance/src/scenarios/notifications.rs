@@ -150,7 +150,7 @@ async fn rule_s9_flushing_the_server_wakes_a_waiter(test: TestContext) -> Outcom
     flushed?;
     match guard?.release().await {
         // The flush ends all sessions in turn, so it can reach the waiter's after the grant.
-        Err(tenure_client::Error::Lost(_)) if test.can(Need::Session) => {}
+        Err(tenure_client::ReleaseError::Lost(_)) if test.can(Need::Session) => {}
         released => assert_in_time!(released?.confirmed),
     }
     Ok(())

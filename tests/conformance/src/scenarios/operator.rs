@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use tenure_client::{Cause, Error, LockOptions, Warning};
+use tenure_client::{Cause, Error, LockOptions, ReleaseError, Warning};
 use tenure_support::assert_in_time;
 use tenure_support::wait::out_of_time;
 
@@ -182,14 +182,14 @@ async fn rule_s8_force_release_wakes_a_waiter_and_tells_the_holder_who_did_it(
     forced?;
     let next = next?;
     match guard.release().await {
-        Err(Error::Lost(lost)) => assert_eq!(lost.cause, Cause::Forced),
+        Err(ReleaseError::Lost(lost)) => assert_eq!(lost.cause, Cause::Forced),
         other => return Err(format!("{other:?}").into()),
     }
     next.held().check()?;
     // The holder may release the lock before it has learned of the loss.
     assert!(operator.force_release(&name).await?.is_some());
     match next.release().await {
-        Err(Error::Lost(lost)) => assert_eq!(lost.cause, Cause::Forced),
+        Err(ReleaseError::Lost(lost)) => assert_eq!(lost.cause, Cause::Forced),
         other => return Err(format!("{other:?}").into()),
     }
     Ok(())

@@ -1,6 +1,6 @@
 //! Servers that restart, lose their data, or refuse commands.
 
-use tenure_client::{Cause, Config, Error};
+use tenure_client::{Cause, Config, Error, ReleaseError};
 use tenure_support::assert_in_time;
 
 use super::scenarios;
@@ -45,7 +45,7 @@ async fn lock_is_reported_lost_after_a_server_restart_without_data(test: TestCon
         .await?;
     let lost = test.lost(&guard).await?;
     assert_eq!((lost.cause, lost.by.as_deref()), (Cause::Gone, None));
-    assert_eq!(guard.release().await.err(), Some(Error::Lost(lost)));
+    assert_eq!(guard.release().await.err(), Some(ReleaseError::Lost(lost)));
     assert_eq!(test.read_key(&name)?, None);
     let guard = client.acquire(&name, test.options()).await?;
     assert_in_time!(guard.release().await?.confirmed);

@@ -1,6 +1,6 @@
 //! Locks that end with their connection.
 
-use tenure_client::{Cause, Error};
+use tenure_client::{Cause, ReleaseError};
 use tenure_support::assert_in_time;
 
 use super::scenarios;
@@ -98,7 +98,7 @@ async fn rule_s8_release_reports_a_loss_if_its_session_ends_first(test: TestCont
     };
     let (released, cut) = tokio::join!(guard.release(), cutting);
     cut?;
-    let is_lost = matches!(&released, Err(Error::Lost(lost)) if lost.cause == Cause::Gone);
+    let is_lost = matches!(&released, Err(ReleaseError::Lost(lost)) if lost.cause == Cause::Gone);
     assert!(is_lost, "{released:?}");
     test.wait_until_free(&name).await
 }
@@ -134,7 +134,7 @@ async fn assert_lost_in_time<F: Future<Output = Outcome>>(
         let next = client.acquire(&name, test.options()).await?;
         assert_in_time!(next.release().await?.confirmed);
     }
-    assert_eq!(guard.release().await.err(), Some(Error::Lost(lost)));
+    assert_eq!(guard.release().await.err(), Some(ReleaseError::Lost(lost)));
     test.wait_until_free(&name).await
 }
 

@@ -45,7 +45,7 @@ async fn two_clients(test: &TestContext) -> Result<(TestClient, TestClient), Fai
 
 async fn is_free(client: &TestClient, name: &str, options: LockOptions) -> Result<bool, Error> {
     match client.try_acquire(name, options).await? {
-        TestAttempt::Acquired(guard) => guard.release().await.map(|_| true),
+        TestAttempt::Acquired(guard) => Ok(guard.release().await.map(|_| true)?),
         TestAttempt::Held(_) => Ok(false),
     }
 }
@@ -93,7 +93,7 @@ async fn rule_s20_shared_new_readers_wait_behind_a_waiting_writer(test: TestCont
         order.wait_until_started(&test, 2).await;
         // A new reader is refused, because a writer waits.
         assert!(!is_free(&a, &name, shared(&test)).await?);
-        first.release().await
+        first.release().await.map_err(Error::from)
     };
     let (writing, reading, released) = tokio::join!(
         order.acquire_in_turn(&test, 1, (&b, writer), &name),

@@ -120,7 +120,12 @@ async fn lead(url: &str, name: &str) -> Outcome {
     let compete = async |locks: Locks| {
         let request = locks.lock(name).wait(Wait::Forever);
         if locks.capabilities().fences {
-            request.lead(pending::<()>(), term).await?;
+            request
+                .lead(pending::<()>(), async |held| {
+                    term(held).await;
+                    Ok::<_, tenure_client::Error>(())
+                })
+                .await?;
         } else {
             // `lead` needs fences, which session locks lack.
             request.run(term).await?;

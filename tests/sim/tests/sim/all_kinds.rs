@@ -104,7 +104,11 @@ async fn work_under_random_lock(
         _ => {
             let leading = request.lead(pending::<()>(), |held| {
                 witness.add_holder(&held, 1);
-                work()
+                let working = work();
+                async {
+                    working.await;
+                    Ok(())
+                }
             });
             return leading.await.map(drop);
         }

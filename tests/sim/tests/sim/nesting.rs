@@ -300,7 +300,7 @@ impl Feature {
             }
             Lead => Box::pin(async move {
                 let result = request.lead(pending::<()>(), |_| work(None)).await?;
-                result.unwrap_or(Err(Error::Closed))
+                result.ok_or(Error::Closed)
             }),
             Once(_) => Box::pin(async move { request.once(KEEP, |_| work(None)).await.map(drop) }),
             Spawned(_) => Box::pin(async move {

@@ -145,6 +145,7 @@ fn published_term_says_whether_the_process_leads() {
                         *leading.0.lock().unwrap() = Some(term);
                         pending::<()>().await;
                         drop(leading);
+                        Ok::<_, tenure_client::Error>(())
                     }
                 };
                 request.lead(pending::<()>(), work).await.unwrap();

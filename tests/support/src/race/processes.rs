@@ -124,7 +124,7 @@ pub fn compete(connect: impl Fn(&str) -> BlockingLocks) -> bool {
         } else {
             0
         };
-        let request = locks.lock(format!("{name} of {names}")).wait(wait);
+        let request = locks.request(format!("{name} of {names}")).wait(wait);
         let request = match left < time / 2 {
             _ if is_session => request.lease(SESSION_LEASE),
             true => request.lease(LEASE).fenced().fair(),

@@ -22,7 +22,7 @@ pub fn race(
         for locks in clients {
             scope.spawn(|| {
                 while Instant::now() < until {
-                    let request = configure(locks.lock((random() % names).to_string()));
+                    let request = configure(locks.request((random() % names).to_string()));
                     hold(&witness, request, max_holders);
                 }
             });

@@ -33,7 +33,9 @@ fn operator_sees_the_locks_of_all_shards_or_gets_an_error() -> Outcome {
         let found = operator.wait(operator.locks().inspect(name))??;
         assert_eq!(found.and_then(|it| it.label).as_deref(), Some("holder"));
         let leading = operator.locks().lock(name);
-        let leading = leading.lead(pending::<()>(), |term| async move { term.fence() });
+        let leading = leading.lead(pending::<()>(), |term| async move {
+            Ok::<_, tenure_client::Error>(term.fence())
+        });
         let leading = operator.spawn(leading);
         operator.wait(operator.locks().force_release(name))??;
         let lost = holder.lost(&set.get(name).ok_or("no lock")?.held(), LONG)?;

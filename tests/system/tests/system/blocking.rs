@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use tenure_blocking::{BlockingLock, BlockingLocks, Cause, Config, Error};
+use tenure_blocking::{BlockingLock, BlockingLocks, Cause, Config, Error, ReleaseError};
 use tenure_support::assert_in_time;
 use tenure_support::{
     Cut, Failure, Handshake, Model, Observed, Proxy, ReceivedCommand, Recorder, ScriptedReply,
@@ -209,7 +209,7 @@ fn an_overdue_reply_wakes_the_thread_that_waits_on_the_socket() -> Outcome {
     let (locks, events) = recorded_client(&server.url(), TIMEOUT)?;
     locks.ready()?;
     let began = Instant::now();
-    let lock = locks.lock("a").wait(LONG).acquire()?;
+    let lock = locks.request("a").wait(LONG).acquire()?;
     let took = began.elapsed();
     assert!(took >= TIMEOUT, "{took:?}");
     assert_eq!(
@@ -231,7 +231,7 @@ fn client_reconnects_while_a_thread_waits_on_the_lost_connection() -> Outcome {
         proxy.hold(Side::ToClient);
         let waiting = thread::spawn({
             let locks = locks.clone();
-            move || locks.lock("a").wait(LONG).acquire()
+            move || locks.request("a").wait(LONG).acquire()
         });
         thread::sleep(Duration::from_millis(50));
         proxy.cut(how);
@@ -270,7 +270,7 @@ fn closing_wakes_the_thread_that_waits_on_the_socket() -> Outcome {
     let waiting = thread::spawn({
         let locks = locks.clone();
         // Without a server, `close` takes as long as the lease.
-        let request = locks.lock("a").lease(Duration::from_secs(3));
+        let request = locks.request("a").lease(Duration::from_secs(3));
         move || request.acquire().map(drop)
     });
     assert!(server.wait_for(1, LONG, |command| command.is("SET")));
@@ -295,7 +295,7 @@ fn thread_that_waits_for_a_loss_learns_of_a_deleted_key() -> Outcome {
     let server = some_server()?;
     let locks = tenure_blocking::connect(&server.url())?;
     let lease = Duration::from_secs(2);
-    let lock = locks.lock("a").lease(lease).acquire()?;
+    let lock = locks.request("a").lease(lease).acquire()?;
     let calls = Arc::new(Mutex::new(Vec::new()));
     lock.on_lost({
         let calls = Arc::clone(&calls);
@@ -307,7 +307,7 @@ fn thread_that_waits_for_a_loss_learns_of_a_deleted_key() -> Outcome {
     assert_eq!(lost.cause, Cause::Gone);
     assert!(eventually(LONG, || !calls.lock().unwrap().is_empty()));
     assert_eq!(*calls.lock().unwrap(), [lost]);
-    assert!(matches!(lock.release(), Err(Error::Lost(_))));
+    assert!(matches!(lock.release(), Err(ReleaseError::Lost(_))));
     Ok(())
 }
 
@@ -317,7 +317,7 @@ fn dropped_lock_is_free_immediately() -> Outcome {
     let locks = tenure_blocking::connect(&server.url())?;
     for _ in 0..200 {
         // The wait is much shorter than the lease.
-        drop(locks.lock("a").lease(LONG * 15).wait(LONG).acquire()?);
+        drop(locks.request("a").lease(LONG * 15).wait(LONG).acquire()?);
     }
     locks.close();
     assert!(server.client()?.keys()?.is_empty());

@@ -64,7 +64,7 @@ fn kvrocks(command: &ReceivedCommand, real: &mut Client) -> Reply {
 #[test]
 fn imitated_kvrocks_refuses_a_plain_request_while_readers_hold_the_lock() -> Outcome {
     with_imitation(kvrocks, |locks| {
-        let reader = locks.lock("a").shared().acquire()?;
+        let reader = locks.request("a").shared().acquire()?;
         assert!(locks.try_acquire("a").acquired().is_none());
         Ok(reader.renew_now()?)
     })
@@ -98,7 +98,7 @@ fn dragonfly(command: &ReceivedCommand, real: &mut Client) -> Reply {
 #[test]
 fn imitated_dragonfly_grants_permits() -> Outcome {
     with_imitation(dragonfly, |locks| {
-        let attempt = || Ok::<_, Error>(locks.lock("a").limit(3).try_acquire().acquired());
+        let attempt = || Ok::<_, Error>(locks.request("a").limit(3).try_acquire().acquired());
         let permits = [attempt()?, attempt()?, attempt()?];
         assert!(attempt()?.is_none());
         for permit in permits {
@@ -135,7 +135,7 @@ fn redis_6_0(command: &ReceivedCommand, real: &mut Client) -> Reply {
 #[test]
 fn imitated_redis_6_0_is_named_as_too_old() -> Outcome {
     with_imitation(redis_6_0, |locks| {
-        for request in [locks.lock("a").fenced(), locks.lock("b").limit(2)] {
+        for request in [locks.request("a").fenced(), locks.request("b").limit(2)] {
             let error = request.try_acquire().unwrap_err().to_string();
             assert!(error.contains("Redis 6.2.7 or newer"), "{error}");
         }
@@ -190,7 +190,7 @@ fn imitated_ruvio_0_3_needs_scripts_only_for_results() -> Outcome {
         let once = locks.once("b", Duration::from_secs(600), |_| Ok::<_, Error>(value))?;
         assert_eq!(once.value, 1);
     }
-    let error = locks.lock("c").fenced().try_acquire().unwrap_err();
+    let error = locks.request("c").fenced().try_acquire().unwrap_err();
     assert!(error.to_string().contains("Ruvio has no fences"), "{error}");
     Ok(())
 }

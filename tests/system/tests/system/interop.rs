@@ -7,7 +7,7 @@
 
 use std::time::{Duration, Instant};
 
-use tenure_client::{Error, Wait};
+use tenure_client::{Error, ReleaseError, Wait};
 use tenure_support::wait::GROWING_WAITS;
 use tenure_support::{Attempted, Client, Failure, Reply, Server, ServerVersion, TestClient};
 
@@ -237,7 +237,7 @@ fn tenure_never_changes_keys_of_an_older_system() -> Outcome {
                 assert_hides_token(&format!("{lost:?} {lost} {lock:?}"));
             }
             let answer = tenure.wait(lock.release())?;
-            assert!(matches!(&answer, Err(Error::Lost(_))), "{answer:?}");
+            assert!(matches!(&answer, Err(ReleaseError::Lost(_))), "{answer:?}");
             assert_hides_token(&format!("{answer:?} {:?}", tenure.events().all()));
             assert_eq!(client.get(key)?.as_deref(), Some(TOKEN.as_bytes()));
             let ttl = client.pttl(key)?;

@@ -135,6 +135,7 @@ fn run_candidate(url: &str, witness: &Witness) -> Outcome {
             if let Err(failure) = work(term, witness, stopped.clone()).await {
                 witness.note("failure", &failure.to_string());
             }
+            Ok::<_, tenure_client::Error>(())
         });
         led.await?;
         locks.close().await;

@@ -95,7 +95,7 @@ fn rule_s9_none_of_500_hand_overs_between_threads_is_missed() -> Outcome {
                     for _ in 0..500 {
                         let began = Instant::now();
                         let lock = locks
-                            .lock("a")
+                            .request("a")
                             .lease(LEASE)
                             .wait(2 * LONG)
                             .acquire()

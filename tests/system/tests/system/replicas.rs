@@ -370,7 +370,9 @@ fn rule_s16_replicated_lock_works_on_threads_and_on_smol() -> Outcome {
             tenure_blocking::BlockingLocks::from_async(on_smol),
         ] {
             // Use another thread, so that the test fails if the request hangs.
-            let request = locks.lock("a").options(options().renew_every(3 * WITHIN));
+            let request = locks
+                .request("a")
+                .options(options().renew_every(3 * WITHIN));
             let acquiring = std::thread::spawn(move || request.acquire());
             assert_in_time!(eventually(2 * SOON, || acquiring.is_finished()));
             let lock = acquiring.join().map_err(|_| "the request panicked")??;

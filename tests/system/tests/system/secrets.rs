@@ -184,7 +184,7 @@ impl RecordingClient {
         self.output.debug(&release);
         match self.runtime.block_on(release) {
             Ok(released) => self.output.debug(&released),
-            Err(error) => self.output.error(&error),
+            Err(error) => self.output.error(&error.into()),
         }
     }
 

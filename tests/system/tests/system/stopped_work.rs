@@ -47,7 +47,7 @@ impl Scene {
     fn next_call(&self, options: LockOptions) -> Result<u32, Error> {
         self.locks.drain(LONG)?;
         let next = tenure_blocking::connect(&self.server.url())?;
-        let request = next.lock("job").options(options).wait(LONG);
+        let request = next.request("job").options(options).wait(LONG);
         Ok(request.once(DAY, |_| Ok::<_, Error>(60))?.value)
     }
 }
@@ -62,7 +62,7 @@ fn rule_s25_work_that_stops_at_a_loss_is_not_stored_as_done() {
         (plain.at_most_once(), true, interrupted),
     ] {
         let scene = Scene::start();
-        let request = scene.locks.lock("job").options(options.clone());
+        let request = scene.locks.request("job").options(options.clone());
         let once = request.once(DAY, |held| {
             scene.work_during_outage(&held, lets_key_expire);
             Ok::<u32, Error>(20)
@@ -76,7 +76,10 @@ fn rule_s25_work_that_stops_at_a_loss_is_not_stored_as_done() {
 #[test]
 fn work_that_ends_after_its_time_limit_is_stored() {
     let scene = Scene::start();
-    let request = scene.locks.lock("job").time_limit(Duration::from_secs(1));
+    let request = scene
+        .locks
+        .request("job")
+        .time_limit(Duration::from_secs(1));
     let once = request.once(DAY, |held| {
         wait_until("the time is up", || !held.is_held());
         Ok::<u32, Error>(20)
@@ -92,7 +95,7 @@ fn schedule_retries_a_run_that_has_stopped_at_a_loss() {
     let runs = AtomicU32::new(0);
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            let request = scene.locks.lock("job").lease(LEASE);
+            let request = scene.locks.request("job").lease(LEASE);
             request.schedule(schedule, |held, _| {
                 if runs.fetch_add(1, Ordering::Relaxed) == 0 {
                     scene.work_during_outage(&held, true);

@@ -513,7 +513,7 @@ fn threads_hold_locks_over_tls() -> Outcome {
             .observe(Arc::<Recorder>::clone(&events))
             .label("threads");
         let locks = tenure_blocking::connect_config(&config)?;
-        let lock = locks.lock(NAME).options(often_renewed()).acquire()?;
+        let lock = locks.request(NAME).options(often_renewed()).acquire()?;
         let token = client.get(&key_of(NAME))?;
         wait_for_renewals(&events)?;
         assert!(lock.is_held());
@@ -539,7 +539,7 @@ fn threads_hold_locks_over_tls() -> Outcome {
                 .into_iter()
                 .try_for_each(|thread| thread.join().expect("it does not panic"))
         })?;
-        let lock = locks.lock(NAME).options(often_renewed()).acquire()?;
+        let lock = locks.request(NAME).options(often_renewed()).acquire()?;
         client.del(&key_of(NAME))?;
         assert!(eventually(SOON, || !lock.is_held()));
         assert!(matches!(

@@ -2,7 +2,7 @@
 
 use std::ops::Deref;
 
-use tenure_client::{Error, Held, Lock, LockOptions, Released, Wait};
+use tenure_client::{Error, Held, Lock, LockOptions, ReleaseError, Released, Wait};
 use tenure_core::config::Sharing;
 use tenure_sim::internal;
 
@@ -246,11 +246,11 @@ impl Guard {
     ///
     /// # Errors
     /// The same as for [`Lock::release`].
-    pub async fn release(mut self) -> Result<Released, Error> {
+    pub async fn release(mut self) -> Result<Released, ReleaseError> {
         self.marker.guard_ended(false);
         match self.lock.take() {
             Some(lock) => lock.release().await,
-            None => Err(Error::Closed),
+            None => Err(ReleaseError::Other(Error::Closed)),
         }
     }
 

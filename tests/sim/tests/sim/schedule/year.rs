@@ -81,7 +81,7 @@ impl Site {
         client
     }
 
-    async fn work(self, replica: usize, slot: Slot, attempt: u32) -> Result<(), ()> {
+    async fn work(self, replica: usize, slot: Slot, attempt: u32) -> Result<(), &'static str> {
         // Only a run replaces a record, so this sees every record.
         self.read_record(slot.0);
         {
@@ -94,7 +94,7 @@ impl Site {
         self.world.sleep(self.world.up_to(secs(40))).await;
         let is_broken = replica == 0 && (self.world.now().as_secs() / (7 * DAY)).is_multiple_of(2);
         match is_broken || attempt == 1 && self.world.chance(200) {
-            true => Err(()),
+            true => Err("the run fails"),
             false => Ok(()),
         }
     }

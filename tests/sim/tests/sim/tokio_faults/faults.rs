@@ -223,7 +223,9 @@ fn capacity_of_the_manual_outlasts_a_long_hold() {
     for name in names {
         sim.replica(name).host(&mut network, async |locks| {
             let request = locks.lock("job").lease(LEASE);
-            request.lead(pending::<()>(), |_| pending::<()>()).await?;
+            request
+                .lead(pending::<()>(), |_| pending::<Result<(), Error>>())
+                .await?;
             Ok(())
         });
     }

@@ -81,7 +81,10 @@ impl App {
             }
         };
         let request = locks.lock("counter").lease(LEASE).fenced();
-        request.lead(pending::<()>(), work).await.map(drop)
+        request
+            .lead(pending::<()>(), work)
+            .await
+            .map(drop::<Option<()>>)
     }
 
     /// The fix: a `JoinSet` cancels the task with the work.
@@ -101,7 +104,7 @@ impl App {
                     true => drop(tasks.spawn(task)),
                     false => drop(tokio::spawn(task)),
                 }
-                pending::<()>().await;
+                pending::<Result<(), Error>>().await
             }
         };
         let request = locks.lock("log").lease(LEASE).fenced();
@@ -140,7 +143,7 @@ impl App {
                 app.database().append(term.fence());
                 sleep(WORK / 3).await;
             }
-            pending::<()>().await;
+            pending::<Result<(), Error>>().await
         };
         request.lead(pending::<()>(), work).await.map(drop)
     }

@@ -9,7 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
-use tenure_client::{Acquire, Cause, Error, Lock, Locks};
+use tenure_client::{Acquire, Cause, Error, Lock, Locks, ReleaseError};
 use tokio::runtime::{Builder, Runtime};
 
 use super::Test;
@@ -178,7 +178,7 @@ fn runtime_ended_with_locks_in_use(kind: ServerVersion) -> Result<(), Failure> {
         assert_eq!(command_log.names("lock:another")?, [""; 0]);
         let released = pin!(lock.release()).poll(&mut task);
         assert!(
-            matches!(released, Poll::Ready(Err(Error::Lost(lost))) if lost.cause == Cause::Closed)
+            matches!(released, Poll::Ready(Err(ReleaseError::Lost(lost))) if lost.cause == Cause::Closed)
         );
         wait_until_deleted(&mut client, &key_of(NAME))?;
     }
@@ -272,7 +272,9 @@ fn runtime_is_blocked(kind: ServerVersion) -> Result<(), Failure> {
     );
     command_log.assert_no_commands(&key, lease / 4)?;
     tenure.wait(sleeping)??.ok();
-    assert!(matches!(tenure.wait(lock.release())?, Err(Error::Lost(again)) if again == lost));
+    assert!(
+        matches!(tenure.wait(lock.release())?, Err(ReleaseError::Lost(again)) if again == lost)
+    );
     assert_eq!(tenure.events().count(ends_hold), 1);
     assert_eq!(tenure.events().renewals(), renewals);
     assert_eq!(client.get(&key)?.as_deref(), Some(&b"another's"[..]));

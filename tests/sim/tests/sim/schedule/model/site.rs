@@ -109,7 +109,7 @@ impl Site {
         (client, locks)
     }
 
-    async fn work(&self, host: usize, run: ScheduledRun) -> Result<(), ()> {
+    async fn work(&self, host: usize, run: ScheduledRun) -> Result<(), &'static str> {
         let start = run.period.start.duration_since(UNIX_EPOCH).unwrap();
         let index = self.log().runs.len();
         self.log().runs.push(Run {
@@ -130,7 +130,7 @@ impl Site {
         } else {
             End::Failed
         };
-        succeeds.then_some(()).ok_or(())
+        succeeds.then_some(()).ok_or("the run fails")
     }
 
     fn stored_success(&self) -> Option<u64> {
