@@ -28,7 +28,7 @@ use crate::open::connect_with;
 /// ```
 /// # fn main() -> Result<(), tenure::Error> {
 /// let locks = tenure::blocking::connect("memory:")?;
-/// assert!(locks.try_acquire("a")?.acquired().is_some());
+/// let _lock = locks.try_acquire("a")?;
 /// # Ok(()) }
 /// ```
 pub fn connect(url: &str) -> Result<BlockingLocks, Error> {

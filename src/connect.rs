@@ -103,8 +103,8 @@ pub fn connect_lazily(config: &Config) -> Result<Locks, Error> {
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), tenure::Error> {
 /// let locks = tenure::memory();
-/// let first = locks.try_acquire("a").await?.acquired().expect("free");
-/// assert!(locks.try_acquire("a").await?.acquired().is_none());
+/// let first = locks.try_acquire("a").await?;
+/// assert!(matches!(locks.try_acquire("a").await, Err(tenure::Error::Taken { .. })));
 /// first.release().await?;
 /// # Ok(()) }
 /// ```

@@ -40,7 +40,7 @@ pub mod runtime {
 /// ```
 /// # smol::block_on(async {
 /// let locks = tenure::smol::connect("memory:").await?;
-/// assert!(locks.try_acquire("a").await?.acquired().is_some());
+/// let _lock = locks.try_acquire("a").await?;
 /// # Ok::<(), tenure::Error>(()) }).unwrap();
 /// ```
 pub async fn connect(url: &str) -> Result<Locks, Error> {

@@ -15,14 +15,15 @@ use crate::locks::BlockingLocks;
 
 impl BlockingLocks {
     /// Acquires the locks with all these names, or none of them. Waits as long as the default
-    /// options allow. See [`lock_all`](BlockingLocks::request_all).
+    /// options allow. See [`request_all`](BlockingLocks::request_all).
     ///
     /// ```
     /// # fn main() -> Result<(), tenure_blocking::Error> {
     /// # let locks = tenure_blocking::memory();
     /// let accounts = locks.acquire_all(["account:7", "account:3"])?;
     /// // ... move money from one to the other while accounts.is_held() ...
-    /// accounts.release()
+    /// accounts.release()?;
+    /// # Ok(())
     /// # }
     /// ```
     ///

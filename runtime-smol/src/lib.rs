@@ -180,7 +180,7 @@ pub fn open_with(
 /// # smol::block_on(async {
 /// let locks = tenure::smol::memory();
 /// let lock = locks.try_acquire("a").await?;
-/// assert!(matches!(locks.try_acquire("a").await, Err(tenure_smol::Error::Taken { .. })));
+/// assert!(matches!(locks.try_acquire("a").await, Err(tenure_client::Error::Taken { .. })));
 /// lock.release().await?;
 /// # Ok::<(), tenure_client::Error>(()) }).unwrap();
 /// ```

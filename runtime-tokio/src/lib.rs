@@ -149,7 +149,7 @@ pub fn open_with(
 /// # async fn main() -> Result<(), tenure_client::Error> {
 /// let locks = tenure::memory();
 /// let lock = locks.try_acquire("a").await?;
-/// assert!(matches!(locks.try_acquire("a").await, Err(tenure_tokio::Error::Taken { .. })));
+/// assert!(matches!(locks.try_acquire("a").await, Err(tenure_client::Error::Taken { .. })));
 /// lock.release().await?;
 /// # Ok(()) }
 /// ```

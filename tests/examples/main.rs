@@ -10,7 +10,10 @@ const EXAMPLES: &[(&str, &str)] = &[
         "02_skip_or_wait",
         "held by server-1 | Third report: started | free: true",
     ),
-    ("03_options", "held for | After a wait of 100 ms: timed out"),
+    (
+        "03_options",
+        "held for | After a wait of 100 ms: the lock is held by",
+    ),
     (
         "04_payments",
         "credited | already credited | already credited | Balance: 50",
@@ -25,7 +28,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ),
     (
         "07_errors",
-        "timed out | lost | unavailable | misconfigured | closed",
+        "the lock is held by | lost | unavailable | misconfigured | closed",
     ),
     (
         "08_lost_lock",

@@ -34,7 +34,10 @@ const RUN: (&str, Workload) = ("the same with a login", |subject, _| {
     repeat(|| pair(&(subject.connect)()?))
 });
 const REFUSAL: (&str, Workload) = ("a refusal", |_, locks| {
-    repeat(|| Ok(locks.try_acquire("0").map(drop)?))
+    repeat(|| match locks.try_acquire("0") {
+        Err(tenure_client::Error::Taken { .. }) => Ok(()),
+        attempt => Ok(attempt.map(drop)?),
+    })
 });
 const WAITER: (&str, Workload) = ("a second of waiting", |_, locks| wait(locks, 1));
 const WAITERS: (&str, Workload) = ("the same for ten names", |_, locks| wait(locks, 10));

@@ -178,7 +178,7 @@ mod tests {
         );
         assert_eq!(
             from_value::<LockOptions>(json!({"wait": "forever"})).unwrap(),
-            LockOptions::new()
+            LockOptions::new().wait(Wait::Forever)
         );
         assert!(
             from_value::<Config>(json!("redis://db1/"))

@@ -62,7 +62,7 @@ impl Watch {
             executor: Box::new(executor),
             queue: OnceLock::new(),
             is_queued: AtomicBool::new(false),
-            is_reporting: Arc::default(),
+            reporter: Reporter::default(),
         });
         let on_grant = Waker::from(Arc::clone(&client));
         if client.pulse.beat(&on_grant).is_some() {
@@ -87,8 +87,7 @@ struct Client {
     /// Set by the first grant. `None` if the thread could not be started.
     queue: OnceLock<Option<Arc<Queue>>>,
     is_queued: AtomicBool,
-    /// Whether the last report of a stall has not reached all observers yet.
-    is_reporting: Arc<AtomicBool>,
+    reporter: Reporter,
 }
 
 impl Wake for Client {
@@ -142,7 +141,6 @@ fn run(woken: &Receiver<Arc<Client>>) {
 struct Watchdog {
     watched: HashMap<*const Client, Watched>,
     next_round_at: Instant,
-    reporter: Reporter,
 }
 
 struct Watched {
@@ -158,7 +156,6 @@ impl Watchdog {
         Watchdog {
             watched: HashMap::new(),
             next_round_at: Instant::now() + MAX_PAUSE,
-            reporter: Reporter::default(),
         }
     }
 
@@ -167,7 +164,7 @@ impl Watchdog {
         let key = Arc::as_ptr(&client);
         match self.watched.get_mut(&key) {
             // A stalled client has work to do.
-            Some(watched) => match watched.look(&mut self.reporter) {
+            Some(watched) => match watched.look() {
                 Some(due_at) => self.next_round_at = self.next_round_at.min(due_at),
                 None => drop(self.watched.remove(&key)),
             },
@@ -183,7 +180,7 @@ impl Watchdog {
         self.next_round_at = now + MAX_PAUSE;
         self.watched.retain(|_, watched| {
             let due_at = if now >= watched.looked_at + watched.pause / 2 {
-                watched.look(&mut self.reporter)
+                watched.look()
             } else {
                 Some(watched.looked_at + watched.pause)
             };
@@ -204,21 +201,21 @@ impl Watched {
     }
 
     /// Returns when the next look is due, or `None` if the client needs no more.
-    fn look(&mut self, reporter: &mut Reporter) -> Option<Instant> {
+    fn look(&mut self) -> Option<Instant> {
         let client = Arc::clone(&self.client);
         let now = Instant::now();
         let elapsed = now - std::mem::replace(&mut self.looked_at, now);
         let mut pause = None;
         // A panic, as in a waker, must not end the protection of other clients.
         let _ = catch_unwind(AssertUnwindSafe(|| {
-            (client.executor).enter(&mut || pause = self.act(elapsed, reporter));
+            (client.executor).enter(&mut || pause = self.act(elapsed));
         }));
         self.pause = pause?;
         Some(now + self.pause)
     }
 
     /// Does what the vigil decides, and returns the pause until the next look.
-    fn act(&mut self, elapsed: Duration, reporter: &mut Reporter) -> Option<Duration> {
+    fn act(&mut self, elapsed: Duration) -> Option<Duration> {
         let client = &self.client;
         let waker = Waker::from(Arc::clone(client));
         Some(
@@ -232,8 +229,10 @@ impl Watched {
                     let pause = client.pulse.stand_in(&waker);
                     // An earlier nudge can be stuck behind the blocked worker too.
                     client.executor.nudge();
-                    if let Some(duration) = report {
-                        reporter.report(&client.pulse, duration, &client.is_reporting);
+                    if let Some((duration, audience)) =
+                        report.and_then(|it| Some((it, client.pulse.audience()?)))
+                    {
+                        client.reporter.report(audience, duration);
                     }
                     pause
                 }

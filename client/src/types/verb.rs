@@ -122,7 +122,7 @@ impl LockOptions {
         // Default times were chosen for the default lease, and may not fit the request's times.
         let own = self.clone();
         self.inherit(&defaults);
-        if own.timing() == LockOptions::new().timing() || self.timing().build().is_ok() {
+        if self.timing().build().is_ok() {
             return;
         }
         defaults.margin = None;
@@ -130,7 +130,9 @@ impl LockOptions {
         defaults.give_up_after = None;
         defaults.reply_timeout = None;
         let (lease, max_hold) = (defaults.lease, defaults.max_hold);
-        for kept in [(lease, max_hold), (None, max_hold), (lease, None)] {
+        // A limit on the hold never disappears. It grows to one lease, the least that is valid.
+        let one_lease = max_hold.map(|it| it.max(own.lease.unwrap_or_default()));
+        for kept in [(lease, max_hold), (None, max_hold), (lease, one_lease)] {
             (defaults.lease, defaults.max_hold) = kept;
             let mut options = own.clone();
             options.inherit(&defaults);

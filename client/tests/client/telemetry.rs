@@ -366,7 +366,7 @@ fn each_request_for_a_transaction_lock_is_counted_once() {
     drop((timer, patient, start(Duration::MAX)));
     for wait in [Duration::ZERO, Duration::from_micros(10)] {
         let mut request = start(wait);
-        while request.handle(refused).unwrap().is_none() {}
+        while let Ok(None) = request.handle(refused) {}
     }
     start(Duration::MAX).handle(failed).unwrap_err();
     for outcome in [

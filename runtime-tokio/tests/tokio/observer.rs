@@ -69,7 +69,7 @@ async fn every_request_and_every_lock_has_exactly_one_end_event() {
     let request = |name: &str| locks.lock(name).metric_name("kind");
 
     let held = request("a").acquire().await.unwrap();
-    let _ = request("a").try_acquire().await.unwrap();
+    request("a").try_acquire().await.unwrap_err();
     let limit = Duration::from_millis(10);
     request("a").wait(limit).acquire().await.unwrap_err();
     tokio::time::timeout(limit, request("a").acquire())
@@ -130,7 +130,7 @@ async fn flood_of_events_does_not_trap_the_thread_that_delivers_them() {
     let locks = memory_config(&Config::in_memory().observe(Arc::clone(&flood))).unwrap();
     flood.locks.set(locks.clone()).unwrap();
     let _held = locks.acquire("a").await.unwrap();
-    let _ = locks.try_acquire("a").await.unwrap();
+    locks.try_acquire("a").await.unwrap_err();
     assert!(flood.remaining.load(Ordering::Relaxed) > 9_000);
     // The driver delivers the other events.
     tokio::time::sleep(Duration::from_millis(1)).await;

@@ -128,9 +128,8 @@ fn rows() -> Vec<Row> {
             == 2),
         row!(rotate_token(), &[&[Once, Schedule]], |case| {
             let work = case.start().await.unwrap();
-            let before = work.held.token();
-            work.held.renew_now().await.unwrap();
-            work.held.token() != before
+            // A token that changes with each renewal is never handed out.
+            work.held.token().is_none()
         }),
         row!(at_most_once(), &[WAITING, TRYING, LEADING], |case| {
             let _work = case.start().await.unwrap();
@@ -148,15 +147,20 @@ fn rows() -> Vec<Row> {
             *case.metric_name.0.lock().unwrap() == Some("kind")
         }),
         row!(fair(), &[], |case| {
-            let _rival = case.plain.lock("a").fair().acquire().await.unwrap();
-            // A single attempt does not join the queue.
-            let sibling = case.plain.lock("a").max_waiters(1).wait(SECOND);
-            let later = async {
+            case.plain.acquire("a").await.unwrap().abandon();
+            let waiters = async {
                 sleep(SECOND).await;
-                sibling.acquire().await
+                case.plain
+                    .inspect("a")
+                    .await
+                    .unwrap()
+                    .unwrap()
+                    .waiters
+                    .len()
             };
-            let (own, later) = tokio::join!(timeout(5 * SECOND, case.start()), later);
-            matches!(own, Ok(Err(Error::Taken { .. }))) || matches!(later, Err(Error::QueueFull))
+            let (own, waiters) = tokio::join!(timeout(5 * SECOND, case.start()), waiters);
+            // A single attempt does not join the queue.
+            matches!(own, Ok(Err(Error::Taken { .. }))) || waiters == 1
         }),
         row!(give_up_after(HOUR), &[], |case| matches!(
             case.invalid().await,
@@ -408,6 +412,7 @@ async fn default_gives_way_to_an_option_that_contradicts_it() {
         (long(), new().lease(5 * SECOND)),
         (long(), new().max_hold(5 * SECOND)),
         (long(), new().lease(2 * HOUR)),
+        (long().renew_every(25 * SECOND), new().lease(30 * SECOND)),
         (long(), new().no_renew()),
         (new().min_hold(SECOND), new().shared()),
     ] {

@@ -69,7 +69,11 @@ impl From<Error> for OwnError {
 #[tokio::test(start_paused = true)]
 async fn fallible_work_returns_its_own_errors_and_those_of_the_lock() {
     let locks = tenure_tokio::memory();
-    let request = || locks.lock("a").wait(SECOND);
+    let request = || {
+        locks
+            .lock("a")
+            .options(tenure_client::LockOptions::new().wait(SECOND))
+    };
     let pay = |result: Result<u32, OwnError>| async move |_| result;
     assert_eq!(request().run_fallible(pay(Ok(1))).await, Ok(1));
     assert_eq!(request().run_or_skip(pay(Ok(1))).await, Ok(Some(1)));

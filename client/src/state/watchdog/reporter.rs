@@ -1,16 +1,15 @@
 //! Tells observers of a stall while it lasts.
 //!
 //! The stuck runtime cannot do that. Nor may the watchdog, because an observer that blocks would
-//! stop all renewals. So the reports have a thread of their own.
+//! stop all renewals. So each report has a short-lived thread of its own.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{Sender, channel};
+use std::collections::BTreeSet;
+use std::slice;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
 
 use crate::observers::observer::{Event, Observer, call_each};
-use crate::state::pulse::Pulse;
 
 /// The observers of a client.
 pub(in crate::state) struct Audience {
@@ -18,55 +17,83 @@ pub(in crate::state) struct Audience {
     pub(in crate::state) store: &'static str,
 }
 
-/// The first report starts the thread, and dropping this ends it.
-#[derive(Default)]
-pub(super) struct Reporter(Option<Sender<Report>>);
-
-struct Report {
-    audience: Audience,
-    duration: Duration,
-    is_reporting: Arc<AtomicBool>,
+/// Reports the stalls of one client.
+#[derive(Clone, Default)]
+pub(super) struct Reporter {
+    /// The indexes of the observers that have not returned from a report yet.
+    busy: Arc<Mutex<BTreeSet<usize>>>,
 }
 
 impl Reporter {
-    /// Queues a report. Skips it while the client's last one is under way, so that reports do not
-    /// pile up behind an observer that blocks.
-    pub(super) fn report(
-        &mut self,
-        pulse: &Pulse,
-        duration: Duration,
-        is_reporting: &Arc<AtomicBool>,
-    ) {
-        let Some(audience) = pulse.audience() else {
+    /// Skips an observer that is still busy with an earlier report. It may wait for the stuck
+    /// thread, as a logger does, and must not keep the report from one that ends the process.
+    pub(super) fn report(&self, audience: Audience, duration: Duration) {
+        if self.busy().len() == audience.observers.len() {
             return;
-        };
-        self.0 = self.0.take().or_else(start_thread);
-        let Some(queue) = &self.0 else { return };
-        if !is_reporting.swap(true, Ordering::Relaxed) {
-            let _ = queue.send(Report {
-                audience,
-                duration,
-                is_reporting: Arc::clone(is_reporting),
-            });
         }
+        let reporter = self.clone();
+        let deliver = move || {
+            let store = audience.store;
+            let event = Event::Stalled { store, duration };
+            for (index, observer) in audience.observers.iter().enumerate() {
+                if reporter.busy().insert(index) {
+                    call_each(slice::from_ref(observer), |it| it.event(&event));
+                    reporter.busy().remove(&index);
+                }
+            }
+        };
+        // If the system refuses the thread, the next report follows in a second.
+        let _ = thread::Builder::new()
+            .name("tenure-stalls".to_owned())
+            .spawn(deliver);
+    }
+
+    fn busy(&self) -> MutexGuard<'_, BTreeSet<usize>> {
+        self.busy.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn start_thread() -> Option<Sender<Report>> {
-    let (queue, reports) = channel();
-    let thread = thread::Builder::new().name("tenure-stalls".to_owned());
-    let deliver_all = move || reports.into_iter().for_each(Report::deliver);
-    thread.spawn(deliver_all).ok()?;
-    Some(queue)
-}
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::{Receiver, Sender, channel};
 
-impl Report {
-    fn deliver(self) {
-        let event = Event::Stalled {
-            store: self.audience.store,
-            duration: self.duration,
+    use super::*;
+
+    struct Probe {
+        name: &'static str,
+        called: Sender<&'static str>,
+        blocks_on: Option<Mutex<Receiver<()>>>,
+    }
+
+    impl Observer for Probe {
+        fn event(&self, _: &Event<'_>) {
+            let _ = self.called.send(self.name);
+            if let Some(receiver) = &self.blocks_on {
+                let _ = receiver.lock().unwrap().recv();
+            }
+        }
+    }
+
+    #[test]
+    fn observer_that_blocks_keeps_no_later_report_from_the_others() {
+        let ((called, calls), (_unblock, blocked)) = (channel(), channel());
+        let probe = |name, blocks_on| -> Arc<dyn Observer> {
+            let called = called.clone();
+            Arc::new(Probe {
+                name,
+                called,
+                blocks_on,
+            })
         };
-        call_each(&self.audience.observers, |observer| observer.event(&event));
-        self.is_reporting.store(false, Ordering::Relaxed);
+        let observers = vec![
+            probe("logger", Some(Mutex::new(blocked))),
+            probe("exit", None),
+        ];
+        let reporter = Reporter::default();
+        for expected in ["logger", "exit"] {
+            let (observers, store) = (observers.clone(), "memory");
+            reporter.report(Audience { observers, store }, Duration::from_secs(1));
+            assert_eq!(calls.recv_timeout(Duration::from_secs(60)), Ok(expected));
+        }
     }
 }

@@ -25,4 +25,142 @@ pub(crate) const EDITS: &[Edit] = &[
         old: ".map(execute)",
         new: ".map(execute).map(tenure::engine::Progress::Done)",
     },
+    // A taken lock is `Error::Taken`.
+    Edit {
+        files: &[
+            "docs/guide.md",
+            "docs/http.md",
+            "examples/02_skip_or_wait.rs",
+            "stores/mysql/src/named_lock.rs",
+        ],
+        old: "{Attempt, ",
+        new: "{",
+    },
+    Edit {
+        files: &["runtime-blocking/src/lib.rs"],
+        old: "use tenure_blocking::Attempt;",
+        new: "",
+    },
+    Edit {
+        files: &["docs/guide.md", "examples/02_skip_or_wait.rs"],
+        old: r#"match locks.try_acquire("report").await? {"#,
+        new: r#"match locks.try_acquire("report").await {"#,
+    },
+    Edit {
+        files: &["runtime-blocking/src/lib.rs"],
+        old: r#"try_acquire("nightly-report")? {"#,
+        new: r#"try_acquire("nightly-report") {"#,
+    },
+    Edit {
+        files: &["docs/http.md"],
+        old: "Ok(Attempt::Acquired(lock))",
+        new: "Ok(lock)",
+    },
+    Edit {
+        files: &["docs/http.md"],
+        old: "Ok(Attempt::Held(_))",
+        new: "Err(tenure::Error::Taken { .. })",
+    },
+    Edit {
+        files: &[
+            "docs/guide.md",
+            "examples/02_skip_or_wait.rs",
+            "runtime-blocking/src/lib.rs",
+        ],
+        old: "Attempt::Held(holder)",
+        new: "Err(tenure::Error::Taken { holder })",
+    },
+    Edit {
+        files: &["docs/guide.md", "examples/02_skip_or_wait.rs"],
+        old: "Attempt::Acquired(_lock) =>",
+        new: "Ok(_lock) =>",
+    },
+    Edit {
+        files: &["runtime-blocking/src/lib.rs"],
+        old: "Attempt::Acquired(lock) =>",
+        new: "Ok(lock) =>",
+    },
+    Edit {
+        files: &[
+            "docs/guide.md",
+            "examples/02_skip_or_wait.rs",
+            "runtime-blocking/src/lib.rs",
+        ],
+        old: r#"held by {holder}"),"#,
+        new: r#"held by {holder}"), Err(error) => return Err(error),"#,
+    },
+    Edit {
+        files: &["docs/simulation.md"],
+        old: "let Some(lock) = locks.try_acquire(\"nightly\").await?.acquired() else {\n        return Ok(\"skipped\");",
+        new: "let lock = match locks.try_acquire(\"nightly\").await {\n        Err(Error::Taken { .. }) => return Ok(\"skipped\"), attempt => attempt?,",
+    },
+    Edit {
+        files: &["docs/simulation.md"],
+        old: r#"locks.try_acquire("job").await.unwrap().holder().is_some()"#,
+        new: r#"matches!(locks.try_acquire("job").await, Err(tenure::Error::Taken { .. }))"#,
+    },
+    Edit {
+        files: &["examples/10_stores.rs"],
+        old: r#"try_acquire("newsletter").await?"#,
+        new: r#"try_acquire("newsletter").await"#,
+    },
+    Edit {
+        files: &["examples/10_stores.rs"],
+        old: "second.acquired().is_none()",
+        new: "matches!(second, Err(tenure::Error::Taken { .. }))",
+    },
+    Edit {
+        files: &["examples/07_errors.rs"],
+        old: "Error::TimedOut",
+        new: "Error::Taken",
+    },
+    // Transaction locks and `named_lock` return `TransactionLockError`.
+    Edit {
+        files: &["docs/session-locks.md"],
+        old: "let Attempt::Acquired(_timer) = lock_with(&transaction, \"order:42\", &options).await? else {\n    return Err(Busy);",
+        new: "let _timer = match lock_with(&transaction, \"order:42\", &options).await {\n    Err(tenure::TransactionLockError::Taken) => return Err(Busy), attempt => attempt?,",
+    },
+    Edit {
+        files: &["stores/mysql/src/named_lock.rs"],
+        old: "Result<(), mysql_async::Error>",
+        new: "Result<(), tenure::TransactionLockError<mysql_async::Error>>",
+    },
+    Edit {
+        files: &["stores/mysql/src/named_lock.rs"],
+        old: r#"if let Attempt::Acquired(_timer) = named_lock::lock_with(conn, "schema", &options).await? {"#,
+        new: r#"{ let _timer = named_lock::lock_with(conn, "schema", &options).await?;"#,
+    },
+    // `release` returns `ReleaseError`.
+    Edit {
+        files: &["examples/02_skip_or_wait.rs"],
+        old: "lock.release())?",
+        new: "async { Ok(lock.release().await?) })?",
+    },
+    Edit {
+        files: &["examples/07_errors.rs"],
+        old: "lock.release().await)",
+        new: "lock.release().await.map_err(Error::from))",
+    },
+    // The work of `lead` returns a `Result`.
+    Edit {
+        files: &["docs/guide.md"],
+        old: "|term| schedule(term, stopping.clone()))",
+        new: "async |term| Ok::<_, Error>(schedule(term, stopping.clone()).await))",
+    },
+    Edit {
+        files: &["docs/guide.md"],
+        old: "        pending::<()>().await",
+        new: "        pending::<Result<(), Error>>().await",
+    },
+    // Threads create a request with `request`.
+    Edit {
+        files: &["runtime-blocking/src/lib.rs"],
+        old: r#".lock("order:42")"#,
+        new: r#".request("order:42")"#,
+    },
+    Edit {
+        files: &["src/blocking.rs"],
+        old: "locks.lock(",
+        new: "locks.request(",
+    },
 ];

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tenure_client::Config;
 use tenure_client::runtime::connect_with;
 use tenure_sim::{ServerModel, Sim, World};
-use tenure_support::seeds;
+use tenure_support::{Attempted, seeds};
 
 const MS: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
@@ -235,7 +235,7 @@ fn granted_lock_is_renewed_while_its_future_is_not_polled() {
         world.sleep(2_500 * MS).await;
         format!("{:?}", trying.await)
     });
-    assert!(result.contains("Acquired"), "{result}");
+    assert!(result.starts_with("Ok(Lock"), "{result}");
 }
 
 /// A waiter is polled once while the query of another task is in flight, and then no more.
@@ -384,7 +384,7 @@ fn rule_s9_failed_tries_of_the_same_process_do_not_disable_notifications() {
             world.sleep(500 * MS).await;
             for _ in 0..150 {
                 if fair {
-                    let _ = request_on(&locks).try_acquire().await.unwrap();
+                    drop(request_on(&locks).try_acquire().await.acquired());
                 } else {
                     let mut trying = Box::pin(request_on(&locks).try_acquire());
                     poll_for(&world, trying.as_mut(), MS / 10).await;

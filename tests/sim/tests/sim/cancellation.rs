@@ -108,8 +108,9 @@ async fn request(
         has_begun.store(true, Ordering::Relaxed);
         pending::<Result<(), Error>>()
     };
-    let one = locks.lock("job").options(options.clone());
-    let all = locks.lock_all(["job", "other"]).options(options);
+    // As defaults, because some verbs refuse `at_most_once`.
+    let locks = locks.clone().with_defaults(options);
+    let (one, all) = (locks.lock("job"), locks.lock_all(["job", "other"]));
     match kind {
         Kind::Run => drop(one.run(|_| work()).await),
         Kind::RunOrSkip => drop(one.run_or_skip(|_| work()).await),

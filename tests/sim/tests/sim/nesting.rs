@@ -230,7 +230,7 @@ impl Row {
     /// Runs the inner feature inside the outer one. Only the first run of the work takes time.
     fn call(self, locks: &Locks, counts: &Arc<Counts>, is_first: bool) -> Call {
         let options = move |lease: u32, limit: Event| {
-            let options = LockOptions::default().wait(SECOND).lease(lease * SECOND);
+            let options = LockOptions::default().lease(lease * SECOND);
             if is_first && self.event == limit {
                 return options.time_limit(TIME_LIMIT);
             }
@@ -278,6 +278,9 @@ impl Feature {
     fn call(self, locks: &Locks, name: &'static str, mut options: LockOptions, work: Work) -> Call {
         if self.is_at_most_once() {
             options = options.at_most_once();
+        }
+        if matches!(self, Guard | Select | Run | RunAll | Once(_) | Spawned(_)) {
+            options = options.wait(SECOND);
         }
         let request = locks.lock(name).options(options.clone());
         match self {

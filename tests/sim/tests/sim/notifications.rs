@@ -11,6 +11,7 @@ use std::time::Duration;
 use tenure_client::{Cause, Config, Event, Lock, LockOptions, Locks, Lost, Observer};
 use tenure_sim::internal::Threads;
 use tenure_sim::{Client, ServerHandle, ServerModel, Sim, World};
+use tenure_support::Attempted;
 
 const MS: Duration = Duration::from_millis(1);
 /// The longest round trip on the default link.
@@ -302,7 +303,7 @@ fn rule_s9_waiter_gets_a_shared_lock_that_expires_during_an_attempt_of_its_own_p
             let expired = test.world.now() + lease;
             let waiter = test.wait(&client, "a");
             test.world.sleep(lease - step * MS / 5).await;
-            drop(client.call(client.locks.try_acquire("a")).await.unwrap());
+            drop(client.call(client.locks.try_acquire("a")).await.acquired());
             test.world.sleep(200 * MS).await;
             // If no command reads the expired key, the server finds it within 135 ms.
             waiter.assert_woken(expired - TRIP, 135 * MS + SOON);

@@ -326,11 +326,11 @@ fn minimum_hold_time_of_a_cancelled_call_applies_only_if_its_work_has_begun() {
 #[test]
 fn write_that_keeps_failing_ends_with_the_error_of_the_store() {
     simulate(|_, server, [host, _]| async move {
-        let request = host.locks.lock("job").lease(KEEP).at_most_once();
+        let request = host.locks.lock("job").lease(KEEP);
         let lock = request.clone().acquire().await.unwrap();
         server.server_mode(ServerMode::NoReplicas);
 
-        let mut plan = Plan::new(request, KEEP.into()).unwrap();
+        let mut plan = Plan::new(request.at_most_once(), KEEP.into()).unwrap();
         let error = plan.begin(&lock).await.unwrap_err();
         assert!(matches!(error, Error::Unavailable(_)), "{error}");
         assert!(error.to_string().contains("NOREPLICAS"), "{error}");

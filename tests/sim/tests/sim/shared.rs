@@ -68,8 +68,13 @@ impl TestContext {
 
 impl Process {
     fn permit(&self, limit: u32) -> Request {
-        let request = self.locks.lock("n").lease(LONG).limit(limit);
-        request.waiter_lease(LONG).wait(ms(5_000))
+        let request = self.locks.lock("n").lease(LONG);
+        // Single attempts skip a wait from `options`.
+        request.waiter_lease(LONG).options(
+            tenure_client::LockOptions::new()
+                .limit(limit)
+                .wait(ms(5_000)),
+        )
     }
 }
 

@@ -49,7 +49,7 @@ impl CheckedRequest {
         if let Some(waiter_lease) = spec.fair {
             options = options.waiter_lease(waiter_lease);
         }
-        if spec.rotate_token {
+        if spec.rotate_token && spec.renew {
             options = options.rotate_token();
         }
         if let Some(max) = spec.max_waiters {

@@ -14,7 +14,7 @@ use tenure_tokio::TokioRuntime;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinHandle;
 
-use crate::{Attempted, Client, ExecutedCommand, Failure, Monitor, Server};
+use crate::{Client, ExecutedCommand, Failure, Monitor, Server};
 
 /// The timeout for anything that a test expects to happen.
 pub const LONG: Duration = Duration::from_secs(20);
@@ -128,10 +128,7 @@ impl TestClient {
     /// # Errors
     /// If the attempt fails, or the lock is taken.
     pub fn hold(&self, name: &str, lease: Duration) -> Result<Lock, Failure> {
-        let attempt = self.wait(self.locks.lock(name).lease(lease).try_acquire())?;
-        attempt
-            .acquired()
-            .ok_or_else(|| format!("{name} is held by somebody").into())
+        Ok(self.wait(self.locks.lock(name).lease(lease).try_acquire())??)
     }
 
     /// Waits until a lock is lost.
