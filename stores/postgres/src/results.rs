@@ -95,7 +95,11 @@ pub(crate) fn change(
 /// Returns the error for a missing table. Locks still work, so it does not end the connection.
 pub(crate) fn no_table() -> PostgresError {
     let advice = "create tenure_results in the schema of tenure_locks, as `tenure schema` shows";
-    PostgresError::advised(StoreFault::NoResultsTable, advice, "that table is missing")
+    PostgresError::advised(
+        StoreFault::NoResultsTable,
+        advice,
+        "tenure_results is missing",
+    )
 }
 
 /// Names this table in an error, and keeps a missing privilege for it from ending the connection.

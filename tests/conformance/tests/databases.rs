@@ -66,7 +66,7 @@ fn connect_with(url: &str, configure: impl FnOnce(Config) -> Config) -> Blocking
 }
 
 fn is_acquired(locks: &BlockingLocks, name: &str) -> bool {
-    let attempt = locks.lock(name).lease(LONG).try_acquire();
+    let attempt = locks.request(name).lease(LONG).try_acquire();
     attempt.succeeded()
 }
 
@@ -92,7 +92,7 @@ fn client_works_despite_an_idle_session_timeout() {
 fn a_lock_that_is_dropped_at_the_end_of_a_program_is_released() {
     const URL: &str = "TENURE_TEST_URL";
     if let Ok(url) = env::var(URL) {
-        let held = connect_to(&url).lock("a").lease(LONG).acquire().unwrap();
+        let held = connect_to(&url).request("a").lease(LONG).acquire().unwrap();
         println!("held");
         drop(held);
         process::exit(0);
@@ -136,7 +136,7 @@ fn lock_survives_while_another_transaction_locks_its_row() {
     on_each_database(|_, database| {
         let locks = connect(database);
         let lease = Duration::from_secs(6);
-        let held = locks.lock("a").lease(lease).acquire().unwrap();
+        let held = locks.request("a").lease(lease).acquire().unwrap();
         assert_eq!(held.lost_timeout(lease / 4), None);
         let lock = "begin; select 1 from tenure_locks for update";
         database.run(lock).unwrap();
@@ -174,7 +174,7 @@ fn lock_dropped_after_its_runtime_ended_is_still_released() {
 fn postgresql_grants_no_lock_while_its_synchronous_standby_is_missing() {
     let database = InDatabase::on_own_server(Database::PostgreSql).unwrap();
     let locks = connect_to(&format!("{}?reply_timeout=2s", database.url()));
-    let held = locks.lock("held").lease(LONG).acquire().unwrap();
+    let held = locks.request("held").lease(LONG).acquire().unwrap();
     let wait_for = |standby: &str| {
         let set = format!("alter system set synchronous_standby_names = '{standby}'");
         database.run(&set).unwrap();
@@ -186,7 +186,7 @@ fn postgresql_grants_no_lock_while_its_synchronous_standby_is_missing() {
     assert!(matches!(error, Error::Unavailable(_)), "{error:?}");
     assert!(error.to_string().contains("synchronous standby"), "{error}");
     wait_for("");
-    assert!(locks.lock("a").wait(LONG).acquire().is_ok());
+    assert!(locks.request("a").wait(LONG).acquire().is_ok());
     assert_in_time!(held.release().unwrap().confirmed);
 }
 
@@ -194,7 +194,7 @@ fn postgresql_grants_no_lock_while_its_synchronous_standby_is_missing() {
 fn dropped_tables_end_their_locks_and_are_created_again() {
     on_each_database(|_, database| {
         let locks = connect(database);
-        let held = locks.lock("a").lease(LONG).acquire().unwrap();
+        let held = locks.request("a").lease(LONG).acquire().unwrap();
         let dropped_at = Instant::now();
         database
             .run("drop table tenure_locks, tenure_holders, tenure_queue")
@@ -202,7 +202,7 @@ fn dropped_tables_end_their_locks_and_are_created_again() {
         let _ = held.renew_now();
         let lost = held.lost_timeout(LONG).expect("it is gone");
         assert_eq!(lost.cause, Cause::Gone);
-        let lock = locks.lock("a").wait(LONG).acquire().unwrap();
+        let lock = locks.request("a").wait(LONG).acquire().unwrap();
         assert!(dropped_at.elapsed() >= TIME_FOR_A_RESTORE);
         assert_in_time!(lock.release().unwrap().confirmed);
     });
@@ -250,8 +250,8 @@ fn start_proxy(url: &str) -> (Proxy, String) {
 fn acquire_renewal_and_release_take_one_round_trip_each() {
     on_each_database(|_, database| {
         let (proxy, locks) = connect_through_proxy(database);
-        let _other = locks.lock("b").lease(10 * LONG).acquire().unwrap();
-        let plain = || locks.lock("a").lease(10 * LONG);
+        let _other = locks.request("b").lease(10 * LONG).acquire().unwrap();
+        let plain = || locks.request("a").lease(10 * LONG);
         for request in [plain(), plain().fenced(), plain().fair(), plain().limit(2)] {
             let rounds = [(); 10].map(|()| {
                 let before = proxy.counts().round_trips;
@@ -281,7 +281,7 @@ fn rule_s5_mysql_attempt_is_cleaned_up_if_only_its_second_copy_fails() {
     thread::sleep(IDLE);
     proxy.hold(Side::ToClient);
     thread::scope(|scope| {
-        let attempt = scope.spawn(|| locks.lock("a").lease(10 * LONG).try_acquire());
+        let attempt = scope.spawn(|| locks.request("a").lease(10 * LONG).try_acquire());
         assert!(eventually(LONG, is_taken));
         database.run("revoke insert on `test%`.* from app").unwrap();
         proxy.cut(Cut::Reset);
@@ -301,7 +301,7 @@ fn rule_s7_lock_survives_if_a_connection_stops_replying() {
                 config.connect_timeout(LONG).reply_timeout(LONG)
             });
             let held = locks
-                .lock(name)
+                .request(name)
                 .lease(lease)
                 .limit(holders)
                 .acquire()
@@ -330,7 +330,8 @@ fn rule_s7_lock_survives_if_a_connection_stops_replying() {
 fn rule_s10_locked_row_does_not_fail_the_other_renewals_of_its_batch() {
     on_each_database(|kind, database| {
         let locks = connect(database);
-        let held = ["a", "b", "c"].map(|name| locks.lock(name).lease(10 * LONG).acquire().unwrap());
+        let held =
+            ["a", "b", "c"].map(|name| locks.request(name).lease(10 * LONG).acquire().unwrap());
         let key = match kind {
             Database::PostgreSql => "key",
             _ => "name",
@@ -368,7 +369,7 @@ fn rule_s12_first_lock_reports_no_clock_step() {
         let locks = connect_with(&database.url(), |config| {
             config.observe(Arc::clone(&observer))
         });
-        let held = locks.lock("a").lease(LONG).acquire().unwrap();
+        let held = locks.request("a").lease(LONG).acquire().unwrap();
         held.renew_now().unwrap();
         held.release().unwrap();
         assert!(!observer.0.load(Ordering::Relaxed));

@@ -128,7 +128,7 @@ fn contend(locks: &BlockingLocks, witness: &Witness, seed: u64) -> Outcome {
     // A slow machine needs more time for enough grants.
     while Instant::now() < until || witness.log().holds().len() < MIN_GRANTS {
         let limit = [1, 1, u32::MAX, u32::MAX, 3][random.next_u64() as usize % 5];
-        let request = locks.lock("a").fenced();
+        let request = locks.request("a").fenced();
         let request = match limit {
             1 if random.next_u64().is_multiple_of(2) => request.fair(),
             1 => request,

@@ -111,7 +111,7 @@ fn locks_work_without_the_rights_to_delete_list_and_watch() {
     let namespace = Server::shared().namespace("get, create, update");
     let (one, two) = (connect(&namespace.url()), connect(&namespace.url()));
     let lock = hold(&one, "job");
-    let waiter = queued(&one, "job", two.lock("job").lease(ENDLESS));
+    let waiter = queued(&one, "job", two.request("job").lease(ENDLESS));
     lock.release().unwrap();
     let lock = waiter.lock();
     assert!(is_refused(&one, "job"));
@@ -280,7 +280,7 @@ fn role_for_one_name_is_enough_and_a_refusal_of_another_ends_no_wait() {
     namespace.allow_only("job", "get,update");
     let (one, two) = (connect(&namespace.url()), connect(&namespace.url()));
     let lock = hold(&one, "job");
-    let waiter = queued(&one, "job", two.lock("job").lease(ENDLESS).fenced());
+    let waiter = queued(&one, "job", two.request("job").lease(ENDLESS).fenced());
     wait_until("the other name is refused", || {
         two.inspect("other").is_err_and(is_denial)
     });
@@ -297,7 +297,7 @@ fn existing_lease_needs_no_right_to_create() {
     let _lock = hold(&locks, "job");
     assert!(is_refused(&connect(&namespace.url()), "job"));
     assert!(is_denial(
-        locks.lock("new").wait(LONG).acquire().unwrap_err()
+        locks.request("new").wait(LONG).acquire().unwrap_err()
     ));
 }
 

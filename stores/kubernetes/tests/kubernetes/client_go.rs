@@ -14,7 +14,7 @@ const THEIR_LEASE: Duration = Duration::from_secs(6);
 fn kube_scheduler_and_tenure_take_over_from_each_other_only_after_a_crash_or_a_release() {
     let namespace = namespace();
     let locks = connect(&namespace.url());
-    let request = locks.lock("leader").lease(OUR_LEASE).wait(LONG);
+    let request = locks.request("leader").lease(OUR_LEASE).wait(LONG);
     let lock = request.acquire().unwrap();
     let scheduler = namespace.scheduler("leader", THEIR_LEASE);
     assert_eq!(lock.lost_timeout(OUR_LEASE + THEIR_LEASE / 2), None);
@@ -25,7 +25,7 @@ fn kube_scheduler_and_tenure_take_over_from_each_other_only_after_a_crash_or_a_r
     assert!(Instant::now() >= valid_until);
 
     let locks = connect(&(namespace.url() + "&max_clock_difference=0s"));
-    let waiter = Waiter::start(locks.lock("leader").lease(OUR_LEASE).fair());
+    let waiter = Waiter::start(locks.request("leader").lease(OUR_LEASE).fair());
     let (since, mut renewed_at) = (Instant::now(), (String::new(), Instant::now()));
     let mut looked_at = since;
     wait_until("the scheduler has outlasted its lease", || {

@@ -31,7 +31,7 @@ fn default_locks_are_kept_while_two_api_servers_are_killed_and_frozen_in_turn() 
     let held = Vec::from_iter((0..HOLDERS).map(|number| {
         let locks = open_with(&config, tenure_kubernetes::open).unwrap();
         locks
-            .lock(format!("job-{number}"))
+            .request(format!("job-{number}"))
             .wait(LONG)
             .acquire()
             .unwrap()
@@ -49,7 +49,7 @@ fn default_locks_are_kept_while_two_api_servers_are_killed_and_frozen_in_turn() 
             thread::sleep(OUTAGE);
             // This job meets the refusals of the starting server.
             let new = open(&(namespace.url_through(address) + "&max_reconnect_delay=20ms"));
-            let job = Waiter::start(new.unwrap().lock(format!("new-{name}-{fault}")));
+            let job = Waiter::start(new.unwrap().request(format!("new-{name}-{fault}")));
             match fault {
                 "killed" => server.restart(),
                 _ => server.freeze(false),

@@ -23,16 +23,16 @@ impl Contest {
     fn start(url: &str) -> Contest {
         let [holder, fair, plain] = [(); 3].map(|()| connect(url));
         let lock = holder
-            .lock("job")
+            .request("job")
             .lease(ENDLESS)
             .fenced()
             .wait(LONG)
             .acquire();
-        let request = fair.lock("job").lease(ENDLESS).waiter_lease(ENDLESS);
+        let request = fair.request("job").lease(ENDLESS).waiter_lease(ENDLESS);
         let fair = queued(&holder, "job", request.fenced());
         Contest {
             lock: lock.unwrap(),
-            waiters: [fair, Waiter::start(plain.lock("job").fenced())],
+            waiters: [fair, Waiter::start(plain.request("job").fenced())],
         }
     }
 
@@ -228,7 +228,7 @@ fn refusal_of_a_server_that_is_not_ready_ends_no_wait() {
             .success()
     });
     let locks = open(&namespace.url()).unwrap();
-    let job = Waiter::start(locks.lock("job"));
+    let job = Waiter::start(locks.request("job"));
     let error = locks.ready().unwrap_err();
     assert!(error.is_retryable(), "{error}");
     namespace.allow_only("job", "get,update");

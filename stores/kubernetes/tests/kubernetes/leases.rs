@@ -14,7 +14,13 @@ fn kubectl_shows_the_holders_and_a_release_deletes_the_lease() {
     let [one, two] =
         ["web-1", "web-2"].map(|it| connect(&format!("{}&label={it}", namespace.url())));
     let lock = hold(&one, "nightly-report");
-    let readers = [&one, &two].map(|it| it.lock("data").shared().lease(ENDLESS).acquire().unwrap());
+    let readers = [&one, &two].map(|it| {
+        it.request("data")
+            .shared()
+            .lease(ENDLESS)
+            .acquire()
+            .unwrap()
+    });
     let table = namespace.kubectl(&["get", "leases"]);
     let words = Vec::from_iter(
         table
@@ -69,7 +75,7 @@ fn rule_s13_names_that_need_a_hash_are_separate_locks_in_kubernetes() {
         &looks_hashed,
     ];
     let _held = Vec::from_iter(names.iter().map(|name| {
-        one.lock(*name)
+        one.request(*name)
             .lease(ENDLESS)
             .try_acquire()
             .acquired()
@@ -96,7 +102,7 @@ fn rule_s27_one_attempt_of_a_new_process_takes_a_long_dead_lease() {
     let locks = connect(&url("2s"));
     let valid_until = crash(
         locks
-            .lock("ours")
+            .request("ours")
             .lease(SHORT)
             .wait(LONG)
             .acquire()
@@ -127,7 +133,7 @@ fn rule_s27_waiter_applies_neither_its_own_lease_nor_its_wall_clock() {
     write_lease(&namespace, "theirs", spec);
     let locks = connect(&url);
     for name in ["ours", "theirs"] {
-        let request = locks.lock(name).lease(Duration::from_secs(2));
+        let request = locks.request(name).lease(Duration::from_secs(2));
         let error = request.wait(SHORT).acquire().unwrap_err();
         assert!(
             matches!(error, Error::Taken { .. } | Error::Unavailable(_)),
@@ -143,7 +149,7 @@ fn leases_of_crashed_clients_are_deleted_by_the_next_one() {
     let locks = connect(&url);
     let _held = hold(&locks, "held");
     // This client allows for clocks that differ by a minute.
-    let wary = connect(&namespace.url()).lock("wary").lease(SHORT);
+    let wary = connect(&namespace.url()).request("wary").lease(SHORT);
     crash(wary.wait(LONG).acquire().unwrap());
     let taken_over = hold(&locks, "taken-over");
     namespace.kubectl(&[
@@ -158,7 +164,7 @@ fn leases_of_crashed_clients_are_deleted_by_the_next_one() {
     write_lease(&namespace, "theirs", "");
     crash(
         locks
-            .lock("crashed")
+            .request("crashed")
             .lease(SHORT)
             .wait(LONG)
             .acquire()
@@ -181,12 +187,12 @@ fn waiters_for_several_leases_are_woken_by_one_watch() {
     let start = |name| {
         (
             hold(&holder, name),
-            crate::queued(&holder, name, locks.lock(name).lease(ENDLESS)),
+            crate::queued(&holder, name, locks.request(name).lease(ENDLESS)),
         )
     };
     let waiting = ["a", "b", "c", "e", "f"].map(start);
     let last = hold(&holder, "d");
-    let plain = Waiter::start(locks.lock("d"));
+    let plain = Waiter::start(locks.request("d"));
     for (lock, waiter) in waiting.into_iter().chain([(last, plain)]) {
         assert!(waiter.is_waiting());
         lock.release().unwrap();

@@ -124,7 +124,7 @@ fn race(url: &str, kind: Kind) {
         thread::scope(|scope| {
             for (locks, is_fenced) in &clients {
                 scope.spawn(|| {
-                    let request = locks.lock("plain").lease(10 * LONG).wait(LONG);
+                    let request = locks.request("plain").lease(10 * LONG).wait(LONG);
                     let request = if *is_fenced {
                         request.fenced()
                     } else {

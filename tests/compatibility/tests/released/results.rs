@@ -31,7 +31,7 @@ fn late_result_serves_the_release_and_leaves_its_runs_alone() {
                 proxy.cut(Cut::Reset);
                 Ok::<_, Error>(())
             };
-            let request = locks.lock(name).lease(Duration::from_secs(3));
+            let request = locks.request(name).lease(Duration::from_secs(3));
             scope.spawn(move || request.once(Duration::from_secs(3_600), work).unwrap());
         }
     });

@@ -113,7 +113,7 @@ static FEATURES: [Feature; 9] = [
 ];
 
 fn hold(app: &BlockingLocks, name: &str, options: LockOptions) -> Result<(), Error> {
-    let lock = app.lock(name).options(options).acquire()?;
+    let lock = app.request(name).options(options).acquire()?;
     lock.renew_now()?;
     assert_in_time!(lock.release()?.confirmed);
     Ok(())

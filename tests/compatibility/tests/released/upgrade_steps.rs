@@ -152,6 +152,11 @@ pub(crate) const EDITS: &[Edit] = &[
         old: "        pending::<()>().await",
         new: "        pending::<Result<(), Error>>().await",
     },
+    Edit {
+        files: &["examples/service/src/totals.rs"],
+        old: "async move |term: Held| {",
+        new: "async move |term: Held| -> Result<()> {",
+    },
     // Threads create a request with `request`.
     Edit {
         files: &["runtime-blocking/src/lib.rs"],

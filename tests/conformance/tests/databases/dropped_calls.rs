@@ -136,7 +136,7 @@ macro_rules! test_of_driver {
             Ok(match case.question {
                 // This must end with the timeout of the session.
                 Question::Lock => calls::lock(&mut open, "held").await.is_err(),
-                Question::TryLock => !calls::try_lock(&mut open, "held").await?,
+                Question::TryLock => match calls::try_lock(&mut open, "held").await { Err(tenure_client::TransactionLockError::Taken) => true, attempt => attempt.map(|()| false)?, },
                 Question::LockWith => {
                     let attempt = calls::lock_with(&mut open, "held", &no_wait()).await;
                     attempt.acquired().is_none()

@@ -106,14 +106,14 @@ fn rule_s7_locks_survive_while_many_threads_lock_other_names() {
         let stalls = Stalls::watch();
         let kinds = [2, 3, 5, 7].map(request);
         let held = kinds.map(|(name, options)| {
-            let request = locks.lock(format!("held {name}")).options(options);
+            let request = locks.request(format!("held {name}")).options(options);
             request.lease(lease).acquire().unwrap()
         });
         let assert_held = || held.iter().for_each(|lock| stalls.assert_held(lock, &url));
         let is_over = &AtomicBool::new(false);
         thread::scope(|scope| {
             for (name, options) in (0..REQUESTS).map(request) {
-                let request = locks.lock(name).options(options).wait(LONG);
+                let request = locks.request(name).options(options).wait(LONG);
                 scope.spawn(move || {
                     while !is_over.load(Ordering::Relaxed) {
                         request.clone().acquire().unwrap().release().unwrap();
@@ -146,7 +146,7 @@ fn rule_s7_other_locks_survive_bursts_of_readers() {
         let locks = tenure_blocking::open_with(&config, tenure_conformance::open).unwrap();
         let stalls = Stalls::watch();
         let lease = Duration::from_secs(8);
-        let other = locks.lock("other").lease(lease).acquire().unwrap();
+        let other = locks.request("other").lease(lease).acquire().unwrap();
 
         let runtime = Builder::new_current_thread().enable_all().build().unwrap();
         let reader = locks.into_async().lock("document").shared().wait(LONG);

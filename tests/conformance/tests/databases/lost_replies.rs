@@ -79,7 +79,7 @@ fn check(link: &Link, url: &str) {
     const IS_FORGOTTEN: &str = "not exists (select 1 from tenure_results where until_us > 0)";
     let locks = connect_with(url, |config| config.reply_timeout(LONG));
     let rival = connect(&link.database);
-    let request = |locks: &BlockingLocks| locks.lock("a").lease(10 * LONG).wait(LONG);
+    let request = |locks: &BlockingLocks| locks.request("a").lease(10 * LONG).wait(LONG);
 
     let (permit, ()) = link.lose_reply(HAS_PERMIT, || request(&locks).limit(2).acquire(), || ());
     assert_in_time!(permit.unwrap().release().unwrap().confirmed);

@@ -10,7 +10,7 @@ use tenure_support::assert_in_time;
 use super::*;
 
 fn once(locks: &BlockingLocks, name: &str, work: impl FnOnce() -> String) -> (String, Origin) {
-    let request = locks.lock(name).lease(10 * LONG).wait(LONG);
+    let request = locks.request(name).lease(10 * LONG).wait(LONG);
     let once = request.once(10 * LONG, |_| Ok::<_, Error>(work())).unwrap();
     (once.value, once.origin)
 }
@@ -76,7 +76,7 @@ fn blocked_results_do_not_delay_other_results_or_locks() {
         let use_locks_then = |end: &str| {
             let started_at = Instant::now();
             for _ in 0..6 {
-                let lock = locks.lock("other").wait(LONG).acquire().unwrap();
+                let lock = locks.request("other").wait(LONG).acquire().unwrap();
                 assert_eq!(lock.lost_timeout(Duration::from_millis(50)), None);
                 lock.renew_now().unwrap();
                 lock.release().unwrap();

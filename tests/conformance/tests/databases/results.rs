@@ -43,7 +43,7 @@ fn once_works_on_the_tables_of_an_earlier_version_or_says_what_to_do() {
         let user = url.split(['/', '@']).nth(2).unwrap();
         let (proxy, guest_url) = start_proxy(&url.replacen(user, "guest:secret", 1));
         let guest = connect_with(&guest_url, |config| config.reply_timeout(LONG));
-        let held = guest.lock("held").lease(10 * LONG).acquire().unwrap();
+        let held = guest.request("held").lease(10 * LONG).acquire().unwrap();
         // The connection must last.
         proxy.refuse(true);
         let refuses = |locks: &BlockingLocks, is_denied: bool| {

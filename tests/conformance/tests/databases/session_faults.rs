@@ -44,7 +44,7 @@ fn waiter_replaces_a_silent_connection(url: &str) {
     let held = connect(url).acquire("silent").unwrap();
     let (silent, silent_url) = start_proxy(url);
     let ((front, locks), (healthy, _)) = (connect_through_proxy(&silent_url), start_proxy(url));
-    let waiter = thread::spawn(move || locks.lock("silent").wait(2 * LONG).acquire());
+    let waiter = thread::spawn(move || locks.request("silent").wait(2 * LONG).acquire());
     wait_for_quiet(&front);
     front.redirect(healthy.addr());
     silent.black_hole(true);
@@ -62,7 +62,7 @@ fn locks_in_several_sessions_survive_slow_replies(url: &str) {
     let mut held = vec![locks.acquire("slow").unwrap()];
     for name in ["slow 1", "slow 2", "slow 3"] {
         let (obstacle, locks) = (other.acquire(name).unwrap(), locks.clone());
-        let waiter = thread::spawn(move || locks.lock(name).wait(LONG).acquire());
+        let waiter = thread::spawn(move || locks.request(name).wait(LONG).acquire());
         // If the waiter is not in the queue by then, the check only covers fewer sessions.
         assert_eq!(obstacle.lost_timeout(Duration::from_millis(400)), None);
         obstacle.release().unwrap();
@@ -85,7 +85,7 @@ fn lock_of_a_busy_client_survives_a_long_round_trip(url: &str) {
     let until = Instant::now() + OBSERVED;
     thread::scope(|scope| {
         for number in 0..12 {
-            let request = locks.lock(format!("busy {}", number / 2));
+            let request = locks.request(format!("busy {}", number / 2));
             scope.spawn(move || {
                 while Instant::now() < until {
                     drop(request.clone().wait(Duration::from_secs(1)).acquire());

@@ -113,11 +113,11 @@ fn live_through_rotations(mut store: Store) {
     let [holder, standby] = [(); 2].map(|()| Client::with_file(&store, &file).unwrap());
     let lock = holder
         .locks
-        .lock("job")
+        .request("job")
         .lease(Duration::from_secs(90))
         .acquire()
         .unwrap();
-    let waiter = Waiter::start(standby.locks.lock("job"));
+    let waiter = Waiter::start(standby.locks.request("job"));
     // A session lock ends with its connection, whatever the password is.
     let has_leases = holder.locks.capabilities().survives_reconnect;
     let clients = &[&standby, &holder][..=usize::from(has_leases)];
@@ -170,7 +170,7 @@ fn dropped_user_is_replaced_on_a_connection_that_stays_open() {
         fs::write(&file, "first secret").unwrap();
         let [holder, standby] = [(); 2].map(|()| Client::with_file(&store, &file).unwrap());
         let lock = hold(&holder.locks, "job");
-        let waiter = Waiter::start(standby.locks.lock("job"));
+        let waiter = Waiter::start(standby.locks.request("job"));
         (store.change)(Change::Create("second", "secret"));
         (store.change)(Change::Drop("first"));
         wait_until("a refusal is reported", || standby.refusals() > 0);
@@ -246,7 +246,7 @@ fn refused_password_has_the_schedule_of_its_store_or_of_the_url() {
         let standby = Client::new(&store, &query, |it| it).unwrap();
         let leader = Client::new(&store, &query, |it| it).unwrap();
         let _lock = hold(&leader.locks, "job");
-        let waiter = Waiter::start(standby.locks.lock("job"));
+        let waiter = Waiter::start(standby.locks.request("job"));
         (store.change)(Change::Password("app", "new"));
         let before = standby.proxy.counts().connections;
         standby.proxy.cut(Cut::Reset);
@@ -355,7 +355,7 @@ fn sessions_of_waiters_report_an_old_password_and_rarely_repeat_it() {
     server.ask("login tenure changed");
     let refusals = || events.count(|it| matches!(it, Observed::ConnectFailed(LoginRefused, _)));
     let waiters = names.map(|name| {
-        let waiter = Waiter::start(locks.lock(name).lease(ENDLESS));
+        let waiter = Waiter::start(locks.request(name).lease(ENDLESS));
         // Logins that begin before the first refusal cannot know of it.
         wait_until("a session could not be opened", || refusals() > 0);
         waiter
@@ -378,7 +378,7 @@ fn changed_password_file_is_tried_at_once() {
     let query = format!("?user=app&login_retry=slow&passfile={}", file.display());
     let [holder, standby] = [(); 2].map(|()| Client::new(&store, &query, |it| it).unwrap());
     let lock = hold(&holder.locks, "job");
-    let waiter = Waiter::start(standby.locks.lock("job"));
+    let waiter = Waiter::start(standby.locks.request("job"));
     (store.change)(Change::Password("app", "new"));
     let before = standby.proxy.counts().connections;
     standby.proxy.cut(Cut::Reset);
@@ -418,7 +418,7 @@ fn certificate_that_follows_its_key_ends_no_waiter() {
         );
         let [holder, standby] = [(); 2].map(|()| Client::new(store, &query, |it| it).unwrap());
         let lock = hold(&holder.locks, "job");
-        let waiter = Waiter::start(standby.locks.lock("job"));
+        let waiter = Waiter::start(standby.locks.request("job"));
         fs::write(key, new.key).unwrap();
         cut_and_mend(&[&holder, &standby], || {
             fs::write(cert, new.certificate).unwrap()
@@ -489,7 +489,7 @@ fn new_user_keeps_the_schema_and_may_get_its_rights_late() {
     fs::write(&file, "tenure secret").unwrap();
     let [holder, standby] = [(); 2].map(|()| Client::with_file(&store, &file).unwrap());
     let lock = hold(&holder.locks, "job");
-    let waiter = Waiter::start(standby.locks.lock("job"));
+    let waiter = Waiter::start(standby.locks.request("job"));
     fs::write(&file, "b secret").unwrap();
     standby.proxy.cut(Cut::Reset);
     thread::sleep(2 * LATE);

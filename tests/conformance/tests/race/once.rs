@@ -172,12 +172,17 @@ struct Child {
 impl Child {
     fn call_together(&self, locks: &BlockingLocks) -> Outcome {
         self.witness.note("called", "");
-        let once = locks.lock("one").lease(LONG).wait(LONG).once(KEEP, |_| {
-            let run = self.begin("one");
-            let have_called = || self.witness.log().notes("called").len() == PROCESSES * CALLERS;
-            assert!(eventually(LONG, have_called), "callers are missing");
-            Ok::<_, Failure>(run)
-        })?;
+        let once = locks
+            .request("one")
+            .lease(LONG)
+            .wait(LONG)
+            .once(KEEP, |_| {
+                let run = self.begin("one");
+                let have_called =
+                    || self.witness.log().notes("called").len() == PROCESSES * CALLERS;
+                assert!(eventually(LONG, have_called), "callers are missing");
+                Ok::<_, Failure>(run)
+            })?;
         self.witness.result("one", once.value);
         Ok(())
     }
@@ -185,7 +190,7 @@ impl Child {
     fn call_with_leases(&self, locks: &BlockingLocks, lease: Duration) -> Outcome {
         while let Some(names) = self.open_names() {
             for name in names {
-                let request = locks.lock(&name).lease(lease).wait(SHORT_LEASE);
+                let request = locks.request(&name).lease(lease).wait(SHORT_LEASE);
                 let once = request.once(KEEP, |held| {
                     let run = self.begin(&name);
                     let work = Duration::from_micros(run % 5_000);

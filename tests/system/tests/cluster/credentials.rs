@@ -74,7 +74,7 @@ fn rotate(
     for (index, client) in clients.iter().enumerate() {
         let names = names(&format!("n{index}-"))?;
         held.extend(names.iter().map(|name| hold(client, name)));
-        waiters.push(Waiter::start(clients[(index + 1) % 3].lock(&names[0])));
+        waiters.push(Waiter::start(clients[(index + 1) % 3].request(&names[0])));
     }
 
     // The server closes the connections of a user when it is deleted.

@@ -44,7 +44,7 @@ impl Load {
     /// Stores a result, and takes a lock of the next kind.
     fn write(&mut self) {
         let number = self.held.len();
-        let request = |name: &str| self.locks.lock(name).lease(5 * MINUTE).wait(MINUTE);
+        let request = |name: &str| self.locks.request(name).lease(5 * MINUTE).wait(MINUTE);
         let job = format!("job{number}");
         match request(&job).once(10 * MINUTE, |_| Ok::<_, Error>(())) {
             Ok(once) if once.origin == Origin::Ran => self.records.push(job),
