@@ -213,7 +213,7 @@ impl Config {
     /// Sets default options for every request. A second call changes them as
     /// [`Request::options`](crate::Request::options) does.
     pub fn defaults_for_locks(mut self, defaults: LockOptions) -> Config {
-        self.defaults.change(defaults);
+        self.defaults.change_defaults(defaults);
         self
     }
 

@@ -152,3 +152,17 @@ async fn expression_keeps_the_names_of_a_template_with_an_empty_value() {
     empty(&locks, "a:b", "").await.unwrap();
     names.expect("mail:a%3Ab:", Some("mail:{list}:{topic}"));
 }
+
+#[tokio::test]
+async fn metric_name_in_the_options_replaces_the_template() {
+    const OPTIONS: tenure::LockOptions = tenure::LockOptions::new().metric_name("orders");
+
+    #[locked("order:{id}", locks = locks, options = OPTIONS)]
+    async fn ship(locks: &Locks, id: u64) -> Result<(), Error> {
+        Ok(())
+    }
+
+    let (locks, names) = Names::observe();
+    ship(&locks, 7).await.unwrap();
+    names.expect("order:7", Some("orders"));
+}

@@ -22,7 +22,14 @@ pub(crate) enum Verb {
 }
 
 impl LockOptions {
-    /// Applies `changes`, as `options(..)` and `with_defaults` do.
+    /// Applies `changes` to the defaults of a client.
+    pub(crate) fn change_defaults(&mut self, mut changes: LockOptions) {
+        self.forget_what_weakens();
+        changes.inherit_what_fits(take(self));
+        *self = changes;
+    }
+
+    /// Applies `changes` to the options of a request.
     pub(crate) fn change(&mut self, mut changes: LockOptions) {
         self.forget_what_weakens();
         changes.is_wait_optional = changes.wait.is_some() || self.is_wait_optional;
@@ -106,8 +113,12 @@ impl LockOptions {
             defaults.forget_what_weakens();
         }
         defaults.remove_refused(verb);
+        self.inherit_what_fits(defaults);
+    }
 
-        // A default gives way to an option of the request that contradicts it.
+    /// A default gives way to an option that contradicts it. But one that is invalid by itself
+    /// stays, so that its error is reported.
+    fn inherit_what_fits(&mut self, mut defaults: LockOptions) {
         if self.never_renews {
             defaults.remove_renewal_options();
         } else if self.renew_every.is_some() || self.rotates_token {
@@ -119,17 +130,19 @@ impl LockOptions {
             (defaults.is_shared, defaults.limit) = (false, None);
         }
 
-        // Default times were chosen for the default lease, and may not fit the request's times.
+        // Default times were chosen for the default lease, and may not fit other times.
         let own = self.clone();
         self.inherit(&defaults);
-        if self.timing().build().is_ok() {
+        if self.timing().build().is_ok() || defaults.timing().build().is_err() {
             return;
         }
         defaults.margin = None;
         defaults.renew_every = None;
         defaults.give_up_after = None;
         defaults.reply_timeout = None;
-        let (lease, max_hold) = (defaults.lease, defaults.max_hold);
+        let LockOptions {
+            lease, max_hold, ..
+        } = defaults;
         // A limit on the hold never disappears. It grows to one lease, the least that is valid.
         let one_lease = max_hold.map(|it| it.max(own.lease.unwrap_or_default()));
         for kept in [(lease, max_hold), (None, max_hold), (lease, one_lease)] {

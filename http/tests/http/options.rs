@@ -388,3 +388,28 @@ async fn lock_layer_calls_the_service_instance_that_reported_ready() {
         assert_eq!(service.call(get()).await.unwrap().status(), 200);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn layer_obeys_the_wait_and_the_max_hold_of_its_options() {
+    let locks = tenure_tokio::memory();
+    let layer = LockLayer::new(locks.clone(), "a")
+        .options(LockOptions::new().wait(minutes(2)))
+        .options(LockOptions::new().max_hold(minutes(1)));
+    let status_and_minutes = async |layer: &LockLayer| {
+        let begin = Instant::now();
+        let status = call(layer, pending).await.status().as_u16();
+        (status, begin.elapsed().as_secs() / 60)
+    };
+    assert_eq!(status_and_minutes(&layer).await, (500, 0));
+    let _lock = locks.acquire("a").await.unwrap();
+    assert_eq!(status_and_minutes(&layer).await, (409, 2));
+    assert_eq!(status_and_minutes(&layer.wait(minutes(3))).await, (409, 3));
+}
+
+#[tokio::test(start_paused = true)]
+async fn default_max_hold_ends_a_handler_even_with_a_longer_lease() {
+    let locks = tenure_tokio::memory().with_defaults(LockOptions::new().max_hold(minutes(1)));
+    let layer = LockLayer::new(locks, "a").lease(minutes(2));
+    let answer = tokio::time::timeout(minutes(2), call(&layer, pending)).await;
+    assert_eq!(answer.unwrap().status(), 500);
+}

@@ -419,6 +419,8 @@ async fn default_gives_way_to_an_option_that_contradicts_it() {
         let locks = tenure_tokio::memory().with_defaults(defaults);
         let lock = locks.lock("a").options(own.clone()).acquire().await;
         assert!(lock.is_ok(), "{own:?}: {lock:?}");
+        let lock = locks.with_defaults(own.clone()).acquire("b").await;
+        assert!(lock.is_ok(), "{own:?} as defaults: {lock:?}");
     }
 
     let locks = tenure_tokio::memory().with_defaults(new().no_renew());

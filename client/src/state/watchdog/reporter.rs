@@ -91,8 +91,11 @@ mod tests {
         ];
         let reporter = Reporter::default();
         for expected in ["logger", "exit"] {
-            let (observers, store) = (observers.clone(), "memory");
-            reporter.report(Audience { observers, store }, Duration::from_secs(1));
+            let audience = Audience {
+                observers: observers.clone(),
+                store: "memory",
+            };
+            reporter.report(audience, Duration::from_secs(1));
             assert_eq!(calls.recv_timeout(Duration::from_secs(60)), Ok(expected));
         }
     }
