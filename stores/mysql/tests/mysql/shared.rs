@@ -50,7 +50,7 @@ fn waiting_writer_joins_the_queue_when_readers_get_the_lock() {
             exclusive.release().unwrap();
             let held = reading.join().unwrap();
             wait_for_waiters(server, 1);
-            assert!(reader(first).try_acquire().acquired().is_none());
+            assert!(!first.request("a").shared().try_acquire().succeeded());
             held.release().unwrap();
             writer.join().unwrap().release().unwrap();
         });

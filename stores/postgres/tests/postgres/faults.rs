@@ -159,7 +159,7 @@ fn rule_s10_row_locked_by_another_program_does_not_delay_other_locks() {
     let stuck = locks.request("c").lease(LONG).acquire().unwrap();
     program.run("begin; select * from tenure_locks where key <> 'lock:b' for update");
     for fair in [false, true] {
-        let request = locks.request("a").wait(LONG);
+        let request = locks.request("a");
         let request = if fair { request.fair() } else { request };
         let error = request.try_acquire().unwrap_err();
         assert!(matches!(error, Error::Unavailable(_)), "{error}");

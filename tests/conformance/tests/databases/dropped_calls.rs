@@ -7,8 +7,8 @@ use std::future::poll_fn;
 use std::pin::pin;
 use std::task::Poll;
 
-use tenure_client::TransactionLockOptions;
-use tenure_support::{Attempted, Failure};
+use tenure_client::{TransactionLockError, TransactionLockOptions};
+use tenure_support::Failure;
 
 use super::*;
 
@@ -77,6 +77,16 @@ fn no_wait() -> TransactionLockOptions {
     TransactionLockOptions::new().wait(Duration::ZERO)
 }
 
+fn is_granted<T, E: Into<Failure>>(
+    attempt: Result<T, TransactionLockError<E>>,
+) -> Result<bool, Failure> {
+    match attempt {
+        Ok(_) => Ok(true),
+        Err(TransactionLockError::Taken) => Ok(false),
+        Err(TransactionLockError::Driver(error)) => Err(error.into()),
+    }
+}
+
 /// Defines the test of a driver. Its module has `calls`, and the functions that differ.
 macro_rules! test_of_driver {
     ($kinds:expr $(, $named_lock:ident)?) => {
@@ -136,10 +146,10 @@ macro_rules! test_of_driver {
             Ok(match case.question {
                 // This must end with the timeout of the session.
                 Question::Lock => calls::lock(&mut open, "held").await.is_err(),
-                Question::TryLock => match calls::try_lock(&mut open, "held").await { Err(tenure_client::TransactionLockError::Taken) => true, attempt => attempt.map(|()| false)?, },
+                Question::TryLock => !is_granted(calls::try_lock(&mut open, "held").await)?,
                 Question::LockWith => {
                     let attempt = calls::lock_with(&mut open, "held", &no_wait()).await;
-                    attempt.acquired().is_none()
+                    !is_granted(attempt)?
                 }
                 _ => {
                     let mut has_run = false;
@@ -257,7 +267,7 @@ mod with_mysql_async {
 
     async fn named_lock(connection: &mut Connection, name: &str) -> Result<bool, Failure> {
         let attempt = tenure_mysql::named_lock::lock_with(connection, name, &no_wait()).await;
-        Ok(attempt.succeeded())
+        is_granted(attempt)
     }
 
     async fn outside(connection: &mut Connection, name: &str) {
@@ -327,7 +337,7 @@ mod with_sqlx_on_mysql {
     async fn named_lock(connection: &mut Connection, name: &str) -> Result<bool, Failure> {
         let options = no_wait();
         let attempt = tenure_mysql::named_lock::sqlx::lock_with(connection, name, &options).await;
-        Ok(attempt.succeeded())
+        is_granted(attempt)
     }
 
     async fn outside(connection: &mut Connection, name: &str) {
