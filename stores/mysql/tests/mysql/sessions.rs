@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tenure_blocking::{BlockingLocks, Cause};
 use tenure_support::servers::mysql::{Server, on_both};
-use tenure_support::{Attempted, Proxy, ServerVersion, free_address};
+use tenure_support::{Attempted, Proxy, ServerVersion, free_address, wait_until};
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -87,6 +87,8 @@ fn inspect_shows_which_session_holds_a_lock() {
         let (_, statement) = error.split_once("all its locks: ").expect(&error);
         server.sql(statement.trim_end_matches(')'));
         assert_eq!(held.lost_timeout(LONG).unwrap().cause, Cause::Gone);
+        // The server closes the socket of a killed session before it frees its locks.
+        wait_until("the lock is free", || ours.inspect("a").unwrap().is_none());
         assert!(ours.force_release("a").unwrap().is_none());
     });
 }
