@@ -4,5 +4,7 @@ mod methods;
 pub(crate) mod plan;
 pub(crate) mod spawned;
 #[cfg(feature = "system")]
+pub(crate) mod tenant;
+#[cfg(feature = "system")]
 pub(crate) mod transaction;
 pub(crate) mod unused_lock;

@@ -7,6 +7,7 @@ use std::time::UNIX_EPOCH;
 
 use tenure_core::store::Bytes;
 
+use super::tenant::Tenant;
 use crate::config::Config;
 use crate::os::host::host_label;
 use crate::types::error::Error;
@@ -49,8 +50,9 @@ impl InTransaction {
     }
 
     /// Returns the record of a success, and for how many microseconds to keep it.
-    pub fn success(&self, value: &impl Value) -> (Bytes, i64) {
-        let (record, keep) = self.terms.success(&host_label(), unix_ms(), value);
+    pub fn success(&self, tenant: &Tenant, value: &impl Value) -> (Bytes, i64) {
+        let label = host_label() + &tenant.label();
+        let (record, keep) = self.terms.success(&label, unix_ms(), value);
         (record, keep.as_micros() as i64)
     }
 

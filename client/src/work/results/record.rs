@@ -69,6 +69,13 @@ impl Record {
         }
     }
 
+    /// Returns the label as it is stored. That of [`LastRun`] is cut, and escaped for display.
+    #[cfg(feature = "system")]
+    pub(crate) fn label(&self) -> Option<&str> {
+        let head = self.bytes.split(|byte| *byte == b'\n').next()?;
+        std::str::from_utf8(head).ok()?.splitn(6, ':').nth(5)
+    }
+
     /// Returns the stored result.
     ///
     /// # Errors

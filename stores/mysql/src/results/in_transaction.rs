@@ -15,7 +15,7 @@
 //! MySQL gets slower with each call in the transaction. A replay saves that round trip, and leaves
 //! its savepoints for the next call to replace.
 
-use tenure_client::internal::InTransaction;
+use tenure_client::internal::{InTransaction, Tenant};
 use tenure_client::once::Value;
 
 use crate::long_key::stored;
@@ -26,9 +26,20 @@ use crate::sql::{Hex, NOW};
 pub(crate) const CHECK_TRANSACTION: &str =
     "savepoint tenure_open_transaction; release savepoint tenure_open_transaction";
 
-/// Locks the row, and selects its record unless it has expired. A missing row is inserted as an
-/// expired one, so that no gap is locked. Only `for update` sees the latest record with
-/// `repeatable read`.
+/// The current database, which is the tenant.
+const DATABASE: &str = "cast(database() as binary)";
+
+/// Selects the tenant.
+pub(crate) const SELECT_TENANT: &str = "select cast(database() as binary)";
+
+/// Has a row if databases can share the table of records. Otherwise, a record that names another
+/// database has come with a dump or a new name.
+pub(crate) const FIND_VIEW: &str = "select _binary '' from information_schema.tables
+    where table_schema = database() and table_name = 'tenure_results' and table_type = 'VIEW'";
+
+/// Locks the row, and selects the tenant, and the record unless it has expired. A missing row is
+/// inserted as an expired one, so that no gap is locked. Only `for update` sees the latest record
+/// with `repeatable read`.
 ///
 /// The time of an expired row is changed, to 0 or 1. If nothing was written before the savepoint,
 /// Galera would undo failed work on this node only.
@@ -40,9 +51,15 @@ pub(crate) fn claim_sql(call: &InTransaction) -> [String; 3] {
             "savepoint {savepoint}_claim;
             insert into tenure_results (name, value, until_us) values ({name}, '', 0) on duplicate key update until_us = if(until_us > {NOW}, until_us, until_us = 0)"
         ),
-        format!("select value from tenure_results where name = {name} and until_us > 1 for update"),
+        format!("select concat({DATABASE}, if(until_us > 1, concat(x'00', value), x'')) from tenure_results where name = {name} for update"),
         format!("savepoint {savepoint}; savepoint {savepoint}_open; {CHECK_TRANSACTION}"),
     ]
+}
+
+/// Reads the value of [`claim_sql`]. The name of a database has no zero byte.
+pub(crate) fn tenant_and_record(found: &[u8]) -> (Tenant, Option<Vec<u8>>) {
+    let mut fields = found.splitn(2, |byte| *byte == 0).map(<[u8]>::to_vec);
+    (Tenant(fields.next().unwrap_or_default()), fields.next())
 }
 
 /// Changes the row of an earlier period by a microsecond, for the reason that [`claim_sql`] gives.
@@ -52,16 +69,19 @@ pub(crate) fn touch_sql(call: &InTransaction) -> String {
     format!("update tenure_results set until_us = until_us ^ 1 where name = {name}")
 }
 
-/// Writes the record. The first statement fails if the server has rolled the transaction back, and
-/// the work has ignored that error.
-pub(crate) fn store_sql(call: &InTransaction, value: &impl Value) -> String {
-    let (record, keep_us) = call.success(value);
+/// Writes the record. The first statement fails if the work has selected another tenant, whose
+/// table would get the record: its subquery then has two rows. The second fails if the server has
+/// rolled the transaction back, and the work has ignored that error.
+pub(crate) fn store_sql(call: &InTransaction, tenant: &Tenant, value: &impl Value) -> String {
+    let (record, keep_us) = call.success(tenant, value);
     let savepoint = &call.savepoint;
     let name = stored(&call.key);
     format!(
-        "release savepoint {savepoint}_open;
+        "(select (select 1 union all select 2 from dual where not {DATABASE} <=> {}));
+        release savepoint {savepoint}_open;
         update tenure_results set value = {}, until_us = {NOW} + {keep_us} where name = {} /*M! and @@in_transaction */;
         release savepoint {savepoint}; release savepoint {savepoint}_claim",
+        Hex(&tenant.0),
         Hex(&record),
         Hex(&name)
     )

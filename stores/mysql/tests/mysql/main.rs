@@ -14,6 +14,7 @@ mod sessions;
 mod settings;
 mod shared;
 mod slow_replies;
+mod tenants;
 #[cfg(feature = "tls")]
 mod tls;
 #[cfg(feature = "tls")]

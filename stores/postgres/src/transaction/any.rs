@@ -36,8 +36,9 @@ use tenure_client::internal::{InTransaction, TransactionRequest, locked_or_taken
 use tenure_client::once::{Keep, Once, Value};
 use tenure_client::{HoldTimer, TransactionLockError, TransactionLockOptions};
 
-use crate::decode::hex;
-use crate::results::in_transaction::{claim_sql, record_sql, roll_back_sql, store_sql, undo_sql};
+use crate::results::in_transaction::{
+    claim_sql, record_sql, roll_back_sql, store_sql, tenant_and_record, undo_sql,
+};
 use crate::session::lock_id;
 
 /// The kind of store that observers see.
@@ -161,15 +162,20 @@ pub async fn once<S: Statements, T: Value, E: From<tenure_client::Error> + From<
 ) -> Result<Once<T>, E> {
     let call = InTransaction::new(name.as_ref(), &keep.into())?;
     let digits = select_after(transaction, &claim_sql(&call), &record_sql(&call)).await?;
-    if let Some(record) = call.done(hex(digits.as_deref()).map(|record| record.to_vec())) {
+    let (tenant, record) = tenant_and_record(&digits.unwrap_or_default());
+    if let Some(record) = call.done(record) {
         // Other callers need not wait for this transaction.
         transaction.execute(&undo_sql(&call)).await?;
+        tenant.check(&record)?;
         return Ok(record.replay()?);
     }
 
     match work(transaction).await {
         Ok(value) => {
-            let error = match transaction.execute(&store_sql(&call, &value)).await {
+            let error = match transaction
+                .execute(&store_sql(&call, &tenant, &value))
+                .await
+            {
                 Ok(()) => return Ok(InTransaction::ran(value)),
                 Err(error) => E::from(error),
             };

@@ -14,6 +14,7 @@ mod schemas;
 mod sessions;
 mod shared;
 mod stalls;
+mod tenants;
 #[cfg(feature = "tls")]
 mod tls;
 mod transactions;

@@ -1,0 +1,66 @@
+//! `transaction::once` for tenants that each have a database.
+
+use std::time::Duration;
+
+use mysql_async::prelude::Queryable as _;
+use mysql_async::{Conn, TxOpts};
+use tenure_client::Error;
+use tenure_mysql::transaction;
+use tenure_support::Failure;
+use tenure_support::servers::mysql::{Server, on_both};
+use tokio::runtime::Runtime;
+
+/// Pays as this tenant, after `sql` inside the work. Commits even after an error. The receipt is
+/// the name of the payer.
+fn pay(server: &Server, name: &str, tenant: &str, sql: &str) -> Result<String, Failure> {
+    Runtime::new().unwrap().block_on(async {
+        let mut conn = Conn::from_url(server.url_of("root", tenant)).await?;
+        let mut open = conn.start_transaction(TxOpts::default()).await?;
+        let day = Duration::from_secs(86_400);
+        let paid = transaction::once(&mut open, name, day, async |open| {
+            open.query_drop(sql).await?;
+            open.query_drop("insert into a.payments values (1)").await?;
+            Ok::<_, Failure>(tenant.to_owned())
+        });
+        let paid = paid.await;
+        open.commit().await?;
+        Ok(paid?.value)
+    })
+}
+
+fn assert_refused(paid: Result<String, Failure>) {
+    let error = paid.unwrap_err();
+    let is_refused = matches!(error.downcast_ref(), Some(Error::Misconfigured(_)));
+    assert!(is_refused, "{error}");
+}
+
+#[test]
+fn tenant_never_gets_the_result_of_another_and_work_cannot_select_one() {
+    on_both(|server| {
+        for tenant in ["a", "b", "copy", "shared"] {
+            server.sql(&format!("create database {tenant}"));
+            server.session_in(tenant).sql(tenure_mysql::CREATE_TABLES);
+        }
+        server.sql(
+            "create table a.payments (id int); drop table shared.tenure_results;
+            create view shared.tenure_results as select * from a.tenure_results",
+        );
+        let pay_as = |tenant| pay(server, "order", tenant, "do 1");
+        for tenant in ["a", "b", "a", "b"] {
+            assert_eq!(pay_as(tenant).unwrap(), tenant);
+        }
+        assert_refused(pay_as("shared"));
+
+        // A dump that is restored under another name keeps its records.
+        server.sql("insert into copy.tenure_results select * from a.tenure_results");
+        assert_eq!(pay_as("copy").unwrap(), "a");
+
+        assert_eq!(pay(server, "other", "b", "do 1").unwrap(), "b");
+        for name in ["new", "other"] {
+            assert_refused(pay(server, name, "a", "use b"));
+        }
+        assert_eq!(pay(server, "other", "b", "do 1").unwrap(), "b");
+        let payments = server.sql("select cast(count(*) as char) from a.payments");
+        assert_eq!(payments, ["3"]);
+    });
+}
