@@ -49,6 +49,7 @@ usage: tenure-bench [COMMAND]
               what locks in a database cost, beside SQL written by hand; the arguments select
               workloads, servers, durability and the added round-trip time (default: all)
   neighbours  what a call costs a database server, alone and beside the data of other programs
+  payments    payments through `IdempotencyLayer` on PostgreSQL, beside an insert with a unique key
   start-up    what `tenure run` costs, beside `flock`; needs `cargo build --release -p tenure-cli`";
 
 #[global_allocator]
@@ -71,6 +72,8 @@ fn main() -> ExitCode {
         ["databases", ref choices @ ..] => databases::compare(choices),
         #[cfg(feature = "databases")]
         ["neighbours"] => databases::neighbours::compare(),
+        #[cfg(feature = "databases")]
+        ["payments"] => databases::payments::compare(),
         ["start-up"] => on_the_newest(startup::compare),
         // This program starts itself with these arguments, usually under valgrind.
         [valgrind::REPEAT, group, name, times, address] => {

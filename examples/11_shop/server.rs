@@ -37,19 +37,15 @@ pub(crate) async fn run(id: u32, folder: &FilePath) -> Result<(), Box<dyn Error>
     // If this server dies, another one can go on with its orders after 5 s.
     let lease = Duration::from_secs(5);
     // A payment that is sent again gets the response of the first.
-    let once = IdempotencyLayer::new(
+    let once = IdempotencyLayer::may_repeat(
         locks.clone(),
         Duration::from_secs(24 * 3600),
         // This shop has one customer. A real one returns the ID of the user who is logged in.
         |_request| Some("customer-1".into()),
-        // A payment goes on if the customer closes the page.
-        |payment| drop(tokio::spawn(payment)),
     )
     .options(LockOptions::default().lease(lease));
     // Two pages send different keys, but must not pay the same order at the same time.
-    let lock = LockLayer::new(locks, "order:{path.id}")
-        .parse::<u32>("path.id")
-        .lease(lease);
+    let lock = LockLayer::new(locks, "order:{path.id}").lease(lease);
     let payments = post(pay).route_layer(lock).route_layer(once);
     let app = Router::new()
         .route("/orders/{id}/pay", payments.options(async || ()))

@@ -1,4 +1,4 @@
-//! The future of a request, which can continue after its client has left.
+//! The future of a request, which continues after its client has left.
 
 use std::fmt;
 use std::pin::Pin;
@@ -9,19 +9,23 @@ use std::task::{Context, Poll};
 use http::Response;
 
 use crate::body::ResponseBody;
-use crate::settings::SpawnFn;
+use crate::guard::OuterLocks;
+use crate::spawn::Spawner;
 
 /// The future of [`LockService`](crate::LockService) and
 /// [`IdempotencyService`](crate::IdempotencyService).
 ///
-/// Dropping it cancels the handler and then releases the lock, unless the layer is an
-/// `IdempotencyLayer` or has [`finish_on_disconnect`](crate::LockLayer::finish_on_disconnect).
+/// If it is dropped after a handler has started under a lock, that handler finishes in another
+/// task.
 pub struct ResponseFuture<R: 'static, E: 'static> {
     /// `None` while it is polled, and so after it has completed or panicked.
     request: Option<RequestFuture<R, E>>,
-    /// Whether the handler has started.
+    /// Whether the handler has started under a lock.
     started: Arc<AtomicBool>,
-    spawn: Option<SpawnFn>,
+    /// Set once that handler has had to wait.
+    spawner: Option<Spawner>,
+    /// After the loss of one of these locks, the request has nothing left to do.
+    needs: OuterLocks,
 }
 
 type RequestFuture<R, E> =
@@ -31,12 +35,13 @@ impl<R, E> ResponseFuture<R, E> {
     pub(crate) fn new(
         request: RequestFuture<R, E>,
         started: Arc<AtomicBool>,
-        spawn: Option<SpawnFn>,
+        needs: OuterLocks,
     ) -> ResponseFuture<R, E> {
         ResponseFuture {
             request: Some(request),
             started,
-            spawn,
+            spawner: None,
+            needs,
         }
     }
 }
@@ -49,6 +54,9 @@ impl<R, E> Future for ResponseFuture<R, E> {
         let response = request.as_mut().poll(cx);
         if response.is_pending() {
             self.request = Some(request);
+            if self.started.load(Ordering::Relaxed) {
+                self.spawner.get_or_insert_with(Spawner::current);
+            }
         }
         response
     }
@@ -56,12 +64,11 @@ impl<R, E> Future for ResponseFuture<R, E> {
 
 impl<R, E> Drop for ResponseFuture<R, E> {
     fn drop(&mut self) {
-        let request = self.request.take();
-        if !self.started.load(Ordering::Relaxed) {
-            return;
-        }
-        if let (Some(request), Some(spawn)) = (request, &self.spawn) {
-            spawn(Box::pin(async move { drop(request.await) }));
+        if let (Some(request), Some(spawner)) = (self.request.take(), self.spawner.take()) {
+            // An outer layer that cancels its handler relies on the end of this one.
+            if self.needs.are_held() {
+                spawner.spawn(async move { drop(request.await) });
+            }
         }
     }
 }

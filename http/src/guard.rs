@@ -17,6 +17,8 @@ pub(crate) struct ResponseGuard {
     /// `None` until the work begins.
     poller: Option<WorkPoller>,
     lock: Arc<Lock>,
+    /// The locks of the other spellings of its name.
+    aliases: Vec<ResponseGuard>,
     pub(crate) until: HoldUntil,
 }
 
@@ -25,7 +27,21 @@ pub(crate) struct ResponseGuard {
 #[derive(Clone, Default)]
 pub(crate) struct OuterLocks(Vec<(Weak<Lock>, HoldUntil)>);
 
+/// Keeps the locks of a response without a body, until the server drops its head. It is an
+/// extension of the response.
+#[derive(Clone, Default)]
+struct KeptLocks(Vec<Arc<Lock>>);
+
 impl OuterLocks {
+    pub(crate) fn of(extensions: &Extensions) -> OuterLocks {
+        extensions.get().cloned().unwrap_or_default()
+    }
+
+    pub(crate) fn are_held(&self) -> bool {
+        let is_held = |lock: Arc<Lock>| !lock.remaining().is_zero();
+        (self.0.iter()).all(|(lock, _)| lock.upgrade().is_some_and(is_held))
+    }
+
     /// Returns guards that keep these locks, even if their layers drop the request.
     pub(crate) fn keep(extensions: &Extensions) -> Vec<ResponseGuard> {
         let locks = extensions.get::<OuterLocks>().into_iter();
@@ -43,8 +59,23 @@ impl ResponseGuard {
             lost: lock.lost(),
             poller: None,
             lock,
+            aliases: Vec::new(),
             until,
         }
+    }
+
+    pub(crate) fn with_aliases(mut self, aliases: Vec<Lock>) -> ResponseGuard {
+        let guard = |lock| ResponseGuard::new(lock, self.until);
+        self.aliases = aliases.into_iter().map(guard).collect();
+        self
+    }
+
+    fn locks(&self) -> impl Iterator<Item = &Arc<Lock>> {
+        self.aliases.iter().chain([self]).map(|guard| &guard.lock)
+    }
+
+    pub(crate) fn has_name(&self, name: &str) -> bool {
+        self.lock.name() == name.as_bytes()
     }
 
     pub(crate) fn lock(&self) -> &Lock {
@@ -54,7 +85,13 @@ impl ResponseGuard {
     /// Adds the lock to the [`OuterLocks`] of a request.
     pub(crate) fn announce(&self, extensions: &mut Extensions) {
         let locks = extensions.get_or_insert_default::<OuterLocks>();
-        locks.0.push((Arc::downgrade(&self.lock), self.until));
+        (locks.0).extend(self.locks().map(|lock| (Arc::downgrade(lock), self.until)));
+    }
+
+    /// Keeps the lock for as long as these extensions of a response.
+    pub(crate) fn keep_in(self, extensions: &mut Extensions) {
+        let kept = extensions.get_or_insert_default::<KeptLocks>();
+        kept.0.extend(self.locks().cloned());
     }
 
     /// Releases the lock, unless another guard keeps it. Waits at most 1 s, because a thread or an
@@ -66,7 +103,7 @@ impl ResponseGuard {
         }
     }
 
-    /// Polls work of the lock, unless this lock or one of `outer` is lost.
+    /// Polls work of the lock, unless this lock, an alias or one of `outer` is lost.
     pub(crate) fn poll_work<T>(
         &mut self,
         outer: &mut [ResponseGuard],
@@ -74,9 +111,9 @@ impl ResponseGuard {
         work: impl FnOnce(&mut Context<'_>) -> Poll<T>,
     ) -> Poll<Result<T, Error>> {
         let find_any_loss = |cx: &mut Context<'_>| {
-            let mut outer = outer.iter_mut();
-            let outer_loss = outer.find_map(|guard| find_loss(&guard.lock, &mut guard.lost, cx));
-            outer_loss.or_else(|| find_loss(&self.lock, &mut self.lost, cx))
+            let mut others = outer.iter_mut().chain(&mut self.aliases);
+            let other_loss = others.find_map(|guard| find_loss(&guard.lock, &mut guard.lost, cx));
+            other_loss.or_else(|| find_loss(&self.lock, &mut self.lost, cx))
         };
         let poller = (self.poller).get_or_insert_with(|| WorkPoller::new(&self.lock));
         poller.poll(&self.lock, cx, find_any_loss, work)
@@ -84,7 +121,7 @@ impl ResponseGuard {
 
     /// Returns an error if the lock is lost, or if its lease has expired by the clock.
     pub(crate) fn check(&self) -> Result<(), Error> {
-        self.lock.check()
+        self.locks().try_for_each(|lock| lock.check())
     }
 }
 

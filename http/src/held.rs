@@ -10,7 +10,8 @@ use tenure_client::Held;
 /// [`LockLayer`](crate::LockLayer) adds it to the extensions of the request. With the feature
 /// `axum` it is also an extractor, which answers 500 if the route has no such layer. A route with
 /// two of them gets the lock of the inner one. A route with only an
-/// [`IdempotencyLayer`](crate::IdempotencyLayer) gets the lock of its key.
+/// [`IdempotencyLayer`](crate::IdempotencyLayer) gets the lock of its key, unless that layer is
+/// [`in_transaction`](crate::IdempotencyLayer::in_transaction), which takes none.
 ///
 /// ```
 /// use tenure_http::HeldLock;

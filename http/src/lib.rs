@@ -36,10 +36,6 @@
 //! not one after the other. If a client repeats a payment, the handler must notice that the order
 //! is already paid, or the route needs an [`IdempotencyLayer`].
 //!
-//! Names of locks are compared byte by byte. If the handler parses the number of the order,
-//! [let the layer parse it](LockLayer::parse) as well. Otherwise, `42` and `042` are the same
-//! order, but have two locks.
-//!
 //! The handler finds its lock in the extensions of the request, as [`HeldLock`].
 //!
 //! # Responses
@@ -65,19 +61,20 @@
 //! route does not have, and for nested routes. `Router::layer` even locks for paths that do not
 //! exist.
 //!
-//! Add it inside tracing, CORS, authentication and timeouts: nothing should be locked for a request
-//! that they refuse. A timeout then includes the wait for the lock.
+//! Add it inside tracing, CORS and authentication: nothing should be locked for a request that they
+//! refuse.
 //!
 //! # When the client leaves
 //!
-//! The server drops the request. If the request still waits, it is withdrawn. If its handler is
-//! running, the handler is cancelled and the lock is released.
+//! A request that still waits is withdrawn. **A handler that has started finishes under its lock,**
+//! because a query or a thread would go on without it anyway. Its response is then dropped, which
+//! cancels a streamed body. The same happens after an outer timeout, so limit a handler with
+//! [`time_limit`](LockLayer::time_limit).
 //!
-//! [`finish_on_disconnect`](LockLayer::finish_on_disconnect) lets the handler finish instead.
-//!
-//! On HTTP/1.1, the server does not notice that the client has left while the body of the request
-//! is incomplete, or large and unread. Then the handler runs to its end, or until
-//! [`max_hold`](LockLayer::max_hold).
+//! The handler continues in a new task of the tokio runtime that has polled it, or with any other
+//! executor in a new thread. It panics there if it reads a `task_local!` of an outer layer. The
+//! graceful shutdown of a web server does not wait for it, but
+//! [`drain`](tenure_client::Locks::drain) does.
 //!
 //! The lock does not cover the work of a WebSocket, because an upgrade releases it. It also does
 //! not cover tasks and threads that a handler has started: they continue when the handler is
@@ -101,16 +98,18 @@ mod relay;
 mod router;
 mod service;
 mod settings;
+mod spawn;
+mod spelling;
 mod template;
+mod trail;
 
 pub use body::{RequestBody, ResponseBody};
 pub use future::ResponseFuture;
 pub use held::HeldLock;
 pub use idempotency::{
     Fingerprinted, IdempotencyKey, IdempotencyLayer, IdempotencyService, KeyReused, OnRetry,
-    multipart_fingerprint,
 };
 pub use layer::LockLayer;
 pub use rejection::{Rejection, RejectionReason};
 pub use service::LockService;
-pub use settings::{DisconnectedTask, HoldUntil};
+pub use settings::HoldUntil;

@@ -1,20 +1,56 @@
 //! Turns an error into a [`Rejection`], and that into the response of a layer.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Response, StatusCode};
 use tenure_client::{Cause, Error};
 
-use crate::body::ResponseBody;
 use crate::rejection::{Rejection, RejectionReason};
-use crate::settings::LayerSettings;
 use crate::template::{NO_ROUTER, NameError};
+
+type RejectFn = Arc<dyn Fn(&Rejection) -> Response<Bytes> + Send + Sync>;
+
+/// How a layer answers the requests that it refuses.
+#[derive(Clone)]
+pub(crate) struct Refusals {
+    /// The template as it was written, for metrics and responses.
+    pub(crate) template: &'static str,
+    pub(crate) taken_status: StatusCode,
+    pub(crate) max_retry_after: Duration,
+    on_reject: Option<RejectFn>,
+}
+
+impl Refusals {
+    pub(crate) fn new(template: &'static str) -> Refusals {
+        Refusals {
+            template,
+            taken_status: StatusCode::CONFLICT,
+            max_retry_after: Duration::from_secs(5),
+            on_reject: None,
+        }
+    }
+
+    pub(crate) fn replace_responses<B: Into<Bytes>>(
+        &mut self,
+        respond: impl Fn(&Rejection) -> Response<B> + Send + Sync + 'static,
+    ) {
+        self.on_reject = Some(Arc::new(move |why| respond(why).map(Into::into)));
+    }
+
+    pub(crate) fn response(&self, rejection: &Rejection) -> Response<Bytes> {
+        match &self.on_reject {
+            Some(respond) => respond(rejection),
+            None => rejection.to_response(),
+        }
+    }
+}
 
 impl Rejection {
     /// Creates the rejection for a lock that was not acquired because of this error. `waited` is
     /// whether the request has waited for the lock.
-    pub(crate) fn not_acquired(settings: &LayerSettings, error: Error, waited: bool) -> Rejection {
+    pub(crate) fn not_acquired(refusals: &Refusals, error: Error, waited: bool) -> Rejection {
         let reason = match &error {
             Error::Taken { .. } if waited => RejectionReason::Timeout,
             Error::Taken { .. } | Error::QueueFull => RejectionReason::AlreadyHeld,
@@ -22,44 +58,48 @@ impl Rejection {
             error if error.is_retryable() => RejectionReason::Unavailable,
             _ => RejectionReason::Misconfigured,
         };
-        Rejection::new(settings, reason, Some(error))
+        Rejection::new(refusals, reason, Some(error))
     }
 
     /// Creates the rejection for a lock that was lost while the handler ran.
-    pub(crate) fn lost(settings: &LayerSettings, error: Error) -> Rejection {
+    pub(crate) fn lost(refusals: &Refusals, error: Error) -> Rejection {
         let reason = match &error {
             Error::Lost(lost) if lost.cause == Cause::TimeLimit => RejectionReason::TimeLimit,
             _ => RejectionReason::Lost,
         };
-        Rejection::new(settings, reason, Some(error))
+        Rejection::new(refusals, reason, Some(error))
     }
 
     /// Creates the rejection for a request without a valid lock name.
-    pub(crate) fn no_name(settings: &LayerSettings, error: NameError) -> Rejection {
+    pub(crate) fn no_name(refusals: &Refusals, error: NameError) -> Rejection {
         let (reason, detail) = match error {
             NameError::Length => {
-                return Rejection::new(settings, RejectionReason::InvalidName, None);
+                return Rejection::new(refusals, RejectionReason::InvalidName, None);
             }
             NameError::Value(detail) => (RejectionReason::InvalidName, detail),
             NameError::NoRouter => (RejectionReason::Misconfigured, NO_ROUTER.into()),
         };
         Rejection {
             detail,
-            ..Rejection::new(settings, reason, None)
+            ..Rejection::new(refusals, reason, None)
         }
     }
 
     /// Creates the rejection for a request that already runs under this lock, because of an outer
     /// layer.
-    pub(crate) fn nested(settings: &LayerSettings) -> Rejection {
+    pub(crate) fn nested(refusals: &Refusals) -> Rejection {
+        Rejection::misconfigured(refusals, "This route has the same lock twice.")
+    }
+
+    pub(crate) fn misconfigured(refusals: &Refusals, detail: &str) -> Rejection {
         Rejection {
-            detail: "This route has the same lock twice.".into(),
-            ..Rejection::new(settings, RejectionReason::Misconfigured, None)
+            detail: detail.into(),
+            ..Rejection::new(refusals, RejectionReason::Misconfigured, None)
         }
     }
 
     pub(crate) fn new(
-        settings: &LayerSettings,
+        refusals: &Refusals,
         reason: RejectionReason,
         error: Option<Error>,
     ) -> Rejection {
@@ -70,7 +110,7 @@ impl Rejection {
         let (status, may_retry) = match reason {
             RejectionReason::AlreadyHeld
             | RejectionReason::Timeout
-            | RejectionReason::InProgress => (settings.taken_status, true),
+            | RejectionReason::InProgress => (refusals.taken_status, true),
             RejectionReason::Unavailable => (StatusCode::SERVICE_UNAVAILABLE, true),
             RejectionReason::InvalidName
             | RejectionReason::InvalidKey
@@ -86,39 +126,18 @@ impl Rejection {
             | RejectionReason::TimeLimit
             | RejectionReason::HandlerFailed => (StatusCode::INTERNAL_SERVER_ERROR, false),
         };
-        let max = settings.max_retry_after;
+        let max = refusals.max_retry_after;
         let retry_after = lease_remaining.map_or(max, |remaining| remaining.min(max));
         Rejection {
             reason,
             status,
-            lock: settings.template,
+            lock: refusals.template,
             detail: reason.detail().into(),
             retry_after: may_retry.then(|| whole_seconds(retry_after)),
             lease_remaining,
             error,
         }
     }
-}
-
-/// Marks a response that comes from a layer of this crate, and not from the handler. It is an
-/// extension of the response.
-#[derive(Clone, Copy)]
-pub(crate) struct Refused(pub(crate) RejectionReason);
-
-pub(crate) fn refuse<R>(
-    settings: &LayerSettings,
-    rejection: &Rejection,
-) -> Response<ResponseBody<R>> {
-    refusal(settings, rejection).map(ResponseBody::full)
-}
-
-pub(crate) fn refusal(settings: &LayerSettings, rejection: &Rejection) -> Response<Bytes> {
-    let mut response = match &settings.on_reject {
-        Some(respond) => respond(rejection),
-        None => rejection.to_response(),
-    };
-    response.extensions_mut().insert(Refused(rejection.reason));
-    response
 }
 
 /// Rounds up to whole seconds, at least 1.

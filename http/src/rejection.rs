@@ -57,7 +57,8 @@ pub enum RejectionReason {
     /// The request has no valid value for a placeholder in the lock's name, or the name is too
     /// long. The handler did not run. Status 400.
     InvalidName,
-    /// The settings of the lock or the store cannot work. The handler did not run. Status 500.
+    /// The settings of the layer or the store cannot work. The handler did not run, unless it has
+    /// omitted its [check of the key](crate::IdempotencyLayer::in_transaction). Status 500.
     Misconfigured,
     /// The handler was cancelled at its [time limit](crate::LockLayer::time_limit). Its work may be
     /// incomplete. Status 500.
@@ -82,7 +83,7 @@ pub enum RejectionReason {
     /// handler did not run again. Status 410.
     ResponseNotKept,
     /// The request with this `Idempotency-Key` began and did not end: its streamed body broke off,
-    /// or it may run [at most once](crate::IdempotencyLayer::at_most_once). The handler did not run
+    /// or it may run [at most once](crate::IdempotencyLayer::for_payments). The handler did not run
     /// again. Status 410.
     Interrupted,
     /// Under [`for_payments`](crate::IdempotencyLayer::for_payments), the handler has panicked, or

@@ -14,12 +14,12 @@ use tower_service::Service;
 use crate::acquire::acquire;
 use crate::body::ResponseBody;
 use crate::future::ResponseFuture;
-use crate::guard::{OuterLocks, ResponseGuard};
+use crate::guard::OuterLocks;
 use crate::held::HeldLock;
-use crate::refusal::refuse;
 use crate::rejection::Rejection;
 use crate::relay::BoxError;
 use crate::settings::{HoldUntil, LayerSettings};
+use crate::trail::{Trail, refuse};
 
 /// The service that a [`LockLayer`](crate::LockLayer) wraps around another service.
 #[derive(Clone, Debug)]
@@ -56,81 +56,87 @@ where
         let inner = self.inner.clone();
         let settings = Arc::clone(&self.settings);
         let started = Arc::new(AtomicBool::new(false));
-        // If an outer layer already holds a lock for this request, that layer decides what happens
-        // when the client leaves.
-        let is_outermost = request.extensions().get::<OuterLocks>().is_none();
-        let spawn = if is_outermost {
-            settings.spawn.clone()
-        } else {
-            None
-        };
-        let response = respond(inner, settings, request, Arc::clone(&started));
-        ResponseFuture::new(Box::pin(response), started, spawn)
+        let has_started = Arc::clone(&started);
+        let needs = OuterLocks::of(request.extensions());
+        let trail = Trail::enter(request.extensions());
+        let response = Box::pin(async move {
+            let trail = trail.as_ref();
+            let response = respond(inner, &settings, request, trail, &started).await;
+            response.unwrap_or_else(|rejection| {
+                Ok(refuse(&settings.refusals, trail, &rejection).map(ResponseBody::full))
+            })
+        });
+        ResponseFuture::new(response, has_started, needs)
     }
 }
 
 /// Acquires the lock and runs the inner service. `started` is set when the inner service starts.
 async fn respond<S, B, R>(
-    mut inner: S,
-    settings: Arc<LayerSettings>,
+    inner: S,
+    settings: &LayerSettings,
     request: Request<B>,
-    started: Arc<AtomicBool>,
-) -> Result<Response<ResponseBody<R>>, S::Error>
+    trail: Option<&Trail>,
+    started: &AtomicBool,
+) -> Result<Result<Response<ResponseBody<R>>, S::Error>, Rejection>
 where
     S: Service<Request<B>, Response = Response<R>>,
     R: Body,
 {
+    let refusals = &settings.refusals;
     let (mut parts, body) = request.into_parts();
-    let name = match settings.name.resolve(&mut parts) {
-        Ok(name) => name,
-        Err(error) => return Ok(refuse(&settings, &Rejection::no_name(&settings, error))),
-    };
+    let names = settings.name.resolve(&mut parts);
+    let names = names.map_err(|error| Rejection::no_name(refusals, error))?;
 
     // If an outer layer holds the same lock, the request would wait for itself.
-    let outer = parts.extensions.get::<HeldLock>();
-    if outer.is_some_and(|held| held.name() == name.as_bytes()) {
-        return Ok(refuse(&settings, &Rejection::nested(&settings)));
+    let mut outer = OuterLocks::keep(&parts.extensions);
+    let is_outer = |name: &String| outer.iter().any(|outer| outer.has_name(name));
+    if is_outer(&names.canonical) || names.aliases.iter().any(is_outer) {
+        return Err(Rejection::nested(refusals));
     }
-    let lock = match acquire(&settings, name).await {
-        Ok(lock) => lock,
-        Err(rejection) => return Ok(refuse(&settings, &rejection)),
-    };
+    let mut guard = acquire(settings, names).await?;
 
     // The handler and inner layers find the lock in the extensions.
-    parts.extensions.insert(HeldLock::new(lock.held()));
-    let method = parts.method.clone();
-    let mut guard = ResponseGuard::new(lock, settings.hold_until);
+    parts.extensions.insert(HeldLock::new(guard.lock().held()));
     guard.announce(&mut parts.extensions);
+    if let Some(trail) = trail {
+        trail.start(&mut parts.extensions);
+    }
+    let method = parts.method.clone();
     started.store(true, Ordering::Relaxed);
 
     // The handler is dropped at the end of this block, before the lock.
     let result = {
-        let request = Request::from_parts(parts, body);
-        let mut handler = pin!(async {
-            poll_fn(|cx| inner.poll_ready(cx)).await?;
-            inner.call(request).await
-        });
+        let mut handler = pin!(call(inner, Request::from_parts(parts, body)));
         poll_fn(|cx| {
-            let response = ready!(guard.poll_work(&mut [], cx, |cx| handler.as_mut().poll(cx)))?;
+            let response = ready!(guard.poll_work(&mut outer, cx, |cx| handler.as_mut().poll(cx)))?;
             // The handler may have blocked its thread for longer than the lease.
             Poll::Ready(guard.check().map(|()| response))
         })
         .await
     };
+    let response = result.map_err(|error| Rejection::lost(refusals, error))?;
 
-    match result {
-        Ok(response) => {
-            let response = response?;
-            // A body that is never sent must not keep the lock.
-            let keep = settings.hold_until == HoldUntil::Body && has_body(&method, &response);
-            let guard = keep.then_some(guard);
-            Ok(response.map(|body| ResponseBody::new(body, guard)))
-        }
-        Err(error) => {
-            drop(guard);
-            Ok(refuse(&settings, &Rejection::lost(&settings, error)))
-        }
-    }
+    Ok(response.map(|mut response| {
+        let guard = match settings.hold_until {
+            HoldUntil::Head => None,
+            HoldUntil::Body if has_body(&method, &response) => Some(guard),
+            // An outer middleware may still have to commit. But a server can keep a body that it
+            // never sends, so the head has the lock.
+            HoldUntil::Body => {
+                guard.keep_in(response.extensions_mut());
+                None
+            }
+        };
+        response.map(|body| ResponseBody::new(body, guard))
+    }))
+}
+
+pub(crate) async fn call<S: Service<T>, T>(
+    mut inner: S,
+    request: T,
+) -> Result<S::Response, S::Error> {
+    poll_fn(|cx| inner.poll_ready(cx)).await?;
+    inner.call(request).await
 }
 
 /// Returns whether the server sends a body with this response. If not, it may keep the body without

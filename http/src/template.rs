@@ -10,6 +10,7 @@ use tenure_client::MAX_NAME_LENGTH;
 use tenure_client::internal::Escaped;
 
 use crate::router::{self, NoParameters};
+use crate::spelling::{of_integer, of_uuid};
 
 pub(crate) const NO_ROUTER: &str = "The lock layer sees no router: add the layer to a route of \
     axum 0.8, or enable the feature `axum-07` of tenure-http for axum 0.7.";
@@ -36,8 +37,18 @@ pub(crate) struct Placeholder {
     name: String,
     pub(crate) source: PlaceholderSource,
     /// Brings a value into the form that is used in names. Returns `None` if the value is
-    /// malformed.
-    pub(crate) normalize: Option<fn(&str) -> Option<String>>,
+    /// malformed. Without it, the value may be an id with several spellings.
+    pub(crate) normalize: Option<Reading>,
+}
+
+/// Reads a value as some type, and returns its canonical spelling.
+type Reading = fn(&str) -> Option<String>;
+
+/// The names under which a request takes its lock.
+pub(crate) struct Names {
+    pub(crate) canonical: String,
+    /// Empty unless an id in the request has another spelling. A name can occur twice.
+    pub(crate) aliases: Vec<String>,
 }
 
 /// Where the value of a placeholder comes from.
@@ -103,10 +114,10 @@ impl Template {
     /// Creates a template for names that a function computes.
     pub(crate) fn function(name: ValueFn) -> Template {
         Template {
-            segments: vec![Segment::Placeholder(Placeholder::new(
-                "name",
-                PlaceholderSource::Function(name),
-            ))],
+            segments: vec![Segment::Placeholder(Placeholder {
+                normalize: Some(|name| Some(name.into())),
+                ..Placeholder::new("name", PlaceholderSource::Function(name))
+            })],
             escape_values: false,
         }
     }
@@ -121,23 +132,57 @@ impl Template {
             })
     }
 
-    /// Returns the name of the lock for this request.
-    pub(crate) fn resolve(&self, parts: &mut Parts) -> Result<String, NameError> {
+    /// Returns the names of the lock for this request.
+    pub(crate) fn resolve(&self, parts: &mut Parts) -> Result<Names, NameError> {
+        let mut values = Vec::new();
+        for segment in &self.segments {
+            if let Segment::Placeholder(placeholder) = segment {
+                let value = placeholder.value(parts);
+                values.push(value.map_err(|error| error.of(&placeholder.name))?);
+            }
+        }
+        let as_sent = self.name(&values, |_| None).ok_or(NameError::Length)?;
+
+        // 32 digits are both a UUID and an integer, and only the handler knows which.
+        let readings: [Reading; 2] = [
+            |value| of_uuid(value).or_else(|| of_integer(value)),
+            |value| of_integer(value).or_else(|| of_uuid(value)),
+        ];
+        let mut names = Vec::new();
+        for reading in readings {
+            let is_respelled = |value: &String| reading(value).is_some_and(|it| it != *value);
+            if values.iter().any(is_respelled) {
+                names.extend(self.name(&values, reading));
+            }
+        }
+        names.retain(|name| *name != as_sent);
+        // Programs that know only the name as it was sent must still be excluded.
+        names.push(as_sent);
+        Ok(Names {
+            canonical: names.remove(0),
+            aliases: names,
+        })
+    }
+
+    /// Returns `None` if the name is empty or too long.
+    fn name(&self, values: &[String], reading: Reading) -> Option<String> {
+        let mut values = values.iter();
         let mut name = String::new();
         for segment in &self.segments {
             match segment {
                 Segment::Text(text) => name.push_str(text),
-                Segment::Placeholder(placeholder) => match placeholder.value(parts) {
-                    Ok(value) if self.escape_values => _ = write!(name, "{}", Escaped(&value)),
-                    Ok(value) => name.push_str(&value),
-                    Err(error) => return Err(error.of(&placeholder.name)),
-                },
+                Segment::Placeholder(placeholder) => {
+                    let value = values.next().expect("each placeholder has a value");
+                    let read = reading(value).filter(|_| placeholder.normalize.is_none());
+                    let value = read.as_ref().unwrap_or(value);
+                    match self.escape_values {
+                        true => _ = write!(name, "{}", Escaped(value)),
+                        false => name.push_str(value),
+                    }
+                }
             }
         }
-        match name.len() {
-            1..=MAX_NAME_LENGTH => Ok(name),
-            _ => Err(NameError::Length),
-        }
+        (1..=MAX_NAME_LENGTH).contains(&name.len()).then_some(name)
     }
 }
 

@@ -1,6 +1,7 @@
 //! Compares locks in a database with `select 1`, and with locks written by hand on the same driver.
 
 pub(crate) mod neighbours;
+pub(crate) mod payments;
 pub(crate) mod permits;
 pub(crate) mod server;
 

@@ -110,6 +110,10 @@ impl RequestAll {
     pub async fn acquire(mut self) -> Result<LockSet, Error> {
         self.settle(Verb::Acquire)?;
         self.options = self.options.fair();
+        self.acquire_in_order().await
+    }
+
+    async fn acquire_in_order(self) -> Result<LockSet, Error> {
         let deadline = match self.options.wait_or_default() {
             Wait::Forever => None,
             Wait::For(limit) => Some(self.locks.now() + limit),
@@ -256,6 +260,25 @@ pub async fn try_acquire_in_order(
     };
     let (mut locks, holder) = until_received(attempt).await;
     (take(&mut locks.held), holder)
+}
+
+/// Acquires the lock of `request` under other names too, like [`RequestAll::acquire`]. But these
+/// requests need not be fair, which not every store offers. The request's own lock comes last.
+///
+/// # Errors
+/// See [`Request::acquire`].
+pub async fn acquire_with_aliases(
+    locks: &Locks,
+    request: Request,
+    aliases: &[String],
+) -> Result<Vec<Lock>, Error> {
+    let mut all = locks.lock_all(aliases);
+    all.names.insert(request.name.clone());
+    all.options = request.options;
+    all.settle(Verb::Acquire)?;
+    let mut held = take(&mut all.acquire_in_order().await?.0);
+    held.sort_by_key(|lock| *lock.name() == *request.name);
+    Ok(held)
 }
 
 /// Runs `gather`, which acquires the locks of a set. If the client withdraws these locks because

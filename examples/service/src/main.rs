@@ -1,5 +1,6 @@
 //! A payment service that runs as several replicas: its settings, its start and its shutdown.
 
+mod charges;
 mod monitoring;
 mod payments;
 mod shipments;
@@ -18,7 +19,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-/// Longer than a payment may take, and shorter than the 30 s after which Kubernetes kills a
+/// Longer than a charge may take, and shorter than the 30 s after which Kubernetes kills a
 /// process.
 const DRAIN_LIMIT: Duration = Duration::from_secs(25);
 
@@ -57,7 +58,8 @@ async fn main() -> Result<()> {
     locks.lock("schema").run_fallible(create).await?;
 
     println!("listening on {}", listener.local_addr()?);
-    let app = payments::routes(&locks, &database)
+    let app = payments::routes(&database)
+        .merge(charges::routes(&locks, &database))
         .merge(shipments::routes(&locks, &database))
         .merge(monitoring::routes(&locks, metrics));
     let (stop, stopped) = oneshot::channel::<()>();
@@ -73,7 +75,7 @@ async fn main() -> Result<()> {
     };
 
     // The server runs during the drain, so the load balancer sees that `/health` fails, and new
-    // payments get 503.
+    // charges and shipments get 503.
     let deadline = Instant::now() + DRAIN_LIMIT + Duration::from_secs(3);
     let drained = locks.drain(DRAIN_LIMIT).await;
     drop(stop);

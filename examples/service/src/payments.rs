@@ -8,21 +8,13 @@ use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::routing::post;
 use sqlx::PgPool;
-use tenure::Locks;
 use tenure::postgres::transaction::sqlx::{delete_expired, once};
 use tenure_http::{IdempotencyKey, IdempotencyLayer};
 
-pub(crate) fn routes(locks: &Locks, database: &PgPool) -> Router {
-    // After an error or a crash, the layer lets a retry in. The database knows whether it has paid.
-    let layer = IdempotencyLayer::new(
-        locks.clone(),
-        Duration::from_secs(24 * 3600),
-        |request| customer(&request.headers),
-        |payment| drop(tokio::spawn(payment)),
-    )
-    .lease(Duration::from_secs(5))
-    .wait(Duration::from_secs(2))
-    .time_limit(Duration::from_secs(20));
+pub(crate) fn routes(database: &PgPool) -> Router {
+    // Every retry reaches the handler. The database knows whether it has paid.
+    let day = Duration::from_secs(24 * 3600);
+    let layer = IdempotencyLayer::in_transaction(day, |request| customer(&request.headers));
     Router::new()
         .route("/payments/{cents}", post(respond).route_layer(layer))
         .with_state(database.clone())
@@ -39,7 +31,7 @@ pub(crate) async fn clean_up(database: PgPool) {
 }
 
 /// Stands for authentication. A real service must not trust a header.
-fn customer(headers: &HeaderMap) -> Option<String> {
+pub(crate) fn customer(headers: &HeaderMap) -> Option<String> {
     Some(headers.get("customer")?.to_str().ok()?.into())
 }
 

@@ -4,6 +4,11 @@ CREATE TABLE IF NOT EXISTS payments (
     cents    BIGINT NOT NULL
 );
 
+CREATE TABLE IF NOT EXISTS charges (
+    id    BIGSERIAL PRIMARY KEY,
+    cents BIGINT NOT NULL
+);
+
 CREATE TABLE IF NOT EXISTS shipments (
     order_id BIGINT PRIMARY KEY,
     receipt  TEXT, -- NULL until the order is shipped

@@ -13,11 +13,9 @@ use tenure_http::{HeldLock, LockLayer};
 
 pub(crate) fn routes(locks: &Locks, database: &PgPool) -> Router {
     let lock = LockLayer::new(locks.clone(), "order:{path.id}")
-        .parse::<i64>("path.id")
         .fenced()
         .wait(Duration::from_secs(2))
-        .time_limit(Duration::from_secs(20))
-        .finish_on_disconnect(|shipment| drop(tokio::spawn(shipment)));
+        .time_limit(Duration::from_secs(20));
     Router::new()
         .route("/orders/{id}/ship", post(respond).route_layer(lock))
         .with_state((locks.clone(), database.clone()))

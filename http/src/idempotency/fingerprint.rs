@@ -20,7 +20,8 @@ pub(super) struct Fingerprint {
 impl Fingerprint {
     pub(super) fn new(parts: &Parts, body: &[u8], normalize: &NormalizeFn) -> Fingerprint {
         let exact = hash(parts, body);
-        let normal = normalize(parts, body).map_or(exact, |body| hash(parts, &body));
+        let normal = normalize(parts, body).or_else(|| without_boundary(parts, body));
+        let normal = normal.map_or(exact, |body| hash(parts, &body));
         Fingerprint { normal, exact }
     }
 
@@ -37,11 +38,9 @@ fn hash(parts: &Parts, body: &[u8]) -> [u8; 32] {
     head.chain_update(body).finalize().into()
 }
 
-/// A [fingerprint](crate::IdempotencyLayer::fingerprint) for uploads. It ignores the boundary of a
-/// multipart body, which clients choose anew for each attempt.
-///
-/// The parts must have the same order, headers and data. Returns `None` for any other type of body.
-pub fn multipart_fingerprint(request: &Parts, body: &[u8]) -> Option<Vec<u8>> {
+/// Returns the parts of a multipart body, without the boundary, which clients choose anew for each
+/// attempt. Returns `None` for any other type of body.
+fn without_boundary(request: &Parts, body: &[u8]) -> Option<Vec<u8>> {
     let delimiter = format!("\r\n--{}", boundary(request)?).into_bytes();
     // The first delimiter needs no line break before it.
     let mut rest = body.strip_prefix(&delimiter[2..]).unwrap_or(body);

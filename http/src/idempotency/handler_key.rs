@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use tenure_client::Held;
 use tenure_client::once::{Once, Origin, Value};
 
 use super::fingerprint::Fingerprint;
@@ -14,7 +13,7 @@ use super::fingerprint::Fingerprint;
 /// The start of a stored [`Fingerprinted`]. The fingerprint and the bytes of the value follow.
 const VERSION: &[u8] = b"tf1:";
 
-/// The key under which a handler runs, with the fingerprint and the lock of its request.
+/// The key under which a handler runs, with the fingerprint of its request.
 ///
 /// [`IdempotencyLayer`](crate::IdempotencyLayer) adds it to the extensions of the request. With the
 /// feature `axum` it is also an extractor, which answers 500 if there is none. If the key is
@@ -22,7 +21,8 @@ const VERSION: &[u8] = b"tf1:";
 ///
 /// # Exactly once
 ///
-/// If the effect is a write to your database, pass the key to `transaction::once`:
+/// Under [`in_transaction`](crate::IdempotencyLayer::in_transaction), pass the key to
+/// `transaction::once`:
 ///
 /// ```ignore
 /// let mut transaction = pool.begin().await?;
@@ -35,10 +35,8 @@ const VERSION: &[u8] = b"tf1:";
 /// let receipt = key.check(paid)?;
 /// ```
 ///
-/// If the server dies after the commit, a retry runs the handler again, but not the work. It gets
-/// the first result, and another request with this key gets 422. Build the response only from that
-/// result. Use the defaults of the layer: [`for_payments`](crate::IdempotencyLayer::for_payments)
-/// and `at_most_once` would keep the retry from reaching the database.
+/// A retry runs the handler again, but not the work. It gets the first result, and another request
+/// with this key gets 422. Build the response only from that result.
 #[derive(Clone, Debug)]
 pub struct IdempotencyKey(pub(super) Arc<KeyState>);
 
@@ -46,8 +44,9 @@ pub struct IdempotencyKey(pub(super) Arc<KeyState>);
 pub(super) struct KeyState {
     name: String,
     keep: Duration,
-    lock: Held,
     pub(super) fingerprint: Fingerprint,
+    /// The handler has called `check`.
+    pub(super) is_checked: AtomicBool,
     /// The handler has found the result of another request.
     pub(super) is_reused: AtomicBool,
     /// The handler has found the result of an earlier attempt.
@@ -55,13 +54,13 @@ pub(super) struct KeyState {
 }
 
 impl IdempotencyKey {
-    pub(super) fn new(lock: Held, fingerprint: Fingerprint, keep: Duration) -> IdempotencyKey {
+    pub(super) fn new(name: &str, fingerprint: Fingerprint, keep: Duration) -> IdempotencyKey {
         IdempotencyKey(Arc::new(KeyState {
             // The record of the layer may be in the same table as that of the handler.
-            name: format!("{}:work", String::from_utf8_lossy(lock.name())),
+            name: format!("{name}:work"),
             keep,
-            lock,
             fingerprint,
+            is_checked: AtomicBool::new(false),
             is_reused: AtomicBool::new(false),
             is_replay: AtomicBool::new(false),
         }))
@@ -78,14 +77,9 @@ impl IdempotencyKey {
         &self.0.fingerprint.normal
     }
 
-    /// Returns how long the layer keeps the response.
+    /// Returns how long the key is to be remembered.
     pub fn keep(&self) -> Duration {
         self.0.keep
-    }
-
-    /// Returns the lock of the key, for example to [keep it for a thread](Held::keep_for).
-    pub fn lock(&self) -> &Held {
-        &self.0.lock
     }
 
     /// Adds the fingerprint of this request to a result, so that `once` stores both.
@@ -103,6 +97,7 @@ impl IdempotencyKey {
     /// If the key was used for another request. Whatever the handler then returns, the layer
     /// answers 422 and stores nothing.
     pub fn check<T>(&self, result: Once<Fingerprinted<T>>) -> Result<T, KeyReused> {
+        self.0.is_checked.store(true, Ordering::Relaxed);
         if !self.0.fingerprint.matches(&result.fingerprint) {
             self.0.is_reused.store(true, Ordering::Relaxed);
             return Err(KeyReused);

@@ -1,5 +1,7 @@
 //! [`OnRetry`], with which a handler overrides what the layer remembers.
 
+use http::{Extensions, StatusCode};
+
 /// What a retry gets after this response, whatever its status and the settings of the
 /// [`IdempotencyLayer`](crate::IdempotencyLayer) are.
 ///
@@ -10,6 +12,16 @@
 pub enum OnRetry {
     /// The handler runs again. Use this only if it had no effect, or if repeating it is harmless.
     RunAgain,
-    /// The response is final, and the handler does not run again.
+    /// The response is final, and the handler does not run again. Under `in_transaction`, only a
+    /// checked result of `once` can be final.
     Replay,
+}
+
+/// Returns whether the handler must not run again after this response. `errors_are_final` decides
+/// for a status from 400 on.
+pub(super) fn is_final(status: StatusCode, response: &Extensions, errors_are_final: bool) -> bool {
+    match response.get::<OnRetry>() {
+        Some(choice) => *choice == OnRetry::Replay,
+        None => errors_are_final || status.as_u16() < 400,
+    }
 }

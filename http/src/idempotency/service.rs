@@ -1,34 +1,26 @@
-//! [`IdempotencyService`], which runs a request or replays its response.
+//! [`IdempotencyService`], which reads the key and the fingerprint of a request.
 
-use std::future::poll_fn;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::CONTENT_LENGTH;
+use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use http::request::Parts;
-use http::{Request, Response};
+use http::{HeaderMap, HeaderValue, Request, Response};
 use http_body::Body;
 use http_body_util::LengthLimitError;
-use tenure_client::Error;
-use tenure_client::internal::{Claim, Plan, Record};
-use tenure_client::once::NoResult;
 use tower_service::Service;
 
 use super::fingerprint::Fingerprint;
-use super::run::Run;
-use super::{IdempotencyKey, IdempotencyLayer, key, stored};
-use crate::acquire::{self, WaitingSlot};
+use super::{IdempotencyKey, IdempotencyLayer, in_transaction, key};
 use crate::body::{RequestBody, ResponseBody};
 use crate::future::ResponseFuture;
-use crate::guard::{OuterLocks, ResponseGuard};
-use crate::held::HeldLock;
-use crate::refusal::refuse;
+use crate::guard::OuterLocks;
 use crate::rejection::{Rejection, RejectionReason};
 use crate::relay::BoxError;
-use crate::settings::HoldUntil;
+use crate::service::call;
+use crate::trail::{Trail, refuse};
 
 /// The service that an [`IdempotencyLayer`] wraps around another service.
 #[derive(Clone, Debug)]
@@ -72,16 +64,44 @@ where
                 let response = call(inner, request.map(|body| RequestBody::new(body, None)));
                 return Ok(response.await?.map(|body| ResponseBody::new(body, None)));
             }
-            let response = layer.respond(inner, request, &started).await;
-            response.unwrap_or_else(|rejection| Ok(refuse(&layer.lock.settings, &rejection)))
+            let trail = Trail::enter(request.extensions());
+            let is_grpc = is_grpc(request.headers());
+            let response = match is_grpc {
+                true => Err(Rejection::misconfigured(&layer.refusals, NO_GRPC)),
+                false => layer.respond(inner, request, trail.clone(), &started).await,
+            };
+            response.unwrap_or_else(|rejection| {
+                let mut response = refuse(&layer.refusals, trail.as_ref(), &rejection);
+                if is_grpc {
+                    // Its clients show no body. The status is `UNIMPLEMENTED`.
+                    let headers = response.headers_mut();
+                    headers.insert("grpc-status", HeaderValue::from_static("12"));
+                    headers.insert("grpc-message", HeaderValue::from_static(NO_GRPC));
+                }
+                Ok(response.map(ResponseBody::full))
+            })
         });
-        ResponseFuture::new(response, has_started, Some(Arc::clone(&self.layer.spawn)))
+        // Even after the loss of an outer lock, the request has to store how it has ended.
+        ResponseFuture::new(response, has_started, OuterLocks::default())
     }
 }
 
-async fn call<S: Service<T>, T>(mut inner: S, request: T) -> Result<S::Response, S::Error> {
-    poll_fn(|cx| inner.poll_ready(cx)).await?;
-    inner.call(request).await
+const NO_GRPC: &str = "IdempotencyLayer cannot replay a gRPC call. This attempt did not run.";
+
+/// gRPC-Web has its status in the headers or the body, so it does not count.
+fn is_grpc(headers: &HeaderMap) -> bool {
+    let kind = headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes);
+    let kind = kind.and_then(|kind| kind.split(|byte| b"+; ".contains(byte)).next());
+    kind.is_some_and(|kind| kind.eq_ignore_ascii_case(b"application/grpc"))
+}
+
+/// A request with a valid key, whose body is in memory.
+pub(super) struct KeyedRequest<B> {
+    /// The name of the layer's own lock and record.
+    pub(super) name: String,
+    pub(super) key: IdempotencyKey,
+    pub(super) trail: Trail,
+    pub(super) request: Request<RequestBody<B>>,
 }
 
 impl IdempotencyLayer {
@@ -91,6 +111,7 @@ impl IdempotencyLayer {
         self: &Arc<Self>,
         inner: S,
         request: Request<B>,
+        trail: Option<Trail>,
         started: &AtomicBool,
     ) -> Result<Result<Response<ResponseBody<R>>, S::Error>, Rejection>
     where
@@ -98,67 +119,26 @@ impl IdempotencyLayer {
         B: Body<Data = Bytes, Error: Into<BoxError>>,
         R: Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
     {
-        let settings = &*self.lock.settings;
         let (mut parts, body) = request.into_parts();
         let name = self.name(&parts).map_err(|reason| self.reject(reason))?;
-
-        // If an outer layer holds the same lock, the request would wait for itself.
-        let outer = OuterLocks::keep(&parts.extensions);
-        if outer
-            .iter()
-            .any(|outer| outer.lock().name() == name.as_bytes())
-        {
-            return Err(Rejection::nested(settings));
-        }
 
         // The fingerprint tells a retry from another request with the same key. It covers the body.
         let (data, body) = self.read(&parts, body).await?;
         let fingerprint = Fingerprint::new(&parts, &data, &self.normalize);
         drop(data);
 
-        let claimed = self.claim(name).await;
-        let (plan, lock) = match claimed.map_err(|error| self.not_claimed(error))? {
-            (plan, Claim::Granted(lock)) => (plan, lock),
-            (plan, Claim::Done(record)) => {
-                let response =
-                    replay(&plan, &record, &fingerprint).map_err(|reason| self.reject(reason));
-                return Ok(Ok(response?.map(ResponseBody::full)));
-            }
-        };
-
-        // This request runs the handler. From here on, it continues even if its client leaves.
-        started.store(true, Ordering::Relaxed);
-        let key = IdempotencyKey::new(lock.held(), fingerprint, self.keep);
+        let key = IdempotencyKey::new(&name, fingerprint, self.keep);
         parts.extensions.insert(key.clone());
-        // The handler may need the fence of an outer `LockLayer`.
-        parts.extensions.get_or_insert(HeldLock::new(lock.held()));
-        let guard = ResponseGuard::new(lock, HoldUntil::Body);
-        guard.announce(&mut parts.extensions);
-
-        let run = Run {
-            layer: Arc::clone(self),
+        let keyed = KeyedRequest {
+            name,
             key,
-            method: parts.method.clone(),
-            plan,
-            guard,
-            outer,
+            trail: trail.unwrap_or_else(Trail::new),
+            request: Request::from_parts(parts, body),
         };
-        let handler = call(inner, Request::from_parts(parts, body));
-        Ok(run.respond(handler).await)
-    }
-
-    async fn claim(&self, name: String) -> Result<(Plan, Claim), Error> {
-        let mut request = acquire::request(&self.lock.settings, name);
-        if self.is_at_most_once {
-            request = request.at_most_once();
+        match &self.leased {
+            Some(leased) => leased.respond(self, inner, keyed, started).await,
+            None => in_transaction::respond(self, inner, keyed).await,
         }
-        let waiter = WaitingSlot::join(&self.lock.settings);
-        if waiter.is_none() {
-            request = request.wait(Duration::ZERO);
-        }
-        let mut plan = Plan::new(request, self.keep.into())?;
-        let claim = plan.claim().await?;
-        Ok((plan, claim))
     }
 
     fn name(&self, parts: &Parts) -> Result<String, RejectionReason> {
@@ -197,40 +177,7 @@ impl IdempotencyLayer {
         })
     }
 
-    fn not_claimed(&self, error: Error) -> Rejection {
-        let settings = &self.lock.settings;
-        match error {
-            Error::Taken { .. } | Error::QueueFull => {
-                Rejection::new(settings, RejectionReason::InProgress, Some(error))
-            }
-            error => Rejection::not_acquired(settings, error, false),
-        }
-    }
-
     pub(super) fn reject(&self, reason: RejectionReason) -> Rejection {
-        Rejection::new(&self.lock.settings, reason, None)
+        Rejection::new(&self.refusals, reason, None)
     }
-}
-
-fn replay(
-    plan: &Plan,
-    record: &Record,
-    fingerprint: &Fingerprint,
-) -> Result<Response<Bytes>, RejectionReason> {
-    let (response, no_result) = match record.replay::<Vec<u8>>() {
-        Ok(result) => (stored::replay(&result, fingerprint), None),
-        Err(Error::NoResult(NoResult::Interrupted)) => (Err(RejectionReason::Interrupted), None),
-        Err(_) => (
-            Err(RejectionReason::ResponseNotKept),
-            Some(NoResult::Unreadable),
-        ),
-    };
-    tenure_client::internal::report_found(
-        plan,
-        match response {
-            Err(RejectionReason::Interrupted) => Some(NoResult::Interrupted),
-            _ => no_result,
-        },
-    );
-    response
 }

@@ -6,6 +6,7 @@
 //! `interrupted` follows.
 
 use bytes::Bytes;
+use http::header::CONNECTION;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, response};
 use tenure_client::once::MAX_RESULT_SIZE;
 
@@ -14,6 +15,22 @@ use crate::rejection::RejectionReason;
 
 const VERSION: &[u8] = b"th1:";
 const INTERRUPTED: &[u8] = b"interrupted";
+/// Credentials, the time of the first response, and what belongs to its connection.
+const NOT_REPLAYED: [&str; 13] = [
+    "set-cookie",
+    "authorization",
+    "date",
+    "connection",
+    "keep-alive",
+    "proxy-authenticate",
+    "proxy-authentication-info",
+    "proxy-authorization",
+    "proxy-connection",
+    "te",
+    "trailer",
+    "transfer-encoding",
+    "upgrade",
+];
 
 /// Returns the result for a request that is done, without its response.
 pub(super) fn done(fingerprint: &Fingerprint) -> Vec<u8> {
@@ -35,7 +52,7 @@ pub(super) fn response(
     let mut stored = done(fingerprint);
     stored.extend(head.status.as_str().bytes().chain(*b"\n"));
     for (name, value) in &head.headers {
-        if is_replayed(name) || more_headers.contains(name) {
+        if is_replayed(name, value, &head.headers) || more_headers.contains(name) {
             stored.extend([name.as_ref(), &b":"[..], value.as_bytes(), b"\n"].concat());
         }
     }
@@ -44,11 +61,12 @@ pub(super) fn response(
     (stored.len() <= MAX_RESULT_SIZE).then_some(stored)
 }
 
-fn is_replayed(name: &HeaderName) -> bool {
-    match name.as_str() {
-        "location" | "etag" | "last-modified" | "link" | "cache-control" => true,
-        name => name.starts_with("content-"),
-    }
+fn is_replayed(name: &HeaderName, value: &HeaderValue, headers: &HeaderMap) -> bool {
+    let listed = headers.get_all(CONNECTION).into_iter();
+    let mut listed = listed.flat_map(|list| list.as_bytes().split(|byte| *byte == b','));
+    !value.is_sensitive()
+        && !NOT_REPLAYED.contains(&name.as_str())
+        && !listed.any(|it| it.trim_ascii().eq_ignore_ascii_case(name.as_ref()))
 }
 
 /// Returns the response for a retry with this fingerprint.

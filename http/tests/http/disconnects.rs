@@ -1,29 +1,32 @@
-//! Tests of the ways in which a client can disconnect. The lock is free afterwards, and two
-//! handlers never run for the same order at the same time.
+//! Tests of the ways in which a client can disconnect. The handler finishes, the lock is free
+//! afterwards, and two handlers never run for the same order at the same time.
 
 use crate::common;
 
+use std::future::poll_fn;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, mpsc};
+use std::task::Poll;
 use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
-use axum::routing::any;
-use common::{TIMEOUT, Version, Work, post, serve, with_timeout};
+use axum::extract::Request;
+use axum::middleware::{Next, from_fn};
+use axum::routing::{any, get};
+use common::{TIMEOUT, Version, Work, post, serve};
+use futures_util::future::BoxFuture;
+use http::StatusCode;
 use http_body_util::BodyExt;
 use tenure_client::{LockOptions, Locks};
 use tenure_http::LockLayer;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
+use tokio::runtime::{self, Handle, Runtime};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::sleep;
 use tower::ServiceExt;
-
-/// If the server does not notice that a client has disconnected, the handler is cancelled after
-/// this time.
-const MAX_HOLD: Duration = Duration::from_secs(5);
 
 /// What the handler does with the body of the request.
 #[derive(Clone, Copy, Debug)]
@@ -45,7 +48,6 @@ enum Disconnect {
 /// A service with a handler that runs until the test lets it finish.
 async fn start(locks: &Locks, work: &Work, body: BodyUse) -> SocketAddr {
     let lock = LockLayer::new(locks.clone(), "order:{id}").wait(TIMEOUT);
-    let lock = lock.lease(MAX_HOLD).max_hold(MAX_HOLD);
     let work = work.clone();
     let handler = async move |request: Body| {
         tokio::join!(work.run(), use_body(request, body));
@@ -74,6 +76,7 @@ async fn use_body(mut body: Body, how: BodyUse) -> Option<Body> {
 async fn assert_next_runs(work: &Work, address: SocketAddr, path: &str, case: &str) {
     let next = async { post(Version::Http1, address, path).await };
     let finish = async {
+        work.finish_one();
         work.started().await;
         work.finish_one();
     };
@@ -83,7 +86,7 @@ async fn assert_next_runs(work: &Work, address: SocketAddr, path: &str, case: &s
 }
 
 #[tokio::test]
-async fn lock_is_released_when_the_http_client_disconnects() {
+async fn lock_is_released_after_the_handler_of_a_client_that_has_disconnected() {
     let locks = tenure_tokio::memory();
     let long = "a".repeat(1_000_000);
     let requests = [
@@ -120,13 +123,17 @@ async fn lock_is_released_when_the_http_client_disconnects() {
                         () = work.started() => {}
                     }
                     let _half_closed = match disconnect {
-                        Disconnect::Close => None,
+                        Disconnect::Close => {
+                            drop(stream);
+                            None
+                        }
                         Disconnect::HalfClose => {
                             stream.shutdown().await.unwrap();
                             Some(stream)
                         }
                         Disconnect::Reset => {
                             stream.set_zero_linger().unwrap();
+                            drop(stream);
                             None
                         }
                     };
@@ -141,7 +148,7 @@ async fn lock_is_released_when_the_http_client_disconnects() {
 }
 
 #[tokio::test]
-async fn lock_is_released_when_an_http2_stream_is_reset() {
+async fn lock_is_released_after_the_handler_of_an_http2_stream_that_is_reset() {
     let locks = tenure_tokio::memory();
     for body in [
         BodyUse::Drop,
@@ -154,7 +161,6 @@ async fn lock_is_released_when_an_http2_stream_is_reset() {
         let running = tokio::spawn(post(Version::Http2, address, "/42"));
         work.started().await;
         running.abort();
-        with_timeout(work.ended()).await;
         assert_next_runs(&work, address, "/42", "HTTP/2").await;
     }
 }
@@ -183,7 +189,6 @@ fn pay(
 async fn drain_finishes_the_handler_of_a_client_that_has_left_and_starts_no_other() {
     let (locks, ends) = (tenure_tokio::memory(), Arc::default());
     let layer = LockLayer::new(locks.clone(), "order").wait(TIMEOUT);
-    let layer = layer.finish_on_disconnect(|task| drop(tokio::spawn(task)));
     let [first, waiting] = [(); 2].map(|()| pay(&layer, Duration::from_secs(2), &ends));
     sleep(Duration::from_millis(300)).await;
     first.abort();
@@ -213,4 +218,68 @@ async fn handler_gets_all_of_a_time_limit_above_the_default_max_hold() {
     assert_eq!(answer.status(), 500);
     let body = answer.into_body().collect().await.unwrap().to_bytes();
     assert!(String::from_utf8_lossy(&body).contains("DistributedLock.TimeLimit"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn handler_finishes_under_both_locks_after_a_timeout_between_two_layers() {
+    for is_lost in [false, true] {
+        let (locks, work) = (tenure_tokio::memory(), Work::default());
+        let timeout = from_fn(async |request: Request, next: Next| {
+            let response = tokio::time::timeout(Duration::from_secs(1), next.run(request));
+            response.await.or(Err(StatusCode::GATEWAY_TIMEOUT))
+        });
+        let inner = work.clone();
+        let route = get(async move || inner.run().await)
+            .route_layer(LockLayer::new(locks.clone(), "order"))
+            .route_layer(timeout)
+            .route_layer(LockLayer::new(locks.clone(), "tenant"));
+        let app = Router::new().route("/", route);
+        let response = app.oneshot(Request::new(Body::empty())).await.unwrap();
+        assert_eq!(response.status(), 504);
+        drop(response);
+
+        sleep(Duration::from_secs(60)).await;
+        assert_eq!(locks.list("").await.unwrap().names.len(), 2);
+        match is_lost {
+            true => drop(locks.force_release("tenant").await.unwrap()),
+            false => work.finish_one(),
+        }
+        work.ended().await;
+        assert_eq!(locks.list("").await.unwrap().names.len(), 0);
+    }
+}
+
+/// Starts a request with `block_on`, and drops it on a thread without a runtime. Returns the
+/// runtime of tokio on which its handler has finished.
+fn finish_without_client(block_on: impl FnOnce(BoxFuture<'_, ()>)) -> Option<runtime::Id> {
+    let client = Runtime::new().unwrap();
+    let locks = client.block_on(async { tenure_tokio::memory() });
+    let (work, (finish, finished)) = (Work::default(), mpsc::channel());
+    let inner = work.clone();
+    let handler = async move || {
+        inner.run().await;
+        let runtime = Handle::try_current().ok().map(|it| it.id());
+        finish.send(runtime).unwrap();
+    };
+    let app = Router::new().route("/", any(handler).layer(LockLayer::new(locks, "order")));
+    let mut response = Box::pin(app.oneshot(Request::new(Body::empty())));
+    block_on(Box::pin(poll_fn(|cx| {
+        assert!(response.as_mut().poll(cx).is_pending());
+        match work.starts() {
+            0 => Poll::Pending,
+            _ => Poll::Ready(()),
+        }
+    })));
+    drop(response);
+    work.finish_one();
+    finished.recv_timeout(TIMEOUT).unwrap()
+}
+
+#[test]
+fn handler_finishes_on_its_own_runtime_and_never_on_that_of_the_lock_client() {
+    let server = Runtime::new().unwrap();
+    let found = finish_without_client(|request| server.block_on(request));
+    assert_eq!(found, Some(server.handle().id()));
+    let found = finish_without_client(|request| smol::block_on(request));
+    assert_eq!(found, None);
 }

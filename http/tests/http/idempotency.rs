@@ -1,5 +1,8 @@
 //! Tests of `IdempotencyLayer`. Most use the store in memory and virtual time.
 
+mod in_transaction;
+mod inner_refusals;
+
 use crate::common;
 
 use std::collections::VecDeque;
@@ -15,6 +18,7 @@ use axum::routing::{MethodRouter, any, post};
 use axum::{Extension, Router};
 use bytes::Bytes;
 use common::{Answer, VERSIONS, Work, send, serve, with_timeout};
+use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode};
 use http_body::{Frame, SizeHint};
 use http_body_util::{BodyExt, Full};
@@ -23,7 +27,6 @@ use tenure_client::once::MAX_RESULT_SIZE;
 use tenure_client::{Config, Error, LockOptions, Locks};
 use tenure_http::{
     HeldLock, HoldUntil, IdempotencyKey, IdempotencyLayer, LockLayer, OnRetry, RequestBody,
-    multipart_fingerprint,
 };
 use tenure_support::{Attempted, Cut, Proxy, Server, ServerVersion, assert_in_time};
 use tenure_tokio::memory;
@@ -36,13 +39,16 @@ const SECOND: Duration = Duration::from_secs(1);
 /// The name of the key `k` of the user `ann`, from `printf '%s\n%s' k ann | sha256sum`.
 const NAME: &str = "idempotency:cffacda8a55f2a1f793fad406afcf2c82e0814223a74d5c46d853f5b428715bb";
 
+fn user(request: &Parts) -> Option<String> {
+    Some(request.headers.get("user")?.to_str().ok()?.into())
+}
+
 fn layer(locks: &Locks) -> IdempotencyLayer {
-    IdempotencyLayer::new(
-        locks.clone(),
-        DAY,
-        |request| Some(request.headers.get("user")?.to_str().ok()?.into()),
-        |task| drop(tokio::spawn(task)),
-    )
+    IdempotencyLayer::may_repeat(locks.clone(), DAY, user)
+}
+
+fn for_payments(locks: &Locks) -> IdempotencyLayer {
+    IdempotencyLayer::for_payments(locks.clone(), DAY, user)
 }
 
 /// A handler that does the work, and then answers with what `respond` makes of the number of the
@@ -288,7 +294,15 @@ async fn once_rule_4_error_panic_and_time_limit_free_the_key() {
 #[tokio::test(start_paused = true)]
 async fn handler_that_was_cancelled_does_not_run_again_with_at_most_once() {
     let (locks, work) = (memory(), Work::default());
-    let once = layer(&locks).options(LockOptions::default().at_most_once());
+    let at_most_once = LockOptions::new().at_most_once();
+    let by_default = layer(&locks.clone().with_defaults(at_most_once.clone()));
+    let slow = handler(&Work::default(), numbered).layer(by_default.time_limit(SECOND));
+    let slow = Router::new().route("/pay", slow);
+    assert_eq!(see(&slow, pay()).await, "500 DistributedLock.TimeLimit");
+    assert_eq!(see(&slow, pay()).await, "410 Idempotency.Interrupted");
+    assert!(locks.forget(NAME).await.unwrap());
+
+    let once = layer(&locks).options(at_most_once);
     let failing = app(once.clone(), |_| StatusCode::BAD_GATEWAY);
     assert_eq!(ask(&failing, pay()).await.status, 502);
     let lock = LockLayer::new(locks.clone(), "order").time_limit(SECOND);
@@ -334,8 +348,7 @@ async fn loss_of_either_lock_cancels_the_handler() {
     for (index, lost) in [(1, NAME), (1, "order"), (2, NAME), (2, "order")] {
         let (locks, work) = (memory(), Work::default());
         let lock = LockLayer::new(locks.clone(), "order");
-        let lock = lock.finish_on_disconnect(|task| drop(tokio::spawn(task)));
-        let app = &arrangements(&layer(&locks).remember(|_| true), &lock, &work)[index];
+        let app = &arrangements(&layer(&locks), &lock, &work)[index];
         let first = tokio::spawn(ask(app, pay()));
         work.started().await;
         locks.force_release(lost).await.unwrap();
@@ -362,7 +375,7 @@ async fn drain_waits_for_a_request_without_a_client_and_refuses_new_keys() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn once_rule_6_failures_are_not_remembered_unless_the_route_says_so() {
+async fn once_rule_6_may_repeat_remembers_no_failure() {
     let statuses = |run: usize| {
         let status = StatusCode::from_u16([502, 429, 402, 303][run - 1]).unwrap();
         (status, numbered(run))
@@ -377,19 +390,12 @@ async fn once_rule_6_failures_are_not_remembered_unless_the_route_says_so() {
     ] {
         assert_eq!(see(&default, pay()).await, expected);
     }
-    let chosen = app(layer(&memory()).remember(|status| status == 402), statuses);
-    for expected in ["502 run 1", "429 run 2", "402 run 3", "402 run 3 again"] {
-        assert_eq!(see(&chosen, pay()).await, expected);
-    }
 }
 
 #[tokio::test(start_paused = true)]
 async fn once_rule_6_refusals_of_inner_layers_are_never_remembered() {
     let locks = memory();
-    let (once, lock) = (
-        layer(&locks).remember(|_| true),
-        LockLayer::new(locks.clone(), "order"),
-    );
+    let (once, lock) = (for_payments(&locks), LockLayer::new(locks.clone(), "order"));
     let [alone, app, _] = arrangements(&once, &lock, &quick_work());
     let twice = alone.route_layer(once.on_reject(|why| Response::new(why.detail.clone())));
     assert_eq!(
@@ -472,7 +478,7 @@ async fn once_rule_9_key_is_bound_to_the_whole_path_of_a_nested_route() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn once_rule_10_status_and_chosen_headers_are_replayed_but_no_cookies() {
+async fn once_rule_10_status_and_headers_are_replayed_but_no_credentials() {
     let kept = [
         ("location", "https://a/1"),
         ("link", "<a>"),
@@ -480,18 +486,25 @@ async fn once_rule_10_status_and_chosen_headers_are_replayed_but_no_cookies() {
         ("etag", ""),
         ("content-type", "a/b"),
         ("x-id", "ä"),
+        ("operation-location", "/jobs/1"),
+        ("vary", "accept"),
+        ("authorization", "chosen"),
     ];
     let others = [
         ("set-cookie", "a=b"),
         ("date", "today"),
-        ("ratelimit", "1"),
-        ("access-control-allow-origin", "*"),
+        ("connection", "close, X-Hop"),
+        ("x-hop", "1"),
+        ("keep-alive", "timeout=5"),
+        ("x-token", "secret"),
     ];
-    let layer = layer(&memory()).replay_header(HeaderName::from_static("x-id"));
+    let layer = layer(&memory()).replay_header(HeaderName::from_static("authorization"));
     let app = app(layer, move |_| {
         let headers = kept.iter().chain(&others);
         let head = headers.fold(Response::builder(), |head, (name, value)| {
-            head.header(*name, value.as_bytes())
+            let mut value = HeaderValue::from_bytes(value.as_bytes()).unwrap();
+            value.set_sensitive(value == "secret");
+            head.header(*name, value)
         });
         head.status(201)
             .body(Body::from(&b"\n\n\xff\0"[..]))
@@ -605,7 +618,7 @@ async fn stream_that_loses_its_lock_is_not_repeated() {
 
 #[tokio::test(start_paused = true)]
 async fn for_payments_replays_errors_panics_and_time_limits() {
-    let safe = || layer(&memory()).for_payments();
+    let safe = || for_payments(&memory());
     let slow = || Router::new().route("/pay", handler(&Work::default(), numbered));
     let limit = || LockLayer::new(memory(), "order").time_limit(SECOND);
     let late = "500 DistributedLock.TimeLimit";
@@ -636,8 +649,7 @@ async fn for_payments_replays_errors_panics_and_time_limits() {
 #[tokio::test(start_paused = true)]
 async fn for_payments_does_not_repeat_a_handler_that_has_lost_its_lock() {
     let (locks, work) = (memory(), Work::default());
-    let once = layer(&locks)
-        .for_payments()
+    let once = for_payments(&locks)
         .options(LockOptions::new())
         .lease(SECOND);
     let app = Router::new().route("/pay", handler(&work, numbered).layer(once));
@@ -649,7 +661,7 @@ async fn for_payments_does_not_repeat_a_handler_that_has_lost_its_lock() {
 
 #[tokio::test(start_paused = true)]
 async fn handler_decides_whether_its_response_is_final() {
-    for layer in [layer(&memory()), layer(&memory()).for_payments()] {
+    for layer in [layer(&memory()), for_payments(&memory())] {
         let app = app(layer, |run| {
             let on_retry = [OnRetry::RunAgain, OnRetry::Replay][run - 1];
             #[cfg(not(feature = "axum"))]
@@ -665,10 +677,7 @@ async fn handler_decides_whether_its_response_is_final() {
 #[tokio::test(start_paused = true)]
 async fn retry_waits_for_the_first_response() {
     let work = Work::default();
-    let once = layer(&memory())
-        .for_payments()
-        .wait(5 * SECOND)
-        .max_waiting(1);
+    let once = for_payments(&memory()).wait(5 * SECOND).max_waiting(1);
     let app = Router::new().route("/pay", handler(&work, numbered).layer(once));
     leave(&app, &work, pay()).await;
     assert_eq!(see(&app, pay()).await, "409 Idempotency.InProgress");
@@ -688,7 +697,7 @@ async fn upload_with_a_new_boundary_is_a_replay() {
         pay_with("content-type", &[&kind]).map(|_| body.into())
     };
     let locks = memory();
-    let new = app(layer(&locks).fingerprint(multipart_fingerprint), numbered);
+    let new = app(layer(&locks), numbered);
     assert_eq!(see(&new, upload("a", "12")).await, "200 run 1");
     assert_eq!(see(&new, upload("\"b=c\"", "12")).await, "200 run 1 again");
     for other in ["13", "1--@2", "1\r\n--@2"] {
@@ -696,9 +705,26 @@ async fn upload_with_a_new_boundary_is_a_replay() {
     }
 
     locks.forget(NAME).await.unwrap();
-    let old = app(layer(&locks), |_| "old");
+    // Format 4 also has records with the fingerprint of the body as it was sent.
+    let old = layer(&locks).fingerprint(|_, body| Some(body.into()));
+    let old = app(old, |_| "old");
     assert_eq!(see(&old, upload("a", "12")).await, "200 old");
     assert_eq!(see(&new, upload("a", "12")).await, "200 old again");
+}
+
+#[tokio::test(start_paused = true)]
+async fn grpc_call_with_a_key_is_refused_with_a_status_that_its_client_shows() {
+    let app = app(for_payments(&memory()).optional(), numbered);
+    for kind in ["application/grpc", "application/grpc+proto"] {
+        let refused = ask(&app, pay_with("content-type", &[kind])).await;
+        assert_eq!(summary(&refused), "500 DistributedLock.Misconfigured");
+        assert_eq!(refused.headers["grpc-status"], "12");
+    }
+    let mut without_key = pay_with("content-type", &["application/grpc"]);
+    without_key.headers_mut().remove("idempotency-key");
+    assert_eq!(see(&app, without_key).await, "200 run 1");
+    let web = pay_with("content-type", &["application/grpc-web"]);
+    assert_eq!(see(&app, web).await, "200 run 2");
 }
 
 #[tokio::test(start_paused = true)]
@@ -725,7 +751,7 @@ async fn result_of_the_handler_is_bound_to_its_request_without_the_record_of_the
         });
         key.check(paid.await.unwrap()).unwrap_or_default()
     });
-    let app = Router::new().route("/pay", handler.layer(layer(&locks).remember(|_| true)));
+    let app = Router::new().route("/pay", handler.layer(layer(&locks)));
     assert_eq!(see(&app, pay()).await, "200 run 1");
     assert!(locks.forget(NAME).await.unwrap());
     assert_eq!(
@@ -757,8 +783,8 @@ async fn handler_gets_the_lock_of_its_key_unless_the_route_has_another() {
 
 #[tokio::test(start_paused = true)]
 async fn work_that_outlives_its_handler_keeps_the_key() {
-    let handler = post(async |Extension(key): Extension<IdempotencyKey>| {
-        let thread = key.lock().keep_for(|_| ());
+    let handler = post(async |Extension(lock): Extension<HeldLock>| {
+        let thread = lock.keep_for(|_| ());
         let _ = tokio::spawn(async {
             sleep(15 * SECOND).await;
             drop(thread);

@@ -7,4 +7,5 @@ mod idempotency;
 mod manual;
 mod names;
 mod options;
+mod resets;
 mod responses;

@@ -50,8 +50,7 @@ async fn transaction_inside_the_idempotency_layer_commits_although_the_client_le
     let payments = Number::default();
     let transaction = from_fn_with_state(payments.clone(), transaction);
     let scope = |_: &_| Some("ann".to_owned());
-    let spawn = |task| drop(tokio::spawn(task));
-    let once = IdempotencyLayer::new(memory(), 3_600 * SECOND, scope, spawn).wait(5 * SECOND);
+    let once = IdempotencyLayer::for_payments(memory(), 3_600 * SECOND, scope).wait(5 * SECOND);
     let app = Router::new().route("/", post(pay).route_layer(transaction).route_layer(once));
 
     assert!(timeout(SECOND / 2, send(app.clone())).await.is_err());
@@ -60,15 +59,30 @@ async fn transaction_inside_the_idempotency_layer_commits_although_the_client_le
 }
 
 #[tokio::test(start_paused = true)]
-async fn transaction_inside_the_lock_layer_loses_no_update() {
-    let payments = Number::default();
-    let transaction = from_fn_with_state(payments.clone(), transaction);
-    let lock = LockLayer::new(memory(), "payments").wait(60 * SECOND);
-    let app = Router::new().route("/", post(pay).route_layer(transaction).route_layer(lock));
+async fn transaction_on_either_side_of_the_lock_layer_loses_no_update_with_an_empty_response() {
+    for is_inside in [true, false] {
+        let payments = Number::default();
+        let transaction = from_fn_with_state(payments.clone(), transaction);
+        let lock = LockLayer::new(memory(), "payments").wait(60 * SECOND);
+        // This transaction reads under the lock, as one of a database does.
+        let read = from_fn_with_state(payments.clone(), read);
+        let route = post(pay).route_layer(read);
+        let route = match is_inside {
+            true => route.route_layer(transaction).route_layer(lock),
+            false => route.route_layer(lock).route_layer(transaction),
+        };
+        let app = Router::new().route("/", route);
 
-    let clients = JoinSet::from_iter((0..4).map(|_| send(app.clone())));
-    assert_eq!(clients.join_all().await, [StatusCode::NO_CONTENT; 4]);
-    assert_eq!(payments.load(SeqCst), 4);
+        let clients = JoinSet::from_iter((0..4).map(|_| send(app.clone())));
+        assert_eq!(clients.join_all().await, [StatusCode::NO_CONTENT; 4]);
+        assert_eq!(payments.load(SeqCst), 4);
+    }
+}
+
+async fn read(State(stored): State<Number>, request: Request, next: Next) -> Response {
+    let uncommitted = request.extensions().get::<Number>().unwrap();
+    uncommitted.store(stored.load(SeqCst), SeqCst);
+    next.run(request).await
 }
 
 async fn start_import(State(locks): State<Locks>) -> StatusCode {

@@ -5,16 +5,18 @@ use crate::common;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
 use axum::routing::get;
-use common::Events;
+use common::{Events, Work, with_timeout};
 use http::{Request, Response};
 use http_body_util::BodyExt;
 use proptest::prelude::*;
 use tenure_client::{Config, Locks};
 use tenure_http::{HeldLock, LockLayer};
+use tokio::time::{Instant, sleep};
 use tower::{Layer, ServiceExt};
 
 /// Returns the name of the lock that a request acquires, or the status of the error response.
@@ -121,6 +123,86 @@ async fn parsed_values_give_the_same_lock_name_however_they_are_written() {
     ] {
         let found = name_of(&layer, request(path)).await;
         assert_eq!(found, name.map(String::from), "{path}");
+    }
+}
+
+/// Returns the name of the handler's lock, and then the other locks that are taken meanwhile.
+async fn locks_of(layer: impl FnOnce(Locks) -> LockLayer, value: &str) -> Vec<String> {
+    let locks = tenure_tokio::memory();
+    let layer = layer(locks.clone());
+    let show = get(async move |lock: HeldLock| {
+        let taken = locks.list("").await.unwrap().names;
+        let others = taken.iter().map(|(name, _)| &name[..]);
+        let others = others.filter(|name| *name != lock.name());
+        Vec::from_iter([lock.name()].into_iter().chain(others)).join(&b'|')
+    });
+    let app = Router::new().route("/{id}", show.route_layer(layer));
+    let answer = app.oneshot(request(&format!("/{}", encode(value)))).await;
+    let body = answer.unwrap().collect().await.unwrap().to_bytes();
+    let names = std::str::from_utf8(&body).unwrap().split('|');
+    names.map(String::from).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn id_in_another_spelling_takes_the_canonical_lock_and_the_one_as_sent() {
+    const UUID: &str = "67e55044-10b1-426f-9247-bb680e5fe0c8";
+    let (upper, simple) = (UUID.to_uppercase(), UUID.replace('-', ""));
+    let (urn, braced) = (format!("urn:uuid:{UUID}"), format!("{{{UUID}}}"));
+    let (huge, padded) = (format!("0{}", "9".repeat(50)), format!("{:032}", 42));
+    let raw = |locks| LockLayer::new(locks, "{path.id}").raw_values();
+    for (value, canonical) in [
+        ("042", "42"),
+        ("+42", "42"),
+        (" 42", "42"),
+        ("-007", "-7"),
+        ("-0", "0"),
+        ("00", "0"),
+        (&huge, &huge[1..]),
+        (&upper, UUID),
+        (&simple, UUID),
+        (&urn, UUID),
+        (&braced, UUID),
+    ] {
+        assert_eq!(locks_of(raw, value).await, [canonical, value]);
+    }
+    for value in ["42", "0", "-7", UUID, "-", "0x2a", "04.2", "ABC"] {
+        assert_eq!(locks_of(raw, value).await, [value]);
+    }
+    let as_uuid = "00000000-0000-0000-0000-000000000042";
+    let mut names = locks_of(raw, &padded).await;
+    names.sort();
+    assert_eq!(names, [as_uuid, &padded, "42"]);
+
+    let as_text = |locks| raw(locks).parse::<String>("path.id");
+    assert_eq!(locks_of(as_text, "007").await, ["007"]);
+    let computed = |locks| LockLayer::from_fn(locks, "id", |_| Some("007".into()));
+    assert_eq!(locks_of(computed, "a").await, ["007"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn either_name_of_an_id_refuses_a_request_within_one_wait_and_cancels_its_handler() {
+    let second = Duration::from_secs(1);
+    for (name, other) in [("order:42", "order:042"), ("order:042", "order:42")] {
+        let (locks, work) = (tenure_tokio::memory(), Work::default());
+        let layer = LockLayer::new(locks.clone(), "order:{id}").wait(10 * second);
+        let inner = work.clone();
+        let app = Router::new().route("/{id}", get(async move || inner.run().await).layer(layer));
+        let send = || tokio::spawn(app.clone().oneshot(request("/042")));
+
+        let [held, brief] = [locks.acquire(name).await, locks.acquire(other).await];
+        let (refused, began) = (send(), Instant::now());
+        sleep(6 * second).await;
+        drop(brief);
+        assert_eq!(refused.await.unwrap().unwrap().status(), 409);
+        assert_eq!(began.elapsed().as_secs(), 10);
+        assert!(locks.inspect(other).await.unwrap().is_none());
+        drop(held);
+
+        let running = send();
+        work.started().await;
+        locks.force_release(name).await.unwrap();
+        let cancelled = with_timeout(running).await.unwrap().unwrap();
+        assert_eq!(cancelled.status(), 500);
     }
 }
 

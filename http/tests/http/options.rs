@@ -233,11 +233,9 @@ impl http_body::Body for Endless {
 }
 
 #[tokio::test(start_paused = true)]
-async fn handler_can_finish_after_its_http_client_has_disconnected() {
+async fn handler_finishes_after_its_http_client_has_disconnected() {
     let locks = tenure_tokio::memory();
-    let layer = LockLayer::new(locks.clone(), "a").finish_on_disconnect(|task| {
-        tokio::spawn(task);
-    });
+    let layer = LockLayer::new(locks.clone(), "a");
     let finished = Arc::new(AtomicUsize::new(0));
     let work = {
         let finished = Arc::clone(&finished);
@@ -305,8 +303,6 @@ async fn route_that_takes_the_same_lock_twice_returns_500() {
     assert_eq!(answer.unwrap().status(), 500);
 }
 
-/// The inner layer could let the handler finish in a spawned task. There, the outer lock would not
-/// protect it.
 #[tokio::test(start_paused = true)]
 async fn handler_under_two_locks_is_cancelled_when_the_outer_lock_is_lost() {
     let locks = tenure_tokio::memory();
@@ -320,8 +316,7 @@ async fn handler_under_two_locks_is_cancelled_when_the_outer_lock_is_lost() {
             Ok::<_, Infallible>(Response::new(Body::empty()))
         }
     });
-    let inner = LockLayer::new(locks.clone(), "order")
-        .finish_on_disconnect(|task| drop(tokio::spawn(task)));
+    let inner = LockLayer::new(locks.clone(), "order");
     let outer = LockLayer::new(locks.clone(), "tenant");
     let running = tokio::spawn(outer.layer(inner.layer(service)).oneshot(get()));
     while locks.inspect("order").await.unwrap().is_none() {
@@ -329,7 +324,6 @@ async fn handler_under_two_locks_is_cancelled_when_the_outer_lock_is_lost() {
     }
     locks.force_release("tenant").await.unwrap();
     assert_eq!(running.await.unwrap().unwrap().status(), 500);
-    tokio::task::yield_now().await;
     assert!(cancelled.load(Ordering::SeqCst));
 }
 

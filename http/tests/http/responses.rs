@@ -209,7 +209,8 @@ async fn body_that_is_never_sent_keeps_no_lock() {
         let route = get(async move || (status, script([Step::Repeat])));
         let route = route.route_layer(LockLayer::new(locks.clone(), "shape"));
         let app = Router::new().route("/", route);
-        let _response = app.oneshot(Request::new(Body::empty())).await.unwrap();
+        let response = app.oneshot(Request::new(Body::empty())).await.unwrap();
+        let _body = response.into_body();
         assert_free(&locks).await;
     }
 }

@@ -168,4 +168,47 @@ pub(crate) const EDITS: &[Edit] = &[
         old: "locks.lock(",
         new: "locks.request(",
     },
+    // `IdempotencyLayer` has three constructors, none of which takes `spawn`.
+    Edit {
+        files: &["docs/http.md"],
+        old: "IdempotencyLayer::new(",
+        new: "IdempotencyLayer::for_payments(",
+    },
+    Edit {
+        files: &["docs/http.md"],
+        old: ".for_payments()",
+        new: "",
+    },
+    Edit {
+        files: &["docs/http.md"],
+        old: "|task| drop(tokio::spawn(task)),",
+        new: "",
+    },
+    Edit {
+        files: &[
+            "examples/11_shop/server.rs",
+            "examples/service/src/payments.rs",
+        ],
+        old: "IdempotencyLayer::new(",
+        new: "IdempotencyLayer::may_repeat(",
+    },
+    Edit {
+        files: &[
+            "examples/11_shop/server.rs",
+            "examples/service/src/payments.rs",
+        ],
+        old: "|payment| drop(tokio::spawn(payment)),",
+        new: "",
+    },
+    // Every handler finishes.
+    Edit {
+        files: &["docs/http.md"],
+        old: ".finish_on_disconnect(|payment| drop(tokio::spawn(payment)))",
+        new: "",
+    },
+    Edit {
+        files: &["examples/service/src/shipments.rs"],
+        old: ".finish_on_disconnect(|shipment| drop(tokio::spawn(shipment)))",
+        new: "",
+    },
 ];

@@ -51,7 +51,7 @@ enum Feature {
     Spawned(Runs),
     Scheduled(Runs),
     Layer,
-    /// `IdempotencyLayer::at_most_once`.
+    /// `IdempotencyLayer::may_repeat` with `at_most_once`.
     Key,
     /// The same, with a handler that answers each error with `OnRetry::RunAgain`.
     RepeatableKey,
@@ -320,9 +320,8 @@ impl Feature {
             }
             Key | RepeatableKey => {
                 let scope = |_: &_| Some("ann".to_owned());
-                let spawn = |task| drop(tokio::spawn(task));
-                let layer = IdempotencyLayer::new(locks.clone(), KEEP, scope, spawn);
-                let layer = layer.options(options).at_most_once();
+                let layer = IdempotencyLayer::may_repeat(locks.clone(), KEEP, scope);
+                let layer = layer.options(options.at_most_once());
                 send(self.route(work).route_layer(layer)).boxed()
             }
         }

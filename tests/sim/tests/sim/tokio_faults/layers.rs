@@ -102,8 +102,7 @@ impl LateStep {
 fn pause_hits_a_handler_under_the_idempotency_layer() {
     LateStep::assert_is_found(|locks, late| {
         let scope = |_: &_| Some("ann".to_owned());
-        let layer =
-            IdempotencyLayer::new(locks, 10 * LEASE, scope, |task| drop(tokio::spawn(task)));
+        let layer = IdempotencyLayer::may_repeat(locks, 10 * LEASE, scope);
         post(|held| late.work(held)).route_layer(layer.lease(LEASE))
     });
 }

@@ -1,0 +1,46 @@
+//! A request whose record is kept by the transaction of its handler.
+
+use std::sync::atomic::Ordering;
+
+use http::{Request, Response};
+use tower_service::Service;
+
+use super::on_retry::is_final;
+use super::service::KeyedRequest;
+use super::{IdempotencyLayer, stored};
+use crate::body::{RequestBody, ResponseBody};
+use crate::rejection::{Rejection, RejectionReason};
+use crate::service::call;
+
+const UNCHECKED: &str = "The handler has succeeded without calling IdempotencyKey::check, so a \
+    retry could repeat its effect. Check what was done before you try again.";
+
+pub(super) async fn respond<S, B, R>(
+    layer: &IdempotencyLayer,
+    inner: S,
+    mut keyed: KeyedRequest<B>,
+) -> Result<Result<Response<ResponseBody<R>>, S::Error>, Rejection>
+where
+    S: Service<Request<RequestBody<B>>, Response = Response<R>>,
+{
+    let key = &keyed.key.0;
+    keyed.trail.start(keyed.request.extensions_mut());
+    let response = call(inner, keyed.request).await;
+    if key.is_reused.load(Ordering::Relaxed) {
+        return Err(layer.reject(RejectionReason::KeyReused));
+    }
+    Ok(response.map(|mut response| {
+        let is_unprotected = !key.is_checked.load(Ordering::Relaxed)
+            && is_final(response.status(), response.extensions(), false)
+            && keyed.trail.refusal(response.extensions()).is_none();
+        if is_unprotected {
+            // The handler has run, so outer layers must not take this for a refusal.
+            let rejection = Rejection::misconfigured(&layer.refusals, UNCHECKED);
+            return layer.refusals.response(&rejection).map(ResponseBody::full);
+        }
+        if key.is_replay.load(Ordering::Relaxed) {
+            stored::mark_as_replay(response.headers_mut());
+        }
+        response.map(|body| ResponseBody::new(body, None))
+    }))
+}
