@@ -68,8 +68,8 @@
 //!
 //! A request that still waits is withdrawn. **A handler that has started finishes under its lock,**
 //! because a query or a thread would go on without it anyway. Its response is then dropped, which
-//! cancels a streamed body. The same happens after an outer timeout, so limit a handler with
-//! [`time_limit`](LockLayer::time_limit).
+//! cancels a streamed body. The same happens after an outer timeout, so only
+//! [`time_limit`](LockLayer::time_limit) limits a handler.
 //!
 //! The handler continues in a new task of the tokio runtime that has polled it, or with any other
 //! executor in a new thread. It panics there if it reads a `task_local!` of an outer layer. The

@@ -9,8 +9,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use http::{Extensions, Response};
+use http::response::Parts;
+use http::{Extensions, Response, StatusCode};
 
+use crate::idempotency::OnRetry;
 use crate::refusal::Refusals;
 use crate::rejection::{Rejection, RejectionReason};
 
@@ -68,12 +70,18 @@ impl Trail {
         });
     }
 
-    /// Returns why the inner service has given no response of the handler. `response` is empty
-    /// after an error.
-    pub(crate) fn refusal(&self, response: &Extensions) -> Option<RejectionReason> {
+    /// Returns why the inner service has given no response of the handler. `head` is `None` after
+    /// an error.
+    pub(crate) fn refusal(&self, head: Option<&Parts>) -> Option<RejectionReason> {
         let state = self.state();
-        let marked = response.get().map(|&Refused(reason)| reason);
+        let marked = head.and_then(|head| head.extensions.get().map(|&Refused(reason)| reason));
+        // After a refusal, a middleware can do the work in another way, such as with a queue.
+        let reports_effect = |head: &Parts| {
+            matches!(head.status, StatusCode::CREATED | StatusCode::ACCEPTED)
+                || head.extensions.get() == Some(&OnRetry::Replay)
+        };
         match state.refused {
+            _ if marked.is_none() && head.is_some_and(reports_effect) => None,
             _ if state.ended.is_some() => state.ended,
             Some(reason) if state.open_passes == 0 => Some(reason),
             // Another pass may have had its effect, but its response is gone.

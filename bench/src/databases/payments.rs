@@ -35,6 +35,8 @@ pub(crate) fn compare() -> BenchResult<()> {
     for (round_trip, delay) in super::DELAYS {
         let url = server.url(delay)?;
         let locks = tenure_tokio::open_with(&Config::from_url(&url)?, tenure_postgres::open)?;
+        // Otherwise, two sessions could create the tables at the same time.
+        runtime.block_on(locks.ready())?;
         for count in [1, 8] {
             let callers = runtime.block_on(connect(&url, count))?;
             let rates = in_turns(ROUNDS, &mut layers(&locks), |layer| {

@@ -29,18 +29,19 @@ where
     if key.is_reused.load(Ordering::Relaxed) {
         return Err(layer.reject(RejectionReason::KeyReused));
     }
-    Ok(response.map(|mut response| {
+    Ok(response.map(|response| {
+        let (mut head, body) = response.into_parts();
         let is_unprotected = !key.is_checked.load(Ordering::Relaxed)
-            && is_final(response.status(), response.extensions(), false)
-            && keyed.trail.refusal(response.extensions()).is_none();
+            && is_final(head.status, &head.extensions, false)
+            && keyed.trail.refusal(Some(&head)).is_none();
         if is_unprotected {
             // The handler has run, so outer layers must not take this for a refusal.
             let rejection = Rejection::misconfigured(&layer.refusals, UNCHECKED);
             return layer.refusals.response(&rejection).map(ResponseBody::full);
         }
         if key.is_replay.load(Ordering::Relaxed) {
-            stored::mark_as_replay(response.headers_mut());
+            stored::mark_as_replay(&mut head.headers);
         }
-        response.map(|body| ResponseBody::new(body, None))
+        Response::from_parts(head, ResponseBody::new(body, None))
     }))
 }

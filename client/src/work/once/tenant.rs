@@ -36,8 +36,8 @@ impl Tenant {
             return Ok(());
         }
         Err(Error::invalid_input(format!(
-            "this name of once was used in the schema {other:?}, so its result is not for {own:?}; \
-             tenants that share tenure_results need different names"
+            "the work of this name has already run with the schemas {other:?}, but this \
+             transaction has {own:?}; it did not run again, and its result may be another tenant's"
         )))
     }
 

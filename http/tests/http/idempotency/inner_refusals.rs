@@ -96,3 +96,20 @@ async fn refusal_of_a_second_pass_does_not_repeat_the_first() {
         assert_eq!(work.starts(), 1);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn replacement_of_a_refusal_is_final_only_if_it_reports_an_effect() {
+    for (status, on_retry, retry) in [
+        (StatusCode::OK, None, "200 text"),
+        (StatusCode::ACCEPTED, None, "202 text again"),
+        (StatusCode::OK, Some(OnRetry::Replay), "200 text again"),
+    ] {
+        let locks = memory();
+        let _order = locks.acquire("order").await.unwrap();
+        let replace = move |_: Response| async move { (status, on_retry.map(Extension), "text") };
+        let route = locked(&locks, post(async || "paid")).route_layer(map_response(replace));
+        let app = behind_key(&locks, route);
+        assert_eq!(ask(&app, pay()).await.status, status);
+        assert_eq!(see(&app, pay()).await, retry);
+    }
+}

@@ -32,11 +32,6 @@ const DATABASE: &str = "cast(database() as binary)";
 /// Selects the tenant.
 pub(crate) const SELECT_TENANT: &str = "select cast(database() as binary)";
 
-/// Has a row if databases can share the table of records. Otherwise, a record that names another
-/// database has come with a dump or a new name.
-pub(crate) const FIND_VIEW: &str = "select _binary '' from information_schema.tables
-    where table_schema = database() and table_name = 'tenure_results' and table_type = 'VIEW'";
-
 /// Locks the row, and selects the tenant, and the record unless it has expired. A missing row is
 /// inserted as an expired one, so that no gap is locked. Only `for update` sees the latest record
 /// with `repeatable read`.

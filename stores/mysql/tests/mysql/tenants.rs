@@ -37,7 +37,7 @@ fn assert_refused(paid: Result<String, Failure>) {
 #[test]
 fn tenant_never_gets_the_result_of_another_and_work_cannot_select_one() {
     on_both(|server| {
-        for tenant in ["a", "b", "copy", "shared"] {
+        for tenant in ["a", "b", "shared"] {
             server.sql(&format!("create database {tenant}"));
             server.session_in(tenant).sql(tenure_mysql::CREATE_TABLES);
         }
@@ -50,10 +50,8 @@ fn tenant_never_gets_the_result_of_another_and_work_cannot_select_one() {
             assert_eq!(pay_as(tenant).unwrap(), tenant);
         }
         assert_refused(pay_as("shared"));
-
-        // A dump that is restored under another name keeps its records.
-        server.sql("insert into copy.tenure_results select * from a.tenure_results");
-        assert_eq!(pay_as("copy").unwrap(), "a");
+        assert_eq!(pay(server, "first", "shared", "do 1").unwrap(), "shared");
+        assert_refused(pay(server, "first", "a", "do 1"));
 
         assert_eq!(pay(server, "other", "b", "do 1").unwrap(), "b");
         for name in ["new", "other"] {
@@ -61,6 +59,6 @@ fn tenant_never_gets_the_result_of_another_and_work_cannot_select_one() {
         }
         assert_eq!(pay(server, "other", "b", "do 1").unwrap(), "b");
         let payments = server.sql("select cast(count(*) as char) from a.payments");
-        assert_eq!(payments, ["3"]);
+        assert_eq!(payments, ["4"]);
     });
 }

@@ -55,7 +55,7 @@ pub(crate) fn store_sql(call: &InTransaction, tenant: &Tenant, value: &impl Valu
     format!(
         "insert into tenure_results (key, value, until_us) values ({key}, {record}, {now} +
           case when convert_to({PATH}, 'UTF8') = {tenant} then {keep_us}
-          else ('the work of once must not change search_path, but has set ' || current_setting('search_path'))::int8 end)
+          else ('the work of once must not change the schemas of its search path, which are now ' || {PATH})::int8 end)
           on conflict (key) do update set value = excluded.value, until_us = excluded.until_us;
         release savepoint {savepoint}"
     )

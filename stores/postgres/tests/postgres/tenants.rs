@@ -91,7 +91,7 @@ fn work_that_selects_another_tenant_is_undone() {
     for other in ["own", "a, public", "public, a"] {
         let sql = format!("set local search_path = {other}");
         let error = pay(&database, "a", "public", &sql).unwrap_err();
-        assert!(format!("{error:?}").contains("must not change search_path"));
+        assert!(format!("{error:?}").contains("must not change the schemas"));
     }
     assert_eq!(
         database.session().number("select count(*) from payments"),
