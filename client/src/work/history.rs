@@ -91,7 +91,7 @@ pub fn history_locks(job: &[u8]) -> [Vec<u8>; 2] {
 fn unreadable(name: &[u8]) -> Error {
     Error::invalid_input(format!(
         "the record of `{}` has an unknown format; upgrade Tenure, or remove it with tenure \
-         release --force",
+         forget",
         name.escape_ascii()
     ))
 }

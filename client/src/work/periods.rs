@@ -2,5 +2,5 @@
 
 mod cron;
 pub(crate) mod period;
-mod rule;
+pub(crate) mod rule;
 pub(crate) mod span;

@@ -15,7 +15,9 @@ fn threads_retry_a_job_until_it_succeeds_and_end_with_a_drain() {
     // No period begins during the test.
     let hour = (UNIX_EPOCH.elapsed().unwrap().as_secs() / 3_600 + 12) % 24;
     let period = Period::cron(&format!("0 {hour} * * *")).unwrap();
-    let schedule = Schedule::new(period).retry_after(Duration::from_secs(1));
+    let schedule = Schedule::new(period)
+        .retry_after(Duration::from_secs(1))
+        .start_within(Duration::MAX);
     let (locks, (sender, runs)) = (tenure_blocking::memory(), channel());
     let threads = [(); 3].map(|()| {
         let (request, schedule, sender) = (locks.request("job"), schedule.clone(), sender.clone());

@@ -55,6 +55,8 @@ impl JobRun {
 pub struct Attempts {
     /// How many there are.
     pub count: u32,
+    /// Whether the store has no trace of the job, in any period.
+    pub is_new: bool,
 }
 
 /// A run as it is stored.
@@ -226,6 +228,7 @@ impl Runs {
             .filter(|it| it.run.period_start == time(period_start_ms));
         Attempts {
             count: entries.map(|entry| entry.number).max().unwrap_or(0),
+            is_new: self.entries().next().is_none(),
         }
     }
 

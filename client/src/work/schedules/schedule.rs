@@ -14,7 +14,7 @@ pub struct Schedule {
     pub(super) period: Period,
     pub(super) attempts: u32,
     pub(super) retry_after: Duration,
-    pub(super) start_within: Duration,
+    pub(super) start_within: Option<Duration>,
 }
 
 /// What a job is told about its run.
@@ -35,7 +35,7 @@ impl Schedule {
             period,
             attempts: 5,
             retry_after: Duration::from_secs(30),
-            start_within: Duration::MAX,
+            start_within: None,
         }
     }
 
@@ -56,9 +56,13 @@ impl Schedule {
     }
 
     /// Skips a period if its first run cannot begin within `limit` of the scheduled time. Retries
-    /// can be later. At least 1 s. Default: a late start runs the current period at once.
+    /// can be later. At least 1 s.
+    ///
+    /// By default, a late start runs the current period at once. But a job with a cron expression
+    /// that has neither a record nor a history skips a period that began over a minute before its
+    /// loop.
     pub fn start_within(mut self, limit: Duration) -> Schedule {
-        self.start_within = limit;
+        self.start_within = Some(limit);
         self
     }
 }

@@ -9,6 +9,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::schedule::{Schedule, ScheduledRun};
 use crate::types::error::Error;
+use crate::work::history::runs::Attempts;
+use crate::work::periods::rule::Rule;
 use crate::work::results::keep::{Keep, keep_for_period_at};
 use crate::work::results::record::LastRun;
 
@@ -26,6 +28,9 @@ const MAX_HANDICAP: Duration = Duration::from_secs(60);
 /// If its last run has failed, a replica waits this long before it asks for the next period.
 /// Otherwise, a broken host that is a little faster would keep the job from the other replicas.
 const MAX_YIELD: Duration = Duration::from_secs(1);
+
+/// A new job that is deployed this soon after its time still runs for it.
+const MAX_DELAY_OF_NEW_JOB: Duration = Duration::from_secs(60);
 
 /// A reading of both clocks of a host.
 #[derive(Clone, Copy, Debug)]
@@ -54,6 +59,8 @@ pub enum NotDue {
     PeriodOver,
     /// The time for the first run has passed.
     TooLate,
+    /// The job has never run, and its period began before its loop.
+    New,
     /// A run has failed, and the next one follows after this time.
     Pause(Duration),
     /// This many runs have failed, and no more are allowed.
@@ -64,6 +71,8 @@ pub enum NotDue {
 #[derive(Debug)]
 pub struct Timetable {
     schedule: Schedule,
+    /// When the loop took its first step.
+    began_at: Option<SystemTime>,
     period: Range<SystemTime>,
     /// The runs that have begun in the period.
     attempts: u32,
@@ -84,13 +93,14 @@ impl Timetable {
         if schedule.attempts == 0 {
             return Err(Error::invalid_input("a schedule needs at least 1 attempt"));
         }
-        if schedule.start_within < MIN_PAUSE {
+        if schedule.start_within.is_some_and(|limit| limit < MIN_PAUSE) {
             return Err(Error::invalid_input(
                 "a scheduled job needs at least 1 s to start; allow a later start",
             ));
         }
         Ok(Timetable {
             schedule,
+            began_at: None,
             period: UNIX_EPOCH..UNIX_EPOCH,
             attempts: 0,
             request_at: Duration::ZERO,
@@ -104,6 +114,7 @@ impl Timetable {
     /// # Errors
     /// [`Error::Misconfigured`] if the period is invalid.
     pub fn step(&mut self, now: Clocks) -> Result<Step, Error> {
+        self.began_at.get_or_insert(now.wall);
         // After a step back, the store says whether the earlier period is done.
         if !self.period.contains(&now.wall) {
             self.begin_period(now)?;
@@ -129,7 +140,7 @@ impl Timetable {
         self.attempts = 0;
 
         // If it is too late for this period, the others get their chance in the next one.
-        let time_to_start = self.schedule.start_within.saturating_sub(self.delay(now));
+        let time_to_start = self.start_within().saturating_sub(self.delay(now));
         self.yielded = Duration::ZERO;
         if !time_to_start.is_zero() && mem::take(&mut self.must_yield) {
             // There may be no other replica, so most of the time for a start must remain.
@@ -146,17 +157,25 @@ impl Timetable {
 
     /// Decides under the lock whether the job runs. The store has counted `attempts` in the period,
     /// and has no success. So each of them has failed or was killed.
-    pub(super) fn admit(&mut self, now: Clocks, attempts: u32) -> Result<ScheduledRun, NotDue> {
+    pub(super) fn admit(
+        &mut self,
+        now: Clocks,
+        attempts: Attempts,
+    ) -> Result<ScheduledRun, NotDue> {
         if !self.period.contains(&now.wall) {
             return Err(NotDue::PeriodOver);
         }
-        if attempts > self.attempts {
-            self.attempts = attempts;
+        if attempts.is_new && self.is_period_before_loop() {
+            self.finish_period();
+            return Err(NotDue::New);
+        }
+        if attempts.count > self.attempts {
+            self.attempts = attempts.count;
             return Err(self.pause_or_give_up(now, Duration::ZERO));
         }
         // Yielding must not make the run too late, even if the store is slow.
         let delay = self.delay(now).saturating_sub(self.yielded);
-        if self.attempts == 0 && delay > self.schedule.start_within {
+        if self.attempts == 0 && delay > self.start_within() {
             self.finish_period();
             return Err(NotDue::TooLate);
         }
@@ -214,6 +233,21 @@ impl Timetable {
         } else {
             NotDue::PeriodOver
         }
+    }
+
+    /// A cron expression names times, and nobody expects a run for one before the deployment. A
+    /// length names none, and `start_within` is the user's own rule.
+    fn is_period_before_loop(&self) -> bool {
+        let is_cron = matches!(
+            self.schedule.period.rule,
+            Rule::Cron(_) | Rule::EveryHour(_)
+        );
+        let is_before = |began_at| self.period.start + MAX_DELAY_OF_NEW_JOB < began_at;
+        is_cron && self.schedule.start_within.is_none() && self.began_at.is_some_and(is_before)
+    }
+
+    fn start_within(&self) -> Duration {
+        self.schedule.start_within.unwrap_or(Duration::MAX)
     }
 
     fn delay(&self, now: Clocks) -> Duration {

@@ -379,11 +379,34 @@ fn long_run_delays_the_next_one_and_passed_periods_are_not_made_up_for() {
 
 #[test]
 fn late_start_runs_the_current_period_even_in_its_last_seconds() {
-    let mut service = Service::new(Period::cron("0 * * * *").unwrap().into(), |_| (1, true));
+    let mut service = Service::new(hourly(), |_| (1, true));
     service.run_until(HOUR - 5);
     service.three_replicas();
     service.run_until(HOUR + 500);
     service.assert_starts(1, &[(HOUR - 5, 0, 1), (HOUR, 1, 1)]);
+}
+
+#[test]
+fn new_job_with_a_cron_expression_waits_for_its_first_time_but_a_known_one_makes_up() {
+    let cron = || Schedule::new(Period::cron("0 * * * *").unwrap());
+    let mut service = Service::new(cron(), |_| (10, true));
+    service.run_until(61);
+    let (first, _) = service.replica(0);
+    service.run_until(HOUR + 100);
+    first.kill();
+    // By now, only the history knows the job.
+    service.run_until(10 * HOUR + 600);
+    service.replica(0);
+    service.run_until(11 * HOUR - 1);
+    service.assert_starts(1, &[(HOUR, 1, 1), (10 * HOUR + 600, 10, 1)]);
+
+    for (schedule, start) in [(cron(), 59), (cron().start_within(secs(700)), 600)] {
+        let mut service = Service::new(schedule, |_| (10, true));
+        service.run_until(start);
+        service.replica(0);
+        service.run_until(HOUR - 1);
+        service.assert_starts(1, &[(start, 0, 1)]);
+    }
 }
 
 #[test]
